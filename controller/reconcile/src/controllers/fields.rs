@@ -28,7 +28,7 @@ pub(super) fn set_label(object: &mut Value, name: &str, value: impl Into<Value>)
     set_entry(object, "metadata.labels", name, value.into());
 }
 
-pub(super) fn set_annotation(object: &mut Value, name: &str, value: impl Into<Value>) {
+pub(crate) fn set_annotation(object: &mut Value, name: &str, value: impl Into<Value>) {
     set_entry(object, "metadata.annotations", name, value.into());
 }
 

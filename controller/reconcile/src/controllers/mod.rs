@@ -15,7 +15,7 @@
 //! reading at [`replica_set`], which shows the whole pattern.
 
 // The parts that the controllers share.
-mod fields;
+pub(crate) mod fields;
 pub(crate) mod pods;
 mod step;
 mod revision_history;

@@ -6,11 +6,12 @@ use serde::Deserialize as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// For the score of a node, a pod without a CPU request counts with so many thousandths of a core, as in Kubernetes.
-const CPU_UNSAID: i64 = 100;
+/// In the score of a node, a pod without a CPU request counts with so many thousandths of a core, as in Kubernetes.
+/// Otherwise all such pods would go to the same node.
+const DEFAULT_CPU_WEIGHT: i64 = 100;
 
-/// The same for memory, in bytes.
-const MEMORY_UNSAID: i64 = 200 << 20;
+/// In the score of a node, a pod without a memory request counts with so many bytes.
+const DEFAULT_MEMORY_WEIGHT: i64 = 200 << 20;
 
 /// An amount of each resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -28,90 +29,93 @@ pub struct Amounts {
 }
 
 impl Amounts {
-    /// Converts a node's allocatable resources.
+    /// Converts a list of resources, such as a node's allocatable ones.
     pub fn of_node(resources: &Resources) -> Self {
         let mut amounts = Self::default();
-        let mut others = BTreeMap::new();
         for (name, quantity) in resources {
             match name.as_str() {
                 "cpu" => amounts.cpu = quantity.milli(),
                 "memory" => amounts.memory = quantity.units(),
                 "ephemeral-storage" => amounts.storage = quantity.units(),
                 "pods" => amounts.pods = quantity.units(),
-                other => {
-                    others.insert(other.to_owned(), quantity.units());
-                }
+                _ => amounts.set_other(name.clone(), quantity.units()),
             }
         }
-        amounts.others = (!others.is_empty()).then(|| Arc::new(others));
         amounts
     }
 
-    /// A pod's requests: the sum over its containers, or the largest init container if that is more. A sidecar, an
-    /// init container that is always restarted, runs beside all containers that start after it. The resources of
-    /// the whole pod replace those of its containers, and its overhead is added.
+    /// A pod's requests: those of its containers, unless it states requests for the whole pod, plus its overhead.
     pub fn of_pod(spec: &PodSpec) -> Self {
-        let of = |container: &Container| Self::of_node(&container.resources.requests);
-        let (mut sidecars, mut during_init) = (Self::default(), Self::default());
+        let mut requests = Self::of_containers(spec);
+
+        for (name, quantity) in read_resources(spec, "resources", "requests") {
+            match name.as_str() {
+                "cpu" => requests.cpu = quantity.milli(),
+                "memory" => requests.memory = quantity.units(),
+                _ => requests.set_other(name, quantity.units()),
+            }
+        }
+
+        let overhead = Self::of_node(&read_resources(spec, "overhead", ""));
+        Self { pods: 1, ..requests.plus(&overhead) }
+    }
+
+    /// The most that a pod's containers request at any one time.
+    fn of_containers(spec: &PodSpec) -> Self {
+        let requests = |container: &Container| Self::of_node(&container.resources.requests);
+
+        // Init containers run one after the other. But a sidecar keeps running beside all containers after it.
+        let mut sidecars = Self::default();
+        let mut init_peak = Self::default();
         for container in &spec.init_containers {
-            let running = sidecars.plus(&of(container));
-            during_init = during_init.or_more(&running);
-            if container.extra.get("restartPolicy").is_some_and(|policy| policy == "Always") {
+            let running = sidecars.plus(&requests(container));
+            init_peak = init_peak.max_each(&running);
+
+            let is_sidecar = container.extra.get("restartPolicy").is_some_and(|policy| policy == "Always");
+            if is_sidecar {
                 sidecars = running;
             }
         }
-        let together = spec.containers.iter().map(of).fold(sidecars, |sum, one| sum.plus(&one));
-        let read = |name: &str, path: &str| Resources::deserialize(spec.extra.get(name)?.at(path)).ok();
-        let mut all = together.or_more(&during_init);
-        for (name, quantity) in read("resources", "requests").unwrap_or_default() {
-            match name.as_str() {
-                "cpu" => all.cpu = quantity.milli(),
-                "memory" => all.memory = quantity.units(),
-                _ => drop(Arc::make_mut(all.others.get_or_insert_default()).insert(name, quantity.units())),
-            }
-        }
-        Self { pods: 1, ..all.plus(&Self::of_node(&read("overhead", "").unwrap_or_default())) }
+
+        let after_init = spec.containers.iter().fold(sidecars, |sum, container| sum.plus(&requests(container)));
+        after_init.max_each(&init_peak)
     }
 
     /// The CPU and memory with which a pod counts in a node's score.
     pub fn weight(&self) -> (i64, i64) {
-        let or = |amount, unsaid| if amount == 0 { unsaid } else { amount };
-        (or(self.cpu, CPU_UNSAID), or(self.memory, MEMORY_UNSAID))
-    }
-
-    fn merge(&self, other: &Self, merge: fn(i64, i64) -> i64) -> Self {
-        let others = match (&self.others, &other.others) {
-            (None, None) => None,
-            (one, another) => {
-                let mut merged: BTreeMap<String, i64> = one.as_deref().cloned().unwrap_or_default();
-                for (name, amount) in another.iter().flat_map(|another| another.iter()) {
-                    let at = merged.entry(name.clone()).or_default();
-                    *at = merge(*at, *amount);
-                }
-                Some(Arc::new(merged))
-            }
-        };
-        Self {
-            cpu: merge(self.cpu, other.cpu),
-            memory: merge(self.memory, other.memory),
-            storage: merge(self.storage, other.storage),
-            pods: merge(self.pods, other.pods),
-            others,
-        }
+        let cpu = if self.cpu == 0 { DEFAULT_CPU_WEIGHT } else { self.cpu };
+        let memory = if self.memory == 0 { DEFAULT_MEMORY_WEIGHT } else { self.memory };
+        (cpu, memory)
     }
 
     /// The sum.
     pub fn plus(&self, other: &Self) -> Self {
-        self.merge(other, i64::saturating_add)
+        self.combine(other, i64::saturating_add)
     }
 
     /// The difference.
     pub fn minus(&self, other: &Self) -> Self {
-        self.merge(other, i64::saturating_sub)
+        self.combine(other, i64::saturating_sub)
     }
 
-    fn or_more(&self, other: &Self) -> Self {
-        self.merge(other, i64::max)
+    /// The larger amount of each resource.
+    fn max_each(&self, other: &Self) -> Self {
+        self.combine(other, i64::max)
+    }
+
+    /// Applies an operation to the two amounts of each resource.
+    fn combine(&self, other: &Self, operation: fn(i64, i64) -> i64) -> Self {
+        let mut result = Self {
+            cpu: operation(self.cpu, other.cpu),
+            memory: operation(self.memory, other.memory),
+            storage: operation(self.storage, other.storage),
+            pods: operation(self.pods, other.pods),
+            others: self.others.clone(),
+        };
+        for (name, &amount) in other.all_others() {
+            result.set_other(name.clone(), operation(self.other(name), amount));
+        }
+        result
     }
 
     /// The amount of a resource without a field of its own.
@@ -119,26 +123,37 @@ impl Amounts {
         self.others.as_ref().and_then(|others| others.get(name).copied()).unwrap_or(0)
     }
 
+    fn all_others(&self) -> impl Iterator<Item = (&String, &i64)> {
+        self.others.iter().flat_map(|others| others.iter())
+    }
+
+    fn set_other(&mut self, name: String, amount: i64) {
+        Arc::make_mut(self.others.get_or_insert_default()).insert(name, amount);
+    }
+
     /// The names of the resources of which `needed` is more than this amount. Requests of 0 always fit.
     pub fn lacks(&self, needed: &Self) -> Vec<String> {
-        let usual = [
-            ("cpu", self.cpu, needed.cpu),
-            ("memory", self.memory, needed.memory),
-            ("ephemeral-storage", self.storage, needed.storage),
-        ];
-        let is_short = |have: i64, need: i64| need > 0 && have < need;
-        let mut lacking: Vec<String> = usual
-            .iter()
-            .filter(|(_, have, need)| is_short(*have, *need))
-            .map(|(name, ..)| (*name).to_owned())
-            .collect();
-        for (name, need) in needed.others.iter().flat_map(|others| others.iter()) {
-            if is_short(self.other(name), *need) {
-                lacking.push(name.clone());
+        let mut lacking = Vec::new();
+        let mut compare = |name: &str, available: i64, requested: i64| {
+            if requested > 0 && available < requested {
+                lacking.push(name.to_owned());
             }
+        };
+
+        compare("cpu", self.cpu, needed.cpu);
+        compare("memory", self.memory, needed.memory);
+        compare("ephemeral-storage", self.storage, needed.storage);
+        for (name, &requested) in needed.all_others() {
+            compare(name, self.other(name), requested);
         }
         lacking
     }
+}
+
+/// Reads a list of resources at a path within a field that [`PodSpec`] lacks. It is empty if it cannot be parsed.
+fn read_resources(spec: &PodSpec, field: &str, path: &str) -> Resources {
+    let list = spec.extra.get(field).and_then(|value| Resources::deserialize(value.at(path)).ok());
+    list.unwrap_or_default()
 }
 
 #[cfg(test)]

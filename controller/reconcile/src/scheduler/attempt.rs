@@ -1,200 +1,231 @@
-//! One attempt to place a pod: it ends with a bind, the begin of a preemption, or the reason why the pod waits.
+//! One attempt to place a pod: filters the nodes, scores those that are left, and adds the result to the batch.
+//!
+//! An attempt ends in one of four ways. The pod is placed on a node. A preemption begins for it. It is marked as
+//! unschedulable. Or it is postponed until the batch is sent or a response has arrived.
 
-use super::batch::{Batch, append_bounded, bind, event, failed, nominate, uid_of, unschedulable, write_condition};
+use super::batch::Batch;
 use super::cache::SchedulerCache;
 use super::constraints::{Absent, Constraints, spans_nodes};
 use super::filter::{self, Obstacle};
+use super::pending_pod::{Nomination, PendingPod, unschedulable};
 use super::preemption::Preemption;
 use super::profile::Profile;
 use super::table::NodeIndex;
 use super::victims::{self, Choice};
-use super::volumes::{Volumes, Wait, provisioning};
+use super::volumes::{Volumes, Wait, provisioning_message};
 use super::{Scheduler, preferences, unsupported};
 use crate::controllers::Now;
-use mechi_model::keys::ObjectKey;
-use mechi_model::kv::KeyValue;
 use mechi_model::limits::{TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
 use mechi_model::types::pod::Pod;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 
-/// A pending pod that the scheduler has taken from its queues.
-pub(super) struct Attempt {
-    pub(super) key: ObjectKey,
-    pub(super) item: KeyValue,
-    pub(super) pod: Pod,
-    pub(super) now: Now,
-}
-
 impl Scheduler {
-    /// Adds the result of an attempt to the batch. Breaks if the batch has to be sent, or a response has to arrive,
-    /// before another pod is placed.
+    /// Tries to place a pod that was taken from the queues. Breaks if no other pod may be added to this batch.
     ///
-    /// - Shape: reservations for the pod itself and for pods of lower priority are released.
+    /// The caller has released the reservations for the pod itself and for nominated pods of lower priority.
     pub(super) fn attempt(
         &mut self,
         cache: &mut SchedulerCache,
         batch: &mut Batch,
-        attempt: Attempt,
+        pending: &PendingPod,
+        now: Now,
     ) -> ControlFlow<()> {
-        let (pod, profile) = (&attempt.pod, Profile::of(attempt.key.namespace(), &attempt.pod));
-        let checked = unsupported::check(&cache.objects, pod, &profile).map_err(Wait::from);
-        let volumes = match checked.and_then(|()| Volumes::of(&cache.objects, pod, &profile)) {
+        assert!(self.queues.is_in_flight(&pending.key), "{} was not taken from the queues", pending.key);
+        Attempt { scheduler: self, cache, batch, pending, now }.run()
+    }
+}
+
+struct Attempt<'a> {
+    scheduler: &'a mut Scheduler,
+    cache: &'a mut SchedulerCache,
+    batch: &'a mut Batch,
+    pending: &'a PendingPod,
+    now: Now,
+}
+
+/// The result of filtering the nodes.
+struct Filtered {
+    /// The nodes on which the pod can run, including those with a transaction in flight.
+    feasible: Vec<NodeIndex>,
+    /// How many nodes have room for the pod, but fail each of its further constraints.
+    obstacles: BTreeMap<Obstacle, usize>,
+}
+
+impl Attempt<'_> {
+    fn run(mut self) -> ControlFlow<()> {
+        let pod = &self.pending.pod;
+        let profile = Profile::of(self.pending.key.namespace(), pod);
+        let volumes = match check_prerequisites(self.cache, pod, &profile) {
             Ok(volumes) => volumes,
-            Err(Wait { why, stays }) => {
-                let message = waits_everywhere(cache, &why);
-                return self.explain(batch, attempt, message, filter::STORAGE, stays);
-            }
+            Err(wait) => return self.wait_on_all_nodes(&wait),
         };
-        let spans = spans_nodes(pod, &profile, &volumes);
-        if spans && self.in_flight.values().any(|in_flight| !in_flight.nodes.is_empty()) {
-            return self.postpone(&attempt);
+
+        // A pod whose constraints span nodes must know the result of every earlier bind.
+        let spans_nodes = spans_nodes(pod, &profile, &volumes);
+        if spans_nodes && !self.scheduler.in_flight_by_node.is_empty() {
+            return self.postpone();
         }
-        let constraints = Constraints::new(cache, pod, &profile, volumes);
-        let (mut nodes, mut obstacles) =
-            (cache.table.feasible(&pod.spec, &profile.needs), BTreeMap::<Obstacle, usize>::new());
-        if !constraints.is_empty() {
-            nodes.retain(|node| {
-                let obstacle = constraints.obstacle(cache, *node, &Absent::default());
-                obstacle.inspect(|obstacle| *obstacles.entry(*obstacle).or_default() += 1).is_none()
-            });
+
+        let constraints = Constraints::new(self.cache, pod, &profile, volumes);
+        let Filtered { feasible, obstacles } = self.filter(&profile, &constraints);
+        if feasible.is_empty() {
+            return self.try_preemption(&profile, &constraints, &obstacles);
         }
-        if nodes.is_empty() {
-            return self.fit_nowhere(cache, batch, attempt, (&profile, &constraints), &obstacles);
-        }
-        let points = preferences::points(cache, pod, &profile, &nodes);
-        // A pod with preferences waits for its best node, since the timing of responses must not decide its place.
-        if points.is_empty() {
-            nodes.retain(|node| cache.table.is_idle(*node));
-        }
-        match cache.table.pick(&nodes, &points, &profile.needs, attempt.item.created as u64) {
-            Some(node) if cache.table.is_idle(node) => {
-                self.place(cache, batch, attempt, (profile, spans), &constraints.volumes, node)
-            }
-            _ => self.postpone(&attempt),
+
+        match self.best_node(&profile, feasible) {
+            Some(node) => self.place(node, profile, &constraints.volumes, spans_nodes),
+            None => self.postpone(),
         }
     }
 
-    /// Makes the pod the first of a later transaction.
-    fn postpone(&mut self, attempt: &Attempt) -> ControlFlow<()> {
-        self.queues.requeue(&attempt.key);
-        Break(())
+    fn filter(&mut self, profile: &Profile, constraints: &Constraints) -> Filtered {
+        let mut feasible = self.cache.table.feasible(&self.pending.pod.spec, &profile.needs);
+        let mut obstacles = BTreeMap::new();
+
+        if !constraints.is_empty() {
+            feasible.retain(|&node| match constraints.obstacle(self.cache, node, &Absent::default()) {
+                Some(obstacle) => {
+                    *obstacles.entry(obstacle).or_default() += 1;
+                    false
+                }
+                None => true,
+            });
+        }
+        Filtered { feasible, obstacles }
+    }
+
+    /// The best of the feasible nodes; `None` if the pod has to wait for a transaction in flight to that node.
+    fn best_node(&mut self, profile: &Profile, mut nodes: Vec<NodeIndex>) -> Option<NodeIndex> {
+        let points = preferences::points(self.cache, &self.pending.pod, profile, &nodes);
+        let table = &self.cache.table;
+
+        // A pod without preferences takes the best idle node. One with preferences waits for its best node, since the
+        // timing of responses must not decide its place.
+        if points.is_empty() {
+            nodes.retain(|&node| table.is_idle(node));
+        }
+        table.pick(&nodes, &points, &profile.needs, self.pending.seed()).filter(|&node| table.is_idle(node))
     }
 
     /// Binds the pod, or nominates it while its volumes are provisioned.
-    fn place(
-        &mut self,
-        cache: &mut SchedulerCache,
-        batch: &mut Batch,
-        attempt: Attempt,
-        (profile, spans): (Profile, bool),
-        volumes: &Volumes,
-        index: NodeIndex,
-    ) -> ControlFlow<()> {
-        let Attempt { key, item, pod, now } = &attempt;
-        let node = cache.table.node(index).metadata.name.clone();
-        let write = match volumes.are_ready() {
-            true => bind(key, item, pod.clone(), &node, *now),
-            false => {
-                let condition = unschedulable(waits_everywhere(cache, &provisioning(&node)));
-                nominate(key, item, pod.clone(), &node, condition, *now)
-            }
+    fn place(self, node: NodeIndex, profile: Profile, volumes: &Volumes, spans_nodes: bool) -> ControlFlow<()> {
+        let pending = self.pending;
+        let node_name = self.cache.table.node(node).metadata.name.clone();
+
+        let pod_write = if volumes.are_ready() {
+            pending.bind(&node_name, self.now)
+        } else {
+            let message = message_for_all_nodes(self.cache, &provisioning_message(&node_name));
+            pending.nominate(&node_name, unschedulable(message), self.now)
         };
-        let txn = write.and(volumes.txn(&node));
-        if !batch.has_room_for(&txn) {
-            if !batch.txn.is_empty() {
-                return self.postpone(&attempt);
+        let write = pod_write.and(volumes.txn(&node_name));
+
+        if !self.batch.has_room_for(&write) {
+            if !self.batch.is_empty() {
+                return self.postpone();
             }
             let limits = format!("{TXN_OPERATIONS_MAX} operations and {TXN_BYTES_MAX} bytes");
-            let message = waits_everywhere(cache, &format!("the pod and its claims exceed a transaction of {limits}"));
-            return self.explain(batch, attempt, message, filter::STORAGE, false);
+            let cause = format!("the pod and its claims exceed a transaction of {limits}");
+            return self.wait_on_all_nodes(&Wait::from(cause));
         }
-        batch.add(cache, index, txn);
-        batch.spans_nodes |= spans;
-        batch.pods.push((key.clone(), item.created));
-        cache.assume(key, item.created, pod.spec.priority.unwrap_or(0), index, Arc::new(profile));
+
+        self.batch.add_placement(self.cache, pending.id(), node, write);
+        self.batch.spans_nodes |= spans_nodes;
+        self.cache.assume(&pending.id(), pending.priority(), node, Arc::new(profile));
         if !volumes.are_ready() {
             // Later pods of the batch would count on this one as if it were bound.
             return Break(());
         }
-        batch.bound += 1;
-        let message = format!("Successfully assigned {}/{} to {node}", key.namespace(), key.name());
-        batch.events.push(event(key, uid_of(pod, item), item.modified, "Scheduled", message));
+
+        self.batch.bound_count += 1;
+        self.batch.events.push(pending.scheduled_event(&node_name));
         Continue(())
     }
 
-    /// Begins a preemption, or explains why none helps. A preemption begins only with an empty batch, since the pods
-    /// that were placed before it are not in flight yet, and their nodes not marked as busy.
-    ///
-    /// - Shape: `obstacles` are those of the nodes that have room for the pod.
-    fn fit_nowhere(
-        &mut self,
-        cache: &SchedulerCache,
-        batch: &mut Batch,
-        attempt: Attempt,
-        (profile, constraints): (&Profile, &Constraints),
+    /// Begins a preemption for a pod that fits nowhere, or says why none helps.
+    fn try_preemption(
+        self,
+        profile: &Profile,
+        constraints: &Constraints,
         obstacles: &BTreeMap<Obstacle, usize>,
     ) -> ControlFlow<()> {
-        let (pod, created) = (&attempt.pod, attempt.item.created);
-        let reasons = cache.table.reasons(&pod.spec, &profile.needs);
-        let sentence = filter::sentence_with(cache.table.len(), &reasons, obstacles);
-        match victims::select(cache, pod, &profile.needs, constraints, created as u64) {
-            Choice::Victims(index, victims) if batch.txn.is_empty() => {
-                self.counters.unschedulable += 1;
-                self.preemption = Some(Preemption {
-                    created,
-                    priority: pod.spec.priority.unwrap_or(0),
-                    key: attempt.key,
-                    node: cache.table.node(index).metadata.name.clone(),
-                    version: cache.table.version(index).expect("victims are selected only where it is known"),
+        let pending = self.pending;
+        let table = &self.cache.table;
+        let reasons = table.reasons(&pending.pod.spec, &profile.needs);
+        let summary = filter::sentence_with(table.len(), &reasons, obstacles);
+
+        match victims::select(self.cache, &pending.pod, &profile.needs, constraints, pending.seed()) {
+            // The pods in the batch are not in flight yet, so their nodes still look idle. The batch must go first.
+            Choice::Victims(..) if !self.batch.is_empty() => self.postpone(),
+            Choice::Victims(node, victims) => {
+                self.scheduler.counters.unschedulable += 1;
+                self.scheduler.preemption = Some(Preemption {
+                    pod: pending.id(),
+                    priority: pending.priority(),
+                    node: table.node(node).metadata.name.clone(),
+                    version: table.version(node).expect("victims are selected only where it is known"),
                     victims,
-                    condition: unschedulable(sentence),
+                    condition: unschedulable(summary),
                 });
                 Break(())
             }
-            Choice::Victims(..) | Choice::Soon => self.postpone(&attempt),
-            Choice::Nothing { message, stays } => {
-                let bits = reasons.keys().map(filter::Reason::bit).chain(obstacles.keys().map(|one| one.bits()));
-                let helps = bits.fold(if cache.table.is_empty() { filter::NODE } else { 0 }, |all, bits| all | bits);
-                self.explain(batch, attempt, format!("{sentence}{message}"), helps, stays)
+            Choice::AfterResponse => self.postpone(),
+            Choice::Nothing { message, nomination } => {
+                let helpful_changes = filter::helpful_changes(table.len(), &reasons, obstacles);
+                self.mark_unschedulable(format!("{summary}{message}"), helpful_changes, nomination)
             }
         }
     }
 
-    /// Writes to the pod's status why it waits, and sets it aside until a change that `helps`.
-    fn explain(
-        &mut self,
-        batch: &mut Batch,
-        attempt: Attempt,
-        message: String,
-        helps: u8,
-        stays: bool,
-    ) -> ControlFlow<()> {
-        let Attempt { key, item, pod, now } = attempt;
+    /// Marks the pod as unschedulable for a cause that does not depend on the node.
+    fn wait_on_all_nodes(self, wait: &Wait) -> ControlFlow<()> {
+        let message = message_for_all_nodes(self.cache, &wait.cause);
+        self.mark_unschedulable(message, filter::STORAGE, wait.nomination)
+    }
+
+    /// Writes to the pod's status why it waits, and sets it aside until one of the helpful changes.
+    fn mark_unschedulable(self, message: String, helpful_changes: u8, nomination: Nomination) -> ControlFlow<()> {
+        let pending = self.pending;
         let condition = unschedulable(message);
-        let event = failed(&key, uid_of(&pod, &item), item.modified, &condition);
-        match write_condition(&key, &item, pod, stays, condition, now) {
-            Some(txn) if batch.has_room_for(&txn) => {
-                batch.txn = std::mem::take(&mut batch.txn).and(txn);
-                batch.explained.push(key.clone());
+        let event = pending.failure_event(&condition);
+
+        // A pod that is too large even for an empty batch gets only the event.
+        if let Some(write) = pending.write_condition(condition, nomination, self.now) {
+            if self.batch.has_room_for(&write) {
+                self.batch.add_condition(pending.key.clone(), write);
+            } else if !self.batch.is_empty() {
+                return self.postpone();
             }
-            Some(_) if !batch.txn.is_empty() => {
-                self.queues.requeue(&key);
-                return Break(());
-            }
-            _ => {}
         }
-        self.counters.unschedulable += 1;
-        self.queues.mark_unschedulable(&key, helps, now.ms);
-        append_bounded(&mut self.events, vec![event]);
+
+        self.scheduler.counters.unschedulable += 1;
+        self.scheduler.queues.mark_unschedulable(&pending.key, helpful_changes, self.now.ms);
+        self.scheduler.record(event);
         Continue(())
+    }
+
+    /// Ends the batch, and makes the pod the first of a later one.
+    fn postpone(self) -> ControlFlow<()> {
+        self.scheduler.queues.requeue(&self.pending.key);
+        Break(())
     }
 }
 
-/// Kubernetes' message for a reason that holds on all nodes.
-fn waits_everywhere(cache: &SchedulerCache, why: &str) -> String {
-    let nodes = cache.table.len();
-    let unhelpful = (nodes > 0).then(|| filter::unhelpful(nodes, &[(victims::UNHELPFUL.to_owned(), nodes)].into()));
-    format!("0/{nodes} nodes are available: {why}.{}", unhelpful.unwrap_or_default())
+/// Checks what does not depend on a node: that the pod's constraints are implemented, and that its claims are usable.
+fn check_prerequisites(cache: &SchedulerCache, pod: &Pod, profile: &Profile) -> Result<Volumes, Wait> {
+    unsupported::check(&cache.objects, pod, profile)?;
+    Volumes::of(&cache.objects, pod, profile)
+}
+
+/// Kubernetes' message for a cause that holds on all nodes.
+fn message_for_all_nodes(cache: &SchedulerCache, cause: &str) -> String {
+    let node_count = cache.table.len();
+    let mut message = format!("0/{node_count} nodes are available: {cause}.");
+    if node_count > 0 {
+        let causes = BTreeMap::from([(victims::UNHELPFUL.to_owned(), node_count)]);
+        message.push_str(&filter::preemption_sentence(node_count, &causes));
+    }
+    message
 }

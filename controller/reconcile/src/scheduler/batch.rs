@@ -1,34 +1,52 @@
-//! Builds the scheduler's transactions: binds, the conditions of unschedulable pods, and the events that go with them.
+//! One transaction of the scheduler: many binds and the conditions of unschedulable pods, or one preemption.
 
+use super::COMPONENT;
 use super::cache::SchedulerCache;
+use super::pending_pod::PodId;
 use super::table::NodeIndex;
-use crate::controllers::{Event, InvolvedObject, Now};
-use mechi_model::identity::assumed;
-use mechi_model::keys::{self, ObjectKey};
-use mechi_model::kv::{Guard, KeyValue, Revision, Txn};
-use mechi_model::limits::{PENDING_EVENTS_MAX, TXN_OPERATIONS_MAX};
-use mechi_model::types::meta::{Condition, set_condition};
-use mechi_model::types::pod::Pod;
-use mechi_model::types::resource::Resource as _;
+use crate::controllers::Event;
+use mechi_model::cache::ReflectorCache as _;
+use mechi_model::keys::{self, ALL_BINDS, ObjectKey, SPANNING_BINDS};
+use mechi_model::kv::{Guard, Revision, Txn};
+use mechi_model::limits::TXN_OPERATIONS_MAX;
+use serde_json::json;
 use std::collections::BTreeMap;
 
-/// A transaction of many binds, or of one preemption.
-#[derive(Default)]
+/// The guards that a batch may get beside those of one more pod: the allocation key of that pod's node, one key that
+/// counts binds, and the fence.
+const RESERVED_GUARDS: usize = 3;
+
+/// The writes that a batch may get beside those of one more pod: the allocation key of that pod's node, and the two
+/// keys that count binds.
+const RESERVED_WRITES: usize = 3;
+
+/// A transaction, and what the scheduler has to do when its result is known.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Batch {
-    pub(super) token: Revision,
+    /// The leader's fencing token.
+    token: Revision,
+    pub(super) purpose: Purpose,
     pub(super) txn: Txn,
-    pub(super) pods: Vec<(ObjectKey, Revision)>,
-    /// The nodes, with the allocation versions that the transaction compares.
-    pub(super) nodes: BTreeMap<String, i64>,
-    /// How many of the pods are bound; a further one is only nominated.
-    pub(super) bound: usize,
-    /// Whether the hard constraints of any of the pods span nodes.
+    /// The pods that it binds, followed by at most one that it only nominates.
+    pub(super) pods: Vec<PodId>,
+    pub(super) bound_count: usize,
+    /// The nodes of those pods, with the allocation versions that the transaction compares.
+    pub(super) node_versions: BTreeMap<String, i64>,
+    /// Whether the hard constraints of any of those pods span nodes.
     pub(super) spans_nodes: bool,
-    /// The other pods whose conditions it writes.
-    pub(super) explained: Vec<ObjectKey>,
-    /// For a preemption the number of victims.
-    pub(super) victims: Option<usize>,
+    /// The unschedulable pods whose conditions it writes.
+    pub(super) unschedulable: Vec<ObjectKey>,
+    /// The events to record once it is committed.
     pub(super) events: Vec<Event>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Purpose {
+    #[default]
+    Binds,
+    Preemption {
+        victim_count: usize,
+    },
 }
 
 impl Batch {
@@ -36,93 +54,59 @@ impl Batch {
         Self { token, ..Self::default() }
     }
 
-    /// Whether the transaction can hold another bind, its node's allocation key, the keys that count binds, and the
-    /// fence.
-    pub(super) fn has_room_for(&self, bind: &Txn) -> bool {
-        self.txn.fits_with(bind)
-            && self.txn.guards().len() + bind.guards().len() + 3 <= TXN_OPERATIONS_MAX
-            && self.txn.writes().len() + self.nodes.len() + bind.writes().len() + 3 <= TXN_OPERATIONS_MAX
+    pub(super) fn is_empty(&self) -> bool {
+        self.txn.is_empty()
     }
 
-    pub(super) fn add(&mut self, cache: &SchedulerCache, index: NodeIndex, bind: Txn) {
-        let name = &cache.table.node(index).metadata.name;
-        let version = cache.table.version(index).expect("pods are placed only where it is known");
+    pub(super) fn bound_pods(&self) -> &[PodId] {
+        &self.pods[..self.bound_count]
+    }
+
+    /// Whether the transaction can take another pod's part, and then still all that [`Batch::seal`] adds.
+    pub(super) fn has_room_for(&self, part: &Txn) -> bool {
+        let guard_count = self.txn.guards().len() + part.guards().len() + RESERVED_GUARDS;
+        let write_count = self.txn.writes().len() + part.writes().len() + self.node_versions.len() + RESERVED_WRITES;
+        self.txn.fits_with(part) && guard_count <= TXN_OPERATIONS_MAX && write_count <= TXN_OPERATIONS_MAX
+    }
+
+    /// Adds the write that binds or nominates a pod, guarded by the allocation version of its node.
+    pub(super) fn add_placement(&mut self, cache: &SchedulerCache, pod: PodId, node: NodeIndex, write: Txn) {
+        assert_eq!(self.pods.len(), self.bound_count, "a nominated pod is the last of its batch");
+        let name = &cache.table.node(node).metadata.name;
+        let version = cache.table.version(node).expect("pods are placed only where it is known");
+
         let guard = Guard::Version { key: keys::alloc(name).into(), version };
-        self.txn = std::mem::take(&mut self.txn).guard(guard).and(bind);
-        self.nodes.insert(name.clone(), version);
+        self.txn = std::mem::take(&mut self.txn).guard(guard).and(write);
+        self.node_versions.insert(name.clone(), version);
+        self.pods.push(pod);
     }
-}
 
-/// Keeps events until they are taken, up to a bound.
-pub(super) fn append_bounded(events: &mut Vec<Event>, more: Vec<Event>) {
-    let room = PENDING_EVENTS_MAX.saturating_sub(events.len());
-    events.extend(more.into_iter().take(room));
-}
-
-/// The uid of a parsed pod that may have been stored without one.
-pub(super) fn uid_of(pod: &Pod, item: &KeyValue) -> String {
-    let stored = &pod.metadata.uid;
-    if stored.is_empty() { assumed(&item.key, item.created) } else { stored.clone() }
-}
-
-pub(super) fn event(key: &ObjectKey, uid: String, modified: Revision, reason: &'static str, message: String) -> Event {
-    let about = InvolvedObject { key: key.clone(), uid, resource_version: modified.to_string() };
-    Event { about: Some(about), is_warning: false, reason, message }
-}
-
-/// The event for an unschedulable pod.
-pub(super) fn failed(key: &ObjectKey, uid: String, modified: Revision, condition: &Condition) -> Event {
-    Event { is_warning: true, ..event(key, uid, modified, "FailedScheduling", condition.message.clone()) }
-}
-
-/// The condition of an unschedulable pod.
-pub(super) fn unschedulable(message: String) -> Condition {
-    Condition {
-        r#type: "PodScheduled".to_owned(),
-        status: "False".to_owned(),
-        reason: "Unschedulable".to_owned(),
-        message,
-        ..Default::default()
+    /// Adds the write of an unschedulable pod's condition.
+    pub(super) fn add_condition(&mut self, key: ObjectKey, write: Txn) {
+        self.txn = std::mem::take(&mut self.txn).and(write);
+        self.unschedulable.push(key);
     }
-}
 
-/// Writes the condition of an unschedulable pod, and removes its nomination unless that `stays`; `None` if nothing
-/// changes.
-pub(super) fn write_condition(
-    key: &ObjectKey,
-    item: &KeyValue,
-    mut pod: Pod,
-    stays: bool,
-    condition: Condition,
-    now: Now,
-) -> Option<Txn> {
-    let is_nominated = !stays && !pod.status.nominated_node_name.is_empty();
-    if is_nominated {
-        pod.status.nominated_node_name.clear();
+    /// Completes the transaction with the leader's fence, the lock of binds, and the writes of the allocation keys.
+    pub(super) fn seal(&mut self, cache: &SchedulerCache) {
+        let mut txn = std::mem::take(&mut self.txn).fenced(COMPONENT, self.token);
+
+        if self.purpose == Purpose::Binds && !self.node_versions.is_empty() {
+            let unchanged = |key: &'static str| Guard::Version { key: key.into(), version: cache.binds_version(key) };
+            txn = if self.spans_nodes {
+                // As the lock's writer, it conflicts with all other binds.
+                txn.guard(unchanged(ALL_BINDS)).put(ALL_BINDS, "").put(SPANNING_BINDS, "")
+            } else {
+                // As a reader, it conflicts only with writers.
+                txn.guard(unchanged(SPANNING_BINDS)).put(ALL_BINDS, "")
+            };
+        }
+
+        // Guards use only the key's version. The value tells the auditor who has bound, and from which revision.
+        let stamp = json!({"component": COMPONENT, "token": self.token, "at": cache.at()}).to_string();
+        for node in self.node_versions.keys() {
+            txn = txn.put(keys::alloc(node), stamp.clone());
+        }
+        self.txn = txn;
     }
-    if !set_condition(&mut pod.status.conditions, condition, now.time) && !is_nominated {
-        return None;
-    }
-    Some(replace(key, item, &pod))
-}
-
-/// The pod's part of a bind.
-pub(super) fn bind(key: &ObjectKey, item: &KeyValue, mut pod: Pod, node: &str, now: Now) -> Txn {
-    node.clone_into(&mut pod.spec.node_name);
-    pod.status.nominated_node_name.clear();
-    let condition = Condition { r#type: "PodScheduled".to_owned(), status: "True".to_owned(), ..Default::default() };
-    set_condition(&mut pod.status.conditions, condition, now.time);
-    replace(key, item, &pod)
-}
-
-/// Nominates a pod for a node, which reserves its room there.
-pub(super) fn nominate(key: &ObjectKey, item: &KeyValue, mut pod: Pod, node: &str, why: Condition, now: Now) -> Txn {
-    node.clone_into(&mut pod.status.nominated_node_name);
-    set_condition(&mut pod.status.conditions, why, now.time);
-    replace(key, item, &pod)
-}
-
-fn replace(key: &ObjectKey, old: &KeyValue, new: &Pod) -> Txn {
-    let guard = Guard::Seen { key: key.to_string().into(), modified: old.modified };
-    Txn::new().guard(guard).put(key.to_string(), new.to_stored())
 }

@@ -1,27 +1,169 @@
 //! A pod's hard constraints beyond its node's own labels and resources: its volumes, and where other pods are.
 //!
-//! Each constraint about other pods becomes a [`Check`], which counts some pods in each domain of a topology key. A
-//! node then costs one look-up, and preemption asks what the answer would be without some pods of that node.
+//! Each constraint about other pods becomes a [`Check`], which counts the pods that it concerns in each *domain*: in
+//! each group of nodes that have the same value of a label, such as a zone. The counting is done once for each attempt.
+//! A node then costs one look-up, and preemption can ask what the answer would be without some pods of that node.
 //!
-//! A nominated pod can forbid a domain, and never makes one feasible.
+//! A nominated pod may never come. So it can forbid a domain, but never makes one feasible.
 
 use super::cache::{Count, SchedulerCache};
 use super::filter::Obstacle;
 use super::profile::{Effect, Profile, Term};
-use super::spread::{self, Selected};
+use super::spread::{self, SelectedPods, Strictness};
 use super::table::{Domains, NodeIndex};
 use super::volumes::Volumes;
 use mechi_model::types::pod::Pod;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Whether a bind to any node can decide whether this pod may be bound.
+pub(super) fn spans_nodes(pod: &Pod, profile: &Profile, volumes: &Volumes) -> bool {
+    let has_required_term = profile.terms.iter().any(|term| matches!(term.effect, Effect::Attracts | Effect::Repels));
+    let has_hard_spread = spread::constraints(pod, Strictness::Hard).next().is_some();
+    has_required_term || has_hard_spread || !volumes.exclusive_claims.is_empty()
+}
+
 /// The hard constraints of a pod at one state of the cache.
 #[derive(Default)]
 pub(super) struct Constraints {
     pub(super) volumes: Volumes,
+    /// In the order in which Kubernetes reports them.
     checks: Vec<Check>,
 }
 
+/// Some pods of one node that are imagined to be gone.
+#[derive(Default)]
+pub(super) struct Absent {
+    /// What they add to the count of each check. It is empty as long as there are none.
+    by_check: Vec<i64>,
+}
+
+impl Absent {
+    fn count(&self, check_position: usize) -> i64 {
+        self.by_check.get(check_position).copied().unwrap_or(0)
+    }
+}
+
+impl Constraints {
+    pub(super) fn new(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, volumes: Volumes) -> Self {
+        let mut constraints = Self { volumes, checks: Vec::new() };
+        constraints.check_exclusive_claims(cache, profile);
+        constraints.check_spread(cache, pod, profile);
+        constraints.check_affinity(cache, profile);
+        constraints.check_anti_affinity(cache, profile);
+        constraints.check_anti_affinity_of_others(cache, profile);
+        constraints
+    }
+
+    fn check_exclusive_claims(&mut self, cache: &SchedulerCache, profile: &Profile) {
+        let claims = &self.volumes.exclusive_claims;
+        if !claims.is_empty() {
+            let rule = Rule::ExclusiveClaims { namespace: profile.namespace.clone(), claims: claims.clone() };
+            self.checks.push(Check::count_pods(cache, rule, cache.table.single_domain()));
+        }
+    }
+
+    fn check_spread(&mut self, cache: &mut SchedulerCache, pod: &Pod, profile: &Profile) {
+        for spread in spread::count(cache, pod, profile, Strictness::Hard) {
+            let rule = Rule::Spread { selected: spread.selected, count_max: spread.count_max };
+            self.checks.push(Check::new(rule, spread.domains, spread.counts));
+        }
+    }
+
+    fn check_affinity(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
+        let terms: Vec<Arc<Term>> = profile.terms_with(Effect::Attracts).cloned().collect();
+        let selects_itself = terms.iter().all(|term| cache.objects.selects(term, profile));
+
+        for term in &terms {
+            let domains = cache.table.domains(&term.topology_key);
+            self.checks.push(Check::count_pods(
+                cache,
+                Rule::Affinity { terms: terms.clone(), selects_itself },
+                domains,
+            ));
+        }
+    }
+
+    fn check_anti_affinity(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
+        for term in profile.terms_with(Effect::Repels) {
+            let domains = cache.table.domains(&term.topology_key);
+            self.checks.push(Check::count_pods(cache, Rule::AntiAffinity(term.clone()), domains));
+        }
+    }
+
+    fn check_anti_affinity_of_others(&mut self, cache: &mut SchedulerCache, profile: &Profile) {
+        let mut terms_by_topology_key = BTreeMap::<&str, Vec<Arc<Term>>>::new();
+        for term in cache.peers.by_term.keys() {
+            if term.effect == Effect::Repels && cache.objects.selects(term, profile) {
+                terms_by_topology_key.entry(&term.topology_key).or_default().push(term.clone());
+            }
+        }
+
+        for (topology_key, terms) in terms_by_topology_key {
+            let domains = cache.table.domains(topology_key);
+            let holders = terms.iter().flat_map(|term| &cache.peers.by_term[term]);
+            let counts = domains.sums(holders.map(|(&node, count)| (node, count.all())));
+            self.checks.push(Check::new(Rule::AntiAffinityOfOthers(terms), domains, counts));
+        }
+    }
+
+    /// Whether every node passes.
+    pub(super) fn is_empty(&self) -> bool {
+        self.checks.is_empty() && self.volumes.allows_all_nodes()
+    }
+
+    /// The first constraint that keeps the pod off a node, if the node's `absent` pods were not there.
+    pub(super) fn obstacle(&self, cache: &SchedulerCache, node: NodeIndex, absent: &Absent) -> Option<Obstacle> {
+        if let Some(obstacle) = self.volumes.obstacle(cache.table.node(node)) {
+            return Some(obstacle);
+        }
+
+        for (position, check) in self.checks.iter().enumerate() {
+            let Some(domain) = check.domains.of(node) else {
+                // The node lacks the label. There is nothing to keep apart from, but nothing to join either.
+                match check.rule {
+                    Rule::Spread { .. } => return Some(Obstacle::SpreadLabel),
+                    Rule::Affinity { .. } => return Some(Obstacle::Affinity),
+                    _ => continue,
+                }
+            };
+
+            let count = check.counts[domain] - absent.count(position);
+            let (is_met, obstacle) = match check.rule {
+                Rule::ExclusiveClaims { .. } => (count <= 0, Obstacle::ClaimInUse),
+                Rule::Spread { count_max, .. } => (count <= count_max, Obstacle::Spread),
+                Rule::Affinity { selects_itself, .. } => {
+                    (count > 0 || (selects_itself && self.has_no_companion(absent)), Obstacle::Affinity)
+                }
+                Rule::AntiAffinity(_) => (count <= 0, Obstacle::AntiAffinity),
+                Rule::AntiAffinityOfOthers(_) => (count <= 0, Obstacle::AntiAffinityOfOthers),
+            };
+            if !is_met {
+                return Some(obstacle);
+            }
+        }
+        None
+    }
+
+    /// Whether no pod in any domain meets the pod's affinity.
+    fn has_no_companion(&self, absent: &Absent) -> bool {
+        self.checks
+            .iter()
+            .enumerate()
+            .filter(|(_, check)| matches!(check.rule, Rule::Affinity { .. }))
+            .all(|(position, check)| check.total <= absent.count(position))
+    }
+
+    /// Adds pods of one profile to the absent ones. A negative count makes them present again.
+    pub(super) fn add_absent(&self, cache: &SchedulerCache, absent: &mut Absent, profile: &Profile, count: Count) {
+        absent.by_check.resize(self.checks.len(), 0);
+        for (check, absent_count) in self.checks.iter().zip(&mut absent.by_check) {
+            *absent_count += check.rule.matches(cache, profile) * check.rule.counted(count);
+        }
+    }
+}
+
+/// One rule, with the number of pods that it concerns in each domain.
 struct Check {
     rule: Rule,
     domains: Arc<Domains>,
@@ -29,129 +171,59 @@ struct Check {
     total: i64,
 }
 
-enum Rule {
-    /// No pod may use any of these claims of the namespace.
-    Claims(String, Vec<String>),
-    /// The domain may have at most so many of these pods.
-    Spread(Selected, i64),
-    /// The domain must have a pod that all terms select. If the pod itself is such a pod, it may be the first.
-    Near { terms: Vec<Arc<Term>>, may_be_first: bool },
-    /// The domain must have no pod that the term selects.
-    Apart(Arc<Term>),
-    /// The domain must have no pod with any of these terms, which select the pod.
-    Repelled(Vec<Arc<Term>>),
-}
-
-impl Rule {
-    /// With how much these pods count.
-    fn weight(&self, cache: &SchedulerCache, other: &Profile, count: Count) -> i64 {
-        let selects = |term: &Arc<Term>| cache.objects.selects(term, other);
-        match self {
-            Self::Claims(namespace, claims) => {
-                let shares = other.namespace == *namespace && claims.iter().any(|claim| other.claims.contains(claim));
-                i64::from(shares) * count.all()
-            }
-            Self::Spread(selected, _) => i64::from(selected.has(other)) * count.future(),
-            Self::Near { terms, .. } => i64::from(terms.iter().all(selects)) * count.present(),
-            Self::Apart(term) => i64::from(selects(term)) * count.all(),
-            Self::Repelled(terms) => {
-                other.terms.iter().filter(|term| terms.contains(term)).count() as i64 * count.all()
-            }
-        }
-    }
-}
-
 impl Check {
     fn new(rule: Rule, domains: Arc<Domains>, counts: Vec<i64>) -> Self {
+        assert_eq!(counts.len(), domains.count, "each domain has a count");
         Self { total: counts.iter().sum(), rule, domains, counts }
     }
 
-    /// Counts the pods of all profiles.
-    fn counted(cache: &SchedulerCache, rule: Rule, domains: Arc<Domains>) -> Self {
-        let groups = cache.peers.by_profile.iter().filter(|(other, _)| rule.weight(cache, other, Count::ACTIVE) > 0);
-        let of = if matches!(rule, Rule::Near { .. }) { Count::present } else { Count::all };
-        let counts = domains.sums(groups.flat_map(|(_, nodes)| nodes).map(|(node, count)| (*node, of(*count))));
+    /// Counts the pods of all profiles that the rule matches.
+    fn count_pods(cache: &SchedulerCache, rule: Rule, domains: Arc<Domains>) -> Self {
+        let matching = cache.peers.by_profile.iter().filter(|(profile, _)| rule.matches(cache, profile) > 0);
+        let pods = matching.flat_map(|(_, by_node)| by_node);
+        let counts = domains.sums(pods.map(|(&node, &count)| (node, rule.counted(count))));
         Self::new(rule, domains, counts)
     }
 }
 
-/// Whether a bind to any node can decide whether this pod may be bound.
-pub(super) fn spans_nodes(pod: &Pod, profile: &Profile, volumes: &Volumes) -> bool {
-    profile.terms.iter().any(|term| !matches!(term.effect, Effect::Weighs(_)))
-        || spread::constraints(pod, true).next().is_some()
-        || !volumes.exclusive.is_empty()
+enum Rule {
+    /// No pod may use any of these claims.
+    ExclusiveClaims { namespace: String, claims: Vec<String> },
+    /// The domain may have at most so many of these pods.
+    Spread { selected: SelectedPods, count_max: i64 },
+    /// The domain must have a pod that all terms select. A pod that they select itself may be the first of its group,
+    /// which could otherwise never start.
+    Affinity { terms: Vec<Arc<Term>>, selects_itself: bool },
+    /// The domain must have no pod that the term selects.
+    AntiAffinity(Arc<Term>),
+    /// The domain must have no pod that holds any of these terms, which select the pod.
+    AntiAffinityOfOthers(Vec<Arc<Term>>),
 }
 
-impl Constraints {
-    /// The checks are in the order in which Kubernetes reports them.
-    pub(super) fn new(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, volumes: Volumes) -> Self {
-        let mut checks = Vec::new();
-        if !volumes.exclusive.is_empty() {
-            let rule = Rule::Claims(profile.namespace.clone(), volumes.exclusive.clone());
-            checks.push(Check::counted(cache, rule, cache.table.cluster()));
-        }
-        for one in spread::count(cache, pod, profile, true) {
-            checks.push(Check::new(Rule::Spread(one.selected, one.count_max), one.domains, one.counts));
-        }
-        let attracting: Vec<Arc<Term>> = profile.terms(Effect::Attracts).cloned().collect();
-        let may_be_first = attracting.iter().all(|term| cache.objects.selects(term, profile));
-        let near = attracting.iter().map(|term| (term, Rule::Near { terms: attracting.clone(), may_be_first }));
-        for (term, rule) in near.chain(profile.terms(Effect::Repels).map(|term| (term, Rule::Apart(term.clone())))) {
-            let domains = cache.table.domains(&term.topology_key);
-            checks.push(Check::counted(cache, rule, domains));
-        }
-        let mut repelling: BTreeMap<&str, Vec<Arc<Term>>> = BTreeMap::new();
-        for term in cache.peers.by_term.keys() {
-            if term.effect == Effect::Repels && cache.objects.selects(term, profile) {
-                repelling.entry(&term.topology_key).or_default().push(term.clone());
+impl Rule {
+    /// How often the rule counts another pod: never or once, or once for each of the terms that it holds.
+    fn matches(&self, cache: &SchedulerCache, other: &Profile) -> i64 {
+        match self {
+            Self::ExclusiveClaims { namespace, claims } => {
+                let shares_claim = claims.iter().any(|claim| other.claims.contains(claim));
+                i64::from(other.namespace == *namespace && shares_claim)
             }
+            Self::Spread { selected, .. } => selected.contains(other).into(),
+            Self::Affinity { terms, .. } => terms.iter().all(|term| cache.objects.selects(term, other)).into(),
+            Self::AntiAffinity(term) => cache.objects.selects(term, other).into(),
+            Self::AntiAffinityOfOthers(terms) => other.terms.iter().filter(|term| terms.contains(term)).count() as i64,
         }
-        for (key, terms) in repelling {
-            let (domains, pods) = (cache.table.domains(key), terms.iter().flat_map(|term| &cache.peers.by_term[term]));
-            let counts = domains.sums(pods.map(|(node, count)| (*node, count.all())));
-            checks.push(Check::new(Rule::Repelled(terms), domains, counts));
-        }
-        Self { volumes, checks }
     }
 
-    /// Whether every node passes.
-    pub(super) fn is_empty(&self) -> bool {
-        self.checks.is_empty() && self.volumes.allows_all()
-    }
-
-    /// Why the pod cannot go to a node, if the pods in `absent` were not there.
-    pub(super) fn obstacle(&self, cache: &SchedulerCache, node: NodeIndex, absent: &Absent) -> Option<Obstacle> {
-        if let Some(obstacle) = self.volumes.obstacle(cache.table.node(node)) {
-            return Some(obstacle);
-        }
-        let checks = || self.checks.iter().zip(absent.0.iter().copied().chain(std::iter::repeat(0)));
-        let count = |check: &Check, absent| check.domains.of(node).map(|domain| check.counts[domain] - absent);
-        let is_first =
-            || checks().all(|(check, absent)| !matches!(check.rule, Rule::Near { .. }) || check.total <= absent);
-        checks().find_map(|(check, absent)| match (&check.rule, count(check, absent)) {
-            (Rule::Claims(..), Some(1..)) => Some(Obstacle::ClaimInUse),
-            (Rule::Spread(..), None) => Some(Obstacle::SpreadLabel),
-            (Rule::Spread(_, count_max), Some(count)) if count > *count_max => Some(Obstacle::Spread),
-            (Rule::Near { .. }, None) => Some(Obstacle::Affinity),
-            (Rule::Near { may_be_first, .. }, Some(..1)) if !(*may_be_first && is_first()) => Some(Obstacle::Affinity),
-            (Rule::Apart(_), Some(1..)) => Some(Obstacle::AntiAffinity),
-            (Rule::Repelled(_), Some(1..)) => Some(Obstacle::Repelled),
-            _ => None,
-        })
-    }
-
-    /// Takes a pod of the node for absent if `sign` is 1, and for present again if it is -1.
-    pub(super) fn remove(&self, cache: &SchedulerCache, absent: &mut Absent, other: &Profile, count: Count, sign: i64) {
-        absent.0.resize(self.checks.len(), 0);
-        for (check, absent) in self.checks.iter().zip(&mut absent.0) {
-            *absent += sign * check.rule.weight(cache, other, count);
+    /// How many of these matching pods count, by their states.
+    fn counted(&self, count: Count) -> i64 {
+        match self {
+            Self::Spread { .. } => count.future(),
+            Self::Affinity { .. } => count.present(),
+            Self::ExclusiveClaims { .. } | Self::AntiAffinity(_) | Self::AntiAffinityOfOthers(_) => count.all(),
         }
     }
 }
-
-/// Some pods of one node, as what they add to each check.
-#[derive(Default)]
-pub(super) struct Absent(Vec<i64>);
 
 #[cfg(test)]
 mod tests;

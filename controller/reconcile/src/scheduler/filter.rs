@@ -1,4 +1,8 @@
 //! Filters nodes by taints, selectors and affinity, and describes why a pod does not fit.
+//!
+//! A node is ruled out by a [`Reason`] that lies in the node itself, or else by an obstacle that lies in the pod's
+//! volumes or in other pods. Each of them names the *kinds of changes* that can remove it, as a set of bits. An
+//! unschedulable pod waits for one of those, so that it is not tried again after every change.
 
 pub(super) use mechi_model::types::placement::{
     matches_node, matches_selector, matches_term, pinned_node, untolerated,
@@ -74,7 +78,7 @@ pub(super) enum Obstacle {
     Spread,
     Affinity,
     AntiAffinity,
-    Repelled,
+    AntiAffinityOfOthers,
 }
 
 impl Obstacle {
@@ -93,28 +97,44 @@ impl Obstacle {
             Self::Spread => "node(s) didn't match pod topology spread constraints",
             Self::Affinity => "node(s) didn't match pod affinity rules",
             Self::AntiAffinity => "node(s) didn't match pod anti-affinity rules",
-            Self::Repelled => "node(s) didn't satisfy existing pods anti-affinity rules",
+            Self::AntiAffinityOfOthers => "node(s) didn't satisfy existing pods anti-affinity rules",
         }
     }
 
     /// The kinds of changes that can remove it.
-    pub(super) fn bits(self) -> u8 {
+    fn helpful_changes(self) -> u8 {
         match self {
             Self::VolumeAffinity | Self::VolumeZone | Self::VolumeBinding | Self::VolumeLimit => NODE | STORAGE,
             Self::SpreadLabel => NODE,
             Self::Spread | Self::Affinity => NODE | ROOM | PEERS,
-            Self::ClaimInUse | Self::AntiAffinity | Self::Repelled => NODE | ROOM,
+            Self::ClaimInUse | Self::AntiAffinity | Self::AntiAffinityOfOthers => NODE | ROOM,
         }
     }
 
     /// Whether the preemption of pods can remove it.
     pub(super) fn is_preemptible(self) -> bool {
-        matches!(self, Self::ClaimInUse | Self::Spread | Self::AntiAffinity | Self::Repelled)
+        matches!(self, Self::ClaimInUse | Self::Spread | Self::AntiAffinity | Self::AntiAffinityOfOthers)
     }
 }
 
+/// The kinds of changes after which a pod that fits on none of the nodes should be tried again.
+pub(super) fn helpful_changes(
+    node_count: usize,
+    reasons: &BTreeMap<Reason, usize>,
+    obstacles: &BTreeMap<Obstacle, usize>,
+) -> u8 {
+    let mut changes = if node_count == 0 { NODE } else { 0 };
+    for reason in reasons.keys() {
+        changes |= reason.bit();
+    }
+    for obstacle in obstacles.keys() {
+        changes |= obstacle.helpful_changes();
+    }
+    changes
+}
+
 /// The effects of the taints that keep pods away.
-pub(super) const REPELLING: &[&str] = &["NoSchedule", "NoExecute"];
+pub(super) const HARD_EFFECTS: &[&str] = &["NoSchedule", "NoExecute"];
 
 /// The taint of a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
@@ -130,13 +150,16 @@ pub fn keeps_out(spec: &PodSpec, node: &Node) -> Option<Reason> {
     if node.spec.unschedulable && !tolerates(spec, &cordon()) {
         return Some(Reason::Unschedulable);
     }
-    if let Some(taint) = untolerated(spec, node, REPELLING).next() {
+    if let Some(taint) = untolerated(spec, node, HARD_EFFECTS).next() {
         return Some(Reason::Taint(taint.key.clone(), taint.value.clone()));
     }
     if node.metadata.is_terminating() {
         return Some(Reason::Unschedulable);
     }
-    (!matches_node(spec, node)).then_some(Reason::Affinity)
+    if !matches_node(spec, node) {
+        return Some(Reason::Affinity);
+    }
+    None
 }
 
 /// Kubernetes' message for an unschedulable pod, with the number of nodes for each reason.
@@ -153,18 +176,21 @@ pub(super) fn sentence_with(
     if nodes == 0 {
         return "no nodes available to schedule pods".to_owned();
     }
+
+    let reasons = reasons.iter().map(|(reason, count)| format!("{count} {reason}"));
     let obstacles = obstacles.iter().map(|(obstacle, count)| format!("{count} {}", obstacle.message()));
-    listed(nodes, reasons.iter().map(|(reason, count)| format!("{count} {reason}")).chain(obstacles).collect())
+    none_available(nodes, reasons.chain(obstacles).collect())
 }
 
-/// Kubernetes' addition to [`sentence`] if preemption would not help, with the number of nodes for each reason.
-pub(super) fn unhelpful(nodes: usize, lacks: &BTreeMap<String, usize>) -> String {
-    format!(" preemption: {}", listed(nodes, lacks.iter().map(|(what, count)| format!("{count} {what}")).collect()))
+/// Kubernetes' addition to [`sentence`] if preemption would not help, with the number of nodes for each cause.
+pub(super) fn preemption_sentence(nodes: usize, causes: &BTreeMap<String, usize>) -> String {
+    let causes = causes.iter().map(|(cause, count)| format!("{count} {cause}"));
+    format!(" preemption: {}", none_available(nodes, causes.collect()))
 }
 
-fn listed(nodes: usize, mut texts: Vec<String>) -> String {
-    texts.sort();
-    format!("0/{nodes} nodes are available: {}.", texts.join(", "))
+fn none_available(nodes: usize, mut causes: Vec<String>) -> String {
+    causes.sort();
+    format!("0/{nodes} nodes are available: {}.", causes.join(", "))
 }
 
 #[cfg(test)]
@@ -222,7 +248,7 @@ mod tests {
         let lacks =
             [("No preemption victims found for incoming pod".to_owned(), 2), ("Insufficient cpu".to_owned(), 1)];
         assert_eq!(
-            unhelpful(3, &lacks.into()),
+            preemption_sentence(3, &lacks.into()),
             " preemption: 0/3 nodes are available: 1 Insufficient cpu, 2 No preemption victims found for incoming pod."
         );
     }

@@ -1,133 +1,63 @@
-//! The scheduler's transactions in flight. A transaction is finished when the cache has reached its result. Until then
-//! the scheduler places no pod on its nodes.
+//! Follows the scheduler's transactions from their sending to their end.
+//!
+//! ```text
+//! sent ─▶ answered: committed, refused or failed ─▶ finished: the cache has reached the response's revision
+//!  ▲ │
+//!  └─┘ the outcome is unknown, so it is sent again
+//! ```
+//!
+//! Until a transaction is finished, its pods are assumed to be on their nodes, and stay out of the queues. Then the
+//! cache alone says what happened: a pod that it still shows as pending is queued again.
+//!
+//! A node's allocation version is unknown from the sending on, which keeps other pods off the node. A committed bind
+//! makes it known again at once. In every other case it is read from the cache when the transaction is finished.
 
-use super::batch::{Batch, append_bounded};
+use super::batch::{Batch, Purpose};
 use super::cache::SchedulerCache;
-use super::preemption::Preemption;
-use super::{Bind, COMPONENT, Scheduler, filter};
-use crate::controllers::{Event, Now};
+use super::pending_pod::PodId;
+use super::{Bind, Scheduler, filter};
+use crate::controllers::Now;
 use mechi_model::cache::ReflectorCache as _;
-use mechi_model::keys::{self, ALL_BINDS, ObjectKey, SPANNING_BINDS};
-use mechi_model::kv::{Error, Guard, Outcome, Revision, Txn};
-use std::collections::BTreeMap;
+use mechi_model::kv::{Error, Outcome, Revision, Txn};
 
-/// A transaction in flight: a batch of binds, or a preemption.
+/// A transaction that was sent, and is not finished.
 #[derive(Clone, Debug)]
-pub(super) struct InFlightBind {
-    pub(super) txn: Txn,
-    pub(super) pods: Vec<(ObjectKey, Revision)>,
-    /// Its nodes, with the allocation versions that it compares.
-    pub(super) nodes: BTreeMap<String, i64>,
-    /// As in [`Batch`].
-    pub(super) bound: usize,
-    pub(super) spans_nodes: bool,
-    explained: Vec<ObjectKey>,
-    /// For a preemption the number of victims; `None` for binds.
-    pub(super) victims: Option<usize>,
-    /// After the response: the revision that the cache must reach before the transaction is finished.
-    pub(super) until: Option<Revision>,
+pub(super) struct InFlight {
+    pub(super) batch: Batch,
+    pub(super) response: Option<Response>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Response {
     is_committed: bool,
-    /// Events to record once it is committed.
-    events: Vec<Event>,
+    /// The revision from which on the cache shows the result.
+    visible_at: Revision,
 }
 
 impl Scheduler {
-    /// Takes a node's allocation version from the cache, unless the cache may be older than the last write.
-    pub(super) fn refresh(&mut self, cache: &mut SchedulerCache, node: &str) {
-        let settled = self.settles.get(node).is_none_or(|until| *until <= cache.at());
-        if settled && !self.busy.contains_key(node) {
-            self.settles.remove(node);
-            let version = cache.version(node);
-            if let Some(index) = cache.table.index_of(node) {
-                cache.table.set_version(index, Some(version));
-            }
-        }
-    }
-
-    /// Finishes the transactions whose result the cache shows.
-    pub(super) fn settle(&mut self, cache: &mut SchedulerCache, now: Now) {
-        let at = cache.at();
-        let is_known = |in_flight: &InFlightBind| in_flight.until.is_some_and(|until| until <= at);
-        let known: Vec<u64> =
-            self.in_flight.iter().filter(|(_, in_flight)| is_known(in_flight)).map(|(id, _)| *id).collect();
-        for id in known {
-            let in_flight = self.in_flight.remove(&id).expect("it was just seen");
-            for (key, created) in &in_flight.pods {
-                // A pod that the cache shows as bound is counted there. Any other was not bound, and its reservation is
-                // released.
-                if cache.forget(key, *created) {
-                    self.queues.changed(filter::ROOM, now.ms);
-                }
-                let waits = cache.waiting(key).is_some_and(|item| item.created == *created);
-                if !waits || self.queues.get(key).is_none_or(|waiting| waiting.created != *created) {
-                    continue;
-                }
-                if in_flight.victims.is_some() && in_flight.is_committed {
-                    // The pod is nominated, and waits until its victims have stopped.
-                    self.queues.mark_unschedulable(key, filter::NODE | filter::ROOM, now.ms);
-                } else {
-                    self.queues.requeue(key);
-                }
-            }
-            if !in_flight.is_committed {
-                // These pods do not say yet why they wait.
-                in_flight.explained.iter().for_each(|key| self.queues.back_off(key, now.ms));
-            }
-            for node in in_flight.nodes.into_keys() {
-                let left = self.busy.get_mut(&node).expect("each transaction in flight counts each of its nodes");
-                *left -= 1;
-                if *left == 0 {
-                    self.busy.remove(&node);
-                }
-                self.refresh(cache, &node);
-            }
-        }
-        let due: Vec<String> =
-            self.settles.iter().filter(|(_, until)| **until <= at).map(|(node, _)| node.clone()).collect();
-        due.iter().for_each(|node| self.refresh(cache, node));
-    }
-
-    /// Registers a batch as in flight.
-    pub(super) fn send(&mut self, cache: &mut SchedulerCache, batch: Batch) -> Option<Bind> {
-        if batch.txn.is_empty() {
+    /// Registers a batch as in flight, and returns its transaction; `None` if it writes nothing.
+    pub(super) fn send(&mut self, cache: &mut SchedulerCache, mut batch: Batch) -> Option<Bind> {
+        if batch.is_empty() {
             return None;
         }
-        let mut txn = batch.txn.fenced(COMPONENT, batch.token);
-        if batch.victims.is_none() && !batch.nodes.is_empty() {
-            let key = if batch.spans_nodes { ALL_BINDS } else { SPANNING_BINDS };
-            txn = txn.guard(Guard::Version { key: key.into(), version: cache.binds_version(key) }).put(ALL_BINDS, "");
-            if batch.spans_nodes {
-                txn = txn.put(SPANNING_BINDS, "");
-            }
+        batch.seal(cache);
+
+        for (name, &version) in &batch.node_versions {
+            let node = cache.table.index_of(name).expect("the cache has not changed since the pod was placed");
+            assert_eq!(cache.table.version(node), Some(version), "the version of {name} is never predicted");
+            cache.table.set_version(node, None);
+            *self.in_flight_by_node.entry(name.clone()).or_default() += 1;
         }
-        let stamp = serde_json::json!({"component": COMPONENT, "token": batch.token, "at": cache.at()}).to_string();
-        for node in batch.nodes.keys() {
-            txn = txn.put(keys::alloc(node), stamp.clone());
-            let index = cache.table.index_of(node).expect("the cache did not change since the pod was placed");
-            cache.table.set_version(index, None);
-            *self.busy.entry(node.clone()).or_default() += 1;
-        }
+
         let id = self.next_id;
         self.next_id += 1;
-        let Batch { pods, nodes, bound, spans_nodes, explained, victims, events, .. } = batch;
-        let in_flight = InFlightBind {
-            txn: txn.clone(),
-            pods,
-            nodes,
-            bound,
-            spans_nodes,
-            explained,
-            victims,
-            until: None,
-            is_committed: false,
-            events,
-        };
-        self.in_flight.insert(id, in_flight);
+        let txn = batch.txn.clone();
+        self.in_flight.insert(id, InFlight { batch, response: None });
         Some((id, txn))
     }
 
-    /// Takes the response to a transaction. Returns the transaction if its outcome is unknown: it must be written
-    /// again. After any other error the caller waits before it plans again.
+    /// Takes the response to a transaction. If its outcome is unknown, it returns the transaction, which the caller
+    /// must write again. After any other error, the caller waits before it plans again.
     pub fn answered(
         &mut self,
         cache: &mut SchedulerCache,
@@ -135,66 +65,165 @@ impl Scheduler {
         answer: Result<Outcome, Error>,
         now: Now,
     ) -> Option<Txn> {
-        let in_flight = self.in_flight.get_mut(&id)?;
-        let until = match answer {
+        let mut in_flight = self.in_flight.remove(&id)?;
+
+        let response = match answer {
             Err(Error::Unknown(_)) => {
+                // A repetition is safe: if the first one was committed, its own writes make the guards fail.
                 self.counters.failed += 1;
-                return Some(in_flight.txn.clone());
+                let txn = in_flight.batch.txn.clone();
+                self.in_flight.insert(id, in_flight);
+                return Some(txn);
             }
             Ok(Outcome::Committed(revision)) => {
-                self.counters.committed += 1;
-                in_flight.is_committed = true;
-                append_bounded(&mut self.events, std::mem::take(&mut in_flight.events));
-                if let Some(victims) = in_flight.victims {
-                    // The cache must first have the victims and the nomination.
-                    self.counters.preempting += 1;
-                    self.counters.preempted += victims as u64;
-                } else {
-                    self.counters.bound += in_flight.bound as u64;
-                    // The transaction found the compared version and incremented it, so the new version is known.
-                    for (node, version) in &in_flight.nodes {
-                        if let Some(index) = cache.table.index_of(node) {
-                            cache.table.set_version(index, Some(version + 1));
-                        }
-                    }
-                }
-                revision
+                self.committed(cache, &mut in_flight.batch);
+                Response { is_committed: true, visible_at: revision }
             }
             Ok(Outcome::Refused { revision, .. }) => {
                 self.counters.refused += 1;
-                revision
+                Response { is_committed: false, visible_at: revision }
             }
             Err(_) => {
                 self.counters.failed += 1;
-                cache.at()
+                Response { is_committed: false, visible_at: cache.at() }
             }
         };
-        in_flight.until = Some(until);
-        for node in in_flight.nodes.keys().cloned() {
-            let settles = self.settles.entry(node).or_default();
-            *settles = (*settles).max(until);
+
+        for node in in_flight.batch.node_versions.keys() {
+            let valid_from = self.version_valid_from.entry(node.clone()).or_default();
+            *valid_from = response.visible_at.max(*valid_from);
         }
+        in_flight.response = Some(response);
+        self.in_flight.insert(id, in_flight);
+
+        // The cache may have the result already.
         self.cache_changed(cache, &[], now);
         None
     }
 
-    /// Forgets the transactions in flight, when the leadership is lost or won.
-    pub fn reset(&mut self, cache: &mut SchedulerCache) {
-        if let Some(Preemption { key, created, .. }) = self.preemption.take()
-            && self.queues.get(&key).is_some_and(|waiting| waiting.created == created)
-        {
-            self.queues.requeue(&key);
+    fn committed(&mut self, cache: &mut SchedulerCache, batch: &mut Batch) {
+        self.counters.committed += 1;
+        for event in batch.events.drain(..) {
+            self.record(event);
         }
+
+        match batch.purpose {
+            Purpose::Binds => {
+                self.counters.bound += batch.bound_count as u64;
+                // The transaction has found the compared version and incremented it, so the new one is known.
+                for (name, version) in &batch.node_versions {
+                    if let Some(node) = cache.table.index_of(name) {
+                        cache.table.set_version(node, Some(version + 1));
+                    }
+                }
+            }
+            // The node stays closed until the cache shows the victims and the nomination.
+            Purpose::Preemption { victim_count } => {
+                self.counters.preempting += 1;
+                self.counters.preempted += victim_count as u64;
+            }
+        }
+    }
+
+    /// Finishes the transactions whose results the cache shows.
+    pub(super) fn finish_visible(&mut self, cache: &mut SchedulerCache, now: Now) {
+        let revision = cache.at();
+
+        let ids: Vec<u64> = self.in_flight.keys().copied().collect();
+        for id in ids {
+            if let Some(response) = self.in_flight[&id].response
+                && response.visible_at <= revision
+            {
+                let in_flight = self.in_flight.remove(&id).expect("it was just seen");
+                self.finish(cache, &in_flight.batch, response.is_committed, now);
+            }
+        }
+
+        let caught_up = self.version_valid_from.iter().filter(|(_, valid_from)| **valid_from <= revision);
+        let nodes: Vec<String> = caught_up.map(|(node, _)| node.clone()).collect();
+        for node in nodes {
+            self.refresh_version(cache, &node);
+        }
+    }
+
+    fn finish(&mut self, cache: &mut SchedulerCache, batch: &Batch, is_committed: bool, now: Now) {
+        let has_preempted = is_committed && batch.purpose != Purpose::Binds;
+        for pod in &batch.pods {
+            // A pod that the cache shows as bound is not assumed any more. So this one was not bound.
+            if cache.forget(pod) {
+                self.queues.changed(filter::ROOM, now.ms);
+            }
+
+            let is_pending = cache.waiting(&pod.key).is_some_and(|stored| stored.created == pod.created);
+            if !is_pending || !self.is_queued(pod) {
+                continue;
+            }
+            if has_preempted {
+                // The pod is nominated, and waits until its victims have stopped.
+                self.queues.mark_unschedulable(&pod.key, filter::NODE | filter::ROOM, now.ms);
+            } else {
+                self.queues.requeue(&pod.key);
+            }
+        }
+
+        // The conditions of these pods were not written, so they get another attempt soon.
+        if !is_committed {
+            for key in &batch.unschedulable {
+                self.queues.back_off(key, now.ms);
+            }
+        }
+
+        for node in batch.node_versions.keys() {
+            let count = self.in_flight_by_node.get_mut(node).expect("each transaction counts each of its nodes");
+            *count -= 1;
+            if *count == 0 {
+                self.in_flight_by_node.remove(node);
+            }
+            self.refresh_version(cache, node);
+        }
+    }
+
+    /// Takes a node's allocation version from the cache, unless the cache may lack a write of this scheduler.
+    pub(super) fn refresh_version(&mut self, cache: &mut SchedulerCache, name: &str) {
+        let is_cache_behind = self.version_valid_from.get(name).is_some_and(|valid_from| cache.at() < *valid_from);
+        if is_cache_behind || self.in_flight_by_node.contains_key(name) {
+            return;
+        }
+
+        self.version_valid_from.remove(name);
+        if let Some(node) = cache.table.index_of(name) {
+            let version = cache.version(name);
+            cache.table.set_version(node, Some(version));
+        }
+    }
+
+    /// Forgets the transactions in flight, when the leadership is lost or won. Their pods are queued again.
+    pub fn reset(&mut self, cache: &mut SchedulerCache) {
+        if let Some(preemption) = self.preemption.take()
+            && self.is_queued(&preemption.pod)
+        {
+            self.queues.requeue(&preemption.pod.key);
+        }
+
         for in_flight in std::mem::take(&mut self.in_flight).into_values() {
-            for (key, created) in &in_flight.pods {
-                cache.forget(key, *created);
-                if self.queues.get(key).is_some_and(|waiting| waiting.created == *created) {
-                    self.queues.requeue(key);
+            for pod in &in_flight.batch.pods {
+                cache.forget(pod);
+                if self.is_queued(pod) {
+                    self.queues.requeue(&pod.key);
                 }
             }
         }
-        let nodes: Vec<String> =
-            std::mem::take(&mut self.busy).into_keys().chain(std::mem::take(&mut self.settles).into_keys()).collect();
-        nodes.iter().for_each(|node| self.refresh(cache, node));
+
+        // A version from the cache may be old, which costs only a refusal.
+        let busy_nodes = std::mem::take(&mut self.in_flight_by_node).into_keys();
+        let lagging_nodes = std::mem::take(&mut self.version_valid_from).into_keys();
+        for node in busy_nodes.chain(lagging_nodes) {
+            self.refresh_version(cache, &node);
+        }
+    }
+
+    /// Whether the queues know this pod, and not another one of its name.
+    fn is_queued(&self, pod: &PodId) -> bool {
+        self.queues.get(&pod.key).is_some_and(|waiting| waiting.created == pod.created)
     }
 }

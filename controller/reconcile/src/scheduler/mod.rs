@@ -1,40 +1,54 @@
-//! The scheduler: binds pending pods to nodes.
+//! The scheduler: chooses a node for each pending pod, and binds the pod to it.
 //!
-//! In reading order: `amounts` (resources), `profile` (what is kept of a pod), `filter` (which nodes are feasible),
-//! `table` (the nodes, and the best one), `cache` (the scheduler's cache), `queues` (pending pods), the constraints of
-//! a pod (`unsupported`, `volumes`, `spread`, `constraints`, `preferences`), `victims` (selects victims), `preemption`
-//! (the transaction of a preemption), `batch` (the transaction of many binds), `attempt` (places one pod), `in_flight`
-//! (responses), and here the scheduler.
+//! It **watches** pods, nodes, namespaces, and the objects of storage. It **writes** the node and the condition
+//! `PodScheduled` of pending pods, and deletes the victims of a preemption. Each pod goes through these stages:
 //!
-//! Each bind compares and rewrites the node's allocation key, so a bind that does not know of another one is refused.
-//! The scheduler never predicts the key's next version: while a transaction to a node is in flight, it places no
-//! other pod there. A prediction would not be safe: if the first of two binds is lost, and another writer changes the
+//! ```text
+//! queue ─▶ filter the nodes ─▶ score them ─▶ add the bind to a batch ─▶ response ─▶ the cache shows the bind
+//!               │ none is left
+//!               └─▶ preempt pods of lower priority, or say in the pod's status why it waits
+//! ```
+//!
+//! The scheduler does no I/O: its caller writes the transactions, and passes the responses back.
+//!
+//! # Stale caches and crashes
+//!
+//! A node must never get more pods than fit, even from a former leader or a stale cache. So each node has an
+//! *allocation key*, whose version every bind compares and increments. The store refuses a bind that does not know of
+//! an earlier one. Everything that the scheduler holds in memory is rebuilt from the store after a crash.
+//!
+//! The scheduler never predicts the key's next version: while a transaction to a node is in flight, it places no other
+//! pod there. A prediction would not be safe. If the first of two binds is lost, and another writer changes the
 //! allocation key, the second bind finds the predicted version without knowing of the change.
 //!
 //! A hard constraint that spans nodes, such as an anti-affinity in a zone, depends on the binds to all nodes. Two keys
 //! order these like a readers-writer lock. A transaction with such a pod compares the key that all binds rewrite, so it
 //! knows every earlier bind. Any other transaction compares the key that only the former rewrite, so it knows every
 //! anti-affinity. To avoid refusals, a transaction with such a pod is the only one in flight.
-//!
-//! The scheduler does no I/O: its owner writes the transactions under the leader's fence, and passes the responses
-//! back.
 
+// What the scheduler knows.
 pub mod amounts;
 pub(crate) mod profile;
-pub mod filter;
 pub mod table;
 pub mod cache;
 pub mod queues;
+
+// Where a pod may run, and where it should.
+pub mod filter;
 mod unsupported;
 mod volumes;
 mod spread;
 mod constraints;
 mod preferences;
 mod victims;
+
+// From the decision to the store.
+mod pending_pod;
+mod attempt;
 mod preemption;
 mod batch;
-mod attempt;
 mod in_flight;
+
 #[cfg(test)]
 mod fixture;
 #[cfg(test)]
@@ -49,22 +63,47 @@ pub mod view {
 }
 
 use crate::controllers::{Event, Now};
-use attempt::Attempt;
-use batch::{Batch, append_bounded, failed, uid_of, unschedulable, write_condition};
+use batch::{Batch, Purpose};
 use cache::{CacheEvent, SchedulerCache};
-use in_flight::InFlightBind;
+use in_flight::InFlight;
 use mechi_model::cache::ReflectorCache as _;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{KeyValue, Revision, Txn};
-use mechi_model::limits::{BINDS_MAX, IN_FLIGHT_MAX};
-use mechi_model::types::fields;
-use mechi_model::types::pod::Pod;
+use mechi_model::limits::{BINDS_MAX, IN_FLIGHT_MAX, PENDING_EVENTS_MAX};
+use pending_pod::{Nomination, PendingPod, PodId, unschedulable};
 use preemption::{Abandoned, Preemption};
 use queues::Queues;
 use std::collections::BTreeMap;
 
 /// The name of the election.
 pub const COMPONENT: &str = "scheduler";
+
+/// A transaction and its id, under which the scheduler receives the response.
+pub type Bind = (u64, Txn);
+
+/// Binds pending pods to nodes.
+///
+/// The caller drives it in a loop:
+///
+/// 1. It passes each update of the cache to [`Scheduler::cache_changed`].
+/// 2. It calls [`Scheduler::plan`] until that returns `None`, and writes each transaction.
+/// 3. If [`Scheduler::victims`] names pods, it reads them from the store, and passes them to [`Scheduler::preempt`].
+/// 4. It passes each response to [`Scheduler::answered`].
+#[derive(Clone, Debug, Default)]
+pub struct Scheduler {
+    queues: Queues,
+    /// The unfinished transactions, by id.
+    in_flight: BTreeMap<u64, InFlight>,
+    next_id: u64,
+    /// The number of unfinished transactions of each node that has any.
+    in_flight_by_node: BTreeMap<String, usize>,
+    /// For each node, the revision that the cache must reach before its allocation version can be trusted again.
+    version_valid_from: BTreeMap<String, Revision>,
+    /// A preemption whose victims are being read. There is one at a time, and no pod is placed meanwhile.
+    preemption: Option<Preemption>,
+    counters: Counters,
+    events: Vec<Event>,
+}
 
 /// A scheduler's counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -85,27 +124,8 @@ pub struct Counters {
     pub failed: u64,
 }
 
-/// Binds pending pods to nodes.
-#[derive(Clone, Debug, Default)]
-pub struct Scheduler {
-    queues: Queues,
-    in_flight: BTreeMap<u64, InFlightBind>,
-    next_id: u64,
-    /// The number of unfinished transactions of each node.
-    busy: BTreeMap<String, usize>,
-    /// The revision that the cache must reach before its allocation version of a node is valid again.
-    settles: BTreeMap<String, Revision>,
-    /// A preemption whose victims are being read. There is one at a time, and no pod is placed meanwhile.
-    preemption: Option<Preemption>,
-    counters: Counters,
-    events: Vec<Event>,
-}
-
-/// A transaction and its id, under which the scheduler receives the response.
-pub type Bind = (u64, Txn);
-
 impl Scheduler {
-    /// Takes the events of the cache.
+    /// Updates the queues with the events of the cache, and finishes the transactions whose results it now shows.
     pub fn cache_changed(&mut self, cache: &mut SchedulerCache, events: &[CacheEvent], now: Now) {
         for event in events {
             match event {
@@ -113,63 +133,66 @@ impl Scheduler {
                 CacheEvent::Waited(key) => self.queues.remove(key),
                 CacheEvent::Node => self.queues.changed(filter::NODE, now.ms),
                 CacheEvent::Room => self.queues.changed(filter::ROOM, now.ms),
-                CacheEvent::Placements(node) => self.refresh(cache, node),
+                CacheEvent::Placements(node) => self.refresh_version(cache, node),
             }
         }
-        match cache.take_other_changes() {
-            0 => {}
-            changes => self.queues.changed(changes, now.ms),
+
+        let other_changes = cache.take_other_changes();
+        if other_changes != 0 {
+            self.queues.changed(other_changes, now.ms);
         }
-        self.settle(cache, now);
+
+        self.finish_visible(cache, now);
     }
 
-    /// Places pending pods. Returns the next transaction; `None` if [`IN_FLIGHT_MAX`] are in flight, no pod can be
-    /// placed, or the victims of a preemption must be read first.
+    /// Places pending pods, and returns the transaction that binds them. `token` is the leader's fencing token.
     ///
-    /// - Shape: `token` is the leader's fencing token, which also goes into the nodes' allocation keys.
+    /// Returns `None` if no pod can be placed, if [`IN_FLIGHT_MAX`] transactions await their responses, or if the
+    /// victims of a preemption must be read first.
     pub fn plan(&mut self, cache: &mut SchedulerCache, token: Revision, now: Now) -> Option<Bind> {
         self.queues.activate_due(now.ms);
-        if self.preemption.is_some()
-            || self.in_flight.values().any(|in_flight| in_flight.spans_nodes)
-            || self.in_flight.values().filter(|in_flight| in_flight.until.is_none()).count() >= IN_FLIGHT_MAX
-        {
+        if !self.may_begin_batch() {
             return None;
         }
+
         let mut batch = Batch::new(token);
         while batch.pods.len() < BINDS_MAX {
             let Some((key, waiting)) = self.queues.take() else { break };
-            let Some(item) = cache.waiting(&key).filter(|item| item.created == waiting.created).cloned() else {
-                self.queues.remove(&key);
+            let id = PodId { key, created: waiting.created };
+            let Some(pending) = PendingPod::read(cache, &id) else {
+                self.queues.remove(&id.key);
                 continue;
             };
-            let Ok(pod) = fields::read::<Pod>(&item.value) else {
-                self.queues.remove(&key);
-                continue;
-            };
+
             // A pod may use the room that is reserved for itself and for nominated pods of lower priority.
-            let released = cache.release_nominated(&key, waiting.priority);
-            let next = self.attempt(cache, &mut batch, Attempt { key, item, pod, now });
+            let released = cache.release_nominated(&id.key, waiting.priority);
+            let flow = self.attempt(cache, &mut batch, &pending, now);
             cache.restore_nominated(&released);
-            if next.is_break() {
+            if flow.is_break() {
                 break;
             }
         }
         self.send(cache, batch)
     }
 
-    /// The victims that the caller has to read from the store for [`Scheduler::preempt`]. Until then no pod is
-    /// placed.
-    ///
-    /// - Shape: at most [`mechi_model::limits::VICTIMS_MAX`]; empty if terminating pods already make enough room.
-    pub fn victims(&self) -> Option<Vec<ObjectKey>> {
-        let preemption = self.preemption.as_ref()?;
-        Some(preemption.victims.iter().map(|(key, _)| key.clone()).collect())
+    fn may_begin_batch(&self) -> bool {
+        let is_locked = self.in_flight.values().any(|in_flight| in_flight.batch.spans_nodes);
+        let unanswered = self.in_flight.values().filter(|in_flight| in_flight.response.is_none()).count();
+        self.preemption.is_none() && !is_locked && unanswered < IN_FLIGHT_MAX
     }
 
-    /// Returns the transaction that preempts the victims; `None` if anything changed since they were selected.
+    /// The victims that the caller has to read from the store for [`Scheduler::preempt`]. Until then no pod is placed.
     ///
-    /// - Shape: `read` has the current state of [`Scheduler::victims`], in any order and without those that do not
-    ///   exist; it is empty if the store did not answer. `token` as in [`Scheduler::plan`].
+    /// There are at most [`mechi_model::limits::VICTIMS_MAX`], and none if terminating pods already make enough room.
+    pub fn victims(&self) -> Option<Vec<ObjectKey>> {
+        let preemption = self.preemption.as_ref()?;
+        Some(preemption.victims.iter().map(|victim| victim.key.clone()).collect())
+    }
+
+    /// Returns the transaction that preempts the victims; `None` if anything has changed since they were selected.
+    ///
+    /// `read` has the current state of those [`Scheduler::victims`] that exist, in any order. It is empty if the store
+    /// did not answer. `token` is the leader's fencing token.
     pub fn preempt(
         &mut self,
         cache: &mut SchedulerCache,
@@ -178,36 +201,43 @@ impl Scheduler {
         now: Now,
     ) -> Option<Bind> {
         let preemption = self.preemption.take()?;
-        let Preemption { key, created, .. } = &preemption;
-        let item = cache.waiting(key).filter(|item| item.created == *created).cloned()?;
-        let index = cache.table.index_of(&preemption.node);
-        let is_same = index.is_some_and(|index| cache.table.version(index) == Some(preemption.version));
-        let done = if is_same { preemption.txn(cache.cluster_id(), &item, read, now) } else { Err(Abandoned::Stale) };
+        let pending = PendingPod::read(cache, &preemption.pod)?;
+
+        let node_version = cache.table.index_of(&preemption.node).and_then(|node| cache.table.version(node));
+        let result = if node_version == Some(preemption.version) {
+            preemption.txn(cache.cluster_id(), &pending.stored, read, now)
+        } else {
+            Err(Abandoned::Stale)
+        };
+
         let mut batch = Batch::new(token);
-        match done {
-            Err(Abandoned::Stale) => {
-                // The cache does not have the change yet.
-                self.queues.mark_unschedulable(key, 0, now.ms);
-                return None;
+        match result {
+            Ok((txn, victim_events)) => {
+                batch.purpose = Purpose::Preemption { victim_count: preemption.victims.len() };
+                batch.txn = txn;
+                batch.pods.push(preemption.pod);
+                batch.node_versions.insert(preemption.node, preemption.version);
+                batch.events.push(pending.failure_event(&preemption.condition));
+                batch.events.extend(victim_events);
             }
+            // The backoff gives the cache time to catch up.
+            Err(Abandoned::Stale) => self.queues.mark_unschedulable(&pending.key, 0, now.ms),
             Err(Abandoned::TooLarge) => {
-                self.queues.mark_unschedulable(key, filter::NODE | filter::ROOM, now.ms);
                 let message = format!("{} preemption: no transaction is large enough.", preemption.condition.message);
                 let condition = unschedulable(message);
-                let pod = fields::read::<Pod>(&item.value).ok()?;
-                append_bounded(&mut self.events, vec![failed(key, uid_of(&pod, &item), item.modified, &condition)]);
-                batch.txn = write_condition(key, &item, pod, false, condition, now)?;
-            }
-            Ok((txn, events)) => {
-                batch.txn = txn;
-                batch.pods.push((key.clone(), *created));
-                batch.nodes.insert(preemption.node.clone(), preemption.version);
-                batch.victims = Some(preemption.victims.len());
-                batch.events.push(failed(key, fields::uid_of(&item), item.modified, &preemption.condition));
-                batch.events.extend(events);
+                self.queues.mark_unschedulable(&pending.key, filter::NODE | filter::ROOM, now.ms);
+                self.record(pending.failure_event(&condition));
+                batch.txn = pending.write_condition(condition, Nomination::Remove, now)?;
             }
         }
         self.send(cache, batch)
+    }
+
+    /// Keeps an event until the caller takes it. At the bound, new events are dropped.
+    fn record(&mut self, event: Event) {
+        if self.events.len() < PENDING_EVENTS_MAX {
+            self.events.push(event);
+        }
     }
 
     /// Takes the events since the last call.
@@ -215,17 +245,17 @@ impl Scheduler {
         std::mem::take(&mut self.events)
     }
 
-    /// The pods with a transaction in flight, and the one whose victims are being read.
+    /// The pods with a transaction in flight, and the one whose victims are being read, each with its creation.
     pub fn in_flight(&self) -> impl Iterator<Item = (&ObjectKey, Revision)> {
-        let flies =
-            self.in_flight.values().flat_map(|in_flight| in_flight.pods.iter().map(|(key, created)| (key, *created)));
-        flies.chain(self.preemption.iter().map(|preemption| (&preemption.key, preemption.created)))
+        let sent = self.in_flight.values().flat_map(|in_flight| &in_flight.batch.pods);
+        let preempting = self.preemption.iter().map(|preemption| &preemption.pod);
+        sent.chain(preempting).map(|pod| (&pod.key, pod.created))
     }
 
     /// The pods that a transaction in flight binds.
     pub fn binds(&self, id: u64) -> impl Iterator<Item = &ObjectKey> {
-        let in_flight = self.in_flight.get(&id).into_iter();
-        in_flight.flat_map(|in_flight| in_flight.pods[..in_flight.bound].iter().map(|(key, _)| key))
+        let pods = self.in_flight.get(&id).map_or(&[][..], |in_flight| in_flight.batch.bound_pods());
+        pods.iter().map(|pod| &pod.key)
     }
 
     /// The counters.

@@ -1,16 +1,16 @@
-//! The transaction of a preemption: all of it is applied, or nothing.
+//! The transaction of a preemption, which nominates a pod for a node and deletes the victims there.
 //!
-//! The scheduler's cache has too little of bound pods to write them. So the scheduler first names the victims, and
-//! receives their stored state. One transaction then nominates the pod for the node and deletes the victims. It
-//! compares the version of the pod, of each victim, and of the node's allocation key, which it rewrites like a bind.
+//! The scheduler's cache has too little of bound pods to write them. So the scheduler first names the victims, and its
+//! caller reads them from the store. The transaction compares the versions of the pod, of each victim, and of the
+//! node's allocation key, which it rewrites like a bind. So no victim is deleted for a pod that is not nominated, or on
+//! a node that has changed.
 
-use super::batch::nominate;
-use super::victims::Victim;
+use super::pending_pod::{PendingPod, PodId};
 use crate::controllers::node::delete_with_reason;
 use crate::controllers::{Event, InvolvedObject, Now};
 use mechi_model::api::defaults::SCHEDULER;
-use mechi_model::keys::{self, ObjectKey};
-use mechi_model::kv::{Guard, KeyValue, Revision, Txn};
+use mechi_model::keys;
+use mechi_model::kv::{Guard, KeyValue, Txn};
 use mechi_model::types::meta::Condition;
 use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::Stored;
@@ -21,15 +21,14 @@ pub const BY_SCHEDULER: &str = "PreemptionByScheduler";
 /// A preemption whose victims are being read.
 #[derive(Clone, Debug)]
 pub(super) struct Preemption {
-    pub(super) key: ObjectKey,
-    pub(super) created: Revision,
+    /// The pod that needs the room.
+    pub(super) pod: PodId,
     pub(super) priority: i32,
-    /// The node.
     pub(super) node: String,
     /// The node's allocation version when the victims were selected.
     pub(super) version: i64,
-    /// The victims; none if terminating pods already make enough room.
-    pub(super) victims: Vec<Victim>,
+    /// There are none if terminating pods already make enough room.
+    pub(super) victims: Vec<PodId>,
     /// The pod's condition while it waits.
     pub(super) condition: Condition,
 }
@@ -37,56 +36,63 @@ pub(super) struct Preemption {
 /// Why a preemption is abandoned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Abandoned {
-    /// The pod or a victim changed, or was not read.
+    /// The pod, the node or a victim has changed, or a victim was not read.
     Stale,
     /// The transaction would exceed etcd's limits.
     TooLarge,
 }
 
 impl Preemption {
-    /// Builds the transaction, and the events to record once it is committed.
+    /// Builds the transaction, and the victims' events. The caller adds the fence and the write of the allocation key.
     ///
-    /// - Shape: `waiting` is the pod, and `read` has the victims that exist, in any order. The caller adds the fence
-    ///   and the write of the allocation key.
+    /// `stored_pod` is the pod that needs the room, and `read` has the victims that exist, in any order.
     pub(super) fn txn(
         &self,
         cluster_id: u64,
-        waiting: &KeyValue,
+        stored_pod: &KeyValue,
         read: &[KeyValue],
         now: Now,
     ) -> Result<(Txn, Vec<Event>), Abandoned> {
-        let pod: Stored<Pod> = Stored::read(cluster_id, waiting).map_err(|_| Abandoned::Stale)?;
-        let placements = Guard::Version { key: keys::alloc(&self.node).into(), version: self.version };
-        let mut txn =
-            nominate(&self.key, waiting, pod.to_object(), &self.node, self.condition.clone(), now).guard(placements);
-        let named = &pod.spec.scheduler_name;
-        let why = format!(
-            "{}: preempting to accommodate a higher priority pod",
-            if named.is_empty() { SCHEDULER } else { named.as_str() }
-        );
+        let pod = Stored::<Pod>::read(cluster_id, stored_pod).map_err(|_| Abandoned::Stale)?;
+        let pending = PendingPod { key: self.pod.key.clone(), stored: stored_pod.clone(), pod: pod.to_object() };
+        let node_unchanged = Guard::Version { key: keys::alloc(&self.node).into(), version: self.version };
+        let mut txn = pending.nominate(&self.node, self.condition.clone(), now).guard(node_unchanged);
+
+        let scheduler_name = if pod.spec.scheduler_name.is_empty() { SCHEDULER } else { &pod.spec.scheduler_name };
+        let message = format!("{scheduler_name}: preempting to accommodate a higher priority pod");
         let mut events = Vec::new();
-        for (key, created) in &self.victims {
-            let victim = self.victim(cluster_id, key, *created, read).ok_or(Abandoned::Stale)?;
-            let deletion = delete_with_reason(&victim, None, BY_SCHEDULER, &why, now.time).ok_or(Abandoned::Stale)?;
+        for id in &self.victims {
+            let victim = self.confirm_victim(cluster_id, id, read).ok_or(Abandoned::Stale)?;
+            let deletion =
+                delete_with_reason(&victim, None, BY_SCHEDULER, &message, now.time).ok_or(Abandoned::Stale)?;
             if !txn.fits_with(&deletion) {
                 return Err(Abandoned::TooLarge);
             }
+
             txn = txn.and(deletion);
-            let (uid, resource_version) = (victim.metadata.uid.clone(), victim.metadata.resource_version.clone());
-            let about = Some(InvolvedObject { key: key.clone(), uid, resource_version });
-            let message = format!("Preempted by pod {} on node {}", pod.metadata.uid, self.node);
-            events.push(Event { about, is_warning: false, reason: "Preempted", message });
+            events.push(self.victim_event(id, &victim, &pod));
         }
         Ok((txn, events))
     }
 
-    /// A victim; `None` if it changed so that it would not be selected any more.
-    fn victim(&self, cluster_id: u64, key: &ObjectKey, created: Revision, read: &[KeyValue]) -> Option<Stored<Pod>> {
-        let name = key.to_string();
-        let item = read.iter().find(|item| item.key == name.as_bytes() && item.created == created)?;
-        let victim: Stored<Pod> = Stored::read(cluster_id, item).ok()?;
-        let is_less = victim.spec.priority.unwrap_or(0) < self.priority;
-        (victim.spec.node_name == self.node && victim.is_active() && is_less).then_some(victim)
+    /// A victim as it was read; `None` if it is gone, or has changed so that it would not be selected any more.
+    fn confirm_victim(&self, cluster_id: u64, id: &PodId, read: &[KeyValue]) -> Option<Stored<Pod>> {
+        let key = id.key.to_string();
+        let stored = read.iter().find(|stored| stored.key == key.as_bytes() && stored.created == id.created)?;
+        let victim = Stored::<Pod>::read(cluster_id, stored).ok()?;
+
+        let has_lower_priority = victim.spec.priority.unwrap_or(0) < self.priority;
+        let is_in_the_way = victim.spec.node_name == self.node && victim.is_active();
+        (has_lower_priority && is_in_the_way).then_some(victim)
+    }
+
+    fn victim_event(&self, id: &PodId, victim: &Pod, preemptor: &Pod) -> Event {
+        let message = format!("Preempted by pod {} on node {}", preemptor.metadata.uid, self.node);
+        Event::normal("Preempted", message).involving(InvolvedObject {
+            key: id.key.clone(),
+            uid: victim.metadata.uid.clone(),
+            resource_version: victim.metadata.resource_version.clone(),
+        })
     }
 }
 

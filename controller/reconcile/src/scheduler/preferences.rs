@@ -1,11 +1,12 @@
 //! Scores the feasible nodes by a pod's soft constraints, and by where the other replicas of its owner are.
 //!
-//! Each preference gives the worst node 0 points and the best one its full weight. The weights are those of Kubernetes'
-//! plugins, beside 200 points for a node's free resources.
+//! Each preference computes a raw score for each node, where more is better. The worst node then gets 0 points, and the
+//! best one the preference's full weight. The weights are those of Kubernetes' plugins, beside 200 points for a node's
+//! free resources.
 
-use super::cache::{ByNode, Count, SchedulerCache};
+use super::cache::{ByNode, SchedulerCache};
 use super::profile::{Effect, Profile};
-use super::spread;
+use super::spread::{self, Strictness};
 use super::table::NodeIndex;
 use mechi_model::types::pod::Pod;
 use std::collections::BTreeMap;
@@ -25,83 +26,122 @@ pub(super) fn points(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, n
     if nodes.len() < 2 {
         return points;
     }
+
     let suitability = cache.table.suitability(&pod.spec);
-    for (all, sign, full) in
-        [(&suitability.preferred, 1, NODE_AFFINITY_POINTS), (&suitability.disliked, -1, TAINTS_POINTS)]
-    {
-        if !all.is_empty() {
-            add(&mut points, nodes.iter().map(|node| sign * all[node.0 as usize]).collect(), full);
-        }
+    if let Some(weights) = &suitability.preferred_weights {
+        let scores: Vec<i64> = nodes.iter().map(|node| weights[node.position()]).collect();
+        add_scaled(&mut points, &scores, NODE_AFFINITY_POINTS);
     }
-    add(&mut points, by_pod_affinity(cache, profile, nodes), POD_AFFINITY_POINTS);
-    let spread = by_spread(cache, pod, profile, nodes).or_else(|| by_replicas(cache, profile, nodes));
-    add(&mut points, spread.unwrap_or_default(), SPREAD_POINTS);
+    if let Some(taints) = &suitability.soft_taints {
+        let scores: Vec<i64> = nodes.iter().map(|node| -taints[node.position()]).collect();
+        add_scaled(&mut points, &scores, TAINTS_POINTS);
+    }
+    if let Some(scores) = score_pod_affinity(cache, profile, nodes) {
+        add_scaled(&mut points, &scores, POD_AFFINITY_POINTS);
+    }
+    // A pod's own constraints replace the default of spreading replicas.
+    if let Some(scores) = score_spread(cache, pod, profile, nodes).or_else(|| score_replicas(cache, profile, nodes)) {
+        add_scaled(&mut points, &scores, SPREAD_POINTS);
+    }
     points
 }
 
-/// Scales scores to the range from 0 to `full`, and adds them.
-fn add(points: &mut Vec<i64>, scores: Vec<i64>, full: i64) {
-    let (Some(&least), Some(&most)) = (scores.iter().min(), scores.iter().max()) else { return };
-    if least < most {
-        points.resize(scores.len(), 0);
-        points.iter_mut().zip(scores).for_each(|(points, score)| *points += (score - least) * full / (most - least));
+/// Scales scores to the range from 0 to `full_points`, and adds them. Equal scores add nothing, not even zeros.
+fn add_scaled(points: &mut Vec<i64>, scores: &[i64], full_points: i64) {
+    let Some(&worst) = scores.iter().min() else { return };
+    let Some(&best) = scores.iter().max() else { return };
+    if worst == best {
+        return;
+    }
+
+    points.resize(scores.len(), 0);
+    for (points, score) in points.iter_mut().zip(scores) {
+        *points += (score - worst) * full_points / (best - worst);
     }
 }
 
-/// Adds up the pod's preferred terms, and the terms of other pods that select it.
-fn by_pod_affinity(cache: &mut SchedulerCache, profile: &Profile, nodes: &[NodeIndex]) -> Vec<i64> {
-    let mut by_key: BTreeMap<&str, Vec<(&ByNode, i64)>> = BTreeMap::new();
+/// Pods that each add a weight to their domain.
+struct WeightedPods<'a> {
+    by_node: &'a ByNode,
+    weight: i64,
+}
+
+/// Adds up the pod's preferred terms, and the terms of other pods that select it. `None` if there are none.
+fn score_pod_affinity(cache: &mut SchedulerCache, profile: &Profile, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
+    let mut by_topology_key = BTreeMap::<&str, Vec<WeightedPods<'_>>>::new();
+
     for term in &profile.terms {
         let Effect::Weighs(weight) = term.effect else { continue };
-        let groups = cache.peers.by_profile.iter().filter(|(other, _)| cache.objects.selects(term, other));
-        by_key.entry(&term.topology_key).or_default().extend(groups.map(|(_, pods)| (pods, weight)));
+        for (other, by_node) in &cache.peers.by_profile {
+            if cache.objects.selects(term, other) {
+                by_topology_key.entry(&term.topology_key).or_default().push(WeightedPods { by_node, weight });
+            }
+        }
     }
-    for (term, pods) in &cache.peers.by_term {
+
+    for (term, by_node) in &cache.peers.by_term {
         let weight = match term.effect {
             Effect::Weighs(weight) => weight,
+            // Another pod's required affinity is a slight preference of this one, as in Kubernetes.
             Effect::Attracts => 1,
             Effect::Repels => continue,
         };
         if cache.objects.selects(term, profile) {
-            by_key.entry(&term.topology_key).or_default().push((pods, weight));
+            by_topology_key.entry(&term.topology_key).or_default().push(WeightedPods { by_node, weight });
         }
     }
-    let mut scores = Vec::new();
-    for (key, groups) in by_key {
-        let domains = cache.table.domains(key);
-        let weighted = groups
-            .into_iter()
-            .flat_map(|(pods, weight)| pods.iter().map(move |(node, count)| (*node, weight * count.all())));
-        let sums = domains.sums(weighted);
-        scores.resize(nodes.len(), 0);
-        scores
-            .iter_mut()
-            .zip(nodes)
-            .for_each(|(score, node)| *score += domains.of(*node).map_or(0, |domain| sums[domain]));
+    if by_topology_key.is_empty() {
+        return None;
     }
-    scores
+
+    let mut scores = vec![0; nodes.len()];
+    for (topology_key, groups) in by_topology_key {
+        let domains = cache.table.domains(topology_key);
+        let weights = groups
+            .iter()
+            .flat_map(|group| group.by_node.iter().map(|(&node, count)| (node, group.weight * count.all())));
+        let sums = domains.sums(weights);
+
+        for (score, &node) in scores.iter_mut().zip(nodes) {
+            *score += domains.of(node).map_or(0, |domain| sums[domain]);
+        }
+    }
+    Some(scores)
 }
 
-/// Prefers few pods in the domains of the soft constraints; `None` if the pod has none. A node that lacks a topology
-/// key is the worst.
-fn by_spread(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
-    let all = Some(spread::count(cache, pod, profile, false)).filter(|all| !all.is_empty())?;
-    let pods = |node: &NodeIndex| all.iter().map(|one| Some(one.counts[one.domains.of(*node)?])).sum::<Option<i64>>();
-    let pods: Vec<Option<i64>> = nodes.iter().map(pods).collect();
-    let worst = pods.iter().flatten().max().map_or(0, |most| most + 1);
-    Some(pods.into_iter().map(|pods| -pods.unwrap_or(worst)).collect())
+/// Prefers few pods in the domains of the soft spread constraints. `None` if the pod has no such constraint.
+fn score_spread(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
+    let spreads = spread::count(cache, pod, profile, Strictness::Soft);
+    if spreads.is_empty() {
+        return None;
+    }
+
+    let pods_around = |&node: &NodeIndex| -> Option<i64> {
+        spreads.iter().map(|spread| spread.domains.of(node).map(|domain| spread.counts[domain])).sum()
+    };
+    let counts: Vec<Option<i64>> = nodes.iter().map(pods_around).collect();
+
+    // A node that lacks a topology key is worse than all others.
+    let worst = counts.iter().flatten().max().map_or(0, |most| most + 1);
+    Some(counts.into_iter().map(|count| -count.unwrap_or(worst)).collect())
 }
 
-/// Prefers few pods of the same owner on the node and in its zone; `None` if there are none anywhere.
-fn by_replicas(cache: &mut SchedulerCache, profile: &Profile, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
+/// Prefers few pods of the same owner on the node and in its zone. `None` if there are none anywhere.
+fn score_replicas(cache: &mut SchedulerCache, profile: &Profile, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     let replicas = cache.peers.by_owner.get(profile.owner.as_ref()?)?;
-    let replicas = || replicas.iter().map(|(node, count)| (*node, Count::future(*count)));
-    let zones = cache.table.domains(ZONE);
-    let by_zone = zones.sums(replicas());
+
     let mut by_node = vec![0; cache.table.index_end()];
-    replicas().for_each(|(node, count)| by_node[node.0 as usize] = count);
-    // The nodes without a zone count as one, or they would get all replicas that a zone's count keeps away.
-    let unzoned = by_node.iter().sum::<i64>() - by_zone.iter().sum::<i64>();
-    let pods = |node: &NodeIndex| by_node[node.0 as usize] + zones.of(*node).map_or(unzoned, |zone| by_zone[zone]);
-    Some(nodes.iter().map(|node| -pods(node)).collect())
+    for (node, count) in replicas {
+        by_node[node.position()] = count.future();
+    }
+    let zones = cache.table.domains(ZONE);
+    let by_zone = zones.sums(replicas.iter().map(|(&node, count)| (node, count.future())));
+
+    // The nodes without a zone count as one zone. Otherwise they would get all replicas that the zones keep away.
+    let without_zone = by_node.iter().sum::<i64>() - by_zone.iter().sum::<i64>();
+    let score = |&node: &NodeIndex| {
+        let in_zone = zones.of(node).map_or(without_zone, |zone| by_zone[zone]);
+        -(by_node[node.position()] + in_zone)
+    };
+    Some(nodes.iter().map(score).collect())
 }

@@ -1,4 +1,7 @@
 //! What the scheduler needs of a pod to place others: its requests, labels, owner, affinity terms and claims.
+//!
+//! The replicas of an owner usually have equal profiles, and share one in the cache. That saves memory, and lets a
+//! selector be matched once for all of them.
 
 use super::table::Needs;
 use mechi_model::json::Json;
@@ -9,11 +12,13 @@ use serde_json::Value;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
+/// The field of an affinity with its hard terms.
 pub(super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 
+/// The field of an affinity with its soft terms.
 pub(super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-/// A pod as the scheduler keeps it. The replicas of an owner usually share one.
+/// A pod as the scheduler keeps it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Profile {
     pub(super) needs: Needs,
@@ -22,7 +27,7 @@ pub(super) struct Profile {
     /// The uid of its controller.
     pub(super) owner: Option<String>,
     pub(super) terms: Vec<Arc<Term>>,
-    /// The names of its PersistentVolumeClaims, in order, each once.
+    /// The names of its PersistentVolumeClaims, sorted, and each once.
     pub(super) claims: Vec<String>,
 }
 
@@ -31,6 +36,7 @@ impl Profile {
         let mut claims: Vec<String> = volumes(pod).iter().filter_map(|volume| claim_name(pod, volume)).collect();
         claims.sort_unstable();
         claims.dedup();
+
         Self {
             needs: Needs::of(&pod.spec),
             namespace: namespace.to_owned(),
@@ -41,34 +47,36 @@ impl Profile {
         }
     }
 
-    /// Its terms with an effect.
-    pub(super) fn terms(&self, effect: Effect) -> impl Iterator<Item = &Arc<Term>> {
+    pub(super) fn terms_with(&self, effect: Effect) -> impl Iterator<Item = &Arc<Term>> {
         self.terms.iter().filter(move |term| term.effect == effect)
     }
 }
 
 /// A field of a pod's spec that the struct lacks; null if it is not set.
-pub(super) fn field<'a>(pod: &'a Pod, name: &str) -> &'a Value {
+pub(super) fn spec_field<'a>(pod: &'a Pod, name: &str) -> &'a Value {
     pod.spec.extra.get(name).unwrap_or(&Value::Null)
 }
 
 pub(super) fn volumes(pod: &Pod) -> &[Value] {
-    field(pod, "volumes").items("")
+    spec_field(pod, "volumes").items("")
 }
 
-/// The claim behind a volume of a pod.
+/// The name of the claim behind a volume of a pod, if it has one.
 pub(super) fn claim_name(pod: &Pod, volume: &Value) -> Option<String> {
-    let named = volume.at("persistentVolumeClaim.claimName").as_str().map(str::to_owned);
-    named.or_else(|| volume.has("ephemeral").then(|| format!("{}-{}", pod.metadata.name, volume.text("name"))))
+    if let Some(name) = volume.at("persistentVolumeClaim.claimName").as_str() {
+        return Some(name.to_owned());
+    }
+    volume.has("ephemeral").then(|| format!("{}-{}", pod.metadata.name, volume.text("name")))
 }
 
-/// A term of a pod's affinity or anti-affinity.
+/// A term of a pod's affinity or anti-affinity to other pods.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Term {
     pub(crate) effect: Effect,
-    /// The label of nodes whose values are the domains: nodes with the same value are together.
+    /// The label that divides the nodes into domains: nodes with the same value are together.
     pub(crate) topology_key: String,
     selector: Selector,
+    /// The term selects pods in these namespaces, and in those that `namespace_selector` matches.
     namespaces: Vec<String>,
     namespace_selector: Selector,
 }
@@ -80,47 +88,57 @@ pub(crate) enum Effect {
     Attracts,
     /// None may be in the pod's domain.
     Repels,
-    /// Each adds this weight to its domain; negative for anti-affinity.
+    /// Each adds this weight to its domain. It is negative for an anti-affinity.
     Weighs(i64),
 }
 
 impl Term {
     /// The terms of a pod in a namespace.
     pub(crate) fn all_of(namespace: &str, pod: &Pod) -> Vec<Self> {
-        let read = |term: &Value, effect| {
-            let mut namespaces: Vec<String> = term.texts("namespaces").into_iter().map(str::to_owned).collect();
-            if namespaces.is_empty() && !term.has("namespaceSelector") {
-                namespaces.push(namespace.to_owned());
-            }
-            Self {
-                effect,
-                topology_key: term.text("topologyKey").to_owned(),
-                selector: Selector::of_pods(term, &pod.metadata.labels),
-                namespaces,
-                namespace_selector: Selector::read(&term["namespaceSelector"]),
-            }
-        };
         let mut terms = Vec::new();
-        for (name, effect, sign) in [("podAffinity", Effect::Attracts, 1), ("podAntiAffinity", Effect::Repels, -1)] {
-            let Some(all) = pod.spec.affinity.as_ref().and_then(|affinity| affinity.extra.get(name)) else { continue };
-            terms.extend(all.items(REQUIRED).iter().map(|term| read(term, effect)));
-            let weighted = |one: &Value| read(&one["podAffinityTerm"], Effect::Weighs(sign * weight(one)));
-            terms.extend(all.items(PREFERRED).iter().map(weighted));
+        let Some(affinity) = &pod.spec.affinity else { return terms };
+
+        for (name, hard_effect, sign) in [("podAffinity", Effect::Attracts, 1), ("podAntiAffinity", Effect::Repels, -1)]
+        {
+            let Some(rules) = affinity.extra.get(name) else { continue };
+            for term in rules.items(REQUIRED) {
+                terms.push(Self::read(term, hard_effect, namespace, pod));
+            }
+            for weighted in rules.items(PREFERRED) {
+                let effect = Effect::Weighs(sign * weight(weighted));
+                terms.push(Self::read(&weighted["podAffinityTerm"], effect, namespace, pod));
+            }
         }
         terms
     }
 
-    /// Whether it selects a pod with these labels in a namespace. `labels_of` looks up a namespace's labels.
+    fn read(term: &Value, effect: Effect, own_namespace: &str, pod: &Pod) -> Self {
+        let mut namespaces: Vec<String> = term.texts("namespaces").into_iter().map(str::to_owned).collect();
+        if namespaces.is_empty() && !term.has("namespaceSelector") {
+            namespaces.push(own_namespace.to_owned());
+        }
+
+        Self {
+            effect,
+            topology_key: term.text("topologyKey").to_owned(),
+            selector: Selector::of_pods(term, &pod.metadata.labels),
+            namespaces,
+            namespace_selector: Selector::read(&term["namespaceSelector"]),
+        }
+    }
+
+    /// Whether it selects a pod with these labels in a namespace. `namespace_labels` looks up a namespace's labels.
     pub(crate) fn selects<'a>(
         &self,
         namespace: &str,
         labels: &Labels,
-        labels_of: impl FnOnce(&str) -> Option<&'a Labels>,
+        namespace_labels: impl FnOnce(&str) -> Option<&'a Labels>,
     ) -> bool {
-        let by_labels = |selector: &LabelSelector| selector.matches(labels_of(namespace).unwrap_or(&Labels::new()));
-        self.selector.matches(labels)
-            && (self.namespaces.iter().any(|named| named == namespace)
-                || self.namespace_selector.0.as_ref().is_some_and(by_labels))
+        if !self.selector.matches(labels) {
+            return false;
+        }
+        self.namespaces.iter().any(|named| named == namespace)
+            || self.namespace_selector.matches(namespace_labels(namespace).unwrap_or(&Labels::new()))
     }
 }
 
@@ -129,7 +147,7 @@ pub(super) fn weight(term: &Value) -> i64 {
     term.int("weight").clamp(0, 100)
 }
 
-/// A label selector; one that is absent matches nothing.
+/// A label selector that may be absent. An absent one matches nothing.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Selector(Option<LabelSelector>);
 
@@ -139,15 +157,23 @@ impl Selector {
     }
 
     /// The selector of a term or a spread constraint, with the pod's own values of `matchLabelKeys` and
-    /// `mismatchLabelKeys`. The API adds those when it creates the pod; a pod of an earlier version lacks them.
-    pub(super) fn of_pods(term: &Value, own: &Labels) -> Self {
+    /// `mismatchLabelKeys`. The API adds those when it creates the pod, but a pod of an earlier version lacks them.
+    pub(super) fn of_pods(term: &Value, own_labels: &Labels) -> Self {
         let Self(Some(mut selector)) = Self::read(&term["labelSelector"]) else { return Self(None) };
+        let expressions = &mut selector.match_expressions;
+
         for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
-            for (key, value) in term.texts(list).into_iter().filter_map(|key| own.get_key_value(key)) {
-                if !selector.match_expressions.iter().any(|one| one.key == *key && one.operator == operator) {
-                    let (key, operator, values) = (key.clone(), operator.to_owned(), vec![value.clone()]);
-                    selector.match_expressions.push(Requirement { key, operator, values, ..Default::default() });
+            for key in term.texts(list) {
+                let Some(value) = own_labels.get(key) else { continue };
+                if expressions.iter().any(|present| present.key == key && present.operator == operator) {
+                    continue;
                 }
+                expressions.push(Requirement {
+                    key: key.to_owned(),
+                    operator: operator.to_owned(),
+                    values: vec![value.clone()],
+                    ..Default::default()
+                });
             }
         }
         Self(Some(selector))
@@ -163,13 +189,17 @@ impl Selector {
     }
 }
 
+// A `LabelSelector` keeps unknown fields as JSON, so it derives neither of these traits. Equal selectors must have
+// equal hashes, so the hash may leave fields out.
 impl Eq for Selector {}
 
 impl Hash for Selector {
     fn hash<H: Hasher>(&self, state: &mut H) {
-        if let Some(selector) = &self.0 {
-            selector.match_labels.hash(state);
-            selector.match_expressions.iter().for_each(|one| (&one.key, &one.values).hash(state));
+        let Some(selector) = &self.0 else { return };
+        selector.match_labels.hash(state);
+        for expression in &selector.match_expressions {
+            expression.key.hash(state);
+            expression.values.hash(state);
         }
     }
 }

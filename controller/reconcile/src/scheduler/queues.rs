@@ -1,7 +1,17 @@
-//! The queues of pending pods: active, in backoff, or unschedulable until something changes that can help.
+//! The queues of pending pods.
 //!
-//! Invariant (S11): a pending pod is in exactly one of active, backoff and unschedulable, or the scheduler has it in
-//! hand.
+//! ```text
+//! add ─▶ active ─ take ─▶ in flight ─ no node ─▶ unschedulable ─ a helpful change ─▶ backoff
+//!          ▲                  │ requeue                │ a minute                        │ 1 to 10 s
+//!          └──────────────────┴────────────────────────┴─────────────────────────────────┘
+//! ```
+//!
+//! An unschedulable pod waits for a kind of change that can help it, such as [`ROOM`](super::filter::ROOM). A change
+//! that happens while the pod is in flight counts, too, since the attempt may not have seen it.
+//!
+//! # Invariant
+//!
+//! A pending pod is in exactly one of these four positions. The auditor checks that as rule S11.
 
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Revision;
@@ -30,103 +40,132 @@ pub struct Waiting {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Position {
+    /// It is in no queue, since the scheduler has taken it.
     InFlight,
     Active,
-    Backoff(u64),
-    /// Which kinds of changes can help, and when it is retried anyway.
-    Unschedulable(u8, u64),
+    Backoff {
+        until_ms: u64,
+    },
+    /// It waits for one of these kinds of changes, and is retried at `until_ms` even without one.
+    Unschedulable {
+        helpful_changes: u8,
+        until_ms: u64,
+    },
 }
 
 /// The queues of all pending pods.
 #[derive(Clone, Debug, Default)]
 pub struct Queues {
     pods: BTreeMap<ObjectKey, Waiting>,
-    /// Ordered by priority, then by creation.
-    active: BTreeSet<(Reverse<i32>, Revision, ObjectKey)>,
-    backoff: BTreeSet<(u64, ObjectKey)>,
-    unschedulable: BTreeSet<(u64, ObjectKey)>,
-    /// For each pod in flight the changes since it was taken.
-    missed: BTreeMap<ObjectKey, u8>,
+    active: BTreeSet<Turn>,
+    backoff: BTreeSet<Timer>,
+    unschedulable: BTreeSet<Timer>,
+    /// For each pod in flight, the kinds of changes since it was taken.
+    missed_changes: BTreeMap<ObjectKey, u8>,
+}
+
+/// A pod in the active queue. The highest priority comes first, and then the oldest pod.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Turn {
+    priority: Reverse<i32>,
+    created: Revision,
+    key: ObjectKey,
+}
+
+/// A pod that becomes active at a time. The earliest comes first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Timer {
+    due_ms: u64,
+    key: ObjectKey,
 }
 
 impl Queues {
-    /// Adds a pending pod. It replaces an older one of the same name.
+    /// Adds a pending pod as an active one, unless it is known. It replaces an older pod of the same name.
     pub fn add(&mut self, key: &ObjectKey, created: Revision, priority: i32) {
         if self.pods.get(key).is_some_and(|waiting| waiting.created == created && waiting.priority == priority) {
             return;
         }
+
         self.remove(key);
         self.pods.insert(key.clone(), Waiting { created, priority, failures: 0, position: Position::InFlight });
-        self.put(key, Position::Active);
+        self.move_to(key, Position::Active);
     }
 
     /// Removes a pod that is not pending any more.
     pub fn remove(&mut self, key: &ObjectKey) {
-        self.put(key, Position::InFlight);
+        self.move_to(key, Position::InFlight);
         self.pods.remove(key);
-        self.missed.remove(key);
+        self.missed_changes.remove(key);
     }
 
-    /// Takes the next active pod in flight.
+    /// Takes the next active pod, which is in flight from then on.
     pub fn take(&mut self) -> Option<(ObjectKey, Waiting)> {
-        let (_, _, key) = self.active.first().cloned()?;
-        self.put(&key, Position::InFlight);
-        self.missed.insert(key.clone(), 0);
+        let key = self.active.first()?.key.clone();
+        self.move_to(&key, Position::InFlight);
+        self.missed_changes.insert(key.clone(), 0);
+
         let waiting = self.pods[&key].clone();
         Some((key, waiting))
     }
 
     /// Returns a pod in flight to the active ones, without a backoff.
     pub fn requeue(&mut self, key: &ObjectKey) {
-        self.give_back(key, Position::Active);
+        self.missed_changes.remove(key);
+        self.move_to(key, Position::Active);
     }
 
-    /// Moves a pod in flight to the unschedulable ones until a change of one of these kinds; with none, to the backoff.
+    /// Sets a pod in flight aside until a change of one of the kinds in `helps`. If there is no such kind, or such a
+    /// change has happened since the pod was taken, it waits only for its backoff.
     pub fn mark_unschedulable(&mut self, key: &ObjectKey, helps: u8, now_ms: u64) {
-        let missed = self.missed.get(key).copied().unwrap_or(0);
+        let missed_changes = self.missed_changes.remove(key).unwrap_or(0);
         let Some(waiting) = self.pods.get_mut(key) else { return };
         waiting.failures = waiting.failures.saturating_add(1);
-        let position = if helps == 0 || missed & helps != 0 {
-            Position::Backoff(now_ms + backoff_ms(waiting.failures))
+
+        let position = if helps == 0 || missed_changes & helps != 0 {
+            Position::Backoff { until_ms: now_ms + waiting.backoff_ms() }
         } else {
-            Position::Unschedulable(helps, now_ms + UNSCHEDULABLE_MS_MAX)
+            Position::Unschedulable { helpful_changes: helps, until_ms: now_ms + UNSCHEDULABLE_MS_MAX }
         };
-        self.give_back(key, position);
+        self.move_to(key, position);
     }
 
-    /// A change of this kind happened: unschedulable pods that it can help move to the backoff.
-    pub fn changed(&mut self, what: u8, now_ms: u64) {
-        self.missed.values_mut().for_each(|missed| *missed |= what);
-        let helped: Vec<ObjectKey> = self
-            .unschedulable
-            .iter()
-            .filter(
-                |(_, key)| matches!(self.pods[key].position, Position::Unschedulable(helps, _) if helps & what != 0),
-            )
-            .map(|(_, key)| key.clone())
-            .collect();
-        helped.iter().for_each(|key| self.back_off(key, now_ms));
+    /// Notes changes of these kinds. The unschedulable pods that they can help move to the backoff.
+    pub fn changed(&mut self, changes: u8, now_ms: u64) {
+        for missed in self.missed_changes.values_mut() {
+            *missed |= changes;
+        }
+
+        let unschedulable = self.unschedulable.iter().map(|timer| &timer.key);
+        let helped: Vec<ObjectKey> = unschedulable.filter(|key| self.pods[key].waits_for(changes)).cloned().collect();
+        for key in &helped {
+            self.back_off(key, now_ms);
+        }
     }
 
     /// Moves a pod to the backoff if it is unschedulable.
     pub(super) fn back_off(&mut self, key: &ObjectKey, now_ms: u64) {
-        if let Some(Waiting { position: Position::Unschedulable(..), failures, .. }) = self.pods.get(key) {
-            self.put(key, Position::Backoff(now_ms + backoff_ms(*failures)));
+        if let Some(waiting) = self.pods.get(key)
+            && matches!(waiting.position, Position::Unschedulable { .. })
+        {
+            let until_ms = now_ms + waiting.backoff_ms();
+            self.move_to(key, Position::Backoff { until_ms });
         }
     }
 
-    /// Activates pods whose backoff has ended.
+    /// Activates the pods whose wait has ended.
     pub fn activate_due(&mut self, now_ms: u64) {
-        let is_due = |(due_ms, _): &&(u64, ObjectKey)| *due_ms <= now_ms;
-        let due = self.backoff.iter().take_while(is_due).chain(self.unschedulable.iter().take_while(is_due));
-        let due: Vec<ObjectKey> = due.map(|(_, key)| key.clone()).collect();
-        due.iter().for_each(|key| self.put(key, Position::Active));
+        let mut due = Vec::new();
+        for queue in [&self.backoff, &self.unschedulable] {
+            due.extend(queue.iter().take_while(|timer| timer.due_ms <= now_ms).map(|timer| timer.key.clone()));
+        }
+        for key in &due {
+            self.move_to(key, Position::Active);
+        }
     }
 
-    /// When the next backoff ends.
+    /// When the next wait ends.
     pub fn next_due_ms(&self) -> Option<u64> {
-        let first = |queue: &BTreeSet<(u64, ObjectKey)>| queue.first().map(|(due_ms, _)| *due_ms);
-        [first(&self.backoff), first(&self.unschedulable)].into_iter().flatten().min()
+        [self.backoff.first(), self.unschedulable.first()].into_iter().flatten().map(|timer| timer.due_ms).min()
     }
 
     /// Whether the scheduler has a pod in flight.
@@ -136,9 +175,8 @@ impl Queues {
 
     /// The numbers of pods that are active, in backoff, unschedulable, and in flight.
     pub fn lengths(&self) -> [usize; 4] {
-        let places = [self.active.len(), self.backoff.len(), self.unschedulable.len()];
-        let waiting: usize = places.iter().sum();
-        [places[0], places[1], places[2], self.pods.len() - waiting]
+        let queued = self.active.len() + self.backoff.len() + self.unschedulable.len();
+        [self.active.len(), self.backoff.len(), self.unschedulable.len(), self.pods.len() - queued]
     }
 
     /// A pending pod, including those in flight.
@@ -146,44 +184,42 @@ impl Queues {
         self.pods.get(key)
     }
 
-    fn give_back(&mut self, key: &ObjectKey, position: Position) {
-        self.missed.remove(key);
-        self.put(key, position);
-    }
-
-    fn put(&mut self, key: &ObjectKey, position: Position) {
+    /// Takes a pod out of its queue, and puts it into another. No other function changes the three queues.
+    fn move_to(&mut self, key: &ObjectKey, position: Position) {
         let Some(waiting) = self.pods.get_mut(key) else { return };
-        let turn = (Reverse(waiting.priority), waiting.created, key.clone());
-        match waiting.position {
-            Position::InFlight => {}
-            Position::Active => {
-                self.active.remove(&turn);
-            }
-            Position::Backoff(due_ms) => {
-                self.backoff.remove(&(due_ms, key.clone()));
-            }
-            Position::Unschedulable(_, due_ms) => {
-                self.unschedulable.remove(&(due_ms, key.clone()));
-            }
-        }
-        waiting.position = position;
-        match position {
-            Position::InFlight => {}
-            Position::Active => {
-                self.active.insert(turn);
-            }
-            Position::Backoff(due_ms) => {
-                self.backoff.insert((due_ms, key.clone()));
-            }
-            Position::Unschedulable(_, due_ms) => {
-                self.unschedulable.insert((due_ms, key.clone()));
-            }
-        }
+        let former_position = std::mem::replace(&mut waiting.position, position);
+        let turn = Turn { priority: Reverse(waiting.priority), created: waiting.created, key: key.clone() };
+        let timer = |due_ms| Timer { due_ms, key: key.clone() };
+
+        let was_there = match former_position {
+            Position::InFlight => true,
+            Position::Active => self.active.remove(&turn),
+            Position::Backoff { until_ms } => self.backoff.remove(&timer(until_ms)),
+            Position::Unschedulable { until_ms, .. } => self.unschedulable.remove(&timer(until_ms)),
+        };
+        assert!(was_there, "{key} is missing from its queue");
+
+        let is_new_there = match position {
+            Position::InFlight => true,
+            Position::Active => self.active.insert(turn),
+            Position::Backoff { until_ms } => self.backoff.insert(timer(until_ms)),
+            Position::Unschedulable { until_ms, .. } => self.unschedulable.insert(timer(until_ms)),
+        };
+        assert!(is_new_there, "{key} is in two queues");
     }
 }
 
-fn backoff_ms(failures: u32) -> u64 {
-    (BACKOFF_MS_MIN << failures.saturating_sub(1).min(10)).min(BACKOFF_MS_MAX)
+impl Waiting {
+    /// Whether the pod is unschedulable, and one of these kinds of changes can help it.
+    fn waits_for(&self, changes: u8) -> bool {
+        matches!(self.position, Position::Unschedulable { helpful_changes, .. } if helpful_changes & changes != 0)
+    }
+
+    /// The backoff doubles with each failure. The bound on the shift only prevents an overflow.
+    fn backoff_ms(&self) -> u64 {
+        let doublings = self.failures.saturating_sub(1).min(10);
+        (BACKOFF_MS_MIN << doublings).min(BACKOFF_MS_MAX)
+    }
 }
 
 #[cfg(test)]

@@ -1,10 +1,19 @@
-//! The nodes and their free resources, in columns, so that a scan over thousands of nodes is fast.
+//! The nodes and their free resources: finds the nodes on which a pod fits, and the best of them.
 //!
-//! Invariants: a node's index does not change while the node exists; its used resources are the sum of the requests of
-//! the pods that are bound to it, assumed to be bound, or nominated for it.
+//! Every placement scans all nodes. To keep that fast with thousands of them, the few numbers that a scan reads are
+//! copied into columns, and what follows from labels and taints is computed once for all pods with the same
+//! constraints.
+//!
+//! # Invariants
+//!
+//! - A node's index does not change while the node exists. Afterwards it may go to another node.
+//! - The columns agree with the rows.
 
+mod room;
 mod surveys;
 
+pub(super) use room::Room;
+pub use room::{Needs, Port};
 pub(super) use surveys::Domains;
 
 use super::amounts::Amounts;
@@ -23,52 +32,23 @@ pub struct NodeIndex(pub u32);
 #[doc(hidden)]
 pub use self::NodeIndex as Place;
 
-/// A host port: protocol and number.
-pub type Port = (String, i32);
-
-/// A node's resources.
-#[derive(Clone, Debug)]
-pub(super) struct Room {
-    has: Amounts,
-    used: Amounts,
-    ports: BTreeMap<Port, u32>,
+impl NodeIndex {
+    /// The node's position in a list that has an entry for each index.
+    pub(super) fn position(self) -> usize {
+        self.0 as usize
+    }
 }
 
-impl Room {
-    /// Adds a pod's requests.
-    pub(super) fn take(&mut self, needs: &Needs) {
-        self.used = self.used.plus(&needs.amounts);
-        needs.ports.iter().for_each(|port| *self.ports.entry(port.clone()).or_default() += 1);
-    }
-
-    /// Removes a pod's requests.
-    pub(super) fn release(&mut self, needs: &Needs) {
-        self.used = self.used.minus(&needs.amounts);
-        for port in &needs.ports {
-            if let Some(count) = self.ports.get_mut(port) {
-                *count -= 1;
-                if *count == 0 {
-                    self.ports.remove(port);
-                }
-            }
-        }
-    }
-
-    /// Whether a pod fits.
-    pub(super) fn fits(&self, needs: &Needs) -> bool {
-        self.lacks(needs).is_empty()
-    }
-
-    /// All reasons why a pod does not fit.
-    pub(super) fn lacks(&self, needs: &Needs) -> Vec<Reason> {
-        if needs.ports.iter().any(|port| self.ports.contains_key(port)) {
-            return vec![Reason::Ports];
-        }
-        let left = self.has.minus(&self.used);
-        let too_many = (left.pods < 1).then_some(Reason::TooManyPods);
-        let lacks = left.lacks(&needs.amounts).into_iter().map(Reason::Insufficient);
-        too_many.into_iter().chain(lacks).collect()
-    }
+/// All nodes.
+#[derive(Clone, Debug, Default)]
+pub struct Table {
+    /// By index; `None` where a node has left.
+    rows: Vec<Option<Row>>,
+    indexes: BTreeMap<String, NodeIndex>,
+    /// The indexes without a row, which are used again.
+    vacant: Vec<NodeIndex>,
+    columns: Columns,
+    surveys: Surveys,
 }
 
 #[derive(Clone, Debug)]
@@ -79,56 +59,14 @@ struct Row {
     version: Option<i64>,
 }
 
-/// All nodes.
-#[derive(Clone, Debug, Default)]
-pub struct Table {
-    rows: Vec<Option<Row>>,
-    indexes: BTreeMap<String, NodeIndex>,
-    free: Vec<u32>,
-    /// What a scan reads.
-    columns: Columns,
-    surveys: Surveys,
-}
-
-#[derive(Clone, Debug, Default)]
-struct Columns {
-    cpu: Vec<i64>,
-    memory: Vec<i64>,
-    pods: Vec<i64>,
-    /// Whether the allocation version is known.
-    is_idle: Vec<bool>,
-    /// 100 × 2^64 / capacity: multiplies free CPU to a percentage.
-    cpu_scale: Vec<u64>,
-    memory_scale: Vec<u64>,
-    seed: Vec<u64>,
-}
-
-/// A pod's requests.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Needs {
-    /// Resources.
-    pub amounts: Amounts,
-    /// Host ports.
-    pub ports: Vec<Port>,
-}
-
-impl Needs {
-    /// The requests of a pod.
-    pub fn of(spec: &PodSpec) -> Self {
-        let containers = spec.containers.iter().chain(&spec.init_containers);
-        let ports = containers.flat_map(|container| &container.ports).filter(|port| port.host_port != 0);
-        let ports = ports.map(|port| (port.protocol.clone(), port.host_port)).collect();
-        Self { amounts: Amounts::of_pod(spec), ports }
+impl Row {
+    /// Why a pod does not fit on the node: the first constraint that it fails, or else all lacking resources.
+    fn reasons_against(&self, spec: &PodSpec, needs: &Needs) -> Vec<Reason> {
+        match keeps_out(spec, &self.node) {
+            Some(reason) => vec![reason],
+            None => self.room.lacks(needs),
+        }
     }
-}
-
-fn scale(whole: i64) -> u64 {
-    u64::try_from((100_u128 << 64) / u128::from(whole.max(1) as u64)).unwrap_or(u64::MAX)
-}
-
-/// The free share in percent.
-fn share(left: i64, scale: u64) -> u64 {
-    ((u128::from(left.max(0) as u64) * u128::from(scale)) >> 64) as u64
 }
 
 impl Table {
@@ -154,7 +92,7 @@ impl Table {
 
     /// The indexes of all nodes.
     pub(super) fn indexes(&self) -> impl Iterator<Item = NodeIndex> {
-        self.rows.iter().zip(0..).filter(|(row, _)| row.is_some()).map(|(_, at)| NodeIndex(at))
+        (0..).zip(&self.rows).filter(|(_, row)| row.is_some()).map(|(number, _)| NodeIndex(number))
     }
 
     /// A number above every index.
@@ -164,66 +102,11 @@ impl Table {
 
     /// The node with an index.
     ///
-    /// - Panics: if there is none.
+    /// # Panics
+    ///
+    /// If there is none.
     pub fn node(&self, index: NodeIndex) -> &Stored<Node> {
         &self.row(index).node
-    }
-
-    fn row(&self, index: NodeIndex) -> &Row {
-        self.rows[index.0 as usize].as_ref().expect("an index that was given out has a node")
-    }
-
-    fn row_mut(&mut self, index: NodeIndex) -> &mut Row {
-        self.rows[index.0 as usize].as_mut().expect("an index that was given out has a node")
-    }
-
-    /// Adds or updates a node. Returns its index.
-    pub fn enter(&mut self, node: Stored<Node>) -> NodeIndex {
-        let name = node.metadata.name.clone();
-        let has = Amounts::of_node(&node.status.allocatable);
-        self.surveys = Surveys::default();
-        let index = match self.indexes.get(&name) {
-            Some(&index) => {
-                let row = self.row_mut(index);
-                (row.node, row.room.has) = (node, has);
-                index
-            }
-            None => {
-                let index = NodeIndex(self.free.pop().unwrap_or(self.rows.len() as u32));
-                if index.0 as usize == self.rows.len() {
-                    self.rows.push(None);
-                    self.columns.push();
-                }
-                let room = Room { has, used: Amounts::default(), ports: BTreeMap::new() };
-                self.rows[index.0 as usize] = Some(Row { node, room, version: None });
-                self.indexes.insert(name, index);
-                index
-            }
-        };
-        self.renew(index);
-        index
-    }
-
-    /// Removes a node with its used resources.
-    pub fn leave(&mut self, name: &str) {
-        if let Some(index) = self.indexes.remove(name) {
-            self.rows[index.0 as usize] = None;
-            self.free.push(index.0);
-            self.surveys = Surveys::default();
-            self.columns.close(index);
-        }
-    }
-
-    /// Adds a pod's requests to a node.
-    pub fn take(&mut self, index: NodeIndex, needs: &Needs) {
-        self.row_mut(index).room.take(needs);
-        self.renew(index);
-    }
-
-    /// Removes a pod's requests from a node.
-    pub fn release(&mut self, index: NodeIndex, needs: &Needs) {
-        self.row_mut(index).room.release(needs);
-        self.renew(index);
     }
 
     /// A node's used resources.
@@ -241,82 +124,133 @@ impl Table {
         self.row(index).version
     }
 
-    /// Sets this version.
-    pub fn set_version(&mut self, index: NodeIndex, version: Option<i64>) {
-        self.row_mut(index).version = version;
-        self.renew(index);
-    }
-
-    /// Updates a node's columns.
-    fn renew(&mut self, index: NodeIndex) {
-        let row = self.rows[index.0 as usize].as_ref().expect("it was just changed");
-        let left = row.room.has.minus(&row.room.used);
-        let at = index.0 as usize;
-        let columns = &mut self.columns;
-        (columns.pods[at], columns.is_idle[at]) = (left.pods, row.version.is_some());
-        (columns.cpu[at], columns.memory[at]) = (left.cpu, left.memory);
-        (columns.cpu_scale[at], columns.memory_scale[at]) = (scale(row.room.has.cpu), scale(row.room.has.memory));
-        columns.seed[at] = mix(row.node.created as u64);
-    }
-
-    /// Whether a pod can be placed on a node now: no transaction for it is in flight, so its version is known.
+    /// Whether a pod can be placed on a node now: no transaction to it awaits its result, so its version is known.
     pub(super) fn is_idle(&self, index: NodeIndex) -> bool {
-        self.columns.is_idle[index.0 as usize]
+        self.columns.is_idle[index.position()]
     }
 
-    /// The best node for a pod by resources alone: the one with the largest and most balanced free share. A hash of pod
-    /// and node decides between equals.
-    ///
-    /// - Source: Kubernetes' `LeastAllocated` and `BalancedAllocation`, each with the same weight.
+    fn row(&self, index: NodeIndex) -> &Row {
+        self.rows[index.position()].as_ref().expect("an index that was given out has a node")
+    }
+}
+
+/// Changing nodes.
+impl Table {
+    /// Adds or updates a node. Returns its index.
+    pub fn enter(&mut self, node: Stored<Node>) -> NodeIndex {
+        let allocatable = Amounts::of_node(&node.status.allocatable);
+        self.surveys = Surveys::default();
+
+        if let Some(index) = self.index_of(&node.metadata.name) {
+            self.update_row(index, |row| {
+                row.node = node;
+                row.room.allocatable = allocatable;
+            });
+            return index;
+        }
+
+        let index = self.take_vacant_index();
+        self.indexes.insert(node.metadata.name.clone(), index);
+        let row = Row { node, room: Room::empty(allocatable), version: None };
+        self.columns.copy_from(index, &row);
+        self.rows[index.position()] = Some(row);
+        index
+    }
+
+    fn take_vacant_index(&mut self) -> NodeIndex {
+        if let Some(index) = self.vacant.pop() {
+            assert!(self.rows[index.position()].is_none(), "a vacant index has no node");
+            return index;
+        }
+
+        self.rows.push(None);
+        self.columns.grow();
+        NodeIndex(self.rows.len() as u32 - 1)
+    }
+
+    /// Removes a node with its used resources.
+    pub fn leave(&mut self, name: &str) {
+        let Some(index) = self.indexes.remove(name) else { return };
+        self.rows[index.position()] = None;
+        self.vacant.push(index);
+        self.columns.free_pods[index.position()] = 0;
+        self.surveys = Surveys::default();
+    }
+
+    /// Adds a pod's requests to a node.
+    pub fn take(&mut self, index: NodeIndex, needs: &Needs) {
+        self.update_row(index, |row| row.room.take(needs));
+    }
+
+    /// Removes a pod's requests from a node.
+    pub fn release(&mut self, index: NodeIndex, needs: &Needs) {
+        self.update_row(index, |row| row.room.release(needs));
+    }
+
+    /// Sets the allocation version that the next bind to a node compares. With `None`, the node gets no pod.
+    pub fn set_version(&mut self, index: NodeIndex, version: Option<i64>) {
+        self.update_row(index, |row| row.version = version);
+    }
+
+    /// Changes a row, and keeps the columns in line with it.
+    fn update_row(&mut self, index: NodeIndex, change: impl FnOnce(&mut Row)) {
+        let row = self.rows[index.position()].as_mut().expect("an index that was given out has a node");
+        change(row);
+        self.columns.copy_from(index, row);
+    }
+}
+
+/// Placing pods.
+impl Table {
+    /// The best idle node for a pod by resources alone: the one with the largest and most balanced free share. A hash
+    /// of `seed` and the node decides between equals.
     pub fn best(&mut self, spec: &PodSpec, needs: &Needs, seed: u64) -> Option<NodeIndex> {
         let mut nodes = self.feasible(spec, needs);
-        nodes.retain(|node| self.is_idle(*node));
+        nodes.retain(|&node| self.is_idle(node));
         self.pick(&nodes, &[], needs, seed)
     }
 
-    /// The nodes against which there is no [`Reason`], including those with a transaction in flight.
+    /// The nodes against which there is no [`Reason`], including those that are not idle.
     pub(super) fn feasible(&mut self, spec: &PodSpec, needs: &Needs) -> Vec<NodeIndex> {
+        // Each pod of a DaemonSet has other constraints, and must not cost a survey of all nodes.
         if let Some(name) = filter::pinned_node(spec) {
-            return self
-                .index_of(name)
-                .filter(|index| against(self.row(*index), spec, needs).is_empty())
-                .into_iter()
-                .collect();
+            let node = self.index_of(name).filter(|&node| self.row(node).reasons_against(spec, needs).is_empty());
+            return Vec::from_iter(node);
         }
-        let (suitability, columns) = (self.suitability(spec), &self.columns);
-        let (cpu, memory) = (needs.amounts.cpu, needs.amounts.memory);
-        let is_usual = needs.amounts.storage == 0 && needs.amounts.others.is_none() && needs.ports.is_empty();
+
+        let suitability = self.suitability(spec);
+        // The columns have only the resources that most pods ask for.
+        let needs_more_than_columns =
+            needs.amounts.storage != 0 || needs.amounts.others.is_some() || !needs.ports.is_empty();
+
         let mut nodes = Vec::with_capacity(self.rows.len());
-        for (at, is_open) in suitability.is_open.iter().enumerate() {
-            let fits = *is_open
-                && columns.pods[at] >= 1
-                && (cpu == 0 || columns.cpu[at] >= cpu)
-                && (memory == 0 || columns.memory[at] >= memory);
-            if fits && (is_usual || self.row(NodeIndex(at as u32)).room.fits(needs)) {
-                nodes.push(NodeIndex(at as u32));
+        for (number, &is_allowed) in (0..).zip(&suitability.is_allowed) {
+            let node = NodeIndex(number);
+            let is_candidate = is_allowed && self.columns.has_room(node, &needs.amounts);
+            if is_candidate && (!needs_more_than_columns || self.row(node).room.fits(needs)) {
+                nodes.push(node);
             }
         }
         nodes
     }
 
-    /// The best of these nodes, as in [`Table::best`]. Between equals an idle one is preferred.
-    ///
-    /// - Shape: `points` is added to the score of each node, or is empty.
+    /// The best of these nodes, as in [`Table::best`]. `points` is empty, or has an addition to each node's score.
     pub(super) fn pick(&self, nodes: &[NodeIndex], points: &[i64], needs: &Needs, seed: u64) -> Option<NodeIndex> {
-        let (columns, (cpu_weight, memory_weight)) = (&self.columns, needs.amounts.weight());
-        let mut best: Option<((i64, bool, u64), NodeIndex)> = None;
-        for (n, node) in nodes.iter().enumerate() {
-            let at = node.0 as usize;
-            let cpu_left = share(columns.cpu[at] - cpu_weight, columns.cpu_scale[at]);
-            let memory_left = share(columns.memory[at] - memory_weight, columns.memory_scale[at]);
-            let score = (cpu_left + memory_left) / 2 + (100 - cpu_left.abs_diff(memory_left).min(100) / 2);
-            let score = score as i64 + points.get(n).copied().unwrap_or(0);
-            if best.is_some_and(|((other, ..), _)| score < other) {
+        assert!(points.is_empty() || points.len() == nodes.len(), "each node has its points");
+        let (cpu, memory) = needs.amounts.weight();
+
+        let mut best: Option<(Rank, NodeIndex)> = None;
+        for (position, &node) in nodes.iter().enumerate() {
+            let score = self.columns.resource_score(node, cpu, memory) + points.get(position).copied().unwrap_or(0);
+            // Most nodes lose by their score, which saves the hash.
+            if best.is_some_and(|(best_rank, _)| score < best_rank.score) {
                 continue;
             }
-            let rank = (score, columns.is_idle[at], mix(seed ^ columns.seed[at]));
-            if best.is_none_or(|(other, _)| rank > other) {
-                best = Some((rank, *node));
+
+            let tie_breaker = mix(seed ^ self.columns.seed[node.position()]);
+            let rank = Rank { score, is_idle: self.is_idle(node), tie_breaker };
+            if best.is_none_or(|(best_rank, _)| rank > best_rank) {
+                best = Some((rank, node));
             }
         }
         best.map(|(_, node)| node)
@@ -326,7 +260,7 @@ impl Table {
     pub fn reasons(&self, spec: &PodSpec, needs: &Needs) -> BTreeMap<Reason, usize> {
         let mut reasons = BTreeMap::new();
         for row in self.rows.iter().flatten() {
-            for reason in against(row, spec, needs) {
+            for reason in row.reasons_against(spec, needs) {
                 *reasons.entry(reason).or_default() += 1;
             }
         }
@@ -334,27 +268,90 @@ impl Table {
     }
 }
 
-/// Why a pod does not fit on a node: the first constraint, or all lacking resources.
-fn against(row: &Row, spec: &PodSpec, needs: &Needs) -> Vec<Reason> {
-    if let Some(reason) = keeps_out(spec, &row.node) {
-        return vec![reason];
-    }
-    row.room.lacks(needs)
+/// How well a node suits a pod. The fields are compared from the top, and the highest rank wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    score: i64,
+    is_idle: bool,
+    tie_breaker: u64,
+}
+
+/// The numbers that a scan reads, each by node index.
+#[derive(Clone, Debug, Default)]
+struct Columns {
+    free_cpu: Vec<i64>,
+    free_memory: Vec<i64>,
+    free_pods: Vec<i64>,
+    cpu_percentage: Vec<Percentage>,
+    memory_percentage: Vec<Percentage>,
+    /// Whether the allocation version is known.
+    is_idle: Vec<bool>,
+    /// A hash of the node's creation.
+    seed: Vec<u64>,
 }
 
 impl Columns {
-    fn push(&mut self) {
+    /// Makes room for one more index.
+    fn grow(&mut self) {
+        self.free_cpu.push(0);
+        self.free_memory.push(0);
+        self.free_pods.push(0);
+        self.cpu_percentage.push(Percentage::default());
+        self.memory_percentage.push(Percentage::default());
         self.is_idle.push(false);
-        for column in [&mut self.cpu, &mut self.memory, &mut self.pods] {
-            column.push(0);
-        }
-        for column in [&mut self.cpu_scale, &mut self.memory_scale, &mut self.seed] {
-            column.push(0);
-        }
+        self.seed.push(0);
     }
 
-    fn close(&mut self, index: NodeIndex) {
-        self.pods[index.0 as usize] = 0;
+    fn copy_from(&mut self, node: NodeIndex, row: &Row) {
+        let position = node.position();
+        let free = row.room.free();
+
+        self.free_cpu[position] = free.cpu;
+        self.free_memory[position] = free.memory;
+        self.free_pods[position] = free.pods;
+        self.cpu_percentage[position] = Percentage::of_whole(row.room.allocatable.cpu);
+        self.memory_percentage[position] = Percentage::of_whole(row.room.allocatable.memory);
+        self.is_idle[position] = row.version.is_some();
+        self.seed[position] = mix(row.node.created as u64);
+    }
+
+    /// Whether a node has room for another pod, and for its CPU and memory. A request of 0 fits even on a node that is
+    /// overcommitted.
+    fn has_room(&self, node: NodeIndex, needed: &Amounts) -> bool {
+        let position = node.position();
+        self.free_pods[position] >= 1
+            && (needed.cpu == 0 || self.free_cpu[position] >= needed.cpu)
+            && (needed.memory == 0 || self.free_memory[position] >= needed.memory)
+    }
+
+    /// Scores what would stay free on a node, with up to 200 points: Kubernetes' `LeastAllocated` plus its
+    /// `BalancedAllocation`.
+    fn resource_score(&self, node: NodeIndex, cpu: i64, memory: i64) -> i64 {
+        let position = node.position();
+        let cpu_percent = self.cpu_percentage[position].of(self.free_cpu[position] - cpu);
+        let memory_percent = self.memory_percentage[position].of(self.free_memory[position] - memory);
+
+        let least_allocated = (cpu_percent + memory_percent) / 2;
+        let balanced = 100 - cpu_percent.abs_diff(memory_percent).min(100) / 2;
+        (least_allocated + balanced) as i64
+    }
+}
+
+/// Converts a part of a fixed whole to percent. It multiplies, since a division for each node would slow a scan down.
+#[derive(Clone, Copy, Debug, Default)]
+struct Percentage {
+    /// 100 × 2^64 / whole.
+    factor: u64,
+}
+
+impl Percentage {
+    fn of_whole(whole: i64) -> Self {
+        let factor = (100_u128 << 64) / u128::from(whole.max(1) as u64);
+        Self { factor: u64::try_from(factor).unwrap_or(u64::MAX) }
+    }
+
+    fn of(self, part: i64) -> u64 {
+        ((u128::from(part.max(0) as u64) * u128::from(self.factor)) >> 64) as u64
     }
 }
 

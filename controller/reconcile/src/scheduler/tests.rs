@@ -4,6 +4,7 @@ use super::fixture::{Bench, at, node, pod};
 use super::*;
 use mechi_model::keys;
 use mechi_model::kv::Error;
+use mechi_model::types::pod::Pod;
 use serde_json::json;
 
 fn message(pod: &Pod) -> &str {

@@ -1,7 +1,8 @@
-//! Finds the constraints of a pod that the scheduler does not implement. Such a pod stays Pending.
+//! Finds the constraints of a pod that the scheduler does not implement. Such a pod stays Pending with a message, since
+//! a bind that ignored a constraint could put it where it must not run.
 
 use super::cache::objects::{Objects, RUNTIME_CLASSES};
-use super::profile::{PREFERRED, Profile, field, volumes};
+use super::profile::{PREFERRED, Profile, spec_field, volumes};
 use crate::limits::PLACEMENT_TERMS_MAX;
 use mechi_model::json::Json;
 use mechi_model::types::fields;
@@ -9,10 +10,10 @@ use mechi_model::types::pod::Pod;
 use serde_json::{Value, json};
 
 /// Fields of a pod's spec.
-const FIELDS: [&str; 2] = ["resourceClaims", "schedulingGroup"];
+const UNSUPPORTED_FIELDS: [&str; 2] = ["resourceClaims", "schedulingGroup"];
 
 /// Disks in a pod's own volumes, which only some nodes and only so many pods can have.
-const DISKS: [&str; 8] = [
+const UNSUPPORTED_DISKS: [&str; 8] = [
     "awsElasticBlockStore",
     "azureDisk",
     "cinder",
@@ -23,66 +24,103 @@ const DISKS: [&str; 8] = [
     "vsphereVolume",
 ];
 
-pub(super) fn not_implemented(what: &str) -> String {
-    format!("this scheduler does not implement {what}")
+pub(super) fn not_implemented(feature: &str) -> String {
+    format!("this scheduler does not implement {feature}")
 }
 
-/// - Errors: why the pod cannot be placed.
+/// Checks that the scheduler can honour all constraints of a pod.
+///
+/// # Errors
+///
+/// A message that names the first one that it cannot.
 pub(super) fn check(objects: &Objects, pod: &Pod, profile: &Profile) -> Result<(), String> {
-    let is_set = |value: &Value| !value.is_null() && value.as_array().is_none_or(|items| !items.is_empty());
-    if let Some(name) = FIELDS.iter().find(|name| is_set(field(pod, name))) {
-        return Err(not_implemented(&format!("spec.{name}")));
-    }
-    for (n, volume) in volumes(pod).iter().enumerate() {
-        if let Some(disk) = DISKS.iter().find(|disk| volume.has(disk)) {
-            return Err(not_implemented(&format!("spec.volumes[{n}].{disk}")));
+    check_fields(pod)?;
+    check_disks(pod)?;
+    check_terms(pod, profile)?;
+    check_runtime_class(objects, pod)
+}
+
+fn check_fields(pod: &Pod) -> Result<(), String> {
+    for name in UNSUPPORTED_FIELDS {
+        let value = spec_field(pod, name);
+        let is_empty = value.is_null() || value.as_array().is_some_and(Vec::is_empty);
+        if !is_empty {
+            return Err(not_implemented(&format!("spec.{name}")));
         }
     }
-    check_terms(pod, profile)?;
-    match field(pod, "runtimeClassName").as_str() {
-        None | Some("") => Ok(()),
-        Some(name) => check_runtime_class(objects, pod, name),
-    }
+    Ok(())
 }
 
-/// Bounds the work of a placement. Terms of a wrong type, which only a direct write to the store can have, would
-/// otherwise read as absent.
+fn check_disks(pod: &Pod) -> Result<(), String> {
+    for (position, volume) in volumes(pod).iter().enumerate() {
+        if let Some(disk) = UNSUPPORTED_DISKS.iter().find(|disk| volume.has(disk)) {
+            return Err(not_implemented(&format!("spec.volumes[{position}].{disk}")));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the number and the types of the terms of affinity and spread.
 fn check_terms(pod: &Pod, profile: &Profile) -> Result<(), String> {
-    let (affinity, spread) = (pod.spec.affinity.as_ref(), field(pod, "topologySpreadConstraints"));
+    let affinity = pod.spec.affinity.as_ref();
+    let spread = spec_field(pod, "topologySpreadConstraints");
     if affinity.is_none() && spread.is_null() {
         return Ok(());
     }
-    let spec = json!({"spec": {"affinity": affinity, "topologySpreadConstraints": spread}});
-    let preferred = spec.at("spec.affinity.nodeAffinity").items(PREFERRED);
-    let terms = profile.terms.len() + spread.items("").len() + preferred.len();
-    if terms > PLACEMENT_TERMS_MAX {
-        let what = "terms of pod affinity, preferred node affinity and topology spread";
-        return Err(format!("the pod has {terms} {what}, and may have {PLACEMENT_TERMS_MAX} at most"));
+    let constraints = json!({"spec": {"affinity": affinity, "topologySpreadConstraints": spread}});
+
+    // Each term costs a pass over the nodes.
+    let node_preferences = constraints.at("spec.affinity.nodeAffinity").items(PREFERRED);
+    let term_count = profile.terms.len() + spread.items("").len() + node_preferences.len();
+    if term_count > PLACEMENT_TERMS_MAX {
+        let terms = "terms of pod affinity, preferred node affinity and topology spread";
+        return Err(format!("the pod has {term_count} {terms}, and may have {PLACEMENT_TERMS_MAX} at most"));
     }
-    fields::type_error::<Pod>(&spec).map_or(Ok(()), Err)
+
+    // A direct write to the store can leave a term of a wrong type, which would read as absent.
+    match fields::type_error::<Pod>(&constraints) {
+        Some(message) => Err(message),
+        None => Ok(()),
+    }
 }
 
 /// Kubernetes copies a class's constraints into the pod when it is created. This API server does not, so the pod must
 /// have them itself.
-fn check_runtime_class(objects: &Objects, pod: &Pod, name: &str) -> Result<(), String> {
-    let (_, class) =
-        objects.get(RUNTIME_CLASSES, "", name).ok_or_else(|| format!("RuntimeClass {name:?} not found"))?;
-    let selects = |(key, value): (&String, &Value)| pod.spec.node_selector.get(key).is_some_and(|own| value == own);
-    let tolerations = json!(pod.spec.tolerations);
-    let lacking = [
-        ("scheduling.nodeSelector", !class.entries("scheduling.nodeSelector").all(selects)),
-        (
-            "scheduling.tolerations",
-            !class.items("scheduling.tolerations").iter().all(|one| tolerations.items("").contains(one)),
-        ),
-        ("overhead", class.has("overhead.podFixed") && class.at("overhead.podFixed") != field(pod, "overhead")),
-    ];
-    match lacking.iter().find(|(_, is_lacking)| *is_lacking) {
-        Some((path, _)) => {
+fn check_runtime_class(objects: &Objects, pod: &Pod) -> Result<(), String> {
+    let name = spec_field(pod, "runtimeClassName").as_str().unwrap_or_default();
+    if name.is_empty() {
+        return Ok(());
+    }
+    let Some((_, class)) = objects.get(RUNTIME_CLASSES, "", name) else {
+        return Err(format!("RuntimeClass {name:?} not found"));
+    };
+
+    match first_unrepeated_field(&class, pod) {
+        Some(path) => {
             Err(not_implemented(&format!("{path} of RuntimeClass {name:?}, unless the pod's spec repeats it")))
         }
         None => Ok(()),
     }
+}
+
+/// The path of the first constraint of a RuntimeClass that a pod does not have itself.
+fn first_unrepeated_field(class: &Value, pod: &Pod) -> Option<&'static str> {
+    let node_selector = &pod.spec.node_selector;
+    let mut labels = class.entries("scheduling.nodeSelector");
+    if !labels.all(|(name, required)| node_selector.get(name).is_some_and(|value| required == value)) {
+        return Some("scheduling.nodeSelector");
+    }
+
+    let tolerations = json!(pod.spec.tolerations);
+    if !class.items("scheduling.tolerations").iter().all(|required| tolerations.items("").contains(required)) {
+        return Some("scheduling.tolerations");
+    }
+
+    let overhead = class.at("overhead.podFixed");
+    if !overhead.is_null() && overhead != spec_field(pod, "overhead") {
+        return Some("overhead");
+    }
+    None
 }
 
 #[cfg(test)]
@@ -102,7 +140,8 @@ mod tests {
         let messages = include_str!("../../../../proto/kubernetes/src/messages.txt");
         let spec = messages.lines().find_map(|line| line.strip_prefix("v1.PodSpec ")).expect("the message exists");
         let mut all: Vec<&str> = spec.split(' ').filter_map(|field| field.split(':').nth(1)).collect();
-        let mut decided: Vec<&str> = IMPLEMENTED.split(' ').chain(NO_CONSTRAINT.split(' ')).chain(FIELDS).collect();
+        let mut decided: Vec<&str> =
+            IMPLEMENTED.split(' ').chain(NO_CONSTRAINT.split(' ')).chain(UNSUPPORTED_FIELDS).collect();
         all.sort_unstable();
         decided.sort_unstable();
         assert_eq!(all, decided);

@@ -1,19 +1,18 @@
-//! Preemption: selects a node and the victims on it for a pod that fits nowhere.
+//! Selects a node, and the victims on it, for a pod that fits nowhere.
 //!
-//! On each node all pods of lower priority are removed, and then returned one after the other, the highest
-//! priority first, as long as the pod still fits and meets its constraints; those that cannot be returned are the
-//! victims. Terminating pods are never returned and cost nothing. The best node is the one whose most important victim
-//! has the lowest priority; then the smallest sum of priorities, the fewest victims, the latest start of the most
-//! important ones, and a hash decide.
+//! On each node, all pods of lower priority are first taken away. Then they are put back one by one, the highest
+//! priority first, as long as the pod still fits and meets its constraints. Those that cannot be put back are the
+//! victims. Terminating pods are never put back, and cost nothing. The node with the lowest [`Cost`] wins.
 //!
-//! - Source: Kubernetes' `pkg/scheduler/framework/preemption` and `plugins/defaultpreemption`, without disruption
-//!   budgets and without sampling: all nodes are considered.
+//! This follows Kubernetes' `pkg/scheduler/framework/preemption` and `plugins/defaultpreemption`, but without
+//! disruption budgets and without sampling: all nodes are considered.
 
 use super::cache::{Count, PodState, SchedulerCache};
 use super::constraints::{Absent, Constraints};
-use super::filter::{keeps_out, unhelpful};
+use super::filter::{keeps_out, preemption_sentence};
+use super::pending_pod::{Nomination, PodId};
 use super::profile::Profile;
-use super::table::{Needs, NodeIndex};
+use super::table::{Needs, NodeIndex, Room};
 use mechi_model::digest::mix;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Revision;
@@ -23,180 +22,267 @@ use mechi_model::types::time::Time;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The policy of a pod that preempts no others.
-const NEVER: &str = "Never";
-
-/// Kubernetes' reason for a node that is not feasible.
+/// Kubernetes' message for a node that the pod cannot use, whichever pods are there.
 pub(super) const UNHELPFUL: &str = "Preemption is not helpful for scheduling";
 
-/// Kubernetes' reason for a node without pods of lower priority.
+/// Kubernetes' message for a node without pods of lower priority.
 const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
-
-/// A victim and its creation.
-pub(super) type Victim = (ObjectKey, Revision);
 
 /// What preemption can do for a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
-    /// Preempt these victims on this node; none if terminating pods already make enough room.
-    Victims(NodeIndex, Vec<Victim>),
-    /// Only nodes with a transaction in flight would help: retry after its response.
-    Soon,
-    /// Nothing.
+    /// These victims on this node make room. There are none if terminating pods already make enough.
+    Victims(NodeIndex, Vec<PodId>),
+    /// Only nodes with a transaction in flight would help.
+    AfterResponse,
     Nothing {
         /// Kubernetes' message, which is appended to the reason why the pod fits nowhere.
         message: String,
-        /// Whether the pod stays nominated, since it waits for terminating pods.
-        stays: bool,
+        nomination: Nomination,
     },
 }
 
 impl Choice {
-    fn nothing(message: &str) -> Self {
-        Self::Nothing { message: message.to_owned(), stays: false }
+    fn nothing(message: impl Into<String>) -> Self {
+        Self::Nothing { message: message.into(), nomination: Nomination::Remove }
     }
 }
 
-/// Selects the node on which preemption costs the least.
+/// Selects the node on which preemption costs the least. `seed` decides between equal nodes.
 ///
-/// - Shape: reservations for the pod itself and for pods of lower priority are released:
-///   [`SchedulerCache::release_nominated`].
+/// The caller has released the reservations that the pod may use: see [`SchedulerCache::release_nominated`].
 pub(super) fn select(cache: &SchedulerCache, pod: &Pod, needs: &Needs, constraints: &Constraints, seed: u64) -> Choice {
     if cache.table.is_empty() {
         return Choice::nothing("");
     }
-    if pod.spec.preemption_policy == NEVER {
+    if pod.spec.preemption_policy == "Never" {
         return Choice::nothing(" preemption: not eligible due to preemptionPolicy=Never.");
     }
-    let mut below = below(cache, pod.spec.priority.unwrap_or(0));
-    let mut lacks: BTreeMap<String, usize> = BTreeMap::new();
-    let mut lack = |what: String| *lacks.entry(what).or_default() += 1;
-    let mut best: Option<(Cost, NodeIndex, Vec<Victim>)> = None;
-    let mut is_soon = false;
+
+    let preemptor = Preemptor { cache, pod, needs, constraints };
+    let mut candidates_by_node = candidates_by_node(cache, pod.spec.priority.unwrap_or(0));
+    let mut nodes_by_cause = BTreeMap::<String, usize>::new();
+    let mut best: Option<Proposal<'_>> = None;
+    let mut has_busy_node = false;
+
     for name in cache.table.names() {
-        let index = cache.table.index_of(name).expect("it was just named");
-        let node = cache.table.node(index);
-        let obstacle = || constraints.obstacle(cache, index, &Absent::default());
-        if keeps_out(&pod.spec, node).is_some() || obstacle().is_some_and(|obstacle| !obstacle.is_preemptible()) {
-            lack(UNHELPFUL.to_owned());
+        let node = cache.table.index_of(name).expect("it was just named");
+        let candidates = candidates_by_node.remove(name.as_str()).unwrap_or_default();
+        let victims = match preemptor.victims_on(node, candidates) {
+            Ok(victims) => victims,
+            Err(causes) => {
+                for cause in causes {
+                    *nodes_by_cause.entry(cause).or_default() += 1;
+                }
+                continue;
+            }
+        };
+
+        // An earlier preemption has made enough room, and its victims are still stopping.
+        if victims.is_empty() && *name == pod.status.nominated_node_name {
+            let message = " preemption: not eligible due to a terminating pod on the nominated node.".to_owned();
+            return Choice::Nothing { message, nomination: Nomination::Keep };
+        }
+        if !cache.table.is_idle(node) {
+            has_busy_node = true;
             continue;
         }
-        let Some(candidates) = below.remove(name.as_str()) else {
-            lack(NO_VICTIMS.to_owned());
-            continue;
-        };
-        match victims(cache, index, candidates, needs, constraints) {
-            Err(reasons) => reasons.into_iter().for_each(&mut lack),
-            Ok(victims) if victims.len() > VICTIMS_MAX => lack(NO_VICTIMS.to_owned()),
-            Ok(victims) if victims.is_empty() && *name == pod.status.nominated_node_name => {
-                let message = " preemption: not eligible due to a terminating pod on the nominated node.".to_owned();
-                return Choice::Nothing { message, stays: true };
-            }
-            Ok(_) if cache.table.version(index).is_none() => is_soon = true,
-            Ok(victims) => {
-                let cost = cost(&victims, mix(seed ^ node.created as u64));
-                if best.as_ref().is_none_or(|(other, ..)| cost < *other) {
-                    let victims = victims.iter().map(|victim| (victim.key.clone(), victim.created)).collect();
-                    best = Some((cost, index, victims));
-                }
-            }
+
+        let cost = Cost::of(&victims, mix(seed ^ cache.table.node(node).created as u64));
+        if best.as_ref().is_none_or(|best| cost < best.cost) {
+            best = Some(Proposal { node, victims, cost });
         }
     }
+
     match best {
-        Some((_, index, victims)) => Choice::Victims(index, victims),
-        None if is_soon => Choice::Soon,
-        None => Choice::Nothing { message: unhelpful(cache.table.len(), &lacks), stays: false },
+        Some(best) => Choice::Victims(best.node, best.victims.iter().map(Candidate::id).collect()),
+        None if has_busy_node => Choice::AfterResponse,
+        None => Choice::nothing(preemption_sentence(cache.table.len(), &nodes_by_cause)),
     }
 }
 
-/// A possible victim.
+/// A possible preemption on one node.
+struct Proposal<'a> {
+    node: NodeIndex,
+    victims: Vec<Candidate<'a>>,
+    cost: Cost,
+}
+
+/// The harm of a preemption. The fields are compared from the top.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Cost {
+    highest_priority: Option<i32>,
+    priority_sum: i64,
+    victim_count: usize,
+    /// The earliest start among the victims of the highest priority. A later start loses less work.
+    earliest_start: Reverse<i64>,
+    tie_breaker: u64,
+}
+
+impl Cost {
+    fn of(victims: &[Candidate<'_>], tie_breaker: u64) -> Self {
+        let highest_priority = victims.iter().map(|victim| victim.priority).max();
+        let most_important = victims.iter().filter(|victim| Some(victim.priority) == highest_priority);
+        let earliest_start = most_important.map(Candidate::start_seconds).min().unwrap_or(i64::MAX);
+
+        // Each victim adds a positive number. Otherwise many with negative priorities would cost less than a few.
+        let priority_sum = victims.iter().map(|victim| i64::from(victim.priority) - i64::from(i32::MIN) + 1).sum();
+
+        Self {
+            highest_priority,
+            priority_sum,
+            victim_count: victims.len(),
+            earliest_start: Reverse(earliest_start),
+            tie_breaker,
+        }
+    }
+}
+
+/// A pod of lower priority, which may become a victim.
 struct Candidate<'a> {
     key: &'a ObjectKey,
     created: Revision,
     profile: &'a Profile,
     priority: i32,
     started: Option<Time>,
-    terminating: bool,
+    is_terminating: bool,
 }
 
 impl Candidate<'_> {
-    /// The start in seconds since 1970; a pod that has not started counts as the latest.
-    fn since(&self) -> i64 {
+    fn id(&self) -> PodId {
+        PodId { key: self.key.clone(), created: self.created }
+    }
+
+    /// The start in seconds since 1970. A pod that has not started counts as the latest.
+    fn start_seconds(&self) -> i64 {
         self.started.map_or(i64::MAX, |time| time.0)
     }
 }
 
-/// The pods with a lower priority, by node.
-fn below(cache: &SchedulerCache, priority: i32) -> BTreeMap<&str, Vec<Candidate<'_>>> {
-    let mut below: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
-    // Most pods have the lowest priority, and there is nothing to search.
-    if cache.is_lowest(priority) {
-        return below;
+/// The bound and assumed pods below a priority, by node.
+fn candidates_by_node(cache: &SchedulerCache, priority: i32) -> BTreeMap<&str, Vec<Candidate<'_>>> {
+    let mut by_node = BTreeMap::<&str, Vec<Candidate<'_>>>::new();
+    // Most pods have the lowest priority, and must not cost a scan of all pods.
+    if !cache.has_pods_below(priority) {
+        return by_node;
     }
+
     for (key, state) in &cache.pods {
-        if let PodState::Bound { created, node, profile, priority: own, started, terminating } = state
-            && *own < priority
+        if let PodState::Bound(pod) = state
+            && pod.priority < priority
         {
-            let (created, priority, started, terminating) = (*created, *own, *started, *terminating);
-            below.entry(node).or_default().push(Candidate { key, created, profile, priority, started, terminating });
+            by_node.entry(&pod.node).or_default().push(Candidate {
+                key,
+                created: pod.created,
+                profile: &pod.profile,
+                priority: pod.priority,
+                started: pod.started,
+                is_terminating: pod.is_terminating,
+            });
         }
     }
-    for (key, assumed) in cache.assumed.iter().filter(|(_, assumed)| assumed.priority < priority) {
-        let (created, priority, profile) = (assumed.created, assumed.priority, &*assumed.profile);
-        let candidate = Candidate { key, created, profile, priority, started: None, terminating: false };
-        below.entry(&assumed.node).or_default().push(candidate);
+
+    for (key, pod) in cache.assumed.iter().filter(|(_, pod)| pod.reservation.priority < priority) {
+        by_node.entry(&pod.reservation.node).or_default().push(Candidate {
+            key,
+            created: pod.created,
+            profile: &pod.reservation.profile,
+            priority: pod.reservation.priority,
+            started: None,
+            is_terminating: false,
+        });
     }
-    below
+    by_node
 }
 
-/// Selects a node's victims, the highest priority first.
-///
-/// - Errors: what the pod lacks even if all candidates are preempted.
-fn victims<'a>(
-    cache: &SchedulerCache,
+/// The pod that needs room.
+struct Preemptor<'a> {
+    cache: &'a SchedulerCache,
+    pod: &'a Pod,
+    needs: &'a Needs,
+    constraints: &'a Constraints,
+}
+
+/// A node as it would be without some of its pods.
+struct WhatIf {
     node: NodeIndex,
-    mut below: Vec<Candidate<'a>>,
-    needs: &Needs,
-    constraints: &Constraints,
-) -> Result<Vec<Candidate<'a>>, Vec<String>> {
-    let (mut room, mut absent) = (cache.table.room(node), Absent::default());
-    for candidate in &below {
-        room.release(&candidate.profile.needs);
-        constraints.remove(cache, &mut absent, candidate.profile, Count::bound(candidate.terminating), 1);
-    }
-    let lacking = room.lacks(needs);
-    if !lacking.is_empty() {
-        return Err(lacking.iter().map(ToString::to_string).collect());
-    }
-    if let Some(obstacle) = constraints.obstacle(cache, node, &absent) {
-        return Err(vec![obstacle.message().to_owned()]);
-    }
-    below.retain(|candidate| !candidate.terminating);
-    below.sort_by_key(|candidate| (Reverse(candidate.priority), candidate.since(), candidate.created));
-    below.retain(|candidate| {
-        room.take(&candidate.profile.needs);
-        constraints.remove(cache, &mut absent, candidate.profile, Count::ACTIVE, -1);
-        let stays = room.fits(needs) && constraints.obstacle(cache, node, &absent).is_none();
-        if !stays {
-            room.release(&candidate.profile.needs);
-            constraints.remove(cache, &mut absent, candidate.profile, Count::ACTIVE, 1);
-        }
-        !stays
-    });
-    Ok(below)
+    room: Room,
+    absent: Absent,
 }
 
-/// The cost of a preemption, compared in this order: the highest priority of a victim, the sum of priorities, the
-/// number of victims, the earliest start among those of the highest priority, and a hash.
-type Cost = (Option<i32>, i64, usize, Reverse<i64>, u64);
+impl Preemptor<'_> {
+    /// Selects the victims among a node's candidates. Fails with Kubernetes' messages if no choice of them helps.
+    fn victims_on<'c>(
+        &self,
+        node: NodeIndex,
+        mut candidates: Vec<Candidate<'c>>,
+    ) -> Result<Vec<Candidate<'c>>, Vec<String>> {
+        if !self.could_ever_run_on(node) {
+            return Err(vec![UNHELPFUL.to_owned()]);
+        }
+        if candidates.is_empty() {
+            return Err(vec![NO_VICTIMS.to_owned()]);
+        }
 
-fn cost(victims: &[Candidate<'_>], tie: u64) -> Cost {
-    let highest = victims.first().map(|victim| victim.priority);
-    // Each victim adds a positive number: otherwise many victims with negative priorities would cost less than a few.
-    let sum: i64 = victims.iter().map(|victim| i64::from(victim.priority) - i64::from(i32::MIN) + 1).sum();
-    let most_urgent = victims.iter().filter(|victim| Some(victim.priority) == highest);
-    let first = most_urgent.map(|victim| victim.since()).min();
-    (highest, sum, victims.len(), Reverse(first.unwrap_or(i64::MAX)), tie)
+        let mut what_if = WhatIf { node, room: self.cache.table.room(node), absent: Absent::default() };
+        for candidate in &candidates {
+            self.take_away(&mut what_if, candidate);
+        }
+        let hindrances = self.hindrances(&what_if);
+        if !hindrances.is_empty() {
+            return Err(hindrances);
+        }
+
+        candidates.retain(|candidate| !candidate.is_terminating);
+        candidates.sort_by_key(|candidate| (Reverse(candidate.priority), candidate.start_seconds(), candidate.created));
+        let mut victims = Vec::new();
+        for candidate in candidates {
+            self.put_back(&mut what_if, &candidate);
+            if !self.fits(&what_if) {
+                self.take_away(&mut what_if, &candidate);
+                victims.push(candidate);
+            }
+        }
+        debug_assert!(self.fits(&what_if), "the pod fits once the victims are gone");
+
+        if victims.len() > VICTIMS_MAX {
+            return Err(vec![NO_VICTIMS.to_owned()]);
+        }
+        Ok(victims)
+    }
+
+    /// Whether nothing but other pods keeps the pod off a node.
+    fn could_ever_run_on(&self, node: NodeIndex) -> bool {
+        if keeps_out(&self.pod.spec, self.cache.table.node(node)).is_some() {
+            return false;
+        }
+        let obstacle = self.constraints.obstacle(self.cache, node, &Absent::default());
+        obstacle.is_none_or(|obstacle| obstacle.is_preemptible())
+    }
+
+    fn take_away(&self, what_if: &mut WhatIf, pod: &Candidate<'_>) {
+        what_if.room.release(&pod.profile.needs);
+        self.constraints.add_absent(self.cache, &mut what_if.absent, pod.profile, Count::bound(pod.is_terminating));
+    }
+
+    fn put_back(&self, what_if: &mut WhatIf, pod: &Candidate<'_>) {
+        what_if.room.take(&pod.profile.needs);
+        self.constraints.add_absent(self.cache, &mut what_if.absent, pod.profile, -Count::bound(pod.is_terminating));
+    }
+
+    fn fits(&self, what_if: &WhatIf) -> bool {
+        what_if.room.fits(self.needs) && self.constraints.obstacle(self.cache, what_if.node, &what_if.absent).is_none()
+    }
+
+    /// Kubernetes' messages for what keeps the pod off the node: all lacking resources, or else the first obstacle.
+    fn hindrances(&self, what_if: &WhatIf) -> Vec<String> {
+        let lacking = what_if.room.lacks(self.needs);
+        if !lacking.is_empty() {
+            return lacking.iter().map(ToString::to_string).collect();
+        }
+        let obstacle = self.constraints.obstacle(self.cache, what_if.node, &what_if.absent);
+        obstacle.iter().map(|obstacle| obstacle.message().to_owned()).collect()
+    }
 }
 
 #[cfg(test)]

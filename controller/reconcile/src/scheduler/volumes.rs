@@ -1,14 +1,23 @@
 //! What a pod's claims ask of its node, or why the pod has to wait for them.
 //!
-//! The scheduler binds no claims. For one whose class waits for its first consumer, it selects the node, nominates the
-//! pod for it, and waits for the provisioner.
+//! The scheduler binds no claims. A claim is in one of these states:
+//!
+//! | claim | what the scheduler does |
+//! | --- | --- |
+//! | bound | keeps the pod on nodes that can reach the volume |
+//! | unbound, and its class waits for the first consumer | selects the node, and nominates the pod for it |
+//! | unbound, with a selected node | keeps the nomination, and waits for the provisioner |
+//! | any other | waits |
 
-use super::cache::objects::{CLAIMS, CSI_NODES, Objects, STORAGE_CLASSES, VOLUMES};
+use super::cache::objects::{CSI_NODES, Objects};
 use super::filter::{Obstacle, matches_selector};
+use super::pending_pod::Nomination;
 use super::profile::{Profile, claim_name, volumes};
 use super::unsupported::not_implemented;
+use crate::controllers::fields::set_annotation;
 use mechi_model::json::Json;
 use mechi_model::kv::{Guard, KeyValue, Txn};
+use mechi_model::objects::resources::{CLAIMS, STORAGE_CLASSES, VOLUMES};
 use mechi_model::types::node::Node;
 use mechi_model::types::pod::{NodeSelector, Pod};
 use serde::Deserialize as _;
@@ -32,198 +41,285 @@ const ZONE_LABELS: [[&str; 2]; 2] = [
 
 /// Why a pod can go to no node, whatever the nodes are like.
 pub(super) struct Wait {
-    pub(super) why: String,
-    /// Whether a nomination stays, since a volume is being created for that node.
-    pub(super) stays: bool,
+    pub(super) cause: String,
+    pub(super) nomination: Nomination,
 }
 
 impl From<String> for Wait {
-    fn from(why: String) -> Self {
-        Self { why, stays: false }
+    fn from(cause: String) -> Self {
+        Self { cause, nomination: Nomination::Remove }
     }
 }
 
 /// The claims of a pod that can be placed.
 #[derive(Default)]
 pub(super) struct Volumes {
-    /// What the node must match, and the obstacle if it does not.
-    selectors: Vec<(NodeSelector, Obstacle)>,
-    /// The claims that only one pod may use.
-    pub(super) exclusive: Vec<String>,
-    /// All claims as they were read.
-    claims: Vec<KeyValue>,
-    /// The claims that wait for a node.
-    unselected: Vec<(KeyValue, Value)>,
+    claims: Vec<Claim>,
+    /// The names of the claims that only one pod may use.
+    pub(super) exclusive_claims: Vec<String>,
+    requirements: Vec<NodeRequirement>,
+}
+
+struct Claim {
+    stored: KeyValue,
+    object: Value,
+    state: ClaimState,
+}
+
+#[derive(PartialEq, Eq)]
+enum ClaimState {
+    Bound,
+    /// Its provisioner waits for the scheduler to select a node.
+    NeedsNode,
+    /// Its provisioner is creating a volume for this node.
+    Provisioning(String),
+}
+
+/// What a node must match, and the obstacle if it does not.
+struct NodeRequirement {
+    selector: NodeSelector,
+    obstacle: Obstacle,
 }
 
 impl Volumes {
     pub(super) fn of(objects: &Objects, pod: &Pod, profile: &Profile) -> Result<Self, Wait> {
-        let (mut all, mut drivers, mut provisioned) = (Self::default(), BTreeSet::new(), None);
+        let mut csi_drivers = BTreeSet::new();
         for volume in volumes(pod) {
-            drivers.extend(volume.at("csi.driver").as_str().map(str::to_owned));
-            if let Some(name) = claim_name(pod, volume).filter(|_| volume.has("ephemeral")) {
-                check_ephemeral(objects, pod, &profile.namespace, &name)?;
+            if let Some(driver) = volume.at("csi.driver").as_str() {
+                csi_drivers.insert(driver.to_owned());
             }
-        }
-        for name in &profile.claims {
-            let (item, claim) = usable_claim(objects, &profile.namespace, name)?;
-            all.claims.push(item.clone());
-            if claim.texts("spec.accessModes").contains(&"ReadWriteOncePod") {
-                all.exclusive.push(name.clone());
-            }
-            let (volume, annotations) = (claim.text("spec.volumeName"), claim.at("metadata.annotations"));
-            if !volume.is_empty()
-                && (claim.text("status.phase") == "Bound" || annotations.get(BIND_COMPLETED).is_some())
+            if volume.has("ephemeral")
+                && let Some(name) = claim_name(pod, volume)
             {
-                let (_, volume) = objects.get(VOLUMES, "", volume).ok_or_else(|| lost(name, volume))?;
-                all.follow_volume(&volume);
-                drivers.extend(volume.at("spec.csi.driver").as_str().map(str::to_owned));
-                continue;
-            }
-            let class = waiting_class(objects, &claim)?;
-            drivers.insert(class.text("provisioner").to_owned());
-            all.follow_class(&class);
-            match annotations[SELECTED_NODE].as_str() {
-                Some(node) => {
-                    all.require(json!([by_name("In", &[node])]), Obstacle::VolumeBinding);
-                    provisioned = Some(provisioning(node));
-                }
-                None => all.unselected.push((item.clone(), claim)),
+                check_ephemeral_claim(objects, pod, &profile.namespace, &name)?;
             }
         }
-        all.avoid_limits(objects, &drivers);
-        match provisioned {
-            Some(why) if all.unselected.is_empty() => Err(Wait { why, stays: true }),
-            _ => Ok(all),
+
+        let mut result = Self::default();
+        for name in &profile.claims {
+            result.add_claim(objects, &profile.namespace, name, &mut csi_drivers)?;
         }
+        result.avoid_volume_limits(objects, &csi_drivers);
+
+        // As long as another claim still needs its node, the pod has to be placed again, on that same node.
+        if result.are_ready()
+            && let Some(node) = result.provisioning_node()
+        {
+            return Err(Wait { cause: provisioning_message(node), nomination: Nomination::Keep });
+        }
+        Ok(result)
     }
 
-    /// Terms that cannot be read match no node.
+    /// Adds a claim with what it requires of the node, and adds its driver to `csi_drivers`.
+    fn add_claim(
+        &mut self,
+        objects: &Objects,
+        namespace: &str,
+        name: &str,
+        csi_drivers: &mut BTreeSet<String>,
+    ) -> Result<(), String> {
+        let (stored, claim) = usable_claim(objects, namespace, name)?;
+        if claim.texts("spec.accessModes").contains(&"ReadWriteOncePod") {
+            self.exclusive_claims.push(name.to_owned());
+        }
+
+        let state = if let Some(volume_name) = bound_volume_name(&claim) {
+            let (_, volume) = objects.get(VOLUMES, "", volume_name).ok_or_else(|| lost_message(name, volume_name))?;
+            self.require_volume_topology(&volume);
+            if let Some(driver) = volume.at("spec.csi.driver").as_str() {
+                csi_drivers.insert(driver.to_owned());
+            }
+            ClaimState::Bound
+        } else {
+            let class = class_that_waits_for_node(objects, &claim)?;
+            self.require_class_topology(&class);
+            csi_drivers.insert(class.text("provisioner").to_owned());
+            match claim.at("metadata.annotations")[SELECTED_NODE].as_str() {
+                Some(node) => ClaimState::Provisioning(node.to_owned()),
+                None => ClaimState::NeedsNode,
+            }
+        };
+
+        if let ClaimState::Provisioning(node) = &state {
+            self.require(json!([match_node_names("In", &[node])]), Obstacle::VolumeBinding);
+        }
+        self.claims.push(Claim { stored: stored.clone(), object: claim, state });
+        Ok(())
+    }
+
+    /// The node for which the volume of the last such claim is being provisioned.
+    fn provisioning_node(&self) -> Option<&str> {
+        self.claims.iter().rev().find_map(|claim| match &claim.state {
+            ClaimState::Provisioning(node) => Some(node.as_str()),
+            ClaimState::Bound | ClaimState::NeedsNode => None,
+        })
+    }
+
+    /// Requires that a node matches one of these node selector terms. Terms that cannot be read match no node.
     fn require(&mut self, terms: Value, obstacle: Obstacle) {
-        let selector = NodeSelector::deserialize(json!({"nodeSelectorTerms": terms}));
-        self.selectors.push((selector.unwrap_or_default(), obstacle));
+        let selector = NodeSelector::deserialize(json!({"nodeSelectorTerms": terms})).unwrap_or_default();
+        self.requirements.push(NodeRequirement { selector, obstacle });
     }
 
-    fn follow_volume(&mut self, volume: &Value) {
+    /// Requires the node affinity of a volume, and the zones and regions in its labels.
+    fn require_volume_topology(&mut self, volume: &Value) {
         if volume.has("spec.nodeAffinity.required") {
             self.require(volume.at("spec.nodeAffinity.required.nodeSelectorTerms").clone(), Obstacle::VolumeAffinity);
         }
-        for names in ZONE_LABELS {
-            for zones in names.iter().filter_map(|name| volume.at("metadata.labels")[name].as_str()) {
-                let zones: Vec<&str> = zones.split("__").collect();
-                let [new, old] = names.map(|key| json!([{"key": key, "operator": "In", "values": zones}]));
-                // A node without any such label is in a cluster of one zone.
-                let none = ZONE_LABELS.as_flattened().iter().map(|key| json!({"key": key, "operator": "DoesNotExist"}));
-                let terms = [new, old, none.collect()].map(|all| json!({"matchExpressions": all}));
-                self.require(json!(terms), Obstacle::VolumeZone);
+
+        for synonyms in ZONE_LABELS {
+            for value in synonyms.iter().filter_map(|label| volume.at("metadata.labels")[label].as_str()) {
+                let zones: Vec<&str> = value.split("__").collect();
+                self.require(zone_terms(synonyms, &zones), Obstacle::VolumeZone);
             }
         }
     }
 
-    fn follow_class(&mut self, class: &Value) {
-        let requirement = |one: &Value| json!({"key": one["key"], "operator": "In", "values": one["values"]});
-        let term = |term: &Value| {
-            let all: Value = term.items("matchLabelExpressions").iter().map(requirement).collect();
-            json!({"matchExpressions": all})
-        };
-        if !class.items("allowedTopologies").is_empty() {
-            self.require(class.items("allowedTopologies").iter().map(term).collect(), Obstacle::VolumeBinding);
+    /// Requires one of the topologies in which a class can provision.
+    fn require_class_topology(&mut self, class: &Value) {
+        let mut terms = Vec::new();
+        for topology in class.items("allowedTopologies") {
+            let expressions: Vec<Value> = topology
+                .items("matchLabelExpressions")
+                .iter()
+                .map(|label| json!({"key": label["key"], "operator": "In", "values": label["values"]}))
+                .collect();
+            terms.push(json!({"matchExpressions": expressions}));
+        }
+
+        if !terms.is_empty() {
+            self.require(terms.into(), Obstacle::VolumeBinding);
         }
     }
 
-    /// Excludes the nodes that limit the volumes of any of these drivers: the scheduler does not count volumes.
-    fn avoid_limits(&mut self, objects: &Objects, drivers: &BTreeSet<String>) {
-        if drivers.is_empty() {
+    /// Excludes the nodes that limit the volumes of any of these drivers, since the scheduler does not count volumes.
+    fn avoid_volume_limits(&mut self, objects: &Objects, csi_drivers: &BTreeSet<String>) {
+        if csi_drivers.is_empty() {
             return;
         }
-        let limits = |driver: &Value| drivers.contains(driver.text("name")) && driver.has("allocatable.count");
-        let nodes: Vec<Value> =
-            objects.all(CSI_NODES).filter(|node| node.items("spec.drivers").iter().any(limits)).collect();
-        if !nodes.is_empty() {
-            let names: Vec<&str> = nodes.iter().map(Json::name).collect();
-            self.require(json!([by_name("NotIn", &names)]), Obstacle::VolumeLimit);
+
+        let is_limited = |driver: &Value| csi_drivers.contains(driver.text("name")) && driver.has("allocatable.count");
+        let limited_nodes: Vec<Value> =
+            objects.all(CSI_NODES).filter(|node| node.items("spec.drivers").iter().any(is_limited)).collect();
+        if !limited_nodes.is_empty() {
+            let names: Vec<&str> = limited_nodes.iter().map(Json::name).collect();
+            self.require(json!([match_node_names("NotIn", &names)]), Obstacle::VolumeLimit);
         }
     }
 
-    pub(super) fn allows_all(&self) -> bool {
-        self.selectors.is_empty()
+    pub(super) fn allows_all_nodes(&self) -> bool {
+        self.requirements.is_empty()
     }
 
+    /// The first requirement that a node fails.
     pub(super) fn obstacle(&self, node: &Node) -> Option<Obstacle> {
-        self.selectors.iter().find(|(selector, _)| !matches_selector(selector, node)).map(|(_, obstacle)| *obstacle)
+        let failed = self.requirements.iter().find(|requirement| !matches_selector(&requirement.selector, node))?;
+        Some(failed.obstacle)
     }
 
-    /// Whether the pod can be bound at once; otherwise its claims first need their node.
+    /// Whether the pod can be bound at once. If not, its claims first need their node.
     pub(super) fn are_ready(&self) -> bool {
-        self.unselected.is_empty()
+        self.claims.iter().all(|claim| claim.state != ClaimState::NeedsNode)
     }
 
-    /// Guards all claims, and gives the node to those that wait for one. A claim is removed as soon as no bound pod
-    /// uses it, so a bind must not overtake its deletion.
+    /// The claims' part of a placement: it guards them all, and gives the node to those that wait for one.
+    ///
+    /// A terminating claim is removed as soon as no bound pod uses it, so a bind must not overtake its deletion.
     pub(super) fn txn(&self, node: &str) -> Txn {
-        let seen =
-            |txn: Txn, item: &KeyValue| txn.guard(Guard::Seen { key: item.key.clone(), modified: item.modified });
-        self.unselected.iter().fold(self.claims.iter().fold(Txn::new(), seen), |txn, (item, claim)| {
-            let mut annotations = claim.at("metadata.annotations").as_object().cloned().unwrap_or_default();
-            annotations.insert(SELECTED_NODE.to_owned(), node.into());
-            let mut claim = claim.clone();
-            claim.set("metadata.annotations", annotations);
-            txn.put(item.key.clone(), claim.to_string())
-        })
+        let mut txn = Txn::new();
+        for Claim { stored, object, state } in &self.claims {
+            txn = txn.guard(Guard::Seen { key: stored.key.clone(), modified: stored.modified });
+
+            if *state == ClaimState::NeedsNode {
+                let mut claim = object.clone();
+                set_annotation(&mut claim, SELECTED_NODE, node);
+                txn = txn.put(stored.key.clone(), claim.to_string());
+            }
+        }
+        txn
     }
 }
 
 /// Why a pod waits that is nominated for the node of its new volumes.
-pub(super) fn provisioning(node: &str) -> String {
+pub(super) fn provisioning_message(node: &str) -> String {
     format!("waiting for a volume to be provisioned for node {node:?}")
 }
 
-fn by_name(operator: &str, names: &[&str]) -> Value {
-    json!({"matchFields": [{"key": "metadata.name", "operator": operator, "values": names}]})
-}
-
-fn lost(claim: &str, volume: &str) -> String {
+fn lost_message(claim: &str, volume: &str) -> String {
     format!("persistentvolumeclaim {claim:?} bound to non-existent persistentvolume {volume:?}")
 }
 
-fn usable_claim<'a>(objects: &'a Objects, namespace: &str, name: &str) -> Result<(&'a KeyValue, Value), String> {
-    match objects.get(CLAIMS, namespace, name) {
-        None => Err(format!("persistentvolumeclaim {name:?} not found")),
-        Some((_, claim)) if claim.is_terminating() => Err(format!("persistentvolumeclaim {name:?} is being deleted")),
-        Some((_, claim)) if claim.text("status.phase") == "Lost" => Err(lost(name, claim.text("spec.volumeName"))),
-        Some(found) => Ok(found),
+/// The node selector terms for nodes in these zones, under either name of the label.
+fn zone_terms(synonyms: [&str; 2], zones: &[&str]) -> Value {
+    let mut terms = Vec::new();
+    for label in synonyms {
+        terms.push(json!({"matchExpressions": [{"key": label, "operator": "In", "values": zones}]}));
     }
+
+    // A node without any such label is in a cluster of one zone.
+    let unlabelled: Vec<Value> =
+        ZONE_LABELS.as_flattened().iter().map(|label| json!({"key": label, "operator": "DoesNotExist"})).collect();
+    terms.push(json!({"matchExpressions": unlabelled}));
+    terms.into()
 }
 
-/// The claim of an ephemeral volume must be the pod's own.
-fn check_ephemeral(objects: &Objects, pod: &Pod, namespace: &str, name: &str) -> Result<(), String> {
+/// A node selector term for the nodes that have these names, or with `NotIn` for the others.
+fn match_node_names(operator: &str, names: &[&str]) -> Value {
+    json!({"matchFields": [{"key": "metadata.name", "operator": operator, "values": names}]})
+}
+
+/// A claim as it is stored and as JSON, unless it is missing, terminating or lost.
+fn usable_claim<'a>(objects: &'a Objects, namespace: &str, name: &str) -> Result<(&'a KeyValue, Value), String> {
+    let Some((stored, claim)) = objects.get(CLAIMS, namespace, name) else {
+        return Err(format!("persistentvolumeclaim {name:?} not found"));
+    };
+    if claim.is_terminating() {
+        return Err(format!("persistentvolumeclaim {name:?} is being deleted"));
+    }
+    if claim.text("status.phase") == "Lost" {
+        return Err(lost_message(name, claim.text("spec.volumeName")));
+    }
+    Ok((stored, claim))
+}
+
+/// The name of a claim's volume, once the binding is complete. Before that, the name is only a wish.
+fn bound_volume_name(claim: &Value) -> Option<&str> {
+    let name = claim.text("spec.volumeName");
+    let is_bound =
+        claim.text("status.phase") == "Bound" || claim.at("metadata.annotations").get(BIND_COMPLETED).is_some();
+    (is_bound && !name.is_empty()).then_some(name)
+}
+
+/// Checks that the claim of an ephemeral volume exists, and is the pod's own.
+fn check_ephemeral_claim(objects: &Objects, pod: &Pod, namespace: &str, name: &str) -> Result<(), String> {
     let Some((_, claim)) = objects.get(CLAIMS, namespace, name) else {
         return Err(format!("waiting for ephemeral volume controller to create the persistentvolumeclaim {name:?}"));
     };
-    let mut owners = claim.items("metadata.ownerReferences").iter();
-    match owners.any(|owner| owner.is("controller") && owner.text("uid") == pod.metadata.uid) {
-        true => Ok(()),
-        false => Err(format!(
-            "PVC {namespace}/{name} was not created for pod {namespace}/{} (pod is not owner)",
-            pod.metadata.name
-        )),
+
+    let owners = claim.items("metadata.ownerReferences");
+    if !owners.iter().any(|owner| owner.is("controller") && owner.text("uid") == pod.metadata.uid) {
+        let pod_name = &pod.metadata.name;
+        return Err(format!(
+            "PVC {namespace}/{name} was not created for pod {namespace}/{pod_name} (pod is not owner)"
+        ));
     }
+    Ok(())
 }
 
-/// The class of an unbound claim, if its provisioner waits for a node.
-fn waiting_class(objects: &Objects, claim: &Value) -> Result<Value, String> {
+/// The class of an unbound claim, if its provisioner waits for a node. Any other claim has to be bound first.
+fn class_that_waits_for_node(objects: &Objects, claim: &Value) -> Result<Value, String> {
     let class = objects.get(STORAGE_CLASSES, "", claim.text("spec.storageClassName")).map(|(_, class)| class);
-    let waits = |class: &Value| {
-        class.text("volumeBindingMode") == "WaitForFirstConsumer" && claim.text("spec.volumeName").is_empty()
-    };
-    match class.filter(waits) {
-        None => Err("pod has unbound immediate PersistentVolumeClaims".to_owned()),
-        Some(class) if class.text("provisioner") == NO_PROVISIONER => Err(not_implemented(&format!(
-            "the choice of an existing volume for persistentvolumeclaim {:?}",
-            claim.name()
-        ))),
-        Some(class) => Ok(class),
+    let class = class.unwrap_or_default();
+
+    let waits_for_node = class.text("volumeBindingMode") == "WaitForFirstConsumer";
+    if !waits_for_node || !claim.text("spec.volumeName").is_empty() {
+        return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
     }
+    if class.text("provisioner") == NO_PROVISIONER {
+        let feature = format!("the choice of an existing volume for persistentvolumeclaim {:?}", claim.name());
+        return Err(not_implemented(&feature));
+    }
+    Ok(class)
 }
 
 #[cfg(test)]

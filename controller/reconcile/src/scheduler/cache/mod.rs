@@ -1,8 +1,19 @@
 //! The scheduler's cache: nodes with their free resources, and as little as possible of each pod.
 //!
 //! A pending pod is kept as it is stored, since a bind writes all of it. Of a running pod only its node, profile,
-//! priority and start are kept. Invariant: a node's used resources and its peers are those of the pods that are bound
-//! to it, of assumed pods (placed, but not yet seen bound), and of nominated pods that are not placed.
+//! priority and start are kept.
+//!
+//! Three kinds of pods *occupy* a node:
+//!
+//! | pod | from | until |
+//! | --- | --- | --- |
+//! | bound | the cache shows its bind | it has ended or is gone |
+//! | assumed | the scheduler places it | the cache shows the result of that transaction |
+//! | nominated | the cache shows its nomination | it is placed, or loses the nomination |
+//!
+//! # Invariant
+//!
+//! A node's used resources and its peers are exactly those of the pods that occupy it, and no pod occupies twice.
 
 mod state;
 mod peers;
@@ -11,9 +22,10 @@ mod update;
 
 pub(super) use peers::{ByNode, Count};
 pub(super) use state::PodState;
-pub use state::Staged;
+pub use update::Staged;
 
 use super::amounts::Amounts;
+use super::pending_pod::PodId;
 use super::profile::Profile;
 use super::table::{NodeIndex, Table};
 use bytes::Bytes;
@@ -21,9 +33,34 @@ use mechi_model::keys::{self, ObjectKey};
 use mechi_model::kv::{KeyValue, Revision};
 use objects::Objects;
 use peers::Peers;
-use state::{AssumedPod, NominatedPod, interned};
-use std::collections::{BTreeMap, HashSet};
+use state::{AssumedPod, Interner, Occupant, Reservation};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// The scheduler's cache.
+#[derive(Clone, Debug, Default)]
+pub struct SchedulerCache {
+    cluster_id: u64,
+    revision: Revision,
+    pub(super) table: Table,
+    pub(super) peers: Peers,
+    pub(super) objects: Objects,
+    pub(super) pods: BTreeMap<ObjectKey, PodState>,
+    /// The pending pods that were placed, but are not yet seen bound.
+    pub(super) assumed: BTreeMap<ObjectKey, AssumedPod>,
+    /// The pending pods that occupy the node for which they are nominated.
+    nominated: BTreeMap<ObjectKey, Reservation>,
+    /// The number of bound pods of each priority.
+    bound_by_priority: BTreeMap<i32, usize>,
+    /// The versions of the nodes' allocation keys, as the store had them at `revision`.
+    allocation_versions: BTreeMap<String, i64>,
+    /// The versions of the keys that count binds.
+    binds_versions: BTreeMap<Bytes, i64>,
+    /// The kinds of changes since they were last taken, for which the released [`CacheEvent`] has no variant.
+    other_changes: u8,
+    elections: BTreeMap<Bytes, KeyValue>,
+    interner: Interner,
+}
 
 /// A change in the scheduler's cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,30 +88,6 @@ pub enum CacheEvent {
 #[deprecated(note = "renamed to `CacheEvent`")]
 pub type Told = CacheEvent;
 
-/// The scheduler's cache.
-#[derive(Clone, Debug, Default)]
-pub struct SchedulerCache {
-    cluster_id: u64,
-    at: Revision,
-    pub(super) table: Table,
-    pub(super) peers: Peers,
-    pub(super) objects: Objects,
-    pub(super) pods: BTreeMap<ObjectKey, PodState>,
-    pub(super) assumed: BTreeMap<ObjectKey, AssumedPod>,
-    /// Pending pods with a nomination that are not placed. Their requests count as used.
-    nominated: BTreeMap<ObjectKey, NominatedPod>,
-    /// The number of bound pods by priority: only pods above the lowest priority can preempt others.
-    levels: BTreeMap<i32, usize>,
-    versions: BTreeMap<String, i64>,
-    /// The versions of the keys that count binds.
-    binds: BTreeMap<Bytes, i64>,
-    /// The kinds of changes for which the released [`CacheEvent`] has no variant, since they were last taken.
-    other_changes: u8,
-    elections: BTreeMap<Bytes, KeyValue>,
-    names: HashSet<Arc<str>>,
-    profiles: HashSet<Arc<Profile>>,
-}
-
 /// The name of [`SchedulerCache`] in version 0.1.0.
 #[deprecated(note = "renamed to `SchedulerCache`")]
 pub type View = SchedulerCache;
@@ -85,15 +98,6 @@ impl SchedulerCache {
         self.elections.get(keys::election(component).as_bytes())
     }
 
-    /// The pending pods and their creation.
-    pub fn waits(&self) -> impl Iterator<Item = (&ObjectKey, Revision)> {
-        let waits = |(key, state): (_, &PodState)| match state {
-            PodState::Waiting(pending) => Some((key, pending.item.created)),
-            PodState::Bound { .. } | PodState::Idle { .. } => None,
-        };
-        self.pods.iter().filter_map(waits)
-    }
-
     /// The nodes.
     pub fn table(&self) -> &Table {
         &self.table
@@ -101,129 +105,37 @@ impl SchedulerCache {
 
     /// A node's allocation version; 0 without an allocation key.
     pub fn version(&self, node: &str) -> i64 {
-        self.versions.get(node).copied().unwrap_or(0)
+        self.allocation_versions.get(node).copied().unwrap_or(0)
     }
 
     /// The version of a key that counts binds; 0 before the first.
     pub(super) fn binds_version(&self, key: &str) -> i64 {
-        self.binds.get(key.as_bytes()).copied().unwrap_or(0)
-    }
-
-    pub(super) fn take_other_changes(&mut self) -> u8 {
-        std::mem::take(&mut self.other_changes)
-    }
-
-    /// The numbers of pending, bound and other pods.
-    pub fn counts(&self) -> (usize, usize, usize) {
-        self.pods.values().fold((0, 0, 0), |(waiting, bound, idle), state| match state {
-            PodState::Waiting(_) => (waiting + 1, bound, idle),
-            PodState::Bound { .. } => (waiting, bound + 1, idle),
-            PodState::Idle { .. } => (waiting, bound, idle + 1),
-        })
+        self.binds_versions.get(key.as_bytes()).copied().unwrap_or(0)
     }
 
     /// A pending pod as it is stored.
     pub fn waiting(&self, key: &ObjectKey) -> Option<&KeyValue> {
-        match self.pods.get(key)? {
-            PodState::Waiting(pending) => Some(&pending.item),
-            _ => None,
+        Some(&self.pods.get(key)?.as_waiting()?.stored)
+    }
+
+    /// The pending pods and their creation.
+    pub fn waits(&self) -> impl Iterator<Item = (&ObjectKey, Revision)> {
+        self.pods.iter().filter_map(|(key, state)| Some((key, state.as_waiting()?.stored.created)))
+    }
+
+    /// The numbers of pending, bound and other pods.
+    pub fn counts(&self) -> (usize, usize, usize) {
+        let mut pending = 0;
+        let mut bound = 0;
+        let mut other = 0;
+        for state in self.pods.values() {
+            match state {
+                PodState::Waiting(_) => pending += 1,
+                PodState::Bound(_) => bound += 1,
+                PodState::Ignored { .. } => other += 1,
+            }
         }
-    }
-
-    /// Adds a pod to its node, if that exists.
-    fn occupy(&mut self, node: &str, profile: &Arc<Profile>, pod: Count) {
-        if let Some(index) = self.table.index_of(node) {
-            self.table.take(index, &profile.needs);
-            self.peers.change(index, profile, pod, 1);
-        }
-    }
-
-    /// Removes a pod from its node, if that exists.
-    fn vacate(&mut self, node: &str, profile: &Arc<Profile>, pod: Count) {
-        if let Some(index) = self.table.index_of(node) {
-            self.table.release(index, &profile.needs);
-            self.peers.change(index, profile, pod, -1);
-        }
-    }
-
-    /// All bound, assumed and nominated pods with their nodes.
-    fn occupants(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<Profile>, Count)> {
-        let assumed = self.assumed.values().map(|pod| (&pod.node, &pod.profile, Count::ACTIVE));
-        let nominated = self.nominated.values().map(|pod| (&pod.node, &pod.profile, Count::NOMINATED));
-        self.pods.values().filter_map(PodState::bound).chain(assumed).chain(nominated)
-    }
-
-    /// Reserves a node's resources for a pod that was placed there, until the bind is seen.
-    pub(super) fn assume(
-        &mut self,
-        key: &ObjectKey,
-        created: Revision,
-        priority: i32,
-        index: NodeIndex,
-        profile: Arc<Profile>,
-    ) {
-        self.unreserve(key);
-        let node = interned(&mut self.names, Arc::from(self.table.node(index).metadata.name.as_str()));
-        let profile = interned(&mut self.profiles, profile);
-        self.occupy(&node, &profile, Count::ACTIVE);
-        let assumed = AssumedPod { created, node, profile, priority };
-        let before = self.assumed.insert(key.clone(), assumed);
-        assert!(before.is_none(), "{key} is placed while it is placed");
-    }
-
-    /// Releases the reservation of a placed pod. Returns whether there was one.
-    pub(super) fn forget(&mut self, key: &ObjectKey, created: Revision) -> bool {
-        let is_counted = self.assumed.get(key).is_some_and(|assumed| assumed.created == created);
-        is_counted && self.unassume(key).is_some()
-    }
-
-    /// Releases the reservation of a placed pod. Returns its node.
-    fn unassume(&mut self, key: &ObjectKey) -> Option<Arc<str>> {
-        let AssumedPod { node, profile, .. } = self.assumed.remove(key)?;
-        self.vacate(&node, &profile, Count::ACTIVE);
-        self.reserve(key);
-        Some(node)
-    }
-
-    /// Reserves room for a pending pod that is nominated and not placed.
-    fn reserve(&mut self, key: &ObjectKey) {
-        if self.assumed.contains_key(key) || self.nominated.contains_key(key) {
-            return;
-        }
-        let Some(PodState::Waiting(pending)) = self.pods.get(key) else { return };
-        let Some((node, profile)) = pending.nominated.clone() else { return };
-        let nominated = NominatedPod { node, profile, priority: pending.priority };
-        self.occupy(&nominated.node, &nominated.profile, Count::NOMINATED);
-        self.nominated.insert(key.clone(), nominated);
-    }
-
-    /// Releases the room of a nominated pod.
-    fn unreserve(&mut self, key: &ObjectKey) {
-        if let Some(NominatedPod { node, profile, .. }) = self.nominated.remove(key) {
-            self.vacate(&node, &profile, Count::NOMINATED);
-        }
-    }
-
-    /// While a node for a pod is selected, releases the room of the pod itself and of nominated pods of
-    /// lower priority. Returns them for [`SchedulerCache::restore_nominated`].
-    pub(super) fn release_nominated(&mut self, key: &ObjectKey, priority: i32) -> Vec<ObjectKey> {
-        let is_lifted =
-            |(other, nominated): &(&ObjectKey, &NominatedPod)| *other == key || nominated.priority < priority;
-        let released: Vec<ObjectKey> =
-            self.nominated.iter().filter(is_lifted).map(|(other, _)| other.clone()).collect();
-        released.iter().for_each(|other| self.unreserve(other));
-        released
-    }
-
-    /// Reserves the room again for those that were not placed meanwhile.
-    pub(super) fn restore_nominated(&mut self, released: &[ObjectKey]) {
-        released.iter().for_each(|other| self.reserve(other));
-    }
-
-    /// Whether no bound pod has a lower priority.
-    pub(super) fn is_lowest(&self, priority: i32) -> bool {
-        self.levels.range(..priority).next().is_none()
-            && self.assumed.values().all(|assumed| assumed.priority >= priority)
+        (pending, bound, other)
     }
 
     /// The number of pods that were placed, but are not yet seen bound.
@@ -231,13 +143,122 @@ impl SchedulerCache {
         self.assumed.len()
     }
 
-    /// Computes the used resources of each node from the pods: for tests.
+    /// Whether any bound or assumed pod has a lower priority.
+    pub(super) fn has_pods_below(&self, priority: i32) -> bool {
+        self.bound_by_priority.range(..priority).next().is_some()
+            || self.assumed.values().any(|pod| pod.reservation.priority < priority)
+    }
+
+    /// Computes the used resources of each node from its pods, so that tests can check the invariant.
     pub fn used_anew(&self) -> BTreeMap<String, Amounts> {
-        let mut used: BTreeMap<String, Amounts> = BTreeMap::new();
-        for (node, profile, _) in self.occupants().filter(|(node, ..)| self.table.index_of(node).is_some()) {
-            let at = used.entry(node.to_string()).or_default();
-            *at = at.plus(&profile.needs.amounts);
+        let mut used_by_node = BTreeMap::<String, Amounts>::new();
+        for occupant in self.occupants().filter(|occupant| self.table.index_of(occupant.node).is_some()) {
+            let used = used_by_node.entry(occupant.node.to_owned()).or_default();
+            *used = used.plus(&occupant.profile.needs.amounts);
         }
-        used
+        used_by_node
+    }
+
+    pub(super) fn take_other_changes(&mut self) -> u8 {
+        std::mem::take(&mut self.other_changes)
+    }
+}
+
+/// Which pods occupy which nodes.
+impl SchedulerCache {
+    /// Makes a pod that was placed occupy its node, until the result of the transaction is seen.
+    pub(super) fn assume(&mut self, pod: &PodId, priority: i32, node: NodeIndex, profile: Arc<Profile>) {
+        let reservation = Reservation {
+            node: self.interner.node_name(&self.table.node(node).metadata.name),
+            profile: self.interner.profile(profile),
+            priority,
+        };
+        self.insert_assumed(pod.key.clone(), AssumedPod { created: pod.created, reservation });
+    }
+
+    fn insert_assumed(&mut self, key: ObjectKey, pod: AssumedPod) {
+        assert!(!self.assumed.contains_key(&key), "{key} is placed while it is placed");
+        self.unreserve_nominated(&key);
+        self.occupy(pod.reservation.occupant(Count::ACTIVE));
+        self.assumed.insert(key, pod);
+    }
+
+    /// Stops assuming a pod. Returns whether it was assumed.
+    pub(super) fn forget(&mut self, pod: &PodId) -> bool {
+        let is_assumed = self.assumed.get(&pod.key).is_some_and(|assumed| assumed.created == pod.created);
+        if is_assumed {
+            self.remove_assumed(&pod.key);
+        }
+        is_assumed
+    }
+
+    /// Stops assuming the pod of this name, whose nomination then counts again. Returns the node that it had.
+    fn remove_assumed(&mut self, key: &ObjectKey) -> Option<Arc<str>> {
+        let pod = self.assumed.remove(key)?;
+        self.vacate(pod.reservation.occupant(Count::ACTIVE));
+        self.reserve_nominated(key);
+        Some(pod.reservation.node)
+    }
+
+    /// Frees the room that is reserved for a pod itself and for nominated pods of lower priority, while a node is
+    /// selected for that pod. Returns their keys for [`SchedulerCache::restore_nominated`].
+    pub(super) fn release_nominated(&mut self, key: &ObjectKey, priority: i32) -> Vec<ObjectKey> {
+        let yielding =
+            self.nominated.iter().filter(|(other, nominated)| *other == key || nominated.priority < priority);
+        let released: Vec<ObjectKey> = yielding.map(|(other, _)| other.clone()).collect();
+
+        for other in &released {
+            self.unreserve_nominated(other);
+        }
+        released
+    }
+
+    /// Reserves the room again for those pods that were not placed meanwhile.
+    pub(super) fn restore_nominated(&mut self, released: &[ObjectKey]) {
+        for key in released {
+            self.reserve_nominated(key);
+        }
+    }
+
+    /// Makes a pod occupy the node for which it is nominated, if it is, and occupies no node yet.
+    fn reserve_nominated(&mut self, key: &ObjectKey) {
+        if self.assumed.contains_key(key) || self.nominated.contains_key(key) {
+            return;
+        }
+        let Some(pod) = self.pods.get(key).and_then(PodState::as_waiting) else { return };
+        let Some(reservation) = pod.nomination.clone() else { return };
+
+        self.occupy(reservation.occupant(Count::NOMINATED));
+        self.nominated.insert(key.clone(), reservation);
+    }
+
+    fn unreserve_nominated(&mut self, key: &ObjectKey) {
+        if let Some(reservation) = self.nominated.remove(key) {
+            self.vacate(reservation.occupant(Count::NOMINATED));
+        }
+    }
+
+    /// Adds a pod to its node. If the node does not exist, the pod is added when it appears.
+    fn occupy(&mut self, occupant: Occupant<'_>) {
+        if let Some(node) = self.table.index_of(occupant.node) {
+            self.table.take(node, &occupant.profile.needs);
+            self.peers.add(node, occupant.profile, occupant.count);
+        }
+    }
+
+    /// Removes a pod from its node, if that exists.
+    fn vacate(&mut self, occupant: Occupant<'_>) {
+        if let Some(node) = self.table.index_of(occupant.node) {
+            self.table.release(node, &occupant.profile.needs);
+            self.peers.add(node, occupant.profile, -occupant.count);
+        }
+    }
+
+    /// All bound, assumed and nominated pods.
+    fn occupants(&self) -> impl Iterator<Item = Occupant<'_>> {
+        let bound = self.pods.values().filter_map(PodState::bound_occupant);
+        let assumed = self.assumed.values().map(|pod| pod.reservation.occupant(Count::ACTIVE));
+        let nominated = self.nominated.values().map(|reservation| reservation.occupant(Count::NOMINATED));
+        bound.chain(assumed).chain(nominated)
     }
 }

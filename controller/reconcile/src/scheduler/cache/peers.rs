@@ -1,12 +1,14 @@
-//! Counts the pods on each node by profile, by owner and by affinity term.
+//! Counts the pods on each node by profile, by owner and by affinity term. These *peers* decide the affinities and the
+//! spread of a new pod.
 //!
 //! A selector is matched once for all pods of a profile, and the replicas of an owner are looked up, so the cost of a
 //! placement does not grow with the number of replicas.
 
-use super::super::profile::{Profile, Term};
-use super::super::table::NodeIndex;
+use crate::scheduler::profile::{Profile, Term};
+use crate::scheduler::table::NodeIndex;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
+use std::ops::Neg;
 use std::sync::Arc;
 
 /// A number of pods, by their state.
@@ -42,49 +44,71 @@ impl Count {
     }
 }
 
-/// The nodes that have any such pod, and how many.
+impl Neg for Count {
+    type Output = Self;
+
+    fn neg(self) -> Self {
+        Self { active: -self.active, terminating: -self.terminating, nominated: -self.nominated }
+    }
+}
+
+/// The number of some pods on each node that has any.
 pub(in crate::scheduler) type ByNode = BTreeMap<NodeIndex, Count>;
 
-/// The pods on the nodes of the table. The order of the hash maps must not decide anything.
+/// The pods on the nodes of the table. No decision may depend on the order of the hash maps, or a seed would not repeat
+/// a simulation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::scheduler) struct Peers {
     pub(in crate::scheduler) by_profile: HashMap<Arc<Profile>, ByNode>,
-    /// By the owner's uid.
+    /// By the uid of their controller.
     pub(in crate::scheduler) by_owner: HashMap<String, ByNode>,
+    /// By each affinity term that they hold.
     pub(in crate::scheduler) by_term: HashMap<Arc<Term>, ByNode>,
 }
 
 impl Peers {
-    /// Adds a pod if `sign` is 1, and removes it if it is -1.
-    pub(super) fn change(&mut self, node: NodeIndex, profile: &Arc<Profile>, pod: Count, sign: i32) {
-        change(&mut self.by_profile, profile, node, pod, sign);
-        profile.owner.iter().for_each(|owner| change(&mut self.by_owner, owner, node, pod, sign));
-        profile.terms.iter().for_each(|term| change(&mut self.by_term, term, node, pod, sign));
+    /// Adds pods to a node. A negative count removes them.
+    pub(super) fn add(&mut self, node: NodeIndex, profile: &Arc<Profile>, count: Count) {
+        add_to_group(&mut self.by_profile, profile, node, count);
+        if let Some(owner) = &profile.owner {
+            add_to_group(&mut self.by_owner, owner, node, count);
+        }
+        for term in &profile.terms {
+            add_to_group(&mut self.by_term, term, node, count);
+        }
     }
 
-    /// Removes all pods of a node, whose index may go to another.
-    pub(super) fn leave(&mut self, node: NodeIndex) {
-        let stays = |nodes: &mut ByNode| {
-            nodes.remove(&node);
-            !nodes.is_empty()
-        };
-        self.by_profile.retain(|_, nodes| stays(nodes));
-        self.by_owner.retain(|_, nodes| stays(nodes));
-        self.by_term.retain(|_, nodes| stays(nodes));
+    /// Removes all pods of a node, since its index may go to another.
+    pub(super) fn remove_node(&mut self, node: NodeIndex) {
+        remove_from_groups(&mut self.by_profile, node);
+        remove_from_groups(&mut self.by_owner, node);
+        remove_from_groups(&mut self.by_term, node);
     }
 }
 
-fn change<K: Clone + Eq + Hash>(all: &mut HashMap<K, ByNode>, key: &K, node: NodeIndex, pod: Count, sign: i32) {
-    let nodes = all.entry(key.clone()).or_default();
-    let count = nodes.entry(node).or_default();
-    count.active += sign * pod.active;
-    count.terminating += sign * pod.terminating;
-    count.nominated += sign * pod.nominated;
-    assert!(count.active.min(count.terminating).min(count.nominated) >= 0, "a pod is removed that was not counted");
+fn add_to_group<K: Clone + Eq + Hash>(groups: &mut HashMap<K, ByNode>, key: &K, node: NodeIndex, added: Count) {
+    let by_node = groups.entry(key.clone()).or_default();
+    let count = by_node.entry(node).or_default();
+    count.active += added.active;
+    count.terminating += added.terminating;
+    count.nominated += added.nominated;
+    assert!(
+        count.active >= 0 && count.terminating >= 0 && count.nominated >= 0,
+        "a pod is removed that was not counted"
+    );
+
+    // Empty entries would slow every placement down.
     if *count == Count::default() {
-        nodes.remove(&node);
-        if nodes.is_empty() {
-            all.remove(key);
-        }
+        by_node.remove(&node);
     }
+    if by_node.is_empty() {
+        groups.remove(key);
+    }
+}
+
+fn remove_from_groups<K>(groups: &mut HashMap<K, ByNode>, node: NodeIndex) {
+    groups.retain(|_, by_node| {
+        by_node.remove(&node);
+        !by_node.is_empty()
+    });
 }

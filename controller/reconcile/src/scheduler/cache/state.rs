@@ -1,7 +1,7 @@
-//! What the scheduler keeps of a pod.
+//! What the scheduler keeps of a pod. Most pods are bound, so a bound pod is kept as small as possible.
 
-use super::super::profile::Profile;
 use super::Count;
+use crate::scheduler::profile::Profile;
 use bytes::Bytes;
 use mechi_model::api::defaults::SCHEDULER;
 use mechi_model::keys::ObjectKey;
@@ -11,135 +11,174 @@ use mechi_model::types::fields;
 use mechi_model::types::pod::Pod;
 use mechi_model::types::time::Time;
 use std::collections::HashSet;
+use std::hash::Hash;
 use std::sync::Arc;
 
-/// What is kept of a pod.
 #[derive(Clone, Debug)]
 pub(in crate::scheduler) enum PodState {
-    /// Pending, for this scheduler. Boxed, since most pods are bound, and the largest variant determines the size.
-    Waiting(Box<PendingPod>),
-    /// Bound to a node. With what preemption profile to know.
-    Bound {
-        created: Revision,
-        node: Arc<str>,
-        profile: Arc<Profile>,
-        priority: i32,
-        started: Option<Time>,
-        terminating: bool,
-    },
-    /// Neither: ended, terminating without a node, gated, or for another scheduler.
-    Idle { created: Revision },
+    /// It waits for this scheduler. It is boxed, since the largest variant determines the size of all.
+    Waiting(Box<WaitingPod>),
+    /// It is bound to a node, and has not ended.
+    Bound(BoundPod),
+    /// It needs no node: it has ended, is terminating without a node, is gated, or waits for another scheduler.
+    Ignored { created: Revision },
 }
 
-/// A pending pod.
 #[derive(Clone, Debug)]
-pub(in crate::scheduler) struct PendingPod {
-    /// The stored object.
-    pub(super) item: KeyValue,
+pub(in crate::scheduler) struct WaitingPod {
+    pub(super) stored: KeyValue,
     pub(super) priority: i32,
-    pub(super) nominated: Option<(Arc<str>, Arc<Profile>)>,
+    /// The room that its `nominatedNodeName` asks for.
+    pub(super) nomination: Option<Reservation>,
 }
 
-impl PodState {
-    pub(super) fn created(&self) -> Revision {
-        match self {
-            Self::Waiting(pending) => pending.item.created,
-            Self::Bound { created, .. } | Self::Idle { created } => *created,
-        }
-    }
-
-    /// The node that the pod uses, or that is reserved for it as a nominated pod.
-    pub(super) fn reserved(&self) -> Option<(&Arc<str>, &Arc<Profile>, i32)> {
-        match self {
-            Self::Bound { node, profile, priority, .. } => Some((node, profile, *priority)),
-            Self::Waiting(pending) => {
-                pending.nominated.as_ref().map(|(node, profile)| (node, profile, pending.priority))
-            }
-            Self::Idle { .. } => None,
-        }
-    }
-
-    /// What a bound pod adds to its node.
-    pub(super) fn bound(&self) -> Option<(&Arc<str>, &Arc<Profile>, Count)> {
-        match self {
-            Self::Bound { node, profile, terminating, .. } => Some((node, profile, Count::bound(*terminating))),
-            Self::Waiting(_) | Self::Idle { .. } => None,
-        }
-    }
+#[derive(Clone, Debug)]
+pub(in crate::scheduler) struct BoundPod {
+    pub(in crate::scheduler) created: Revision,
+    pub(in crate::scheduler) node: Arc<str>,
+    pub(in crate::scheduler) profile: Arc<Profile>,
+    pub(in crate::scheduler) priority: i32,
+    pub(in crate::scheduler) started: Option<Time>,
+    pub(in crate::scheduler) is_terminating: bool,
 }
 
 /// A pod that was placed, but is not yet seen bound.
 #[derive(Clone, Debug)]
 pub(in crate::scheduler) struct AssumedPod {
     pub(in crate::scheduler) created: Revision,
+    pub(in crate::scheduler) reservation: Reservation,
+}
+
+/// Room that a pod holds on a node.
+#[derive(Clone, Debug, PartialEq)]
+pub(in crate::scheduler) struct Reservation {
     pub(in crate::scheduler) node: Arc<str>,
     pub(in crate::scheduler) profile: Arc<Profile>,
     pub(in crate::scheduler) priority: i32,
 }
 
-/// A nominated pod, for which room is reserved on a node.
-#[derive(Clone, Debug)]
-pub(super) struct NominatedPod {
-    pub(super) node: Arc<str>,
-    pub(super) profile: Arc<Profile>,
-    pub(super) priority: i32,
+/// What one pod adds to its node.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Occupant<'a> {
+    pub(super) node: &'a str,
+    pub(super) profile: &'a Arc<Profile>,
+    /// One pod, in its state.
+    pub(super) count: Count,
 }
 
-/// The pages of an unfinished list. Nodes are applied before pods, which need their node's row.
-#[derive(Debug, Default)]
-pub struct Staged {
-    pub(super) nodes: Vec<KeyValue>,
-    pub(super) pods: Vec<(ObjectKey, PodState)>,
-    pub(super) objects: Vec<(ObjectKey, KeyValue)>,
-    pub(super) coords: Vec<KeyValue>,
-    pub(super) names: HashSet<Arc<str>>,
-    pub(super) profiles: HashSet<Arc<Profile>>,
+impl Reservation {
+    pub(super) fn occupant(&self, count: Count) -> Occupant<'_> {
+        Occupant { node: &self.node, profile: &self.profile, count }
+    }
 }
 
-pub(super) fn interned<T: ?Sized + Eq + std::hash::Hash>(all: &mut HashSet<Arc<T>>, new: Arc<T>) -> Arc<T> {
-    match all.get(&*new) {
-        Some(known) => known.clone(),
-        None => {
-            if all.len() >= INTERNED_MAX && all.len().is_power_of_two() {
-                all.retain(|known| Arc::strong_count(known) > 1);
+impl BoundPod {
+    pub(super) fn occupant(&self) -> Occupant<'_> {
+        Occupant { node: &self.node, profile: &self.profile, count: Count::bound(self.is_terminating) }
+    }
+}
+
+impl PodState {
+    pub(super) fn parse(key: &ObjectKey, stored: &KeyValue, interner: &mut Interner) -> Self {
+        let created = stored.created;
+        // A pod that cannot be parsed cannot be bound, and its requests are unknown.
+        let Ok(pod) = fields::read::<Pod>(&stored.value) else { return Self::Ignored { created } };
+        if pod.has_ended() {
+            return Self::Ignored { created };
+        }
+
+        let priority = pod.spec.priority.unwrap_or(0);
+        let mut reservation_on = |node: &str| Reservation {
+            node: interner.node_name(node),
+            profile: interner.profile(Arc::new(Profile::of(key.namespace(), &pod))),
+            priority,
+        };
+
+        if !pod.spec.node_name.is_empty() {
+            let Reservation { node, profile, .. } = reservation_on(&pod.spec.node_name);
+            let started = pod.status.start_time;
+            let is_terminating = pod.metadata.is_terminating();
+            return Self::Bound(BoundPod { created, node, profile, priority, started, is_terminating });
+        }
+        if !waits_for_this_scheduler(&pod) {
+            return Self::Ignored { created };
+        }
+
+        let nominated_node = &pod.status.nominated_node_name;
+        let nomination = (!nominated_node.is_empty()).then(|| reservation_on(nominated_node));
+        Self::Waiting(Box::new(WaitingPod { stored: detached(stored), priority, nomination }))
+    }
+
+    pub(super) fn created(&self) -> Revision {
+        match self {
+            Self::Waiting(pod) => pod.stored.created,
+            Self::Bound(pod) => pod.created,
+            Self::Ignored { created } => *created,
+        }
+    }
+
+    pub(super) fn as_waiting(&self) -> Option<&WaitingPod> {
+        match self {
+            Self::Waiting(pod) => Some(pod),
+            Self::Bound(_) | Self::Ignored { .. } => None,
+        }
+    }
+
+    pub(super) fn bound_occupant(&self) -> Option<Occupant<'_>> {
+        match self {
+            Self::Bound(pod) => Some(pod.occupant()),
+            Self::Waiting(_) | Self::Ignored { .. } => None,
+        }
+    }
+
+    /// The room that the pod holds, by its bind or its nomination.
+    pub(super) fn reservation(&self) -> Option<Reservation> {
+        match self {
+            Self::Bound(pod) => {
+                Some(Reservation { node: pod.node.clone(), profile: pod.profile.clone(), priority: pod.priority })
             }
-            all.insert(new.clone());
-            new
+            Self::Waiting(pod) => pod.nomination.clone(),
+            Self::Ignored { .. } => None,
         }
     }
 }
 
-/// Parses what is kept of a pod.
-pub(super) fn parse_pod(
-    key: &ObjectKey,
-    item: KeyValue,
-    names: &mut HashSet<Arc<str>>,
-    profiles: &mut HashSet<Arc<Profile>>,
-) -> PodState {
-    let created = item.created;
-    // A pod that cannot be parsed cannot be bound, and its requests are unknown.
-    let Ok(pod) = fields::read::<Pod>(&item.value) else { return PodState::Idle { created } };
-    let priority = pod.spec.priority.unwrap_or(0);
-    if pod.has_ended() {
-        PodState::Idle { created }
-    } else if !pod.spec.node_name.is_empty() {
-        let node = interned(names, Arc::from(pod.spec.node_name.as_str()));
-        let profile = interned(profiles, Arc::new(Profile::of(key.namespace(), &pod)));
-        let (started, terminating) = (pod.status.start_time, pod.metadata.is_terminating());
-        PodState::Bound { created, node, profile, priority, started, terminating }
-    } else if pod.metadata.is_terminating()
-        || !pod.spec.scheduling_gates.is_empty()
-        || !matches!(pod.spec.scheduler_name.as_str(), "" | SCHEDULER)
-    {
-        PodState::Idle { created }
-    } else {
-        let nominated = (!pod.status.nominated_node_name.is_empty()).then(|| {
-            let node = interned(names, Arc::from(pod.status.nominated_node_name.as_str()));
-            (node, interned(profiles, Arc::new(Profile::of(key.namespace(), &pod))))
-        });
-        // Copied, since a slice would keep the whole page of the list in memory.
-        let (key, value) = (Bytes::copy_from_slice(&item.key), Bytes::copy_from_slice(&item.value));
-        let item = KeyValue { key, value, ..item };
-        PodState::Waiting(Box::new(PendingPod { item, priority, nominated }))
+fn waits_for_this_scheduler(pod: &Pod) -> bool {
+    let is_ours = matches!(pod.spec.scheduler_name.as_str(), "" | SCHEDULER);
+    is_ours && pod.spec.scheduling_gates.is_empty() && !pod.metadata.is_terminating()
+}
+
+/// A copy with its own bytes. A clone would be a slice, which keeps the whole page of a list in memory.
+pub(super) fn detached(stored: &KeyValue) -> KeyValue {
+    KeyValue { key: Bytes::copy_from_slice(&stored.key), value: Bytes::copy_from_slice(&stored.value), ..*stored }
+}
+
+/// Lets all pods share one copy of each node's name and of each profile.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Interner {
+    node_names: HashSet<Arc<str>>,
+    profiles: HashSet<Arc<Profile>>,
+}
+
+impl Interner {
+    pub(super) fn node_name(&mut self, name: &str) -> Arc<str> {
+        intern(&mut self.node_names, Arc::from(name))
     }
+
+    pub(super) fn profile(&mut self, profile: Arc<Profile>) -> Arc<Profile> {
+        intern(&mut self.profiles, profile)
+    }
+}
+
+fn intern<T: ?Sized + Eq + Hash>(known: &mut HashSet<Arc<T>>, value: Arc<T>) -> Arc<T> {
+    if let Some(shared) = known.get(&*value) {
+        return shared.clone();
+    }
+
+    // A large set drops the values that no pod uses any more. It does so only at powers of two, which spreads the cost.
+    if known.len() >= INTERNED_MAX && known.len().is_power_of_two() {
+        known.retain(|shared| Arc::strong_count(shared) > 1);
+    }
+    known.insert(value.clone());
+    value
 }

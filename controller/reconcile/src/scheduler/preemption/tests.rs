@@ -10,12 +10,11 @@ use serde_json::json;
 fn preemption(bench: &Bench) -> Preemption {
     let created = |name: &str| bench.item(&key(name)).expect("it is there").created;
     Preemption {
-        key: key("high"),
-        created: created("high"),
+        pod: PodId { key: key("high"), created: created("high") },
         priority: 10,
         node: "n1".to_owned(),
         version: 0,
-        victims: vec![(key("low"), created("low"))],
+        victims: vec![PodId { key: key("low"), created: created("low") }],
         condition: Condition { r#type: "PodScheduled".to_owned(), ..Condition::default() },
     }
 }
@@ -25,7 +24,7 @@ fn bench() -> Bench {
 }
 
 fn txn(bench: &Bench, preemption: &Preemption, read: &[KeyValue]) -> Result<(Txn, Vec<Event>), Abandoned> {
-    preemption.txn(CLUSTER, &bench.item(&preemption.key).expect("it is there"), read, at(0))
+    preemption.txn(CLUSTER, &bench.item(&preemption.pod.key).expect("it is there"), read, at(0))
 }
 
 #[test]
@@ -45,7 +44,7 @@ fn a_preemption_nominates_the_pod_and_deletes_victims_with_a_reason() {
     assert_eq!((why.status.as_str(), why.reason.as_str()), ("True", BY_SCHEDULER));
     assert_eq!(why.message, "default-scheduler: preempting to accommodate a higher priority pod");
     assert_eq!(high.status.nominated_node_name, "n1");
-    let uid = mechi_model::identity::assumed(key("high").to_string().as_bytes(), preemption(&bench).created);
+    let uid = mechi_model::identity::assumed(key("high").to_string().as_bytes(), preemption(&bench).pod.created);
     let written: Vec<_> = events.iter().map(|event| (event.reason, event.message.clone())).collect();
     assert_eq!(written, [("Preempted", format!("Preempted by pod {uid} on node n1"))]);
 }
@@ -67,7 +66,7 @@ fn a_changed_victim_is_not_preempted() {
     let stale =
         |preemption: &Preemption, read: &[KeyValue]| assert_eq!(txn(&bench, preemption, read), Err(Abandoned::Stale));
     stale(&preemption(&bench), &[]);
-    let victims = vec![(key("low"), low.created + 1)];
+    let victims = vec![PodId { key: key("low"), created: low.created + 1 }];
     stale(&Preemption { victims, ..preemption(&bench) }, std::slice::from_ref(&low));
     stale(&Preemption { priority: 0, ..preemption(&bench) }, std::slice::from_ref(&low));
     stale(&Preemption { node: "n2".to_owned(), ..preemption(&bench) }, std::slice::from_ref(&low));
@@ -97,12 +96,11 @@ fn a_preemption_that_exceeds_the_stores_limits_is_abandoned() {
         ..KeyValue::default()
     };
     let preemption = Preemption {
-        key: key("high"),
-        created: bench.item(&key("high")).expect("it is there").created,
+        pod: PodId { key: key("high"), created: bench.item(&key("high")).expect("it is there").created },
         priority: 10,
         node: "n1".to_owned(),
         version: 0,
-        victims: vec![(key("low"), 9)],
+        victims: vec![PodId { key: key("low"), created: 9 }],
         condition: Condition::default(),
     };
     assert_eq!(txn(&bench, &preemption, &[item]), Err(Abandoned::TooLarge));

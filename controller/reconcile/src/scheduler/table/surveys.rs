@@ -1,15 +1,17 @@
-//! What follows from the nodes' labels and taints alone. It is computed for all nodes at once, and kept until one
-//! changes.
+//! What follows from the nodes' labels and taints alone. A *survey* computes it for all nodes at once, and is kept
+//! until any node changes. So the replicas of a workload cost one survey together.
 
-use super::super::filter::{self, keeps_out, matches_node, untolerated};
-use super::super::profile::{PREFERRED, weight};
 use super::{NodeIndex, Table};
+use crate::scheduler::filter::{self, keeps_out, matches_node, matches_term, untolerated};
+use crate::scheduler::profile::{PREFERRED, weight};
 use mechi_model::json::Json;
 use mechi_model::limits::SIGNATURES_MAX;
 use mechi_model::types::node::Node;
+use mechi_model::types::placement::node_affinity;
 use mechi_model::types::pod::{NodeSelectorTerm, PodSpec};
 use serde::Deserialize as _;
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::sync::Arc;
 
 /// The surveys that are kept.
@@ -24,19 +26,19 @@ pub(super) struct Surveys {
 /// How the nodes suit a pod's selector, node affinity and tolerations. Each list has an entry for each node index.
 #[derive(Debug)]
 pub(in crate::scheduler) struct Suitability {
-    /// Whether the pod may run there, resources aside.
-    pub(in crate::scheduler) is_open: Vec<bool>,
+    /// Whether the pod may run on the node, resources aside.
+    pub(in crate::scheduler) is_allowed: Vec<bool>,
     /// Whether the node matches the selector and the required node affinity.
     pub(in crate::scheduler) is_selected: Vec<bool>,
     /// Whether the pod tolerates the node's taints.
     pub(in crate::scheduler) is_tolerated: Vec<bool>,
-    /// The sum of the weights of the matching preferred terms; empty if all are 0.
-    pub(in crate::scheduler) preferred: Vec<i64>,
-    /// The number of untolerated PreferNoSchedule taints; empty if all are 0.
-    pub(in crate::scheduler) disliked: Vec<i64>,
+    /// The sum of the weights of the preferred terms that the node matches; `None` if all are 0.
+    pub(in crate::scheduler) preferred_weights: Option<Vec<i64>>,
+    /// The number of the node's untolerated PreferNoSchedule taints; `None` if all are 0.
+    pub(in crate::scheduler) soft_taints: Option<Vec<i64>>,
 }
 
-/// Divides the nodes into domains by the values of a label.
+/// Divides the nodes into domains by the values of a label. The domains are numbered from 0.
 #[derive(Debug)]
 pub(in crate::scheduler) struct Domains {
     by_node: Vec<Option<u32>>,
@@ -47,10 +49,10 @@ pub(in crate::scheduler) struct Domains {
 impl Domains {
     /// A node's domain; `None` if it lacks the label.
     pub(in crate::scheduler) fn of(&self, node: NodeIndex) -> Option<usize> {
-        self.by_node[node.0 as usize].map(|domain| domain as usize)
+        self.by_node[node.position()].map(|domain| domain as usize)
     }
 
-    /// Adds up numbers of nodes by domain.
+    /// Adds up numbers by the domains of their nodes.
     pub(in crate::scheduler) fn sums(&self, numbers: impl IntoIterator<Item = (NodeIndex, i64)>) -> Vec<i64> {
         let mut sums = vec![0; self.count];
         for (node, number) in numbers {
@@ -68,52 +70,86 @@ impl Table {
         if let Some(known) = self.surveys.suitability.get(&signature) {
             return known.clone();
         }
-        let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
-        let terms = affinity.and_then(|affinity| affinity.extra.get(PREFERRED)).map_or(&[][..], |all| all.items(""));
-        let read =
-            |term: &serde_json::Value| Some((NodeSelectorTerm::deserialize(&term["preference"]).ok()?, weight(term)));
-        let terms: Vec<(NodeSelectorTerm, i64)> = terms.iter().filter_map(read).collect();
-        let preferred =
-            |node: &Node| terms.iter().filter(|(term, _)| filter::matches_term(term, node)).map(|one| one.1).sum();
-        let unless_zero = |all: Vec<i64>| if all.iter().all(|one| *one == 0) { Vec::new() } else { all };
-        let new = Suitability {
-            is_open: self.survey(|node| keeps_out(spec, node).is_none()),
+
+        let preferred_terms = PreferredTerm::all_of(spec);
+        let preferred_weights = self.survey(|node| {
+            let matching = preferred_terms.iter().filter(|preferred| matches_term(&preferred.term, node));
+            matching.map(|preferred| preferred.weight).sum()
+        });
+        let soft_taints = self.survey(|node| untolerated(spec, node, &["PreferNoSchedule"]).count() as i64);
+
+        let suitability = Suitability {
+            is_allowed: self.survey(|node| keeps_out(spec, node).is_none()),
             is_selected: self.survey(|node| matches_node(spec, node)),
-            is_tolerated: self.survey(|node| untolerated(spec, node, filter::REPELLING).next().is_none()),
-            preferred: unless_zero(self.survey(preferred)),
-            disliked: unless_zero(self.survey(|node| untolerated(spec, node, &["PreferNoSchedule"]).count() as i64)),
+            is_tolerated: self.survey(|node| untolerated(spec, node, filter::HARD_EFFECTS).next().is_none()),
+            preferred_weights: unless_all_zero(preferred_weights),
+            soft_taints: unless_all_zero(soft_taints),
         };
-        keep(&mut self.surveys.suitability, signature, new)
+        remember(&mut self.surveys.suitability, signature, suitability)
     }
 
     /// The domains of a topology key.
-    pub(in crate::scheduler) fn domains(&mut self, key: &str) -> Arc<Domains> {
-        if let Some(known) = self.surveys.domains.get(key) {
+    pub(in crate::scheduler) fn domains(&mut self, topology_key: &str) -> Arc<Domains> {
+        if let Some(known) = self.surveys.domains.get(topology_key) {
             return known.clone();
         }
-        let mut numbers: HashMap<&str, u32> = HashMap::new();
+
+        let mut domain_by_value = HashMap::<&str, u32>::new();
         let by_node = self.survey(|node| {
-            let next = numbers.len() as u32;
-            Some(*numbers.entry(node.metadata.labels.get(key)?.as_str()).or_insert(next))
+            let value = node.metadata.labels.get(topology_key)?;
+            let next_domain = domain_by_value.len() as u32;
+            Some(*domain_by_value.entry(value).or_insert(next_domain))
         });
-        let count = numbers.len();
-        keep(&mut self.surveys.domains, key.to_owned(), Domains { by_node, count })
+
+        let domains = Domains { by_node, count: domain_by_value.len() };
+        remember(&mut self.surveys.domains, topology_key.to_owned(), domains)
     }
 
     /// One domain with all nodes.
-    pub(in crate::scheduler) fn cluster(&self) -> Arc<Domains> {
+    pub(in crate::scheduler) fn single_domain(&self) -> Arc<Domains> {
         Arc::new(Domains { by_node: self.survey(|_| Some(0)), count: 1 })
     }
 
-    /// A value for each node index; the default where there is no node.
-    fn survey<'a, T: Default>(&'a self, mut of: impl FnMut(&'a Node) -> T) -> Vec<T> {
-        self.rows.iter().map(|row| row.as_ref().map_or_else(T::default, |row| of(&row.node))).collect()
+    /// Computes a value for each node index. An index without a node gets the default.
+    fn survey<'a, T: Default>(&'a self, mut value_of: impl FnMut(&'a Node) -> T) -> Vec<T> {
+        self.rows.iter().map(|row| row.as_ref().map_or_else(T::default, |row| value_of(&row.node))).collect()
     }
 }
 
-fn keep<K: Eq + std::hash::Hash, V>(all: &mut HashMap<K, Arc<V>>, key: K, new: V) -> Arc<V> {
-    if all.len() >= SIGNATURES_MAX {
-        all.clear();
+/// A soft term of a node affinity.
+struct PreferredTerm {
+    term: NodeSelectorTerm,
+    weight: i64,
+}
+
+impl PreferredTerm {
+    /// The terms of a pod that can be parsed.
+    fn all_of(spec: &PodSpec) -> Vec<Self> {
+        let mut terms = Vec::new();
+        let Some(preferred) = node_affinity(spec).and_then(|affinity| affinity.extra.get(PREFERRED)) else {
+            return terms;
+        };
+
+        for weighted in preferred.items("") {
+            if let Ok(term) = NodeSelectorTerm::deserialize(&weighted["preference"]) {
+                terms.push(Self { term, weight: weight(weighted) });
+            }
+        }
+        terms
     }
-    all.entry(key).or_insert(Arc::new(new)).clone()
+}
+
+fn unless_all_zero(numbers: Vec<i64>) -> Option<Vec<i64>> {
+    numbers.iter().any(|&number| number != 0).then_some(numbers)
+}
+
+/// Keeps a survey. At the bound, all others are dropped, and computed again when they are needed.
+fn remember<K: Eq + Hash, V>(known: &mut HashMap<K, Arc<V>>, key: K, survey: V) -> Arc<V> {
+    if known.len() >= SIGNATURES_MAX {
+        known.clear();
+    }
+
+    let survey = Arc::new(survey);
+    known.insert(key, survey.clone());
+    survey
 }

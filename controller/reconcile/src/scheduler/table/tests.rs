@@ -104,7 +104,7 @@ fn placements_are_feasible_optimal_and_independent_of_node_order() {
             prop_assert_eq!(&placed, &put(&mut other, &spec, seed));
             let fits = |name: &String| {
                 let row = before.row(before.index_of(name).expect("is there"));
-                against(row, &spec, &needs).is_empty()
+                row.reasons_against(&spec, &needs).is_empty()
             };
             match &placed {
                 Some(name) => prop_assert!(fits(name)),

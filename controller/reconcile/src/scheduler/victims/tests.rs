@@ -12,7 +12,7 @@ fn select_for(bench: &Bench, pod: &Value) -> Choice {
 /// The node and the victims for a pod with this priority and CPU request.
 fn selected(bench: &Bench, priority: i32, cpu: &str) -> Option<(String, Vec<String>)> {
     let Choice::Victims(index, victims) = select_for(bench, &pod("new", priority, cpu, "")) else { return None };
-    let mut names: Vec<String> = victims.into_iter().map(|(key, _)| key.name().to_owned()).collect();
+    let mut names: Vec<String> = victims.into_iter().map(|victim| victim.key.name().to_owned()).collect();
     names.sort();
     Some((bench.cache.table.node(index).metadata.name.clone(), names))
 }
@@ -33,7 +33,7 @@ fn terminating(mut pod: Value) -> Value {
 
 fn message(choice: Choice) -> String {
     match choice {
-        Choice::Nothing { message, stays: false } => message,
+        Choice::Nothing { message, nomination: Nomination::Remove } => message,
         other => panic!("{other:?}"),
     }
 }
@@ -108,7 +108,7 @@ fn terminating_pods_make_room_without_further_victims() {
     let bench =
         Bench::new(&[node("n1", "4"), less, pod("low", 0, "2", "n1"), node("n2", "2"), pod("lower", 0, "2", "n2")]);
     let message = " preemption: not eligible due to a terminating pod on the nominated node.".to_owned();
-    assert_eq!(select_for(&bench, &nominated), Choice::Nothing { message, stays: true });
+    assert_eq!(select_for(&bench, &nominated), Choice::Nothing { message, nomination: Nomination::Keep });
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn preemption_waits_for_a_node_with_a_transaction_in_flight() {
     let mut bench = Bench::new(&[node("n1", "2"), pod("low", 0, "2", "n1")]);
     let index = bench.cache.table.index_of("n1").expect("it is there");
     bench.cache.table.set_version(index, None);
-    assert_eq!(select_for(&bench, &pod("new", 1, "2", "")), Choice::Soon);
+    assert_eq!(select_for(&bench, &pod("new", 1, "2", "")), Choice::AfterResponse);
     bench.put(&node("n2", "2"));
     bench.put(&pod("lower", 0, "2", "n2"));
     bench.update_cache(at(0));

@@ -114,7 +114,7 @@ fn claims_that_wait_for_their_consumers_get_nodes_that_respect_the_pods_anti_aff
     assert!(!p.is_empty() && !q.is_empty() && p != q && r.is_empty(), "{p} {q} {r}");
     bench.work(100_000);
     assert_eq!((bench.pod("p").status.nominated_node_name, bench.scheduler.counters().bound), (p.clone(), 0));
-    assert!(bench.why("p").contains(&provisioning(&p)), "{}", bench.why("p"));
+    assert!(bench.why("p").contains(&provisioning_message(&p)), "{}", bench.why("p"));
     bench.put(&volume_on(&p));
     bench.put(&with(bound_claim(), "metadata.name", "p"));
     bench.work(100_001);
