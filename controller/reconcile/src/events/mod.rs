@@ -1,16 +1,14 @@
-//! Records Kubernetes events. Best effort: their number is bounded, and they are dropped before they slow anything
-//! down.
+//! Records what the controllers and the scheduler report, as Kubernetes events.
 //!
-//! In reading order: `correlator` (which reports are combined into one event), and here the recorder. As in client-go,
-//! and with its numbers, repeated reports are counted in one event, many similar messages are combined, and an object
-//! with too many events is rate-limited. Events are stored under leases, one for each minute, and outside the prefix
-//! that caches watch.
+//! Recording is best effort: the number of events is bounded, and they are dropped before they slow anything down. As
+//! in client-go (`tools/record`), and with its numbers, repeated reports are counted in one event, many similar
+//! messages are combined, and an object with too many events is rate-limited.
 //!
-//! The recorder does no I/O: [`Recorder::next_request`] returns the next request, and its response goes to the method
-//! that is named after it.
+//! Events lie outside the prefix that caches watch, and expire with a lease of the store. As in Kubernetes' API server,
+//! all events of one minute share a lease.
 //!
-//! - Source: client-go `tools/record/event.go` and `events_cache.go`; lease reuse as in the apiserver's
-//!   `storage/etcd3/lease_manager.go`.
+//! The recorder does no I/O. [`Recorder::next_request`] returns a request, and the caller passes the response to
+//! [`Recorder::granted`] or [`Recorder::written`].
 
 mod correlator;
 
@@ -27,7 +25,7 @@ use mechi_model::types::event::{Event as EventObject, EventSource, ObjectReferen
 use mechi_model::types::meta::ObjectMeta;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Wait after a failure.
+/// The wait after a failed request.
 const RETRY_MS: u64 = 1_000;
 
 /// The namespace of events about objects without one.
@@ -46,35 +44,48 @@ pub enum Request {
 #[deprecated(note = "renamed to `Request`")]
 pub type Ask = Request;
 
-/// An event and its state.
-#[derive(Clone, Debug)]
-struct Known {
-    event: EventObject,
-    /// The revision of its last write; 0 if it is not in the store.
-    modified: Revision,
-    is_waiting: bool,
-    tries: usize,
-    used: u64,
-}
-
 /// Records events.
 ///
-/// Invariants: it keeps at most [`EVENTS_KNOWN_MAX`] events, of which at most [`EVENTS_WAITING_MAX`] wait to be
-/// written; one transaction is in flight at a time.
+/// It knows at most [`EVENTS_KNOWN_MAX`] events, of which at most [`EVENTS_WAITING_MAX`] wait to be written. One
+/// request is in flight at a time.
 #[derive(Clone, Debug)]
 pub struct Recorder {
-    /// The instance, which makes the events' names unique.
+    /// The name of this process, which makes the events' names unique.
     instance: String,
     correlator: Correlator,
-    known: BTreeMap<EventKey, Known>,
+    known: BTreeMap<EventKey, KnownEvent>,
+    /// The events that have to be written, in order.
     waiting: VecDeque<EventKey>,
+    /// The events of the transaction in flight, in the order of its guards.
     in_flight: Vec<EventKey>,
-    is_asking: bool,
-    /// The lease, and when its request was sent.
-    lease: Option<(LeaseId, u64)>,
-    rest_until_ms: u64,
-    turns: u64,
+    awaits_response: bool,
+    lease: Option<Lease>,
+    /// No request is made before this time.
+    retry_at_ms: u64,
+    /// The number of reports that were counted in an event.
+    report_count: u64,
     dropped: u64,
+}
+
+/// An event in which further reports may be counted.
+#[derive(Clone, Debug)]
+struct KnownEvent {
+    event: EventObject,
+    /// The revision of its last write. It is 0 if the store does not have it, as for any missing key.
+    modified: Revision,
+    /// Whether it is in the queue of waiting events.
+    is_waiting: bool,
+    /// How often writing its present state has failed.
+    failed_writes: usize,
+    /// The recorder's `report_count` at its last report.
+    last_report: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    id: LeaseId,
+    /// When its request was sent. Its TTL has not begun before that.
+    requested_ms: u64,
 }
 
 impl Recorder {
@@ -86,10 +97,10 @@ impl Recorder {
             known: BTreeMap::new(),
             waiting: VecDeque::new(),
             in_flight: Vec::new(),
-            is_asking: false,
+            awaits_response: false,
             lease: None,
-            rest_until_ms: 0,
-            turns: 0,
+            retry_at_ms: 0,
+            report_count: 0,
             dropped: 0,
         }
     }
@@ -98,26 +109,36 @@ impl Recorder {
     pub fn record(&mut self, component: &str, reports: &[Event], now: Now) {
         for report in reports {
             let Some(object) = &report.about else { continue };
-            match self.correlator.correlate(component, object, report, now.ms) {
-                Some(event_key) => self.count_event(event_key, object, report, now),
-                None => self.dropped += 1,
-            }
+            let Some(event_key) = self.correlator.correlate(component, object, report, now.ms) else {
+                self.dropped += 1;
+                continue;
+            };
+            self.count_report(&event_key, object, report, now);
+            self.enqueue(event_key);
         }
     }
 
-    fn count_event(&mut self, event_key: EventKey, object: &InvolvedObject, report: &Event, now: Now) {
-        self.turns += 1;
-        if !self.known.contains_key(&event_key) {
-            self.make_room();
-            let event = self.event(&event_key, object, now);
-            self.known.insert(event_key.clone(), Known { event, modified: 0, is_waiting: false, tries: 0, used: 0 });
+    /// Counts a report in its event, which is created if it is not known.
+    fn count_report(&mut self, event_key: &EventKey, object: &InvolvedObject, report: &Event, now: Now) {
+        self.report_count += 1;
+        if !self.known.contains_key(event_key) {
+            self.forget_oldest_if_full();
+            let event = self.new_event(event_key, object, now);
+            let known = KnownEvent { event, modified: 0, is_waiting: false, failed_writes: 0, last_report: 0 };
+            self.known.insert(event_key.clone(), known);
         }
-        let known = self.known.get_mut(&event_key).expect("it was just put in");
-        known.used = self.turns;
+
+        let known = self.known.get_mut(event_key).expect("it was just inserted");
+        known.last_report = self.report_count;
         known.event.count = known.event.count.saturating_add(1);
         known.event.last_timestamp = Some(now.time);
-        known.event.message = event_key.words(&report.message);
+        known.event.message = event_key.event_message(&report.message);
         known.event.involved_object.resource_version.clone_from(&object.resource_version);
+    }
+
+    /// Has a known event written, unless it waits for that already, or too many do.
+    fn enqueue(&mut self, event_key: EventKey) {
+        let known = self.known.get_mut(&event_key).expect("only known events are written");
         if known.is_waiting {
             return;
         }
@@ -125,34 +146,39 @@ impl Recorder {
             self.dropped += 1;
             return;
         }
-        (known.is_waiting, known.tries) = (true, 0);
+
+        known.is_waiting = true;
+        known.failed_writes = 0;
         self.waiting.push_back(event_key);
     }
 
-    /// Forgets the events that were not used for the longest time, if there are too many.
-    fn make_room(&mut self) {
+    /// At the bound, forgets the events whose last reports are the oldest. It takes a quarter, so that sorting is rare.
+    fn forget_oldest_if_full(&mut self) {
+        const { assert!(EVENTS_WAITING_MAX < EVENTS_KNOWN_MAX, "some known events are not waiting") };
         if self.known.len() < EVENTS_KNOWN_MAX {
             return;
         }
-        // A quarter at once, so that the sort is rare.
-        let mut used: Vec<u64> =
-            self.known.values().filter(|known| !known.is_waiting).map(|known| known.used).collect();
-        used.sort_unstable();
-        let until = used[used.len() / 4];
-        self.known.retain(|_, known| known.is_waiting || known.used > until);
+
+        let idle = self.known.values().filter(|known| !known.is_waiting);
+        let mut last_reports: Vec<u64> = idle.map(|known| known.last_report).collect();
+        last_reports.sort_unstable();
+        let cutoff = last_reports[last_reports.len() / 4];
+        self.known.retain(|_, known| known.is_waiting || known.last_report > cutoff);
     }
 
-    fn event(&self, event_key: &EventKey, object: &InvolvedObject, now: Now) -> EventObject {
+    fn new_event(&self, event_key: &EventKey, object: &InvolvedObject, now: Now) -> EventObject {
         let key = &object.key;
         let resource = Resource::of_key(key);
         let namespace = if resource.is_namespaced { key.namespace() } else { DEFAULT_NAMESPACE };
-        let bytes = self.instance.bytes().chain(now.ms.to_le_bytes()).chain(now.time.0.to_le_bytes());
-        let number = fnv(bytes.chain(self.turns.to_le_bytes()));
+
+        let times = now.ms.to_le_bytes().into_iter().chain(now.time.0.to_le_bytes());
+        let suffix = fnv(self.instance.bytes().chain(times).chain(self.report_count.to_le_bytes()));
+
         EventObject {
             api_version: "v1".to_owned(),
             kind: "Event".to_owned(),
             metadata: ObjectMeta {
-                name: format!("{}.{number:016x}", key.name()),
+                name: format!("{}.{suffix:016x}", key.name()),
                 namespace: namespace.to_owned(),
                 creation_timestamp: Some(now.time),
                 ..Default::default()
@@ -166,7 +192,7 @@ impl Recorder {
                 ..Default::default()
             },
             reason: event_key.reason.to_owned(),
-            source: EventSource { component: event_key.component.clone(), ..Default::default() },
+            source: EventSource { component: event_key.source.component.clone(), ..Default::default() },
             first_timestamp: Some(now.time),
             r#type: if event_key.is_warning { "Warning" } else { "Normal" }.to_owned(),
             ..Default::default()
@@ -175,75 +201,97 @@ impl Recorder {
 
     /// The next request, if there is one. There is none while a response is outstanding.
     pub fn next_request(&mut self, now_ms: u64) -> Option<Request> {
-        if self.is_asking || self.waiting.is_empty() || now_ms < self.rest_until_ms {
+        if self.awaits_response || self.waiting.is_empty() || now_ms < self.retry_at_ms {
             return None;
         }
-        self.is_asking = true;
-        let lease = self.lease.filter(|(_, since_ms)| now_ms < since_ms + EVENT_LEASE_MS);
-        let Some((lease, _)) = lease else { return Some(Request::Grant(EVENT_TTL_MS + EVENT_LEASE_MS)) };
+        self.awaits_response = true;
+
+        // A lease is used for a while, and lasts so much longer that its last event still gets the full TTL.
+        match self.lease {
+            Some(lease) if now_ms < lease.requested_ms + EVENT_LEASE_MS => {
+                Some(Request::Write(self.take_batch(lease.id)))
+            }
+            _ => Some(Request::Grant(EVENT_TTL_MS + EVENT_LEASE_MS)),
+        }
+    }
+
+    /// Moves as many waiting events as fit into one transaction.
+    fn take_batch(&mut self, lease: LeaseId) -> Txn {
         let mut txn = Txn::new();
-        while let Some(event_key) = self.waiting.front().filter(|_| self.in_flight.len() < EVENTS_BATCH_MAX) {
-            let known = self.known.get_mut(event_key).expect("what waits is known");
-            let meta = &known.event.metadata;
-            let key = format!("{EVENTS}{}/{}", meta.namespace, meta.name);
-            let value = serde_json::to_vec(&known.event).expect("events have text as keys");
-            // A missing key has modification revision 0.
-            let guard = Guard::Seen { key: key.clone().into(), modified: known.modified };
-            let one = Txn::new().guard(guard).put_leased(key, value, lease);
-            if !txn.fits_with(&one) && !txn.is_empty() {
+        while self.in_flight.len() < EVENTS_BATCH_MAX {
+            let Some(event_key) = self.waiting.pop_front() else { break };
+            let known = self.known.get_mut(&event_key).expect("a waiting event is never forgotten");
+
+            // An event that is too large by itself is sent alone, and dropped when that has failed often enough.
+            let write = known.write(lease);
+            if !txn.is_empty() && !txn.fits_with(&write) {
+                self.waiting.push_front(event_key);
                 break;
             }
-            txn = txn.and(one);
+
+            txn = txn.and(write);
             known.is_waiting = false;
-            self.in_flight.extend(self.waiting.pop_front());
+            self.in_flight.push(event_key);
         }
-        Some(Request::Write(txn))
+        txn
     }
 
     /// Takes the response to [`Request::Grant`], which was sent at `asked_ms`.
     pub fn granted(&mut self, answer: Result<LeaseId, Error>, asked_ms: u64, now_ms: u64) {
-        self.is_asking = false;
+        self.awaits_response = false;
         match answer {
-            Ok(lease) => self.lease = Some((lease, asked_ms)),
-            Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
+            Ok(id) => self.lease = Some(Lease { id, requested_ms: asked_ms }),
+            Err(_) => self.retry_at_ms = now_ms + RETRY_MS,
         }
     }
 
     /// Takes the response to [`Request::Write`].
     pub fn written(&mut self, answer: &Result<Outcome, Error>, now_ms: u64) {
-        self.is_asking = false;
-        let in_flight = std::mem::take(&mut self.in_flight);
+        self.awaits_response = false;
+        let batch = std::mem::take(&mut self.in_flight);
+
         match answer {
             Ok(Outcome::Committed(revision)) => {
-                for event_key in &in_flight {
-                    if let Some(known) = self.known.get_mut(event_key) {
-                        known.modified = *revision;
-                    }
+                for event_key in &batch {
+                    self.set_modified(event_key, *revision);
                 }
                 return;
             }
-            // Some events expired, or an earlier transaction whose response was lost wrote them. No other recorder uses
-            // the names.
+            // No other recorder uses these names. So some events have expired, or an earlier transaction has written
+            // them and its response was lost. Either way, the next write may replace what the store has.
             Ok(Outcome::Refused { seen, .. }) => {
-                for (event_key, seen) in in_flight.iter().zip(seen) {
-                    if let Some(known) = self.known.get_mut(event_key) {
-                        known.modified = seen.modified;
-                    }
+                for (event_key, seen) in batch.iter().zip(seen) {
+                    self.set_modified(event_key, seen.modified);
                 }
             }
             Err(Error::LeaseNotFound) => self.lease = None,
-            Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
+            Err(_) => self.retry_at_ms = now_ms + RETRY_MS,
         }
-        for event_key in in_flight.into_iter().rev() {
-            let Some(known) = self.known.get_mut(&event_key) else { continue };
-            if known.is_waiting {
-                continue;
-            }
-            known.tries += 1;
-            if known.tries >= EVENT_TRIES_MAX || self.waiting.len() >= EVENTS_WAITING_MAX {
-                self.dropped += 1;
-                continue;
-            }
+
+        // Each goes to the front of the queue, so the last goes first.
+        for event_key in batch.into_iter().rev() {
+            self.retry(event_key);
+        }
+    }
+
+    fn set_modified(&mut self, event_key: &EventKey, revision: Revision) {
+        // The event may have been forgotten while it was in flight.
+        if let Some(known) = self.known.get_mut(event_key) {
+            known.modified = revision;
+        }
+    }
+
+    /// Puts an event whose write has failed at the front of the queue, or drops it.
+    fn retry(&mut self, event_key: EventKey) {
+        let Some(known) = self.known.get_mut(&event_key) else { return };
+        if known.is_waiting {
+            return;
+        }
+
+        known.failed_writes += 1;
+        if known.failed_writes >= EVENT_TRIES_MAX || self.waiting.len() >= EVENTS_WAITING_MAX {
+            self.dropped += 1;
+        } else {
             known.is_waiting = true;
             self.waiting.push_front(event_key);
         }
@@ -261,7 +309,17 @@ impl Recorder {
 
     /// When to ask for the next request, if nothing happens before.
     pub fn due_ms(&self) -> u64 {
-        self.rest_until_ms
+        self.retry_at_ms
+    }
+}
+
+impl KnownEvent {
+    /// Writes the event, guarded by its last write.
+    fn write(&self, lease: LeaseId) -> Txn {
+        let meta = &self.event.metadata;
+        let key = format!("{EVENTS}{}/{}", meta.namespace, meta.name);
+        let value = serde_json::to_vec(&self.event).expect("events have text as keys");
+        Txn::new().guard(Guard::Seen { key: key.clone().into(), modified: self.modified }).put_leased(key, value, lease)
     }
 }
 
