@@ -6,6 +6,7 @@
 //! An address is a hash of its object, or the next one that is free. Two fleets can draw the same address before either
 //! sees the other's write; the younger object then gets another.
 
+use super::pod::uses_host_network;
 use mechi_model::cache::{Change, Object};
 use mechi_model::digest::{fnv, mix};
 use mechi_model::keys::ObjectKey;
@@ -18,80 +19,110 @@ use std::net::Ipv4Addr;
 const NETWORK: u32 = Ipv4Addr::new(240, 0, 0, 0).to_bits();
 
 /// The bits in which its addresses differ.
-const HOSTS: u32 = u32::MAX >> 5;
+const HOST_MASK: u32 = u32::MAX >> 5;
 
-/// The creation of a node that is not stored yet.
+/// The creation revision of a node that is not stored yet. It is younger than every stored object.
 pub(super) const UNREGISTERED: Revision = Revision::MAX;
 
 /// The addresses in the cache, also those of other fleets, and those that this fleet has drawn.
+///
+/// Both maps always hold the same assignments.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Addresses {
-    by_object: BTreeMap<ObjectKey, (Ipv4Addr, Revision)>,
-    /// The objects with each address, the oldest first.
-    holders: BTreeMap<Ipv4Addr, BTreeSet<(Revision, ObjectKey)>>,
+    by_object: BTreeMap<ObjectKey, Assignment>,
+    /// The objects with each address. The oldest comes first, and may keep it.
+    holders: BTreeMap<Ipv4Addr, BTreeSet<Holder>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Assignment {
+    address: Ipv4Addr,
+    /// The creation of the object, which tells it from others of its name.
+    created: Revision,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Holder {
+    created: Revision,
+    key: ObjectKey,
 }
 
 impl Addresses {
-    /// Takes a change of the cache. Returns an object that needs another address.
-    pub(super) fn changed(&mut self, change: &Change) -> Option<ObjectKey> {
-        let (address, created) = match &change.new {
-            Some(Object::Node(node)) => (of_node(node), node.created),
-            Some(Object::Pod(pod)) if !super::pod::uses_host_network(pod) => (parse(&pod.status.pod_ip), pod.created),
+    /// Takes a change of the cache. If two objects have the same address now, it returns the younger one.
+    pub(super) fn observe(&mut self, change: &Change) -> Option<ObjectKey> {
+        // An object that shows no address yet keeps the one that was drawn for it.
+        let assignment = match &change.new {
+            Some(Object::Node(node)) => Assignment { address: of_node(node)?, created: node.created },
+            Some(Object::Pod(pod)) if !uses_host_network(pod) => {
+                Assignment { address: parse(&pod.status.pod_ip)?, created: pod.created }
+            }
             _ => {
                 self.release(&change.key);
                 return None;
             }
         };
-        let address = address?;
-        if self.by_object.get(&change.key) != Some(&(address, created)) {
-            self.hold(&change.key, address, created);
+
+        if self.by_object.get(&change.key) != Some(&assignment) {
+            self.hold(&change.key, assignment);
         }
-        self.holders[&address].iter().nth(1).map(|(_, key)| key.clone())
+        let second_oldest = self.holders[&assignment.address].iter().nth(1)?;
+        Some(second_oldest.key.clone())
     }
 
     /// Whether an object has to give up the address that it shows, since an older one has it.
     pub(super) fn is_taken(&self, key: &ObjectKey, address: Ipv4Addr) -> bool {
-        self.holders.get(&address).and_then(BTreeSet::first).is_some_and(|(_, oldest)| oldest != key)
+        self.holders.get(&address).and_then(BTreeSet::first).is_some_and(|oldest| oldest.key != *key)
     }
 
-    /// The address of an object; draws one if it has none, or an older object has the same.
+    /// The address of an object. It draws a new one if the object has none, or an older object has the same.
     pub(super) fn assign(&mut self, key: &ObjectKey, created: Revision) -> Ipv4Addr {
-        if let Some(&(address, _)) = self.by_object.get(key).filter(|(_, since)| *since == created)
-            && !self.is_taken(key, address)
+        if let Some(current) = self.by_object.get(key)
+            && current.created == created
+            && !self.is_taken(key, current.address)
         {
-            return address;
+            return current.address;
         }
-        let first = mix(fnv(key.to_string().bytes().chain(created.to_le_bytes()))) as u32;
-        let mut all = (0..=HOSTS).map(|n| Ipv4Addr::from_bits(NETWORK | first.wrapping_add(n) & HOSTS));
-        let is_free =
-            |address: &Ipv4Addr| !matches!(address.octets(), [.., 0 | 255]) && !self.holders.contains_key(address);
-        let address = all.find(is_free).expect("the network has more addresses than a cache has objects");
-        self.hold(key, address, created);
+
+        let first_host = mix(fnv(key.to_string().bytes().chain(created.to_le_bytes()))) as u32;
+        let address = (0..=HOST_MASK)
+            .map(|offset| Ipv4Addr::from_bits(NETWORK | (first_host.wrapping_add(offset) & HOST_MASK)))
+            .find(|&address| self.is_free(address))
+            .expect("the network has more addresses than a cache has objects");
+        self.hold(key, Assignment { address, created });
         address
     }
 
-    fn hold(&mut self, key: &ObjectKey, address: Ipv4Addr, created: Revision) {
+    fn is_free(&self, address: Ipv4Addr) -> bool {
+        let looks_like_network_or_broadcast = matches!(address.octets(), [.., 0 | 255]);
+        !looks_like_network_or_broadcast && !self.holders.contains_key(&address)
+    }
+
+    fn hold(&mut self, key: &ObjectKey, assignment: Assignment) {
         self.release(key);
-        self.by_object.insert(key.clone(), (address, created));
-        self.holders.entry(address).or_default().insert((created, key.clone()));
+        self.by_object.insert(key.clone(), assignment);
+
+        let holder = Holder { created: assignment.created, key: key.clone() };
+        self.holders.entry(assignment.address).or_default().insert(holder);
     }
 
     fn release(&mut self, key: &ObjectKey) {
-        let Some((address, created)) = self.by_object.remove(key) else { return };
+        let Some(Assignment { address, created }) = self.by_object.remove(key) else { return };
+
         let holders = self.holders.get_mut(&address).expect("both maps have the same addresses");
-        holders.remove(&(created, key.clone()));
+        let was_holder = holders.remove(&Holder { created, key: key.clone() });
+        assert!(was_holder, "both maps have {key} with {address}");
         if holders.is_empty() {
             self.holders.remove(&address);
         }
     }
 }
 
-/// Reads an address of the network.
+/// Reads an address; `None` unless it is in the network.
 pub(super) fn parse(text: &str) -> Option<Ipv4Addr> {
-    text.parse::<Ipv4Addr>().ok().filter(|address| address.to_bits() & !HOSTS == NETWORK)
+    text.parse::<Ipv4Addr>().ok().filter(|address| (address.to_bits() & !HOST_MASK) == NETWORK)
 }
 
 /// A node's address in the network.
 pub(super) fn of_node(node: &Node) -> Option<Ipv4Addr> {
-    node.status.addresses.iter().find_map(|one| parse(&one.address))
+    node.status.addresses.iter().find_map(|entry| parse(&entry.address))
 }

@@ -21,28 +21,31 @@ const RESOURCE: &str = "leases.coordination.k8s.io";
 /// The interval of renewals in a small fleet: within a kubelet's lease duration of 40 s.
 const RENEW_SECONDS_MIN: i64 = 30;
 
-/// When a node renews its Lease: once in each interval. The nodes of a fleet take turns.
+/// When a node renews its Lease: once in each interval. Each node's intervals are shifted, so that the renewals of a
+/// fleet are spread evenly.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Turn {
+pub(super) struct RenewalSchedule {
     interval_seconds: i64,
     offset_seconds: i64,
 }
 
-impl Turn {
-    /// The turn of the n-th of so many nodes.
-    pub(super) fn new(n: usize, nodes: usize) -> Self {
-        let interval_seconds = RENEW_SECONDS_MIN.max(nodes.div_ceil(NODE_LEASE_RENEWALS_PER_SECOND_MAX) as i64);
-        Self { interval_seconds, offset_seconds: interval_seconds * n as i64 / nodes as i64 }
+impl RenewalSchedule {
+    /// The schedule of the node at this position in its fleet.
+    pub(super) fn new(position: usize, node_count: usize) -> Self {
+        let seconds_for_all = node_count.div_ceil(NODE_LEASE_RENEWALS_PER_SECOND_MAX) as i64;
+        let interval_seconds = seconds_for_all.max(RENEW_SECONDS_MIN);
+        Self { interval_seconds, offset_seconds: interval_seconds * position as i64 / node_count as i64 }
     }
 
-    /// The number of the interval with this time.
-    fn interval(self, time: Time) -> i64 {
+    /// The number of the interval that contains a time.
+    fn interval_at(self, time: Time) -> i64 {
         (time.0 + self.offset_seconds).div_euclid(self.interval_seconds)
     }
 
     /// Milliseconds until the next interval.
     pub(super) fn wait_ms(self, now: Time) -> u64 {
-        (self.interval_seconds - (now.0 + self.offset_seconds).rem_euclid(self.interval_seconds)) as u64 * 1_000
+        let elapsed_seconds = (now.0 + self.offset_seconds).rem_euclid(self.interval_seconds);
+        (self.interval_seconds - elapsed_seconds) as u64 * 1_000
     }
 }
 
@@ -61,37 +64,53 @@ pub(super) fn renew(
     cache: &Cache,
     node: &Stored<Node>,
     namespace: &Stored<Namespace>,
-    turn: Turn,
+    schedule: RenewalSchedule,
     now: Time,
 ) -> Option<Txn> {
-    let (name, uid) = (&node.metadata.name, &node.metadata.uid);
-    let (key, resource) = (key(name), resources::named(RESOURCE));
-    let old = match cache.any(&key) {
-        Some(found) => Some(found.to_stored(&key)?),
-        None => None,
-    };
-    let metadata = json!({"name": name, "namespace": NAMESPACE});
-    let empty = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": metadata});
-    let mut new = old.as_ref().map_or(empty, |old| old.object.clone());
-    let is_owned = new.items("metadata.ownerReferences").iter().any(|owner| owner.text("uid") == uid);
-    let renewed = new.text("spec.renewTime").parse::<Time>();
-    if is_owned && renewed.is_ok_and(|renewed| turn.interval(renewed) == turn.interval(now)) {
-        return None;
-    }
-    new.set("metadata.ownerReferences", json!([{"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid}]));
-    new.set("spec.holderIdentity", name.as_str());
-    new.set("spec.leaseDurationSeconds", turn.interval_seconds * 4 / 3);
-    // Clients parse this field only with its microseconds.
-    new.set("spec.renewTime", now.to_string().replace('Z', ".000000Z"));
-    objects::complete(&resource, &mut new);
+    let name = &node.metadata.name;
+    let key = key(name);
+    let resource = resources::named(RESOURCE);
     let no_rules = |_: &Value, _: Option<&Value>| Vec::new();
-    let change = match &old {
-        Some(old) => write::update(&resource, "", old, &mut new, &no_rules).ok()??,
-        None => {
-            let namespace = write::Namespace { modified: namespace.modified, is_active: namespace.is_active() };
-            let uid = derived(uid, cache.at(), now, name);
-            write::create(&resource, &mut new, &uid, now, Some(namespace), &no_rules).ok()?
+
+    let mut lease;
+    let change = if let Some(existing) = cache.any(&key) {
+        let old = existing.to_stored(&key)?;
+        if is_fresh(&old.object, node, schedule, now) {
+            return None;
         }
+        lease = old.object.clone();
+        fill_in(&mut lease, node, schedule, now);
+        write::update(&resource, "", &old, &mut lease, &no_rules).ok()??
+    } else {
+        let metadata = json!({"name": name, "namespace": NAMESPACE});
+        lease = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": metadata});
+        fill_in(&mut lease, node, schedule, now);
+
+        let uid = derived(&node.metadata.uid, cache.at(), now, name);
+        let namespace = write::Namespace { modified: namespace.modified, is_active: namespace.is_active() };
+        write::create(&resource, &mut lease, &uid, now, Some(namespace), &no_rules).ok()?
     };
-    Some(change.txn(&resource, new).ok()?.guard(alive(node)))
+
+    let txn = change.txn(&resource, lease).ok()?;
+    Some(txn.guard(alive(node)))
+}
+
+/// Whether this node, and not an earlier one of its name, has renewed a Lease in the present interval.
+fn is_fresh(lease: &Value, node: &Node, schedule: RenewalSchedule, now: Time) -> bool {
+    let is_owned = lease.items("metadata.ownerReferences").iter().any(|owner| owner.text("uid") == node.metadata.uid);
+    let renewed_at = lease.text("spec.renewTime").parse::<Time>();
+    is_owned && renewed_at.is_ok_and(|time| schedule.interval_at(time) == schedule.interval_at(now))
+}
+
+/// Makes a Lease the node's, and renews it.
+fn fill_in(lease: &mut Value, node: &Node, schedule: RenewalSchedule, now: Time) {
+    let meta = &node.metadata;
+    let owner = json!({"apiVersion": "v1", "kind": "Node", "name": meta.name, "uid": meta.uid});
+
+    lease.set("metadata.ownerReferences", json!([owner]));
+    lease.set("spec.holderIdentity", meta.name.as_str());
+    lease.set("spec.leaseDurationSeconds", schedule.interval_seconds * 4 / 3);
+    // Clients parse this field only with its microseconds.
+    lease.set("spec.renewTime", now.to_string().replace('Z', ".000000Z"));
+    objects::complete(&resources::named(RESOURCE), lease);
 }

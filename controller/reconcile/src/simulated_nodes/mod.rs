@@ -1,43 +1,49 @@
-//! Simulated nodes, thousands in one process: each registers, keeps a heartbeat, and takes the pods that are bound to
-//! it through the stages of a script. All share one cache, and their writes are batched.
+//! Simulated nodes, thousands in one process. Each acts like a kubelet that runs no containers: it registers, keeps a
+//! heartbeat, and takes the pods that are bound to it through the stages of a [script].
 //!
-//! In reading order: `script` (the stages of pods and their times), `addresses`, `node`, `lease` and `pod` (what is
-//! written), `journal`, and here the fleet. Apart from the times of the next stages a fleet keeps no state: the next
-//! stage follows from the pod, so a restarted fleet continues with the pods that it finds.
+//! A [`Fleet`] of nodes shares one cache, and batches its writes. It **watches** its nodes, their heartbeats and their
+//! pods. It **writes** the status of those nodes and pods, the heartbeats, and the nodes' Lease objects, and it
+//! confirms the deletion of pods.
 //!
-//! [`NODES_PER_LEASE`] nodes share a lease for their heartbeats, since the nodes of a process end together anyway. Like
-//! a kubelet, a node registers once: a deleted node stays deleted. A fleet gives up a name that a real node has.
+//! [`NODES_PER_LEASE`] nodes share a lease of the store for their heartbeats, since the nodes of a process end together
+//! anyway. Like a kubelet, a node registers once: a deleted node stays deleted. A fleet gives up a name that a real
+//! node has.
+//!
+//! # Stale caches and crashes
+//!
+//! Each write guards the pod or node that it is for. A pod's next stage follows from its stored status, so a restarted
+//! fleet goes on with the pods that it finds. Only the timers of the stages start anew.
 
 pub mod script;
 mod addresses;
 mod node;
 mod lease;
+mod stage;
 mod pod;
 mod journal;
+mod kubelet;
 
+pub use mechi_model::types::placement::SIMULATED;
 pub use node::HOSTNAME;
 
 use crate::audit::journals::Entry;
 use crate::controllers::Now;
 use addresses::Addresses;
 use journal::Journal;
-use lease::Turn;
-use mechi_model::cache::{Cache, Changes, Object, ReflectorCache as _};
-use mechi_model::keys::{Coord, Kind, ObjectKey};
-use mechi_model::kv::{Error, Guard, LeaseId, Outcome, Txn};
+use kubelet::{NextStep, Timer};
+use lease::RenewalSchedule;
+use mechi_model::cache::{Cache, Change, Changes, Object, ReflectorCache as _};
+use mechi_model::keys::{self, Coord, Kind, ObjectKey};
+use mechi_model::kv::{Error, LeaseId, Outcome, Revision, Txn};
 use mechi_model::limits::{FAKE_BATCH_MAX, IN_FLIGHT_MAX, NODES_PER_LEASE};
 use mechi_model::queue::{Priority, Queue};
-use mechi_model::types::node::{Namespace, Node};
 use mechi_model::types::pod::{Pod, Resources};
 use mechi_model::types::resource::{Resource as _, Stored};
-use pod::Stage;
 use script::{FullScript, Script};
 use std::collections::BTreeMap;
 
 /// The TTL of a heartbeat.
 pub const HEARTBEAT_TTL_MS: u64 = 10_000;
-
-pub use mechi_model::types::placement::SIMULATED;
 
 /// The template of a fleet's nodes.
 #[derive(Clone, Debug, Default)]
@@ -69,70 +75,74 @@ pub struct Counters {
     pub failed: u64,
 }
 
-/// A node of the fleet.
-#[derive(Clone, Copy, Debug)]
-struct Member {
-    /// The group of nodes with which it shares a lease.
-    group: usize,
-    is_registered: bool,
-    /// Whether it has had its labels and its address. A user may change them afterwards.
-    is_adopted: bool,
-    turn: Turn,
-}
-
-/// The next stage of a pod.
-#[derive(Clone, Copy, Debug)]
-struct Timer {
-    created: i64,
-    stage: Stage,
-    due_ms: u64,
-}
-
-/// A transaction in flight, and the nodes and pods that it writes.
-#[derive(Clone, Debug)]
-struct InFlightTxn {
-    txn: Txn,
-    keys: Vec<ObjectKey>,
-}
-
-/// What to do for a node or a pod.
-enum NextStep {
-    Nothing,
-    Later(u64),
-    Write(Txn),
-}
-
 /// A fleet of simulated nodes.
+///
+/// The caller grants a lease for each of its [groups](Fleet::groups), and keeps those alive. It passes each update of
+/// the cache to [`Fleet::changed`], writes the transactions of [`Fleet::plan`], and passes their responses to
+/// [`Fleet::answered`].
 #[derive(Clone, Debug, Default)]
 pub struct Fleet {
     template: NodeTemplate,
     script: FullScript,
     addresses: Addresses,
-    members: BTreeMap<String, Member>,
-    /// The nodes that are dead and will return, with that time in milliseconds.
-    absent: BTreeMap<String, (Member, u64)>,
+    /// The nodes that are alive, by name.
+    nodes: BTreeMap<String, SimulatedNode>,
+    /// The nodes that are dead and will return, by name.
+    outages: BTreeMap<String, Outage>,
+    /// The store's lease for each group of nodes.
     leases: Vec<Option<LeaseId>>,
+    /// The nodes, pods and Lease objects that may need a write.
     queue: Queue<ObjectKey>,
+    /// The next stage of each pod that has one.
     timers: BTreeMap<ObjectKey, Timer>,
-    in_flight: BTreeMap<u64, InFlightTxn>,
+    in_flight: BTreeMap<u64, InFlight>,
     next_id: u64,
     counters: Counters,
-    /// The journal, if it was asked for.
-    journal: Option<Journal>,
+    journal: Journal,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SimulatedNode {
+    /// The group of nodes with which it shares a lease.
+    group: usize,
+    is_registered: bool,
+    /// Whether it has had its labels and its address. A user may change them afterwards.
+    is_adopted: bool,
+    renewals: RenewalSchedule,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Outage {
+    node: SimulatedNode,
+    until_ms: u64,
+}
+
+/// A transaction in flight, and the objects that it is for.
+#[derive(Clone, Debug, Default)]
+struct InFlight {
+    txn: Txn,
+    keys: Vec<ObjectKey>,
 }
 
 impl Fleet {
     /// Creates nodes with these names. They register when they have a lease.
     pub fn new(template: NodeTemplate, names: impl IntoIterator<Item = String>) -> Self {
         let names: Vec<String> = names.into_iter().collect();
-        let count = names.len();
-        let member = |(n, name)| {
-            let (group, turn) = (n / NODES_PER_LEASE, Turn::new(n, count));
-            (name, Member { group, is_registered: false, is_adopted: false, turn })
-        };
-        let members: BTreeMap<String, Member> = names.into_iter().enumerate().map(member).collect();
-        let leases = vec![None; members.len().div_ceil(NODES_PER_LEASE)];
-        Self { script: template.script.into(), template, members, leases, ..Self::default() }
+        let node_count = names.len();
+
+        let mut nodes = BTreeMap::new();
+        for (position, name) in names.into_iter().enumerate() {
+            let node = SimulatedNode {
+                group: position / NODES_PER_LEASE,
+                is_registered: false,
+                is_adopted: false,
+                renewals: RenewalSchedule::new(position, node_count),
+            };
+            nodes.insert(name, node);
+        }
+
+        let leases = vec![None; nodes.len().div_ceil(NODES_PER_LEASE)];
+        Self { script: template.script.into(), template, nodes, leases, ..Self::default() }
     }
 
     /// Replaces the template's script.
@@ -141,28 +151,13 @@ impl Fleet {
     }
 
     /// Keeps a journal. The caller must take it ([`Fleet::take_journal`]) before it writes a planned transaction.
-    pub fn with_journal(mut self) -> Self {
-        let mut journal = Journal::default();
-        journal.booted(self.members.keys());
-        self.journal = Some(journal);
-        self
+    pub fn with_journal(self) -> Self {
+        Self { journal: Journal::open(self.nodes.keys()), ..self }
     }
 
     /// Takes the journal's lines since the last call; none without [`Fleet::with_journal`].
     pub fn take_journal(&mut self) -> Vec<Entry> {
-        self.journal.as_mut().map(Journal::take).unwrap_or_default()
-    }
-
-    fn starts(&mut self, key: &ObjectKey, pod: &Stored<Pod>) {
-        if let Some(journal) = &mut self.journal {
-            journal.starts(key, pod);
-        }
-    }
-
-    fn stopped(&mut self, key: &ObjectKey) {
-        if let Some(journal) = &mut self.journal {
-            journal.stopped(key);
-        }
+        self.journal.take()
     }
 
     /// The number of leases that the fleet needs, each with a TTL of [`HEARTBEAT_TTL_MS`].
@@ -173,226 +168,167 @@ impl Fleet {
     /// Gives a group its first lease, or another one after the last was lost.
     pub fn leased(&mut self, group: usize, lease: LeaseId) {
         self.leases[group] = Some(lease);
-        for (name, _) in self.members.iter().filter(|(_, member)| member.group == group) {
-            self.queue.add(ObjectKey::new(Kind::Node, "", name), Priority::Change);
+        for (name, _) in self.nodes.iter().filter(|(_, node)| node.group == group) {
+            self.queue.add(node_key(name), Priority::Change);
         }
     }
 
     /// Ends a node as a loss of power does: it writes nothing any more. Returns the transaction that deletes its
     /// heartbeat, since other nodes keep their shared lease alive; `None` if the fleet has no such node.
     pub fn kill(&mut self, name: &str) -> Option<Txn> {
-        let member = self.members.remove(name).or(self.absent.remove(name).map(|(member, _)| member));
-        member.map(|_| Txn::new().delete(mechi_model::keys::heartbeat(name)))
+        let was_alive = self.nodes.remove(name).is_some();
+        let was_to_return = self.outages.remove(name).is_some();
+        (was_alive || was_to_return).then(|| Txn::new().delete(keys::heartbeat(name)))
     }
 
     /// As [`Fleet::kill`], but the node returns at `until_ms` and continues with its pods; `None` if it is dead
     /// already.
     pub fn kill_until(&mut self, name: &str, until_ms: u64) -> Option<Txn> {
-        let member = *self.members.get(name)?;
+        let node = *self.nodes.get(name)?;
         let txn = self.kill(name);
-        self.absent.insert(name.to_owned(), (member, until_ms));
+        self.outages.insert(name.to_owned(), Outage { node, until_ms });
         txn
     }
 
-    /// Brings back the nodes whose time has come. They have missed changes, so they look at all their pods.
-    fn revive(&mut self, cache: &Cache, now_ms: u64) {
-        self.absent.retain(|name, (member, until_ms)| {
-            if *until_ms <= now_ms {
-                self.members.insert(name.clone(), *member);
-                self.queue.add(ObjectKey::new(Kind::Node, "", name), Priority::Change);
-                for pod in cache.on_node(name) {
-                    self.queue.add(pod.key(), Priority::Change);
-                }
+    /// Brings back the nodes whose outages have ended. They have missed changes, so they look at all their pods.
+    fn end_outages(&mut self, cache: &Cache, now_ms: u64) {
+        let ended = self.outages.iter().filter(|(_, outage)| outage.until_ms <= now_ms);
+        let returning: Vec<(String, SimulatedNode)> = ended.map(|(name, outage)| (name.clone(), outage.node)).collect();
+
+        for (name, node) in returning {
+            self.queue.add(node_key(&name), Priority::Change);
+            for pod in cache.on_node(&name) {
+                self.queue.add(pod.key(), Priority::Change);
             }
-            *until_ms > now_ms
-        });
+            self.outages.remove(&name);
+            self.nodes.insert(name, node);
+        }
     }
 
-    /// Takes the changes of the cache.
+    /// The counters.
+    pub fn counters(&self) -> Counters {
+        self.counters
+    }
+}
+
+/// Following the cache.
+impl Fleet {
+    /// Queues the nodes and pods that the cache's last update concerns.
     pub fn changed(&mut self, cache: &Cache, changes: &Changes) {
         for change in &changes.objects {
-            if let Some(key) = self.addresses.changed(change) {
-                self.queue.add(key, Priority::Change);
+            if let Some(duplicate) = self.addresses.observe(change) {
+                self.queue.add(duplicate, Priority::Change);
             }
-            let is_ours = |pod: &Stored<Pod>| self.members.contains_key(&pod.spec.node_name);
             match change.key.kind {
-                Kind::Pod if cache.get::<Pod>(change.key.namespace(), change.key.name()).is_some_and(is_ours) => {
-                    self.queue.add(change.key.clone(), Priority::Change);
-                }
-                Kind::Pod => {
-                    self.timers.remove(&change.key);
-                    self.stopped(&change.key);
-                }
-                Kind::Node => {
-                    let name = change.key.name();
-                    self.node(name);
-                    if matches!(&change.new, Some(Object::Node(node)) if node::is_real(node))
-                        && self.kill(name).is_some()
-                    {
-                        tracing::warn!(node = name, "a real node has this name, so it is not simulated");
-                    }
-                }
+                Kind::Pod => self.pod_changed(cache, &change.key),
+                Kind::Node => self.node_changed(change),
                 Kind::Namespace if change.key.name() == lease::NAMESPACE => {
-                    self.members.keys().for_each(|name| self.queue.add(lease::key(name), Priority::Review));
+                    for name in self.nodes.keys() {
+                        self.queue.add(lease::key(name), Priority::Review);
+                    }
                 }
                 _ => {}
             }
         }
+
         for change in cache.any_changes(changes) {
-            if lease::is_key(change.key) && self.members.contains_key(change.key.name()) {
+            if lease::is_key(change.key) && self.nodes.contains_key(change.key.name()) {
                 self.queue.add(change.key.clone(), Priority::Review);
             }
         }
-        for coord in &changes.coords {
-            if let Coord::Heartbeat(name) = coord {
-                self.node(name);
+        for key in &changes.coords {
+            if let Coord::Heartbeat(name) = key {
+                self.queue_node(name);
             }
         }
         self.queue.reached(cache.at());
     }
 
-    fn node(&mut self, name: &str) {
-        if self.members.contains_key(name) {
-            self.queue.add(ObjectKey::new(Kind::Node, "", name), Priority::Change);
+    fn pod_changed(&mut self, cache: &Cache, key: &ObjectKey) {
+        if self.own_pod(cache, key).is_some() {
+            self.queue.add(key.clone(), Priority::Change);
+        } else {
+            self.forget_pod(key);
         }
     }
 
+    fn node_changed(&mut self, change: &Change) {
+        let name = change.key.name();
+        self.queue_node(name);
+
+        // The node stays queued. Its reconcile deletes the heartbeat with a guard, which the kill's transaction lacks.
+        let is_real = matches!(&change.new, Some(Object::Node(node)) if node::is_real(node));
+        if is_real && self.kill(name).is_some() {
+            tracing::warn!(node = name, "a real node has this name, so it is not simulated");
+        }
+    }
+
+    fn queue_node(&mut self, name: &str) {
+        if self.nodes.contains_key(name) {
+            self.queue.add(node_key(name), Priority::Change);
+        }
+    }
+
+    /// A pod, if it is bound to a living node of the fleet.
+    fn own_pod<'a>(&self, cache: &'a Cache, key: &ObjectKey) -> Option<&'a Stored<Pod>> {
+        cache.get::<Pod>(key.namespace(), key.name()).filter(|pod| self.nodes.contains_key(&pod.spec.node_name))
+    }
+
+    /// Stops a pod that is gone, or whose node is dead.
+    fn forget_pod(&mut self, key: &ObjectKey) {
+        self.timers.remove(key);
+        self.journal.record_stop(key);
+    }
+}
+
+/// Batching the writes.
+impl Fleet {
     /// The next transaction and its id; `None` if there is nothing to write, or [`IN_FLIGHT_MAX`] are in flight.
     pub fn plan(&mut self, cache: &Cache, now: Now) -> Option<(u64, Txn)> {
         if self.in_flight.len() >= IN_FLIGHT_MAX {
             return None;
         }
-        self.revive(cache, now.ms);
-        let (mut txn, mut keys) = (Txn::new(), Vec::new());
-        while keys.len() < FAKE_BATCH_MAX {
+        self.end_outages(cache, now.ms);
+
+        let batch = self.collect_batch(cache, now);
+        if batch.keys.is_empty() {
+            return None;
+        }
+
+        let id = self.next_id;
+        self.next_id += 1;
+        let txn = batch.txn.clone();
+        self.in_flight.insert(id, batch);
+        Some((id, txn))
+    }
+
+    fn collect_batch(&mut self, cache: &Cache, now: Now) -> InFlight {
+        let mut batch = InFlight::default();
+        while batch.keys.len() < FAKE_BATCH_MAX {
             let Some(key) = self.queue.take(now.ms) else { break };
-            match self.plan_key(cache, &key, now) {
+            match self.reconcile(cache, &key, now) {
                 NextStep::Nothing => self.queue.done(&key, None),
-                NextStep::Later(due_ms) => {
+                NextStep::WaitUntil(due_ms) => {
                     self.queue.add_at(key.clone(), due_ms);
                     self.queue.done(&key, None);
                 }
-                NextStep::Write(more) if txn.fits_with(&more) => {
-                    txn = txn.and(more);
-                    keys.push(key);
+                NextStep::Write(write) if batch.txn.fits_with(&write) => {
+                    batch.txn = batch.txn.and(write);
+                    batch.keys.push(key);
                 }
                 NextStep::Write(_) => {
-                    self.queue.add(key.clone(), Priority::Change);
-                    self.queue.done(&key, None);
+                    self.retry(&key, None);
                     break;
                 }
             }
         }
-        if keys.is_empty() {
-            return None;
-        }
-        let id = self.next_id;
-        self.next_id += 1;
-        self.in_flight.insert(id, InFlightTxn { txn: txn.clone(), keys });
-        Some((id, txn))
-    }
-
-    fn plan_key(&mut self, cache: &Cache, key: &ObjectKey, now: Now) -> NextStep {
-        match key.kind {
-            Kind::Node => self.plan_node(cache, key.name(), now).map_or(NextStep::Nothing, NextStep::Write),
-            Kind::Pod => self.plan_pod(cache, key, now),
-            _ => self.plan_lease(cache, key.name(), now),
-        }
-    }
-
-    fn plan_node(&mut self, cache: &Cache, name: &str, now: Now) -> Option<Txn> {
-        let node = cache.get::<Node>("", name);
-        if node.is_some_and(|node| node::is_real(node)) {
-            // A heartbeat of this fleet would hide the real node's death.
-            let key = mechi_model::keys::heartbeat(name);
-            let held = cache.coord(&key).filter(|held| self.leases.contains(&Some(held.lease)))?;
-            return Some(
-                Txn::new().guard(Guard::Seen { key: key.clone().into(), modified: held.modified }).delete(key),
-            );
-        }
-        let member = self.members.get_mut(name)?;
-        let lease = self.leases[member.group]?;
-        let Some(node) = node else {
-            let is_due = !member.is_registered && cache.at() != 0;
-            return is_due
-                .then(|| node::register(cache, name, &self.template, &mut self.addresses, lease, now.time))?;
-        };
-        if !member.is_registered {
-            member.is_registered = true;
-            self.counters.registered += 1;
-        }
-        if let Some(txn) = node::beat(cache, node, lease) {
-            return Some(txn);
-        }
-        if !member.is_adopted {
-            match node::adopt(node, &self.template, &mut self.addresses) {
-                None => member.is_adopted = true,
-                txn => return txn,
-            }
-        }
-        self.queue.add(lease::key(name), Priority::Review);
-        node::report(node, &mut self.addresses, now.time)
-    }
-
-    fn plan_lease(&self, cache: &Cache, name: &str, now: Now) -> NextStep {
-        let (node, namespace) = (cache.get::<Node>("", name), cache.get::<Namespace>("", lease::NAMESPACE));
-        let (Some(member), Some(node), Some(namespace)) = (self.members.get(name), node, namespace) else {
-            return NextStep::Nothing;
-        };
-        let later = NextStep::Later(now.ms + member.turn.wait_ms(now.time));
-        lease::renew(cache, node, namespace, member.turn, now.time).map_or(later, NextStep::Write)
-    }
-
-    fn plan_pod(&mut self, cache: &Cache, key: &ObjectKey, now: Now) -> NextStep {
-        let pod = cache.get::<Pod>(key.namespace(), key.name());
-        let Some(pod) = pod.filter(|pod| self.members.contains_key(&pod.spec.node_name)) else {
-            self.timers.remove(key);
-            self.stopped(key);
-            return NextStep::Nothing;
-        };
-        if let Some(txn) = pod::readdress(pod, cache, &mut self.addresses) {
-            return NextStep::Write(txn);
-        }
-        let own = pod.metadata.annotations.get(script::ANNOTATION);
-        let script = match own.map_or(Ok(self.script), |own| self.script.amended(own)) {
-            Ok(script) => script,
-            Err(_) if pod.metadata.is_terminating() => self.script,
-            Err(_) if pod.has_ended() => return NextStep::Nothing,
-            Err(why) => {
-                self.stopped(key);
-                return pod::refuse(pod, &why.to_string(), now.time).map_or(NextStep::Nothing, NextStep::Write);
-            }
-        };
-        // A container that an earlier process started.
-        if pod.is_running() && !self.timers.contains_key(key) {
-            self.starts(key, pod);
-        }
-        let Some((stage, wait_ms)) = pod::next(pod, pod.created, &script) else {
-            self.timers.remove(key);
-            if pod.has_ended() {
-                self.stopped(key);
-            }
-            return NextStep::Nothing;
-        };
-        let timer = self.timers.get(key).filter(|timer| timer.created == pod.created && timer.stage == stage);
-        let due_ms = timer.map_or(now.ms + wait_ms, |timer| timer.due_ms);
-        if timer.is_none() {
-            self.timers.insert(key.clone(), Timer { created: pod.created, stage, due_ms });
-        }
-        if due_ms > now.ms {
-            return NextStep::Later(due_ms);
-        }
-        match stage {
-            Stage::Start | Stage::BecomeReady => self.starts(key, pod),
-            Stage::Succeed | Stage::Fail | Stage::Crash | Stage::Terminate | Stage::Go => self.stopped(key),
-        }
-        pod::play(stage, pod, &script, (cache, &mut self.addresses), now.time)
-            .map_or(NextStep::Nothing, NextStep::Write)
+        batch
     }
 
     /// Takes the response to a transaction.
     pub fn answered(&mut self, id: u64, answer: &Result<Outcome, Error>, now: Now) {
-        let Some(InFlightTxn { txn, keys }) = self.in_flight.remove(&id) else { return };
+        let Some(InFlight { txn, keys }) = self.in_flight.remove(&id) else { return };
+
         match answer {
             Ok(Outcome::Committed(revision)) => {
                 self.counters.committed += 1;
@@ -403,28 +339,11 @@ impl Fleet {
             }
             Ok(Outcome::Refused { seen, .. }) => {
                 self.counters.refused += 1;
-                let failed = txn.guards().iter().zip(seen).filter(|(guard, seen)| !guard.holds(seen));
-                let offenders: BTreeMap<&[u8], i64> =
-                    failed.map(|(guard, seen)| (&guard.key()[..], seen.modified)).collect();
-                for key in keys {
-                    match offenders.get(key.to_string().as_bytes()) {
-                        // The object is gone. The cache will show it.
-                        Some(0) => {
-                            self.queue.failed(&key, now.ms);
-                        }
-                        Some(modified) => {
-                            self.queue.add(key.clone(), Priority::Change);
-                            self.queue.done(&key, Some(*modified));
-                        }
-                        // Its guard held: it goes into the next transaction.
-                        None => {
-                            self.queue.add(key.clone(), Priority::Change);
-                            self.queue.done(&key, None);
-                        }
-                    }
-                }
+                let failed_guards = txn.guards().iter().zip(seen).filter(|(guard, seen)| !guard.holds(seen));
+                let conflicts = failed_guards.map(|(guard, seen)| (&guard.key()[..], seen.modified)).collect();
+                self.retry_refused(&keys, &conflicts, now);
             }
-            // If the transaction was committed, the guards of the next attempt show it.
+            // If the transaction was committed after all, the guards of the next attempt show it.
             Err(_) => {
                 self.counters.failed += 1;
                 for key in keys {
@@ -434,16 +353,39 @@ impl Fleet {
         }
     }
 
-    /// When to plan again, if nothing changes before.
-    pub fn due_ms(&self) -> Option<u64> {
-        let returns = self.absent.values().map(|(_, until_ms)| *until_ms);
-        returns.chain(self.queue.next_due_ms()).min().filter(|_| self.in_flight.len() < IN_FLIGHT_MAX)
+    /// Queues the objects of a refused batch again, so that one conflict does not delay the others. `conflicts` has the
+    /// keys whose guards have failed, with their revisions in the store.
+    fn retry_refused(&mut self, keys: &[ObjectKey], conflicts: &BTreeMap<&[u8], Revision>, now: Now) {
+        for key in keys {
+            match conflicts.get(key.to_string().as_bytes()) {
+                // The object is gone, so there is no revision to wait for. The backoff lets the cache catch up.
+                Some(0) => {
+                    self.queue.failed(key, now.ms);
+                }
+                Some(&revision) => self.retry(key, Some(revision)),
+                None => self.retry(key, None),
+            }
+        }
     }
 
-    /// The counters.
-    pub fn counters(&self) -> Counters {
-        self.counters
+    /// Queues a key that was taken again, at once or for when the cache has reached a revision.
+    fn retry(&mut self, key: &ObjectKey, from_revision: Option<Revision>) {
+        self.queue.add(key.clone(), Priority::Change);
+        self.queue.done(key, from_revision);
     }
+
+    /// When to plan again, if nothing changes before.
+    pub fn due_ms(&self) -> Option<u64> {
+        if self.in_flight.len() >= IN_FLIGHT_MAX {
+            return None;
+        }
+        let outage_ends = self.outages.values().map(|outage| outage.until_ms);
+        outage_ends.chain(self.queue.next_due_ms()).min()
+    }
+}
+
+fn node_key(name: &str) -> ObjectKey {
+    ObjectKey::new(Kind::Node, "", name)
 }
 
 #[cfg(test)]

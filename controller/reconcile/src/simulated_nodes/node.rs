@@ -17,67 +17,27 @@ use std::net::Ipv4Addr;
 /// The label with a node's host name.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// The labels with a node's operating system.
-const OS: [&str; 2] = ["kubernetes.io/os", "beta.kubernetes.io/os"];
+/// A label that a kubelet sets under two names.
+struct KubeletLabel {
+    name: &'static str,
+    older_name: &'static str,
+}
 
-/// The labels with a node's architecture.
-const ARCH: [&str; 2] = ["kubernetes.io/arch", "beta.kubernetes.io/arch"];
+const OS_LABEL: KubeletLabel = KubeletLabel { name: "kubernetes.io/os", older_name: "beta.kubernetes.io/os" };
+const ARCH_LABEL: KubeletLabel = KubeletLabel { name: "kubernetes.io/arch", older_name: "beta.kubernetes.io/arch" };
 
-/// Begins the `kubeletVersion` of the simulated nodes of all versions.
+/// The start of the `kubeletVersion` of simulated nodes, in all versions of Mechi.
 const VERSION_PREFIX: &str = "mechi-fake-";
 
-/// This machine's architecture, by Go's name.
-fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
-}
-
-/// Whether a kubelet has reported for the node. It may have taken over a simulated node with its labels.
+/// Whether a real kubelet has reported for the node.
 pub(super) fn is_real(node: &Node) -> bool {
+    // A kubelet that has taken over a simulated node leaves its labels. But only a real kubelet has a port.
+    let endpoints = node.status.extra.get("daemonEndpoints");
+    let has_port = endpoints.is_some_and(|endpoints| endpoints.int("kubeletEndpoint.Port") != 0);
+
     let version = &node.status.node_info.kubelet_version;
-    let listens = node.status.extra.get("daemonEndpoints").is_some_and(|all| all.int("kubeletEndpoint.Port") != 0);
-    listens
-        || !node.metadata.labels.contains_key(SIMULATED) && !version.is_empty() && !version.starts_with(VERSION_PREFIX)
-}
-
-/// Adds a kubelet's labels, and sets those of the template.
-fn label(meta: &mut ObjectMeta, template: &NodeTemplate) {
-    for (names, default) in [(OS, "linux"), (ARCH, architecture())] {
-        let value = template.labels.get(names[0]).map_or(default, String::as_str);
-        for name in names {
-            meta.labels.entry(name.to_owned()).or_insert_with(|| value.to_owned());
-        }
-    }
-    meta.labels.extend(template.labels.clone());
-    meta.labels.insert(HOSTNAME.to_owned(), meta.name.clone());
-    meta.labels.insert(SIMULATED.to_owned(), "true".to_owned());
-}
-
-/// Writes the address and the system of a node that has its labels.
-fn describe(node: &mut Node, address: Ipv4Addr) {
-    let named = |r#type: &str, address| NodeAddress { r#type: r#type.to_owned(), address, ..Default::default() };
-    node.status.addresses.retain(|old| !matches!(old.r#type.as_str(), "InternalIP" | "Hostname"));
-    let own = [named("InternalIP", address.to_string()), named("Hostname", node.metadata.name.clone())];
-    node.status.addresses.splice(..0, own);
-    let (labels, info) = (&node.metadata.labels, &mut node.status.node_info);
-    info.operating_system = labels.get(OS[0]).cloned().unwrap_or_default();
-    info.architecture = labels.get(ARCH[0]).cloned().unwrap_or_default();
-    info.kubelet_version = format!("{VERSION_PREFIX}{}", env!("CARGO_PKG_VERSION"));
-}
-
-fn ready(node: &mut Node, now: Time) -> bool {
-    let condition = Condition {
-        r#type: "Ready".to_owned(),
-        status: "True".to_owned(),
-        reason: "KubeletReady".to_owned(),
-        message: "a fake node is always well".to_owned(),
-        last_heartbeat_time: Some(now),
-        ..Default::default()
-    };
-    set_condition(&mut node.status.conditions, condition, now)
+    let has_real_version = !version.is_empty() && !version.starts_with(VERSION_PREFIX);
+    has_port || (has_real_version && !node.metadata.labels.contains_key(SIMULATED))
 }
 
 /// Creates a node together with its heartbeat, so that the node controller never sees one without the other.
@@ -94,10 +54,11 @@ pub(super) fn register(
         status: NodeStatus { capacity: template.capacity.clone(), ..Default::default() },
         ..Default::default()
     };
-    label(&mut node.metadata, template);
+    set_labels(&mut node.metadata, template);
     let address = addresses.assign(&node.key(), UNREGISTERED);
-    describe(&mut node, address);
-    ready(&mut node, now);
+    describe_machine(&mut node, address);
+    set_ready(&mut node, now);
+
     // The uid is unique: a fleet registers a node once, and no other fleet has the lease.
     let uid = derived(&format!("lease {lease}"), cache.at(), now, name);
     let (_, txn) = change::make(node, uid, None, &[], now).ok()?;
@@ -105,37 +66,92 @@ pub(super) fn register(
 }
 
 /// Puts a node's heartbeat under the current lease; `None` if it is there.
-pub(super) fn beat(cache: &Cache, node: &Stored<Node>, lease: LeaseId) -> Option<Txn> {
-    let heartbeat = keys::heartbeat(&node.metadata.name);
-    let is_missing = cache.coord(&heartbeat).is_none_or(|held| held.lease != lease);
-    is_missing.then(|| Txn::new().guard(alive(node)).put_leased(heartbeat, "", lease))
+pub(super) fn write_heartbeat(cache: &Cache, node: &Stored<Node>, lease: LeaseId) -> Option<Txn> {
+    let key = keys::heartbeat(&node.metadata.name);
+    if cache.coord(&key).is_some_and(|heartbeat| heartbeat.lease == lease) {
+        return None;
+    }
+    Some(Txn::new().guard(alive(node)).put_leased(key, "", lease))
 }
 
-/// Gives a node that the fleet has found what a registration would: first the labels, then the address. `None` if it
-/// has both.
+/// Gives a node that existed before the fleet what a registration would: first the labels, and in a second write the
+/// address. `None` if it has both.
 pub(super) fn adopt(node: &Stored<Node>, template: &NodeTemplate, addresses: &mut Addresses) -> Option<Txn> {
-    let mut new = node.to_object();
-    label(&mut new.metadata, template);
-    if new.metadata.labels != node.metadata.labels {
-        return update(node, new, UpdateScope::Spec).ok().flatten();
+    let mut updated = node.to_object();
+
+    set_labels(&mut updated.metadata, template);
+    if updated.metadata.labels != node.metadata.labels {
+        return update(node, updated, UpdateScope::Spec).ok().flatten();
     }
+
     if addresses::of_node(node).is_some() {
         return None;
     }
-    describe(&mut new, addresses.assign(&node.key(), node.created));
-    update(node, new, UpdateScope::Status).ok().flatten()
+    describe_machine(&mut updated, addresses.assign(&node.key(), node.created));
+    update(node, updated, UpdateScope::Status).ok().flatten()
 }
 
-/// Writes that a node is ready, and replaces an address that another object has; `None` if neither is needed.
-pub(super) fn report(node: &Stored<Node>, addresses: &mut Addresses, now: Time) -> Option<Txn> {
-    let is_taken = addresses::of_node(node).is_some_and(|address| addresses.is_taken(&node.key(), address));
-    if node.is_ready() && !is_taken {
+/// Writes that a node is ready, and replaces an address that an older object has; `None` if neither is needed.
+pub(super) fn report_status(node: &Stored<Node>, addresses: &mut Addresses, now: Time) -> Option<Txn> {
+    let has_duplicate = addresses::of_node(node).is_some_and(|address| addresses.is_taken(&node.key(), address));
+    if node.is_ready() && !has_duplicate {
         return None;
     }
-    let mut new = node.to_object();
-    if is_taken {
-        describe(&mut new, addresses.assign(&node.key(), node.created));
+
+    let mut updated = node.to_object();
+    if has_duplicate {
+        describe_machine(&mut updated, addresses.assign(&node.key(), node.created));
     }
-    ready(&mut new, now);
-    update(node, new, UpdateScope::Status).ok().flatten()
+    set_ready(&mut updated, now);
+    update(node, updated, UpdateScope::Status).ok().flatten()
+}
+
+/// Adds a kubelet's labels where they are missing, and sets those of the template.
+fn set_labels(meta: &mut ObjectMeta, template: &NodeTemplate) {
+    for (label, default) in [(OS_LABEL, "linux"), (ARCH_LABEL, architecture())] {
+        let value = template.labels.get(label.name).map_or(default, String::as_str);
+        for name in [label.name, label.older_name] {
+            meta.labels.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+        }
+    }
+
+    meta.labels.extend(template.labels.clone());
+    meta.labels.insert(HOSTNAME.to_owned(), meta.name.clone());
+    meta.labels.insert(SIMULATED.to_owned(), "true".to_owned());
+}
+
+/// This machine's architecture, by Go's name.
+fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+/// Sets the addresses and the system in the status of a node that has its labels.
+fn describe_machine(node: &mut Node, address: Ipv4Addr) {
+    let entry = |r#type: &str, address| NodeAddress { r#type: r#type.to_owned(), address, ..Default::default() };
+    let addresses = &mut node.status.addresses;
+    addresses.retain(|old| !matches!(old.r#type.as_str(), "InternalIP" | "Hostname"));
+    addresses.insert(0, entry("InternalIP", address.to_string()));
+    addresses.insert(1, entry("Hostname", node.metadata.name.clone()));
+
+    let labels = &node.metadata.labels;
+    let info = &mut node.status.node_info;
+    info.operating_system = labels.get(OS_LABEL.name).cloned().unwrap_or_default();
+    info.architecture = labels.get(ARCH_LABEL.name).cloned().unwrap_or_default();
+    info.kubelet_version = format!("{VERSION_PREFIX}{}", env!("CARGO_PKG_VERSION"));
+}
+
+fn set_ready(node: &mut Node, now: Time) {
+    let ready = Condition {
+        r#type: "Ready".to_owned(),
+        status: "True".to_owned(),
+        reason: "KubeletReady".to_owned(),
+        message: "a fake node is always well".to_owned(),
+        last_heartbeat_time: Some(now),
+        ..Default::default()
+    };
+    set_condition(&mut node.status.conditions, ready, now);
 }

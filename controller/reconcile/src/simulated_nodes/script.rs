@@ -58,7 +58,7 @@ pub struct Malformed(String);
 pub struct FullScript {
     pub(super) stages: Script,
     pub(super) success: Success,
-    /// Of containers that fail or crash.
+    /// The exit code of containers that fail or crash.
     pub(super) exit_code: i32,
 }
 
@@ -87,15 +87,21 @@ impl Default for FullScript {
 impl FullScript {
     /// This script with the parts that the text names replaced.
     ///
-    /// - Errors: the first invalid part.
+    /// # Errors
+    ///
+    /// The first invalid part.
     pub fn amended(mut self, text: &str) -> Result<Self, Malformed> {
-        for_each_part(text, |part| self.set(part)).map(|()| self)
+        for part in parts(text) {
+            self.set(part).ok_or_else(|| Malformed(part.to_owned()))?;
+        }
+        Ok(self)
     }
 
+    /// Applies one part, such as `start=1s`; `None` if it is invalid.
     fn set(&mut self, part: &str) -> Option<()> {
         match part.split_once('=')? {
             ("succeed", "never") => self.success = Success::Never,
-            ("succeed", time) => self.success = Success::After(milliseconds(time)?),
+            ("succeed", time) => self.success = Success::After(parse_ms(time)?),
             ("exit", code) => self.exit_code = code.parse::<u8>().ok().filter(|code| *code != 0)?.into(),
             _ => self.stages.set(part)?,
         }
@@ -111,28 +117,33 @@ impl FromStr for FullScript {
     }
 }
 
-fn for_each_part(text: &str, mut set: impl FnMut(&str) -> Option<()>) -> Result<(), Malformed> {
-    let mut parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-    parts.try_for_each(|part| set(part).ok_or_else(|| Malformed(part.to_owned())))
+fn parts(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|part| !part.is_empty())
 }
 
 impl Script {
     /// This script with the parts that the text names replaced.
     ///
-    /// - Errors: the first invalid part.
+    /// # Errors
+    ///
+    /// The first invalid part.
     pub fn amended(mut self, text: &str) -> Result<Self, Malformed> {
-        for_each_part(text, |part| self.set(part)).map(|()| self)
+        for part in parts(text) {
+            self.set(part).ok_or_else(|| Malformed(part.to_owned()))?;
+        }
+        Ok(self)
     }
 
+    /// Applies one part, such as `start=1s`; `None` if it is invalid.
     fn set(&mut self, part: &str) -> Option<()> {
         let (name, value) = part.split_once('=')?;
         match name {
-            "start" => self.start_ms = milliseconds(value)?,
+            "start" => self.start_ms = parse_ms(value)?,
             "ready" if value == "never" => self.ready_ms = None,
-            "ready" => self.ready_ms = Some(milliseconds(value)?),
-            "stop" => self.stop_ms = milliseconds(value)?,
-            "fail" => self.fail = Some(fault(value)?),
-            "crash" => self.crash = Some(fault(value)?),
+            "ready" => self.ready_ms = Some(parse_ms(value)?),
+            "stop" => self.stop_ms = parse_ms(value)?,
+            "fail" => self.fail = Some(parse_fault(value)?),
+            "crash" => self.crash = Some(parse_fault(value)?),
             _ => return None,
         }
         Some(())
@@ -148,32 +159,31 @@ impl FromStr for Script {
 }
 
 impl Fault {
-    /// Whether a pod has the fault: a hash of its creation, so the response is always the same.
+    /// Whether the pod with this creation revision has the fault. A hash decides, so the answer never changes.
     pub fn affects(self, created: Revision) -> bool {
-        let spread = (created as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        spread % 100 < self.percent
+        let hash = (created as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        hash % 100 < self.percent
     }
 }
 
-fn fault(text: &str) -> Option<Fault> {
-    let (after, percent) = match text.split_once('@') {
-        Some((after, share)) => (after, share.strip_suffix('%')?.parse().ok().filter(|percent| *percent <= 100)?),
-        None => (text, 100),
-    };
-    Some(Fault { after_ms: milliseconds(after)?, percent })
+/// Reads `5s` or `5s@10%`.
+fn parse_fault(text: &str) -> Option<Fault> {
+    let (delay, share) = text.split_once('@').unwrap_or((text, "100%"));
+    let percent = share.strip_suffix('%')?.parse().ok().filter(|percent| *percent <= 100)?;
+    Some(Fault { after_ms: parse_ms(delay)?, percent })
 }
 
 /// Reads `250ms`, `3s` or `2m`.
-fn milliseconds(text: &str) -> Option<u64> {
-    let digits = text.find(|letter: char| !letter.is_ascii_digit())?;
-    let (number, unit) = text.split_at(digits);
-    let scale = match unit {
+fn parse_ms(text: &str) -> Option<u64> {
+    let unit_start = text.find(|letter: char| !letter.is_ascii_digit())?;
+    let (number, unit) = text.split_at(unit_start);
+    let unit_ms = match unit {
         "ms" => 1,
         "s" => 1_000,
         "m" => 60_000,
         _ => return None,
     };
-    number.parse::<u64>().ok()?.checked_mul(scale).filter(|ms| *ms <= SCRIPT_DELAY_MS_MAX)
+    number.parse::<u64>().ok()?.checked_mul(unit_ms).filter(|ms| *ms <= SCRIPT_DELAY_MS_MAX)
 }
 
 impl fmt::Display for Fault {
@@ -203,7 +213,10 @@ impl fmt::Display for FullScript {
             Success::After(ms) => write!(f, ",succeed={ms}ms")?,
             Success::Never => write!(f, ",succeed=never")?,
         }
-        if self.exit_code == 1 { Ok(()) } else { write!(f, ",exit={}", self.exit_code) }
+        if self.exit_code != 1 {
+            write!(f, ",exit={}", self.exit_code)?;
+        }
+        Ok(())
     }
 }
 

@@ -9,6 +9,7 @@ use mechi_model::json::Json;
 use mechi_model::keys;
 use mechi_model::kv::memory::Memory;
 use mechi_model::types::meta::ObjectMeta;
+use mechi_model::types::node::{Namespace, Node};
 use mechi_model::types::quantity::Quantity;
 use mechi_model::types::time::Time;
 use serde_json::{Value, json};
