@@ -4,130 +4,184 @@
 //! time. So a bind names the revision of the scheduler's cache, and such a change after that revision excuses it. The
 //! scheduler's own binds excuse nothing, however recent.
 
-use super::rules::Found;
+use super::binds::allocation_stamp;
+use super::violations::Violations;
 use crate::scheduler::profile::{Effect, Term};
 use mechi_model::cache::{Cache, Cached as _, Change, Changes, Object, ReflectorCache as _};
-use mechi_model::keys::{self, Coord, Kind, ObjectKey};
+use mechi_model::keys::{Coord, Kind, ObjectKey};
 use mechi_model::kv::Revision;
 use mechi_model::types::node::{Namespace, Node};
 use mechi_model::types::pod::Pod;
+use mechi_model::types::selector::Labels;
 use std::collections::BTreeMap;
 
 /// What the rule remembers of the history.
 #[derive(Debug, Default)]
-pub(super) struct Affinities {
-    /// The revision before which changes are unknown.
-    since: Revision,
-    /// The last such change of each existing object that had one.
-    changed: BTreeMap<ObjectKey, Revision>,
+pub(super) struct AntiAffinities {
+    /// The revision at which the audit began. A bind from an older cache cannot be judged.
+    first_revision: Revision,
+    /// For each existing object, the last change that may excuse a bind.
+    excusing_changes: BTreeMap<ObjectKey, Revision>,
     /// The required anti-affinity of each running pod that has one.
-    repelling: BTreeMap<ObjectKey, Vec<Term>>,
-}
-
-impl Affinities {
-    /// Begins with a state that is not checked.
-    pub(super) fn begin(cache: &Cache) -> Self {
-        let mut new = Self { since: cache.at(), ..Self::default() };
-        cache.keys(Kind::Pod).for_each(|(key, object)| new.index(key, Some(object)));
-        new
-    }
-
-    /// Checks the binds of a revision.
-    pub(super) fn see(&mut self, cache: &Cache, changes: &Changes, found: &mut Vec<Found>) {
-        let mut binds = Vec::new();
-        for change in &changes.objects {
-            if change.key.kind == Kind::Pod {
-                self.index(&change.key, change.new.as_ref());
-            }
-            let Some(new) = &change.new else {
-                self.changed.remove(&change.key);
-                continue;
-            };
-            match bind(cache, changes, change) {
-                Some((pod, known)) => binds.push((&change.key, pod, known)),
-                None if change.old.as_ref().and_then(place) != place(new) => {
-                    self.changed.insert(change.key.clone(), cache.at());
-                }
-                None => {}
-            }
-        }
-        for (key, pod, known) in binds.into_iter().filter(|(.., known)| *known >= self.since) {
-            let others: Vec<&ObjectKey> = match self.repelling.contains_key(key) {
-                true => cache.keys(Kind::Pod).map(|(key, _)| key).collect(),
-                false => self.repelling.keys().collect(),
-            };
-            let mut others = others.into_iter().filter(|other| *other != key);
-            if let Some((other, label)) =
-                others.find_map(|other| Some((other, self.conflict(cache, (key, pod), other, known)?)))
-            {
-                let text = format!(
-                    "it is bound to {}, with the same {label} as {other}, against a required anti-affinity",
-                    pod.spec.node_name
-                );
-                found.push(("S15", key.to_string(), text));
-            }
-        }
-    }
-
-    fn index(&mut self, key: &ObjectKey, object: Option<&Object>) {
-        let mut terms = object.and_then(running).map(|pod| Term::all_of(key.namespace(), pod)).unwrap_or_default();
-        terms.retain(|term| term.effect == Effect::Repels);
-        if terms.is_empty() {
-            self.repelling.remove(key);
-        } else {
-            self.repelling.insert(key.clone(), terms);
-        }
-    }
-
-    /// The topology key of a term that two pods violate, unless the scheduler could not know it.
-    fn conflict(
-        &self,
-        cache: &Cache,
-        (key, pod): (&ObjectKey, &Pod),
-        other_key: &ObjectKey,
-        known: Revision,
-    ) -> Option<&str> {
-        let other = running(cache.object(other_key)?)?;
-        let domain = |pod: &Pod, term: &Term| {
-            cache.get::<Node>("", &pod.spec.node_name)?.metadata.labels.get(&term.topology_key)
-        };
-        let labels_of = |name: &str| cache.get::<Namespace>("", name).map(|namespace| &namespace.metadata.labels);
-        let violated = |holder: &ObjectKey, namespace: &str, selected: &Pod| {
-            self.repelling.get(holder)?.iter().find(|term| {
-                term.selects(namespace, &selected.metadata.labels, labels_of)
-                    && domain(pod, term).is_some_and(|own| domain(other, term) == Some(own))
-            })
-        };
-        let term = violated(key, other_key.namespace(), other).or_else(|| violated(other_key, key.namespace(), pod))?;
-        // The bind's guards cover the pod itself and its node.
-        let unguarded = [
-            other_key.clone(),
-            ObjectKey::new(Kind::Node, "", &other.spec.node_name),
-            ObjectKey::new(Kind::Namespace, "", key.namespace()),
-            ObjectKey::new(Kind::Namespace, "", other_key.namespace()),
-        ];
-        let is_excused = unguarded.iter().any(|key| self.changed.get(key).is_some_and(|changed| *changed > known));
-        (!is_excused).then_some(&*term.topology_key)
-    }
+    terms_by_pod: BTreeMap<ObjectKey, Vec<Term>>,
 }
 
 /// A pod that is bound and has not ended.
-fn running(object: &Object) -> Option<&Pod> {
-    Pod::of(object).map(|pod| &**pod).filter(|pod| !pod.spec.node_name.is_empty() && !pod.has_ended())
+#[derive(Clone, Copy)]
+struct RunningPod<'a> {
+    key: &'a ObjectKey,
+    pod: &'a Pod,
 }
 
-/// What an anti-affinity sees of a running pod, a node or a namespace.
-fn place(object: &Object) -> Option<(Revision, &BTreeMap<String, String>)> {
-    let is_seen = matches!(object, Object::Node(_) | Object::Namespace(_)) || running(object).is_some();
-    object.meta().filter(|_| is_seen).map(|meta| (object.created(), &meta.labels))
+/// A bind by the scheduler.
+struct Bind<'a> {
+    bound: RunningPod<'a>,
+    /// The revision of the scheduler's cache.
+    planned_at: Revision,
 }
 
-/// The pod that the scheduler binds with this change, and the revision of its cache.
-fn bind<'a>(cache: &Cache, changes: &Changes, change: &'a Change) -> Option<(&'a Pod, Revision)> {
-    change.old.as_ref().and_then(Pod::of).filter(|old| old.spec.node_name.is_empty())?;
-    let pod = running(change.new.as_ref()?)?;
-    let node = &pod.spec.node_name;
-    changes.coords.iter().find(|coord| matches!(coord, Coord::Alloc(name) if name == node))?;
-    let stamp: serde_json::Value = serde_json::from_slice(&cache.coord(&keys::alloc(node))?.value).ok()?;
-    Some((pod, stamp["at"].as_i64()?))
+impl AntiAffinities {
+    /// Begins with a state that is not checked.
+    pub(super) fn begin(cache: &Cache) -> Self {
+        let mut anti_affinities = Self { first_revision: cache.at(), ..Self::default() };
+        for (key, pod) in cache.keys(Kind::Pod) {
+            anti_affinities.index_terms(key, Some(pod));
+        }
+        anti_affinities
+    }
+
+    /// Checks the binds of a revision.
+    pub(super) fn check(&mut self, cache: &Cache, changes: &Changes, violations: &mut Violations) {
+        let mut binds = Vec::new();
+        for change in &changes.objects {
+            if change.key.kind == Kind::Pod {
+                self.index_terms(&change.key, change.new.as_ref());
+            }
+            match Bind::of(cache, changes, change) {
+                Some(bind) => binds.push(bind),
+                None => self.note_excusing_change(change, cache.at()),
+            }
+        }
+
+        for bind in binds.iter().filter(|bind| bind.planned_at >= self.first_revision) {
+            self.check_bind(cache, bind, violations);
+        }
+    }
+
+    fn index_terms(&mut self, key: &ObjectKey, object: Option<&Object>) {
+        let mut terms = object.and_then(as_running).map(|pod| Term::all_of(key.namespace(), pod)).unwrap_or_default();
+        terms.retain(|term| term.effect == Effect::Repels);
+
+        if terms.is_empty() {
+            self.terms_by_pod.remove(key);
+        } else {
+            self.terms_by_pod.insert(key.clone(), terms);
+        }
+    }
+
+    fn note_excusing_change(&mut self, change: &Change, revision: Revision) {
+        let Some(new) = &change.new else {
+            self.excusing_changes.remove(&change.key);
+            return;
+        };
+        if change.old.as_ref().and_then(Appearance::of) != Appearance::of(new) {
+            self.excusing_changes.insert(change.key.clone(), revision);
+        }
+    }
+
+    /// Reports the first pod with which a bind conflicts.
+    fn check_bind(&self, cache: &Cache, bind: &Bind<'_>, violations: &mut Violations) {
+        let bound = bind.bound;
+
+        // A pod without terms can only conflict with those that have some.
+        let candidates: Vec<&ObjectKey> = if self.terms_by_pod.contains_key(bound.key) {
+            cache.keys(Kind::Pod).map(|(key, _)| key).collect()
+        } else {
+            self.terms_by_pod.keys().collect()
+        };
+
+        for key in candidates.into_iter().filter(|key| *key != bound.key) {
+            let Some(pod) = cache.object(key).and_then(as_running) else { continue };
+            let other = RunningPod { key, pod };
+
+            let term = self.violated_term(cache, bound, other).or_else(|| self.violated_term(cache, other, bound));
+            if let Some(term) = term
+                && !self.is_excused(bind, other)
+            {
+                let text = format!(
+                    "it is bound to {}, with the same {} as {key}, against a required anti-affinity",
+                    bound.pod.spec.node_name, term.topology_key
+                );
+                return violations.report("S15", bound.key, text);
+            }
+        }
+    }
+
+    /// A term of `holder` that selects `target`, although both are in the same domain of that term.
+    fn violated_term(&self, cache: &Cache, holder: RunningPod<'_>, target: RunningPod<'_>) -> Option<&Term> {
+        let namespace_labels =
+            |name: &str| cache.get::<Namespace>("", name).map(|namespace| &namespace.metadata.labels);
+
+        self.terms_by_pod.get(holder.key)?.iter().find(|term| {
+            term.selects(target.key.namespace(), &target.pod.metadata.labels, namespace_labels)
+                && share_domain(cache, holder.pod, target.pod, &term.topology_key)
+        })
+    }
+
+    /// Whether the conflict rests on a change that the scheduler could not know, and that no guard of its bind covers.
+    /// The guards cover the bound pod itself and its node.
+    fn is_excused(&self, bind: &Bind<'_>, other: RunningPod<'_>) -> bool {
+        let unguarded = [
+            other.key.clone(),
+            ObjectKey::new(Kind::Node, "", &other.pod.spec.node_name),
+            ObjectKey::new(Kind::Namespace, "", bind.bound.key.namespace()),
+            ObjectKey::new(Kind::Namespace, "", other.key.namespace()),
+        ];
+        unguarded.iter().any(|key| self.excusing_changes.get(key).is_some_and(|&revision| revision > bind.planned_at))
+    }
+}
+
+impl<'a> Bind<'a> {
+    /// `None` unless the change binds a pod, in a revision that also stamps the node's allocation key.
+    fn of(cache: &Cache, changes: &Changes, change: &'a Change) -> Option<Self> {
+        let old = Pod::of(change.old.as_ref()?)?;
+        let pod = as_running(change.new.as_ref()?)?;
+        if !old.spec.node_name.is_empty() {
+            return None;
+        }
+
+        let node = &pod.spec.node_name;
+        if !changes.coords.iter().any(|key| matches!(key, Coord::Alloc(name) if name == node)) {
+            return None;
+        }
+        let planned_at = allocation_stamp(cache, node)?["at"].as_i64()?;
+        Some(Self { bound: RunningPod { key: &change.key, pod }, planned_at })
+    }
+}
+
+/// All that an anti-affinity sees of a running pod, a node or a namespace.
+#[derive(PartialEq)]
+struct Appearance<'a> {
+    created: Revision,
+    labels: &'a Labels,
+}
+
+impl<'a> Appearance<'a> {
+    /// `None` for any other object.
+    fn of(object: &'a Object) -> Option<Self> {
+        let is_visible = matches!(object, Object::Node(_) | Object::Namespace(_)) || as_running(object).is_some();
+        let meta = object.meta().filter(|_| is_visible)?;
+        Some(Self { created: object.created(), labels: &meta.labels })
+    }
+}
+
+fn as_running(object: &Object) -> Option<&Pod> {
+    let pod = Pod::of(object)?;
+    (!pod.spec.node_name.is_empty() && !pod.has_ended()).then_some(pod)
+}
+
+/// Whether the nodes of two pods both have a label, with the same value.
+fn share_domain(cache: &Cache, first: &Pod, second: &Pod, topology_key: &str) -> bool {
+    let domain = |pod: &Pod| cache.get::<Node>("", &pod.spec.node_name)?.metadata.labels.get(topology_key);
+    domain(first).is_some_and(|value| domain(second) == Some(value))
 }

@@ -46,51 +46,62 @@ pub fn incarnation(meta: &ObjectMeta) -> String {
     format!("{}/{}/{}", meta.namespace, meta.name, meta.uid)
 }
 
-/// The journals of all nodes. Lines of one node are read in order, nodes in any.
+/// The journals of all nodes. The lines of one node must be read in their order, but the nodes in any.
 #[derive(Clone, Debug, Default)]
 pub struct Journals {
     /// The node on which each pod was first started.
-    nodes: BTreeMap<String, String>,
-    /// The running containers of each node, with their pods.
-    runs: BTreeMap<String, BTreeSet<(String, String)>>,
-    lines: u64,
+    node_by_pod: BTreeMap<String, String>,
+    running_by_node: BTreeMap<String, BTreeSet<RunningContainer>>,
+    line_count: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct RunningContainer {
+    pod: String,
+    name: String,
 }
 
 impl Journals {
     /// Reads a node's next line. Returns a violation, if there is one.
     pub fn line(&mut self, node: &str, line: &Line) -> Option<Finding> {
-        self.lines += 1;
-        let runs = self.runs.entry(node.to_owned()).or_default();
+        self.line_count += 1;
         match line {
-            Line::Booted => {
-                runs.clear();
-                None
-            }
+            Line::Booted => self.running_on(node).clear(),
+            Line::Started { pod, container } => return self.start(node, pod, container),
             Line::Stopped { pod, container } => {
-                runs.remove(&(pod.clone(), container.clone()));
-                None
-            }
-            Line::Started { pod, container } => {
-                let is_new = runs.insert((pod.clone(), container.clone()));
-                let first = self.nodes.entry(pod.clone()).or_insert_with(|| node.to_owned());
-                let wrong = if *first != node {
-                    Some(format!("{container} is started on {node}, and the pod was on {first}"))
-                } else {
-                    (!is_new).then(|| format!("{container} is started on {node}, and runs there"))
-                };
-                wrong.map(|text| Finding { rule: "S10", revision: 0, key: pod.clone(), text })
+                self.running_on(node).remove(&RunningContainer { pod: pod.clone(), name: container.clone() });
             }
         }
+        None
     }
 
-    /// The pods with a running container, one entry for each container.
+    fn start(&mut self, node: &str, pod: &str, container: &str) -> Option<Finding> {
+        let started = RunningContainer { pod: pod.to_owned(), name: container.to_owned() };
+        let was_running = !self.running_on(node).insert(started);
+        let first_node = self.node_by_pod.entry(pod.to_owned()).or_insert_with(|| node.to_owned());
+
+        let text = if first_node != node {
+            format!("{container} is started on {node}, and the pod was on {first_node}")
+        } else if was_running {
+            format!("{container} is started on {node}, and runs there")
+        } else {
+            return None;
+        };
+        Some(Finding { rule: "S10", revision: 0, key: pod.to_owned(), text })
+    }
+
+    fn running_on(&mut self, node: &str) -> &mut BTreeSet<RunningContainer> {
+        self.running_by_node.entry(node.to_owned()).or_default()
+    }
+
+    /// The pods with a running container on a node, once for each such container.
     pub fn runs(&self, node: &str) -> impl Iterator<Item = &str> {
-        self.runs.get(node).into_iter().flatten().map(|(pod, _)| pod.as_str())
+        self.running_by_node.get(node).into_iter().flatten().map(|container| container.pod.as_str())
     }
 
-    /// How many lines were read: no violation in no lines proves nothing.
+    /// How many lines were read. Without any, the absence of violations proves nothing.
     pub fn lines(&self) -> u64 {
-        self.lines
+        self.line_count
     }
 }
 

@@ -1,28 +1,47 @@
-//! The auditor: replays the store's history and checks the control plane's rules (S0 to S19) at every revision.
+//! The auditor: replays the store's history, and checks the control plane's safety rules at every revision.
 //!
-//! It uses the history alone, and trusts no component. `rules` checks single objects, placements and owners, `nodes`
-//! the eviction of pods, `preemptions` the preemption of pods, `rollouts` the pods of Deployments over time, and
-//! `workloads` the other controllers; `gifts` excuses races with users. Three rules need other sources, and have
-//! auditors of their own: `watch` (what watchers received), `journals` (what nodes ran) and `queues` (the scheduler's
-//! queues).
+//! It uses the history alone, and trusts no component. Each module opens with the rules that it decides:
+//!
+//! | rules | subject | module |
+//! | --- | --- | --- |
+//! | S0, S1, S4, S7, S8, S14 | the life of a single object | `objects` |
+//! | S2, S3 | binds fit their node, and come from the leader | `binds` |
+//! | S4, S5, S6 | ReplicaSets and Deployments have no pod too many | `replicas` |
+//! | S6 | a rollout keeps enough pods ready | `rollouts` |
+//! | S12 | evictions from lost nodes | `nodes` |
+//! | S13 | preemptions | `preemptions` |
+//! | S15 | anti-affinities | `affinity` |
+//! | S4, S16 to S19 | StatefulSets, Jobs, CronJobs, DaemonSets and volumes | `workloads` |
+//!
+//! Three rules need more than the history, and have auditors of their own: S9 on what [watchers](watch) receive, S10 on
+//! the [journals] of nodes, and S11 on the scheduler's [queues].
 
-mod rules;
+mod violations;
+mod overwritten;
+mod objects;
+mod binds;
+mod replicas;
+mod rollouts;
 mod nodes;
 mod preemptions;
 mod affinity;
-mod rollouts;
 mod workloads;
-mod gifts;
+mod reassignments;
 pub mod watch;
 pub mod journals;
 pub mod queues;
 
-use mechi_model::cache::{Cache, Change, Object, ReflectorCache};
+use affinity::AntiAffinities;
+use mechi_model::cache::{Cache, Changes, ReflectorCache};
 use mechi_model::format;
-use mechi_model::keys::{BY_USER, FORMAT, ObjectKey};
+use mechi_model::keys::{BY_USER, FORMAT};
 use mechi_model::kv::{Batch, KeyValue, Revision, WatchEvent};
 use mechi_model::limits::FINDINGS_MAX;
-use std::collections::BTreeMap;
+use objects::ObservedGenerations;
+use overwritten::Overwritten;
+use reassignments::Reassignments;
+use rollouts::Rollouts;
+use violations::{Violation, Violations};
 
 /// A violation of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +70,8 @@ impl std::fmt::Display for Finding {
 /// use mechi_controller::keys::{ROOT, prefix_end};
 /// use mechi_controller::kv::{Txn, memory::Memory};
 ///
-/// let (mut store, key) = (Memory::new(1), "/mechi-control/pods/shop/web");
+/// let mut store = Memory::new(1);
+/// let key = "/mechi-control/pods/shop/web";
 /// let pod_on = |node: &str| {
 ///     let metadata = serde_json::json!({"namespace": "shop", "name": "web", "uid": "1"});
 ///     Txn::new().put(key, serde_json::json!({"metadata": metadata, "spec": {"nodeName": node}}).to_string())
@@ -69,14 +89,14 @@ impl std::fmt::Display for Finding {
 pub struct Auditor {
     cache: Cache,
     findings: Vec<Finding>,
-    more: usize,
-    revisions: u64,
-    objects: u64,
-    /// The creation of each object, and its largest `observedGeneration`.
-    observed: BTreeMap<ObjectKey, (Revision, i64)>,
-    rollouts: rollouts::Rollouts,
-    affinities: affinity::Affinities,
-    gifts: gifts::Gifts,
+    /// The number of findings beyond the bound.
+    omitted_findings: usize,
+    checked_revisions: u64,
+    checked_changes: u64,
+    observed_generations: ObservedGenerations,
+    rollouts: Rollouts,
+    anti_affinities: AntiAffinities,
+    reassignments: Reassignments,
     /// While objects are migrated, each appears under its new key already bound and owned, which is no violation.
     is_migrating: bool,
 }
@@ -86,107 +106,122 @@ impl Auditor {
     pub fn begin(cluster_id: u64, items: Vec<KeyValue>, at: Revision) -> Self {
         let is_migrating = items.iter().any(|item| item.key == FORMAT && format::is_migrating(&item.value));
         let mut auditor = Self { is_migrating, ..Self::default() };
+
         let mut staged = Default::default();
         auditor.cache.stage(&mut staged, cluster_id, items);
         auditor.cache.replace(staged, cluster_id, at);
-        auditor.rollouts.begin(&auditor.cache);
-        auditor.affinities = affinity::Affinities::begin(&auditor.cache);
+        auditor.take_state_as_given();
         auditor
+    }
+
+    /// Starts the rules that remember the history from the present state of the cache.
+    fn take_state_as_given(&mut self) {
+        self.rollouts = Rollouts::begin(&self.cache);
+        self.anti_affinities = AntiAffinities::begin(&self.cache);
     }
 
     /// Checks the next changes: whole revisions, in order.
     pub fn see(&mut self, batch: Batch) {
-        let mut rest = batch.events;
-        while let Some(revision) = rest.first().map(WatchEvent::revision) {
-            let behind = rest.iter().position(|event| event.revision() != revision).unwrap_or(rest.len());
-            let later = rest.split_off(behind);
-            let events = std::mem::replace(&mut rest, later);
-            self.revision(Batch { events, through: revision });
+        let mut events = batch.events.into_iter().peekable();
+        while let Some(revision) = events.peek().map(WatchEvent::revision) {
+            let of_revision = std::iter::from_fn(|| events.next_if(|event| event.revision() == revision)).collect();
+            self.see_revision(Batch { events: of_revision, through: revision });
         }
-        self.cache.apply(Batch { events: vec![], through: batch.through });
+
+        // The last revisions of the batch may have changed only keys outside the control plane.
+        self.cache.apply(Batch { events: Vec::new(), through: batch.through });
     }
 
     /// Takes changes as given, such as those that Kubernetes allows a user and no controller: a pod that is created
     /// with a node, for example.
     pub fn accept(&mut self, batch: Batch) {
-        let (findings, more) = (self.findings.len(), self.more);
+        let finding_count = self.findings.len();
+        let omitted_findings = self.omitted_findings;
+
         self.see(batch);
-        self.findings.truncate(findings);
-        self.more = more;
+
+        self.findings.truncate(finding_count);
+        self.omitted_findings = omitted_findings;
     }
 
-    fn revision(&mut self, batch: Batch) {
-        let revision = batch.through;
+    /// Applies the changes of one revision to the cache, and checks them unless they belong to a migration.
+    fn see_revision(&mut self, batch: Batch) {
         let was_migrating = self.is_migrating;
-        for event in batch.events.iter().filter(|event| event.key() == FORMAT) {
-            self.is_migrating = matches!(event, WatchEvent::Put(now) if format::is_migrating(&now.value));
+        if let Some(event) = batch.events.iter().rfind(|event| event.key() == FORMAT) {
+            self.is_migrating = matches!(event, WatchEvent::Put(format) if format::is_migrating(&format.value));
         }
         if was_migrating || self.is_migrating {
-            // The result of a migration is taken as given, like the state at the beginning.
             self.cache.apply(batch);
             if !self.is_migrating {
-                self.rollouts = rollouts::Rollouts::default();
-                self.rollouts.begin(&self.cache);
-                self.affinities = affinity::Affinities::begin(&self.cache);
+                self.take_state_as_given();
             }
             return;
         }
-        // The author of the revision relied on the state before it.
-        let before = rules::Before::of(&self.cache, &batch);
+
+        let revision = batch.through;
         let is_by_user = batch.events.iter().any(|event| event.key() == BY_USER);
+        let overwritten = Overwritten::by(&batch, &self.cache);
         let changes = self.cache.apply(batch);
-        self.revisions += 1;
-        self.objects += changes.objects.len() as u64;
-        let mut found = Vec::new();
+        self.checked_revisions += 1;
+        self.checked_changes += changes.objects.len() as u64;
+
+        // The rules for controllers also run for a user's revision, since some of them remember the history.
+        let mut violations = self.check_rules_for_everyone(&changes);
+        let controller_violations = self.check_rules_for_controllers(&overwritten, &changes);
+        if !is_by_user {
+            violations.list.extend(controller_violations.list);
+        }
+        self.reassignments.excuse(&mut violations);
+        self.reassignments.observe(&self.cache, &changes, is_by_user);
+
+        self.record(violations, revision);
+    }
+
+    fn check_rules_for_everyone(&self, changes: &Changes) -> Violations {
+        let mut violations = Violations::default();
         for change in &changes.objects {
-            rules::object(change, &mut found);
+            objects::check_parsable(change, &mut violations);
+            objects::check_generation(change, &mut violations);
+            objects::check_stays_on_node(change, &mut violations);
         }
-        for change in self.cache.any_changes(&changes) {
-            rules::life(change, &mut found);
-            rules::in_active_namespace(&self.cache, change, &mut found);
+        for change in self.cache.any_changes(changes) {
+            objects::check_finalizers_respected(change, &mut violations);
+            objects::check_never_goes_back(change, &mut violations);
+            objects::check_may_be_created(&self.cache, change, &mut violations);
         }
-        // Kubernetes lets its users break the other rules: create a pod on a full node, for example.
-        let for_all = found.len();
+        violations
+    }
+
+    /// Checks the rules that Kubernetes lets its users break: they may create a pod on a full node, for example.
+    fn check_rules_for_controllers(&mut self, overwritten: &Overwritten, changes: &Changes) -> Violations {
+        let cache = &self.cache;
+        let mut violations = Violations::default();
+
         for change in &changes.objects {
-            rules::begins_unbound(change, &mut found);
-            self.observe(change, &mut found);
+            objects::check_created_unbound(change, &mut violations);
+            self.observed_generations.check(change, &mut violations);
         }
-        self.cache.any_changes(&changes).for_each(|change| rules::leaves_nothing(&self.cache, change, &mut found));
-        rules::placements(&self.cache, &before, &changes, &mut found);
-        rules::owners(&self.cache, &changes, &mut found);
-        workloads::check(&self.cache, self.cache.any_changes(&changes), &mut found);
-        nodes::check(&self.cache, &before, &changes, &mut found);
-        preemptions::check(&changes, &mut found);
-        self.affinities.see(&self.cache, &changes, &mut found);
-        self.rollouts.see(&self.cache, &changes, &mut found);
-        if is_by_user {
-            found.truncate(for_all);
+        for change in cache.any_changes(changes) {
+            objects::check_leaves_nothing(cache, change, &mut violations);
         }
-        self.gifts.see(&self.cache, &changes, is_by_user, &mut found);
-        for (rule, key, text) in found {
+
+        binds::check(cache, overwritten, changes, &mut violations);
+        replicas::check(cache, changes, &mut violations);
+        workloads::check(cache, changes, &mut violations);
+        nodes::check(cache, overwritten, changes, &mut violations);
+        preemptions::check(changes, &mut violations);
+        self.anti_affinities.check(cache, changes, &mut violations);
+        self.rollouts.check(cache, changes, &mut violations);
+        violations
+    }
+
+    fn record(&mut self, violations: Violations, revision: Revision) {
+        for Violation { rule, key, text } in violations.list {
             if self.findings.len() < FINDINGS_MAX {
                 self.findings.push(Finding { rule, revision, key, text });
             } else {
-                self.more += 1;
+                self.omitted_findings += 1;
             }
-        }
-    }
-
-    /// S8: `observedGeneration` never falls.
-    fn observe(&mut self, change: &Change, found: &mut Vec<rules::Found>) {
-        let observed = match &change.new {
-            Some(Object::ReplicaSet(set)) => set.status.observed_generation,
-            Some(Object::Deployment(deployment)) => deployment.status.observed_generation,
-            Some(_) => return,
-            None => {
-                self.observed.remove(&change.key);
-                return;
-            }
-        };
-        let created = change.new.as_ref().map_or(0, Object::created);
-        let before = self.observed.insert(change.key.clone(), (created, observed));
-        if let Some((_, most)) = before.filter(|(same, most)| *same == created && *most > observed) {
-            found.push(("S8", change.key.to_string(), format!("observedGeneration falls from {most} to {observed}")));
         }
     }
 
@@ -195,14 +230,14 @@ impl Auditor {
         &self.findings
     }
 
-    /// How many more there are.
+    /// The number of violations beyond that bound.
     pub fn more(&self) -> usize {
-        self.more
+        self.omitted_findings
     }
 
-    /// How many revisions and changes of objects were checked: no violation in no changes proves nothing.
+    /// How many revisions and changes of objects were checked. Without any, the absence of violations proves nothing.
     pub fn looked_at(&self) -> (u64, u64) {
-        (self.revisions, self.objects)
+        (self.checked_revisions, self.checked_changes)
     }
 
     /// The state after the last revision.

@@ -8,31 +8,38 @@ use std::collections::BTreeSet;
 
 /// Compares a scheduler's queues with the pending pods in its cache.
 pub fn waiting(cache: &SchedulerCache, scheduler: &Scheduler) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let mut wrong = |key: String, text: &str| {
-        found.push(Finding { rule: "S11", revision: cache.at(), key, text: text.to_owned() });
-    };
     let queues = scheduler.queues();
-    let mut flies = BTreeSet::new();
+    let mut findings = Vec::new();
+    let mut report = |key: String, text: &str| {
+        findings.push(Finding { rule: "S11", revision: cache.at(), key, text: text.to_owned() });
+    };
+
+    let mut in_transactions = BTreeSet::new();
     for (key, created) in scheduler.in_flight() {
-        if !flies.insert((key, created)) {
-            wrong(key.to_string(), "it is on its way twice");
+        if !in_transactions.insert((key, created)) {
+            report(key.to_string(), "it is on its way twice");
         }
     }
-    let mut count = 0;
+
     for (key, created) in cache.waits() {
-        count += 1;
-        let is_queued = queues.get(key).is_some_and(|waiting| waiting.created == created);
-        match (is_queued, queues.is_in_flight(key), flies.contains(&(key, created))) {
-            (true, false, false) | (true, true, true) => {}
-            (false, ..) => wrong(key.to_string(), "it waits, and no queue has it"),
-            (true, true, false) => wrong(key.to_string(), "it is in hand, and in nobody's"),
-            (true, false, true) => wrong(key.to_string(), "it is on its way, and in a queue"),
+        let is_known = queues.get(key).is_some_and(|waiting| waiting.created == created);
+        let is_taken = queues.is_in_flight(key);
+        let is_in_transaction = in_transactions.contains(&(key, created));
+
+        if !is_known {
+            report(key.to_string(), "it waits, and no queue has it");
+        } else if is_taken && !is_in_transaction {
+            report(key.to_string(), "it is in hand, and in nobody's");
+        } else if !is_taken && is_in_transaction {
+            report(key.to_string(), "it is on its way, and in a queue");
         }
     }
-    let queued: usize = queues.lengths().iter().sum();
-    if queued != count {
-        wrong(String::new(), &format!("{queued} are in queues, and {count} wait"));
+
+    // Every pending pod is known to the queues, so another count means that they hold a pod which is not pending.
+    let known_count: usize = queues.lengths().iter().sum();
+    let pending_count = cache.waits().count();
+    if known_count != pending_count {
+        report(String::new(), &format!("{known_count} are in queues, and {pending_count} wait"));
     }
-    found
+    findings
 }

@@ -1,15 +1,16 @@
-//! S6, for ready pods: a ReplicaSet does not delete so many pods that fewer are ready than `maxUnavailable` allows,
-//! unless pods were lost in another way.
+//! S6, for ready pods: a rollout does not delete so many pods that fewer are ready than `maxUnavailable` allows.
 //!
-//! Pods fail, are evicted and are deleted by users between the decision to scale down and the deletion, and the
-//! decision rests on counts that lag. So the check keeps a state for each Deployment. It is settled at a revision at
-//! which all counts are correct and no surplus pod is left; from then on the ready pods may fall below the limit by as
-//! many as were lost in another way. A change of the Deployment's size is no rollout: no violation is reported until
-//! all ReplicaSets have their new sizes.
+//! A single revision cannot show that. Between the decision to scale down and the deletion, other pods may fail, be
+//! evicted, or be deleted by users, and the decision rests on counts that lag.
+//!
+//! So the check keeps a [`Baseline`] for each Deployment. It takes one at each revision at which the Deployment is
+//! *settled*: all counts in the statuses are right, and no surplus pod is left. From then on, the ready pods may fall
+//! below the baseline's floor only by as many as were lost in another way. A change of the Deployment's size is no
+//! rollout, so nothing is reported from then until the Deployment is settled again.
 
-use super::rules::Found;
+use super::violations::Violations;
 use crate::controllers::deployment::bounds;
-use mechi_model::cache::{Cache, Cached as _, Changes, Object};
+use mechi_model::cache::{Cache, Cached as _, Change, Changes, Object};
 use mechi_model::keys::{Kind, ObjectKey};
 use mechi_model::kv::Revision;
 use mechi_model::types::pod::Pod;
@@ -18,162 +19,221 @@ use mechi_model::types::workload::{Deployment, ReplicaSet};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The annotation with the size of the Deployment for which a ReplicaSet was last scaled.
-const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
+const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 
-/// The pods of one ReplicaSet.
+/// What the check remembers of all Deployments.
+#[derive(Debug, Default)]
+pub(super) struct Rollouts {
+    /// The true numbers of pods, by the uid of their ReplicaSet.
+    pod_counts: BTreeMap<String, PodCount>,
+    baselines: BTreeMap<ObjectKey, Baseline>,
+}
+
 #[derive(Clone, Copy, Debug, Default)]
-struct Count {
+struct PodCount {
     active: i64,
     ready: i64,
 }
 
 /// How many ready pods a Deployment must keep.
-#[derive(Clone, Copy, Debug, Default)]
-struct Settled {
+#[derive(Clone, Copy, Debug)]
+struct Baseline {
+    /// Tells the Deployment from others of its name.
+    created: Revision,
     /// The number of ready pods that must stay.
     floor: i64,
-    /// Ready pods that were lost since, other than by a ReplicaSet.
+    /// The ready pods that were lost since, other than by a ReplicaSet's deletion.
     lost: i64,
-    /// No violation is reported until the Deployment is settled again.
-    is_excused: bool,
+    /// Whether nothing is reported until the Deployment is settled again.
+    is_void: bool,
 }
 
-/// The state of all Deployments.
-#[derive(Debug, Default)]
-pub(super) struct Rollouts {
-    /// By the uid of the ReplicaSet.
-    counts: BTreeMap<String, Count>,
-    settled: BTreeMap<ObjectKey, (Revision, Settled)>,
-}
-
-/// What one revision did to a Deployment.
+/// What one revision has done to a Deployment.
 #[derive(Clone, Copy, Debug, Default)]
-struct Happened {
-    /// Ready pods that a ReplicaSet deleted.
+struct Effect {
+    /// The ready pods that a ReplicaSet has deleted.
     deleted: i64,
-    /// Ready pods that were lost in another way.
+    /// The ready pods that were lost in another way.
     lost: i64,
-    is_excused: bool,
+    /// Whether the Deployment was scaled, or has lost a whole ReplicaSet.
+    voids_baseline: bool,
 }
 
-/// The uid of an active pod's ReplicaSet, and whether the pod is ready.
-fn share(object: Option<&Object>) -> Option<(String, bool)> {
-    let pod = object.and_then(Pod::of).filter(|pod| pod.is_active())?;
-    let owner = pod.metadata.controller().filter(|owner| owner.known_kind() == Some(Kind::ReplicaSet))?;
-    Some((owner.uid.clone(), pod.is_ready()))
+/// An active pod of a ReplicaSet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Replica<'a> {
+    set_uid: &'a str,
+    is_ready: bool,
 }
 
-/// The Deployment that controls a ReplicaSet.
-fn deployment_of(set: &ReplicaSet) -> Option<ObjectKey> {
-    let owner = set.metadata.controller().filter(|owner| owner.known_kind() == Some(Kind::Deployment))?;
-    Some(ObjectKey::new(Kind::Deployment, &set.metadata.namespace, &owner.name))
+impl<'a> Replica<'a> {
+    fn of(object: &'a Object) -> Option<Self> {
+        let pod = Pod::of(object).filter(|pod| pod.is_active())?;
+        let set = pod.metadata.controller().filter(|owner| owner.known_kind() == Some(Kind::ReplicaSet))?;
+        Some(Self { set_uid: &set.uid, is_ready: pod.is_ready() })
+    }
 }
 
 impl Rollouts {
-    /// Counts the pods at the beginning.
-    pub(super) fn begin(&mut self, cache: &Cache) {
-        for (_, object) in cache.keys(Kind::Pod) {
-            self.count(share(Some(object)), 1);
+    /// Begins with a state that is not checked.
+    pub(super) fn begin(cache: &Cache) -> Self {
+        let mut rollouts = Self::default();
+        for (_, pod) in cache.keys(Kind::Pod) {
+            rollouts.count(pod, 1);
         }
-    }
-
-    fn count(&mut self, share: Option<(String, bool)>, by: i64) {
-        let Some((set, ready)) = share else { return };
-        let count = self.counts.entry(set.clone()).or_default();
-        count.active += by;
-        count.ready += if ready { by } else { 0 };
-        if count.active == 0 {
-            self.counts.remove(&set);
-        }
+        rollouts
     }
 
     /// Checks a revision.
-    pub(super) fn see(&mut self, cache: &Cache, changes: &Changes, found: &mut Vec<Found>) {
-        let mut happened: BTreeMap<ObjectKey, Happened> = BTreeMap::new();
-        let written: BTreeSet<&str> = changes
-            .objects
-            .iter()
-            .filter_map(|change| change.new.as_ref().and_then(ReplicaSet::of).map(|set| set.metadata.uid.as_str()))
-            .collect();
+    pub(super) fn check(&mut self, cache: &Cache, changes: &Changes, violations: &mut Violations) {
         for change in &changes.objects {
-            match change.key.kind {
-                Kind::Pod => {
-                    let (was, is) = (share(change.old.as_ref()), share(change.new.as_ref()));
-                    self.count(was.clone(), -1);
-                    self.count(is.clone(), 1);
-                    let owner = change.new.as_ref().or(change.old.as_ref()).and_then(Object::meta);
-                    let name = owner.and_then(|meta| meta.controller()).map_or("", |owner| &owner.name);
-                    let set = cache.get::<ReplicaSet>(change.key.namespace(), name);
-                    let Some(key) = set.and_then(|set| deployment_of(set)) else { continue };
-                    let of = happened.entry(key).or_default();
-                    let Some((set, true)) = was.filter(|was| is.as_ref() != Some(was)) else { continue };
-                    let is_deleted =
-                        change.new.as_ref().and_then(Object::meta).is_none_or(|meta| meta.is_terminating());
-                    if is_deleted && written.contains(set.as_str()) {
-                        of.deleted += 1;
-                    } else {
-                        of.lost += 1;
-                    }
-                }
-                Kind::ReplicaSet => {
-                    let (old, new) = (change.old.as_ref(), change.new.as_ref());
-                    let is_gone = new.map(Object::created) != old.map(Object::created) && old.is_some();
-                    for set in [old, new].into_iter().flatten().filter_map(ReplicaSet::of) {
-                        let Some(key) = deployment_of(set) else { continue };
-                        happened.entry(key).or_default().is_excused |= is_gone;
-                    }
-                }
-                Kind::Deployment => {
-                    let size =
-                        |object: Option<&Object>| object.and_then(Deployment::of).map(|one| one.desired_replicas());
-                    let is_scaled = size(change.old.as_ref()) != size(change.new.as_ref());
-                    happened.entry(change.key.clone()).or_default().is_excused |= is_scaled;
-                }
-                Kind::Node | Kind::Namespace => {}
+            if let Some(old) = &change.old {
+                self.count(old, -1);
+            }
+            if let Some(new) = &change.new {
+                self.count(new, 1);
             }
         }
-        for (key, what) in happened {
-            self.judge(cache, &key, what, found);
+
+        for (key, effect) in effects_by_deployment(cache, changes) {
+            self.check_deployment(cache, key, effect, violations);
         }
     }
 
-    fn judge(&mut self, cache: &Cache, key: &ObjectKey, what: Happened, found: &mut Vec<Found>) {
-        let Some(deployment) = cache.get::<Deployment>(key.namespace(), key.name()) else {
-            self.settled.remove(key);
-            return;
-        };
-        let uid = &deployment.metadata.uid;
-        let own = |set: &&mechi_model::types::resource::Stored<ReplicaSet>| {
-            set.metadata.controller().is_some_and(|owner| owner.uid == *uid)
-        };
-        let (mut ready, mut is_true) = (0, true);
-        for set in cache.owned_by::<ReplicaSet>(uid).filter(own) {
-            let count = self.counts.get(&set.metadata.uid).copied().unwrap_or_default();
-            ready += count.ready;
-            let desired = set.metadata.annotations.get(DESIRED);
-            let is_sized = set.desired_replicas() == 0 || desired == Some(&deployment.desired_replicas().to_string());
-            is_true &= is_sized
-                && count.active <= i64::from(set.desired_replicas())
-                && i64::from(set.status.ready_replicas) == count.ready;
+    /// Changes the counts of an object's ReplicaSet, if the object is an active pod of one.
+    fn count(&mut self, object: &Object, difference: i64) {
+        let Some(replica) = Replica::of(object) else { return };
+
+        let count = self.pod_counts.entry(replica.set_uid.to_owned()).or_default();
+        count.active += difference;
+        if replica.is_ready {
+            count.ready += difference;
         }
-        let (_, missing) = bounds(deployment);
-        let least = i64::from(deployment.desired_replicas()) - i64::from(missing);
-        let unknown = Settled { is_excused: true, ..Settled::default() };
-        let before = self.settled.get(key).filter(|(created, _)| *created == deployment.created);
-        let mut settled = before.map_or(unknown, |(_, settled)| *settled);
-        settled.floor = settled.floor.min(least);
-        settled.lost += what.lost;
-        settled.is_excused |= what.is_excused;
-        if what.deleted > 0 && !settled.is_excused && ready < settled.floor - settled.lost {
+        if count.active == 0 {
+            self.pod_counts.remove(replica.set_uid);
+        }
+    }
+
+    fn check_deployment(&mut self, cache: &Cache, key: ObjectKey, effect: Effect, violations: &mut Violations) {
+        let former_baseline = self.baselines.remove(&key);
+        let Some(deployment) = cache.get::<Deployment>(key.namespace(), key.name()) else { return };
+        let created = deployment.created;
+
+        let Census { ready, is_settled } = self.take_census(cache, deployment);
+        let (_, unavailable_max) = bounds(deployment);
+        let ready_min = i64::from(deployment.desired_replicas()) - i64::from(unavailable_max);
+
+        let mut baseline = former_baseline.filter(|baseline| baseline.created == created).unwrap_or(Baseline {
+            created,
+            floor: 0,
+            lost: 0,
+            is_void: true,
+        });
+        baseline.floor = baseline.floor.min(ready_min);
+        baseline.lost += effect.lost;
+        baseline.is_void |= effect.voids_baseline;
+
+        if effect.deleted > 0 && !baseline.is_void && ready < baseline.floor - baseline.lost {
             let text = format!(
                 "{} ready pods are deleted, which leaves {ready}; {} must stay, and {} were lost otherwise",
-                what.deleted, settled.floor, settled.lost
+                effect.deleted, baseline.floor, baseline.lost
             );
-            found.push(("S6", deployment.key().to_string(), text));
+            violations.report("S6", &deployment.key(), text);
         }
-        if is_true {
-            settled = Settled { floor: least.min(ready), lost: 0, is_excused: false };
+
+        if is_settled {
+            baseline = Baseline { created, floor: ready_min.min(ready), lost: 0, is_void: false };
         }
-        self.settled.insert(key.clone(), (deployment.created, settled));
+        self.baselines.insert(key, baseline);
     }
+
+    fn take_census(&self, cache: &Cache, deployment: &Deployment) -> Census {
+        let uid = &deployment.metadata.uid;
+        let deployment_size = deployment.desired_replicas().to_string();
+
+        let mut census = Census { ready: 0, is_settled: true };
+        for set in cache.owned_by::<ReplicaSet>(uid) {
+            if set.metadata.controller().is_none_or(|controller| controller.uid != *uid) {
+                continue;
+            }
+            let count = self.pod_counts.get(&set.metadata.uid).copied().unwrap_or_default();
+            census.ready += count.ready;
+
+            let has_present_size =
+                set.desired_replicas() == 0 || set.metadata.annotations.get(DESIRED_REPLICAS) == Some(&deployment_size);
+            let has_surplus = count.active > set.desired_replicas().into();
+            let is_status_right = i64::from(set.status.ready_replicas) == count.ready;
+            census.is_settled &= has_present_size && !has_surplus && is_status_right;
+        }
+        census
+    }
+}
+
+/// The true state of a Deployment's pods.
+struct Census {
+    ready: i64,
+    is_settled: bool,
+}
+
+/// The Deployments that a revision concerns, and what it has done to each.
+fn effects_by_deployment(cache: &Cache, changes: &Changes) -> BTreeMap<ObjectKey, Effect> {
+    // A ReplicaSet that deletes a pod writes itself in the same revision. No other deleter does.
+    let written_sets: BTreeSet<&str> = changes
+        .objects
+        .iter()
+        .filter_map(|change| ReplicaSet::of(change.new.as_ref()?))
+        .map(|set| set.metadata.uid.as_str())
+        .collect();
+
+    let mut effects = BTreeMap::<ObjectKey, Effect>::new();
+    for change in &changes.objects {
+        match change.key.kind {
+            Kind::Pod => {
+                let Some(deployment) = deployment_of_pod(cache, change) else { continue };
+                let effect = effects.entry(deployment).or_default();
+                let Some(replica) = formerly_ready_replica(change) else { continue };
+
+                let is_deleted = change.new.as_ref().and_then(Object::meta).is_none_or(|meta| meta.is_terminating());
+                if is_deleted && written_sets.contains(replica.set_uid) {
+                    effect.deleted += 1;
+                } else {
+                    effect.lost += 1;
+                }
+            }
+            Kind::ReplicaSet => {
+                let new_creation = change.new.as_ref().map(Object::created);
+                let is_removed = change.old.as_ref().is_some_and(|old| Some(old.created()) != new_creation);
+                for set in change.old.iter().chain(&change.new).filter_map(ReplicaSet::of) {
+                    if let Some(deployment) = deployment_of_set(set) {
+                        effects.entry(deployment).or_default().voids_baseline |= is_removed;
+                    }
+                }
+            }
+            Kind::Deployment => {
+                let size = |state: &Option<Object>| Some(Deployment::of(state.as_ref()?)?.desired_replicas());
+                let is_scaled = size(&change.old) != size(&change.new);
+                effects.entry(change.key.clone()).or_default().voids_baseline |= is_scaled;
+            }
+            Kind::Node | Kind::Namespace => {}
+        }
+    }
+    effects
+}
+
+/// The ready pod that a ReplicaSet loses by a change.
+fn formerly_ready_replica(change: &Change) -> Option<Replica<'_>> {
+    let old = Replica::of(change.old.as_ref()?)?;
+    let new = change.new.as_ref().and_then(Replica::of);
+    (old.is_ready && new != Some(old)).then_some(old)
+}
+
+fn deployment_of_pod(cache: &Cache, change: &Change) -> Option<ObjectKey> {
+    let pod = change.new.as_ref().or(change.old.as_ref())?.meta()?;
+    let set = cache.get::<ReplicaSet>(change.key.namespace(), &pod.controller()?.name)?;
+    deployment_of_set(set)
+}
+
+fn deployment_of_set(set: &ReplicaSet) -> Option<ObjectKey> {
+    let owner = set.metadata.controller().filter(|owner| owner.known_kind() == Some(Kind::Deployment))?;
+    Some(ObjectKey::new(Kind::Deployment, &set.metadata.namespace, &owner.name))
 }

@@ -1,7 +1,8 @@
 //! S9: watchers receive exactly the history: in order, without gaps or duplicates, and in whole revisions; and a list
 //! is the state at its revision.
 //!
-//! The history is kept as two digests for each revision: of its changes, and of the state after it.
+//! The history is kept as two digests for each revision: of its changes, and of the state after it. A digest of several
+//! keys is the sum of their hashes. So it does not depend on their order, and one key can be taken out of it again.
 
 use super::Finding;
 use bytes::Bytes;
@@ -15,132 +16,164 @@ use std::ops::Bound;
 /// The digests of a history.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// The digests of each revision's changes and of the state after it; beyond a bound the oldest are dropped.
-    revisions: BTreeMap<Revision, (u64, u64)>,
-    keys: BTreeMap<Bytes, u64>,
+    /// Beyond a bound, the oldest are dropped.
+    revisions: BTreeMap<Revision, Digests>,
+    /// The oldest revision whose digests are known.
+    first_revision: Revision,
+    /// The hash of each existing key with its value.
+    hashes: BTreeMap<Bytes, u64>,
+    /// The sum of `hashes`.
     state: u64,
-    /// The last revision that was read, and the first that is known.
-    through: Revision,
-    from: Revision,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Digests {
+    changes: u64,
+    state: u64,
 }
 
 /// How far a watcher has received the history.
 #[derive(Clone, Debug, Default)]
 pub struct Watcher {
     at: Revision,
-    /// The revision of an unfinished list, and the digest of its pages so far.
-    listing: Option<(Revision, u64)>,
+    listing: Option<PartialList>,
 }
 
-fn digest(event: &WatchEvent) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    match event {
-        WatchEvent::Put(now) => {
-            (&now.key, &now.value, now.created, now.modified, now.version, now.lease).hash(&mut hasher)
-        }
-        WatchEvent::Delete { key, revision } => (key, revision).hash(&mut hasher),
-    }
-    hasher.finish()
-}
-
-/// The digest of each revision's changes, independent of their order.
-fn revisions(events: &[WatchEvent]) -> Vec<(Revision, u64)> {
-    let mut all: Vec<(Revision, u64)> = Vec::new();
-    for event in events {
-        let (revision, one) = (event.revision(), digest(event));
-        match all.last_mut() {
-            Some((last, sum)) if *last == revision => *sum = sum.wrapping_add(one),
-            _ => all.push((revision, one)),
-        }
-    }
-    all
+/// A list of which further pages are to come.
+#[derive(Clone, Copy, Debug)]
+struct PartialList {
+    revision: Revision,
+    /// The digest of the pages so far.
+    digest: u64,
 }
 
 impl History {
     /// Begins with the state at a revision.
     pub fn begin(items: &[KeyValue], at: Revision) -> Self {
-        let mut history = Self { through: at, from: at, ..Self::default() };
-        items.iter().for_each(|item| history.put(&WatchEvent::Put(item.clone())));
-        history.revisions.insert(at, (0, history.state));
+        let mut history = Self { first_revision: at, ..Self::default() };
+        for item in items {
+            history.put(item);
+        }
+        history.revisions.insert(at, Digests { changes: 0, state: history.state });
         history
-    }
-
-    fn put(&mut self, event: &WatchEvent) {
-        let old = match event {
-            WatchEvent::Put(now) => {
-                let new = digest(event);
-                self.state = self.state.wrapping_add(new);
-                self.keys.insert(now.key.clone(), new)
-            }
-            WatchEvent::Delete { key, .. } => self.keys.remove(key),
-        };
-        self.state = self.state.wrapping_sub(old.unwrap_or(0));
     }
 
     /// Adds the next changes.
     pub fn see(&mut self, batch: &Batch) {
-        let mut events = batch.events.iter().peekable();
-        for (revision, sum) in revisions(&batch.events) {
-            while let Some(event) = events.next_if(|event| event.revision() == revision) {
-                self.put(event);
+        for (revision, events) in by_revision(&batch.events) {
+            for event in events {
+                match event {
+                    WatchEvent::Put(item) => self.put(item),
+                    WatchEvent::Delete { key, .. } => self.remove(key),
+                }
             }
-            self.revisions.insert(revision, (sum, self.state));
+            self.revisions.insert(revision, Digests { changes: digest_of_changes(events), state: self.state });
         }
-        self.through = self.through.max(batch.through);
+
         while self.revisions.len() > HISTORY_REVISIONS_MAX {
             self.revisions.pop_first();
-            self.from = self.revisions.first_key_value().map_or(0, |(revision, _)| *revision);
+            self.first_revision = self.revisions.first_key_value().map_or(0, |(revision, _)| *revision);
         }
     }
 
-    /// Checks a page of a list that a watcher received. Returns a violation once the list is complete.
+    fn put(&mut self, item: &KeyValue) {
+        self.remove(&item.key);
+
+        let hash = hash_of_item(item);
+        self.hashes.insert(item.key.clone(), hash);
+        self.state = self.state.wrapping_add(hash);
+    }
+
+    fn remove(&mut self, key: &Bytes) {
+        if let Some(hash) = self.hashes.remove(key) {
+            self.state = self.state.wrapping_sub(hash);
+        }
+    }
+
+    /// Checks a page of a list that a watcher has received. A violation shows only with the last page.
     pub fn listed(&self, watcher: &mut Watcher, page: &Page) -> Option<Finding> {
-        let (revision, sum) = watcher.listing.take().unwrap_or((page.revision, 0));
-        let one = |item: &KeyValue| digest(&WatchEvent::Put(item.clone()));
-        let sum = page.items.iter().map(one).fold(sum, u64::wrapping_add);
+        let mut list = watcher.listing.take().unwrap_or(PartialList { revision: page.revision, digest: 0 });
+        list.digest = page.items.iter().map(hash_of_item).fold(list.digest, u64::wrapping_add);
         if page.more {
-            watcher.listing = Some((revision, sum));
+            watcher.listing = Some(list);
             return None;
         }
-        watcher.at = revision;
-        let (_, (_, state)) = self.revisions.range(..=revision).next_back()?;
-        (*state != sum).then(|| finding(revision, "a list is not what was there".to_owned()))
+        watcher.at = list.revision;
+
+        // The list's own revision may have changed only keys outside the control plane.
+        let (_, digests) = self.revisions.range(..=list.revision).next_back()?;
+        (digests.state != list.digest).then(|| finding(list.revision, "a list is not what was there".to_owned()))
     }
 
-    /// Checks a batch that a watcher received from a watch that began at revision `from`.
+    /// Checks a batch that a watcher has received from a watch that began at revision `from`.
     pub fn received(&self, watcher: &mut Watcher, from: Revision, batch: &Batch) -> Option<Finding> {
-        let known = watcher.at;
-        watcher.at = known.max(batch.through);
-        if from <= self.from {
+        let mut previous = watcher.at;
+        watcher.at = previous.max(batch.through);
+
+        // The history no longer reaches back far enough to judge this batch.
+        if from <= self.first_revision {
             return None;
         }
-        if from != known + 1 {
-            return Some(finding(from, format!("a watch begins there, and its watcher knows up to {known}")));
+        if from != previous + 1 {
+            return Some(finding(from, format!("a watch begins there, and its watcher knows up to {previous}")));
         }
-        let mut at = known;
-        for (revision, sum) in revisions(&batch.events) {
-            if revision <= at {
-                return Some(finding(revision, format!("it is told again, or late: {at} was told before")));
+
+        for (revision, events) in by_revision(&batch.events) {
+            if let Some(finding) = self.check_next_revision(previous, revision, events) {
+                return Some(finding);
             }
-            if let Some((missed, _)) = self.revisions.range(at + 1..revision).next() {
-                return Some(finding(*missed, format!("it is not told, and {revision} is")));
-            }
-            if self.revisions.get(&revision).is_none_or(|(real, _)| *real != sum) {
-                return Some(finding(revision, "what is told is not what happened".to_owned()));
-            }
-            at = revision;
+            previous = revision;
         }
-        let through = batch.through.max(at);
-        let missed = self.revisions.range((Bound::Excluded(at), Bound::Included(through))).next();
-        missed.map(|(missed, _)| finding(*missed, format!("it is not told, and all up to {} should be", batch.through)))
+
+        // The batch claims to be complete up to `through`.
+        let rest = (Bound::Excluded(previous), Bound::Included(batch.through.max(previous)));
+        let (&missed, _) = self.revisions.range(rest).next()?;
+        Some(finding(missed, format!("it is not told, and all up to {} should be", batch.through)))
+    }
+
+    /// Checks that a revision directly follows the previous one of the history, and has exactly its events.
+    fn check_next_revision(&self, previous: Revision, revision: Revision, events: &[WatchEvent]) -> Option<Finding> {
+        if revision <= previous {
+            return Some(finding(revision, format!("it is told again, or late: {previous} was told before")));
+        }
+        if let Some((&missed, _)) = self.revisions.range(previous + 1..revision).next() {
+            return Some(finding(missed, format!("it is not told, and {revision} is")));
+        }
+        if self.revisions.get(&revision).is_none_or(|digests| digests.changes != digest_of_changes(events)) {
+            return Some(finding(revision, "what is told is not what happened".to_owned()));
+        }
+        None
     }
 }
 
 impl Watcher {
-    /// The watcher starts its list again.
+    /// Notes that the watcher starts its list again.
     pub fn relists(&mut self) {
         self.listing = None;
     }
+}
+
+/// Splits events into runs with the same revision.
+fn by_revision(events: &[WatchEvent]) -> impl Iterator<Item = (Revision, &[WatchEvent])> {
+    events.chunk_by(|first, second| first.revision() == second.revision()).map(|run| (run[0].revision(), run))
+}
+
+fn digest_of_changes(events: &[WatchEvent]) -> u64 {
+    let hashes = events.iter().map(|event| match event {
+        WatchEvent::Put(item) => hash_of_item(item),
+        WatchEvent::Delete { key, revision } => hash((key, revision)),
+    });
+    hashes.fold(0, u64::wrapping_add)
+}
+
+fn hash_of_item(item: &KeyValue) -> u64 {
+    hash((&item.key, &item.value, item.created, item.modified, item.version, item.lease))
+}
+
+fn hash(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
 }
 
 fn finding(revision: Revision, text: String) -> Finding {
@@ -195,7 +228,7 @@ mod tests {
             found.map_or(0, |finding| finding.revision)
         };
         assert_eq!(wrong(&|_| {}), 0);
-        // UpdateScope a revision, a gap, a duplicate, a wrong order, a missing last revision, a wrong value.
+        // A part of a revision, a gap, a duplicate, a wrong order, a missing last revision, a wrong value.
         assert_eq!(wrong(&|batch| drop(batch.events.remove(0))), 2);
         assert_eq!(wrong(&|batch| drop(batch.events.remove(2))), 4);
         assert_eq!(wrong(&|batch| batch.events.push(batch.events[0].clone())), 2);

@@ -1,109 +1,198 @@
-//! The rules for StatefulSets (S16), Jobs and CronJobs (S17), DaemonSets (S18) and volumes (S19).
+//! The rules for the controllers whose kinds have no struct.
+//!
+//! - S4: when a pod or a scheduled Job is created, its controller exists.
+//! - S16: a StatefulSet's new pod has one of its identities, and never takes that of a pod which still exists.
+//! - S17: a Job keeps to its parallelism, with one pod for each index. A CronJob keeps to its concurrency policy.
+//! - S18: a DaemonSet has one pod on a node, or two during a surge.
+//! - S19: a volume is bound to one claim.
 
-use super::rules::Found;
+use super::violations::Violations;
 use crate::controllers::pods::controlled;
 use crate::controllers::{cron_job, daemon_set, job, stateful_set};
-use mechi_model::cache::{Any, AnyChange, Cache, View};
+use mechi_model::cache::{Any, AnyChange, Cache, Changes, View};
 use mechi_model::json::Json;
-use mechi_model::objects::resources::{CLAIMS, CRON_JOBS, DAEMON_SETS, JOBS, STATEFUL_SETS};
+use mechi_model::keys::ObjectKey;
+use mechi_model::objects::resources::{CLAIMS, CRON_JOBS, DAEMON_SETS, JOBS, STATEFUL_SETS, VOLUMES};
 use mechi_model::types::pod::Pod;
-use std::collections::BTreeSet;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 
-pub(super) fn check<'a>(cache: &Cache, changes: impl Iterator<Item = AnyChange<'a>>, found: &mut Vec<Found>) {
-    let mut owners = BTreeSet::new();
-    for change in changes {
-        let mut report =
-            |rule, text: Option<String>| found.extend(text.map(|text| (rule, change.key.to_string(), text)));
-        let Some(meta) = change.new.and_then(Any::meta) else { continue };
-        let old = change.old.filter(|_| change.added().is_none());
-        if change.key.resource() == CLAIMS {
-            report("S19", cache.view(change.key).and_then(|claim| shared_volume(cache, claim, old)));
+pub(super) fn check(cache: &Cache, changes: &Changes, violations: &mut Violations) {
+    let mut created_by_owner = BTreeMap::<ObjectKey, BTreeSet<&ObjectKey>>::new();
+
+    for change in cache.any_changes(changes) {
+        if let Err(text) = check_volume_not_shared(cache, change) {
+            violations.report("S19", change.key, text);
         }
-        let Some(owner) = meta.controller() else { continue };
-        if owner.kind == "StatefulSet" {
-            let replaced = old.and_then(Any::typed::<Pod>).filter(|old| old.metadata.uid != meta.uid);
-            report(
-                "S16",
-                replaced.map(|old| format!("it takes the identity of {}, which was not deleted", old.metadata.uid)),
-            );
+        if let Err(text) = check_identity_not_taken(change) {
+            violations.report("S16", change.key, text);
         }
-        let key = cache.owner_key(owner, change.key.namespace()).filter(|_| old.is_none());
+
+        let Some(creator) = creator(cache, change) else { continue };
+        if cache.any(&creator.key).and_then(Any::meta).is_some_and(|meta| meta.uid == creator.uid) {
+            created_by_owner.entry(creator.key).or_default().insert(change.key);
+        } else {
+            let text = format!("it is created for {} with uid {}, which is gone", creator.key, creator.uid);
+            violations.report("S4", change.key, text);
+        }
+    }
+
+    for (key, created) in &created_by_owner {
+        if let Some(owner) = cache.view(key) {
+            check_owner(cache, owner, created, violations);
+        }
+    }
+}
+
+/// The workload that has created a dependent.
+struct Creator<'a> {
+    key: ObjectKey,
+    uid: &'a str,
+}
+
+/// The workload whose controller has created a pod or a Job with this change.
+fn creator<'a>(cache: &Cache, change: AnyChange<'a>) -> Option<Creator<'a>> {
+    let controller = change.added()?.meta()?.controller()?;
+    let key = cache.owner_key(controller, change.key.namespace())?;
+
+    let is_workload = [JOBS, CRON_JOBS, STATEFUL_SETS, DAEMON_SETS].contains(&key.resource());
+    let is_by_controller = match change.key.resource() {
+        "pods" => true,
         // A user may create a Job for a CronJob at any time.
-        let is_meant = match change.key.resource() {
-            JOBS => cache.view(change.key).is_some_and(|job| cron_job::is_active(&job)),
-            other => other == "pods",
-        };
-        if let Some(key) =
-            key.filter(|key| is_meant && [JOBS, CRON_JOBS, STATEFUL_SETS, DAEMON_SETS].contains(&key.resource()))
-        {
-            let exists = cache.any(&key).and_then(Any::meta).is_some_and(|found| found.uid == owner.uid);
-            report("S4", (!exists).then(|| format!("it is created for {key} with uid {}, which is gone", owner.uid)));
-            owners.extend(exists.then_some((key, change.key)));
+        JOBS => cache.view(change.key).is_some_and(|job| cron_job::is_active(&job)),
+        _ => false,
+    };
+    (is_workload && is_by_controller).then_some(Creator { key, uid: &controller.uid })
+}
+
+/// Checks a workload that has created these dependents.
+fn check_owner(cache: &Cache, owner: View<'_>, created: &BTreeSet<&ObjectKey>, violations: &mut Violations) {
+    let mut report = |rule, result: Result<(), String>| {
+        if let Err(text) = result {
+            violations.report(rule, owner.key, text);
+        }
+    };
+    let new_pods = created.iter().filter_map(|key| cache.get::<Pod>(key.namespace(), key.name()));
+
+    match owner.key.resource() {
+        STATEFUL_SETS => {
+            for pod in new_pods {
+                report("S16", check_identity(owner, pod));
+            }
+        }
+        DAEMON_SETS => {
+            for pod in new_pods {
+                report("S18", check_one_daemon(cache, owner, pod));
+            }
+        }
+        JOBS => report("S17", check_parallelism(cache, owner)),
+        CRON_JOBS => report("S17", check_concurrency(cache, owner)),
+        _ => {}
+    }
+}
+
+/// Checks that a StatefulSet's pod is not overwritten by another pod.
+fn check_identity_not_taken(change: AnyChange<'_>) -> Result<(), String> {
+    let Some(new) = change.new.and_then(Any::meta) else { return Ok(()) };
+    let Some(old) = change.old.and_then(Any::typed::<Pod>) else { return Ok(()) };
+
+    let is_of_set = new.controller().is_some_and(|controller| controller.kind == "StatefulSet");
+    let is_overwritten = change.added().is_none() && old.metadata.uid != new.uid;
+    if is_of_set && is_overwritten {
+        return Err(format!("it takes the identity of {}, which was not deleted", old.metadata.uid));
+    }
+    Ok(())
+}
+
+/// Checks that a new pod has a desired ordinal, in its name and in its host name. The store allows no second pod with
+/// that name.
+fn check_identity(set: View<'_>, pod: &Pod) -> Result<(), String> {
+    let first = set.int("spec.ordinals.start");
+    let desired = first..first + set.int("spec.replicas");
+
+    let has_ordinal = stateful_set::ordinal(set.name(), pod).is_some_and(|ordinal| desired.contains(&ordinal));
+    let has_host_name = pod.spec.extra.get("hostname").is_some_and(|host_name| *host_name == pod.metadata.name);
+    if !has_ordinal || !has_host_name {
+        return Err(format!("its new pod {} has none of its identities", pod.metadata.name));
+    }
+    Ok(())
+}
+
+fn check_parallelism(cache: &Cache, job: View<'_>) -> Result<(), String> {
+    let active: Vec<_> = controlled(cache, job).filter(|pod| pod.is_active()).collect();
+
+    let completions = job.at("spec.completions").as_i64();
+    let remaining = completions.map_or(i64::MAX, |completions| completions - job.int("status.succeeded"));
+    let is_stopped = job.is("spec.suspend") || job::final_condition(&job).is_some();
+    let allowed = if is_stopped { 0 } else { job.int("spec.parallelism").min(remaining) };
+    if active.len() as i64 > allowed {
+        return Err(format!("a creation leaves it with {} active pods, and {allowed} are allowed", active.len()));
+    }
+
+    if job.text("spec.completionMode") == "Indexed" {
+        let mut seen = BTreeSet::new();
+        for index in active.iter().filter_map(|pod| pod.metadata.annotations.get(job::INDEX)) {
+            if !seen.insert(index) {
+                return Err(format!("a creation leaves it with two active pods for the index {index:?}"));
+            }
         }
     }
-    let mut checked = BTreeSet::new();
-    for (key, created) in &owners {
-        let Some(owner) = cache.view(key) else { continue };
-        let pod = cache.get::<Pod>(created.namespace(), created.name());
-        let (rule, text) = match (key.resource(), pod) {
-            (STATEFUL_SETS, Some(pod)) => ("S16", foreign_identity(owner, pod)),
-            (DAEMON_SETS, Some(pod)) => ("S18", crowded_node(cache, owner, pod)),
-            (JOBS, _) if checked.insert(key) => ("S17", too_many_pods(cache, owner)),
-            (CRON_JOBS, _) => ("S17", concurrent_jobs(cache, owner)),
-            _ => continue,
-        };
-        found.extend(text.map(|text| (rule, key.to_string(), text)));
+    Ok(())
+}
+
+fn check_concurrency(cache: &Cache, cron_job: View<'_>) -> Result<(), String> {
+    let active = cache
+        .any_dependents(&cron_job.meta.uid)
+        .filter(|key| key.resource() == JOBS)
+        .filter_map(|key| cache.view(key))
+        .filter(|job| cron_job::is_active(job))
+        .count();
+
+    let policy = cron_job.text("spec.concurrencyPolicy");
+    if active > 1 && policy != "Allow" {
+        return Err(format!("it has {active} active Jobs under the policy {policy}"));
     }
+    Ok(())
 }
 
-/// A new pod has a wanted ordinal, in its name and in its host name. The store allows no second pod with that name.
-fn foreign_identity(set: View<'_>, pod: &Pod) -> Option<String> {
-    let start = set.int("spec.ordinals.start");
-    let ordinal = stateful_set::ordinal(set.name(), pod);
-    let is_wanted = ordinal.is_some_and(|ordinal| (start..start + set.int("spec.replicas")).contains(&ordinal));
-    let is_named = pod.spec.extra.get("hostname").is_some_and(|host| *host == pod.metadata.name);
-    (!is_wanted || !is_named).then(|| format!("its new pod {} has none of its identities", pod.metadata.name))
-}
+fn check_one_daemon(cache: &Cache, set: View<'_>, new_pod: &Pod) -> Result<(), String> {
+    let node = daemon_set::node_of(new_pod);
+    let count = controlled(cache, set).filter(|pod| pod.is_active() && daemon_set::node_of(pod) == node).count();
 
-fn too_many_pods(cache: &Cache, owner: View<'_>) -> Option<String> {
-    let active: Vec<_> = controlled(cache, owner).filter(|pod| pod.is_active()).collect();
-    let open = owner.at("spec.completions").as_i64().map_or(i64::MAX, |all| all - owner.int("status.succeeded"));
-    let is_stopped = owner.is("spec.suspend") || job::final_condition(&owner).is_some();
-    let most = if is_stopped { 0 } else { owner.int("spec.parallelism").min(open) };
-    if active.len() as i64 > most {
-        return Some(format!("a creation leaves it with {} active pods, and {most} are allowed", active.len()));
+    let allowed = if daemon_set::surges(&set) { 2 } else { 1 };
+    if count > allowed {
+        return Err(format!("a creation leaves it with {count} active pods for the node {node:?}"));
     }
-    let (mut seen, mut indexes) =
-        (BTreeSet::new(), active.iter().filter_map(|pod| pod.metadata.annotations.get(job::INDEX)));
-    let twice = indexes.find(|index| !seen.insert(*index)).filter(|_| owner.text("spec.completionMode") == "Indexed");
-    twice.map(|index| format!("a creation leaves it with two active pods for the index {index:?}"))
+    Ok(())
 }
 
-fn concurrent_jobs(cache: &Cache, owner: View<'_>) -> Option<String> {
-    let jobs =
-        cache.any_dependents(&owner.meta.uid).filter(|key| key.resource() == JOBS).filter_map(|key| cache.view(key));
-    let (active, policy) = (jobs.filter(|job| cron_job::is_active(job)).count(), owner.text("spec.concurrencyPolicy"));
-    (active > 1 && policy != "Allow").then(|| format!("it has {active} active Jobs under the policy {policy}"))
+/// Checks that when a claim becomes bound, no other bound claim names its volume.
+fn check_volume_not_shared(cache: &Cache, change: AnyChange<'_>) -> Result<(), String> {
+    let Some(claim) = newly_bound_claim(cache, change) else { return Ok(()) };
+    let volume_name = claim.text("spec.volumeName");
+    let volume_key = ObjectKey::of_resource(VOLUMES, "", volume_name);
+    let Some(volume) = cache.any(&volume_key).filter(|volume| volume.meta().is_some()) else { return Ok(()) };
+
+    let other_claims = cache.keys_of(CLAIMS).filter(|key| *key != claim.key).filter_map(|key| cache.view(key));
+    for other in other_claims {
+        // A claim that has not changed since the volume was created means an earlier volume of that name.
+        if is_bound(&other) && other.text("spec.volumeName") == volume_name && other.modified > volume.created() {
+            return Err(format!("it is bound to the volume {volume_name:?}, and so is {}", other.key));
+        }
+    }
+    Ok(())
 }
 
-fn crowded_node(cache: &Cache, set: View<'_>, pod: &Pod) -> Option<String> {
-    let (node, most) = (daemon_set::node_of(pod), 1 + usize::from(daemon_set::surges(&set)));
-    let count = controlled(cache, set).filter(|other| other.is_active() && daemon_set::node_of(other) == node).count();
-    (count > most).then(|| format!("a creation leaves it with {count} active pods for the node {node:?}"))
-}
-
-/// When a claim becomes bound, no other bound claim names that volume.
-fn shared_volume(cache: &Cache, claim: View<'_>, old: Option<Any<'_>>) -> Option<String> {
-    let is_bound = |claim: &serde_json::Value| claim.text("status.phase") == "Bound";
-    if !is_bound(&claim) || old.and_then(|old| old.to_stored(claim.key)).is_none_or(|old| is_bound(&old.object)) {
+/// The claim that an update binds, if it does.
+fn newly_bound_claim<'a>(cache: &'a Cache, change: AnyChange<'_>) -> Option<View<'a>> {
+    if change.key.resource() != CLAIMS || change.added().is_some() {
         return None;
     }
-    let name = claim.text("spec.volumeName");
-    let volume = cache.view_named(mechi_model::objects::resources::VOLUMES, "", name)?;
-    let mut claims = cache.keys_of(CLAIMS).filter(|key| *key != claim.key).filter_map(|key| cache.view(key));
-    // A volume that is older than the other claim's last change was that claim's, and not an earlier one of its name.
-    let created = cache.any(volume.key)?.created();
-    let other =
-        claims.find(|other| is_bound(other) && other.text("spec.volumeName") == name && other.modified > created);
-    other.map(|other| format!("it is bound to the volume {name:?}, and so is {}", other.key))
+    let claim = cache.view(change.key).filter(|claim| is_bound(claim))?;
+    let old = change.old?.to_stored(change.key)?;
+    (!is_bound(&old.object)).then_some(claim)
+}
+
+fn is_bound(claim: &Value) -> bool {
+    claim.text("status.phase") == "Bound"
 }
