@@ -34,3 +34,6 @@ pub(crate) const FINALIZER_RECHECK_MS: u64 = 250;
 
 /// For how many seconds a pod in a budget's `disruptedPods` counts as gone although it is not deleted.
 pub(crate) const DISRUPTED_SECONDS_MAX: i64 = 120;
+
+/// Bytes of the list of a ReplicaSet's former revisions; beyond that the oldest are dropped.
+pub(crate) const REVISION_HISTORY_BYTES_MAX: usize = 2_000;

@@ -2,6 +2,7 @@
 //! scheduler and the kubelet.
 
 mod budgets;
+mod deployments;
 mod extremes;
 
 use crate::fixture::{Client, PODS, SERVICES};

@@ -11,11 +11,13 @@
 //! ReplicaSet whose numbers it has used. So no reader sees half a step, and of two controllers only one can take it.
 //! The sizes of the ReplicaSets are the whole state of a rollout, so it goes on after a crash.
 
+mod annotations;
 mod replica_sets;
 mod strategy;
 mod status;
 
-pub use replica_sets::{HASH_LABEL, REVISION, undo};
+pub use annotations::REVISION;
+pub use replica_sets::{HASH_LABEL, undo};
 pub use strategy::bounds;
 
 use super::{Now, Plan, pods};
@@ -74,22 +76,25 @@ impl<'a> RolloutStep<'a> {
         Self { cache, now, deployment, sets, updated: deployment.to_object(), txn: Txn::new(), plan: Plan::default() }
     }
 
-    /// Does the first that is needed: creates the new ReplicaSet, gives it the newest revision, or scales.
+    /// Does the first that is needed: creates the new ReplicaSet, brings it up to date, or scales.
     fn advance(&mut self) {
-        // A paused Deployment starts no rollout, but still follows its `replicas`.
-        if !self.deployment.spec.paused {
-            let Some(new_set) = self.sets.new else {
-                self.create_new_set();
-                return;
-            };
-            if let Some(renumbered) = self.sets.renumber_after_rollback(new_set) {
-                self.add(write_set(new_set, &renumbered));
+        if let Some(new_set) = self.sets.new {
+            if self.update_new_set(new_set) {
                 return;
             }
-            replica_sets::copy_revision(new_set, &mut self.updated);
+            annotations::copy_revision(new_set, &mut self.updated);
+        } else if !self.deployment.spec.paused {
+            return self.create_new_set();
         }
 
+        // A paused Deployment advances no rollout, but still follows its `replicas`.
         self.resize(&strategy::next_sizes(self.cache, self.sets, self.deployment));
+    }
+
+    /// Returns whether the step writes the new ReplicaSet.
+    fn update_new_set(&mut self, new_set: &Stored<ReplicaSet>) -> bool {
+        let Some(updated) = self.sets.updated_new_set(new_set, self.deployment) else { return false };
+        self.add_if_room(write_set(new_set, &updated))
     }
 
     fn create_new_set(&mut self) {
@@ -115,7 +120,7 @@ impl<'a> RolloutStep<'a> {
             .guard(Guard::Absent { key: key.to_string().into() })
             .put(key.to_string(), set.to_stored());
         self.add(creation);
-        replica_sets::copy_revision(&set, &mut self.updated);
+        annotations::copy_revision(&set, &mut self.updated);
         self.report_scaling(&set, 0, size);
     }
 
@@ -142,11 +147,9 @@ impl<'a> RolloutStep<'a> {
         if scaled.spec != set.spec {
             scaled.metadata.generation += 1;
         }
-        replica_sets::record_deployment_size(&mut scaled, self.deployment);
+        annotations::record_deployment_size(&mut scaled, self.deployment);
 
-        let write = write_set(set, &scaled);
-        if self.txn.fits_with(&write.clone().and(self.write_deployment())) {
-            self.add(write);
+        if self.add_if_room(write_set(set, &scaled)) {
             self.report_scaling(set, set.desired_replicas(), replicas);
         } else {
             self.guard_unchanged(set);
@@ -167,6 +170,15 @@ impl<'a> RolloutStep<'a> {
         if !replica_sets::is_empty(set) || self.txn.guards().len() < HISTORY_GUARDS_MAX {
             self.add(Txn::new().guard(seen(set)));
         }
+    }
+
+    /// Adds a write if the transaction then still has room for the Deployment. Returns whether it has.
+    fn add_if_room(&mut self, write: Txn) -> bool {
+        let has_room = self.txn.fits_with(&write.clone().and(self.write_deployment()));
+        if has_room {
+            self.add(write);
+        }
+        has_room
     }
 
     fn add(&mut self, part: Txn) {
@@ -201,7 +213,7 @@ fn write_set(old: &Stored<ReplicaSet>, updated: &ReplicaSet) -> Txn {
 fn trim_history(sets: &ReplicaSets<'_>, deployment: &Deployment, now: Now) -> Txn {
     let limit = deployment.spec.revision_history_limit.unwrap_or(DEFAULT_HISTORY_LIMIT);
     let mut history: Vec<_> = sets.old.iter().copied().filter(|set| !set.metadata.is_terminating()).collect();
-    history.sort_by_key(|set| replica_sets::revision(set));
+    history.sort_by_key(|set| annotations::revision(set));
     let surplus = history.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
 
     // A status of an older generation may not count all pods.

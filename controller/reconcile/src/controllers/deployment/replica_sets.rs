@@ -1,5 +1,6 @@
-//! A Deployment's ReplicaSets: which one is the new one, their names, their revisions, and their annotations.
+//! A Deployment's ReplicaSets: which one is the new one, and how it is made and kept up to date.
 
+use super::annotations::{self, revision};
 use mechi_model::api::defaults::Defaults as _;
 use mechi_model::cache::Cache;
 use mechi_model::digest::{fnv, letters};
@@ -13,15 +14,6 @@ use mechi_model::types::workload::{Deployment, PodTemplateSpec, ReplicaSet, Repl
 
 /// The label that tells the pods of one template from those of another.
 pub const HASH_LABEL: &str = "pod-template-hash";
-
-/// The annotation with a ReplicaSet's revision in the rollout history.
-pub const REVISION: &str = "deployment.kubernetes.io/revision";
-
-/// The annotation with the Deployment's `replicas` at the time when a ReplicaSet was last scaled.
-const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
-
-/// The annotation with the Deployment's `replicas` plus `maxSurge` at that time.
-const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 
 /// The ReplicaSets that a Deployment controls.
 pub(super) struct ReplicaSets<'a> {
@@ -68,20 +60,31 @@ impl<'a> ReplicaSets<'a> {
     pub(super) fn is_deployment_rescaled(&self, deployment: &Deployment) -> bool {
         self.all()
             .filter(|set| size(set) > 0)
-            .filter_map(|set| set.metadata.annotations.get(DESIRED_REPLICAS)?.parse::<i32>().ok())
+            .filter_map(|set| annotations::recorded_replicas(set))
             .any(|recorded| recorded != deployment.desired_replicas())
     }
 
-    /// A rollback makes an old ReplicaSet the new one. Returns it with the next revision, unless it has the highest.
-    pub(super) fn renumber_after_rollback(&self, new: &Stored<ReplicaSet>) -> Option<ReplicaSet> {
-        let next_revision = self.highest_old_revision().checked_add(1)?;
-        if revision(new) >= next_revision {
+    /// The new ReplicaSet with what it takes from its Deployment beside the template: the highest revision, the
+    /// annotations, and `minReadySeconds`. `None` if it has all that.
+    pub(super) fn updated_new_set(&self, new: &Stored<ReplicaSet>, deployment: &Deployment) -> Option<ReplicaSet> {
+        // After a rollback, the new ReplicaSet is an older one, with its revision of that time.
+        let next_revision = self.highest_old_revision().saturating_add(1);
+        let has_highest_revision = revision(new) >= next_revision;
+        let has_same_delay = new.spec.min_ready_seconds == deployment.spec.min_ready_seconds;
+        if has_highest_revision && has_same_delay && annotations::has_inherited(new, deployment) {
             return None;
         }
 
-        let mut renumbered = new.to_object();
-        renumbered.metadata.annotations.insert(REVISION.to_owned(), next_revision.to_string());
-        Some(renumbered)
+        let mut updated = new.to_object();
+        if !has_highest_revision {
+            annotations::set_revision(&mut updated, next_revision);
+        }
+        if !has_same_delay {
+            updated.spec.min_ready_seconds = deployment.spec.min_ready_seconds;
+            updated.metadata.generation += 1;
+        }
+        annotations::inherit(&mut updated, deployment);
+        Some(updated)
     }
 
     fn highest_old_revision(&self) -> i64 {
@@ -109,35 +112,6 @@ pub(super) fn clamp_replicas(pods: i64) -> i32 {
     pods.max(0).try_into().unwrap_or(i32::MAX)
 }
 
-/// A ReplicaSet's revision in the rollout history; 0 without one.
-pub(super) fn revision(set: &ReplicaSet) -> i64 {
-    set.metadata.annotations.get(REVISION).and_then(|text| text.parse().ok()).unwrap_or(0)
-}
-
-/// Copies the new ReplicaSet's revision to the Deployment.
-pub(super) fn copy_revision(new: &ReplicaSet, deployment: &mut Deployment) {
-    if let Some(number) = new.metadata.annotations.get(REVISION) {
-        deployment.metadata.annotations.insert(REVISION.to_owned(), number.clone());
-    }
-}
-
-/// Records in a ReplicaSet the size of the Deployment for which it is scaled. That lets a later step tell a change of
-/// `replicas` from a rollout, and keep the ReplicaSet's share.
-pub(super) fn record_deployment_size(set: &mut ReplicaSet, deployment: &Deployment) {
-    let desired = deployment.desired_replicas();
-    let (surge, _) = super::bounds(deployment);
-
-    let annotations = &mut set.metadata.annotations;
-    annotations.insert(DESIRED_REPLICAS.to_owned(), desired.to_string());
-    annotations.insert(MAX_REPLICAS.to_owned(), desired.saturating_add(surge).to_string());
-}
-
-/// The Deployment's `replicas` plus `maxSurge` at the time when a ReplicaSet was last scaled. It is always positive.
-pub(super) fn recorded_pods_max(set: &ReplicaSet) -> Option<i64> {
-    let pods_max: i32 = set.metadata.annotations.get(MAX_REPLICAS)?.parse().ok()?;
-    (pods_max > 0).then_some(pods_max.into())
-}
-
 /// Builds the ReplicaSet of the current template. `None` if the Deployment has no selector.
 pub(super) fn new_set(
     sets: &ReplicaSets<'_>,
@@ -153,7 +127,6 @@ pub(super) fn new_set(
     template.metadata.labels.insert(HASH_LABEL.to_owned(), hash.clone());
 
     let name = format!("{}-{hash}", deployment.metadata.name);
-    let revision = sets.highest_old_revision().saturating_add(1);
     let metadata = ObjectMeta {
         uid: derived(&deployment.metadata.uid, deployment.modified, now, &name),
         name,
@@ -161,7 +134,6 @@ pub(super) fn new_set(
         generation: 1,
         creation_timestamp: Some(now),
         labels: template.metadata.labels.clone(),
-        annotations: [(REVISION.to_owned(), revision.to_string())].into(),
         owner_references: vec![owner_reference(deployment)],
         ..Default::default()
     };
@@ -174,7 +146,9 @@ pub(super) fn new_set(
     };
 
     let mut set = ReplicaSet { metadata, spec, ..Default::default() };
-    record_deployment_size(&mut set, deployment);
+    annotations::set_revision(&mut set, sets.highest_old_revision().saturating_add(1));
+    annotations::record_deployment_size(&mut set, deployment);
+    annotations::inherit(&mut set, deployment);
     Some(set)
 }
 

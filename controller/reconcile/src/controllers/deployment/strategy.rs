@@ -2,7 +2,8 @@
 //!
 //! The numbers follow Kubernetes' `pkg/controller/deployment/rolling.go` and `util/deployment_util.go`.
 
-use super::replica_sets::{ReplicaSets, clamp_replicas, footprint, recorded_pods_max, size};
+use super::annotations::recorded_pods_max;
+use super::replica_sets::{ReplicaSets, clamp_replicas, footprint, size};
 use crate::controllers::replica_set;
 use mechi_model::cache::Cache;
 use mechi_model::types::resource::Stored;

@@ -1,0 +1,97 @@
+//! What Deployments and their ReplicaSets owe each other: annotations, settings, conditions, and adoption.
+
+use super::*;
+
+const REVISION: &str = "deployment.kubernetes.io/revision";
+const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";
+
+impl Plane {
+    /// The ReplicaSet whose template has this image.
+    async fn set_of(&self, image: &str) -> Value {
+        let mut sets = self.list(REPLICA_SETS).await;
+        sets.retain(|set| set.items("spec.template.spec.containers")[0]["image"] == image);
+        assert_eq!(sets.len(), 1, "ReplicaSets of the image {image}");
+        sets.remove(0)
+    }
+
+    async fn annotation_of(&self, image: &str, name: &str) -> Value {
+        self.set_of(image).await.at("metadata.annotations")[name].clone()
+    }
+
+    async fn annotate(&mut self, annotations: Value) {
+        self.patch(&format!("{DEPLOYMENTS}/x"), json!({"metadata": {"annotations": annotations}})).await;
+    }
+
+    /// Changes the image and its cause in one write, and lets the rollout of a single pod finish.
+    async fn roll_out(&mut self, image: &str, cause: &str) {
+        let patch = json!({"metadata": {"annotations": {CHANGE_CAUSE: cause}}, "spec": {"template": template(image)}});
+        self.patch(&format!("{DEPLOYMENTS}/x"), patch).await;
+        self.start_pods().await;
+    }
+}
+
+/// `kubectl rollout history` reads the ReplicaSets' annotations, and `rollout undo` replaces the Deployment's by them.
+#[tokio::test]
+async fn each_replica_set_keeps_the_annotations_that_its_deployment_had_while_it_was_the_new_one() {
+    let last_applied = "kubectl.kubernetes.io/last-applied-configuration";
+    let mut plane = Plane::start().await;
+    plane.create(DEPLOYMENTS, set(json!({}))).await;
+    plane.start_pods().await;
+
+    plane.annotate(json!({"team": "shop", CHANGE_CAUSE: "first", last_applied: "{}"})).await;
+    plane.roll_out("2", "second").await;
+
+    for (image, cause) in [("1", "first"), ("2", "second")] {
+        assert_eq!(plane.annotation_of(image, CHANGE_CAUSE).await, cause);
+        assert_eq!(plane.annotation_of(image, "team").await, "shop");
+        assert_eq!(plane.annotation_of(image, REVISION).await, image);
+        assert_eq!(plane.annotation_of(image, last_applied).await, Value::Null);
+    }
+}
+
+#[tokio::test]
+async fn a_rollback_lists_the_former_revisions_of_its_replica_set_even_while_paused() {
+    let history = "deployment.kubernetes.io/revision-history";
+    let mut plane = Plane::start().await;
+    plane.create(DEPLOYMENTS, set(json!({}))).await;
+    plane.start_pods().await;
+    for image in ["2", "1", "2"] {
+        plane.roll_out(image, "a change").await;
+    }
+
+    plane.change(DEPLOYMENTS, json!({"paused": true, "template": template("1")})).await;
+
+    assert_eq!(plane.annotation_of("1", REVISION).await, "5");
+    assert_eq!(plane.annotation_of("1", history).await, "1,3");
+    assert_eq!(plane.annotation_of("2", history).await, "2");
+    assert_eq!(plane.list(DEPLOYMENTS).await[0].at("metadata.annotations")[REVISION], "5");
+    assert_eq!(plane.set_of("1").await.int("spec.replicas"), 0, "the pause holds the rollout back");
+}
+
+#[tokio::test]
+async fn a_replica_set_drops_annotations_that_its_deployment_has_lost_only_when_they_no_longer_fit() {
+    let large = "x".repeat(150 << 10);
+    let mut plane = Plane::start().await;
+    plane.create(DEPLOYMENTS, set(json!({}))).await;
+
+    plane.annotate(json!({"first": large})).await;
+    plane.annotate(json!({"first": null})).await;
+    assert!(plane.annotation_of("1", "first").await == large);
+
+    plane.annotate(json!({"second": large})).await;
+    assert!(plane.annotation_of("1", "first").await.is_null());
+    assert!(plane.annotation_of("1", "second").await == large);
+    assert_eq!(plane.annotation_of("1", REVISION).await, "1");
+}
+
+#[tokio::test]
+async fn a_change_of_min_ready_seconds_applies_to_the_present_pods() {
+    let mut plane = Plane::start().await;
+    plane.create(DEPLOYMENTS, set(json!({"minReadySeconds": 300}))).await;
+    plane.start_pods().await;
+    assert_eq!(plane.status(DEPLOYMENTS).await.int("availableReplicas"), 0);
+
+    plane.change(DEPLOYMENTS, json!({"minReadySeconds": 0})).await;
+
+    assert_eq!(plane.status(DEPLOYMENTS).await.int("availableReplicas"), 1);
+}
