@@ -331,8 +331,11 @@ fn compute_status(set: &ReplicaSet, active: &[&Stored<Pod>], now: Now, plan: &mu
         observed_generation: set.metadata.generation,
         ..set.status.clone()
     };
-    let template_labels = &set.spec.template.metadata.labels;
+    if status.replicas >= set.desired_replicas() {
+        resolve_failure(&mut status, now.time);
+    }
 
+    let template_labels = &set.spec.template.metadata.labels;
     for pod in active {
         if template_labels.iter().all(|(name, value)| pod.metadata.labels.get(name) == Some(value)) {
             status.fully_labeled_replicas += 1;
@@ -353,11 +356,15 @@ fn compute_status(set: &ReplicaSet, active: &[&Stored<Pod>], now: Now, plan: &mu
     status
 }
 
-/// Counts the pods that this transaction creates, and ends the condition ReplicaFailure.
+/// Counts the pods that this transaction creates.
 fn record_creation(status: &mut ReplicaSetStatus, created: i32, now: Time) {
     status.replicas += created;
     status.fully_labeled_replicas += created;
+    resolve_failure(status, now);
+}
 
+/// Ends the condition ReplicaFailure, once pods can be created again or none is missing any more.
+fn resolve_failure(status: &mut ReplicaSetStatus, now: Time) {
     if holds(&status.conditions, REPLICA_FAILURE) {
         let resolved =
             Condition { r#type: REPLICA_FAILURE.to_owned(), status: "False".to_owned(), ..Default::default() };

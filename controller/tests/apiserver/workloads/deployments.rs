@@ -95,3 +95,19 @@ async fn a_change_of_min_ready_seconds_applies_to_the_present_pods() {
 
     assert_eq!(plane.status(DEPLOYMENTS).await.int("availableReplicas"), 1);
 }
+
+#[tokio::test]
+async fn a_replica_failure_ends_when_the_refused_pods_are_no_longer_wanted() {
+    let mut plane = Plane::start().await;
+    let mut spec = set(json!({}));
+    spec.set("template.spec.priorityClassName", "missing");
+    plane.create(DEPLOYMENTS, spec).await;
+    assert_eq!(plane.list(DEPLOYMENTS).await[0].condition("ReplicaFailure")["status"], "True");
+
+    plane.change(DEPLOYMENTS, json!({"template": {"spec": {"priorityClassName": null}}})).await;
+    plane.start_pods().await;
+
+    let deployment = plane.list(DEPLOYMENTS).await.remove(0);
+    assert_eq!(deployment.condition("Progressing")["reason"], "NewReplicaSetAvailable");
+    assert_eq!(*deployment.condition("ReplicaFailure"), Value::Null);
+}
