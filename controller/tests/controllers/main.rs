@@ -430,6 +430,10 @@ impl Simulation for Controllers {
             });
             let right = managed.filter(|pod| pod.is_ready() && pod.spec.containers[0].image == *image);
             assert!(right.count() as i32 >= desired, "L1: {name} has too few pods with image {image}");
+
+            let sets = self.fixture.all::<ReplicaSet>();
+            let mut selected = sets.iter().filter(|set| set.metadata.labels.get("app") == Some(name));
+            assert!(selected.all(|set| set.metadata.controller().is_some()), "L1: {name} leaves a ReplicaSet orphaned");
         }
         let is_there = self.fixture.stored::<Namespace>("", "a").is_some();
         for pod in pods {

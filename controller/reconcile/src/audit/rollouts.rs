@@ -55,7 +55,7 @@ struct Effect {
     deleted: i64,
     /// The ready pods that were lost in another way.
     lost: i64,
-    /// Whether the Deployment was scaled, or has lost a whole ReplicaSet.
+    /// Whether the Deployment was scaled, or has lost or adopted a whole ReplicaSet.
     voids_baseline: bool,
 }
 
@@ -201,11 +201,10 @@ fn effects_by_deployment(cache: &Cache, changes: &Changes) -> BTreeMap<ObjectKey
                 }
             }
             Kind::ReplicaSet => {
-                let new_creation = change.new.as_ref().map(Object::created);
-                let is_removed = change.old.as_ref().is_some_and(|old| Some(old.created()) != new_creation);
+                let is_gone_or_moved = is_removed_or_reassigned(change);
                 for set in change.old.iter().chain(&change.new).filter_map(ReplicaSet::of) {
                     if let Some(deployment) = deployment_of_set(set) {
-                        effects.entry(deployment).or_default().voids_baseline |= is_removed;
+                        effects.entry(deployment).or_default().voids_baseline |= is_gone_or_moved;
                     }
                 }
             }
@@ -218,6 +217,17 @@ fn effects_by_deployment(cache: &Cache, changes: &Changes) -> BTreeMap<ObjectKey
         }
     }
     effects
+}
+
+/// Whether a change removes an object, or gives it another controller.
+fn is_removed_or_reassigned(change: &Change) -> bool {
+    let Some(old) = &change.old else { return false };
+    let Some(new) = change.new.as_ref().filter(|new| new.created() == old.created()) else { return true };
+    controller_uid(old) != controller_uid(new)
+}
+
+fn controller_uid(object: &Object) -> Option<&str> {
+    Some(&object.meta()?.controller()?.uid)
 }
 
 /// The ready pod that a ReplicaSet loses by a change.

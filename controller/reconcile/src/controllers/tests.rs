@@ -1,12 +1,15 @@
 //! The controllers on data that was restored, stored without defaults, cannot be parsed, or belongs to another program.
 
+use super::dispatch::Dispatcher;
 use super::fixture::{NOW, cache_of, pods, settle};
 use super::manager::{Controller, Manager};
+use super::reconciler::Reconciler;
 use mechi_model::api::change::{Deletion, UpdateScope};
 use mechi_model::api::{Api, read};
 use mechi_model::cache::ReflectorCache as _;
 use mechi_model::keys::{self, Kind, ObjectKey};
 use mechi_model::kv::{Kv as _, Local, Txn};
+use mechi_model::objects::resources::{DAEMON_SETS, STATEFUL_SETS};
 use mechi_model::queue::Priority;
 use mechi_model::types::node::Namespace;
 use mechi_model::types::workload::{Deployment, ReplicaSet};
@@ -125,4 +128,39 @@ async fn deleting_a_namespace_deletes_its_unparsable_objects() {
     assert_eq!(api.delete::<Namespace>("", "a", &Deletion::default(), NOW.time).await, Ok(false));
     let left = settle(&kv);
     assert_eq!((left.keys(Kind::Pod).count(), left.keys(Kind::Namespace).count()), (0, 0));
+}
+
+/// Each controller that adopts objects, with its own resource and theirs.
+const ADOPTERS: [(Reconciler, &str, &str); 4] = [
+    (Reconciler::Deployment, "deployments", "replicasets"),
+    (Reconciler::ReplicaSet, "replicasets", "pods"),
+    (Reconciler::StatefulSet, STATEFUL_SETS, "pods"),
+    (Reconciler::DaemonSet, DAEMON_SETS, "pods"),
+];
+
+/// The keys that one controller is to reconcile after a write.
+async fn queued_by(kv: &Local, reconciler: Reconciler, key: &ObjectKey, object: Value) -> Vec<String> {
+    let mut cache = kv.with(|store| cache_of(store));
+    put(kv, &key.to_string(), object).await;
+    let end = keys::prefix_end(keys::ROOT).into();
+    let batch = kv.with(|store| store.events(&keys::ROOT.into(), &end, cache.at() + 1, usize::MAX));
+    let changes = cache.apply(batch.expect("not compacted"));
+
+    let mut dispatcher = Dispatcher::new([reconciler]);
+    dispatcher.changed(&cache, &changes, Priority::Change);
+    std::iter::from_fn(|| dispatcher.next(&cache, NOW)).map(|((_, key), _)| key.name().to_owned()).collect()
+}
+
+#[tokio::test]
+async fn an_object_without_a_controller_queues_the_owners_that_select_it() {
+    for (reconciler, owners, dependents) in ADOPTERS {
+        let (kv, _) = store().await;
+        put(&kv, &ObjectKey::of_resource(owners, "a", "web").to_string(), deployment(0)).await;
+
+        for (app, expected) in [("web", &["web"][..]), ("other", &[])] {
+            let key = ObjectKey::of_resource(dependents, "a", app);
+            let orphan = json!({"metadata": {"name": app, "namespace": "a", "labels": {"app": app}}});
+            assert_eq!(queued_by(&kv, reconciler, &key, orphan).await, expected, "{owners} and {dependents}");
+        }
+    }
 }

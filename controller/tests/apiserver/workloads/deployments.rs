@@ -111,3 +111,76 @@ async fn a_replica_failure_ends_when_the_refused_pods_are_no_longer_wanted() {
     assert_eq!(deployment.condition("Progressing")["reason"], "NewReplicaSetAvailable");
     assert_eq!(*deployment.condition("ReplicaFailure"), Value::Null);
 }
+
+#[tokio::test]
+async fn a_deployment_adopts_the_replica_sets_that_its_predecessor_has_orphaned() {
+    let mut plane = Plane::start().await;
+    plane.create(DEPLOYMENTS, set(json!({}))).await;
+    plane.start_pods().await;
+    plane.roll_out("2", "second").await;
+    let pod = plane.column(PODS, "/metadata/uid").await;
+    plane.delete(&format!("{DEPLOYMENTS}/x?propagationPolicy=Orphan")).await;
+
+    let mut spec = set(json!({}));
+    spec.set("template", template("2"));
+    plane.create(DEPLOYMENTS, spec).await;
+
+    let deployment = plane.list(DEPLOYMENTS).await.remove(0);
+    let uid = deployment.text("metadata.uid");
+    assert_eq!(plane.column(REPLICA_SETS, "/metadata/ownerReferences/0/uid").await, format!("{uid} {uid}"));
+    assert_eq!(plane.column(PODS, "/metadata/uid").await, pod);
+    assert_eq!(deployment.at("metadata.annotations")[REVISION], "2");
+
+    plane.roll_out("3", "third").await;
+    assert_eq!(plane.column(PODS, IMAGE).await, "3");
+}
+
+#[tokio::test]
+async fn a_deployment_takes_over_only_the_replica_sets_that_it_selects_and_no_other_owner_controls() {
+    let mut plane = Plane::start().await;
+    let holder =
+        plane.client.create(SERVICES, json!({"metadata": {"name": "holder"}, "spec": {"clusterIP": "None"}})).await;
+    let uid = holder.text("metadata.uid");
+    let controller = json!({"apiVersion": "v1", "kind": "Service", "name": "holder", "uid": uid, "controller": true});
+    for metadata in [
+        json!({"name": "free", "labels": {"app": "x"}}),
+        json!({"name": "other", "labels": {"app": "y"}}),
+        json!({"name": "owned", "labels": {"app": "x"}, "ownerReferences": [controller]}),
+    ] {
+        plane.client.create(REPLICA_SETS, json!({"metadata": metadata, "spec": set(json!({}))})).await;
+    }
+
+    let mut spec = set(json!({}));
+    spec.set("template", template("2"));
+    plane.create(DEPLOYMENTS, spec).await;
+    plane.start_pods().await;
+
+    let owners = plane.column(REPLICA_SETS, "/metadata/ownerReferences/0/kind").await;
+    assert_eq!(owners, "Deployment - Service Deployment");
+    assert_eq!(plane.column(REPLICA_SETS, "/spec/replicas").await, "0 1 1 1");
+}
+
+#[tokio::test]
+async fn a_deployment_releases_and_replaces_a_replica_set_that_has_lost_its_label() {
+    let mut plane = Plane::start().await;
+    plane.create(DEPLOYMENTS, set(json!({}))).await;
+    let released = format!("{REPLICA_SETS}/{}", plane.set_of("1").await.name());
+
+    plane.patch(&released, json!({"metadata": {"labels": {"app": "debug"}}})).await;
+
+    assert!(!plane.client.get(&released).await.1.has("metadata.ownerReferences"));
+    assert_eq!(plane.column(REPLICA_SETS, "/spec/replicas").await, "1 1");
+}
+
+/// The controller adds the hash label to each ReplicaSet, so this selector matches none of them.
+#[tokio::test]
+async fn a_deployment_keeps_a_replica_set_that_its_selector_could_never_match() {
+    let mut plane = Plane::start().await;
+    let mut spec = set(json!({}));
+    spec.set("selector.matchExpressions", json!([{"key": "pod-template-hash", "operator": "DoesNotExist"}]));
+    spec.set("replicas", 0);
+
+    plane.create(DEPLOYMENTS, spec).await;
+
+    assert_eq!(plane.column(REPLICA_SETS, "/metadata/ownerReferences/0/kind").await, "Deployment");
+}

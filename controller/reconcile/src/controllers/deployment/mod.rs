@@ -2,8 +2,9 @@
 //! strategy.
 //!
 //! A Deployment has one ReplicaSet for each template. A rollout is a series of steps, each of which scales the new
-//! ReplicaSet up or old ones down. The controller **watches** Deployments, their ReplicaSets, and the end of their
-//! pods. It **writes** ReplicaSets, and the Deployment's status and revision. It never writes a pod.
+//! ReplicaSet up or old ones down. The controller **watches** Deployments, their ReplicaSets, ReplicaSets without a
+//! controller, and the end of their pods. It **writes** ReplicaSets, and the Deployment's status and revision. It never
+//! writes a pod.
 //!
 //! # Stale caches and crashes
 //!
@@ -17,6 +18,7 @@ mod strategy;
 mod status;
 
 pub use annotations::REVISION;
+pub(super) use replica_sets::selects;
 pub use replica_sets::{HASH_LABEL, undo};
 pub use strategy::bounds;
 
@@ -76,8 +78,14 @@ impl<'a> RolloutStep<'a> {
         Self { cache, now, deployment, sets, updated: deployment.to_object(), txn: Txn::new(), plan: Plan::default() }
     }
 
-    /// Does the first that is needed: creates the new ReplicaSet, brings it up to date, or scales.
+    /// Does the first that is needed: claims ReplicaSets, creates the new one or brings it up to date, or scales.
     fn advance(&mut self) {
+        // The next step counts the ReplicaSets, with their new owners.
+        self.claim_replica_sets();
+        if !self.txn.is_empty() {
+            return;
+        }
+
         if let Some(new_set) = self.sets.new {
             if self.update_new_set(new_set) {
                 return;
@@ -89,6 +97,17 @@ impl<'a> RolloutStep<'a> {
 
         // A paused Deployment advances no rollout, but still follows its `replicas`.
         self.resize(&strategy::next_sizes(self.cache, self.sets, self.deployment));
+    }
+
+    /// Adopts the ReplicaSets without a controller that the selector matches, and releases those that it no longer
+    /// does.
+    fn claim_replica_sets(&mut self) {
+        for set in self.cache.in_namespace::<ReplicaSet>(&self.deployment.metadata.namespace) {
+            let Some(claimed) = replica_sets::with_new_owners(set, self.deployment) else { continue };
+            if !self.add_if_room(write_set(set, &claimed)) || self.txn.writes().len() == HISTORY_BATCH_MAX {
+                return;
+            }
+        }
     }
 
     /// Returns whether the step writes the new ReplicaSet.

@@ -152,6 +152,46 @@ pub(super) fn new_set(
     Some(set)
 }
 
+/// A ReplicaSet as the Deployment adopts or releases it; `None` if its owners stay as they are.
+pub(super) fn with_new_owners(set: &Stored<ReplicaSet>, deployment: &Deployment) -> Option<ReplicaSet> {
+    if set.metadata.is_terminating() {
+        return None;
+    }
+    let uid = &deployment.metadata.uid;
+    let controller = set.metadata.controller();
+
+    let is_adopted = controller.is_none() && selects(deployment, &set.metadata);
+    let is_released = controller.is_some_and(|controller| controller.uid == *uid)
+        && !selects(deployment, &set.metadata)
+        && is_relabelled(set);
+    if !is_adopted && !is_released {
+        return None;
+    }
+
+    let mut updated = set.to_object();
+    updated.metadata.owner_references.retain(|owner| owner.uid != *uid);
+    if is_adopted {
+        updated.metadata.owner_references.push(owner_reference(deployment));
+    }
+    Some(updated)
+}
+
+/// Whether a Deployment's selector matches a ReplicaSet. An empty one, which the API refuses, matches none.
+pub(in crate::controllers) fn selects(deployment: &Deployment, set: &ObjectMeta) -> bool {
+    deployment.spec.selector.as_ref().is_some_and(|selector| !selector.is_empty() && selector.matches(&set.labels))
+}
+
+/// Whether a user may have changed a ReplicaSet's labels to take it out of its Deployment. Only such a one is released.
+///
+/// If the selector does not match the labels that [`new_set`] gives, it would not match a replacement either, and the
+/// controller would create ReplicaSets without end. And one without any labels has never been selected, but was given
+/// to the Deployment by its owner reference alone.
+fn is_relabelled(set: &ReplicaSet) -> bool {
+    let labels = &set.metadata.labels;
+    let is_original = labels.contains_key(HASH_LABEL) && *labels == set.spec.template.metadata.labels;
+    !is_original && !labels.is_empty()
+}
+
 fn owner_reference(deployment: &Deployment) -> OwnerReference {
     OwnerReference {
         api_version: Kind::Deployment.api_version().to_owned(),

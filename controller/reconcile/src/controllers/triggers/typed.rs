@@ -1,6 +1,7 @@
 //! The triggers of the controllers whose kinds have a struct: ReplicaSets, Deployments, namespaces and nodes.
 
 use super::Triggers;
+use crate::controllers::deployment;
 use crate::controllers::node::zone_of;
 use crate::controllers::reconciler::Reconciler;
 use mechi_model::cache::{Cached as _, Change, Object};
@@ -9,7 +10,7 @@ use mechi_model::types::meta::ObjectMeta;
 use mechi_model::types::node::Node;
 use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::Resource as _;
-use mechi_model::types::workload::ReplicaSet;
+use mechi_model::types::workload::{Deployment, ReplicaSet};
 
 impl Triggers<'_> {
     /// Queues a changed object, and those that depend on it.
@@ -29,8 +30,11 @@ impl Triggers<'_> {
         // The old state names the owner that an object has left, and the new state the one that it has joined.
         for meta in change.old.iter().chain(&change.new).filter_map(Object::meta) {
             self.queue_owners(key.namespace(), meta);
-            if key.kind == Kind::Pod && meta.controller().is_none() {
-                self.queue_adopting_replica_sets(key.namespace(), meta);
+            match key.kind {
+                _ if meta.controller().is_some() => {}
+                Kind::Pod => self.queue_adopting_replica_sets(key.namespace(), meta),
+                Kind::ReplicaSet => self.queue_adopting_deployments(key.namespace(), meta),
+                _ => {}
             }
         }
     }
@@ -132,6 +136,15 @@ impl Triggers<'_> {
         for set in self.cache.in_namespace::<ReplicaSet>(namespace) {
             if set.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels)) {
                 self.queue(Reconciler::ReplicaSet, &set.key());
+            }
+        }
+    }
+
+    /// Queues the Deployments that may adopt a ReplicaSet without a controller.
+    fn queue_adopting_deployments(&mut self, namespace: &str, set: &ObjectMeta) {
+        for deployment in self.cache.in_namespace::<Deployment>(namespace) {
+            if deployment::selects(deployment, set) {
+                self.queue(Reconciler::Deployment, &deployment.key());
             }
         }
     }
