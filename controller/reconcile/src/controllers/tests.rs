@@ -9,7 +9,7 @@ use mechi_model::api::{Api, read};
 use mechi_model::cache::ReflectorCache as _;
 use mechi_model::keys::{self, Kind, ObjectKey};
 use mechi_model::kv::{Kv as _, Local, Txn};
-use mechi_model::objects::resources::{DAEMON_SETS, STATEFUL_SETS};
+use mechi_model::objects::resources::{DAEMON_SETS, JOBS, REVISIONS, STATEFUL_SETS};
 use mechi_model::queue::Priority;
 use mechi_model::types::node::Namespace;
 use mechi_model::types::workload::{Deployment, ReplicaSet};
@@ -131,11 +131,14 @@ async fn deleting_a_namespace_deletes_its_unparsable_objects() {
 }
 
 /// Each controller that adopts objects, with its own resource and theirs.
-const ADOPTERS: [(Reconciler, &str, &str); 4] = [
+const ADOPTERS: [(Reconciler, &str, &str); 7] = [
     (Reconciler::Deployment, "deployments", "replicasets"),
     (Reconciler::ReplicaSet, "replicasets", "pods"),
     (Reconciler::StatefulSet, STATEFUL_SETS, "pods"),
     (Reconciler::DaemonSet, DAEMON_SETS, "pods"),
+    (Reconciler::Job, JOBS, "pods"),
+    (Reconciler::StatefulSet, STATEFUL_SETS, REVISIONS),
+    (Reconciler::DaemonSet, DAEMON_SETS, REVISIONS),
 ];
 
 /// The keys that one controller is to reconcile after a write.

@@ -7,12 +7,13 @@ use mechi_model::cache::{Any, AnyChange};
 use mechi_model::json::Json;
 use mechi_model::keys::{Kind, ObjectKey};
 use mechi_model::objects::resources::{
-    ACCOUNTS, BUDGETS, CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEFINITIONS, ENDPOINTS, JOBS, SERVICES,
+    ACCOUNTS, BUDGETS, CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEFINITIONS, ENDPOINTS, JOBS, REVISIONS, SERVICES,
     STATEFUL_SETS, STORAGE_CLASSES, TRUST_BUNDLES, VOLUMES,
 };
 use mechi_model::types::meta::{ObjectMeta, OwnerReference};
 use mechi_model::types::node::Node;
 use mechi_model::types::pod::Pod;
+use mechi_model::types::selector::Labels;
 
 /// A kind that a controller reconciles.
 struct Reconciled {
@@ -57,6 +58,7 @@ impl Triggers<'_> {
             }
             ACCOUNTS if change.added().is_some() => self.admission_changed(key.namespace()),
             JOBS => self.queue_pods_of_removed_job(change),
+            REVISIONS => self.revision_changed(key),
             ENDPOINTS => {
                 self.queue(Reconciler::Endpoints, &ObjectKey::of_resource(SERVICES, key.namespace(), key.name()));
             }
@@ -135,16 +137,27 @@ impl Triggers<'_> {
             self.queue(Reconciler::Job, change.key);
         }
         if pod.metadata.controller().is_none() {
-            self.queue_adopting_sets(Reconciler::StatefulSet, STATEFUL_SETS, namespace, pod);
-            self.queue_adopting_sets(Reconciler::DaemonSet, DAEMON_SETS, namespace, pod);
+            let labels = &pod.metadata.labels;
+            self.queue_adopters(Reconciler::StatefulSet, STATEFUL_SETS, namespace, labels);
+            self.queue_adopters(Reconciler::DaemonSet, DAEMON_SETS, namespace, labels);
+            self.queue_adopters(Reconciler::Job, JOBS, namespace, labels);
         }
     }
 
-    /// Queues the sets of one kind that may adopt a pod without a controller.
-    fn queue_adopting_sets(&mut self, reconciler: Reconciler, resource: &str, namespace: &str, pod: &Pod) {
-        for set in self.cache.views(resource, namespace) {
-            if fields::selector(&set).is_some_and(|selector| selector.matches(&pod.metadata.labels)) {
-                self.queue(reconciler, set.key);
+    fn revision_changed(&mut self, key: &ObjectKey) {
+        let Some(revision) = self.cache.view(key) else { return };
+        if revision.meta.controller().is_none() {
+            let labels = fields::labels(&revision);
+            self.queue_adopters(Reconciler::StatefulSet, STATEFUL_SETS, key.namespace(), &labels);
+            self.queue_adopters(Reconciler::DaemonSet, DAEMON_SETS, key.namespace(), &labels);
+        }
+    }
+
+    /// Queues the owners of one kind that may adopt an object with these labels, which has no controller.
+    fn queue_adopters(&mut self, reconciler: Reconciler, resource: &str, namespace: &str, labels: &Labels) {
+        for owner in self.cache.views(resource, namespace) {
+            if fields::selector(&owner).is_some_and(|selector| selector.matches(labels)) {
+                self.queue(reconciler, owner.key);
             }
         }
     }
