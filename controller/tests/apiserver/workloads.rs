@@ -417,6 +417,24 @@ async fn a_service_lists_its_pods_by_port_or_mirrors_a_users_endpoints() {
 }
 
 #[tokio::test]
+async fn a_service_replaces_the_slices_that_its_predecessor_has_orphaned_and_keeps_a_users() {
+    let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+    let of_service = format!("{slices}?labelSelector=kubernetes.io/service-name=x");
+    let spec = json!({"selector": {"app": "x"}, "ports": [{"port": 80}]});
+    let mut plane = Plane::start().await;
+    plane.create(SERVICES, spec.clone()).await;
+    let metadata = json!({"name": "by-user", "labels": {"kubernetes.io/service-name": "x"}});
+    plane.client.create(slices, json!({"metadata": metadata, "addressType": "IPv4", "endpoints": []})).await;
+
+    plane.delete(&format!("{SERVICES}/x?propagationPolicy=Orphan")).await;
+    assert_eq!(plane.column(&of_service, "/metadata/ownerReferences/0/kind").await, "- -");
+    plane.create(SERVICES, spec).await;
+
+    assert_eq!(plane.column(&of_service, "/metadata/ownerReferences/0/kind").await, "- Service");
+    assert_eq!(plane.list(&of_service).await[0].name(), "by-user");
+}
+
+#[tokio::test]
 async fn a_claim_gets_the_smallest_volume_that_suits_it_or_one_of_the_simulated_class() {
     let mut plane = Plane::start().await;
     for (name, size, mode) in

@@ -29,6 +29,9 @@ use mechi_model::types::pod::Pod;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// The label that names the Service of a slice.
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
+
 /// The label that names the controller of a slice.
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 
@@ -212,11 +215,8 @@ fn find_named_port(service_port: &Value, pod: &Pod) -> Option<i64> {
 /// Writes the slices of these groups, and then deletes the Service's other slices.
 fn sync_slices(step: &mut Step<'_>, manager: &str, groups: &Groups) {
     let desired = desired_slices(step, manager, groups);
-    let mut surplus = step.dependents(SLICES);
-    surplus.retain(|slice| {
-        let is_ours = matches!(fields::label(slice, MANAGED_BY), POD_MANAGER | MIRROR_MANAGER);
-        is_ours && !slice.is_terminating() && !desired.contains_key(slice.name())
-    });
+    let mut surplus = existing_slices(step);
+    surplus.retain(|slice| !slice.is_terminating() && !desired.contains_key(slice.name()));
 
     for slice in desired.into_values() {
         if !create_or_update(step, SLICES, slice) {
@@ -228,6 +228,17 @@ fn sync_slices(step: &mut Step<'_>, manager: &str, groups: &Groups) {
             return;
         }
     }
+}
+
+/// The slices that this controller has made for the Service, or for an earlier one of its name that has orphaned them.
+/// A proxy finds slices by their label, so it would send traffic to the outdated addresses of those, too.
+fn existing_slices<'a>(step: &Step<'a>) -> Vec<View<'a>> {
+    let service = step.owner;
+    step.cache
+        .views(SLICES, service.key.namespace())
+        .filter(|slice| matches!(fields::label(slice, MANAGED_BY), POD_MANAGER | MIRROR_MANAGER))
+        .filter(|slice| step.controls(slice.meta) || fields::label(slice, SERVICE_NAME) == service.name())
+        .collect()
 }
 
 /// The slices that a Service should have, by name.
@@ -244,7 +255,7 @@ fn desired_slices(step: &Step<'_>, manager: &str, groups: &Groups) -> BTreeMap<S
         for (position, endpoints) in chunks.into_iter().enumerate() {
             let name = slice_name(service, key, position);
             let mut slice = new_dependent(step, &name);
-            fields::set_label(&mut slice, "kubernetes.io/service-name", service.name());
+            fields::set_label(&mut slice, SERVICE_NAME, service.name());
             fields::set_label(&mut slice, MANAGED_BY, manager);
             slice.set("addressType", key.address_type);
             slice.set("ports", group.ports.clone());
