@@ -471,6 +471,30 @@ async fn the_claim_of_an_ephemeral_volume_comes_and_goes_with_its_pod() {
 }
 
 #[tokio::test]
+async fn the_claim_of_an_ephemeral_volume_stays_until_its_pod_has_stopped() {
+    let mut plane = Plane::start().await;
+    plane.add_node("a", json!({"mechi.dev/simulated": "true"}), json!([])).await;
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let mut spec = template("1")["spec"].take();
+    spec.set("nodeName", "a");
+    spec.set("volumes", json!([{"name": "scratch", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}}]));
+    plane.create(PODS, spec).await;
+    let volume = plane.column(VOLUMES, NAME).await;
+    assert!(volume.starts_with("pvc-"), "{volume}");
+
+    for deleted in [format!("{CLAIMS}/x-scratch"), format!("{PODS}/x?propagationPolicy=Foreground")] {
+        plane.delete(&deleted).await;
+        assert_eq!(plane.column(VOLUMES, NAME).await, volume, "after the deletion of {deleted}");
+    }
+
+    // The node confirms that the pod has stopped.
+    plane.delete(&format!("{PODS}/x?gracePeriodSeconds=0")).await;
+    for collection in [PODS, CLAIMS, VOLUMES] {
+        assert_eq!(plane.column(collection, NAME).await, "", "{collection}");
+    }
+}
+
+#[tokio::test]
 async fn a_surging_daemon_set_waits_before_it_replaces_a_pod_that_its_node_has_rejected() {
     let mut plane = Plane::start().await;
     plane.add_node("a", json!({}), json!([])).await;

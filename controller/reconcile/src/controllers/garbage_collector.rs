@@ -14,6 +14,7 @@
 //! meanwhile. A finalizer is removed last, so its work goes on after a crash.
 
 use super::fields::OWNERS;
+use super::volumes::{ephemeral_claim_name, ephemeral_volumes};
 use super::{Now, Plan};
 use crate::limits::FINALIZER_RECHECK_MS;
 use mechi_model::cache::{Any, Cache};
@@ -150,14 +151,23 @@ impl Subject<'_> {
 
     /// Keeps a claim while a pod on a node uses it.
     fn protect_claim(&self) -> Progress {
-        let is_in_use = self
-            .cache
-            .in_namespace::<Pod>(self.key.namespace())
-            .filter(|pod| !pod.spec.node_name.is_empty())
-            .filter_map(|pod| pod.spec.extra.get("volumes"))
-            .flat_map(|volumes| volumes.items(""))
-            .any(|volume| volume.text("persistentVolumeClaim.claimName") == self.key.name());
+        let mut pods = self.cache.in_namespace::<Pod>(self.key.namespace());
+        let is_in_use = pods.any(|pod| !pod.spec.node_name.is_empty() && self.is_used_by(pod));
         if is_in_use { Progress::Poll } else { Progress::Done }
+    }
+
+    /// Whether a pod names the claim, or has it as an ephemeral volume.
+    fn is_used_by(&self, pod: &Pod) -> bool {
+        let name = self.key.name();
+        let volumes = pod.spec.extra.get("volumes").map_or(&[][..], |list| list.items(""));
+        if volumes.iter().any(|volume| volume.text("persistentVolumeClaim.claimName") == name) {
+            return true;
+        }
+
+        // A pod that is deleted in the foreground waits for its own claims. So they go once its node has stopped it.
+        let has_stopped = pod.metadata.is_terminating() && pod.metadata.deletion_grace_period_seconds.unwrap_or(0) == 0;
+        let is_own = self.meta.controller().is_some_and(|controller| controller.uid == pod.metadata.uid);
+        is_own && !has_stopped && ephemeral_volumes(pod).any(|volume| ephemeral_claim_name(pod, volume) == name)
     }
 
     /// Keeps a volume while it is bound.

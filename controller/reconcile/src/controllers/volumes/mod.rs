@@ -105,12 +105,16 @@ pub(super) fn ephemeral_volumes(pod: &Pod) -> impl Iterator<Item = &Value> {
     volumes.iter().filter(|volume| volume.has("ephemeral"))
 }
 
+pub(super) fn ephemeral_claim_name(pod: &Pod, volume: &Value) -> String {
+    format!("{}-{}", pod.metadata.name, volume.text("name"))
+}
+
 /// Creates the next missing claim of a pod's ephemeral volumes.
 fn create_ephemeral_claim(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
     let pod = cache.get::<Pod>(key.namespace(), key.name()).filter(|pod| pod.is_active())?;
 
     for volume in ephemeral_volumes(pod) {
-        let name = format!("{}-{}", pod.metadata.name, volume.text("name"));
+        let name = ephemeral_claim_name(pod, volume);
         if cache.any(&ObjectKey::of_resource(CLAIMS, &pod.metadata.namespace, &name)).is_some() {
             continue;
         }
