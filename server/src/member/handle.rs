@@ -568,7 +568,8 @@ impl MemberHandle {
         let unreclaimed = i64::try_from(mvcc.unreclaimed_bytes()).unwrap_or(i64::MAX);
         let mut alarms = state.alarms.list(pb::AlarmType::None);
         let no_disk = pb::AlarmMember { member_id: self.0.member_id, alarm: pb::AlarmType::Nospace as i32 };
-        if self.0.quota.lacks_disk() && !alarms.contains(&no_disk) {
+        let is_disk_full = self.0.quota.lacks_disk();
+        if is_disk_full && !alarms.contains(&no_disk) {
             alarms.push(no_disk);
             alarms.sort_by_key(|alarm| (alarm.alarm, alarm.member_id));
         }
@@ -586,6 +587,7 @@ impl MemberHandle {
             auth_revision: state.auth.revision(),
             keys: mvcc.live_keys(),
             hung_disk: self.0.disk_health.hang(),
+            is_disk_full,
             alarms,
         }
     }

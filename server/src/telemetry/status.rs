@@ -23,6 +23,8 @@ pub struct Status {
     pub keys: u64,
     /// A sentence about the WAL's disk, while it hangs.
     pub hung_disk: Option<String>,
+    /// Whether the member refuses growth because its own disk is full.
+    pub is_disk_full: bool,
     /// The replicated alarms, and NOSPACE for this member while it refuses growth because of its own full disk.
     pub alarms: Vec<pb::AlarmMember>,
 }

@@ -1,13 +1,15 @@
 //! TLS for every listener and for the connections between members. All of them are made here, so that none lacks a check.
 //!
 //! In reading order: [`Tls`], `setup` (what handshakes use), `files`, `rules` (what the other end needs),
-//! `address`, `self_check`, `generated`, [`reload`], [`join`], `issue`.
+//! `address`, `self_check`, `generated`, `clients`, [`reload`], [`join`], `issue`.
 
 mod address;
+mod clients;
 mod files;
 mod generated;
 pub(crate) mod issue;
 pub mod join;
+mod limits;
 pub mod reload;
 mod rules;
 mod self_check;
@@ -20,6 +22,7 @@ use crate::config::limits::FAREWELL_TIMEOUT;
 use crate::config::tls as settings;
 use crate::config::tls::Fault;
 use crate::config::urls::Url;
+use clients::{ClientCertificates, Validity};
 use mechi_pki::{Certificate, Check};
 use parking_lot::RwLock;
 use self_check::{Side, Warning};
@@ -54,6 +57,8 @@ pub struct Tls {
     members: RwLock<Vec<String>>,
     current: watch::Sender<Arc<Setup>>,
     prefers_http1: AtomicBool,
+    /// `None` between members, which report their own certificates.
+    client_certificates: Option<ClientCertificates>,
 }
 
 /// The TLS of this member; `None` where there is none.
@@ -122,7 +127,10 @@ impl Tls {
         }
         let current = watch::Sender::new(Arc::new(Setup::read(settings, &[])?));
         let prefers_http1 = AtomicBool::default();
-        let tls = Self { settings: settings.clone(), hosts, members: RwLock::new(members), current, prefers_http1 };
+        let is_for_peers = settings.pair.certificate.flag.starts_with("peer-");
+        let client_certificates = (!is_for_peers).then(ClientCertificates::default);
+        let members = RwLock::new(members);
+        let tls = Self { settings: settings.clone(), hosts, members, current, prefers_http1, client_certificates };
         tls.warn_of_refusals();
         Ok(Arc::new(tls))
     }
@@ -180,13 +188,24 @@ impl Tls {
     }
 
     /// Resolves once a certificate of this chain is revoked.
+    ///
+    /// Each connection waits for this while it is open, so a client's certificate counts as in use meanwhile.
     pub async fn revoked(&self, chain: &[CertificateDer<'static>]) {
+        let _in_use = self.note_use(chain);
+
         let is_revoked = |setup: &Arc<Setup>| {
             let is_listed =
                 |der: &CertificateDer<'_>| Certificate::parse(der).ok().is_none_or(|one| setup.rules.is_revoked(&one));
             !setup.rules.revoked.is_empty() && chain.iter().any(is_listed)
         };
         self.current.subscribe().wait_for(is_revoked).await.expect("`self` holds the sender");
+    }
+
+    fn note_use(&self, chain: &[CertificateDer<'static>]) -> Option<Arc<()>> {
+        let client_certificates = self.client_certificates.as_ref()?;
+        let leaf = Certificate::parse(chain.first()?).ok()?;
+        let validity = Validity { begin: leaf.not_before, end: leaf.not_after };
+        Some(client_certificates.connected(&leaf.common_name, validity, now()))
     }
 
     /// Sets the peer URLs of the cluster's members.

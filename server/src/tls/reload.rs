@@ -6,16 +6,16 @@
 use super::setup::Setup;
 use super::{Tls, generated, now, shown};
 use crate::limits::{CERTIFICATE_WARNING, CERTIFICATE_WARNING_PAUSE, FORMER_CA_TIME, TLS_LOOK_INTERVAL};
+use crate::telemetry::metrics::certificates::Expiry;
 use mechi_pki::Certificate;
-use prometheus::IntGaugeVec;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::task::spawn_blocking;
 
-/// Polls the files, until it is dropped. `expiry` has a label for the flag.
-pub async fn run(sides: Vec<Arc<Tls>>, expiry: IntGaugeVec) {
+/// Polls the files, until it is dropped.
+pub async fn run(sides: Vec<Arc<Tls>>, expiry: Expiry) {
     let mut watched: Vec<_> = sides.into_iter().map(Watched::new).collect();
     while !watched.is_empty() {
         let gauges = expiry.clone();
@@ -41,15 +41,17 @@ struct Watched {
     /// CAs that were replaced, and until when they are accepted.
     former: Vec<(Instant, Certificate)>,
     warned: Option<Instant>,
+    /// The clients that have gauges, each with the time of the last warning about it.
+    clients: BTreeMap<String, Option<Instant>>,
 }
 
 impl Watched {
     fn new(tls: Arc<Tls>) -> Self {
         let sum = tls.sum();
-        Self { tls, seen: sum, read: sum, former: Vec::new(), warned: None }
+        Self { tls, seen: sum, read: sum, former: Vec::new(), warned: None, clients: BTreeMap::new() }
     }
 
-    fn look(&mut self, expiry: &IntGaugeVec) {
+    fn look(&mut self, expiry: &Expiry) {
         self.renew();
         let sum = self.tls.sum();
         let now = Instant::now();
@@ -62,6 +64,7 @@ impl Watched {
         }
         self.seen = sum;
         self.tell(expiry);
+        self.report_clients(expiry);
     }
 
     fn reload(&mut self, now: Instant) {
@@ -98,14 +101,14 @@ impl Watched {
     }
 
     /// Shows when certificates expire, and warns of those that do soon.
-    fn tell(&mut self, expiry: &IntGaugeVec) {
+    fn tell(&mut self, expiry: &Expiry) {
         let current = self.tls.current.borrow().clone();
         let mut first = BTreeMap::new();
         for one in &current.certificates {
             let end = first.entry(one.file.flag).or_insert(one.end);
             *end = one.end.min(*end);
         }
-        first.into_iter().for_each(|(flag, end)| expiry.with_label_values(&[flag]).set(end));
+        first.into_iter().for_each(|(flag, end)| expiry.files.with_label_values(&[flag]).set(end));
         if self.warned.is_some_and(|warned| warned.elapsed() < CERTIFICATE_WARNING_PAUSE) {
             return;
         }
@@ -114,6 +117,34 @@ impl Watched {
             self.warned = Some(Instant::now());
             let (file, expires) = (one.file.path.display(), shown(one.end));
             tracing::warn!(flag = one.file.flag, %file, owner = one.owner, expires, "a certificate expires soon");
+        }
+    }
+
+    /// Shows when the certificates of clients expire, and warns of those that do soon.
+    fn report_clients(&mut self, expiry: &Expiry) {
+        let Some(certificates) = &self.tls.client_certificates else { return };
+        let now = now();
+        let in_use = certificates.first_to_expire(now);
+
+        for name in self.clients.keys().filter(|name| !in_use.contains_key(*name)) {
+            // An error only says that the gauge is gone already.
+            let _ = expiry.clients.remove_label_values(&[name]);
+            let _ = expiry.client_lifetimes.remove_label_values(&[name]);
+        }
+        self.clients.retain(|name, _| in_use.contains_key(name));
+
+        for (name, validity) in in_use {
+            expiry.clients.with_label_values(&[&name]).set(validity.end);
+            expiry.client_lifetimes.with_label_values(&[&name]).set(validity.lifetime_seconds());
+
+            // Tools renew a short-lived certificate by themselves before its last fifth.
+            let notice_seconds = (CERTIFICATE_WARNING.as_secs() as i64).min(validity.lifetime_seconds() / 5);
+            let warned = self.clients.entry(name.clone()).or_default();
+            let is_due = warned.is_none_or(|warned| warned.elapsed() >= CERTIFICATE_WARNING_PAUSE);
+            if validity.end - now < notice_seconds && is_due {
+                *warned = Some(Instant::now());
+                tracing::warn!(name, expires = shown(validity.end), "a client's certificate expires soon");
+            }
         }
     }
 }
@@ -136,16 +167,11 @@ impl Tls {
 mod tests {
     use super::*;
     use crate::tls::testing::{Authority, Ends, Wanted, shake};
-    use prometheus::Opts;
-
-    fn gauges() -> IntGaugeVec {
-        IntGaugeVec::new(Opts::new("expiry", "Expiry."), &["flag"]).unwrap()
-    }
 
     /// Two polls: one sees a change, the next one reads the files.
     fn look(side: &mut Watched) {
-        side.look(&gauges());
-        side.look(&gauges());
+        side.look(&Expiry::default());
+        side.look(&Expiry::default());
     }
 
     #[tokio::test]
@@ -203,10 +229,10 @@ mod tests {
         let authority = Authority::new("ca");
         let ends = Ends::peer(&authority);
         ends.write("ca.pem", &(authority.pem() + &Authority::until("other", 2100).pem()));
-        let gauges = gauges();
+        let gauges = Expiry::default();
         Watched::new(ends.load()).look(&gauges);
         let end = Certificate::parse(&Authority::until("other", 2100).der()).unwrap().not_after;
-        assert_eq!(gauges.with_label_values(&["peer-trusted-ca-file"]).get(), end);
-        assert!(gauges.with_label_values(&["peer-cert-file"]).get() > end);
+        assert_eq!(gauges.files.with_label_values(&["peer-trusted-ca-file"]).get(), end);
+        assert!(gauges.files.with_label_values(&["peer-cert-file"]).get() > end);
     }
 }

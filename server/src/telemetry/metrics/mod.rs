@@ -1,8 +1,9 @@
 //! Metrics under etcd's names, so that its dashboards and alerts work unchanged.
 //!
-//! In reading order: [`names`] (every metric, its type, labels and buckets), [`grpc`] (counts calls), [`process`]. The
-//! member's state is read at each scrape; only events and durations are pushed.
+//! In reading order: [`names`] (every metric, its type, labels and buckets), [`grpc`] (counts calls), [`process`],
+//! [`certificates`]. The member's state is read at each scrape; only events and durations are pushed.
 
+pub mod certificates;
 pub mod grpc;
 pub mod names;
 pub mod process;
@@ -13,6 +14,7 @@ use crate::config::{CLUSTER_VERSION, Config, ETCD_VERSION};
 use crate::telemetry::status::Status;
 use names::{Disk, Lease, Mechi, Mvcc, Network, Scrapes, Server};
 use prometheus::{Encoder, Registry, TextEncoder};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The labels of the metric of damaged files, and how the name of each begins or ends.
 pub const FILE_KINDS: [(&str, &str); 10] = [
@@ -138,6 +140,10 @@ impl Metrics {
         // A quota of 0 or less means no quota; the ratio is then 0.
         let ratio = if status.quota > 0 { status.db_size_in_use as f64 / status.quota as f64 } else { 0.0 };
         self.mechi.quota_used_ratio.set(ratio);
+        self.mechi.disk_full.set(i64::from(status.is_disk_full));
+
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        self.mechi.clock_seconds.set(now.as_secs_f64());
     }
 }
 

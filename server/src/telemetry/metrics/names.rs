@@ -1,5 +1,6 @@
 //! Every metric's name, type, labels and buckets, as etcd 3.7.4 has them.
 
+use super::certificates::Expiry;
 use prometheus::core::Collector;
 use prometheus::{
     Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
@@ -155,7 +156,10 @@ metrics! {
 metrics! {
     /// What etcd does not have: each field is named as the metric; its help says what it counts.
     Mechi {
-        certificate_expiration_timestamp_seconds: IntGaugeVec = gauges("mechi_certificate_expiration_timestamp_seconds", "Unix time at which the first certificate of a flag's file expires.", &["flag"]);
+        certificate_expiration_timestamp_seconds: Expiry = Expiry::default();
+        clock_seconds: Gauge =
+            Gauge::new("mechi_clock_seconds", "Unix time at the scrape, by the member's clock.").expect(WELL_FORMED);
+        disk_full: IntGauge = gauge("mechi_disk_full", "1 while the member refuses growth because its disk is full.");
         build_info: IntGaugeVec = gauges("mechi_build_info", "1, with Mechi's version and commit.", &["version", "commit"]);
         waiting_seats: IntGaugeVec = gauges("mechi_waiting_seats", "Seats that queued requests wait for.", &["class"]);
         refused_requests_total: IntCounterVec = counters("mechi_refused_requests_total", "Requests that were refused because they got no seats.", &["class"]);

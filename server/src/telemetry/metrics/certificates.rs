@@ -1,0 +1,58 @@
+//! When certificates expire: those in the member's files, and those that its clients use.
+
+use prometheus::core::{Collector, Desc};
+use prometheus::proto::MetricFamily;
+use prometheus::{IntGaugeVec, Opts};
+
+/// The gauges about certificates. One task updates them all.
+#[derive(Clone, Debug)]
+pub struct Expiry {
+    /// By the flag that names a file.
+    pub files: IntGaugeVec,
+    /// By the common name of a client.
+    pub clients: IntGaugeVec,
+    /// The whole validity of each certificate in `clients`. One that lasts a day is not about to expire at noon.
+    pub client_lifetimes: IntGaugeVec,
+}
+
+impl Default for Expiry {
+    fn default() -> Self {
+        let gauges = |name: &str, help: &str, label: &str| {
+            IntGaugeVec::new(Opts::new(name, help), &[label]).expect("the names are well formed")
+        };
+
+        Self {
+            files: gauges(
+                "mechi_certificate_expiration_timestamp_seconds",
+                "Unix time at which the first certificate of a flag's file expires.",
+                "flag",
+            ),
+            clients: gauges(
+                "mechi_client_certificate_expiration_timestamp_seconds",
+                "Unix time at which the first certificate expires that clients with this common name use.",
+                "name",
+            ),
+            client_lifetimes: gauges(
+                "mechi_client_certificate_lifetime_seconds",
+                "The whole validity of that certificate.",
+                "name",
+            ),
+        }
+    }
+}
+
+impl Expiry {
+    fn all(&self) -> [&IntGaugeVec; 3] {
+        [&self.files, &self.clients, &self.client_lifetimes]
+    }
+}
+
+impl Collector for Expiry {
+    fn desc(&self) -> Vec<&Desc> {
+        self.all().into_iter().flat_map(Collector::desc).collect()
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        self.all().into_iter().flat_map(Collector::collect).collect()
+    }
+}
