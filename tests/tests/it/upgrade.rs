@@ -147,8 +147,9 @@ async fn after_downgrade_enable_the_released_version_takes_over_under_load() {
     let counter = Counter::start("upgrade", &cluster.members);
     let refuses = |line, why| command::ctl(oracle::mechictl(), &all, line).fails_with(why);
     refuses("downgrade cancel", "no inflight downgrade job");
-    assert!(command::ctl(oracle::mechictl(), &all, "downgrade status").ok().contains("no downgrade is enabled"));
     refuses("downgrade validate 0", "it has users or roles");
+    refuses("downgrade enable 0", "it has users or roles");
+    refuses("downgrade status", "no downgrade is enabled, so do not install an older version");
     for line in ["role delete app", "downgrade validate 0", "downgrade enable 0", "downgrade status"] {
         mechictl(&cluster, line);
     }

@@ -28,10 +28,13 @@ pub(super) async fn run(call: &mut Call, action: DowngradeAction) -> Result<(), 
     Ok(())
 }
 
-/// Asks every member, and fails if a downgrade is enabled and not all are ready.
+/// Asks every member, and fails unless all are ready. Scripts install the older program once this succeeds, so it also
+/// fails if no downgrade is enabled, as after a refused `enable`.
 pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
-    let (mut are_ready, mut is_enabled, mut is_known, mut are_all_asked) = (true, false, false, true);
+    let mut are_ready = true;
+    let mut has_member_without_downgrade = false;
+
     for member in session.done(session.client.member_list(true)).await?.members {
         let Some(url) = member.client_ur_ls.first() else {
             say!(
@@ -46,13 +49,13 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
             Ok(status) => status,
             Err(why) => {
                 say!("{name}: it cannot be asked: {why}");
-                are_all_asked = false;
+                are_ready = false;
                 continue;
             }
         };
         let target = status.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version);
         let is_ready = target.as_ref() == Some(&status.storage_version);
-        (is_enabled, is_known) = (is_enabled || target.is_some(), true);
+        has_member_without_downgrade |= target.is_none();
         match target {
             Some(target) if is_ready => say!("{name}: ready for version {target}"),
             Some(target) => say!("{name}: writing its data for version {target}"),
@@ -60,6 +63,10 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
         }
         are_ready &= is_ready;
     }
-    let is_done = are_all_asked && (are_ready || (is_known && !is_enabled));
-    if is_done { Ok(()) } else { Err(Exit::new(ERROR, "not all members are ready")) }
+
+    if has_member_without_downgrade {
+        let why = "no downgrade is enabled, so do not install an older version: `downgrade enable` must succeed first";
+        return Err(Exit::new(ERROR, why));
+    }
+    if are_ready { Ok(()) } else { Err(Exit::new(ERROR, "not all members are ready")) }
 }
