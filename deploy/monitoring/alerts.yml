@@ -8,14 +8,14 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Prometheus reaches no member. Start them, and read their logs."
+          summary: "Prometheus reaches no member. Start them, and read their logs. Run `mechictl doctor`."
           page: docs/operate/failed-start.md
       - alert: MechiMemberDown
         expr: up{job="mechi"} == 0
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer. Start it, or replace it with `mechictl member replace`."
+          summary: "{{ $labels.instance }} does not answer. Start it. Run `mechictl doctor`."
           page: docs/operate/failed-start.md
       - alert: MechiMemberUnreachable
         # Also for a member that Prometheus does not know, such as a pod without a node.
@@ -23,7 +23,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A member cannot reach member {{ $labels.Remote }}. Check that it runs, its peer URL and its certificate."
+          summary: "A member cannot reach member {{ $labels.Remote }}. Check that it runs, its peer URL and its
+            certificate. Run `mechictl doctor`."
           page: docs/operate/members.md
       - alert: MechiMemberRestarts
         expr: resets(process_cpu_seconds_total{job="mechi"}[30m]) > 3
@@ -37,28 +38,31 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reaches no quorum, and serves no writes."
+          summary: "{{ $labels.instance }} reaches no quorum, and serves no writes. Run `mechictl doctor`."
           page: docs/operate/recovery.md
       - alert: MechiFrequentElections
         expr: increase(etcd_server_leader_changes_seen_total{job="mechi"}[15m]) > 4
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} saw more than four leaders in 15 minutes. Check network, disk and CPU."
+          summary: "{{ $labels.instance }} saw more than four leaders in 15 minutes. Check network, disk and CPU. Run
+            `mechictl doctor`."
           page: docs/operate/failover.md
       - alert: MechiAlarm
         expr: etcd_debugging_server_alarms{job="mechi"} > 0
         for: 0m
         labels: {severity: critical}
         annotations:
-          summary: "Member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}, and writes are refused."
+          summary: "Member {{ $labels.server_id }} has the alarm {{ $labels.alarm_type }}, and writes are refused. Run
+            `mechictl doctor`."
           page: 'docs/operate/{{ if eq $labels.alarm_type "CORRUPT" }}damage{{ else }}space{{ end }}.md'
       - alert: MechiQuotaAlmostUsed
         expr: mechi_quota_used_ratio{job="mechi"} > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses more than 80 % of its quota; its log names the largest prefixes. Compact, or raise --quota-backend-bytes."
+          summary: "{{ $labels.instance }} uses more than 80 % of its quota; its log names the largest prefixes.
+            Compact, or raise --quota-backend-bytes. Run `mechictl doctor`."
           page: docs/operate/space.md
       - alert: MechiPrefixQuotaNearlyFull
         expr: max by (rule, mode) (mechi_prefix_quota_used_ratio{job="mechi"}) > 0.8
@@ -79,21 +83,23 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred fsyncs of {{ $labels.instance }} takes more than 100 ms."
+          summary: "One in a hundred fsyncs of {{ $labels.instance }} takes more than 100 ms. Run `mechictl doctor`."
           page: docs/operate/slow-disk.md
       - alert: MechiSlowRequests
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(etcd_server_request_duration_seconds_bucket{job="mechi", type=~"Put|Txn|DeleteRange"}[5m]))) > 0.5
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "One in a hundred writes through {{ $labels.instance }} takes more than 500 ms. Check disk, network and CPU."
+          summary: "One in a hundred writes through {{ $labels.instance }} takes more than 500 ms. Check disk, network
+            and CPU. Run `mechictl doctor`."
           page: docs/operate/slow-disk.md
       - alert: MechiSlowFollower
         expr: scalar(max(etcd_debugging_mvcc_current_revision{job="mechi"} offset 1m)) - etcd_debugging_mvcc_current_revision{job="mechi"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is more than a minute behind the other members. Check its disk, network and CPU."
+          summary: "{{ $labels.instance }} is more than a minute behind the other members. Check its disk, network and
+            CPU. Run `mechictl doctor`."
           page: docs/operate/slow-disk.md
       - alert: MechiSlowWatchers
         expr: etcd_debugging_mvcc_slow_watcher_total{job="mechi"} > 0
@@ -107,14 +113,16 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Disk {{ $labels.device }} of {{ $labels.instance }} takes more than 250 ms for writes to {{ $labels.dir }}."
+          summary: "Disk {{ $labels.device }} of {{ $labels.instance }} takes more than 250 ms for writes to
+            {{ $labels.dir }}. Run `mechictl doctor`."
           page: docs/operate/slow-disk.md
       - alert: MechiSlowDiskHandover
         expr: increase(mechi_slow_disk_handovers_total{job="mechi"}[1h]) > 0
         for: 0m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} gave up leadership, because disk {{ $labels.device }} with {{ $labels.dir }} was slow."
+          summary: "{{ $labels.instance }} gave up leadership, because disk {{ $labels.device }} with {{ $labels.dir }}
+            was slow. Run `mechictl doctor`."
           page: docs/operate/slow-disk.md
       - alert: MechiRepairedFromPeers
         expr: time() - mechi_repaired_from_peers_timestamp_seconds{job="mechi"} < 86400
@@ -136,21 +144,23 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot repair a damaged file, and may not start again. Keep it running, and read its log."
+          summary: "{{ $labels.instance }} cannot repair a damaged file, and may not start again. Keep it running, and
+            read its log. Run `mechictl doctor`."
           page: docs/operate/damage.md
       - alert: MechiBackupNotProven
         expr: (time() - max(mechi_backup_proven_timestamp_seconds{job="mechi"})) * max(mechi_backup_enabled{job="mechi"}) > 3600
         for: 30m
         labels: {severity: critical}
         annotations:
-          summary: "The last proven backup is more than an hour old, or there is none. Read the leader's log."
+          summary: "The last proven backup is more than an hour old, or there is none. Read the leader's log. Run
+            `mechictl doctor`."
           page: docs/operate/continuous-backups.md
       - alert: MechiBackupLags
         expr: (time() - max(mechi_backup_written_timestamp_seconds{job="mechi"})) * max(mechi_backup_enabled{job="mechi"}) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Changes have not reached the backup for five minutes. Read the leader's log."
+          summary: "Changes have not reached the backup for five minutes. Read the leader's log. Run `mechictl doctor`."
           page: docs/operate/continuous-backups.md
       - alert: MechiBackupFails
         expr: increase(mechi_backup_failures_total{job="mechi"}[30m]) > 0
@@ -185,14 +195,15 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Writes through {{ $labels.instance }} time out or find no leader."
+          summary: "Writes through {{ $labels.instance }} time out or find no leader. Run `mechictl doctor`."
           page: docs/operate/slow-disk.md
       - alert: MechiFailedRequests
         expr: sum by (instance) (rate(grpc_server_handled_total{job="mechi", grpc_type="unary", grpc_code=~"Unknown|Internal|Unavailable|DeadlineExceeded|DataLoss"}[5m])) / sum by (instance) (rate(grpc_server_handled_total{job="mechi", grpc_type="unary"}[5m])) > 0.05
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "More than 5 % of the requests to {{ $labels.instance }} time out or fail in the member. Read its log."
+          summary: "More than 5 % of the requests to {{ $labels.instance }} time out or fail in the member. Read its
+            log. Run `mechictl doctor`."
           page: docs/operate/logs.md
       - alert: MechiClientRefused
         expr: rate(mechi_refused_requests_total{job="mechi"}[5m]) > 0
@@ -206,14 +217,26 @@ groups:
         for: 0m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate in {{ $labels.flag }} of {{ $labels.instance }} expires within two weeks."
+          summary: "The certificate in {{ $labels.flag }} of {{ $labels.instance }} expires within two weeks. Run
+            `mechictl doctor`."
           page: docs/operate/certificates.md
       - alert: MechiCertificateExpires
         expr: mechi_certificate_expiration_timestamp_seconds{job="mechi"} - time() < 172800
         for: 0m
         labels: {severity: critical}
         annotations:
-          summary: "The certificate in {{ $labels.flag }} of {{ $labels.instance }} expires within two days, or has expired."
+          summary: "The certificate in {{ $labels.flag }} of {{ $labels.instance }} expires within two days, or has
+            expired. Run `mechictl doctor`."
+          page: docs/operate/certificates.md
+      - alert: MechiClientCertificateExpires
+        # Two weeks ahead, or in the last fifth of a shorter life.
+        expr: min by (name) (mechi_client_certificate_expiration_timestamp_seconds{job="mechi"} - time()
+          < clamp_max(mechi_client_certificate_lifetime_seconds{job="mechi"} / 5, 1209600))
+        for: 0m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of the client {{ $labels.name }} expires soon, or has expired. Run
+            `mechictl doctor`."
           page: docs/operate/certificates.md
       - alert: MechiLogLinesDropped
         expr: rate(mechi_log_lines_dropped_total{job="mechi"}[5m]) > 0

@@ -24,6 +24,8 @@ REFUSALS = "mechi_prefix_quota_refusals_total{mode="
 PEER = "etcd_network_active_peers{Remote="
 CPU = "process_cpu_seconds_total{"
 CERTIFICATE = "mechi_certificate_expiration_timestamp_seconds{"
+CLIENT_CERTIFICATE = "mechi_client_certificate_expiration_timestamp_seconds{name="
+CLIENT_LIFETIME = "mechi_client_certificate_lifetime_seconds{name="
 
 # A series without its closing brace, its first value, and what it gains in a minute.
 HEALTHY = {
@@ -67,6 +69,10 @@ HEALTHY = {
     "mechi_backup_forked{": (0, 0),
     "mechi_refused_requests_total{": (0, 0),
     CERTIFICATE: (1e8, 0),
+    CLIENT_CERTIFICATE + '"yearly"': (1e8, 0),
+    CLIENT_LIFETIME + '"yearly"': (365 * 86400, 0),
+    CLIENT_CERTIFICATE + '"daily"': (12 * 3600, 60),
+    CLIENT_LIFETIME + '"daily"': (86400, 0),
     "process_start_time_seconds{": (0, 0),
     "process_open_fds{": (100, 0),
     "process_max_fds{": (1024, 0),
@@ -146,6 +152,14 @@ CASES = {
     "it expires": (
         goes_on(CERTIFICATE, value=1e4),
         ["CertificateExpires warning certificates", "CertificateExpires critical certificates"],
+    ),
+    "a client's certificate ages": (
+        goes_on(CLIENT_CERTIFICATE + '"yearly"', value=1e6),
+        ["ClientCertificateExpires warning certificates"],
+    ),
+    "a client misses its daily renewal": (
+        goes_on(CLIENT_CERTIFICATE + '"daily"', value=2e4),
+        ["ClientCertificateExpires warning certificates"],
     ),
     "descriptors leak": (goes_on("process_open_fds{", 9), ["FewFileDescriptors warning sizing"]),
 }

@@ -7,6 +7,8 @@ use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Printer;
 use crate::program::Program;
 use crate::style;
+use mechi_client::without_password;
+use mechi_text::quote::shell_word;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -19,6 +21,8 @@ pub(crate) struct Call {
     pub(crate) words: Vec<Vec<u8>>,
     /// The variables that begin with `ETCDCTL_`.
     pub(crate) variables: BTreeMap<String, Vec<u8>>,
+    /// The start of a command line that reaches the same cluster from the same shell. It has no password.
+    pub(crate) invocation: String,
     is_environment_read: bool,
 }
 
@@ -31,7 +35,8 @@ impl Call {
 
     pub(crate) fn new(program: Arc<Program>, path: Path, flags: Flags, words: Vec<Vec<u8>>) -> Self {
         let variables = environment::variables();
-        Self { program, path, flags, words, variables, is_environment_read: false }
+        let invocation = invocation(&program, &flags);
+        Self { program, path, flags, words, variables, invocation, is_environment_read: false }
     }
 
     /// The arguments that are not flags.
@@ -86,6 +91,33 @@ impl Call {
     /// The printer that the flags choose.
     pub(crate) fn printer(&self) -> Result<Printer, Exit> {
         let terminal = !self.program.is_etcdctl() && style::allowed(&std::io::stdout());
-        Printer::new(self.flags.text("write-out"), self.flags.on("hex"), terminal)
+        Printer::new(self.flags.text("write-out"), self.flags.on("hex"), terminal, self.program.is_etcdctl())
     }
+}
+
+/// The program's name with the flags of the command line that choose the cluster and the user.
+fn invocation(program: &Program, flags: &Flags) -> String {
+    const CONNECTION_FLAGS: [&str; 9] = [
+        "endpoints",
+        "discovery-srv",
+        "discovery-srv-name",
+        "cacert",
+        "cert",
+        "key",
+        "insecure-transport",
+        "insecure-skip-tls-verify",
+        "user",
+    ];
+
+    let mut line = program.name.to_owned();
+    for name in CONNECTION_FLAGS.into_iter().filter(|name| flags.changed(name)) {
+        let value = match name {
+            "endpoints" => Vec::from_iter(flags.list(name).iter().map(|url| without_password(url))).join(","),
+            // Without its password, the command asks for it.
+            "user" => flags.text(name).split(':').next().unwrap_or_default().to_owned(),
+            _ => flags.printed(name),
+        };
+        line.push_str(&format!(" --{name}={}", shell_word(&value)));
+    }
+    line
 }

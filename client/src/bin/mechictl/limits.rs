@@ -120,3 +120,9 @@ pub(crate) const UNDO_BACKUP_LAG_PAUSE: Duration = Duration::from_secs(5);
 
 /// After so many such pauses, it refuses.
 pub(crate) const UNDO_BACKUP_LAG_PAUSES_MAX: u32 = 2;
+
+/// After this time, a call that still waits is diagnosed. It is above the default of `--command-timeout`.
+pub(crate) const SLOW_CALL_TIME: Duration = Duration::from_secs(6);
+
+/// The time for a login that tries one reading of a password; after it, the command goes on with that reading.
+pub(crate) const PASSWORD_TRIAL_MAX: Duration = Duration::from_secs(10);

@@ -8,9 +8,11 @@ mod cli;
 mod commands;
 mod decode;
 mod exit;
+mod failures;
 mod go;
 mod limits;
 mod log;
+mod metrics;
 mod output;
 mod password;
 mod printers;
@@ -22,9 +24,11 @@ mod session;
 mod style;
 
 use crate::call::Call;
+use crate::cli::command::Action;
 use crate::cli::flags::{Flags, Malformed};
 use crate::cli::table::HELP_FLAG;
 use crate::cli::{complete, environment, find, usage};
+use crate::commands::doctor::explain;
 use crate::exit::{ERROR, Exit};
 use crate::output::{complain, out};
 use crate::program::Program;
@@ -40,15 +44,19 @@ fn main() -> ExitCode {
     let program = Arc::new(Program::called(std::env::args_os().next().as_deref()));
     match run(&program, words) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Exit { code, message }) => {
-            if let Some(message) = message {
-                // It may repeat what a server or a file has said.
-                let message = if program.is_etcdctl() { message } else { quoting::escaped(&message) };
-                complain(&format!("{} {message}", style::label("Error:", true)));
-            }
-            ExitCode::from(code)
+        Err(exit) => {
+            print_error(&program, &exit);
+            ExitCode::from(exit.code)
         }
     }
+}
+
+fn print_error(program: &Program, exit: &Exit) {
+    let Some(message) = &exit.message else { return };
+
+    // It may repeat what a server or a file has said.
+    let message = if program.is_etcdctl() { message.clone() } else { quoting::escaped(message) };
+    complain(&format!("{} {message}", style::label("Error:", true)));
 }
 
 fn run(program: &Arc<Program>, mut words: Vec<Vec<u8>>) -> Result<(), Exit> {
@@ -83,10 +91,26 @@ fn run(program: &Arc<Program>, mut words: Vec<Vec<u8>>) -> Result<(), Exit> {
         .build()
         .map_err(|error| Exit::new(ERROR, format!("start the runtime: {error}")))?;
     let mut call = Call::new(program.clone(), path, flags, words);
-    let ended = runtime.block_on(commands::run(action, &mut call));
+    let ended = runtime.block_on(run_and_diagnose(action, &mut call));
     // Does not wait for a thread that reads standard input, which may block for ever.
     runtime.shutdown_background();
     ended
+}
+
+/// Runs a command. As mechictl, it also says why a call has failed or takes long.
+async fn run_and_diagnose(action: Action, call: &mut Call) -> Result<(), Exit> {
+    if call.program.is_etcdctl() || action == Action::Doctor {
+        return commands::run(action, call).await;
+    }
+
+    let waiting = tokio::spawn(explain::slow_call(call.invocation.clone()));
+    let ended = commands::run(action, call).await;
+    waiting.abort();
+
+    let Err(exit) = ended else { return Ok(()) };
+    print_error(&call.program, &exit);
+    explain::last_failure(&call.invocation).await;
+    Err(Exit::silent(exit.code))
 }
 
 /// As etcdctl, refuses to run with `ETCDCTL_API` set to another version than 3.

@@ -1,5 +1,7 @@
 //! Writes to standard output and standard error, each message in one write.
 
+use crate::quoting;
+use std::fmt::Display;
 use std::io::{ErrorKind, Write};
 use std::process::exit;
 
@@ -9,6 +11,11 @@ const BROKEN_PIPE: i32 = 141;
 /// Writes to standard output.
 pub(crate) fn out(bytes: impl AsRef<[u8]>) {
     finish(std::io::stdout().lock(), bytes.as_ref());
+}
+
+/// Writes a line of JSON, whose names may come from other people, to standard output.
+pub(crate) fn say_json(json: impl Display) {
+    out(quoting::json(&json.to_string()) + "\n");
 }
 
 /// Writes a line to standard error.

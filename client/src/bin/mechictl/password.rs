@@ -5,10 +5,39 @@ use crate::output::out;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use std::io::{BufRead, IsTerminal, Read};
 
+const BYTE_ORDER_MARK: &str = "\u{feff}";
+
+/// A line of standard input, without its end.
+pub(crate) struct Line {
+    text: String,
+    has_byte_order_mark: bool,
+}
+
+impl Line {
+    /// The password in the line. As with etcdctl, spaces around it do not count.
+    pub(crate) fn password(&self) -> &str {
+        self.text.trim()
+    }
+
+    /// What else a user's password may be if it was set from the same line: releases up to 0.3.0 kept the spaces, and
+    /// etcdctl and releases up to 0.2.0 kept the byte order mark.
+    pub(crate) fn older_passwords(&self) -> Vec<String> {
+        let mut passwords = vec![self.text.clone()];
+        if self.has_byte_order_mark {
+            passwords.push(format!("{BYTE_ORDER_MARK}{}", self.text));
+            passwords.push(format!("{BYTE_ORDER_MARK}{}", self.text.trim_end()));
+        }
+
+        passwords.dedup();
+        passwords.retain(|password| password != self.password());
+        passwords
+    }
+}
+
 /// Asks for a password at the terminal, or reads a line if standard input is not one.
 ///
 /// - Errors: standard input cannot be read, or the echo cannot be disabled.
-pub(crate) fn ask(prompt: &str) -> Result<String, String> {
+pub(crate) fn ask(prompt: &str) -> Result<Line, String> {
     out(prompt);
     let stdin = std::io::stdin();
     let before = if stdin.is_terminal() { Some(tcgetattr(&stdin).map_err(|error| error.to_string())?) } else { None };
@@ -25,8 +54,7 @@ pub(crate) fn ask(prompt: &str) -> Result<String, String> {
     line
 }
 
-/// The next line of standard input, without a file's byte order mark.
-fn read_line() -> Result<String, String> {
+fn read_line() -> Result<Line, String> {
     let mut line = Vec::new();
     std::io::stdin().lock().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).map_err(|error| error.to_string())?;
     if line.starts_with(&[0xff, 0xfe]) && line.len() % 2 == 1 {
@@ -34,21 +62,22 @@ fn read_line() -> Result<String, String> {
         line.push(0);
     }
     let text = mechi_text::encoding::decode(&line).map_err(|flaw| format!("standard input has {}", flaw.reason))?;
-    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
+    let text = text.trim_end_matches(['\r', '\n']).to_owned();
+    Ok(Line { text, has_byte_order_mark: line.starts_with(BYTE_ORDER_MARK.as_bytes()) })
 }
 
 /// Asks for a user's new password, twice.
 pub(crate) fn ask_new(user: &str) -> Result<String, String> {
     let failed = |why: String| format!("failed to ask password: {why}");
     let first = ask(&format!("Password of {user}: ")).map_err(failed)?;
-    if first.is_empty() {
+    if first.password().is_empty() {
         return Err("empty password".into());
     }
     let second = ask(&format!("Type password of {user} again for confirmation: ")).map_err(failed)?;
-    if first != second {
+    if first.password() != second.password() {
         return Err("given passwords are different".into());
     }
-    Ok(first)
+    Ok(first.password().to_owned())
 }
 
 /// The first word of standard input, as `--interactive=false` reads it; without a line it is empty, as with etcdctl.
@@ -56,5 +85,5 @@ pub(crate) fn ask_new(user: &str) -> Result<String, String> {
 /// - Errors: standard input cannot be read, or is not text.
 pub(crate) fn read_word() -> Result<String, String> {
     let line = read_line().map_err(|error| format!("failed to read the password: {error}"))?;
-    Ok(line.split_whitespace().next().unwrap_or_default().to_owned())
+    Ok(line.text.split_whitespace().next().unwrap_or_default().to_owned())
 }

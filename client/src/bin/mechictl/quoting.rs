@@ -29,6 +29,21 @@ pub(crate) fn one_line(text: &str) -> String {
     escaped(&text.replace(['\n', '\t'], " "))
 }
 
+/// JSON with an escape for each character that cannot be printed. Outside of strings, JSON has none but line ends.
+pub(crate) fn json(text: &str) -> String {
+    let mut safe = String::new();
+    for letter in text.chars() {
+        if letter == '\n' || is_printable(letter) {
+            safe.push(letter);
+            continue;
+        }
+        for unit in letter.encode_utf16(&mut [0; 2]) {
+            safe.push_str(&format!("\\u{unit:04x}"));
+        }
+    }
+    safe
+}
+
 fn is_printable(letter: char) -> bool {
     matches!(letter, ' '..='~') || !quoted(letter).contains('\\')
 }
@@ -50,5 +65,13 @@ mod tests {
             assert_eq!(shown(odd.as_bytes()), quote(odd.as_bytes()));
         }
         assert_eq!(escaped("a\\\"\n\t\u{202e}\x1bé"), "a\\\"\n\t\\u202e\\x1bé");
+    }
+
+    #[test]
+    fn json_keeps_its_meaning_without_unprintable_characters() {
+        let name = "a\u{7f}\u{9b}\u{202e}\u{e0041}é\"";
+        let safe = json(&serde_json::json!([name]).to_string());
+        assert_eq!(safe, r#"["a\u007f\u009b\u202e\udb40\udc41é\""]"#);
+        assert_eq!(serde_json::from_str::<[String; 1]>(&safe).expect("it is JSON"), [name]);
     }
 }

@@ -3,7 +3,8 @@
 use crate::call::Call;
 use crate::cli::environment;
 use crate::exit::{BAD_ARGS, BAD_CONNECTION, ERROR, Exit, bad_args};
-use crate::limits::PROBE_DELAY;
+use crate::failures::{self, Failure};
+use crate::limits::{PASSWORD_TRIAL_MAX, PROBE_DELAY, SLOW_CALL_TIME};
 use crate::log;
 use crate::output::complain;
 use crate::password;
@@ -11,11 +12,12 @@ use crate::printers::{Printer, Reply};
 use crate::program::Program;
 use crate::quoting::one_line;
 use crate::style;
-use mechi_client::{Client, Code, Config, Error, Tls};
+use mechi_client::{Client, Code, Config, Error, Kind, Tls};
 use std::ffi::OsStr;
 use std::future::Future;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::{Arc, Once};
 
 /// A client and what commands need beside it.
@@ -31,7 +33,7 @@ impl Session {
     pub(crate) async fn open(call: &mut Call) -> Result<Self, Exit> {
         call.read_environment()?;
         let printer = call.printer();
-        let config = config(call)?;
+        let config = config(call).await?;
         // etcdctl reports an invalid format last.
         let printer = printer?;
         Self::with(call, config, printer).await
@@ -39,7 +41,7 @@ impl Session {
 
     /// A session with the destination of `make-mirror`, by the flags `--dest-*`.
     pub(crate) async fn destination(&self, call: &Call, endpoints: &[String]) -> Result<Self, Exit> {
-        Self::with(call, config_of(call, "dest-", endpoints)?, self.printer).await
+        Self::with(call, config_of(call, "dest-", endpoints).await?, self.printer).await
     }
 
     async fn with(call: &Call, config: Config, printer: Printer) -> Result<Self, Exit> {
@@ -54,7 +56,7 @@ impl Session {
         })?;
         let client = if has_user {
             // Wrong credentials have an exit code of their own.
-            match Client::connect(config).await {
+            match noting_slowness(Client::connect(config)).await {
                 Ok(client) => client,
                 Err(error @ Error::Server(_)) => {
                     log::about_call(&program, &lazy.endpoints().join(","), &status(&error));
@@ -101,7 +103,7 @@ impl Session {
 
     /// Waits for a response. Logs a failure, and returns etcdctl's message.
     pub(crate) async fn ask<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
-        call.await.map_err(|error| {
+        noting_slowness(call).await.map_err(|error| {
             log::about_call(&self.program, &self.client.endpoints().join(","), &status(&error));
             self.words(&error)
         })
@@ -132,6 +134,17 @@ impl Session {
     }
 }
 
+/// Waits for a call, and has it diagnosed if it takes long.
+async fn noting_slowness<T>(call: impl Future<Output = T>) -> T {
+    let mut call = pin!(call);
+    if let Ok(response) = tokio::time::timeout(SLOW_CALL_TIME, &mut call).await {
+        return response;
+    }
+
+    failures::note_slow_call();
+    call.await
+}
+
 async fn warn_if_unreachable(mut config: Config) {
     tokio::time::sleep(PROBE_DELAY).await;
     config.credentials = None;
@@ -141,21 +154,21 @@ async fn warn_if_unreachable(mut config: Config) {
 }
 
 /// Builds the configuration from the flags. Asks for a missing password.
-pub(crate) fn config(call: &Call) -> Result<Config, Exit> {
+pub(crate) async fn config(call: &Call) -> Result<Config, Exit> {
     let flags = &call.flags;
     if flags.on("debug") {
         for flag in environment::inherited(&call.path) {
             complain(&format!("{}={}", environment::variable(flag.name), flags.printed(flag.name)));
         }
     }
-    let mut config = config_of(call, "", &call.endpoints())?;
+    let mut config = config_of(call, "", &call.endpoints()).await?;
     // Otherwise a watch on a member without a leader would be silent.
     config.require_leader = call.path.last().is_some_and(|command| matches!(command.name, "watch" | "make-mirror"));
     Ok(config)
 }
 
 /// The configuration for `endpoints`, with the flags for TLS and users whose names begin with `side`.
-fn config_of(call: &Call, side: &str, endpoints: &[String]) -> Result<Config, Exit> {
+async fn config_of(call: &Call, side: &str, endpoints: &[String]) -> Result<Config, Exit> {
     let flags = &call.flags;
     let tls = tls(call, side)?;
     let token = Some(flags.text("auth-jwt-token").trim()).filter(|token| side.is_empty() && !token.is_empty());
@@ -173,11 +186,35 @@ fn config_of(call: &Call, side: &str, endpoints: &[String]) -> Result<Config, Ex
     };
     config.send_bytes_max = bytes("max-request-bytes", config.send_bytes_max)?;
     config.receive_bytes_max = bytes("max-recv-bytes", config.receive_bytes_max)?;
-    Ok(match (token, credentials) {
+    let config = match (token, credentials) {
         (Some(token), _) => config.token(token),
-        (None, Some((user, password))) => config.credentials(user, password),
+        (None, Some(login)) => with_accepted_password(config, login).await,
         (None, None) => config,
-    })
+    };
+    failures::note_cluster(&config);
+    Ok(config)
+}
+
+/// A user, and what its password may be.
+struct Login {
+    user: String,
+    password: String,
+    /// Other readings of a line of standard input; see [`password::Line::older_passwords`].
+    older_passwords: Vec<String>,
+}
+
+/// Adds the credentials, with an older reading of the password only if the server refuses the ones before it.
+async fn with_accepted_password(config: Config, login: Login) -> Config {
+    let mut current = config.clone().credentials(&login.user, login.password);
+
+    for older_password in login.older_passwords {
+        let connected = tokio::time::timeout(PASSWORD_TRIAL_MAX, Client::connect(current.clone())).await;
+        if !matches!(connected, Ok(Err(error)) if error.kind() == Kind::AuthFailed) {
+            break;
+        }
+        current = config.clone().credentials(&login.user, older_password);
+    }
+    current
 }
 
 /// With TLS settings, an address without a scheme counts as https.
@@ -232,22 +269,30 @@ fn readable(path: &[u8]) -> Result<&Path, Exit> {
     })
 }
 
-fn credentials(call: &Call, side: &str) -> Result<Option<(String, String)>, Exit> {
+fn credentials(call: &Call, side: &str) -> Result<Option<Login>, Exit> {
     let (user, password) = (call.flags.text(&format!("{side}user")), call.flags.text(&format!("{side}password")));
+    let login = |user: &str, password: &str| Login {
+        user: user.to_owned(),
+        password: password.to_owned(),
+        older_passwords: Vec::new(),
+    };
+
     Ok(match (user.split_once(':'), password) {
         _ if user.is_empty() => None,
-        (Some((user, password)), "") => Some((user.into(), password.into())),
+        (Some((user, password)), "") => Some(login(user, password)),
         (None, "") => {
             let given = password::ask(if side.is_empty() { "Password: " } else { "Destination Password: " })
                 .map_err(|why| Exit::new(ERROR, why))?;
-            Some((user.into(), given))
+            Some(Login { older_passwords: given.older_passwords(), ..login(user, given.password()) })
         }
-        (_, password) => Some((user.into(), password.into())),
+        (_, password) => Some(login(user, password)),
     })
 }
 
-/// The message of etcd's client for an error.
+/// The message of etcd's client for an error. If the command fails, the last error that was worded is diagnosed.
 pub(crate) fn words(error: &Error) -> String {
+    failures::note(Failure::Call(error.clone()));
+
     match error {
         Error::Server(refused) if refused.message.starts_with("etcdserver: ") => refused.message.clone(),
         Error::OutcomeUnknown { cause } => words(cause),

@@ -56,7 +56,9 @@ async fn a_mirror_follows_a_compacted_source_and_continues_where_its_error_says(
     assert!(!running.wait_exit(SOON).expect("it ends").success());
     // The response to the last write may have been lost in the stop.
     let log = running.log();
-    let next: i64 = log.rsplit("continue with --rev=").next().and_then(|it| it.trim().parse().ok()).expect(&log);
+    let advice = log.lines().find_map(|line| line.split_once("continue with --rev=")).expect(&log);
+    let next: i64 = advice.1.parse().expect(&log);
+    assert!(log.lines().any(|line| line.starts_with("Cause: ") && line.contains(&destination.endpoint())), "{log}");
     assert!((missed - 1..=missed).contains(&next), "{log}");
     destination.spawn().expect("it starts");
     let _running = mirror(&source, &destination, &format!("{flags} --rev={next}"));

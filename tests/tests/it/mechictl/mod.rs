@@ -2,6 +2,7 @@
 //! in all four cases, except for the differences that the script lists.
 
 mod bytes;
+mod doctor;
 mod dump;
 mod mirror;
 mod newest;

@@ -1,7 +1,12 @@
-//! Commands that etcdctl does not have.
+//! Commands that etcdctl does not have, and what mechictl adds to the others.
 
+use super::script::Call;
+use super::{Tool, call, run_as, text};
+use mechi_harness::cluster::{Cluster, NO_ELECTIONS};
 use mechi_harness::fill::fill;
-use mechi_harness::process::Server;
+use mechi_harness::process::{Kind, Server};
+use mechi_harness::{command, fixtures, oracle};
+use std::process::Command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ls_names_each_key_and_folder_of_a_level_once() {
@@ -20,4 +25,96 @@ fn the_command_of_each_next_winner_gets_a_higher_revision() {
     let server = Server::mechi(&[]).started();
     assert_eq!(server.mechictl("elect e me -- printenv ETCD_ELECT_REV").ok(), "2\n");
     assert_eq!(server.mechictl("lock e -- printenv ETCD_LOCK_REV").ok(), "4\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_negative_lease_id_is_accepted_as_it_is_listed() {
+    let (server, client) = fixtures::served(Kind::Mechi).await;
+    client.lease_grant(3600, -5).await.expect("a client may choose any id");
+
+    let listed = server.mechictl("lease list").ok();
+    let id = listed.lines().nth(1).expect("it is listed");
+    server.mechictl(&format!("put k v --lease={id}")).ok();
+    server.mechictl(&format!("lease keep-alive --once {id}")).ok();
+    assert!(server.mechictl(&format!("lease timetolive --keys {id}")).ok().contains("[k]"));
+
+    let input = format!("lease(\"k\") = \"{id}\"\n\n\n\n").into_bytes();
+    let compared = run_as("mechictl", Tool::Mechictl, &server.endpoint(), &Call { input, ..call("txn") });
+    assert_eq!(text(&compared.out), "SUCCESS\n");
+
+    server.mechictl(&format!("lease revoke {id}")).ok();
+    assert_eq!(server.mechictl("get k").ok(), "");
+}
+
+#[test]
+fn a_piped_password_logs_in_however_a_release_or_etcdctl_has_stored_it() {
+    let server = Server::mechi(&["--bcrypt-cost=4"]).started();
+    let piped = |line: &str, input: &str| {
+        let call = Call { input: input.into(), ..call(&format!("--command-timeout=60s {line}")) };
+        run_as("mechictl", Tool::Mechictl, &server.endpoint(), &call).code
+    };
+
+    let line = "\u{feff}secret  \r\n";
+    let stored = ["secret", "secret  ", "\u{feff}secret  ", "\u{feff}secret"];
+    for (number, password) in stored.iter().enumerate() {
+        let user = format!("user{number}:{password}");
+        command::run(oracle::mechictl(), ["--endpoints", &server.endpoint(), "user", "add", &user]).ok();
+    }
+    assert_eq!(piped("user add root", &line.repeat(2).replacen("\n\u{feff}", "\n", 1)), Some(0));
+    server.mechictl("auth enable").ok();
+
+    server.mechictl("get k --user=root:secret").ok();
+    for number in 0..stored.len() {
+        assert_eq!(piped(&format!("user get user{number} --user=user{number}"), line), Some(0), "{number}");
+    }
+    assert_eq!(piped("user get user1 --user=user1", "\u{feff}wrong  \n"), Some(2));
+}
+
+#[test]
+fn with_all_members_in_the_variable_a_flag_overrides_it_and_a_snapshot_chooses_one() {
+    let cluster = Cluster::direct(Kind::Mechi, None, 3, &NO_ELECTIONS).expect("the members start");
+    let mechictl = |words: &[&str]| {
+        let variables = [("ETCDCTL_ENDPOINTS", cluster.endpoints()), ("ETCDCTL_COMMAND_TIMEOUT", "60s".into())];
+        command::output(Command::new(oracle::mechictl()).envs(variables).args(words).current_dir(cluster.home()))
+    };
+
+    let status = mechictl(&["endpoint", "status", "--endpoints", &cluster.members[1].endpoint()]).ok();
+    assert!(status.lines().count() == 1 && status.starts_with(&cluster.members[1].endpoint()), "{status}");
+
+    mechictl(&["put", "k", "v"]).ok();
+    assert!(mechictl(&["snapshot", "save", "all.db"]).ok().starts_with("Snapshot saved at all.db\n"));
+    assert!(mechictl(&["snapshot", "status", "all.db", "-w", "json"]).ok().contains(r#""totalKey":1"#));
+
+    let other = Server::mechi(&[]).started();
+    let mixed = format!("{},{}", cluster.members[0].endpoint(), other.endpoint());
+    mechictl(&["snapshot", "save", "mixed.db", "--endpoints", &mixed]).fails_with("of different clusters");
+}
+
+#[test]
+fn json_has_escapes_for_names_that_would_act_on_a_terminal() {
+    let server = Server::mechi(&["--bcrypt-cost=4"]).started();
+    let name = "a\u{9b}\u{202e}b";
+    for line in ["user add root:r", &format!("user add {name}:p"), "auth enable"] {
+        server.mechictl(line).ok();
+    }
+    server.mechictl(&format!("user grant-role {name} root --user=root:r")).ok();
+    server.mechictl(&format!("put k v --user={name}:p")).ok();
+
+    for line in ["history k", "history --prefix k", "user list"] {
+        let json = server.mechictl(&format!("{line} -w json --user=root:r")).ok();
+        assert!(json.contains(r"a\u009b\u202eb") && json.is_ascii(), "{line}: {json}");
+    }
+}
+
+#[test]
+fn the_help_begins_with_the_commands_that_find_trouble_and_abbreviations_keep_their_meaning() {
+    let mechictl = |line: &str| command::run(oracle::mechictl(), line.split(' ')).ok();
+
+    let help = mechictl("--help");
+    let commands = help.split("COMMANDS:\n").nth(1).expect("it lists commands");
+    let first = Vec::from_iter(commands.lines().skip(1).take(4).filter_map(|line| line.split_whitespace().next()));
+    assert_eq!(first, ["doctor", "ui", "top", "du"]);
+    assert!(commands.contains("  Get data back\n    undo "), "{help}");
+
+    assert!(mechictl("do status --help").contains("downgrade status - "));
 }

@@ -58,6 +58,7 @@ pub(crate) enum Action {
     RoleRevoke,
     CheckPerf,
     CheckDatascale,
+    Doctor,
     SecurityStatus,
     MigrateCheck,
     DowngradeValidate,

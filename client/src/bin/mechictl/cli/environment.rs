@@ -26,7 +26,9 @@ pub(crate) fn inherited(path: &Path) -> Vec<Flag> {
 
 /// Sets inherited flags that are not on the command line from `variables`. A value of the wrong type is ignored.
 ///
-/// - Errors: both the flag and its variable are set; the value must be UTF-8 and is not.
+/// For mechictl a flag overrides its variable, so that a printed command with `--endpoints` works in any shell.
+///
+/// - Errors: as etcdctl, both the flag and its variable are set; the value must be UTF-8 and is not.
 pub(crate) fn apply(
     program: &Program,
     path: &Path,
@@ -54,6 +56,9 @@ pub(crate) fn apply(
             continue;
         }
         if given.contains(name) {
+            if !program.is_etcdctl() {
+                continue;
+            }
             let message = "conflicting environment variable is shadowed by corresponding command-line flag \
                            (either unset environment variable or disable flag))";
             log::about_environment(program, true, message, name);

@@ -42,7 +42,10 @@ fn next(command: &'static Command, name: &[u8]) -> Option<&'static Command> {
     }
     // Scripts for etcdctl 3.5, which has no `completion`, abbreviate `compaction`.
     let is_compaction = |child: &&Command| child.name == "completion" && b"compaction".starts_with(name);
-    let mut matches = children().filter(|child| child.name.as_bytes().starts_with(name) && !is_compaction(child));
+    // `do` meant `downgrade` before there was `doctor`.
+    let is_downgrade = |child: &&Command| child.name == "doctor" && name == b"do";
+    let mut matches = children()
+        .filter(|child| child.name.as_bytes().starts_with(name) && !is_compaction(child) && !is_downgrade(child));
     let first = matches.next()?;
     matches.next().is_none().then_some(first)
 }

@@ -19,7 +19,7 @@ pub(super) static DOWNGRADE: Command = Command::group(
         &Command::new(
             "status",
             "status",
-            "Shows which members are ready for the older version",
+            "Shows which members are ready for the older version; fails unless all are",
             Action::DowngradeStatus,
         ),
         &Command::new("cancel", "cancel", "Raises the feature level again", Action::DowngradeCancel),
@@ -39,7 +39,8 @@ pub(super) static SECURITY: Command = Command::group(
     .long(
         "
 Prints a line for each check: pass, warn or fail, the reason, and the flag or command that improves it.
-The exit code is 0 if no check fails. It connects to the endpoints in --endpoints only; with files alone, to none.
+The exit code is 0 if all checks could be made, and none fails.
+It connects to the endpoints in --endpoints only; with files alone, to none.
 
 $ mechictl security status --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cert=root.crt --key=root.key
 $ mechictl security status --data-dir=/var/lib/mechi --certs-dir=/etc/mechi/certs    # on a member's machine
@@ -67,6 +68,24 @@ $ mechictl migrate check --endpoints=https://10.0.0.1:2379 --cacert=ca.crt --cer
 ",
         )],
 );
+
+pub(super) static DOCTOR: Command = Command::new(
+    "doctor",
+    "doctor [options]",
+    "Says what is wrong with a cluster, and what to type next",
+    Action::Doctor,
+)
+.long(
+    "
+Checks connections, certificates, members, the quorum, alarms, space, disks, clocks and backups. It changes nothing, and
+works without a quorum. It asks --endpoints and the members' client URLs, and ends within --command-timeout.
+The most urgent finding comes first. The exit code is 0 if there is none.
+
+$ mechictl doctor
+$ mechictl doctor -w json
+",
+)
+.flags(&[text("metrics-urls", "", "URLs with the members' /metrics, if their client URLs serve only gRPC")]);
 
 pub(super) static LS: Command =
     Command::new("ls", "ls [folder]", "Lists one level of keys, with / as separator", Action::Ls);

@@ -5,7 +5,7 @@ use super::command::{Action, Command};
 use super::flags::{Flag, Kind};
 use super::inspect::{DU, MEMBER_VERSIONS, TOP, UI};
 use super::mirror::MAKE_MIRROR;
-use super::own::{COMPLETION, DOWNGRADE, HISTORY, LS, MIGRATE, OPTIONS, SECURITY, UNDO};
+use super::own::{COMPLETION, DOCTOR, DOWNGRADE, HISTORY, LS, MIGRATE, OPTIONS, SECURITY, UNDO};
 use super::quota::QUOTA;
 
 /// The flag of every command; the command's name is appended to its text.
@@ -128,6 +128,7 @@ pub(crate) static MECHICTL: Command = Command::group(
         &ROLE,
         &CHECK,
         &DOWNGRADE,
+        &DOCTOR,
         &DU,
         &QUOTA,
         &TOP,

@@ -10,6 +10,18 @@ use mechi_text::duration;
 use mechi_text::quote::quote;
 use std::fmt::Write;
 
+/// mechictl's commands by what a user wants to do. The rest follows under [`OTHER_TASKS`].
+const TASKS: [(&str, &[&str]); 7] = [
+    ("Find out what is wrong", &["doctor", "ui", "top", "du", "endpoint", "alarm", "security", "check"]),
+    ("Read and write keys", &["get", "put", "del", "ls", "txn", "watch", "lease", "lock", "elect"]),
+    ("Get data back", &["undo", "history", "backup", "snapshot"]),
+    ("Manage space", &["quota", "compaction", "defrag"]),
+    ("Manage members", &["member", "move-leader", "downgrade"]),
+    ("Manage users", &["auth", "user", "role"]),
+    ("Move to another cluster", &["migrate", "make-mirror"]),
+];
+const OTHER_TASKS: &str = "Others";
+
 /// The help of the path's last command.
 pub(crate) fn usage(program: &Program, path: &Path) -> String {
     text(program, path, &[HELP_FLAG])
@@ -32,7 +44,11 @@ fn text(program: &Program, path: &Path, more: &[Flag]) -> String {
     }
     if !command.children.is_empty() {
         write!(text, "\nAPI VERSION:\n\t{}\n\n\nCOMMANDS:\n", program.api_version).expect("a string takes all writes");
-        list(command, "", &mut text);
+        if ancestors.is_empty() && !program.is_etcdctl() {
+            list_by_task(command, &mut text);
+        } else {
+            list(command, "", &mut text);
+        }
     }
     if !command.long.is_empty() {
         text.push_str("\nDESCRIPTION:\n");
@@ -59,6 +75,30 @@ pub(crate) fn options(root: &Command) -> String {
 
 fn names(path: &[&Command]) -> String {
     path.iter().map(|command| command.name).collect::<Vec<_>>().join(" ")
+}
+
+/// Lists the top-level commands under their tasks. A group has one line, with the names of its subcommands.
+fn list_by_task(root: &Command, text: &mut String) {
+    let line = |command: &Command| {
+        let subcommands = Vec::from_iter(command.children.iter().map(|child| child.name)).join(", ");
+        let about = if subcommands.is_empty() { command.short } else { &subcommands };
+        format!("    {:13}{about}\n", command.name)
+    };
+
+    let mut others = root.children.to_vec();
+    for (task, names) in TASKS {
+        text.push_str(&format!("  {task}\n"));
+        for name in names {
+            let position = others.iter().position(|command| command.name == *name);
+            text.push_str(&line(others.remove(position.expect("a task names each command once"))));
+        }
+        text.push('\n');
+    }
+
+    text.push_str(&format!("  {OTHER_TASKS}\n"));
+    for command in others {
+        text.push_str(&line(command));
+    }
 }
 
 /// Lists the commands within a command by name, with subcommands instead of groups.

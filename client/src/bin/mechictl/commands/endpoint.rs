@@ -2,6 +2,7 @@
 
 use crate::call::Call;
 use crate::exit::{ERROR, Exit};
+use crate::failures::{self, Failure};
 use crate::output::complain;
 use crate::printers::{Health, Reply};
 use crate::session::{Session, words};
@@ -66,6 +67,7 @@ async fn ask(member: &Session, endpoint: String) -> Health {
                 };
                 let names: String = response.alarms.iter().map(name).collect();
                 health.error = format!("Active Alarm(s): {names}");
+                failures::note(Failure::Alarm);
             }
         },
     }

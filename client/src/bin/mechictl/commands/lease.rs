@@ -2,11 +2,12 @@
 
 use crate::call::Call;
 use crate::exit::{BAD_CONNECTION, ERROR, Exit, bad_args};
+use crate::failures::{self, Failure};
 use crate::output::say;
 use crate::printers::{Format, Reply};
 use crate::session::Session;
-use mechi_client::Error;
-use mechi_text::number::parse_int;
+use mechi_client::{Error, LeaseEnd};
+use mechi_text::number::{parse_int, parse_uint};
 
 pub(super) async fn grant(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
@@ -54,16 +55,25 @@ pub(super) async fn keep_alive(call: &mut Call) -> Result<(), Exit> {
         }
         return session.print(&Reply::KeepAlive(response));
     }
-    match session.patient().lease_keep_alive(id).await {
+    let end = match session.patient().lease_keep_alive(id).await {
         Ok(mut lease) => {
             let mut answer = lease.latest();
-            while let Ok(response) = answer {
-                session.print(&Reply::KeepAlive(response))?;
+            loop {
+                match answer {
+                    Ok(response) => session.print(&Reply::KeepAlive(response))?,
+                    Err(end) => break end,
+                }
                 answer = lease.next().await;
             }
         }
-        Err(Error::LeaseLost(_)) => {}
+        Err(Error::LeaseLost(end)) => end,
         Err(error) => return Err(failed(error)),
+    };
+
+    // etcdctl also says "expired or revoked" if it has only lost sight of the lease.
+    if !matches!(end, LeaseEnd::Gone { .. }) && !session.program.is_etcdctl() {
+        failures::note(Failure::Call(Error::LeaseLost(end)));
+        return Err(Exit::new(BAD_CONNECTION, end));
     }
     if session.printer.format == Format::Simple {
         say!("lease {id:016x} expired or revoked.");
@@ -75,5 +85,10 @@ fn id(call: &Call, missing: &str) -> Result<i64, Exit> {
     if call.args().len() != 1 {
         return Err(bad_args(missing));
     }
-    parse_int(&call.text(0)?, 16).map_err(|why| bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
+    parse_id(&call.text(0)?).map_err(|why| bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
+}
+
+/// Reads a lease's id. A client may choose a negative one, which etcdctl prints with a sign, and mechictl as 64 bits.
+pub(super) fn parse_id(text: &str) -> Result<i64, String> {
+    parse_int(text, 16).or_else(|why| parse_uint(text, 16).map(u64::cast_signed).map_err(|_| why))
 }

@@ -5,7 +5,7 @@ use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::go::json::Object;
 use crate::limits::HEX_NAME_CHARS_MAX;
-use crate::output::{complain, say};
+use crate::output::{complain, say, say_json};
 use crate::printers::{Format, Reply};
 use crate::session::Session;
 use mechi_client::pb::{Member, MemberAddResponse};
@@ -145,7 +145,7 @@ pub(super) async fn token(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
     let made = session.done(session.client.join_token(ttl)).await?;
     if session.printer.format == Format::Json {
-        say!("{}", Object::new().text("token", &made.token).text("peer_url", &made.peer_url).raw("ttl", ttl).end());
+        say_json(Object::new().text("token", &made.token).text("peer_url", &made.peer_url).raw("ttl", ttl).end());
         return Ok(());
     }
     say!("{}", made.token);

@@ -8,6 +8,7 @@ mod check;
 mod compaction;
 mod defrag;
 mod del;
+pub(crate) mod doctor;
 mod downgrade;
 mod elect;
 mod endpoint;
@@ -88,6 +89,7 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::RoleRevoke => role::revoke(call).await,
         Action::CheckPerf => check::perf(call).await,
         Action::CheckDatascale => check::datascale(call).await,
+        Action::Doctor => doctor::run(call).await,
         Action::SecurityStatus => security::status(call).await,
         Action::MigrateCheck => migrate::check(call).await,
         Action::DowngradeValidate => downgrade::run(call, DowngradeAction::Validate).await,

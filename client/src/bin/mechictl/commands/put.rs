@@ -8,7 +8,6 @@ use crate::printers::Reply;
 use crate::session::Session;
 use mechi_client::Put;
 use mechi_client::pb::PutRequest;
-use mechi_text::number::parse_int;
 use std::io::Read;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
@@ -40,7 +39,7 @@ pub(super) fn request(flags: &Flags, read: impl FnOnce() -> Option<Vec<u8>>) -> 
         Some(value) => value.clone(),
         None => read().ok_or_else(missing)?,
     };
-    let lease = parse_int(flags.text("lease"), 16)
+    let lease = super::lease::parse_id(flags.text("lease"))
         .map_err(|why| bad_args(format!("bad lease ID ({why}), expecting ID in Hex")))?;
     Ok(PutRequest {
         key: key.clone().into(),

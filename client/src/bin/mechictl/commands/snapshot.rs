@@ -5,9 +5,11 @@ use crate::call::Call;
 use crate::exit::{ERROR, Exit, INTERRUPTED, bad_args};
 use crate::output::{complain, say};
 use crate::printers::Reply;
+use crate::quoting::one_line;
 use crate::session::Session;
-use mechi_client::Streaming;
+use futures_util::future::join_all;
 use mechi_client::pb::SnapshotResponse;
+use mechi_client::{Get, Streaming};
 use mechi_etcd::snapshot;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
@@ -28,11 +30,11 @@ const SERVER: &str = "mechi";
 pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     let [path] = call.args() else { return Err(bad_args("snapshot save expects one argument <filename>")) };
     let path = PathBuf::from(OsStr::from_bytes(path));
-    let session = Session::open(call).await?;
-    let endpoints = call.endpoints().join(" ");
+    let mut session = Session::open(call).await?;
     if call.endpoints().len() > 1 {
+        let endpoints = call.endpoints().join(" ");
         let why = format!("snapshot must be requested to one selected node, not multiple [{endpoints}]");
-        return Err(Exit::new(INTERRUPTED, why));
+        session = current_member(&session).await.ok_or_else(|| Exit::new(INTERRUPTED, why))?;
     }
     let part = PathBuf::from([path.as_os_str(), OsStr::new(".part")].join(OsStr::new("")));
     // As with etcdctl, there is no time limit unless it is given.
@@ -55,6 +57,34 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
         say!("It was read back and is whole");
     }
     Ok(())
+}
+
+/// Chooses among several endpoints one that has all acknowledged writes. There is none without a quorum, or if the
+/// endpoints are of different clusters; then the user must choose, as always with etcdctl.
+async fn current_member(session: &Session) -> Option<Session> {
+    if session.program.is_etcdctl() {
+        return None;
+    }
+
+    let members: Vec<Session> = session.client.endpoints().iter().filter_map(|url| session.at(url).ok()).collect();
+    // A linearizable read succeeds only after the member has caught up with the quorum.
+    let responses = join_all(members.iter().map(|member| member.client.get_with(Get::key("health")))).await;
+
+    let mut current = Vec::new();
+    for (member, response) in members.into_iter().zip(responses) {
+        match response {
+            Ok(response) => current.push((response.header.unwrap_or_default().cluster_id, member)),
+            Err(error) => complain(&format!("{}: {}", member.client.endpoints()[0], one_line(&member.words(&error)))),
+        }
+    }
+
+    let (cluster_id, chosen) = current.pop()?;
+    if current.iter().any(|(other, _)| *other != cluster_id) {
+        complain("the endpoints are of different clusters");
+        return None;
+    }
+    complain(&format!("saving the snapshot of {}", chosen.client.endpoints()[0]));
+    Some(chosen)
 }
 
 /// Writes the stream to a file, and reads it back; returns the server's version.

@@ -77,15 +77,14 @@ fn parse_compare(line: &[u8]) -> Result<Compare, Exit> {
         return Err(malformed(format!("; got {target}({key}) {operator} {value}")));
     }
     let value = String::from_utf8_lossy(&found.value);
-    let number = |base| {
-        parse_int(&value, base).map_err(|_| Exit::new(INVALID_INPUT, format!("invalid txn compare request: {shown}")))
-    };
+    let invalid = |_| Exit::new(INVALID_INPUT, format!("invalid txn compare request: {shown}"));
+    let number = |base| parse_int(&value, base).map_err(invalid);
     let (target, union) = match &*target {
         "ver" | "version" => (CompareTarget::Version, TargetUnion::Version(number(10)?)),
         "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
         "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(found.value.clone().into())),
-        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(super::lease::parse_id(&value).map_err(invalid)?)),
         _ => return Err(malformed(format!(" (unknown target {target})"))),
     };
     let result = match &*operator {

@@ -9,6 +9,7 @@ mod table;
 mod terminal;
 
 use crate::exit::{BAD_FEATURE, Exit};
+use crate::quoting;
 use mechi_etcd::snapshot::Status;
 use mechi_proto::etcdserverpb as pb;
 use pb::ResponseHeader;
@@ -107,11 +108,13 @@ pub(crate) struct Printer {
     pub(crate) value_only: bool,
     /// Whether standard output is a terminal.
     pub(crate) terminal: bool,
+    /// Whether the output must equal etcdctl's byte for byte.
+    pub(crate) is_etcdctl: bool,
 }
 
 impl Printer {
     /// The printer of a format's name.
-    pub(crate) fn new(format: &str, hex: bool, terminal: bool) -> Result<Self, Exit> {
+    pub(crate) fn new(format: &str, hex: bool, terminal: bool, is_etcdctl: bool) -> Result<Self, Exit> {
         let format = match format {
             "simple" => Format::Simple,
             "fields" => Format::Fields,
@@ -120,7 +123,7 @@ impl Printer {
             "table" => Format::Table,
             _ => return Err(Exit::new(BAD_FEATURE, "unsupported output format")),
         };
-        Ok(Self { format, hex, value_only: false, terminal })
+        Ok(Self { format, hex, value_only: false, terminal, is_etcdctl })
     }
 
     /// Formats a reply.
@@ -129,9 +132,10 @@ impl Printer {
             Format::Simple if self.terminal => ("simple", Some(terminal::print(reply, self))),
             Format::Simple => ("simple", Some(simple::print(reply, self))),
             Format::Fields => ("fields", fields::print(reply).map(Printed::from)),
-            Format::Json => ("json", json::print(reply, self.hex).map(Printed::from)),
+            Format::Json if self.is_etcdctl => ("json", json::print(reply, self.hex).map(Printed::from)),
+            Format::Json => ("json", json::print(reply, self.hex).map(|text| quoting::json(&text).into())),
             Format::Protobuf => ("protobuf", protobuf::print(reply).map(Printed::from)),
-            Format::Table => ("table", table::print(reply).map(Printed::from)),
+            Format::Table => ("table", table::print(reply, self.terminal).map(Printed::from)),
         };
         printed.ok_or_else(|| Exit::new(BAD_FEATURE, format!("{name} not supported as output format")))
     }

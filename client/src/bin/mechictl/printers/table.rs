@@ -5,8 +5,8 @@ use crate::limits::CELL_WIDTH_MAX;
 use std::fmt::Write;
 
 /// Formats a reply; `None` if it has no rows.
-pub(super) fn print(reply: &Reply) -> Option<String> {
-    let (header, rows) = rows(reply)?;
+pub(super) fn print(reply: &Reply, is_terminal: bool) -> Option<String> {
+    let (header, rows) = if is_terminal { rows_for_terminal(reply) } else { rows(reply) }?;
     let header: Vec<String> = header.iter().map(|title| title.to_uppercase()).collect();
     let mut widths: Vec<usize> = header.iter().map(|title| width(title)).collect();
     for (n, cell) in rows.iter().flat_map(|row| row.iter().enumerate()) {
@@ -36,6 +36,23 @@ pub(super) fn print(reply: &Reply) -> Option<String> {
         }
     }
     Some(out + &rule)
+}
+
+/// Like [`rows`], with the use of the quota as in etcdctl 3.7. Scripts keep the columns of etcdctl 3.5.
+pub(super) fn rows_for_terminal(reply: &Reply) -> Option<(Vec<&'static str>, Vec<Vec<String>>)> {
+    let (mut titles, mut rows) = rows(reply)?;
+
+    if let Reply::EndpointStatus(all) = reply {
+        let column = 1 + titles.iter().position(|title| *title == "db size").expect("a status has that column");
+        titles.splice(column..column, ["in use", "quota"]);
+
+        // etcd before 3.6 does not tell its quota.
+        let size = |bytes: i64| if bytes > 0 { humanize::bytes(bytes.unsigned_abs()) } else { String::new() };
+        for (row, (_, status)) in rows.iter_mut().zip(all) {
+            row.splice(column..column, [size(status.db_size_in_use), size(status.db_size_quota)]);
+        }
+    }
+    Some((titles, rows))
 }
 
 /// The titles and rows of a reply.
@@ -181,14 +198,24 @@ mod tests {
 |     b:22 |  false |  1ms | context deadline exceeded |
 +----------+--------+------+---------------------------+
 ";
-        assert_eq!(print(&reply).expect("has rows"), want);
+        assert_eq!(print(&reply, false).expect("has rows"), want);
+    }
+
+    #[test]
+    fn only_a_terminal_gets_the_column_of_the_quota() {
+        let status = mechi_client::pb::StatusResponse { db_size_quota: 2_000_000, ..Default::default() };
+        let reply = Reply::EndpointStatus(vec![("a:1".into(), status)]);
+
+        let on_terminal = print(&reply, true).expect("has rows");
+        assert!(on_terminal.contains("DB SIZE | IN USE | QUOTA ") && on_terminal.contains("2.0 MB"), "{on_terminal}");
+        assert!(!print(&reply, false).expect("has rows").contains("QUOTA"));
     }
 
     #[test]
     fn a_wrapped_cell_makes_its_row_higher() {
         let error = "rpc error: code = Unavailable desc = transport is closing";
         let health = Health { endpoint: "a".into(), healthy: false, took: String::new(), error: error.into() };
-        let printed = print(&Reply::EndpointHealth(vec![health])).expect("has rows");
+        let printed = print(&Reply::EndpointHealth(vec![health]), false).expect("has rows");
         let rows: Vec<&str> = printed.lines().skip(3).take(2).collect();
         let want = [
             "|        a |  false |      |  rpc error: code = Unavailable |",

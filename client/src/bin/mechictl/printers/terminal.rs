@@ -11,7 +11,7 @@ pub(super) fn print(reply: &Reply, printer: &Printer) -> Printed {
         | Reply::EndpointHashKv(_)
         | Reply::EndpointHealth(_)
         | Reply::SnapshotStatus(..) => {
-            let (titles, rows) = table::rows(reply).expect("these five have rows");
+            let (titles, rows) = table::rows_for_terminal(reply).expect("these five have rows");
             columns(&titles, &rows).into()
         }
         // Keys are highlighted if both keys and values are printed as text.

@@ -11,7 +11,7 @@ use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::go::json::{Object, list};
 use crate::limits::HISTORY_ROWS_MAX;
-use crate::output::{complain, out, say};
+use crate::output::{complain, out, say_json};
 use crate::quoting::shown;
 use crate::session::Session;
 use events::{Event, Past};
@@ -44,7 +44,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
 
     if call.flags.text("write-out") == "json" {
-        say!("{}", list(&changes, json));
+        say_json(list(&changes, json));
         return Ok(());
     }
     table(changes.iter().map(|change| {
@@ -82,7 +82,7 @@ async fn of_prefix(call: &mut Call) -> Result<(), Exit> {
 
     let older = rows.drain(..rows.len().saturating_sub(limit)).next_back();
     if call.flags.text("write-out") == "json" {
-        say!("{}", list(rows.make_contiguous(), revision_json));
+        say_json(list(rows.make_contiguous(), revision_json));
     } else {
         table(rows.iter().map(|row| (row.revision, row.wall_ms, &row.author, summary(row))));
     }

@@ -221,7 +221,7 @@ impl Known {
 }
 
 /// Clients of the configured endpoints, which may be tunnels, and of the members' URLs. It reuses the `old` ones.
-pub(super) fn clients_of(client: &Client, members: &[pb::Member], old: &[Client]) -> Vec<Client> {
+pub(crate) fn clients_of(client: &Client, members: &[pb::Member], old: &[Client]) -> Vec<Client> {
     let is_tls = |url: &String| url.to_ascii_lowercase().starts_with("https://");
     // A member's URL must not take the password out of TLS.
     let needs_tls = client.endpoints().iter().any(is_tls);
@@ -256,7 +256,7 @@ fn is_at(client: &Client, url: &str) -> bool {
 }
 
 /// Whether a client is at one of the member's URLs.
-pub(super) fn is_of(client: &Client, member: &pb::Member) -> bool {
+pub(crate) fn is_of(client: &Client, member: &pb::Member) -> bool {
     member.client_ur_ls.iter().any(|url| is_at(client, url))
 }
 

@@ -4,7 +4,7 @@
 //! `ui` (serves the files in `page/`), `api` and `leases` (answer the page's requests).
 
 mod api;
-mod cluster;
+pub(super) mod cluster;
 pub(super) mod du;
 mod leases;
 mod load;
@@ -26,13 +26,14 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Says why a server has not told `what`.
 fn why_not(what: &str, error: &Error) -> String {
+    let etcdctl_words = words(error);
     match error {
         _ if error.kind() == Kind::Unimplemented => {
             format!("this server does not know {what}: it is etcd, or an older Mechi, or this is no client URL")
         }
         Error::Deadline { last: None } => "no response in time: it is down, or has no quorum".to_owned(),
         Error::Deadline { .. } | Error::Unavailable { .. } => error.to_string(),
-        _ => words(error),
+        _ => etcdctl_words,
     }
 }
 

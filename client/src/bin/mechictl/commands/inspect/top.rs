@@ -6,7 +6,7 @@ use super::{number, wants_json};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::limits::{LOAD_WINDOW_MAX, TOP_ROWS_MAX};
-use crate::output::{out, say};
+use crate::output::{out, say, say_json};
 use crate::printers::humanize;
 use crate::quoting::one_line;
 use crate::style::{self, BOLD, paint};
@@ -58,7 +58,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
         }
         let has_screen = !is_once && std::env::var_os("TERM").is_some_and(|term| term != "dumb");
         match tcgetwinsize(std::io::stdout()).ok().filter(|size| has_screen && size.ws_row > 0) {
-            _ if is_json => say!("{view}"),
+            _ if is_json => say_json(&view),
             None => say!("{}\n", lines(&view, None, false).join("\n")),
             Some(size) => draw(&mut view, (size.ws_col < WIDE_COLUMNS).then_some(sort), size.ws_row.into()),
         }

@@ -5,7 +5,8 @@ use super::wants_json;
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::limits::METRICS_BYTES_MAX;
-use crate::output::{complain, say};
+use crate::metrics::Metrics;
+use crate::output::{complain, say, say_json};
 use crate::quoting::{one_line, shown};
 use crate::session::Session;
 use futures_util::future::join_all;
@@ -36,7 +37,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
             let (id, error) = (format!("{:x}", member.id), version.as_ref().err());
             json!({ "id": id, "name": member.name, "version": version.as_ref().ok(), "error": error })
         };
-        say!("{}", rows.iter().map(row).collect::<Value>());
+        say_json(rows.iter().map(row).collect::<Value>());
     } else {
         for (member, version) in &rows {
             let name = if member.name.is_empty() { format!("{:x}", member.id) } else { shown(member.name.as_bytes()) };
@@ -58,7 +59,11 @@ pub(super) async fn read(client: &Client) -> Result<Running, String> {
         None => client.metrics(METRICS_BYTES_MAX).await,
     };
     let metrics = metrics.map_err(|why| one_line(&format!("read /metrics: {why}")))?;
-    parse(&String::from_utf8_lossy(&metrics)).ok_or_else(|| "its /metrics name no version".to_owned())
+    let metrics = Metrics::parse(&metrics);
+    match (metrics.member_id(), metrics.version()) {
+        (Some(id), Some(version)) => Ok(Running { id, version }),
+        _ => Err("its /metrics name no version".to_owned()),
+    }
 }
 
 pub(super) const LATE: &str = "read /metrics: no response in time";
@@ -77,32 +82,4 @@ pub(super) fn of<'a>(
         }
     }
     Err(why.to_owned())
-}
-
-fn parse(metrics: &str) -> Option<Running> {
-    let label = |metric: &str, label: &str| {
-        let labels = |line| str::strip_prefix(line, metric)?.strip_prefix('{')?.strip_suffix("} 1");
-        let mut pairs = metrics.lines().find_map(labels)?.split(',');
-        pairs.find_map(|pair| pair.strip_prefix(label)?.strip_prefix("=\"")?.strip_suffix('"'))
-    };
-    let version = match (label("mechi_build_info", "version"), label("etcd_server_go_version", "server_go_version")?) {
-        (Some(version), _) => format!("{version}+{}", label("mechi_build_info", "commit")?),
-        // No other release lacks that metric.
-        (None, "none") => "0.1.0".to_owned(),
-        (None, _) => format!("etcd {}", label("etcd_server_version", "server_version")?),
-    };
-    let id = u64::from_str_radix(label("etcd_server_id", "server_id")?, 16).ok()?;
-    Some(Running { id, version: shown(version.as_bytes()) })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mechi_without_build_info_is_the_first_release() {
-        let metrics = "etcd_server_go_version{server_go_version=\"none\"} 1\netcd_server_id{server_id=\"a1\"} 1\n";
-        assert_eq!(parse(metrics), Some(Running { id: 0xa1, version: "0.1.0".into() }));
-        assert_eq!(parse("404 page not found"), None);
-    }
 }

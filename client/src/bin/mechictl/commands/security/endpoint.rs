@@ -17,6 +17,9 @@ const UNTRUSTED: &str = "invalid peer certificate";
 /// A name that gRPC's health service knows only at a member with `--insecure-peers`.
 const INSECURE_PEERS: &str = "mechi.v1.InsecurePeers";
 
+/// The words of a warning that a check could not be made, after "it is" or "they are".
+const UNKNOWN: &str = "not known:";
+
 const ENCRYPTION: &str = "encryption";
 const CLIENT_CERTIFICATES: &str = "client certificates";
 const AUTHENTICATION: &str = "authentication";
@@ -95,6 +98,11 @@ pub(super) async fn check(config: &Config, endpoint: &str) -> Vec<Finding> {
     };
     let secure = secure.map_err(|why| why.to_string());
     judge(&target, &Seen { is_local, is_plain, secure, accepts_old_tls: old.unwrap_or(false), server })
+}
+
+/// Whether a finding says that its check could not be made.
+pub(super) fn is_unknown(finding: &Finding) -> bool {
+    [AUTHENTICATION, URLS].contains(&finding.check) && finding.reason.contains(UNKNOWN)
 }
 
 /// The address to connect to, and the host in it.
@@ -181,7 +189,7 @@ fn judge(target: &str, seen: &Seen) -> Vec<Finding> {
         }
         Err(why) => {
             let fix = "name a client certificate with --cert and --key";
-            Finding::warn(target, AUTHENTICATION, format!("it is not known: {why}"), fix)
+            Finding::warn(target, AUTHENTICATION, format!("it is {UNKNOWN} {why}"), fix)
         }
     });
     if seen.server.insecure_peers {
@@ -193,7 +201,7 @@ fn judge(target: &str, seen: &Seen) -> Vec<Finding> {
     match &seen.server.members {
         Ok(members) => findings.extend(members.iter().flat_map(urls)),
         Err(why) => {
-            let reason = format!("they are not known: {why}");
+            let reason = format!("they are {UNKNOWN} {why}");
             findings.push(Finding::warn(target, URLS, reason, "name a user with --user"));
         }
     }

@@ -29,7 +29,7 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::new(BAD_FEATURE, format!("{format} is not supported as output format")));
     }
     let is_json = format == "json";
-    let config = session::config(call)?;
+    let config = session::config(call).await?;
     // Checks the endpoints and reads the certificates.
     Client::lazy(config.clone()).map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
     let path = |flag: &str| {
@@ -63,5 +63,11 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
         false => report::text(&findings, style::allowed(&std::io::stdout())),
     });
     let has_failed = findings.iter().any(|finding| finding.verdict == Verdict::Fail);
-    if has_failed { Err(Exit::silent(ERROR)) } else { Ok(()) }
+    if has_failed {
+        return Err(Exit::silent(ERROR));
+    }
+    if findings.iter().any(endpoint::is_unknown) {
+        return Err(Exit::new(ERROR, "not all checks could be made"));
+    }
+    Ok(())
 }

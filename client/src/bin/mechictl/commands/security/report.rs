@@ -1,7 +1,7 @@
 //! The findings of `security status` and `migrate check`, and their output.
 
 use crate::go::json::{Object, list};
-use crate::quoting::one_line;
+use crate::quoting::{self, one_line};
 use crate::style::{BOLD, GREEN, RED, paint};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +72,7 @@ pub(crate) fn json(findings: &[Finding]) -> String {
         let object = Object::new().text("target", &finding.target).text("check", finding.check);
         object.text("result", name(finding.verdict)).text("reason", &finding.reason).text("fix", &finding.fix).end()
     };
-    list(findings, object) + "\n"
+    quoting::json(&list(findings, object)) + "\n"
 }
 
 #[cfg(test)]

@@ -1,0 +1,200 @@
+//! Whether this client gets to the members: endpoints, TLS and the login.
+
+use super::super::finding::{Cause, Finding, listed};
+use super::super::obstacle::Obstacle;
+use super::super::survey::Survey;
+use super::super::visit::{Read, Visit, is_about_login, now_seconds};
+use super::show_log;
+use mechi_client::{Config, Error, Kind};
+use std::collections::BTreeMap;
+
+pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
+    let mut findings = Vec::new();
+
+    // One wrong flag shows at every endpoint, and is one finding.
+    let mut urls_by_obstacle: Vec<(&Obstacle, Vec<String>)> = Vec::new();
+    for visit in &survey.visits {
+        let Some(obstacle) = visit.obstacle().filter(|obstacle| !obstacle.is_absence()) else { continue };
+        match urls_by_obstacle.iter_mut().find(|(known, _)| *known == obstacle) {
+            Some((_, urls)) => urls.push(visit.url().to_owned()),
+            None => urls_by_obstacle.push((obstacle, vec![visit.url().to_owned()])),
+        }
+    }
+    for (obstacle, urls) in urls_by_obstacle {
+        findings.extend(refused_handshake(survey, obstacle, &listed(&urls)));
+    }
+
+    findings.extend(absent_endpoints(survey, ctl));
+    findings.extend(login(survey));
+    findings.extend(missing_metrics(survey, ctl));
+    findings
+}
+
+pub(super) fn two_clusters(survey: &Survey) -> Option<Finding> {
+    let mut urls_by_cluster = BTreeMap::<u64, Vec<String>>::new();
+    for visit in &survey.visits {
+        if let Some(header) = visit.answers.status.as_ref().and_then(|status| status.header) {
+            urls_by_cluster.entry(header.cluster_id).or_default().push(visit.url().to_owned());
+        }
+    }
+    if urls_by_cluster.len() < 2 {
+        return None;
+    }
+
+    let clusters = Vec::from_iter(urls_by_cluster.iter().map(|(id, urls)| format!("{id:x} at {}", listed(urls))));
+    let text = format!("the endpoints belong to different clusters: {}", clusters.join("; "));
+    let finding = Finding::critical(Cause::TwoClusters, text)
+        .advise("If they are meant to be separate, name only one cluster's members in --endpoints")
+        .advise(
+            "Otherwise clients write to both. Stop the members of the one that was started by mistake, and keep their \
+             data directories",
+        );
+    Some(finding)
+}
+
+/// `None` for expired certificates, which `certificates` reports.
+fn refused_handshake(survey: &Survey, obstacle: &Obstacle, urls: &str) -> Option<Finding> {
+    Some(match obstacle {
+        Obstacle::NeedsTls => {
+            Finding::critical(Cause::Scheme, format!("TLS is required at {urls}, and this client connects without it"))
+                .advise("Write the endpoints with https://, and pass --cacert, --cert and --key")
+        }
+        Obstacle::HasNoTls => {
+            Finding::critical(Cause::Scheme, format!("there is no TLS at {urls}, and this client asks for it"))
+                .advise("Check the port. If the cluster is meant to run without TLS, write the endpoints with http://")
+        }
+        Obstacle::UnknownIssuer => {
+            let text = format!("the certificate at {urls} is from a CA that this client does not trust");
+            Finding::critical(Cause::UntrustedServer, text).advise(
+                "Pass the members' CA as --cacert. With `mechi certs`, it is members-ca.crt in the client's folder",
+            )
+        }
+        Obstacle::WrongHost(hosts) => {
+            let text = format!("the certificate at {urls} is not for that host, only for {}", listed(hosts));
+            Finding::critical(Cause::UntrustedServer, text)
+                .advise("Use one of those hosts in --endpoints, or give the member a certificate that names this one")
+        }
+        Obstacle::ServerCertificate(why) => {
+            Finding::critical(Cause::UntrustedServer, format!("the certificate at {urls} is refused: {why}"))
+                .advise("If that names a date, check this machine's clock. Otherwise replace that certificate")
+        }
+        Obstacle::ClientCertificate(alert) => return refused_certificate(survey, alert, urls),
+        _ => return None,
+    })
+}
+
+fn refused_certificate(survey: &Survey, alert: &str, urls: &str) -> Option<Finding> {
+    let Some(own) = &survey.own_certificate else {
+        let text = format!("a client certificate is required at {urls}, and this client has none");
+        let advice = "Pass --cert and --key. `mechi certs add-client NAME` makes them";
+        return Some(Finding::critical(Cause::RefusedCertificate, text).advise(advice));
+    };
+    if own.not_after < now_seconds() as i64 {
+        return None;
+    }
+
+    let (why, advice) = match alert {
+        "CertificateExpired" => (
+            "it counts as expired there, and is valid by this machine's clock",
+            "Compare the clocks of this machine and of the member",
+        ),
+        "CertificateRevoked" => ("it is revoked", "Use a new certificate, with a new key"),
+        "UnknownCA" | "DecryptError" | "CertificateRequired" => (
+            "it is from a CA that the member does not trust",
+            "Pass as --cert and --key a certificate from the CA in the member's --trusted-ca-file",
+        ),
+        _ => {
+            ("the member does not say why", "Look for `rejected connection` in the member's log, which has the reason")
+        }
+    };
+    let text = format!("this client's certificate, {}, is refused at {urls} with {alert}: {why}", own.subject);
+    Some(Finding::critical(Cause::RefusedCertificate, text).advise(advice))
+}
+
+/// Endpoints at which nothing answers, unless `members` can name the member that is missing.
+fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
+    let is_absent = |visit: &&Visit| visit.obstacle().is_some_and(Obstacle::is_absence);
+    let absent: Vec<&Visit> = survey.visits.iter().filter(is_absent).collect();
+    let is_member_missing = survey.members.iter().any(|member| survey.visit_of(member.id).is_none());
+    if absent.is_empty() || is_member_missing {
+        return None;
+    }
+
+    // The finding about the quorum names these endpoints.
+    let answering = survey.answering();
+    if survey.members.is_empty() && !answering.is_empty() && answering.iter().all(|visit| !visit.has_leader()) {
+        return None;
+    }
+
+    let urls: Vec<String> = absent.iter().map(|visit| visit.url().to_owned()).collect();
+    let clauses = if absent.iter().all(|visit| visit.obstacle() == Some(&Obstacle::Refused)) {
+        format!("nothing listens at {}", listed(&urls))
+    } else {
+        let clause = |visit: &&Visit| Some(format!("{} {}", visit.url(), visit.obstacle()?));
+        Vec::from_iter(absent.iter().filter_map(clause)).join("; ")
+    };
+    let start = format!("sudo systemctl start {}", survey.unit());
+
+    if !survey.members.is_empty() {
+        let finding = Finding::warning(Cause::Endpoint, format!("an endpoint leads to no member: {clauses}"));
+        return Some(finding.run("Put only the members' client URLs into --endpoints", format!("{ctl} member list")));
+    }
+
+    let finding = if absent.len() == survey.visits.len() {
+        Finding::critical(Cause::NoMember, format!("no member answers: {clauses}")).advise(
+            "Check that --endpoints or ETCDCTL_ENDPOINTS has the members' client URLs. Name all of them, since the \
+             others may run",
+        )
+    } else {
+        Finding::warning(Cause::MemberDown, format!("a member does not answer: {clauses}"))
+    };
+    let finding = finding.run_on(&urls, "If the member is stopped, start it", start);
+    Some(finding.run_on(&urls, "If it does not start or does not answer, its log says why", show_log(survey)))
+}
+
+fn login(survey: &Survey) -> Option<Finding> {
+    // Without a quorum no login works, whatever the password.
+    if !survey.has_quorum() && survey.visits.iter().any(|visit| visit.metrics().is_some()) {
+        return None;
+    }
+
+    survey.visits.iter().find_map(|visit| match &visit.answers.read {
+        Read::Refused(error) if is_about_login(error) => Some(refused_login(&survey.config, error)),
+        _ => None,
+    })
+}
+
+/// The finding for an error that [`is_about_login`].
+pub(in super::super) fn refused_login(config: &Config, error: &Error) -> Finding {
+    let user = config.credentials.as_ref().map(|credentials| format!("{:?}", credentials.user));
+    let name_user = "Pass --user=NAME, or a client certificate whose common name is a user";
+
+    let (text, advice) = match (error.kind(), user) {
+        (Kind::AuthFailed, user) => (
+            format!("the password of {} is wrong, or there is no such user", user.unwrap_or_default()),
+            "Correct --user and --password, or ETCDCTL_USER and ETCDCTL_PASSWORD",
+        ),
+        (Kind::PermissionDenied, user) => (
+            format!("no role of {} permits this", user.unwrap_or_else(|| "the certificate's or token's user".into())),
+            "As root, `mechictl user get NAME --detail` shows what a user may do",
+        ),
+        (Kind::InvalidAuthToken | Kind::OldAuthRevision, _) => {
+            ("the token has expired, or users have changed since the login".to_owned(), "Log in again, with --user")
+        }
+        _ => ("authentication is enabled, and this client names no known user".to_owned(), name_user),
+    };
+    Finding::critical(Cause::Login, text).advise(advice)
+}
+
+fn missing_metrics(survey: &Survey, ctl: &str) -> Option<Finding> {
+    let unread: Vec<&Visit> = survey.answering().into_iter().filter(|visit| visit.scrape.is_err()).collect();
+    let why = match unread.first()?.scrape.as_ref().err()? {
+        Obstacle::Other(why) => why.clone(),
+        _ => "no response in time".to_owned(),
+    };
+
+    let names = listed(&Vec::from_iter(unread.iter().map(|visit| survey.name_at(visit))));
+    let text = format!("disks, certificates and backups of {names} are not checked: /metrics cannot be read ({why})");
+    let advice = "If the members serve HTTP at other URLs than gRPC, name those";
+    Some(Finding::warning(Cause::Unchecked, text).run(advice, format!("{ctl} doctor --metrics-urls=URL,URL,URL")))
+}

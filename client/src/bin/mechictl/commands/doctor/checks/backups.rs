@@ -1,0 +1,66 @@
+//! Continuous backups. Only the leader writes them, so each figure is the highest of all members.
+
+use super::super::finding::{Cause, Finding, age};
+use super::super::limits::{BACKUP_LAG_SECONDS_MAX, FAILING_BACKUP_LAG_SECONDS_MAX, PROOF_AGE_SECONDS_MAX};
+use super::super::survey::Survey;
+use super::show_log;
+
+/// A metric `mechi_backup_*`; `None` if no member has it.
+pub(in super::super) fn highest(survey: &Survey, metric: &str) -> Option<f64> {
+    let name = format!("mechi_backup_{metric}");
+    survey.visits.iter().filter_map(|visit| visit.metric(&name)).reduce(f64::max)
+}
+
+/// The age of a time in such a metric; `None` if there is none yet.
+pub(in super::super) fn age_seconds(survey: &Survey, metric: &str) -> Option<f64> {
+    let name = format!("mechi_backup_{metric}");
+
+    // Each time is compared with the clock that has made it.
+    let ages = survey.visits.iter().filter_map(|visit| {
+        let time = visit.metric(&name).filter(|time| *time > 0.0)?;
+        Some(visit.clock_seconds() - time)
+    });
+    ages.reduce(f64::min)
+}
+
+pub(super) fn check(survey: &Survey) -> Option<Finding> {
+    // Without a leader the backups rest, which is no trouble of their own.
+    let leader = survey.leader().filter(|_| survey.has_quorum() && highest(survey, "enabled") > Some(0.0))?;
+    let machine = [survey.name_at(leader)];
+
+    if leader.metric("mechi_backup_enabled") == Some(0.0) {
+        let text =
+            format!("no backups are written: the leader, {}, lacks the --backup-to that others have", machine[0]);
+        return Some(Finding::critical(Cause::Backups, text).advise("Restart it with the same --backup- flags"));
+    }
+    if highest(survey, "forked") > Some(0.0) {
+        let finding = Finding::warning(Cause::Backups, "the target has backups of two histories of this cluster");
+        return Some(finding.advise("Look for a running copy of a member. Stop it, and move its backups away"));
+    }
+
+    let uptime = leader.uptime_seconds().unwrap_or(0.0);
+    let lag = age_seconds(survey, "written_timestamp_seconds");
+    let proof_age = age_seconds(survey, "proven_timestamp_seconds");
+    let has_failed = leader.metric("mechi_backup_failures_total") > Some(0.0);
+
+    let finding = if proof_age.unwrap_or(uptime) > PROOF_AGE_SECONDS_MAX {
+        let text = match proof_age {
+            Some(seconds) => format!("the last proven backup is {} old", age(seconds)),
+            None => "no backup is proven".to_owned(),
+        };
+        Finding::critical(Cause::Backups, text)
+    } else if has_failed && lag.is_none_or(|lag| lag > FAILING_BACKUP_LAG_SECONDS_MAX) {
+        let since = lag.map_or_else(|| "it has written none".to_owned(), |lag| format!("they are {} behind", age(lag)));
+        Finding::warning(Cause::Backups, format!("the leader fails to write backups: {since}"))
+    } else if lag.unwrap_or(uptime) > BACKUP_LAG_SECONDS_MAX {
+        let text = format!("no change has reached the backups for {}", age(lag.unwrap_or(uptime)));
+        Finding::warning(Cause::Backups, text)
+    } else {
+        return None;
+    };
+
+    let finding = finding.run_on(&machine, "The leader's log has the reason", show_log(survey)).advise(
+        "Repair the target of --backup-to. `mechictl backup check TARGET` tests it, and the leader keeps trying",
+    );
+    Some(finding)
+}

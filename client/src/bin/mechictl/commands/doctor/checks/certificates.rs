@@ -1,0 +1,174 @@
+//! When certificates expire: this client's, the members', and those of other clients.
+
+use super::super::finding::{Cause, Finding, Severity, age, date, listed};
+use super::super::limits::CERTIFICATE_NOTICE_SECONDS;
+use super::super::obstacle::Obstacle;
+use super::super::survey::Survey;
+use super::super::visit::{Visit, now_seconds};
+use mechi_text::quote::shell_word;
+use std::collections::BTreeMap;
+
+/// A certificate that the survey has learnt of.
+pub(in super::super) struct Known {
+    holder: Holder,
+    /// Unix time.
+    pub(in super::super) end: i64,
+    /// How long before its end it is reported.
+    notice_seconds: i64,
+}
+
+enum Holder {
+    /// This client's file, by its flag.
+    Own(&'static str),
+    /// A member's name, and the flag of its file.
+    Member(String, String),
+    /// Another client's common name.
+    Client(String),
+}
+
+impl Known {
+    pub(in super::super) fn describe(&self) -> String {
+        match &self.holder {
+            Holder::Own(flag) => format!("this client's --{flag}"),
+            Holder::Member(name, flag) => format!("--{flag} of {name}"),
+            Holder::Client(name) => format!("that of the client {name:?}"),
+        }
+    }
+}
+
+/// Tools renew a short-lived certificate by themselves before its last fifth.
+fn notice_seconds(lifetime_seconds: i64) -> i64 {
+    CERTIFICATE_NOTICE_SECONDS.min(lifetime_seconds / 5)
+}
+
+pub(in super::super) fn known(survey: &Survey) -> Vec<Known> {
+    let mut all = Vec::new();
+
+    for (flag, certificate) in [("cert", &survey.own_certificate), ("cacert", &survey.trusted_ca)] {
+        if let Some(certificate) = certificate {
+            let notice_seconds = notice_seconds(certificate.not_after.saturating_sub(certificate.not_before));
+            all.push(Known { holder: Holder::Own(flag), end: certificate.not_after, notice_seconds });
+        }
+    }
+
+    let refused = survey.visits.iter().filter(|visit| visit.obstacle().is_some());
+    for visit in survey.answering().into_iter().chain(refused) {
+        for (flag, end) in files_of(visit) {
+            let holder = Holder::Member(survey.name_at(visit), flag.to_owned());
+            all.push(Known { holder, end, notice_seconds: CERTIFICATE_NOTICE_SECONDS });
+        }
+    }
+
+    all.extend(other_clients(survey));
+    all
+}
+
+/// The flags of a member's files, each with the end of its first certificate.
+fn files_of(visit: &Visit) -> Vec<(&str, i64)> {
+    let port_end = match visit.obstacle() {
+        Some(Obstacle::ServerExpired(end)) => Some(*end),
+        _ => visit.certificate_end,
+    };
+    if let Some(end) = port_end {
+        return vec![("cert-file", end)];
+    }
+
+    let samples = visit.samples("mechi_certificate_expiration_timestamp_seconds");
+    samples.map(|sample| (sample.label("flag"), sample.value as i64)).collect()
+}
+
+fn other_clients(survey: &Survey) -> Vec<Known> {
+    let mut end_and_lifetime_by_name = BTreeMap::<&str, (i64, i64)>::new();
+
+    for visit in &survey.visits {
+        for end in visit.samples("mechi_client_certificate_expiration_timestamp_seconds") {
+            let name = end.label("name");
+            let mut lifetimes = visit.samples("mechi_client_certificate_lifetime_seconds");
+            let Some(lifetime) = lifetimes.find(|lifetime| lifetime.label("name") == name) else { continue };
+
+            let found = (end.value as i64, lifetime.value as i64);
+            let first = end_and_lifetime_by_name.entry(name).or_insert(found);
+            *first = found.min(*first);
+        }
+    }
+
+    let own = survey.own_certificate.as_ref().map(|own| (own.common_name.as_str(), own.not_after));
+    let others = end_and_lifetime_by_name.into_iter().filter(|(name, (end, _))| own != Some((*name, *end)));
+    let known = |(name, (end, lifetime)): (&str, (i64, i64))| Known {
+        holder: Holder::Client(name.to_owned()),
+        end,
+        notice_seconds: notice_seconds(lifetime),
+    };
+    others.map(known).collect()
+}
+
+pub(super) fn check(survey: &Survey) -> Vec<Finding> {
+    let now = now_seconds() as i64;
+    let mut due = known(survey);
+    due.retain(|one| one.end.saturating_sub(now) < one.notice_seconds);
+    due.sort_by_key(|one| one.end);
+
+    let mut findings = Vec::new();
+    let mut flags_by_member = BTreeMap::<&str, Vec<String>>::new();
+    let mut first_end_of_members = None;
+    for one in &due {
+        let (severity, when) = urgency(one.end, now);
+        match &one.holder {
+            Holder::Own(flag) => {
+                let text = format!("this client's certificate in --{flag} {when}");
+                let finding = with_renewal(survey, Finding::new(severity, Cause::OwnCertificate, text));
+                findings.push(finding.advise("If this client has a copy of that file, replace it with the new one"));
+            }
+            Holder::Client(name) => {
+                let text =
+                    format!("the certificate of the client {name:?} {when}. Its next connection after that fails");
+                let finding = with_renewal(survey, Finding::new(severity, Cause::ClientCertificate, text));
+                findings.push(finding.advise("Copy the new file to that client, and restart it so that it reconnects"));
+            }
+            Holder::Member(name, flag) => {
+                flags_by_member.entry(name).or_default().push(format!("--{flag}"));
+                first_end_of_members.get_or_insert(one.end);
+            }
+        }
+    }
+
+    // The members' certificates are usually made together, and one renewal covers them all.
+    if let Some(end) = first_end_of_members {
+        let (severity, when) = urgency(end, now);
+        let files = Vec::from_iter(flags_by_member.iter().map(|(name, flags)| format!("{} of {name}", listed(flags))));
+        let text = format!("a member's certificate {when}. Due for renewal: {}", files.join("; "));
+        findings.push(with_renewal(survey, Finding::new(severity, Cause::MemberCertificate, text)).advise(
+            "If the members have copies, replace those .crt files. They load them within seconds. Do not restart a \
+             member before that: it does not start with an expired certificate",
+        ));
+    }
+    findings
+}
+
+fn urgency(end: i64, now: i64) -> (Severity, String) {
+    if end < now {
+        (Severity::Critical, format!("has expired on {}, {} ago", date(end), age(now.saturating_sub(end) as f64)))
+    } else {
+        (Severity::Warning, format!("expires on {}, in {}", date(end), age((end - now) as f64)))
+    }
+}
+
+fn with_renewal(survey: &Survey, finding: Finding) -> Finding {
+    if survey.unit() == "etcd" {
+        return finding.advise("Renew it with the tool that made it, such as `kubeadm certs renew`");
+    }
+
+    match certs_dir(survey) {
+        Some(dir) => finding.run("Renew all that are due", format!("mechi certs renew --dir={}", shell_word(&dir))),
+        None => finding.run("Renew it with your own CA, or where `mechi certs` has its folder", "mechi certs renew"),
+    }
+}
+
+/// The folder of `mechi certs`, if this client's certificate is `clients/NAME/client.crt` within it.
+fn certs_dir(survey: &Survey) -> Option<String> {
+    let own = &survey.config.tls.as_ref()?.identity_files.as_ref()?.certificates;
+    let own = std::path::absolute(own).ok()?;
+
+    let dir = own.ancestors().nth(3).filter(|dir| dir.join("ca/clients-ca.key").exists())?;
+    dir.to_str().map(str::to_owned)
+}

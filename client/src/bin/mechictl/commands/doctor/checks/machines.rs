@@ -1,0 +1,141 @@
+//! The members' machines: slow disks, damaged files, clocks and file descriptors.
+
+use super::super::finding::{Cause, Finding, age};
+use super::super::limits::{CLOCK_OFFSET_SECONDS_MAX, NEARLY_FULL_RATIO, SLOW_FSYNC_SECONDS};
+use super::super::survey::Survey;
+use super::super::visit::Visit;
+use super::show_log;
+
+const SET_CLOCK: &str = "sudo timedatectl set-ntp true";
+
+pub(super) fn check(survey: &Survey) -> Vec<Finding> {
+    let mut findings = clocks(survey);
+    for visit in survey.answering() {
+        findings.extend(slow_disk(survey, visit));
+        findings.extend(damage(survey, visit));
+        findings.extend(file_descriptors(survey, visit));
+    }
+    findings
+}
+
+pub(super) fn slow_disk(survey: &Survey, visit: &Visit) -> Option<Finding> {
+    let gauge = visit.samples("mechi_wal_disk_slow").next();
+    let symptom = match mean_fsync_seconds(visit).filter(|mean| *mean >= SLOW_FSYNC_SECONDS) {
+        Some(mean) => format!("its fsyncs take {:.0} ms", mean * 1000.0),
+        None if gauge.is_some_and(|gauge| gauge.value > 0.0) => {
+            "a write or fsync has taken 250 ms or more within the last 10 s".to_owned()
+        }
+        None => return None,
+    };
+
+    let machine = [survey.name_at(visit)];
+    let mut text = format!("the disk of {} is slow: {symptom}", machine[0]);
+    if let Some(gauge) = gauge {
+        text.push_str(&format!(". It is device {}, with {}", gauge.label("device"), gauge.label("dir")));
+    }
+
+    let mut finding = Finding::critical(Cause::SlowDisk, text);
+    if survey.members.len() > 1 {
+        finding =
+            finding.advise(format!("Take {} out of your clients' endpoints, since its clients wait", visit.url()));
+    }
+    let finding = finding
+        .run_on(&machine, "See what else loads the disk, and stop that", "sudo iotop -obn 3")
+        .advise("If nothing does, move the WAL to a faster disk, or replace the member");
+    Some(finding)
+}
+
+/// The mean between the two scrapes, if there were fsyncs.
+fn mean_fsync_seconds(visit: &Visit) -> Option<f64> {
+    let growth = |name: &str| Some(visit.later_metrics.as_ref()?.value(name)? - visit.metric(name)?);
+    let count = growth("etcd_disk_wal_fsync_duration_seconds_count").filter(|count| *count > 0.0)?;
+    Some(growth("etcd_disk_wal_fsync_duration_seconds_sum")? / count)
+}
+
+fn damage(survey: &Survey, visit: &Visit) -> Option<Finding> {
+    let machine = [survey.name_at(visit)];
+    let name = &machine[0];
+
+    if visit.metric("mechi_unrepaired_files") > Some(0.0) {
+        let text = format!("{name} has a damaged file that it has not repaired yet, and may not start again");
+        let finding = Finding::critical(Cause::UnrepairedFile, text).advise("Do not restart it").run_on(
+            &machine,
+            "Its log says what the repair needs, such as disk space",
+            show_log(survey),
+        );
+        return Some(finding);
+    }
+
+    let repaired = visit.metric("mechi_repaired_from_peers_timestamp_seconds").filter(|time| *time > 0.0)?;
+    let text =
+        format!("{name} was damaged, and repaired itself from its peers {} ago", age(visit.clock_seconds() - repaired));
+    let finding = Finding::warning(Cause::DamagedFile, text)
+        .run_on(&machine, "Check the disk, and what else writes to the data directory", "sudo dmesg --level=err")
+        .advise("Then delete member/damaged in the data directory");
+    Some(finding)
+}
+
+fn file_descriptors(survey: &Survey, visit: &Visit) -> Option<Finding> {
+    let open = visit.metric("process_open_fds")?;
+    let limit = visit.metric("process_max_fds").filter(|limit| *limit > 0.0 && open / limit > NEARLY_FULL_RATIO)?;
+
+    let text = format!("{} uses {open} of its {limit} file descriptors", survey.name_at(visit));
+    let advice = "Look for a client that leaks connections, or raise the limit, which is LimitNOFILE under systemd";
+    Some(Finding::warning(Cause::FileDescriptors, text).advise(advice))
+}
+
+fn clocks(survey: &Survey) -> Vec<Finding> {
+    let mut offsets = Vec::new();
+    for visit in survey.answering() {
+        if let Some(offset) = visit.clock_offset_seconds() {
+            offsets.push((survey.name_at(visit), offset));
+        }
+    }
+    let usual = usual_offset(offsets.iter().map(|(_, offset)| *offset));
+    let difference = |offset: f64| {
+        let direction = if offset > usual { "ahead of" } else { "behind" };
+        ((offset - usual).abs() > CLOCK_OFFSET_SECONDS_MAX)
+            .then(|| format!("{} {direction}", age((offset - usual).abs())))
+    };
+
+    let mut findings = Vec::new();
+    for (name, offset) in &offsets {
+        let Some(difference) = difference(*offset) else { continue };
+        let others = if offsets.len() == 1 { "this machine's" } else { "the others" };
+        let text = format!("the clock of {name} is {difference} {others}, so it dates changes wrongly");
+        findings.push(Finding::warning(Cause::Clock, text).run_on(
+            std::slice::from_ref(name),
+            "Synchronize it",
+            SET_CLOCK,
+        ));
+    }
+    if let Some(difference) = difference(0.0) {
+        let text = format!("this machine's clock is {difference} the members' clocks, so `undo --to 10m` would miss");
+        findings.push(Finding::warning(Cause::Clock, text).run("Synchronize it, or else the members'", SET_CLOCK));
+    }
+    findings
+}
+
+/// The median of the members' clocks and this machine's, whose offset is 0. In a tie, this machine decides.
+fn usual_offset(of_members: impl Iterator<Item = f64>) -> f64 {
+    let mut offsets: Vec<f64> = of_members.chain([0.0]).collect();
+    offsets.sort_by(f64::total_cmp);
+
+    let lower = offsets[(offsets.len() - 1) / 2];
+    let upper = offsets[offsets.len() / 2];
+    if lower.abs() < upper.abs() { lower } else { upper }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_majority_of_the_clocks_is_taken_for_right() {
+        let usual = |offsets: &[f64]| usual_offset(offsets.iter().copied());
+        assert_eq!(usual(&[0.0, -90.0, 0.0]), 0.0);
+        assert_eq!(usual(&[60.0, 60.0, 60.0]), 60.0);
+        assert_eq!(usual(&[60.0]), 0.0);
+        assert_eq!(usual(&[]), 0.0);
+    }
+}

@@ -1,0 +1,186 @@
+//! Alarms, full disks, quotas and compaction.
+
+use super::super::finding::{Cause, Finding, listed};
+use super::super::limits::{HISTORY_RATIO_MAX, NEARLY_FULL_RATIO};
+use super::super::survey::Survey;
+use super::super::visit::Visit;
+use crate::printers::humanize::bytes;
+use crate::quoting::shown;
+use mechi_client::proto::mechi::v1::Space;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
+    let answering = survey.answering();
+
+    // `alarm disarm` would also end this alarm, so there is no advice on space beside it.
+    let corrupt: BTreeSet<u64> = answering.iter().flat_map(|visit| visit.alarmed("CORRUPT")).collect();
+    if !corrupt.is_empty() {
+        return vec![corruption(survey, &corrupt)];
+    }
+
+    let mut findings = Vec::new();
+    for visit in answering.iter().filter(|visit| is_disk_full(survey, visit)) {
+        findings.push(full_disk(survey, visit, ctl));
+    }
+    findings.extend(quota(survey, &answering, ctl));
+    findings.extend(prefix_quotas(&answering, ctl));
+    findings
+}
+
+fn corruption(survey: &Survey, ids: &BTreeSet<u64>) -> Finding {
+    let names = listed(&Vec::from_iter(ids.iter().map(|id| survey.name(*id))));
+    let text = format!("the alarm CORRUPT is raised for {names}: the members' data differs, and changes are refused");
+    Finding::critical(Cause::Corrupt, text)
+        .advise("Do not disarm the alarm, which repairs nothing. Keep all data directories")
+        .advise("Follow the page to restore a backup from before the alarm. That loses the writes after that backup")
+}
+
+/// A member with a full disk shows NOSPACE, too, but only in its own status.
+pub(super) fn is_disk_full(survey: &Survey, visit: &Visit) -> bool {
+    if let Some(is_full) = visit.metric("mechi_disk_full") {
+        return is_full > 0.0;
+    }
+
+    // Releases up to 0.3.0 lack that metric.
+    let has_alarm = |seen_by: &Visit| visit.id().is_some_and(|id| seen_by.alarmed("NOSPACE").contains(&id));
+    let is_current = |other: &&Visit| other.applied_index() >= visit.applied_index();
+    !visit.is_etcd() && has_alarm(visit) && !survey.answering().into_iter().filter(is_current).all(has_alarm)
+}
+
+fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
+    let machine = [survey.name_at(visit)];
+    let text = format!(
+        "the disk of {} is full, so that member refuses puts with NOSPACE. Its data has {}",
+        machine[0],
+        bytes(visit.live_bytes())
+    );
+
+    Finding::critical(Cause::DiskFull, text)
+        .run_on(&machine, "Remove other programs' files, or enlarge the disk. Keep the data directory", "df -h")
+        .run("If the store itself fills the disk, see what can be deleted and compacted", format!("{ctl} du"))
+        .advise("The member accepts puts again as soon as there is room. There is no alarm to disarm")
+}
+
+/// Judges the member that is nearest to its quota, since that one stops growth on all.
+fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
+    let is_replicated = |seen_by: &Visit, id: u64| seen_by.id() != Some(id) || !is_disk_full(survey, seen_by);
+    let has_alarm =
+        answering.iter().any(|visit| visit.alarmed("NOSPACE").into_iter().any(|id| is_replicated(visit, id)));
+
+    let ratio = |visit: &Visit| visit.quota_bytes().map_or(0.0, |quota| visit.used_bytes() as f64 / quota as f64);
+    let fullest = answering.iter().copied().max_by(|one, other| ratio(one).total_cmp(&ratio(other)))?;
+    let is_nearly_full = ratio(fullest) >= NEARLY_FULL_RATIO;
+
+    let mut usage = format!("{} uses {}", survey.name_at(fullest), bytes(fullest.used_bytes()));
+    if let Some(quota) = fullest.quota_bytes() {
+        usage.push_str(&format!(" of its quota of {}", bytes(quota)));
+    }
+    let history_bytes = history_bytes(survey);
+    if let Some(history_bytes) = history_bytes {
+        usage.push_str(&format!(", of which {} is history", bytes(history_bytes)));
+    }
+    if let Some(largest) = largest_prefix(survey) {
+        usage.push_str(&format!(". The largest prefix is {}", describe(largest)));
+    }
+
+    let history_ratio = history_bytes.zip(fullest.quota_bytes()).map(|(history, quota)| history as f64 / quota as f64);
+    let mut finding = if has_alarm {
+        Finding::critical(Cause::NoSpace, format!("the alarm NOSPACE is raised, so all puts are refused: {usage}"))
+    } else if is_nearly_full {
+        Finding::warning(Cause::Quota, format!("the quota is nearly used up: {usage}"))
+    } else if history_ratio > Some(HISTORY_RATIO_MAX) {
+        let finding = Finding::warning(Cause::Compaction, format!("history fills half of the quota: {usage}"));
+        return Some(with_lasting_compaction(with_compaction(finding, fullest, ctl)));
+    } else {
+        return None;
+    };
+
+    // Without the size of the history, a compaction is worth a try unless nothing has changed since the last one.
+    let is_compacted = fullest.compact_revision() >= Some(fullest.revision());
+    let does_compaction_help = match history_ratio {
+        Some(history_ratio) => ratio(fullest) - history_ratio < NEARLY_FULL_RATIO,
+        None => !is_compacted,
+    };
+    let has_free_pages = fullest.live_bytes() < fullest.used_bytes() / 10 * 8;
+
+    if is_nearly_full && !does_compaction_help && !has_free_pages {
+        return Some(with_deletion(finding, fullest, ctl));
+    }
+    if is_nearly_full && does_compaction_help {
+        finding = with_compaction(finding, fullest, ctl);
+    }
+    if is_nearly_full && fullest.is_etcd() {
+        let advice = "Return the free pages. Each member pauses meanwhile";
+        finding = finding.run(advice, format!("{ctl} defrag --cluster --command-timeout=10m"));
+    }
+    if has_alarm {
+        let advice = if is_nearly_full { "End the alarm" } else { "There is room again, so end the alarm" };
+        finding = finding.run(advice, format!("{ctl} alarm disarm"));
+    }
+    Some(if is_nearly_full && does_compaction_help { with_lasting_compaction(finding) } else { finding })
+}
+
+fn with_compaction(finding: Finding, visit: &Visit, ctl: &str) -> Finding {
+    let advice = "Discard the history. All keys keep their values, but `undo` then needs a backup for earlier changes";
+    finding.run(advice, format!("{ctl} compaction --physical {}", visit.revision()))
+}
+
+fn with_lasting_compaction(finding: Finding) -> Finding {
+    finding.advise("Unless a kube-apiserver compacts this cluster, give the members --auto-compaction-retention=1h")
+}
+
+/// Which keys can go is the user's decision, so there is no command for that.
+fn with_deletion(mut finding: Finding, visit: &Visit, ctl: &str) -> Finding {
+    if !visit.is_etcd() {
+        finding = finding.run("A compaction would not free enough. See what takes the space", format!("{ctl} du"));
+    }
+    finding
+        .advise(format!(
+            "Delete keys that are not needed, with `del --prefix`. Or restart the members one at a time with \
+             --quota-backend-bytes={}, if their disks have three times as much",
+            visit.used_bytes().saturating_mul(2)
+        ))
+        .run("Deleting alone frees nothing, so ask for the remaining steps", format!("{ctl} doctor"))
+}
+
+/// What a compaction would free. It is unknown to a user who may not read all keys.
+fn history_bytes(survey: &Survey) -> Option<u64> {
+    let space = survey.space.as_ref()?.as_ref().ok().filter(|space| !space.is_partial)?;
+    Some(space.total.as_ref()?.history_bytes)
+}
+
+/// The largest folder of the first level, or the largest one within it if that has a good part of it.
+pub(in super::super) fn largest_prefix(survey: &Survey) -> Option<&Space> {
+    let rows = &survey.space.as_ref()?.as_ref().ok()?.rows;
+    let size = |row: &Space| row.live_bytes.saturating_add(row.history_bytes);
+
+    // Among equals the shorter name wins, which is the outer folder.
+    let outer = rows.iter().max_by_key(|row| (size(row), std::cmp::Reverse(row.name.len())))?;
+    let within = rows.iter().filter(|row| !row.is_key && row.name != outer.name && row.name.starts_with(&outer.name));
+    let inner = within.max_by_key(|row| size(row)).filter(|inner| size(inner) >= size(outer) / 4);
+    Some(inner.unwrap_or(outer))
+}
+
+pub(in super::super) fn describe(prefix: &Space) -> String {
+    format!("{} ({} live, {} history)", shown(&prefix.name), bytes(prefix.live_bytes), bytes(prefix.history_bytes))
+}
+
+fn prefix_quotas(answering: &[&Visit], ctl: &str) -> Vec<Finding> {
+    let mut ratio_by_rule = BTreeMap::<&str, f64>::new();
+    for sample in answering.iter().flat_map(|visit| visit.samples("mechi_prefix_quota_used_ratio")) {
+        if sample.label("mode") == "enforce" && sample.value >= NEARLY_FULL_RATIO {
+            let ratio = ratio_by_rule.entry(sample.label("rule")).or_default();
+            *ratio = sample.value.max(*ratio);
+        }
+    }
+
+    let finding = |(rule, ratio): (&str, f64)| {
+        let text =
+            format!("a prefix is at {:.0} % of the quota rule {rule}, which refuses writes at 100 %", ratio * 100.0);
+        Finding::warning(Cause::PrefixQuota, text)
+            .run("See which folder it is, and which limit", format!("{ctl} quota list"))
+            .run("See which client writes there", format!("{ctl} top --once"))
+            .advise("Stop that client, delete keys there, or raise the rule with `quota set`")
+    };
+    ratio_by_rule.into_iter().map(finding).collect()
+}

@@ -1,0 +1,99 @@
+//! Says on standard error why a call of another command has failed, or takes long.
+//!
+//! A refused login names its cause. For a timeout or an alarm, the doctor's checks run once more, and the findings
+//! that can lead to that failure are printed. Any other error of a server speaks for itself.
+
+use super::checks::{self, access};
+use super::finding::{Cause, Finding, Severity};
+use super::limits::{EXPLAINED_FINDINGS_MAX, EXPLANATION_TIME_MAX};
+use super::survey::Survey;
+use super::visit::is_about_login;
+use crate::failures::{self, Failure};
+use crate::output::complain;
+use crate::quoting::one_line;
+use crate::style;
+use futures_util::future::join_all;
+use mechi_client::{Code, Error, Kind, LeaseEnd};
+
+/// Explains the last failure of this process, if there was one. `ctl` begins the command that it suggests.
+pub(crate) async fn last_failure(ctl: &str) {
+    let Some(failure) = failures::last() else { return };
+
+    let findings = match &failure {
+        Failure::Call(error) if is_about_login(error) && error.kind() != Kind::UserNotFound => {
+            // With two clusters, it is unknown whose login has failed.
+            if let [config] = &failures::clusters()[..] {
+                let finding = access::refused_login(config, error);
+                print_line("Cause:", &format!("{}. {}.", finding.text, finding.steps[0].text));
+            }
+            return;
+        }
+        Failure::Call(error) if is_unanswered(error) => diagnose(ctl, delays_calls).await,
+        Failure::Call(error) if matches!(error.kind(), Kind::NoSpace | Kind::Corrupt) => diagnose(ctl, is_alarm).await,
+        Failure::Alarm => diagnose(ctl, |finding| is_alarm(finding) || delays_calls(finding)).await,
+        Failure::Call(_) => return,
+    };
+
+    if findings.is_empty() {
+        print_line("Cause:", "unknown. The members show no such trouble now, so it may be over, or the call was slow.");
+    }
+    print(&findings, "Cause:", ctl);
+}
+
+/// Waits until a call is slow, and then says why, if the members show a reason.
+pub(crate) async fn slow_call(ctl: String) {
+    failures::slow_call().await;
+
+    let findings = diagnose(&ctl, |finding| finding.severity == Severity::Critical && delays_calls(finding)).await;
+    if !findings.is_empty() {
+        print(&findings, "Still waiting:", &ctl);
+    }
+}
+
+async fn diagnose(ctl: &str, is_relevant: impl Fn(&Finding) -> bool) -> Vec<Finding> {
+    let surveys = failures::clusters().into_iter().map(|config| Survey::take(config, &[], EXPLANATION_TIME_MAX));
+
+    let mut findings = Vec::new();
+    for survey in join_all(surveys).await.into_iter().flatten() {
+        findings.extend(checks::all(&survey, ctl).into_iter().filter(&is_relevant));
+    }
+    findings
+}
+
+/// Whether a call has ended without a member's verdict on it.
+fn is_unanswered(error: &Error) -> bool {
+    match error {
+        Error::OutcomeUnknown { cause } => is_unanswered(cause),
+        Error::Unavailable { .. } | Error::Deadline { .. } | Error::Broken { .. } => true,
+        Error::LeaseLost(end) => matches!(end, LeaseEnd::Unconfirmed { .. }),
+        Error::Server(refusal) => refusal.code == Code::Unavailable || refusal.kind == Kind::Timeout,
+        _ => false,
+    }
+}
+
+/// An alarm cannot be ended without a quorum, so that belongs to its explanation.
+fn is_alarm(finding: &Finding) -> bool {
+    matches!(finding.cause, Cause::NoSpace | Cause::DiskFull | Cause::Corrupt | Cause::NoQuorum)
+}
+
+/// Whether a trouble can keep a call from being answered. A certificate that has not expired yet cannot.
+fn delays_calls(finding: &Finding) -> bool {
+    use Cause::*;
+    match finding.cause {
+        OwnCertificate | MemberCertificate => finding.severity == Severity::Critical,
+        Scheme | UntrustedServer | RefusedCertificate | Endpoint | NoMember | TwoClusters => true,
+        NoQuorum | DiskFull | SlowDisk | Stalled | MemberDown | MemberCutOff => true,
+        _ => false,
+    }
+}
+
+fn print(findings: &[Finding], label: &str, ctl: &str) {
+    for finding in findings.iter().take(EXPLAINED_FINDINGS_MAX) {
+        print_line(label, &format!("{}.", finding.text));
+    }
+    print_line("Next:", &format!("{ctl} doctor"));
+}
+
+fn print_line(label: &str, text: &str) {
+    complain(&format!("{} {}", style::label(label, false), one_line(text)));
+}

@@ -1,0 +1,164 @@
+//! Why an endpoint does not answer: its name, the connection, the handshake, or either side's certificate.
+
+use crate::commands::security::endpoint::place;
+use crate::commands::security::probe;
+use std::error::Error;
+use std::fmt;
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_rustls::rustls::{self, CertificateError};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    /// The host's name has no address, for this reason.
+    Name(String),
+    /// The machine answers that nothing listens.
+    Refused,
+    /// No connection comes about, for this reason.
+    Unreachable(String),
+    /// The connection is accepted, and nothing follows.
+    Silent,
+    NeedsTls,
+    HasNoTls,
+    /// The server's certificate has expired at this Unix time.
+    ServerExpired(i64),
+    /// The server's certificate is for these other hosts.
+    WrongHost(Vec<String>),
+    UnknownIssuer,
+    /// Any other flaw of the server's certificate.
+    ServerCertificate(String),
+    /// The server refuses the client's certificate, or the lack of one, with this TLS alert.
+    ClientCertificate(String),
+    /// Something answers, with an error that names no cause.
+    Other(String),
+}
+
+impl Obstacle {
+    /// Classifies the failure of a request over HTTP.
+    pub(super) fn of(error: &(dyn Error + 'static)) -> Self {
+        let mut texts = Vec::new();
+
+        for cause in std::iter::successors(Some(error), |&error| error.source()) {
+            texts.push(cause.to_string());
+            let Some(io_error) = cause.downcast_ref::<io::Error>() else { continue };
+
+            match io_error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+                Some(rustls::Error::InvalidCertificate(flaw)) => return Self::of_server_certificate(flaw),
+                Some(rustls::Error::InvalidMessage(_)) => return Self::HasNoTls,
+                _ => {}
+            }
+            match io_error.kind() {
+                // The second is the path of a unix socket.
+                ErrorKind::ConnectionRefused | ErrorKind::NotFound => return Self::Refused,
+                ErrorKind::TimedOut
+                | ErrorKind::HostUnreachable
+                | ErrorKind::NetworkUnreachable
+                | ErrorKind::AddrNotAvailable
+                | ErrorKind::PermissionDenied => return Self::Unreachable(io_error.to_string()),
+                _ => {}
+            }
+        }
+
+        let text = texts.join(": ");
+        Self::of_alert(&text).unwrap_or(Self::Other(text))
+    }
+
+    fn of_server_certificate(flaw: &CertificateError) -> Self {
+        match flaw {
+            CertificateError::ExpiredContext { not_after, .. } => {
+                Self::ServerExpired(not_after.as_secs().try_into().unwrap_or(i64::MAX))
+            }
+            CertificateError::NotValidForNameContext { presented, .. } => Self::WrongHost(presented.clone()),
+            CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::UnknownIssuer,
+            CertificateError::Other(rule) => Self::ServerCertificate(rule.to_string()),
+            other => Self::ServerCertificate(other.to_string()),
+        }
+    }
+
+    /// Finds a TLS alert about the client's certificate in an error's text. HTTP/2 keeps no more of it than that.
+    pub(super) fn of_alert(text: &str) -> Option<Self> {
+        let (_, rest) = text.split_once("received fatal alert: ")?;
+        let alert: String = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
+
+        let is_about_certificate = alert.contains("Certificate") || ["UnknownCA", "DecryptError"].contains(&&*alert);
+        is_about_certificate.then_some(Self::ClientCertificate(alert))
+    }
+
+    /// Looks the endpoint's host up; `None` if it has an address.
+    pub(super) async fn of_name(endpoint: &str, patience: Duration) -> Option<Self> {
+        let (_, host) = place(endpoint);
+        if endpoint.starts_with("unix") || host.is_empty() || host.contains('/') {
+            return None;
+        }
+
+        match timeout(patience, mechi_net::lookup(&host, 0)).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(why)) => Some(Self::Name(why.to_string())),
+            Err(_) => Some(Self::Name("the name server does not answer in time".to_owned())),
+        }
+    }
+
+    /// Tries the other scheme: many servers just close a connection that begins with the wrong one.
+    pub(super) async fn of_scheme(endpoint: &str, patience: Duration) -> Option<Self> {
+        if endpoint.starts_with("unix") {
+            return None;
+        }
+        let (address, host) = place(endpoint);
+
+        let (plain, secure) = tokio::join!(probe::plain(&address, patience), probe::secure(&address, &host, patience));
+        let is_plain = plain.is_ok_and(|(is_plain, _)| is_plain);
+        match (is_secure(endpoint), is_plain, secure.is_ok()) {
+            (true, true, false) => Some(Self::HasNoTls),
+            (false, false, true) => Some(Self::NeedsTls),
+            _ => None,
+        }
+    }
+
+    /// Whether gRPC cannot get further than HTTP did. A port may serve only gRPC, so other errors prove nothing.
+    pub(super) fn stops_calls(&self) -> bool {
+        !matches!(self, Self::Silent | Self::Other(_))
+    }
+
+    /// Whether the member may be down. All other obstacles come from a server that runs.
+    pub(super) fn is_absence(&self) -> bool {
+        matches!(self, Self::Name(_) | Self::Refused | Self::Unreachable(_) | Self::Silent | Self::Other(_))
+    }
+}
+
+pub(super) fn is_secure(endpoint: &str) -> bool {
+    endpoint.to_ascii_lowercase().starts_with("https://")
+}
+
+/// A clause that follows the endpoint.
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Name(why) => write!(f, "has a host name that does not resolve ({why})"),
+            Self::Refused => write!(f, "refuses connections, so nothing listens there"),
+            Self::Unreachable(why) => write!(f, "cannot be reached ({why})"),
+            Self::Silent => write!(f, "accepts a connection, but does not answer, so it hangs or is starting"),
+            Self::NeedsTls => write!(f, "requires TLS"),
+            Self::HasNoTls => write!(f, "has no TLS"),
+            Self::ServerExpired(_) => write!(f, "has an expired certificate"),
+            Self::WrongHost(hosts) => write!(f, "has a certificate only for {}", hosts.join(", ")),
+            Self::UnknownIssuer => write!(f, "has a certificate from a CA that is not trusted"),
+            Self::ServerCertificate(why) => write!(f, "has an invalid certificate ({why})"),
+            Self::ClientCertificate(alert) => write!(f, "refuses the client's certificate ({alert})"),
+            Self::Other(why) => write!(f, "does not answer as a member's client URL does ({why})"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_alerts_about_certificates_blame_the_client() {
+        let of = |alert: &str| Obstacle::of_alert(&format!("connection error: received fatal alert: {alert}: more"));
+        assert_eq!(of("CertificateExpired"), Some(Obstacle::ClientCertificate("CertificateExpired".into())));
+        assert_eq!(of("UnknownCA"), Some(Obstacle::ClientCertificate("UnknownCA".into())));
+        assert_eq!(of("NoApplicationProtocol"), None);
+    }
+}
