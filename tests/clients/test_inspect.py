@@ -46,6 +46,8 @@ CRAMPED = """[...document.querySelectorAll('html, section, .list, .name')].filte
     ? node.getBoundingClientRect().width < Math.min(100, 5 * node.textContent.length)
     : node.scrollWidth > node.clientWidth).map(node => node.textContent)"""
 needs_chromium = needs("chromium", packages="chromium")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to act as another user")
+NOBODY = 65534
 
 
 def line_for(port: int, *words: str) -> list[str | Path]:
@@ -69,7 +71,7 @@ def secure(port: int) -> None:
 @contextmanager
 def ui(port: int, *flags: str) -> Iterator[Iterator[str]]:
     """Yields the links."""
-    with Process(line_for(port, *flags, "ui"), stdout=subprocess.PIPE, text=True) as server:
+    with Process(line_for(port, "ui", *flags), stdout=subprocess.PIPE, text=True) as server:
         yield map(str.strip, server.stdout)
 
 
@@ -328,6 +330,26 @@ def test_ui_gives_nothing_without_its_token_or_to_another_origin(tmp_path: Path)
             assert get(next(others)).headers["Location"] not in page
 
 
+@needs_root
+def test_another_local_user_gets_nothing_from_the_link_and_does_not_use_it_up(tmp_path: Path) -> None:
+    def opened_by_nobody(link: str) -> str:
+        _, _, address, path = link.split("/", 3)
+        request = rf"GET /{path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
+        line = ["bash", "-c", f"exec 3<>/dev/tcp/{address.replace(':', '/')}; printf '{request}' >&3; cat <&3"]
+        return subprocess.check_output(line, user=NOBODY, cwd="/", text=True)
+
+    with running(tmp_path) as port:
+        with ui(port) as links:
+            link = next(links)
+            refusal = opened_by_nobody(link)
+            assert " 403 " in refusal and "location" not in refusal.lower() and f"--allow-uid={NOBODY}" in refusal
+
+            page = requests.get(link, timeout=WAIT_SECONDS)
+            assert page.status_code == 200 and " 403 " in opened_by_nobody(f"{page.url}cluster")
+        with ui(port, f"--allow-uid={NOBODY}") as links:
+            assert " 303 " in opened_by_nobody(next(links))
+
+
 @needs_chromium
 def test_the_page_shows_each_view_follows_changes_and_outlives_its_endpoint(tmp_path: Path, browser: Browser) -> None:
     with three_members(tmp_path) as members:
@@ -410,7 +432,38 @@ def test_the_page_shows_a_value_that_is_older_than_the_last_compaction(tmp_path:
         browser.click("#entries a", "key")
         browser.shows("#detail pre", "old")
         mechictl(port, "put", "key", "new")
+        browser.click("#detail button", "Show the change")
         browser.shows("#detail pre > :is(del, ins)", "old\n|new\n")
+
+
+@needs_chromium
+def test_the_page_has_the_past_folds_a_large_folder_and_copies_a_value(tmp_path: Path, browser: Browser) -> None:
+    with running(tmp_path, "--unsafe-no-fsync") as port, ui(port) as links:
+        put(port, {b"/registry/events/%03d" % n: b"v" * 2_000 for n in range(300)} | {b"/registry/small/k": b"v"})
+        for replicas in (1, 2):
+            mechictl(port, "put", "/app", json.dumps({"name": "web", "replicas": replicas}))
+        page = requests.get(next(links), timeout=WAIT_SECONDS).url
+
+        eventually("it has samples", lambda: requests.get(f"{page}cluster", timeout=WAIT_SECONDS).json()["samples"][2:])
+        browser.open(page)
+        points = "document.querySelector('#requests polyline.good').points.length"
+        assert eventually("the chart is drawn", lambda: browser.value(points)) > 3
+
+        browser.open(f"{page}#space?prefix={b'/registry/'.hex()}")
+        browser.shows("#sizes", "/registry/events/", "more", "/registry/small/")
+        assert browser.value("document.querySelectorAll('#sizes tbody tr').length") == 6
+        look(browser, "folded")
+        browser.click("#sizes button", "more")
+        browser.shows("#sizes", "Fold", "/registry/events/100")
+
+        browser.open(f"{page}#keys?key={b'/app'.hex()}")
+        browser.shows("#detail pre .field", "name|replicas")
+        assert (browser.text("#detail pre .literal"), browser.text("#detail :is(del, ins)")) == ("2", "")
+        look(browser, "value")
+        browser.value("navigator.clipboard.writeText = async text => { window.copied = text }")
+        browser.click("#detail button", "Copy")
+        assert "replicas: 2" in eventually("it is copied", lambda: browser.value("window.copied"))
+    assert browser.problems() == []
 
 
 @needs_chromium
@@ -448,6 +501,8 @@ def test_the_page_shows_a_lived_in_cluster_also_with_two_members_down(tmp_path: 
         browser.press("Enter", "Enter")
         browser.shows("#detail", "replicas: 2", "managedFields: …", "versions are compacted")
         cluster.ctl(f"put {SCALED}", deployment(5, ["kubectl", "helm"]))
+        browser.shows("#detail pre", "replicas: 5")
+        browser.click("#detail button", "Show the change")
         browser.shows("#detail pre > :is(del, ins)", "replicas: 5")
         assert browser.text("#detail pre > :is(del, ins)") == "  replicas: 2\n|  replicas: 5\n"
         assert browser.value("(box => box.scrollHeight <= box.clientHeight)(document.querySelector('pre'))")
@@ -494,6 +549,8 @@ def test_the_page_shows_a_lived_in_cluster_also_with_two_members_down(tmp_path: 
         cluster.start(*lost)
         browser.shows("#health", "3 of 3 members up")
         cluster.ctl("put /app/config again")
+        browser.shows("#detail pre", "again")
+        browser.click("#detail button", "Show the change")
         browser.shows("#detail pre > :is(del, ins)", "at rest\n|again\n")
         eventually("the warning is gone", lambda: "quorum" not in browser.text("main"))
     assert browser.problems() == []
@@ -511,6 +568,7 @@ def test_with_etcd_the_page_shows_what_etcd_knows_and_says_why_not_the_rest(tmp_
         browser.click("#entries a", "key")
         browser.shows("#detail pre", "old")
         mechictl(port, "put", "key", "new")
+        browser.click("#detail button", "Show the change")
         browser.shows("#detail pre > :is(del, ins)", "old\n|new\n")
         browser.shows("#detail", "does not know authors")
         lease = mechictl(port, "lease", "grant", "3600").split()[1]

@@ -126,3 +126,9 @@ pub(crate) const SLOW_CALL_TIME: Duration = Duration::from_secs(6);
 
 /// The time for a login that tries one reading of a password; after it, the command goes on with that reading.
 pub(crate) const PASSWORD_TRIAL_MAX: Duration = Duration::from_secs(10);
+
+/// How far back the page's charts reach. `ui` keeps a sample of every two seconds for as long.
+pub(crate) const UI_CHART_TIME_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// Readings of the kernel's table of sockets for one connection to `ui`; then it is refused.
+pub(crate) const UI_OWNER_LOOKUPS_MAX: usize = 3;

@@ -59,4 +59,7 @@ credentials. It prints a link that works once.
 $ mechictl ui --user=root
 ",
     )
-    .flags(&[number("port", 0, "the port on 127.0.0.1; 0 for any free one")]);
+    .flags(&[
+        number("port", 0, "the port on 127.0.0.1; 0 for any free one"),
+        number("allow-uid", 0, "another local user who may open the link, such as the one who runs a tunnel"),
+    ]);

@@ -1,6 +1,7 @@
 //! Answers the page's requests, which only read. Keys travel in hexadecimal, beside a printable form.
 
 use super::cluster::{Cluster, Reader};
+use super::samples::Samples;
 use super::{du, hex, leases, load, quota, why_not};
 use crate::commands::ls::Level;
 use crate::decode;
@@ -22,10 +23,13 @@ const CHANGE_WAITS: (Duration, Duration) = (Duration::from_secs(2), Duration::fr
 /// Keys of one request of a search.
 const SEARCH_PAGE_KEYS: i64 = 10_000;
 
-pub(super) async fn answer(cluster: &Cluster, path: &str, query: &str) -> Result<Value, String> {
+pub(super) async fn answer(cluster: &Cluster, samples: &Samples, path: &str, query: &str) -> Result<Value, String> {
     if path == "cluster" {
         let mut view = cluster.poll(load::WINDOW).await;
         view["minute"] = cluster.load(LOAD_WINDOW_MAX);
+
+        let after_ms = query.strip_prefix("after=").and_then(|after| after.parse().ok());
+        view["samples"] = samples.after(after_ms.unwrap_or(0));
         return Ok(view);
     }
     let mut readers = cluster.reader();
@@ -53,8 +57,7 @@ async fn read(reader: &Reader, path: &str, query: &str) -> Result<Value, String>
             return Err("unknown, since there is no quorum".to_owned());
         }
         "space" => {
-            let request = SpaceRequest { prefix: prefix.clone(), depth: 2, limit: UI_ROWS_MAX as u32 };
-            let mut json = du::measure(client, request).await?.json();
+            let mut json = space(client, &prefix).await?.json();
             json["path"] = path_to(&prefix);
             json["quotas"] = quota::json(&quota::below(client, &prefix, DU_QUOTA_FOLDERS_MAX).await?);
             return Ok(json);
@@ -71,6 +74,23 @@ async fn read(reader: &Reader, path: &str, query: &str) -> Result<Value, String>
         _ => return Err("no such page".to_owned()),
     };
     answered.map_err(|error| why_not("this", &error))
+}
+
+/// Two levels below a prefix. The content of one large folder must not crowd out that folder's neighbours.
+async fn space(client: &Client, prefix: &Bytes) -> Result<du::Measured, String> {
+    let request = |depth: u32| SpaceRequest { prefix: prefix.clone(), depth, limit: UI_ROWS_MAX as u32 };
+    let mut deep = du::measure(client, request(2)).await?;
+    if deep.tree.others().is_none() {
+        return Ok(deep);
+    }
+
+    let mut shallow = du::measure(client, request(1)).await?;
+    for folder in shallow.tree.children.iter_mut().filter(|child| !child.space.is_key) {
+        if let Some(same) = deep.tree.children.iter_mut().find(|other| other.space.name == folder.space.name) {
+            folder.children.append(&mut same.children);
+        }
+    }
+    Ok(shallow)
 }
 
 impl Reader {

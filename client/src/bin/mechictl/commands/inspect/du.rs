@@ -86,7 +86,7 @@ impl Tree {
     }
 
     /// What the listed children leave of this folder, if there are some and they leave something.
-    fn others(&self) -> Option<Space> {
+    pub(super) fn others(&self) -> Option<Space> {
         let rest = self.children.iter().fold(self.space.clone(), |rest, child| Space {
             keys: rest.keys.saturating_sub(child.space.keys),
             live_bytes: rest.live_bytes.saturating_sub(child.space.live_bytes),

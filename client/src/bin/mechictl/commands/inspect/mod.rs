@@ -1,14 +1,17 @@
 //! What fills the store and who loads it: `du`, `quota`, `top` and `ui`.
 //!
 //! In reading order: `du`, `quota`; `cluster` (asks all members), `load` (adds up their responses), `versions`, `top`;
-//! `ui` (serves the files in `page/`), `api` and `leases` (answer the page's requests).
+//! `ui` (serves the files in `page/`), `owner` (who may open them), `api`, `leases` and `samples` (answer the page's
+//! requests).
 
 mod api;
 pub(super) mod cluster;
 pub(super) mod du;
 mod leases;
 mod load;
+mod owner;
 pub(super) mod quota;
+mod samples;
 pub(super) mod top;
 pub(super) mod ui;
 pub(super) mod versions;

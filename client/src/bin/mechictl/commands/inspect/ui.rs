@@ -2,9 +2,11 @@
 //!
 //! A link may end up on a browser's command line, where all users of the machine can read it. So it works once, and
 //! redirects to a path with a second token that is printed nowhere. A cookie would go to all ports of the host.
+//! Another user could still open the link first, so on Linux the connections of other users get nothing.
 
 use super::cluster::Cluster;
-use super::{api, hex, load, number};
+use super::samples::Samples;
+use super::{api, hex, load, number, owner};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::limits::{UI_CONNECTIONS_MAX, UI_HEAD_BYTES_MAX, UI_HEAD_TIME_MAX};
@@ -27,12 +29,13 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 /// Path, type and content.
-const FILES: [(&str, &str, &str); 8] = [
+const FILES: [(&str, &str, &str); 9] = [
     ("", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
     ("icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
     ("app.js", SCRIPT, include_str!("page/app.js")),
     ("chart.js", SCRIPT, include_str!("page/chart.js")),
+    ("colour.js", SCRIPT, include_str!("page/colour.js")),
     ("difference.js", SCRIPT, include_str!("page/difference.js")),
     ("keys.js", SCRIPT, include_str!("page/keys.js")),
     ("parts.js", SCRIPT, include_str!("page/parts.js")),
@@ -58,7 +61,10 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 struct Site {
     cluster: Cluster,
+    samples: Samples,
     address: SocketAddr,
+    /// The local users who may connect.
+    allowed_uids: Vec<u32>,
     /// The token of the link that has not been used yet.
     link: Mutex<String>,
     /// The token of the page and its requests.
@@ -70,6 +76,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("ui takes no arguments"));
     }
     let port = number(call, "port", 0, u16::MAX.into())? as u16;
+    let allowed_uids = allowed_uids(call)?;
     let cluster = Cluster::open(call).await?;
     let view = cluster.poll(load::WINDOW).await;
     if view["revision"].is_null() {
@@ -78,19 +85,25 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     let failed = |error| Exit::new(ERROR, format!("listen on 127.0.0.1:{port}: {error}"));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
-    let site = Arc::new(Site { cluster, address, link: Mutex::new(token()), page: token() });
+    let link = Mutex::new(token());
+    let site = Arc::new(Site { cluster, samples: Samples::default(), address, allowed_uids, link, page: token() });
+
+    let collecting = site.clone();
+    tokio::spawn(async move { collecting.samples.collect(&collecting.cluster).await });
+
     complain("Open this link in a browser. It works once; then the next one is printed. Ctrl-C stops.");
     say!("http://{address}/{}", site.link.lock());
     let room = Arc::new(Semaphore::new(UI_CONNECTIONS_MAX));
     loop {
         let place = room.clone().acquire_owned().await.expect("it is never closed");
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, from)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
         let site = site.clone();
         tokio::spawn(async move {
-            let service = service_fn(|request| site.serve(request));
+            let refusal = site.refusal_of(from).await;
+            let service = service_fn(|request| site.serve(request, refusal.as_deref()));
             let mut server = http1::Builder::new();
             server.timer(TokioTimer::new()).header_read_timeout(UI_HEAD_TIME_MAX).max_buf_size(UI_HEAD_BYTES_MAX);
             // Browsers drop connections all the time.
@@ -100,12 +113,33 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
 }
 
+/// This program's user, the one who has started it with sudo, `--allow-uid`, and root, who can read everything anyway.
+fn allowed_uids(call: &Call) -> Result<Vec<u32>, Exit> {
+    let sudo_uid = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
+    let flag_uid = number(call, "allow-uid", 0, u32::MAX)?;
+    Ok(vec![0, rustix::process::geteuid().as_raw(), sudo_uid.unwrap_or(0), flag_uid])
+}
+
 impl Site {
-    async fn serve(&self, request: Request<Incoming>) -> Result<Response<String>, Infallible> {
+    /// Why the user at the other end of a connection may not use the page.
+    async fn refusal_of(&self, from: SocketAddr) -> Option<String> {
+        if !cfg!(target_os = "linux") {
+            return None;
+        }
+
+        let to = self.address;
+        match tokio::task::spawn_blocking(move || owner::of_socket(from, to)).await.ok().flatten() {
+            Some(uid) if self.allowed_uids.contains(&uid) => None,
+            Some(uid) => Some(format!("This page is another user's. To share it, start it with --allow-uid={uid}.\n")),
+            None => Some("mechictl cannot tell from /proc/net/tcp which user has connected.\n".to_owned()),
+        }
+    }
+
+    async fn serve(&self, request: Request<Incoming>, refusal: Option<&str>) -> Result<Response<String>, Infallible> {
         let (head, _) = request.into_parts();
         let path = head.uri.path().trim_start_matches('/');
         let (token, file) = path.split_once('/').map_or((path, None), |(token, file)| (token, Some(file)));
-        let is_allowed = head.method == Method::GET && is_own(&head.headers);
+        let is_allowed = refusal.is_none() && head.method == Method::GET && is_own(&head.headers);
         let mut response = match file {
             Some(file) if is_allowed && equals(token, &self.page) => self.content(file, head.uri.query()).await,
             None if is_allowed && self.redeem(token) => {
@@ -113,7 +147,10 @@ impl Site {
                 response.headers_mut().insert(LOCATION, format!("/{}/", self.page).parse().expect("it is ASCII"));
                 response
             }
-            _ => respond(StatusCode::FORBIDDEN, "text/plain", "Open the last link that mechictl has printed.\n"),
+            _ => {
+                let why = refusal.unwrap_or("Open the last link that mechictl has printed.\n");
+                respond(StatusCode::FORBIDDEN, "text/plain", why)
+            }
         };
         for (name, value) in HEADERS {
             response.headers_mut().insert(name, HeaderValue::from_static(value));
@@ -138,7 +175,7 @@ impl Site {
         if let Some((_, kind, content)) = FILES.iter().find(|(path, ..)| *path == file) {
             return respond(StatusCode::OK, kind, *content);
         }
-        let answer = api::answer(&self.cluster, file, query.unwrap_or_default()).await;
+        let answer = api::answer(&self.cluster, &self.samples, file, query.unwrap_or_default()).await;
         let json = answer.unwrap_or_else(|why| serde_json::json!({ "refused": why }));
         respond(StatusCode::OK, "application/json", json.to_string())
     }

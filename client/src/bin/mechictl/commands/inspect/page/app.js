@@ -8,8 +8,10 @@ import { bar, h, name, note, pill, place, show, table, title, unknown } from "./
 const POLL_MS = 2000;
 const SPACE_POLL_MS = 30000;
 const LEASE_POLL_MS = 5000;
-const CHART_MS = 300000;
+const CHART_MS = 30 * 60000;
 const QUOTA_ROWS = 10;
+/** Rows of a folder's content that are shown until it is unfolded. */
+const PREVIEW_ROWS = 3;
 
 /** The last response about the cluster, and the points of the charts. */
 let cluster = { members: [], error: "waiting for the members" };
@@ -22,26 +24,16 @@ let outdated;
 
 async function poll() {
   for (;;) {
-    const [next, fresh] = [pause(POLL_MS), await ask("cluster", {})];
+    const next = pause(POLL_MS);
+    const fresh = await ask("cluster", { after: samples.at(-1)?.at ?? 0 });
     cluster = fresh.refused ? { members: [], error: fresh.refused } : fresh;
-    const [at, last, { load, members }] = [Date.now(), samples.at(-1), cluster];
-    // Members without a leader do not know whether others go on.
-    const revision = hasLeader() && cluster.revision;
-    const trips = members.flatMap((member) => member.round_trip_ms ?? []);
-    samples = samples.filter((sample) => sample.at > at - CHART_MS);
-    samples.push({
-      at,
-      revision,
-      revisions: revision && last?.revision ? (Math.max(0, revision - last.revision) * 1000) / (at - last.at) : null,
-      requests: load?.total.requests_per_second,
-      p50: load?.p50_ms,
-      p99: load?.p99_ms,
-      slowest: trips.length ? Math.max(...trips) : null,
-    });
+    samples.push(...(fresh.samples ?? []));
+    samples = samples.filter((sample) => sample.at > samples.at(-1).at - CHART_MS);
+
     const showHealth = (...said) => document.getElementById("health").replaceChildren(pill(...said));
     showHealth(...health(fresh.refused));
     clearTimeout(outdated);
-    if (members.some(isUp)) {
+    if (cluster.members.some(isUp)) {
       outdated = setTimeout(showHealth, OUTDATED_MS, "Waiting for the members: figures are old", "warn");
     }
     redraw();
@@ -145,14 +137,16 @@ function spaceTable(total, rows) {
   const link = (row) => {
     const href = row.is_key ? keyRoute(row.hex) : route("space", { prefix: row.hex });
     const kind = `name.${row.isInner ? "inner" : ""}`;
+    if (row.fold) return h("button.fold.inner", { "data-id": `fold ${row.of}`, onclick: row.onclick }, row.fold);
     return row.hex ? h(`a.${kind}`, { href, "data-id": row.hex }, row.name) : h(`span.dim.${kind}`, "(others)");
   };
+  const figure = (cell) => (row) => !row.fold && cell(row);
   const columns = [
     ["Prefix", "", link],
-    ["Share", "share", (row) => bar(size(total), row.live_bytes, row.history_bytes)],
-    ["Keys", "figure", (row) => count(row.keys)],
-    ["Live", "figure", (row) => bytes(row.live_bytes)],
-    ["History", "figure", (row) => bytes(row.history_bytes)],
+    ["Share", "share", figure((row) => bar(size(total), row.live_bytes, row.history_bytes))],
+    ["Keys", "figure", figure((row) => count(row.keys))],
+    ["Live", "figure", figure((row) => bytes(row.live_bytes))],
+    ["History", "figure", figure((row) => bytes(row.history_bytes))],
   ];
   const partial = total.partial && note("only the keys that you may read are counted");
   return [staleness(total), partial, total.children && table(rows, columns, "no keys here")];
@@ -223,13 +217,30 @@ function overview(_, signal) {
 
 function space({ prefix = "" }, signal) {
   const content = (row) => [...(row.children ?? []), ...(row.others ? [row.others] : [])];
-  return follow("space", { prefix }, SPACE_POLL_MS, signal, (total) => {
-    const rows = content(total).flatMap((row) => [row, ...content(row).map((child) => ({ ...child, isInner: true }))]);
+  const unfolded = new Set();
+
+  /** The rows below a folder: the largest few with a button for the rest, or all. */
+  const inner = (folder, total) => {
+    const rows = content(folder).map((child) => ({ ...child, isInner: true }));
+    if (rows.length <= PREVIEW_ROWS + 1) return rows;
+
+    const onclick = () => {
+      if (!unfolded.delete(folder.hex)) unfolded.add(folder.hex);
+      draw(total);
+    };
+    if (unfolded.has(folder.hex)) return [{ fold: "▾ Fold", of: folder.hex, onclick }, ...rows];
+    const rest = { fold: `▸ ${rows.length - PREVIEW_ROWS} more rows`, of: folder.hex, onclick };
+    return [...rows.slice(0, PREVIEW_ROWS), rest];
+  };
+
+  const draw = (total) => {
+    const rows = content(total).flatMap((row) => [row, ...inner(row, total)]);
     const sum = total.children ? `${bytes(size(total))} in ${count(total.keys)} keys` : "Space";
     place("space", total.path);
     show("sizes", title(sum, legend()), spaceTable(total, rows));
     show("rules", total.quotas?.length > 0 && [title("Fullest quota rules"), quotaTable(total.quotas, QUOTA_ROWS)]);
-  });
+  };
+  return follow("space", { prefix }, SPACE_POLL_MS, signal, draw);
 }
 
 function quotas(_, signal) {
@@ -330,7 +341,7 @@ function open() {
 
 addEventListener("keydown", (event) => {
   if (event.target.matches("input, select") || event.ctrlKey || event.metaKey || event.altKey) return;
-  const rows = [...document.querySelectorAll("td a, .list a")];
+  const rows = [...document.querySelectorAll("td a, td button, .list a")];
   const at = rows.indexOf(document.activeElement);
   const step = { j: 1, k: -1, ...(at >= 0 && { ArrowDown: 1, ArrowUp: -1 }) }[event.key];
   if (step) rows[Math.max(0, at + step)]?.focus();

@@ -1,5 +1,6 @@
 // The lines of a value, and their difference from an earlier one.
 
+import { coloured } from "./colour.js";
 import { h } from "./parts.js";
 
 /** Pairs of lines that are compared; beyond, all lines between the first and the last difference count as changed. */
@@ -24,8 +25,10 @@ export function difference(old, fresh, unfold) {
   const isChange = ([tag]) => tag !== "span";
   const isFolding = unfold && marked.some(isChange);
   const fold = (text) => h("button", { onclick: unfold, "data-id": "fold" }, text);
-  const line = ([tag, text]) =>
-    unfold && text === FOLDED_FIELDS ? fold(`${text}\n`) : h(`${tag}.${isFolding ? "folding" : ""}`, `${text}\n`);
+  const line = ([tag, text]) => {
+    if (unfold && text === FOLDED_FIELDS) return fold(`${text}\n`);
+    return h(`${tag}.${isFolding ? "folding" : ""}`, coloured(text), "\n");
+  };
   const shown = [];
   const kept = (from, to) => shown.push(...marked.slice(from, Math.min(to, from + LINES_MAX)).map(line));
   for (let at = 0, end = 1; at < marked.length && shown.length < LINES_MAX; at = end++) {

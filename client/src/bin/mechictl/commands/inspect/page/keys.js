@@ -83,14 +83,21 @@ function showLevel({ prefix = "", from = "", filter = "", key }, level) {
 
 function showChanges() {
   const row = (change) => {
-    const link = { href: keyRoute(change.hex), "data-id": `${change.revision} ${change.hex}` };
+    const link = { href: `${keyRoute(change.hex)}&base=previous`, "data-id": `${change.revision} ${change.hex}` };
     return h("a", link, kind(change), name(change.name), h("small", `revision ${change.revision}`));
   };
   const remark = feed.refused ?? (feed.changes.length ? null : "changes below this prefix appear here as they happen");
   show("changes", title("Live changes"), note(remark), h("div.list.short", feed.changes.map(row)));
 }
 
-/** Shows a key at `query.revision` (else its newest), compared with `query.base` (else the one before). */
+/** A button's handler that copies a text, and says whether the browser has allowed it. */
+const copier = (text) => async ({ target }) => {
+  target.textContent = await navigator.clipboard.writeText(text).then(() => "Copied", () => "Not allowed");
+  await pause(REFRESH_MS);
+  target.textContent = "Copy";
+};
+
+/** Shows a key at `query.revision` (else its newest), compared with `query.base`: a revision, "previous" or none. */
 async function showKey(query, signal) {
   const { key } = query;
   const history = key ? await ask("history", { key }, signal) : {};
@@ -101,7 +108,8 @@ async function showKey(query, signal) {
   }
   const { changes } = history;
   const revision = Number(query.revision ?? changes[0].revision);
-  const base = Number(query.base ?? changes.find((change) => change.revision < revision)?.revision ?? 0);
+  const previous = changes.find((change) => change.revision < revision)?.revision ?? 0;
+  const base = query.base === "previous" ? previous : Number(query.base ?? 0);
   const until = (revision) => (changes.findLast((change) => change.revision > revision)?.revision ?? 1) - 1;
   const read = (revision) =>
     ask("value", { key, revision, until: until(revision), ...(revealed && { reveal: 1 }) }, signal);
@@ -129,6 +137,10 @@ async function showKey(query, signal) {
   const old = base && !before.refused && !now.refused ? before : now;
   const { nodes, hasHiddenChange } = difference(old.text, now.text, unfolded !== key && toggle);
   const refold = unfolded === key && h("button", { "data-id": "fold", onclick: toggle }, "Fold");
+  const switchTo = (text, base) =>
+    h("button", { "data-id": "mode", onclick: () => (location.hash = at({ base })) }, text);
+  const mode = base ? switchTo("Show the value", 0) : previous > 0 && switchTo("Show the change", "previous");
+  const copy = now.text != null && h("button", { "data-id": "copy", onclick: copier(now.text) }, "Copy");
   const isSecret = now.is_secret || before.is_secret;
   const reveal = isSecret && h("button", { "data-id": "reveal", onclick }, revealed ? "Hide" : "Reveal");
   const lease = now.lease && h("a.good", { href: route("leases", { from: now.lease }) }, `lease ${now.lease}`);
@@ -139,8 +151,9 @@ async function showKey(query, signal) {
   show(
     "detail",
     title(name(history.name), h("small", lease), h("small", now.bytes == null ? null : bytes(now.bytes))),
-    h("h3", h("span", `Revision ${revision}`), reveal, refold, compare),
+    h("h3", h("span", `Revision ${revision}`), reveal, refold, copy, mode, compare),
     note(now.refused ?? before.refused),
+    !base && !now.refused && now.bytes == null && note("this revision has deleted the key"),
     !hidden && hasHiddenChange && note("only managedFields have changed"),
     hidden || h("pre", box, ...nodes),
     h("h3", h("span", "History"), follow),
