@@ -1,5 +1,6 @@
 //! The table of subcommands, and the usage that is made from it.
 
+use super::action::Action;
 use super::completion::{member_flags, member_flags_and};
 use super::{backup, certs, completion, config, dump, export, import, join, local, prepare, recover, start};
 use anyhow::Context;
@@ -19,7 +20,7 @@ pub(super) struct Command {
 }
 
 /// All subcommands, in the order of the usage.
-pub(super) const COMMANDS: [Command; 12] = [
+pub(super) const COMMANDS: [Command; 13] = [
     Command {
         name: "local",
         arguments: "[--members N] [--dir DIR]",
@@ -100,6 +101,13 @@ pub(super) const COMMANDS: [Command; 12] = [
         run: |args| completion::run(args, syntax()),
     },
     Command {
+        name: "version",
+        arguments: "[--help]",
+        summary: "Print the same as --version.",
+        syntax: clap::Command::default,
+        run: version,
+    },
+    Command {
         name: "help",
         arguments: "[COMMAND]",
         summary: "Print the help of a command.",
@@ -129,6 +137,15 @@ fn syntax() -> clap::Command {
 
 fn find(name: &OsString) -> Option<&'static Command> {
     COMMANDS.iter().find(|command| name == command.name)
+}
+
+fn version(args: &[OsString]) -> ExitCode {
+    const HELP: &str = "Print the etcd version that clients see, and Mechi's own\n\nUsage: mechi version\n";
+    start::perform(Ok(match args {
+        [] => Action::Print(crate::config::help::version()),
+        [flag] if flag == "--help" || flag == "-h" => Action::Print(HELP.to_owned()),
+        [other, ..] => Action::Usage(format!("mechi version: unexpected argument {other:?}\n")),
+    }))
 }
 
 fn help(args: &[OsString]) -> ExitCode {

@@ -294,5 +294,5 @@ fn table(members: &[Member]) -> String {
         line(&member.name, &member.endpoint, &member.data_dir, &member.log);
     }
     let endpoints: Vec<&str> = members.iter().map(|member| member.endpoint.as_str()).collect();
-    format!("{text}\nexport ETCDCTL_API=3 ETCDCTL_ENDPOINTS={}\n\nCtrl-C stops all members.\n", endpoints.join(","))
+    format!("{text}\nexport ETCDCTL_ENDPOINTS={}\n\nCtrl-C stops all members.\n", endpoints.join(","))
 }

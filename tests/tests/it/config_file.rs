@@ -100,3 +100,8 @@ fn mechi_config_reports_all_errors_at_once() {
     assert_eq!(code, Some(1), "{err}");
     assert!(err.starts_with("error: invalid value 'yaml' for '--write-out <FORMAT>'"), "{err}");
 }
+
+#[test]
+fn mechi_version_prints_the_same_as_the_flag() {
+    assert_eq!(mechi_harness::command::mechi("version").ok(), mechi_harness::command::mechi("--version").ok());
+}

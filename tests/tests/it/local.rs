@@ -17,6 +17,7 @@ pub(crate) fn start(args: &[&str], env: &[(&str, &str)]) -> Server {
 
 fn endpoints_of(local: &Server) -> Vec<String> {
     let said = local.log_with("Ctrl-C stops");
+    assert!(!said.contains("ETCDCTL_API"), "etcdctl 3.7 warns about that variable");
     let line = said.lines().find_map(|line| line.split_once("ETCDCTL_ENDPOINTS=")).expect("the endpoints");
     line.1.split(',').map(str::to_owned).collect()
 }
