@@ -325,6 +325,11 @@ impl Reader<'_> {
                 }
                 Effect::Acts | Effect::Alias(_) => {}
             }
+            if flag.name == "feature-gates" {
+                for gate in gates::unknown(value) {
+                    self.findings.notices.push(Notice::warn("ignored an unrecognized feature gate").with("gate", gate));
+                }
+            }
             if flag.name == "v2-deprecation" {
                 self.findings.notices.push(Notice::warn(
                     "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, \

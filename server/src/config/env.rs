@@ -6,7 +6,7 @@
 use super::findings::Findings;
 use super::flags::{Flags, Source};
 use super::notice::Notice;
-use super::table::{Effect, FLAGS, Flag};
+use super::table::{Effect, FLAGS, Flag, Group};
 use super::value::{Kind, parse_any_bool};
 
 /// Variables that etcd's tools set and that ask nothing of this server.
@@ -81,6 +81,12 @@ fn set(flags: &mut Flags, flag: &'static Flag, name: &str, value: &str, findings
             let notice = Notice::info("recognized and used environment variable");
             findings.notices.push(notice.with("variable-name", name).with("variable-value", shown));
         }
+        // etcd has ignored it, so a site may use the name for a script of its own.
+        Err(reason) if flag.group == Group::Mechi => findings.refused.push(format!(
+            "invalid value {shown:?} for {name}: {reason}. This variable sets Mechi's --{}: if it is meant for another \
+             program, unset it for the member",
+            flag.name
+        )),
         Err(reason) => findings.refused.push(format!("invalid value {shown:?} for {name}: {reason}")),
     }
 }
@@ -165,6 +171,13 @@ mod tests {
                 "ETCD_NAME",
                 "node-1 # the first",
                 "invalid value \"node-1 # the first\" for ETCD_NAME: files of variables have no comments behind a value",
+            ),
+            (
+                "ETCD_BACKUP_RETENTION",
+                "5",
+                "invalid value \"5\" for ETCD_BACKUP_RETENTION: parse error: it must be a duration with its unit, such \
+                 as 300ms, 5s or 168h. This variable sets Mechi's --backup-retention: if it is meant for another \
+                 program, unset it for the member",
             ),
             ("ETCD_NAME", "\"node-1", "invalid value \"\\\"node-1\" for ETCD_NAME: it has a quote at one end"),
             ("ETCD_NAME", "“a”", "invalid value \"“a”\" for ETCD_NAME: it has a typographic quote (U+201C)"),

@@ -4,7 +4,7 @@
 //! value only after `=`, and words its refusals in a way that clients' test suites match on.
 
 use super::findings::Findings;
-use super::table::{self, Effect, Flag};
+use super::table::{self, Effect, Flag, Group};
 use super::text;
 use super::value::Kind;
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,7 +138,14 @@ impl Flags {
         self.typed.push(flag.name);
         let value = read.clone().unwrap_or_else(|_| target.default.into());
         self.values.insert(target.name, Typed { value, typed_as: flag.name, source });
-        read.map(drop)
+
+        match read {
+            // etcd's settings keep etcd's words, which its test suites look for. A config file has its own.
+            Err(reason) if reason == "parse error" && target.group == Group::Mechi && self.file.is_none() => {
+                Err(format!("{reason}: it must be {}", target.kind.typed_form()))
+            }
+            read => read.map(drop),
+        }
     }
 
     /// Notes that a value of the flag was refused, so that follow-up errors from its default are suppressed.

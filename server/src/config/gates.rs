@@ -13,6 +13,12 @@ pub fn names_inert(value: &str) -> bool {
     value.split(',').filter_map(|pair| pair.split_once('=')).any(|(name, _)| name.trim() != LOCAL_ADDRESS)
 }
 
+/// The gates in a value of `--feature-gates` that this version does not know, such as those of a later etcd.
+pub fn unknown(value: &str) -> impl Iterator<Item = &str> {
+    let names = value.split(',').filter_map(|pair| Some(pair.split_once('=')?.0.trim()));
+    names.filter(|name| GATES.iter().all(|(known, _, _)| known != name))
+}
+
 /// Reads `--feature-gates` and the older flags that stand for a gate.
 ///
 /// - Errors: etcd's words.
@@ -28,12 +34,12 @@ pub fn features(flags: &Flags) -> Result<BTreeMap<&'static str, bool>, String> {
         let (name, value) =
             pair.split_once('=').ok_or_else(|| format!("missing bool value for feature gate {pair}"))?;
         let (name, value) = (name.trim(), value.trim());
-        let known = GATES.iter().find(|(known, _, _)| *known == name);
-        let (name, _, _) = known.ok_or_else(|| format!("unrecognized feature gate: {name}"))?;
         let on = parse_bool(value).ok_or_else(|| {
             format!("invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax")
         })?;
-        chosen.push((*name, on));
+        if let Some((known, _, _)) = GATES.iter().find(|(known, _, _)| *known == name) {
+            chosen.push((*known, on));
+        }
     }
     // Apply `AllAlpha` and `AllBeta` first, so that an individual gate overrides them.
     for (all, stage) in [("AllAlpha", "ALPHA"), ("AllBeta", "BETA")] {

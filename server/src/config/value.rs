@@ -82,6 +82,14 @@ impl Kind {
         }
     }
 
+    /// The same in a flag or a variable, where a duration needs its unit.
+    pub fn typed_form(self) -> String {
+        match self {
+            Self::Duration => "a duration with its unit, such as 300ms, 5s or 168h".into(),
+            _ => self.form(),
+        }
+    }
+
     /// A checked value in its plain spelling: `0x10` is `16`, `T` is `true`, `60m` is `3600s`.
     pub fn plain(self, value: &str) -> String {
         let plain = match self {

@@ -181,7 +181,6 @@ fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
             "--discovery-password is refused: a discovery service is not supported: use --initial-cluster, \
              --discovery-srv or mechi join",
         ),
-        (&["--feature-gates=Foo=true"], "unrecognized feature gate: Foo"),
         (&["--feature-gates=Foo"], "missing bool value for feature gate Foo"),
         (
             &["--feature-gates=LeaseCheckpointPersist=true"],
@@ -262,6 +261,13 @@ fn all_errors_are_reported_at_once() {
             "--log-level: unrecognized level: \"zzz\" (debug, info, warn, error, panic or fatal)",
         ]
     );
+}
+
+#[test]
+fn a_feature_gate_of_a_later_etcd_is_a_warning_and_the_known_ones_beside_it_count() {
+    let (config, notices) = config(&["--feature-gates=NonBlockingDefrag=true,LeaseCheckpoint=true"]);
+    assert!(config.features["LeaseCheckpoint"]);
+    assert!(format!("{notices:?}").contains("NonBlockingDefrag"), "{notices:?}");
 }
 
 #[test]
