@@ -164,14 +164,19 @@ def test_systemd_accepts_the_unit_and_rates_its_exposure_low(out: Path, tmp_path
     passes("systemd-analyze", "security", "--offline=true", "--threshold=25", unit)
 
 
+def test_no_default_in_the_settings_differs_from_the_units(out: Path) -> None:
+    own = re.findall("^Environment=(.*)", UNIT.read_text(), re.MULTILINE)
+    assert own and {f"#{line}" for line in own} <= set((out / "deb/etc/mechi/mechi.env").read_text().splitlines())
+
+
 @pytest.mark.parametrize(("before", "after"), [(0o644, 0o640), (0o600, 0o600), (None, None)])
 def test_the_installation_hides_the_settings_from_other_users(out: Path, tmp_path: Path, before, after) -> None:
     settings, script = tmp_path / "mechi.env", (out / "deb/DEBIAN/postinst").read_text()
     if before:
         settings.touch()
         settings.chmod(before)
-    # This machine gets no user, and its systemd no command.
-    stubs = f"getent() {{ :; }}; systemctl() {{ :; }}; id() {{ echo {os.getgid()}; }}\n"
+    # This machine gets no user and no folder, and its systemd no command.
+    stubs = f"getent() {{ :; }}; systemctl() {{ :; }}; install() {{ :; }}; id() {{ echo {os.getgid()}; }}\n"
     passes("sh", "-c", stubs + script.replace("/etc/mechi/mechi.env", str(settings)), "postinst", "configure")
     assert (settings.stat().st_mode & 0o777 if settings.exists() else None) == after
 

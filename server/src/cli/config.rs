@@ -1,7 +1,7 @@
 //! `mechi config`: the effective settings, each with its source, or everything that is wrong with them. It starts nothing
 //! and reads no data.
 
-use super::action;
+use super::{action, preflight};
 use crate::config::addresses::join_cluster;
 use crate::config::flags::{Flags, Source};
 use crate::config::reading::{Defaults, Invocation, Reading};
@@ -139,7 +139,7 @@ impl Shown {
                 ),
                 Err(refusal) => errors.push(format!("{refusal:#}")),
             }
-            errors.extend(crate::archive::Setup::load(config).err().map(|error| format!("{error:#}")));
+            errors.extend(preflight::refusals(config));
         }
         Self { settings, warnings, errors }
     }

@@ -2,6 +2,7 @@
 
 pub mod commands;
 pub mod action;
+mod preflight;
 mod start;
 mod completion;
 pub mod local;
@@ -23,7 +24,21 @@ use std::process::ExitCode;
 pub fn main(version: &'static str) -> ExitCode {
     crate::config::help::Build::set(version);
     allocator::configure(0);
+    restore_process_name();
     let code = commands::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
     logs::flush();
     code
+}
+
+/// Gives the process its name back if it has executed `/proc/self/exe`, as after an upgrade of its file. Linux names it
+/// `exe` then, which `pgrep` and the journal would show.
+fn restore_process_name() {
+    const NAME: &str = "/proc/self/comm";
+    let called = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    if let Some(name) = called.file_name()
+        && std::fs::read(NAME).is_ok_and(|name| name == b"exe\n")
+    {
+        // The member works under any name.
+        let _ = std::fs::write(NAME, name.as_encoded_bytes());
+    }
 }

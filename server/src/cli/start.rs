@@ -1,10 +1,11 @@
 //! Starts a member: sets up logging, and runs it or reports why it cannot start.
 
 use super::action::Action;
-use super::local;
+use super::{local, preflight};
 use crate::allocator;
 use crate::config::notice::Notice;
 use crate::config::{self, Config, Log};
+use crate::member::bootstrap::notes::Note;
 use crate::telemetry::logs;
 use crate::{fatal, run};
 use std::io::Write;
@@ -12,6 +13,9 @@ use std::process::ExitCode;
 
 /// etcd's exit code for a malformed flag.
 pub(super) const USAGE: u8 = 2;
+
+/// The exit code under a service manager of a start that would only be refused again: `EX_CONFIG` of sysexits.h.
+const FINAL: u8 = 78;
 
 /// Does what a member's flags ask for; returns the process's exit code.
 pub(super) fn perform(action: anyhow::Result<Action>) -> ExitCode {
@@ -68,7 +72,14 @@ fn refused(reasons: &[String]) -> ExitCode {
     for reason in reasons {
         tracing::error!(error = reason, "failed to verify flags");
     }
-    ExitCode::FAILURE
+    // A certificate or a config file may still come, as from an issuer or with a late mount.
+    let may_pass = reasons.iter().any(|reason| reason.contains("-file") || reason.starts_with("open "));
+    if may_pass { ExitCode::FAILURE } else { final_refusal() }
+}
+
+/// Tells a service manager not to restart the member. For other callers, every refusal has the exit code 1.
+fn final_refusal() -> ExitCode {
+    if run::notify::is_service() { ExitCode::from(FINAL) } else { ExitCode::FAILURE }
 }
 
 fn member(config: &Config) -> ExitCode {
@@ -78,5 +89,17 @@ fn member(config: &Config) -> ExitCode {
         return refused(&[error.to_string()]);
     }
     config::startup::log(config);
-    run::run(config)
+
+    let refusals = preflight::refusals(config);
+    for refusal in &refusals {
+        tracing::error!(error = refusal, "the member stops");
+    }
+    if !refusals.is_empty() {
+        return ExitCode::FAILURE;
+    }
+
+    let code = run::run(config);
+    // With `--auto-join`, the next start of a removed member joins again.
+    let is_removed = !config.auto_join && Note::Removed.is_in(&config.data_dir).unwrap_or(false);
+    if code == ExitCode::FAILURE && is_removed { final_refusal() } else { code }
 }

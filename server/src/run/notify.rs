@@ -2,7 +2,7 @@
 
 use crate::limits::NOTIFY_MAX;
 use std::env::var_os;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -19,12 +19,19 @@ pub(super) const READY: &str = "READY=1";
 /// The member has begun to stop.
 pub(super) const STOPPING: &str = "STOPPING=1";
 
+/// Whether a service manager has started this process, and wants to hear its state.
+pub fn is_service() -> bool {
+    socket().is_some()
+}
+
+fn socket() -> Option<OsString> {
+    // The service is the process that started the local cluster, not one of its members.
+    var_os(SOCKET).filter(|socket| !socket.is_empty() && var_os(FOLLOWS_PARENT).is_none())
+}
+
 /// Sends a state, if a service manager has started this process and wants to hear it.
 pub(super) async fn tell(state: &'static str) {
-    // The service is the process that started the local cluster, not one of its members.
-    let Some(socket) = var_os(SOCKET).filter(|socket| !socket.is_empty() && var_os(FOLLOWS_PARENT).is_none()) else {
-        return;
-    };
+    let Some(socket) = socket() else { return };
     // The socket may block, and a thread that serves must not.
     let told = tokio::task::spawn_blocking(move || send(&socket, state));
     match tokio::time::timeout(NOTIFY_MAX, told).await {

@@ -9,6 +9,7 @@ mod output;
 mod rotation;
 
 pub(crate) use line::timestamp;
+pub use output::check;
 
 use crate::config::Log;
 use mechi_logging::Writer;

@@ -26,8 +26,7 @@ pub struct Span(Box<trace::Span>);
 impl Traces {
     /// Starts the export on the caller's runtime. The collector need not run yet.
     pub fn start(config: &config::Traces) -> Result<Self> {
-        let exporter = SpanExporter::builder().with_tonic().with_endpoint(format!("http://{}", config.address)).build();
-        let batches = BatchSpanProcessor::builder(exporter.context("--distributed-tracing-address")?)
+        let batches = BatchSpanProcessor::builder(exporter(config)?)
             .with_batch_config(BatchConfigBuilder::default().with_max_queue_size(SPANS_WAITING_MAX).build());
         let resource = Resource::builder()
             .with_service_name(config.service.clone())
@@ -39,6 +38,14 @@ impl Traces {
             .with_sampler(Sampler::ParentBased(Box::new(ratio)))
             .build();
         Ok(Self { tracer: provider.tracer("mechi"), provider })
+    }
+
+    /// Checks that [`Traces::start`] would accept the configuration. It must not be called within a runtime.
+    pub fn check(config: &config::Traces) -> Result<()> {
+        // The exporter needs one, which never runs.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let _inside = runtime.enter();
+        exporter(config).map(drop)
     }
 
     /// Begins the span of a call of `/Service/Method`, within its client's trace; `None` if the call is not sampled.
@@ -60,6 +67,11 @@ impl Traces {
             tracing::warn!(%error, "the collector did not receive the last spans");
         }
     }
+}
+
+fn exporter(config: &config::Traces) -> Result<SpanExporter> {
+    let exporter = SpanExporter::builder().with_tonic().with_endpoint(format!("http://{}", config.address)).build();
+    exporter.context("--distributed-tracing-address")
 }
 
 impl Span {

@@ -4,10 +4,12 @@ use mechi_harness::client::Client;
 use mechi_harness::cluster::{Cluster, Setup};
 use mechi_harness::process::{Kind, Server, http_get, start_all};
 use mechi_harness::wait::SOON;
+use mechi_harness::{command, oracle};
 use std::io::Write;
 use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
+use std::process::Command;
 
 /// A command that starts a program with these limits of open files.
 fn open_files(soft: u32, hard: u32) -> Vec<String> {
@@ -115,4 +117,47 @@ fn members_of_a_local_cluster_ignore_the_service_manager() {
     crate::local::interrupt(&local);
     socket.set_nonblocking(true).expect("an option");
     assert!(socket.recv(&mut [0; 1]).is_err(), "nothing was sent");
+}
+
+#[test]
+fn a_service_manager_is_told_not_to_restart_a_removed_member_or_one_with_wrong_flags() {
+    let server = Server::mechi(&[]).started();
+    server.must_stop();
+    std::fs::write(server.data_dir().join("member/removed"), "").expect("written");
+    let (_socket, path) = manager(&server.home);
+    let code = |env: &[(&str, &str)]| {
+        server.spawn_with(env).expect("mechi starts");
+        server.wait_exit(SOON).expect("it ends").code()
+    };
+
+    let service = ("NOTIFY_SOCKET", &*path);
+    assert_eq!((code(&[]), code(&[service])), (Some(1), Some(78)));
+    assert_eq!(code(&[service, ("ETCD_MAX_TXN_OPS", "many")]), Some(78));
+    assert_eq!(code(&[service, ("ETCD_CONFIG_FILE", "/on/a/late/mount")]), Some(1));
+    assert!(include_str!("../../../deploy/debian/mechi.service").contains("\nRestartPreventExitStatus=2 78\n"));
+}
+
+#[test]
+fn only_the_journal_gets_a_priority_before_each_line() {
+    let home = tempfile::tempdir().expect("a folder");
+    let logged = |stream: &str| {
+        let script = format!(r#": >"$1"; JOURNAL_STREAM={stream} "$0" --log-level=loud 2>>"$1"; cat "$1""#);
+        let (mechi, log) = (oracle::mechi(), home.path().join("log"));
+        command::output(Command::new("sh").args(["-c", &script]).arg(mechi).arg(log)).ok()
+    };
+    assert!(logged(r#"$(stat -c %d:%i "$1")"#).contains(r#"<3>{"level":"error""#));
+    assert!(logged("1:1").starts_with(r#"{"level":"#));
+}
+
+#[test]
+fn a_process_that_was_executed_as_exe_takes_its_name_back() {
+    let mut server = Server::mechi(&[]);
+    let link = server.home.join("exe");
+    std::os::unix::fs::symlink(oracle::mechi(), &link).expect("a link");
+    server.program = Some(link);
+    server.wrapper = ["bash", "-c", r#"exec -a mechi "$0" "$@""#].map(str::to_owned).into();
+
+    let server = server.started();
+    let name = std::fs::read_to_string(format!("/proc/{}/comm", server.pid().expect("it runs")));
+    assert_eq!(name.expect("readable"), "mechi\n");
 }

@@ -30,6 +30,17 @@ pub(super) fn of_dropped(lines: u64, now: SystemTime, console: bool) -> Vec<u8> 
     text("warn", now, caller(file!(), line!()), fields, console).into_bytes()
 }
 
+/// The prefix that gives a line its priority in systemd's journal; sd-daemon(3) has the numbers.
+pub(super) fn priority(line: &[u8], console: bool) -> &'static [u8] {
+    let (separator, column) = if console { (b'\t', 1) } else { (b'"', 3) };
+    match line.split(|byte| *byte == separator).nth(column) {
+        Some(b"error") => b"<3>",
+        Some(b"warn") => b"<4>",
+        Some(b"debug") => b"<7>",
+        _ => b"<6>",
+    }
+}
+
 fn text(level: &'static str, now: SystemTime, caller: String, fields: Fields, console: bool) -> String {
     let ts = timestamp(now);
     let mut text = String::with_capacity(256);
@@ -135,6 +146,16 @@ mod tests {
             (4_107_542_400, 0, "2100-03-01T00:00:00.000000Z"),
         ] {
             assert_eq!(timestamp(UNIX_EPOCH + Duration::new(seconds, micros * 1000)), wanted);
+        }
+    }
+
+    #[test]
+    fn each_level_has_its_priority_in_both_formats() {
+        for (level, wanted) in [("error", b"<3>"), ("warn", b"<4>"), ("info", b"<6>"), ("debug", b"<7>")] {
+            for console in [false, true] {
+                let line = text(level, UNIX_EPOCH, "error".into(), Fields::default(), console);
+                assert_eq!(priority(line.as_bytes(), console), wanted, "{line}");
+            }
         }
     }
 

@@ -2,11 +2,13 @@
 
 use super::line;
 use super::rotation::Rotated;
-use crate::config::{LogOutput, LogRotation};
+use crate::config::{Log, LogOutput, LogRotation};
 use anyhow::{Context as _, Result};
 use mechi_logging::Stream;
+use rustix::fs::{Access, access};
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -18,7 +20,12 @@ pub(super) struct Output {
 
 enum Target {
     Stream(Stream),
-    File { path: PathBuf, stream: Stream },
+    /// A standard stream that systemd has connected to its journal.
+    Journal(Stream),
+    File {
+        path: PathBuf,
+        stream: Stream,
+    },
     Rotated(Rotated),
 }
 
@@ -28,8 +35,8 @@ impl Output {
     /// - Errors: the file cannot be opened, with its path.
     pub(super) fn open(to: &LogOutput, rotation: Option<LogRotation>, console: bool) -> Result<Self> {
         let target = match (to, rotation) {
-            (LogOutput::Stderr, _) => Target::Stream(Stream::stderr().context("open standard error")?),
-            (LogOutput::Stdout, _) => Target::Stream(Stream::stdout().context("open standard output")?),
+            (LogOutput::Stderr, _) => standard(Stream::stderr().context("open standard error")?),
+            (LogOutput::Stdout, _) => standard(Stream::stdout().context("open standard output")?),
             (LogOutput::File(path), Some(rotation)) => Target::Rotated(Rotated::open(path, rotation)?),
             (LogOutput::File(path), None) => Target::File { path: path.clone(), stream: Stream::new(append(path)?) },
         };
@@ -37,16 +44,41 @@ impl Output {
     }
 }
 
+/// Tells the journal from other standard streams. A child process inherits the variable with another stream.
+fn standard(stream: Stream) -> Target {
+    let own = stream.file().metadata().map(|file| format!("{}:{}", file.dev(), file.ino()));
+    match (own, std::env::var("JOURNAL_STREAM")) {
+        (Ok(own), Ok(journal)) if own == journal => Target::Journal(stream),
+        _ => Target::Stream(stream),
+    }
+}
+
+/// Checks that this user could open the files of a log; makes none.
+pub fn check(log: &Log) -> Result<()> {
+    for output in &log.outputs {
+        let LogOutput::File(path) = output else { continue };
+        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let written = if path.exists() { path.as_path() } else { folder };
+        access(written, Access::WRITE_OK).with_context(|| cannot_open(path))?;
+    }
+    Ok(())
+}
+
+fn cannot_open(path: &Path) -> String {
+    format!("couldn't open sink {:?}", path.display().to_string())
+}
+
 /// Opens a log file, or makes it.
 pub(super) fn append(path: &Path) -> Result<File> {
     let file = OpenOptions::new().create(true).append(true).open(path);
-    file.with_context(|| format!("couldn't open sink {:?}", path.display().to_string()))
+    file.with_context(|| cannot_open(path))
 }
 
 impl mechi_logging::Output for Output {
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
         match &mut self.target {
             Target::Stream(stream) | Target::File { stream, .. } => stream.write(line),
+            Target::Journal(stream) => stream.write(&[line::priority(line, self.console), line].concat()),
             Target::Rotated(file) => file.write(line),
         }
     }
@@ -57,7 +89,7 @@ impl mechi_logging::Output for Output {
 
     fn reopen(&mut self) {
         let reopened = match &mut self.target {
-            Target::Stream(_) => return,
+            Target::Stream(_) | Target::Journal(_) => return,
             Target::File { path, stream } => append(path).map(|file| *stream = Stream::new(file)),
             Target::Rotated(file) => file.reopen(),
         };
