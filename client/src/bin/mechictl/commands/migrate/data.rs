@@ -1,39 +1,36 @@
 //! Compares the members' keys by HashKV, at one revision that all of them must have.
 
-use super::{Answer, Finding, name};
+use super::{Finding, Voter};
 use crate::limits::MIGRATE_HASH_ATTEMPTS_MAX;
-use crate::session::Session;
-use mechi_client::pb::Member;
-use mechi_client::{Get, Kind};
+use mechi_client::Kind;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECK: &str = "data";
 
-/// The hash of one member with the compaction from which it counts; `None` if the member lacks the revision.
-type Hash = Option<(u32, i64)>;
+/// The hashes of the voters at one revision.
+struct Compared {
+    revision: i64,
+    /// The names of the members with each hash; `None` for those that lack the revision.
+    groups: BTreeMap<Option<u32>, Vec<String>>,
+}
 
-/// Judges the voters of a cluster that runs etcd; says nothing if there are fewer than two.
-pub(super) async fn check(session: &Session, members: &[Member], answers: &[Answer]) -> Option<Finding> {
-    let answer =
-        |member: &Member| answers.iter().find(|it| it.id == member.id && !it.status.is_learner && !it.is_mechi);
-    let voters: Vec<_> = members.iter().filter_map(|member| Some((name(member), answer(member)?))).collect();
-    if voters.len() < 2 {
-        return None;
-    }
-    let mut compared = hashes(session, &voters).await;
+/// Judges two or more voters that run etcd.
+pub(super) async fn check(voters: &[Voter<'_>]) -> Finding {
+    let mut compared = compare(voters).await;
     for _ in 1..MIGRATE_HASH_ATTEMPTS_MAX {
-        // A compaction may have come between two members' responses.
-        if compared.as_ref().is_ok_and(|(_, groups)| groups.len() == 1) {
+        // A write or a compaction may have come between two members' responses.
+        if compared.as_ref().is_ok_and(|compared| compared.groups.len() == 1) {
             break;
         }
-        compared = hashes(session, &voters).await;
+        compared = compare(voters).await;
     }
-    let versions: BTreeSet<_> = voters.iter().map(|(_, answer)| &answer.status.version).collect();
-    Some(match compared {
-        Ok((revision, groups)) if groups.len() == 1 => {
+
+    let versions: BTreeSet<_> = voters.iter().map(|voter| &voter.answer.status.version).collect();
+    match compared {
+        Ok(Compared { revision, groups }) if groups.len() == 1 => {
             Finding::pass("cluster", CHECK, format!("the voters have the same keys at revision {revision}"))
         }
-        Ok((revision, groups)) => {
+        Ok(Compared { revision, groups }) => {
             let groups: Vec<_> = groups.values().map(|names| names.join(", ")).collect();
             let reason = format!("HashKV differs at revision {revision}: {}", groups.join(" against "));
             let fix = match versions.len() {
@@ -46,34 +43,48 @@ pub(super) async fn check(session: &Session, members: &[Member], answers: &[Answ
             Finding::fail("cluster", CHECK, reason, fix)
         }
         Err(why) => {
-            Finding::fail("cluster", CHECK, format!("the keys cannot be compared: {why}"), "run this again, as root")
+            let fix = "run this again, as root. If the members' compactions still differ, compact once more";
+            Finding::fail("cluster", CHECK, format!("the keys cannot be compared: {why}"), fix)
         }
-    })
+    }
 }
 
-/// The revision, and the names of the members with each hash.
-async fn hashes(session: &Session, voters: &[(String, &Answer)]) -> Result<(i64, BTreeMap<Hash, Vec<String>>), String> {
-    let connect =
-        |(_, answer): &(String, &Answer)| session.at(&answer.endpoint).map_err(|exit| exit.message.unwrap_or_default());
-    let sessions = voters.iter().map(connect).collect::<Result<Vec<_>, _>>()?;
-    let read = async |session: &Session| {
-        let read = session.client.get_with(Get::key("health")).await.map_err(|error| session.words(&error))?;
-        Ok::<_, String>(read.header.unwrap_or_default().revision)
-    };
-    let (mut revision, mut groups) = (0, BTreeMap::<Hash, Vec<String>>::new());
-    for session in &sessions {
-        revision = revision.max(read(session).await?);
+/// Errors: a member does not respond, or the hashes cover different revisions, so that they prove nothing.
+async fn compare(voters: &[Voter<'_>]) -> Result<Compared, String> {
+    let mut revision = 0;
+    for voter in voters {
+        revision = revision.max(voter.catch_up().await?);
     }
-    for (session, (name, _)) in sessions.iter().zip(voters) {
-        // After a linearizable read, a member has all that the others had before.
-        read(session).await?;
-        // A hash reads the whole database.
-        let hash = match session.patient().hash_kv(revision).await {
-            Ok(hashed) => Some((hashed.hash, hashed.compact_revision)),
-            Err(error) if error.kind() == Kind::FutureRevision => None,
-            Err(error) => return Err(format!("{name}: {}", session.words(&error))),
-        };
-        groups.entry(hash).or_default().push(name.clone());
+
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    let mut compactions = BTreeSet::new();
+    for voter in voters {
+        let hashed = hash_at(voter, revision).await?;
+        groups.entry(hashed.map(|(hash, _)| hash)).or_default().push(voter.name.clone());
+        compactions.extend(hashed.map(|(_, compaction)| compaction));
     }
-    Ok((revision, groups))
+    if compactions.len() > 1 {
+        return Err(format!("the members have compacted at the different revisions {compactions:?}"));
+    }
+    Ok(Compared { revision, groups })
+}
+
+/// The hash of a member with the compaction from which it counts; `None` if the member lacks the revision.
+async fn hash_at(voter: &Voter<'_>, revision: i64) -> Result<Option<(u32, i64)>, String> {
+    // For the revision of its last compaction, etcd sends an error, or a hash that it keeps only until it restarts.
+    // But that revision can be asked for as the newest one, which is 0.
+    let is_newest = voter.catch_up().await? == revision;
+    let client = voter.session.patient();
+    if is_newest {
+        let hashed = client.hash_kv(0).await.map_err(|error| voter.words(&error))?;
+        if hashed.header.unwrap_or_default().revision == revision {
+            return Ok(Some((hashed.hash, hashed.compact_revision)));
+        }
+    }
+
+    match client.hash_kv(revision).await {
+        Ok(hashed) => Ok(Some((hashed.hash, hashed.compact_revision))),
+        Err(error) if error.kind() == Kind::FutureRevision => Ok(None),
+        Err(error) => Err(voter.words(&error)),
+    }
 }

@@ -11,8 +11,8 @@ const MINORS: std::ops::RangeInclusive<u32> = 4..=7;
 const PAUSE_SECONDS: u64 = 2;
 const BYTES_PER_SECOND: u64 = 50_000_000;
 
-/// How many times the size of its data a member needs as free space.
-const SPACE_FACTOR: u64 = 3;
+/// The members of a cluster of Mechi at most.
+const CLUSTER_MEMBERS: usize = 7;
 
 const CLUSTER: &str = "cluster";
 
@@ -75,10 +75,10 @@ pub(super) fn cluster(answers: &[Answer]) -> Vec<Finding> {
     });
     if !first.is_mechi {
         let used = answers.iter().map(|answer| answer.status.db_size_in_use).max().unwrap_or(0).unsigned_abs();
-        let (space, pause) = (bytes(used.saturating_mul(SPACE_FACTOR)), PAUSE_SECONDS + used / BYTES_PER_SECOND);
+        let pause = PAUSE_SECONDS + used / BYTES_PER_SECOND;
         let reason = format!(
-            "{} in use: each member needs over {space} of free space, and writes pause for about {pause} s, or less \
-             after `mechi prepare`",
+            "{} in use: writes pause for about {pause} s, or less after `mechi prepare`, which also checks each \
+             member's free space",
             bytes(used)
         );
         findings.push(Finding::pass(CLUSTER, "size", reason));
@@ -98,6 +98,10 @@ fn members(first: &Answer, answers: &[Answer]) -> Finding {
     }
     let voters = first.members.iter().filter(|member| !member.is_learner).count();
     let counted = format!("voters: {voters}, learners: {}", first.members.len() - voters);
+    if first.members.len() > CLUSTER_MEMBERS {
+        let reason = format!("{counted}; a cluster of Mechi has at most {CLUSTER_MEMBERS} members");
+        return Finding::fail(CLUSTER, CHECK, reason, "remove some under etcd");
+    }
     if voters % 2 == 0 && !first.is_mechi {
         let reason = format!("{counted}; while half of the voters are replaced, neither etcd nor Mechi has a quorum");
         return Finding::warn(CLUSTER, CHECK, reason, "add or remove a voter first, or replace the next one at once");
@@ -135,6 +139,7 @@ mod tests {
         assert_eq!(verdicts(&[three.clone(), answer("3.5.1", 4)]), [Fail, Pass, Pass]);
         assert_eq!(verdicts(&[three.clone(), Answer { cluster: 7, ..three.clone() }]), [Fail, Pass, Pass]);
         assert_eq!(verdicts(&[answer("3.5.1", 4)]), [Warn, Pass, Pass]);
+        assert_eq!(verdicts(&[answer("3.5.1", 9)]), [Fail, Pass, Pass]);
         for (alarm, verdict) in [(AlarmType::Corrupt, Fail), (AlarmType::Nospace, Warn)] {
             let alarms = vec![AlarmMember { member_id: 1, alarm: alarm as i32 }];
             assert_eq!(verdicts(&[three.clone(), Answer { alarms, ..three.clone() }]), [Pass, verdict, Pass]);

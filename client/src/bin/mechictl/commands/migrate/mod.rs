@@ -1,10 +1,10 @@
 //! `migrate check`: whether Mechi can take over a running etcd cluster, and in which order. It only reads.
 //!
-//! In reading order: the questions to the members here, `judge` (their answers), `data` (their keys), `ports` (URLs and
-//! certificates),
-//! `steps`.
+//! In reading order: the questions to the members here, `judge` (their answers), `data` (their keys), `items` (their
+//! users and leases), `ports` (URLs and certificates), `steps`.
 
 mod data;
+mod items;
 mod judge;
 mod ports;
 mod steps;
@@ -19,7 +19,7 @@ use crate::quoting::shown;
 use crate::session::Session;
 use crate::style;
 use mechi_client::pb::{AlarmMember, Member, StatusResponse};
-use mechi_client::{Get, Kind, without_password};
+use mechi_client::{Error, Get, Kind, without_password};
 
 /// What one member says.
 #[derive(Clone, Debug, Default)]
@@ -32,6 +32,25 @@ struct Answer {
     members: Vec<Member>,
     alarms: Vec<AlarmMember>,
     is_mechi: bool,
+}
+
+/// A voter that runs etcd, with a session that calls only it.
+struct Voter<'a> {
+    name: String,
+    answer: &'a Answer,
+    session: Session,
+}
+
+impl Voter<'_> {
+    /// Returns its revision after a linearizable read, with which it has all that the others had before.
+    async fn catch_up(&self) -> Result<i64, String> {
+        let read = self.session.client.get_with(Get::key("health")).await.map_err(|error| self.words(&error))?;
+        Ok(read.header.unwrap_or_default().revision)
+    }
+
+    fn words(&self, error: &Error) -> String {
+        format!("{}: {}", self.name, self.session.words(error))
+    }
 }
 
 pub(super) async fn check(call: &mut Call) -> Result<(), Exit> {
@@ -82,7 +101,11 @@ pub(super) async fn check(call: &mut Call) -> Result<(), Exit> {
         findings.extend(ports.check(member).await);
     }
     findings.extend(judge::cluster(&answers));
-    findings.extend(data::check(&session, &members, &answers).await);
+    let voters = voters(&session, &members, &answers)?;
+    if voters.len() > 1 {
+        findings.push(data::check(&voters).await);
+        findings.push(items::check(&voters).await);
+    }
     let has_failed = findings.iter().any(|finding| finding.verdict == Verdict::Fail);
     let steps = if has_failed { Vec::new() } else { steps::steps(&members, &answers) };
     if format == "json" {
@@ -95,6 +118,18 @@ pub(super) async fn check(call: &mut Call) -> Result<(), Exit> {
         }
     }
     if has_failed { Err(Exit::new(ERROR, "the cluster is not ready for a takeover")) } else { Ok(()) }
+}
+
+/// The voters that have answered, and run etcd.
+fn voters<'a>(session: &Session, members: &[Member], answers: &'a [Answer]) -> Result<Vec<Voter<'a>>, Exit> {
+    let mut voters = Vec::new();
+    for member in members {
+        let answer = answers.iter().find(|answer| answer.id == member.id);
+        if let Some(answer) = answer.filter(|answer| !answer.status.is_learner && !answer.is_mechi) {
+            voters.push(Voter { name: name(member), answer, session: session.at(&answer.endpoint)? });
+        }
+    }
+    Ok(voters)
 }
 
 /// Asks the member at an endpoint.

@@ -7,7 +7,8 @@ use mechi_client::pb::Member;
 pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
     if answers.iter().any(|answer| answer.is_mechi) {
         let step = "The cluster runs Mechi. If it replaced etcd, etcd's files are in `etcd-backup` in each data \
-                    directory. Once you do not need them, delete only that folder.";
+                    directory. Once you do not need them, delete only that folder. Removing etcd's package may \
+                    delete the data: first move each member to Mechi's own unit and directory.";
         return vec![step.to_owned()];
     }
     // With the leader last among the voters, etcd needs no election.
@@ -35,6 +36,11 @@ pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
         steps.push(format!("Replace etcd with Mechi on {}, with the same flags and directory. {effect}", name(member)));
     }
     steps.push("Check the cluster: `mechictl endpoint health --cluster`.".to_owned());
+    steps.push(
+        "If etcd came from a package, move each member to Mechi's own unit and directory before you remove that \
+         package, which may delete the data."
+            .to_owned(),
+    );
     steps
 }
 

@@ -1,0 +1,92 @@
+//! Compares what the voters store beside keys: users, roles, leases and alarms.
+//!
+//! These have no revision at which all members could be asked. So an item differs only if it does in every attempt,
+//! which one that a client is just changing does not.
+
+use super::{Finding, Voter};
+use crate::limits::MIGRATE_HASH_ATTEMPTS_MAX;
+use crate::quoting::shown;
+use mechi_client::{Error, Kind};
+use std::collections::{BTreeMap, BTreeSet};
+
+const CHECK: &str = "users, leases";
+
+/// The items of one member by their names, each with the parts of its value.
+type Items = BTreeMap<String, BTreeSet<String>>;
+
+/// Judges two or more voters that run etcd.
+pub(super) async fn check(voters: &[Voter<'_>]) -> Finding {
+    match difference(voters).await {
+        Ok(None) => Finding::pass("cluster", CHECK, "the voters have the same users, roles, leases and alarms"),
+        Ok(Some(reason)) => {
+            let fix = "ask each member alone, as with `user list` or `lease list`; remove the member that is wrong \
+                       under etcd, and add it again with an empty directory";
+            Finding::fail("cluster", CHECK, reason, fix)
+        }
+        Err(why) => {
+            Finding::fail("cluster", CHECK, format!("they cannot be compared: {why}"), "run this again, as root")
+        }
+    }
+}
+
+/// Describes the first item that differs in all attempts.
+async fn difference(voters: &[Voter<'_>]) -> Result<Option<String>, String> {
+    let mut members = read_all(voters).await?;
+    let mut differing: BTreeSet<String> = members.iter().flat_map(BTreeMap::keys).cloned().collect();
+    for attempt in 1..=MIGRATE_HASH_ATTEMPTS_MAX {
+        differing.retain(|item| members.iter().any(|items| items.get(item) != members[0].get(item)));
+        if differing.is_empty() || attempt == MIGRATE_HASH_ATTEMPTS_MAX {
+            break;
+        }
+        members = read_all(voters).await?;
+    }
+
+    let Some(item) = differing.last() else { return Ok(None) };
+    let mut groups = BTreeMap::<_, Vec<&str>>::new();
+    for (voter, items) in voters.iter().zip(&members) {
+        groups.entry(items.get(item)).or_default().push(&voter.name);
+    }
+    let groups: Vec<_> = groups.values().map(|names| names.join(", ")).collect();
+    Ok(Some(format!("{item} differs, of {} items that do: {}", differing.len(), groups.join(" against "))))
+}
+
+async fn read_all(voters: &[Voter<'_>]) -> Result<Vec<Items>, String> {
+    let mut members = Vec::new();
+    for voter in voters {
+        voter.catch_up().await?;
+        members.push(read(voter).await.map_err(|error| voter.words(&error))?);
+    }
+    Ok(members)
+}
+
+async fn read(voter: &Voter<'_>) -> Result<Items, Error> {
+    let client = &voter.session.client;
+    let mut items = Items::new();
+
+    for lease in client.leases().await?.leases {
+        items.insert(format!("the lease {:016x}", lease.id), BTreeSet::new());
+    }
+    for alarm in client.alarms().await?.alarms {
+        items.insert(format!("the alarm {} of {:x}", alarm.alarm().as_str_name(), alarm.member_id), BTreeSet::new());
+    }
+
+    match client.auth_status().await {
+        Ok(status) => {
+            let value = format!("{} {}", status.enabled, status.auth_revision);
+            items.insert("the auth revision".into(), BTreeSet::from([value]));
+        }
+        // etcd 3.4 does not tell.
+        Err(error) if error.kind() == Kind::Unimplemented => {}
+        Err(error) => return Err(error),
+    }
+    for user in client.user_list().await?.users {
+        let name = format!("the user {}", shown(user.as_bytes()));
+        items.insert(name, client.user_get(user).await?.roles.into_iter().collect());
+    }
+    for role in client.role_list().await?.roles {
+        let name = format!("the role {}", shown(role.as_bytes()));
+        let permissions = client.role_get(role).await?.perm;
+        items.insert(name, permissions.iter().map(|permission| format!("{permission:?}")).collect());
+    }
+    Ok(items)
+}
