@@ -29,6 +29,9 @@ const HARD_STATE: i64 = 3;
 const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
+/// The bytes that etcd allocates for each segment.
+pub const SEGMENT_BYTES: u64 = segment::FULL_BYTES as u64;
+
 /// The term of the entries and the snapshot with which a restore begins a WAL. No leader has it.
 pub const RESTORE_TERM: u64 = 1;
 
@@ -77,7 +80,22 @@ pub enum Ending {
 
 /// Like [`read`], with a choice of the `ending`.
 pub fn read_as(folder: &Path, after: u64, ending: Ending, earlier: &mut dyn FnMut(&Entry)) -> Result<Wal, Error> {
-    let segments = segments(folder)?;
+    read_from(folder, 0, after, ending, earlier)
+}
+
+/// Like [`read_as`], but skips the segments that end before the entry `from`, as if etcd had removed them.
+pub fn read_from(
+    folder: &Path,
+    from: u64,
+    after: u64,
+    ending: Ending,
+    earlier: &mut dyn FnMut(&Entry),
+) -> Result<Wal, Error> {
+    let mut segments = segments(folder)?;
+    if from > 0 {
+        segments.drain(..segments.iter().rposition(|segment| segment.first_index <= from).unwrap_or(0));
+    }
+
     let Some(oldest) = segments.first() else { return Err(damaged!("it has no file *.wal")) };
     if let Some(pair) = segments.windows(2).find(|pair| pair[0].number.checked_add(1) != Some(pair[1].number)) {
         return Err(damaged!("the segment before {} is missing", pair[1].path.display()));

@@ -43,6 +43,8 @@ pub struct Content {
     quota_rules: Vec<QuotaRule>,
     /// The changes after those of the database; [`Content::finish`] gathers them.
     later: Vec<entry::Entry>,
+    /// Each revision after those of the database, with the entry of the WAL that has made it; ascending.
+    made: Vec<(i64, Index)>,
 }
 
 /// The changes in a database.
@@ -50,7 +52,9 @@ pub(super) struct Stored {
     database: Database,
     keys: Bucket,
     /// The newest revision.
-    revision: i64,
+    pub(super) revision: i64,
+    /// The state beside keys and members.
+    meta: StateMeta,
 }
 
 impl Content {
@@ -64,35 +68,13 @@ impl Content {
     /// The same, while another thread runs `work` on the content without its keys.
     pub(super) fn read_while<T: Send>(database: Database, work: impl FnOnce(&Self) -> T + Send) -> Result<(Self, T)> {
         let mut seen = Seen::default();
-        let mut buckets: BTreeMap<_, _> = database.buckets(&mut seen)?.into_iter().collect();
-        let keys = buckets.remove(schema::KEY).context("it has no bucket `key`: it is no database of etcd")?;
-        let small = Small::read(&database, buckets, &mut seen)?;
-        let stored = small.state()?;
-        // A compaction may have removed the newest revision.
-        let newest = database.last_key(&keys)?.as_deref().and_then(schema::Revision::decode);
-        let revision = newest.map_or(1, |newest| newest.main).max(stored.compact_revision).max(1);
-        let state_of = |records: &mut dyn Iterator<Item = entry::Head>| -> Result<State> {
-            let Restored { mvcc, attachments, .. } = Mvcc::restore(revision, stored.compact_revision, records)?;
-            let (content_sum, feature_level) = (mvcc.content_sum(), feature::LEVEL);
-            let mut state =
-                State::from_meta(StateMeta { revision, content_sum, feature_level, ..stored.clone() }, mvcc)?;
-            attachments.into_iter().for_each(|(key, lease)| state.leases.attach(&key, lease));
-            Ok(state)
-        };
-        let version = small.get(schema::CLUSTER, schema::CLUSTER_VERSION).unwrap_or_default();
-        let without_keys = Self {
-            state: state_of(&mut std::iter::empty()).context("it is damaged")?,
-            members: small.members()?,
-            applied: (small.fact(meta::TERM)?, small.fact(meta::INDEX)?),
-            version: String::from_utf8_lossy(version).into_owned(),
-            stored: Stored { database, keys, revision },
-            quota_rules: small.decode(QUOTA_RULES)?,
-            later: Vec::new(),
-        };
+        let without_keys = Self::without_keys(database, &mut seen)?;
+
         let (state, done) = std::thread::scope(|scope| {
-            let (working, Stored { database, keys, .. }) = (scope.spawn(|| work(&without_keys)), &without_keys.stored);
-            let mut changes = Changes::new(database.entries(keys), seen);
-            let state = state_of(&mut changes.by_ref().map(|entry| entry::Head::from(entry).without_value()));
+            let working = scope.spawn(|| work(&without_keys));
+            let stored = &without_keys.stored;
+            let mut changes = Changes::new(stored.database.entries(&stored.keys), seen);
+            let state = stored.state(changes.by_ref().map(|entry| entry::Head::from(entry).without_value()));
             // Report a read error first: to the restore it looked like the end of the changes.
             let state = changes.failed.map_or_else(|| state.context("it is damaged"), Err);
             (state, working.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
@@ -100,9 +82,53 @@ impl Content {
         Ok((Self { state: state?, ..without_keys }, done))
     }
 
+    /// Reads all of a database but its keys.
+    pub(super) fn without_keys(database: Database, seen: &mut Seen) -> Result<Self> {
+        let mut buckets: BTreeMap<_, _> = database.buckets(seen)?.into_iter().collect();
+        let keys = buckets.remove(schema::KEY).context("it has no bucket `key`: it is no database of etcd")?;
+        let small = Small::read(&database, buckets, seen)?;
+        let state = small.state()?;
+
+        // A compaction may have removed the newest revision.
+        let newest = database.last_key(&keys)?.as_deref().and_then(schema::Revision::decode);
+        let revision = newest.map_or(1, |newest| newest.main).max(state.compact_revision).max(1);
+        let stored = Stored { database, keys, revision, meta: state };
+
+        let version = small.get(schema::CLUSTER, schema::CLUSTER_VERSION).unwrap_or_default();
+        Ok(Self {
+            state: stored.state(std::iter::empty()).context("it is damaged")?,
+            members: small.members()?,
+            applied: (small.fact(meta::TERM)?, small.fact(meta::INDEX)?),
+            version: String::from_utf8_lossy(version).into_owned(),
+            stored,
+            quota_rules: small.decode(QUOTA_RULES)?,
+            later: Vec::new(),
+            made: Vec::new(),
+        })
+    }
+
+    /// Gives a content [without keys](Self::without_keys) these records of its database, which are ascending.
+    pub(super) fn load_keys(&mut self, records: Vec<entry::Head>) -> Result<()> {
+        self.state = self.stored.state(records.into_iter())?;
+        Ok(())
+    }
+
+    /// Notes the revision after the WAL's entry at `index`.
+    pub(super) fn note_revision(&mut self, index: Index) {
+        let revision = self.state.mvcc.revision();
+        if revision > self.made.last().map_or(self.stored.revision, |(newest, _)| *newest) {
+            self.made.push((revision, index));
+        }
+    }
+
+    /// The first entry of the WAL that has made a revision above this one, which is not below the database's.
+    pub(super) fn first_entry_after(&self, revision: i64) -> Option<Index> {
+        self.made.iter().find(|(made, _)| *made > revision).map(|(_, index)| *index)
+    }
+
     /// The last change of the database's newest revision, if it is a put.
     pub(super) fn newest_put(&self) -> Result<Option<Record>> {
-        let Stored { database, keys, revision } = &self.stored;
+        let Stored { database, keys, revision, .. } = &self.stored;
         let is_put =
             |key: &Vec<u8>| schema::Revision::decode(key).is_some_and(|at| at.main == *revision && !at.tombstone);
         let Some(key) = database.last_key(keys)?.filter(is_put) else { return Ok(None) };
@@ -155,16 +181,20 @@ impl Content {
 
     /// Passes all changes that are not compacted to `add`, in the order of their revisions, a few at a time.
     pub(super) fn changes(&self, add: impl FnMut(Vec<entry::Entry>) -> Result<()>) -> Result<()> {
-        self.changes_from(0, add)
+        self.changes_from(0, |entry| self.state.mvcc.holds(entry.record.key(), entry.revision), add)
     }
 
-    /// Like [`Content::changes`], but does not read the database's revisions before `main`.
-    pub(super) fn changes_from(&self, main: i64, mut add: impl FnMut(Vec<entry::Entry>) -> Result<()>) -> Result<()> {
-        let from = schema::Revision { main, sub: 0, tombstone: false }.encode();
-        let mut changes = Changes::new(self.stored.database.entries_from(&self.stored.keys, from), Seen::default());
+    /// Like [`Content::changes`], but passes all that `is_wanted`, and reads no revision of the database before `main`.
+    pub(super) fn changes_from(
+        &self,
+        main: i64,
+        is_wanted: impl Fn(&entry::Entry) -> bool,
+        mut add: impl FnMut(Vec<entry::Entry>) -> Result<()>,
+    ) -> Result<()> {
+        let mut changes = self.stored.changes_from(main);
         let all = changes.by_ref().chain(self.later.iter().cloned());
         let (mut some, mut bytes) = (Vec::new(), 0);
-        for entry in all.filter(|entry| self.state.mvcc.holds(entry.record.key(), entry.revision)) {
+        for entry in all.filter(is_wanted) {
             bytes += entry.record.wire().len();
             some.push(entry);
             if bytes >= SNAPSHOT_CHUNK_BYTES {
@@ -174,6 +204,42 @@ impl Content {
         }
         changes.failed.map_or(Ok(()), Err)?;
         add(some)
+    }
+}
+
+impl Stored {
+    /// Passes the records from revision `main` on to `visit`, ascending.
+    pub(super) fn visit_from(&self, main: i64, mut visit: impl FnMut(entry::Entry) -> Result<()>) -> Result<()> {
+        let mut changes = self.changes_from(main);
+        changes.by_ref().try_for_each(&mut visit)?;
+        changes.failed.map_or(Ok(()), Err)
+    }
+
+    /// The summary of the database's own record in the place of this one; `None` if it has none.
+    pub(super) fn find(&self, record: entry::Summary) -> Result<Option<entry::Summary>> {
+        let entry::Summary { revision, tombstone, .. } = record;
+        let key = schema::Revision { main: revision.main, sub: revision.sub.into(), tombstone }.encode();
+        let wire = self.database.get(&self.keys, &key)?;
+        Ok(wire.map(|wire| entry::Entry::new(revision, tombstone, Record::from_wire(&wire)).summary()))
+    }
+
+    fn changes_from(&self, main: i64) -> Changes<'_> {
+        let from = schema::Revision { main, sub: 0, tombstone: false }.encode();
+        Changes::new(self.database.entries_from(&self.keys, from), Seen::default())
+    }
+
+    /// The database's state, with these records as its keys.
+    fn state(&self, records: impl Iterator<Item = entry::Head>) -> Result<State> {
+        let revision = self.revision;
+        let Restored { mvcc, attachments, .. } = Mvcc::restore(revision, self.meta.compact_revision, records)?;
+        let content_sum = mvcc.content_sum();
+        let meta = StateMeta { revision, content_sum, feature_level: feature::LEVEL, ..self.meta.clone() };
+
+        let mut state = State::from_meta(meta, mvcc)?;
+        for (key, lease) in attachments {
+            state.leases.attach(&key, lease);
+        }
+        Ok(state)
     }
 }
 

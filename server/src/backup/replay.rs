@@ -74,6 +74,7 @@ pub(super) fn replay(content: &mut Content, steps: Vec<(Index, Step)>) -> Result
         if runs {
             run(content, request.clone(), index).with_context(|| format!("apply entry {index}"))?;
         }
+        content.note_revision(index);
         let grown = content.state.mvcc.resident_bytes().saturating_sub(bytes_before);
         ensure!(grown <= REPLAY_BYTES_MAX, "its entries write more than {REPLAY_BYTES_MAX} bytes");
     }

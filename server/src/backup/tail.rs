@@ -3,6 +3,7 @@
 //! A database names neither its member nor its cluster, and clusters with equal flags have equal ids. So the WAL is compared
 //! with the database in all that both record: the members, the last entry's index and term, and the newest change of a key.
 
+use super::anchor::{Anchor, Mark};
 use super::content::Content;
 use super::members::Members;
 use super::replay;
@@ -47,18 +48,39 @@ pub(super) struct Tail {
     pub(super) are_members_certain: bool,
     /// The last entry that writes a key of the v2 API.
     pub(super) old_write: Option<Index>,
+    /// The entries with a request that were read, ascending. No entry is missing between them and the end.
+    pub(super) marks: Vec<Mark>,
 }
+
+/// Gets each entry as it was written, with its step; that is `None` if it cannot be decoded.
+pub(super) type Observer<'a> = &'a mut dyn FnMut(Index, Option<&Step>);
 
 impl Tail {
     /// Reads the WAL of `data_dir`, which is in `folder`. It needs no key of `content`.
     ///
     /// - Errors: it is damaged, incomplete, or does not belong to the database.
     pub(super) fn read(data_dir: &Path, folder: &Path, content: &Content, ending: Ending) -> Result<Self> {
+        Self::read_from(None, data_dir, folder, content, ending, &mut |_, _| {})
+    }
+
+    /// Like [`Tail::read`]. With an `anchor`, it skips the segments before that, and takes the members from there.
+    pub(super) fn read_from(
+        anchor: Option<&Anchor>,
+        data_dir: &Path,
+        folder: &Path,
+        content: &Content,
+        ending: Ending,
+        observe: Observer<'_>,
+    ) -> Result<Self> {
         let (term, index) = content.applied;
+        let from = anchor.map_or(0, |anchor| anchor.entry.index.min(index));
+        let mut marks = Vec::new();
         let mut witness = Witness::new(content)?;
         let (mut earlier, mut old_write) = (Vec::<(Index, Step)>::new(), None);
-        let mut wal = wal::read_as(folder, index, ending, &mut |entry| {
+        let mut wal = wal::read_from(folder, from, index, ending, &mut |entry| {
             let step = Step::of(entry).ok();
+            mark(&mut marks, entry);
+            observe(entry.index, step.as_ref());
             witness.see(entry.index, step.as_ref());
             old_write = old_write.max(matches!(step, Some(Step::OldWrite)).then_some(entry.index));
             earlier.truncate(earlier.partition_point(|(index, _)| *index < entry.index));
@@ -78,17 +100,25 @@ impl Tail {
             "{foreign}: none of its entries made the newest change there"
         );
 
+        for entry in &wal.entries {
+            mark(&mut marks, entry);
+        }
+        marks.retain(|mark| mark.index >= wal.first);
+
         let step = |entry: Entry| {
             Ok((entry.index, Step::of(&entry).with_context(|| format!("decode entry {}", entry.index))?))
         };
         let mut committed = std::mem::take(&mut wal.entries).into_iter().map(step).collect::<Result<Vec<_>>>()?;
+        for (index, step) in &committed {
+            observe(*index, Some(step));
+        }
         old_write = committed.iter().rfind(|(_, step)| matches!(step, Step::OldWrite)).map(|it| it.0).or(old_write);
         let mut uncommitted = committed.split_off(committed.partition_point(|(index, _)| *index <= wal.commit));
         let mut members = changed(Members { cluster_id: cluster, ..content.members.clone() }, &committed)?;
         let is_in_database = changed(members.clone(), &uncommitted)?.knows(member);
         let mut are_members_certain = true;
         if replay::version(content) < MEMBERS_IN_DATABASE {
-            match old_members(data_dir, content, &wal, earlier, &committed)? {
+            match old_members(anchor, data_dir, content, &wal, earlier, &committed)? {
                 Some(Members { listed, removed, .. }) => (members.listed, members.removed) = (listed, removed),
                 None => are_members_certain = false,
             }
@@ -113,6 +143,7 @@ impl Tail {
             members_at_end,
             are_members_certain,
             old_write,
+            marks,
         })
     }
 
@@ -128,6 +159,14 @@ impl Tail {
     }
 }
 
+/// Adds the mark of an entry, which replaces those at and after its index.
+fn mark(marks: &mut Vec<Mark>, entry: &Entry) {
+    marks.truncate(marks.partition_point(|mark| mark.index < entry.index));
+    if let Some(mark) = Mark::of(entry) {
+        marks.push(mark);
+    }
+}
+
 /// The number of clients' requests among these entries.
 pub(super) fn requests(steps: &[(Index, Step)]) -> usize {
     steps.iter().filter_map(|(_, step)| step.request()).count()
@@ -136,6 +175,7 @@ pub(super) fn requests(steps: &[(Index, Step)]) -> usize {
 /// The members after the `committed` entries as etcd before 3.6 finds them: from a file `*.snap` and the WAL after
 /// it. `None` if these are incomplete. Its database may have former members, and may lack promotions and new URLs.
 fn old_members(
+    anchor: Option<&Anchor>,
     data_dir: &Path,
     content: &Content,
     wal: &wal::Wal,
@@ -143,7 +183,11 @@ fn old_members(
     committed: &[(Index, Step)],
 ) -> Result<Option<Members>> {
     let (mut members, mut base) = (Members::default(), 0);
-    if wal.first > 1 {
+    if let Some(anchor) = anchor {
+        members.listed = anchor.members.iter().map(|member| (member.id, member.clone())).collect();
+        members.removed = anchor.removed.iter().copied().collect();
+        base = anchor.entry.index;
+    } else if wal.first > 1 {
         let found = directory::old_store(data_dir, wal.first - 1..=wal.commit.max(content.applied.1));
         let Some((index, json)) = found.context("read the files *.snap")? else { return Ok(None) };
         (members, base) = (Members::of_old_store(&json)?, index);

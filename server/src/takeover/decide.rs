@@ -3,6 +3,7 @@
 //! The fenced voters choose one log by single-decree Paxos. They send no requests: each publishes its durable standing
 //! and reads the others', which may be old. docs/internals/takeover.md has the argument.
 
+use crate::backup::items::Item;
 use mechi_core::types::{Index, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,10 +24,10 @@ pub(super) struct Standing {
     pub(super) evidence: Evidence,
 }
 
-/// What a member knows about its keys and those of the others. Version 0.2.0 has none, and counts as confirmed.
+/// What a member knows about its data and that of the others. Version 0.2.0 has none, and counts as confirmed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Evidence {
-    /// No majority is known to have had its keys, so its log is not chosen.
+    /// No majority is known to have had its keys, users and leases, so its log is not chosen.
     pub(super) is_doubtful: bool,
     /// The revision and the sum of its live keys after its committed entries.
     pub(super) committed: Option<(i64, u64)>,
@@ -34,6 +35,12 @@ pub(super) struct Evidence {
     pub(super) compared: BTreeMap<u64, Option<bool>>,
     /// A majority of the voters that had equal keys while they ran etcd.
     pub(super) etcds: Vec<u64>,
+    /// For the states of logs that are no newer: whether it has had their users, roles, leases and alarms.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) matched: BTreeMap<u64, bool>,
+    /// Those of its own that its uncommitted entries may have changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) open_items: Vec<Item>,
 }
 
 impl Evidence {
@@ -101,7 +108,7 @@ pub(super) struct Vote {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Step {
     Wait,
-    /// End the doubt about its keys.
+    /// End the doubt about its data.
     Confirm,
     Convert,
     Fence,
@@ -123,11 +130,12 @@ pub(super) fn next(own: &Standing, others: &[Standing]) -> Step {
     }
     let group = || others().filter(|other| other.counts() && other.log.has_members_of(&own.log)).chain([own]);
     let (id, quorum) = (own.log.member, own.log.quorum());
-    let agreeing = || group().filter(|it| it.log.member == id || it.agrees_with(own) == Some(true));
-    let is_confirmed = agreeing().count() >= quorum
-        || agreeing().any(|it| !it.evidence.is_doubtful)
-        || group().any(|it| it.evidence.etcds.contains(&id));
-    if own.evidence.is_doubtful && is_confirmed {
+    let is_confirmed = |agrees: fn(&Standing, &Standing) -> Option<bool>| {
+        let agreeing = || group().filter(|it| it.log.member == id || agrees(it, own) == Some(true));
+        agreeing().count() >= quorum || agreeing().any(|it| !it.evidence.is_doubtful)
+    };
+    let are_keys_confirmed = is_confirmed(Standing::agrees_with) || group().any(|it| it.evidence.etcds.contains(&id));
+    if own.evidence.is_doubtful && are_keys_confirmed && is_confirmed(Standing::has_items_of) {
         return Step::Confirm;
     }
     let have_reached = |stage| group().filter(move |it| it.stage >= stage && !it.log.contradicts(&own.log));
@@ -197,6 +205,12 @@ impl Standing {
             true => Some(self.log.keys == other.log.keys),
             false => found(self, other).or(found(other, self)),
         }
+    }
+
+    /// Whether both have had the same users, roles, leases and alarms; `None` until the newer one has compared them.
+    pub(super) fn has_items_of(&self, other: &Self) -> Option<bool> {
+        let found = |by: &Self, of: &Self| by.evidence.matched.get(&of.log.state).copied();
+        found(self, other).or(found(other, self))
     }
 
     /// Whether it can send this state.

@@ -3,7 +3,6 @@
 //! A kill between any two operations leaves a directory that the next start continues with.
 
 use super::decide::{Log, Standing};
-use super::limits::SPACE_FACTOR;
 use crate::backup::create;
 use crate::config::Config;
 use crate::failpoint::failpoint;
@@ -11,14 +10,16 @@ use crate::member::bootstrap::Bootstrap;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder::{self, is_there};
 use crate::storage::recovery::small::ADVERTISED;
-use crate::storage::recovery::{SNAP_DIR, WAL_DIR, identity, pair};
-use crate::storage::space;
+use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, identity, pair};
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::disk::own::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::snapshot::manifest::{self, Manifest};
+use mechi_core::types::Index;
 use mechi_etcd::directory::{DATABASE, WAL};
+use mechi_etcd::wal::{self, Ending};
 use rustix::fs::{Access, AtFlags, CWD, FlockOperation, StatxAttributes, StatxFlags, access, flock, statx};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -31,6 +32,9 @@ pub(super) const KEPT: &str = "etcd-backup";
 
 /// The folder of the converted states: chunks of snapshots, the preparation, and two files for each state.
 pub(super) const STATES: &str = "unfinished-takeover";
+
+/// The file in [`STATES`] that says which members had equal keys under etcd.
+pub(super) const EVIDENCE: &str = "evidence";
 
 const MEMBER: &str = "member";
 
@@ -53,15 +57,21 @@ pub(super) struct Record {
 
 impl Record {
     fn encode(&self) -> Result<String> {
-        let json = serde_json::to_string(self)?;
-        Ok(format!("{NOTICE}\n{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes())))
+        encode(NOTICE, self)
     }
+}
 
-    fn decode(text: &str) -> Result<Self> {
-        let [_, json, crc] = text.lines().collect::<Vec<_>>()[..] else { bail!("it is damaged") };
-        ensure!(u32::from_str_radix(crc, 16) == Ok(crc32c::crc32c(json.as_bytes())), "it is damaged");
-        serde_json::from_str(json).context("another version wrote it")
-    }
+/// The three lines of a small file: a notice for operators, the `content` as JSON, and its CRC.
+pub(super) fn encode(notice: &str, content: &impl Serialize) -> Result<String> {
+    let json = serde_json::to_string(content)?;
+    Ok(format!("{notice}\n{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes())))
+}
+
+/// Reads the content of such a file.
+pub(super) fn decode<T: DeserializeOwned>(text: &str) -> Result<T> {
+    let [_, json, crc] = text.lines().collect::<Vec<_>>()[..] else { bail!("it is damaged") };
+    ensure!(u32::from_str_radix(crc, 16) == Ok(crc32c::crc32c(json.as_bytes())), "it is damaged");
+    serde_json::from_str(json).context("another version wrote it")
 }
 
 /// The name of the manifest of a state.
@@ -103,6 +113,20 @@ impl Directory {
         Some(self.disk.resolve(WAL_DIR)).filter(|named| pair::place(named) != pair::place(&self.path(WAL)))
     }
 
+    /// The folder of etcd's WAL, before or after the fence.
+    pub(super) fn etcd_wal(&self, is_fenced: bool) -> PathBuf {
+        match (is_fenced, self.separate_wal()) {
+            (false, _) => self.disk.resolve(WAL_DIR),
+            (true, Some(folder)) => folder.join(KEPT),
+            (true, None) => self.path(KEPT).join(WAL),
+        }
+    }
+
+    /// The folders that get a [`KEPT`].
+    fn tops(&self) -> impl Iterator<Item = PathBuf> {
+        [self.disk.root().to_owned()].into_iter().chain(self.separate_wal())
+    }
+
     /// Keeps a second takeover out, without making a file.
     pub(super) fn lock(&self) -> Result<File> {
         let shown = self.disk.root().display();
@@ -117,7 +141,7 @@ impl Directory {
 
     /// Checks that etcd's files are where the flags say, and can be moved aside.
     pub(super) fn check(&self) -> Result<()> {
-        let (root, member, wal) = (self.disk.root(), self.path(MEMBER), self.disk.resolve(WAL_DIR));
+        let (member, wal) = (self.path(MEMBER), self.disk.resolve(WAL_DIR));
         ensure!(
             folder::has_etcd_wal(&wal)?,
             "{} holds no WAL of etcd: give the --wal-dir that etcd has. After a restore without that flag, repeat \
@@ -141,30 +165,56 @@ impl Directory {
                 member.display()
             );
         }
-        let folders = [root.to_owned()].into_iter().chain(self.separate_wal());
-        for folder in folders.clone().chain([member]) {
-            access(&folder, Access::WRITE_OK).with_context(|| format!("write to {}", folder.display()))?;
+        let lock = self.has(LOCK)?.then(|| self.path(LOCK));
+        for path in self.tops().chain([member]).chain(lock) {
+            access(&path, Access::WRITE_OK).with_context(|| format!("write to {}", path.display()))?;
         }
-        for path in folders.map(|folder| folder.join(KEPT)).chain([self.path(fence_file())]) {
-            ensure!(!is_there(&path)?, "a takeover needs the name {}: move that away", path.display());
-        }
+
+        // The record of an earlier takeover is overwritten.
+        let fence = self.path(fence_file());
+        let is_free = !is_there(&fence)? || self.record()?.is_some();
+        ensure!(is_free, "a takeover needs the name {}: move that away", fence.display());
         Ok(())
     }
 
-    /// Checks that the disk has room to take `bytes` of data over.
-    pub(super) fn check_space(&self, bytes: u64) -> Result<()> {
-        let (total, free) = space::disk_bytes(self.disk.root()).context("query the disk's free space")?;
-        let needed = bytes.saturating_mul(SPACE_FACTOR).saturating_add(space::part_bytes(total));
-        let free = free.saturating_add(folder::bytes(&self.path(STATES)));
-        ensure!(
-            free >= needed,
-            "a takeover of {} MiB needs {} MiB of free disk space beside etcd's files, and {} has {} MiB: make room, \
-             or compact etcd",
-            bytes >> 20,
-            needed.div_ceil(1 << 20),
-            self.disk.root().display(),
-            free >> 20
-        );
+    /// Reads the fence, unless `member/` has been replaced by a restore of etcd since that takeover ended.
+    pub(super) fn current_record(&self) -> Result<Option<Record>> {
+        let Some(record) = self.record()? else { return Ok(None) };
+        let is_replaced = record.is_installed && self.is_etcds()? && self.is_restored_after(&record);
+        Ok((!is_replaced).then_some(record))
+    }
+
+    /// Whether etcd's WAL was begun by a restore, and is not the one that `record` has taken over.
+    fn is_restored_after(&self, record: &Record) -> bool {
+        let read = wal::read_as(&self.disk.resolve(WAL_DIR), Index::MAX, Ending::AnyRecord, &mut |_| {});
+        let Ok(found) = read else { return false };
+
+        let has_run = found.term > wal::RESTORE_TERM;
+        let end = (found.term_at(found.last).unwrap_or(0), found.last);
+        let is_taken_over = record.standing.as_ref().is_some_and(|standing| standing.log.last == end);
+        found.is_restored && !(has_run && is_taken_over)
+    }
+
+    /// Renames a file or folder to its name with the first free number; returns the new path.
+    fn set_aside(&self, path: &Path) -> Result<PathBuf> {
+        let mut number = 1;
+        while is_there(&path.with_extension(number.to_string()))? {
+            number += 1;
+        }
+
+        let aside = path.with_extension(number.to_string());
+        fs::rename(path, &aside).with_context(|| format!("move {} to {}", path.display(), aside.display()))?;
+        self.disk.sync_path(path.parent().unwrap_or(path))?;
+        Ok(aside)
+    }
+
+    /// Sets the folder of the states aside if this user can neither use nor delete it, as after a preparation by root.
+    pub(super) fn evict_foreign_states(&self) -> Result<()> {
+        let folder = self.path(STATES);
+        if self.has(STATES)? && access(&folder, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK).is_err() {
+            let folder = self.set_aside(&folder)?.display().to_string();
+            tracing::warn!(folder, "the preparation is set aside, since it is another user's: delete it");
+        }
         Ok(())
     }
 
@@ -174,7 +224,7 @@ impl Directory {
         let path = self.path(fence_file());
         let record = match fs::read_to_string(&path) {
             Err(error) if matches!(error.kind(), NotFound | NotADirectory | IsADirectory) => return Ok(None),
-            text => text.map_err(anyhow::Error::from).and_then(|text| Record::decode(&text)),
+            text => text.map_err(anyhow::Error::from).and_then(|text| decode::<Record>(&text)),
         };
         record.map(Some).with_context(|| format!("read {}, the record of a takeover from etcd", path.display()))
     }
@@ -189,6 +239,13 @@ impl Directory {
     ///
     /// - Shape: this process has locked etcd's database since before it read the log.
     pub(super) fn fence(&self, standing: &Standing) -> Result<()> {
+        for earlier in self.tops().map(|folder| folder.join(KEPT)) {
+            if is_there(&earlier)? {
+                let folder = self.set_aside(&earlier)?.display().to_string();
+                tracing::warn!(folder, "etcd's files of an earlier takeover were renamed, and can be deleted");
+            }
+        }
+
         self.store(None, false)?;
         // An etcd that already waits for the lock of its database is past the fence, and must find no WAL.
         if let Some(wal) = self.separate_wal() {
@@ -252,8 +309,16 @@ impl Directory {
 
     /// Errors: one of their files stays.
     pub(super) fn remove_states(&self) -> Result<()> {
+        self.remove_evidence()?;
         let removal = own::remove(&self.disk, Folder::Data, "", STATES);
         ensure!(!removal.has_failed, "{} cannot be removed", self.path(STATES).display());
+        Ok(())
+    }
+
+    fn remove_evidence(&self) -> Result<()> {
+        for name in [EVIDENCE.to_owned(), format!("{EVIDENCE}.tmp")] {
+            disk::remove(&self.disk, &join(STATES, &name)).with_context(|| format!("remove {name} in {STATES}"))?;
+        }
         Ok(())
     }
 
@@ -266,6 +331,7 @@ impl Directory {
         ids: &Bootstrap,
         install_database: impl FnOnce(Option<u64>) -> Result<()>,
     ) -> Result<()> {
+        self.remove_evidence()?;
         if !self.has(identity::PATH)? {
             let wal = self.disk.resolve(WAL_DIR);
             let is_own =
@@ -348,9 +414,9 @@ mod tests {
     fn a_record_of_the_first_format_is_read_and_a_changed_digit_is_detected() {
         let json: String = SAMPLE.split_whitespace().collect();
         let text = format!("{NOTICE}\n{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes()));
-        assert_eq!(Record::decode(&text).unwrap().encode().unwrap(), text);
-        assert!(Record::decode(&text.replace("77", "78")).is_err());
-        assert!(Record::decode("").is_err());
+        assert_eq!(decode::<Record>(&text).unwrap().encode().unwrap(), text);
+        assert!(decode::<Record>(&text.replace("77", "78")).is_err());
+        assert!(decode::<Record>("").is_err());
     }
 
     #[test]
@@ -373,13 +439,5 @@ mod tests {
             directory.check().unwrap();
             assert!(files.iter().all(|file| at(file).exists()), "{moved}");
         }
-    }
-
-    #[test]
-    fn data_that_does_not_fit_three_times_is_refused_with_both_figures() {
-        let home = tempfile::tempdir().unwrap();
-        let directory = Directory { disk: RealDisk::new(home.path()) };
-        let refusal = directory.check_space(space::disk_bytes(home.path()).unwrap().0 / 2).unwrap_err().to_string();
-        assert!(refusal.contains("MiB of free disk space") && refusal.contains("make room"), "{refusal}");
     }
 }

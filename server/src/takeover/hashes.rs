@@ -27,13 +27,15 @@ pub(super) struct Hash {
     pub(super) sum: (u64, i64),
 }
 
+/// The voters that run etcd, each with a peer URL.
+pub(super) fn running(log: &Log, heard: &Heard) -> BTreeMap<u64, Url> {
+    let running = heard.iter().filter(|(_, answer)| answer.as_ref().is_err_and(|why| why == ETCD_RUNS));
+    running.map(|(place, _)| place.clone()).filter(|(id, _)| log.voters().any(|voter| voter == *id)).collect()
+}
+
 /// Returns the voters with equal hashes if they are a majority, else none. Waits until a majority runs etcd.
 pub(super) async fn agreeing(asker: &Asker, cluster: u64, log: &Log, heard: &Mutex<Heard>) -> Vec<u64> {
-    let etcds = || -> BTreeMap<u64, Url> {
-        let heard = heard.lock();
-        let running = heard.iter().filter(|(_, answer)| answer.as_ref().is_err_and(|why| why == ETCD_RUNS));
-        running.map(|(place, _)| place.clone()).filter(|(id, _)| log.voters().any(|voter| voter == *id)).collect()
-    };
+    let etcds = || running(log, &heard.lock());
     for _ in 0..HASH_ATTEMPTS_MAX {
         while etcds().len() < log.quorum() {
             sleep(ASK_INTERVAL).await;
@@ -52,7 +54,6 @@ pub(super) async fn agreeing(asker: &Asker, cluster: u64, log: &Log, heard: &Mut
         for (_, own) in &hashes {
             let equal: Vec<_> = hashes.iter().filter(|(_, it)| it.sum == own.sum).map(|(id, _)| *id).collect();
             if equal.len() >= log.quorum() {
-                tracing::info!(revision = highest, "a majority of the members runs etcd with equal keys");
                 return equal;
             }
         }

@@ -11,8 +11,23 @@ pub(super) const FILE_TIME_MAX: Duration = Duration::from_secs(30);
 /// Files that are fetched at once.
 pub(super) const FETCHES_MAX: usize = 4;
 
-/// The free disk space that a takeover needs, as a multiple of the data: a snapshot, the database, and fetched chunks.
+/// The budget of a takeover's files, as a multiple of the data: a snapshot, the database, and fetched chunks.
 pub(super) const SPACE_FACTOR: u64 = 3;
+
+/// What the budget adds for each record: its header in these files, and its line in the list of records.
+pub(super) const RECORD_OVERHEAD_BYTES: u64 = 64;
+
+/// What the budget adds for the files that even an empty preparation has.
+pub(super) const FIXED_OVERHEAD_BYTES: u64 = 4 << 20;
+
+/// Segments of etcd's WAL for which a preparation leaves room. etcd ends if it cannot allocate the next one.
+pub(super) const ETCD_SEGMENTS: u64 = 2;
+
+/// The step by which etcd's database grows.
+pub(super) const ETCD_GROWTH_BYTES: u64 = 16 << 20;
+
+/// The time after which a start that has relied on its preparation reads etcd's whole database. The switch comes first.
+pub(super) const AUDIT_DELAY: Duration = Duration::from_secs(8);
 
 /// The time between two questions to a peer.
 pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(100);

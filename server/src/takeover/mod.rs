@@ -1,19 +1,25 @@
 //! Takes a running etcd cluster over: each member is started on etcd's directory, and they agree on one of their logs.
 //!
-//! In reading order: `decide` (the next step), `directory` (the fence and the files), `prepared` (etcd's records in
-//! Mechi's formats), `converter` (states from those), `peers` (what members ask each other), `hashes` (what they ask
-//! etcd), `probes` (what an operator sees), `rehearsal` (`mechi prepare`). docs/internals/takeover.md has the argument.
+//! In reading order: `decide` (the next step), `directory` (the fence and the files), `budget` (disk space), `checks`
+//! (refusals), `prepared` (etcd's records in Mechi's formats), `converter` (states from those), `reading` (etcd's files
+//! at a start), `peers` (what members ask each other), `hashes` (what they ask etcd), `evidence` (whether they agree),
+//! `probes` (what an operator sees), `rehearsal` (`mechi prepare`). docs/internals/takeover.md has the argument.
 
+mod budget;
+mod checks;
 mod converter;
 mod decide;
 mod directory;
+mod evidence;
 mod hashes;
 mod limits;
 mod peers;
 mod prepared;
 mod probes;
+mod reading;
 mod rehearsal;
 
+pub use checks::check;
 pub use peers::announce;
 pub use rehearsal::prepare;
 
@@ -22,27 +28,27 @@ use crate::api::http;
 use crate::api::listeners::Listeners;
 use crate::backup::stopped::{Stopped, state_id};
 use crate::config::Config;
-use crate::config::addresses::WITHOUT_CERTIFICATES;
 use crate::failpoint::failpoint;
 use crate::member::bootstrap::Bootstrap;
 use crate::storage::recovery::identity::{self, Identity};
-use crate::storage::recovery::{WAL_DIR, folder, is_blank};
 use crate::telemetry::metrics::Metrics;
 use crate::tls::{Sides, reload};
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use axum::Router;
-use converter::Converter;
+use budget::Budget;
+use checks::{check_flags, check_member, check_other_start, put_back};
+use converter::{Converter, Work};
 use decide::{Evidence, Log, Seat, Stage, Standing, Step};
 use directory::{Directory, KEPT, REPLACE, Record, STATES, fence_file};
 use limits::{ASK_INTERVAL, CLOSE_TIME_MAX, HOLD_TIME_MAX, PREPARE_DELAY, STEP_INTERVAL};
-use mechi_core::apply::state::State;
 use mechi_core::disk::Disk;
-use mechi_core::limits::MEMBERS_MAX;
 use mechi_etcd::directory::{DATABASE, lock};
 use mechi_proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use peers::{Answer, Asker, Heard};
+use prepared::Verify;
 use probes::Report;
+use reading::Reading;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::ErrorKind;
@@ -52,76 +58,12 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// Checks the flags for a takeover without reading data, so etcd may run. Returns the warnings; `None` if the data
-/// directory is not etcd's.
-///
-/// - Errors: a start would be refused; with what to do.
-pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
-    let (directory, shown) = (Directory::new(config), config.data_dir.display());
-    let mut warnings = Vec::new();
-    match directory.is_etcds() {
-        Ok(true) => check_flags(config, &directory)?,
-        Ok(false) => return refuse_empty_start(config, &directory).map(|()| None),
-        Err(why) => return Ok(Some(vec![format!("data directory {shown} is not checked: {why:#}")])),
-    }
-    warnings.push(format!("data directory {shown} is etcd's: a start takes this member over"));
-    // The file is at least as large as its data.
-    let short = directory.check_space(std::fs::metadata(directory.path(DATABASE))?.len()).err();
-    warnings.extend(short.map(|why| format!("by the size of its database file, {why:#}")));
-    if config.requires_authentication {
-        warnings.push(format!("a start is refused unless etcd has authentication enabled: {WITHOUT_CERTIFICATES}"));
-    }
-    Ok(Some(warnings))
-}
-
-/// Refuses to begin an empty cluster where the files show that the operator means existing data.
-fn refuse_empty_start(config: &Config, directory: &Directory) -> Result<()> {
-    let shown = config.data_dir.display();
-    // A start reports any other state of the directory.
-    if !matches!(is_blank(&config.data_dir), Ok(true)) {
-        return Ok(());
-    }
-    if directory.has("snap/db")? || directory.has("identity")? && directory.has("snap")? {
-        bail!("{shown} is the folder `member` of a data directory: give the directory above it as --data-dir");
-    }
-    ensure!(
-        config.joins || !directory.record()?.is_some_and(|record| record.is_installed),
-        "data directory {shown} was taken over from etcd, and its folder `member` is missing or empty: put that \
-         back. {REPLACE}"
-    );
-    Ok(())
-}
-
-fn check_flags(config: &Config, directory: &Directory) -> Result<()> {
-    ensure!(
-        !config.forces_new_cluster,
-        "--force-new-cluster does not act on etcd's data directory: start without it. If etcd has lost its quorum \
-         for good, recover it with etcd first"
-    );
-    directory.check()
-}
-
-/// Refuses now what the member would refuse once etcd can no longer return.
-fn check_member(config: &Config, directory: &Directory, stopped: &Stopped) -> Result<()> {
-    let (own, meta) = (standing(stopped), &stopped.meta);
-    ensure!(meta.members.len() <= MEMBERS_MAX, "etcd has more than {MEMBERS_MAX} members: remove some under etcd");
-    let members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
-    let state = State { members, members_removed: own.log.removed.iter().copied().collect(), ..State::empty() };
-    bootstrap(&own, &own.log).check(config, &state)?;
-    ensure!(
-        !config.requires_authentication || meta.auth.as_ref().is_some_and(|auth| auth.enabled),
-        "other machines reach --listen-client-urls, and authentication is disabled: {WITHOUT_CERTIFICATES}"
-    );
-    if let Some(obstacle) = stopped.obstacle.as_ref().filter(|_| own.log.voters().eq([own.log.member])) {
-        bail!("the only voter of etcd cannot be taken over, and its directory is unchanged: {obstacle}");
-    }
-    ensure!(
-        config.drops_v2 || !stopped.has_v2_keys,
-        "etcd has keys of its v2 API, which mechi does not serve, and its directory is unchanged. Move their \
-             clients to the v3 API under etcd. Then add --takeover-drop-v2 on each member: these keys stay only in \
-             {KEPT}"
-    );
-    directory.check_space(stopped.tally.bytes)
+/// What a member has read of etcd's files. One that starts behind its fence has only its recorded standing.
+struct Files {
+    stopped: Arc<Stopped>,
+    budget: Budget,
+    /// Gets the difference, if the reading has relied on a preparation that is not etcd's database.
+    audit: Option<oneshot::Receiver<anyhow::Error>>,
 }
 
 /// A takeover that has yet to begin or to end.
@@ -153,22 +95,16 @@ impl<'a> Takeover<'a> {
         };
         if !is_open && !directory.is_etcds()? {
             ensure!(!directory.has(STATES)? || directory.has(identity::PATH)?, directory.lost());
-            refuse_empty_start(config, &directory)?;
-            return folder::refuse_foreign(&directory.disk).map(|()| None);
+            return check_other_start(config, &directory).map(|()| None);
         }
         let own_lock = directory.lock()?;
-        let recorded = match directory.record()? {
+        let recorded = match directory.current_record()? {
             Some(Record { standing: None, .. }) => directory.unfence().map(|()| None)?,
             record => record.and_then(|record| record.standing),
         };
         let mut etcd_lock = None;
         if let Some(standing) = &recorded {
-            ensure!(
-                !directory.is_etcds()?,
-                "etcd's files were put back into data directory {shown} after mechi had begun to take it over, and \
-                 may lack acknowledged writes: move {shown}/member away again. To take a restored etcd over, restore \
-                 it into an empty directory"
-            );
+            ensure!(!directory.is_etcds()?, put_back(config));
             let states = [Some(&standing.log), standing.accepted.as_ref().map(|vote| &vote.log)];
             for log in states.into_iter().flatten().filter(|_| standing.decided.is_none()) {
                 ensure!(directory.holds(log.state)?, directory.lost());
@@ -215,26 +151,34 @@ impl<'a> Takeover<'a> {
         });
         background.spawn(reload::run(sides.collect(), metrics.mechi.certificate_expiration_timestamp_seconds.clone()));
 
-        let converter = self.converter.clone();
-        let opening = spawn_blocking(move || converter.open());
-        let (mut own, stopped) = match self.recorded.clone() {
-            Some(standing) => (standing, None),
-            None => self.read().await.map(|stopped| (standing(&stopped), Some(Arc::new(stopped))))?,
+        let (mut own, mut files) = match self.recorded.clone() {
+            Some(standing) => {
+                let converter = self.converter.clone();
+                spawn_blocking(move || converter.open(Verify::Changed)).await??;
+                (standing, None)
+            }
+            None => self.read().await.map(|files| (standing(&files.stopped), Some(files)))?,
         };
-        opening.await??;
         own.evidence.is_doubtful &= !config.trusts_data;
-        let obstacle = stopped.as_ref().and_then(|stopped| stopped.obstacle.clone());
+
         let (asker, heard) = (Asker { config: Arc::new(config.clone()), tls: tls.peers.clone() }, Arc::default());
-        let (found, mut etcds) = oneshot::channel();
-        if stopped.is_some() {
+        let mut comparison = None;
+        if files.is_some() {
             asker.refuse_copy(&own.log).await?;
+            own.evidence.etcds = evidence::load(&self.directory, &own);
+        }
+        if files.is_some() && own.evidence.etcds.is_empty() {
             let (asker, own, heard) = (asker.clone(), own.clone(), Arc::<Mutex<Heard>>::clone(&heard));
+            let (found, etcds) = oneshot::channel();
             background
                 .spawn(async move { drop(found.send(hashes::agreeing(&asker, own.cluster, &own.log, &heard).await)) });
+            comparison = Some(etcds);
         }
         background.spawn(asker.clone().listen(own.log.clone(), published.clone(), Arc::clone(&heard)));
         waits.await;
+
         let prepares_at = Instant::now() + PREPARE_DELAY;
+        let mut has_prepared = false;
         let log = loop {
             *published.lock() = Some(own.clone());
             if let Some(log) = own.decided.clone() {
@@ -242,30 +186,42 @@ impl<'a> Takeover<'a> {
             }
             let heard: Heard = heard.lock().clone();
             let others = others(&own, &heard)?;
-            own.evidence.etcds.extend(etcds.try_recv().unwrap_or_default());
-            if let Some(stopped) = &stopped {
-                compare(&mut own, &others, stopped).await?;
+            if let Some(etcds) = comparison.as_mut().and_then(|etcds| etcds.try_recv().ok()) {
+                comparison = None;
+                self.note_equal(&mut own, etcds);
             }
+            if let Some(files) = &mut files {
+                self.heed_audit(files)?;
+                let wal_dir = self.directory.etcd_wal(self.recorded.is_some());
+                evidence::compare_keys(&mut own, &others, &files.stopped).await?;
+                evidence::compare_items(&mut own, &heard, &asker, &files.stopped, &wal_dir).await?;
+            }
+
             let step = decide::next(&own, &others);
-            let is_unprepared = own.counts() && own.stage == Stage::Read && !self.directory.holds(own.log.state)?;
+            let is_unprepared = own.counts() && own.stage == Stage::Read && !has_prepared;
+            let is_comparing = comparison.is_some() && hashes::running(&own.log, &heard).len() >= own.log.quorum();
             let waits_long = step == Step::Wait && own.stage <= Stage::Read && Instant::now() >= prepares_at;
             if waits_long {
                 held.cancel();
             }
             match &step {
                 Step::Wait if is_unprepared && waits_long => {
-                    self.convert(stopped.clone().expect("it has read its files"), own.log.state, true).await?;
+                    has_prepared = true;
+                    self.prepare(files.as_ref().expect("it has read its files"), own.log.state).await?;
                 }
                 // No peer has had the time to answer. And an operator goes on once this member says that it waits.
                 Step::Wait if heard.is_empty() || is_unprepared => sleep(STEP_INTERVAL).await,
+                Step::Wait if is_comparing => {
+                    self.report.set("compares the keys of the members that run etcd".into());
+                    sleep(STEP_INTERVAL).await;
+                }
                 Step::Wait => {
-                    self.report.set(describe(&own, obstacle.as_deref(), &heard));
+                    let obstacle = files.as_ref().and_then(|files| files.stopped.obstacle.as_deref());
+                    self.report.set(describe(&own, obstacle, &heard));
                     sleep(STEP_INTERVAL).await;
                 }
                 Step::Confirm if self.recorded.is_none() => {}
-                Step::Convert => {
-                    self.convert(stopped.clone().expect("it has read its files"), own.log.state, false).await?
-                }
+                Step::Convert => self.convert(files.as_ref().expect("it has read its files"), own.log.state).await?,
                 Step::Accept(vote) if !self.obtain(&asker, &vote.log, &heard).await? => continue,
                 step => self.record(own.after(step), step)?,
             }
@@ -276,7 +232,7 @@ impl<'a> Takeover<'a> {
         let (source, kept) = (log.label(log.member), self.directory.path(KEPT).display().to_string());
         tracing::info!(source, term = log.term, index = log.last.1, revision = log.keys.0, kept, "took over from etcd");
         // Freeing a large index takes a part of a second.
-        spawn_blocking(move || drop(stopped));
+        spawn_blocking(move || drop(files));
         listeners.close_peers(CLOSE_TIME_MAX).await;
         background.shutdown().await;
         tls.clients.iter().for_each(|tls| tls.prefer_http1(false));
@@ -284,35 +240,82 @@ impl<'a> Takeover<'a> {
     }
 
     /// Reads and checks etcd's files.
-    async fn read(&self) -> Result<Stopped> {
-        let (config, disk) = (self.config, self.directory.disk.clone());
-        let read = spawn_blocking(move || Stopped::read(disk.root(), &disk.resolve(WAL_DIR))).await?;
-        let stopped = read.map_err(|why| {
+    async fn read(&self) -> Result<Files> {
+        let (directory, converter) = (self.directory.clone(), self.converter.clone());
+        let read = spawn_blocking(move || reading::read(&directory, &converter)).await?;
+        let Reading { stopped, is_anchored } = read.map_err(|why| {
             anyhow!(
                 "take etcd's data directory {} over: {why:#}. It is unchanged. If it is a copy, copy it again. \
                  {REPLACE}. Otherwise start etcd here again: it removes an interrupted write from its WAL, and other \
                  damage must be repaired under etcd",
-                config.data_dir.display()
+                self.config.data_dir.display()
             )
         })?;
-        check_member(config, &self.directory, &stopped)?;
-        Ok(stopped)
+
+        let budget = check_member(self.config, &self.directory, &stopped)?;
+        let audit = if is_anchored { Some(reading::audit(stopped.clone())?) } else { None };
+        Ok(Files { stopped, budget, audit })
     }
 
-    /// Writes this member's state, unless it is here. A member that `waits` first brings its preparation up to date.
-    async fn convert(&self, stopped: Arc<Stopped>, state: u64, waits: bool) -> Result<()> {
+    /// Ends a member whose preparation has turned out to differ from etcd's database, unless it is fenced.
+    fn heed_audit(&self, files: &mut Files) -> Result<()> {
+        let difference = files.audit.as_mut().and_then(|audit| audit.try_recv().ok());
+        let Some(difference) = difference.filter(|_| self.recorded.is_none()) else { return Ok(()) };
+        self.converter.discard()?;
+        Err(difference.context("the preparation was removed, and etcd's files are unchanged: start again"))
+    }
+
+    /// Adds the members that had equal keys under etcd to this member's evidence.
+    fn note_equal(&self, own: &mut Standing, etcds: Vec<u64>) {
+        if etcds.is_empty() {
+            return;
+        }
+        own.evidence.etcds = etcds;
+        match evidence::store(&self.directory, own) {
+            Ok(()) => tracing::info!("a majority of the members runs etcd with equal keys"),
+            Err(why) => tracing::warn!(
+                error = format!("{why:#}"),
+                "the other members have equal keys, but a restart of this one would forget that"
+            ),
+        }
+    }
+
+    /// Brings the preparation of a waiting member up to date, and writes its state. This is optional, since the member
+    /// may go back to etcd: after a failure it only waits.
+    async fn prepare(&self, files: &Files, state: u64) -> Result<()> {
         let (converter, report) = (self.converter.clone(), self.report.clone());
+        let (stopped, budget) = (files.stopped.clone(), files.budget.clone());
+        let prepare = move || {
+            let budget = budget.beside_etcd()?;
+            let progress = |done, all| report.progress("converts etcd's data", done, all);
+            let work = Work { budget: &budget, progress: &progress };
+            converter.undo_on_error(|| {
+                converter.prepare(&stopped, stopped.committed.0, work)?;
+                converter.anchor(&stopped, stopped.committed.0)?;
+                converter.convert(&stopped, state, work)
+            })
+        };
+
+        if let Err(why) = spawn_blocking(prepare).await? {
+            tracing::warn!(error = format!("{why:#}"), "this member converts its data only at the switch");
+        }
+        Ok(())
+    }
+
+    /// Writes this member's state for the switch, unless it is here.
+    async fn convert(&self, files: &Files, state: u64) -> Result<()> {
+        let (converter, report) = (self.converter.clone(), self.report.clone());
+        let (stopped, budget) = (files.stopped.clone(), files.budget.clone());
         let convert = move || {
             let progress = |done, all| report.progress("converts etcd's data", done, all);
-            if waits {
-                converter.prepare(&stopped, stopped.committed.0, &progress)?;
-            }
-            converter.convert(&stopped, state, &progress)
+            let work = Work { budget: &budget, progress: &progress };
+            converter.undo_on_error(|| converter.convert(&stopped, state, work))
         };
+
         if !self.directory.holds(state)? {
             spawn_blocking(convert).await?.context("convert etcd's data, which is unchanged")?;
         }
-        failpoint!(if !waits, "takeover_after_convert");
+        failpoint!("takeover_after_convert");
         Ok(())
     }
 
@@ -409,27 +412,9 @@ fn standing(stopped: &Stopped) -> Standing {
         state: state_id(meta, *tally),
     };
     let stage = if obstacle.is_some() { Stage::Unfit } else { Stage::Read };
-    let evidence = Evidence { is_doubtful: true, committed: Some(*committed), ..Evidence::default() };
+    let open_items = stopped.open_items.clone();
+    let evidence = Evidence { is_doubtful: true, committed: Some(*committed), open_items, ..Evidence::default() };
     Standing { cluster: meta.cluster_id, log, stage, evidence, ..Standing::default() }
-}
-
-/// Compares this member's history with the committed keys of the older logs that it has not seen yet.
-async fn compare(own: &mut Standing, others: &[Standing], stopped: &Arc<Stopped>) -> Result<()> {
-    own.evidence.compared.retain(|state, _| others.iter().any(|other| other.log.state == *state));
-    for Standing { log, evidence, .. } in others.iter().filter(|other| other.counts() && other.log.last < own.log.last)
-    {
-        if own.evidence.compared.contains_key(&log.state) {
-            continue;
-        }
-        let (keys, stopped) = (evidence.committed.or((log.commit == log.last.1).then_some(log.keys)), stopped.clone());
-        let has_had = spawn_blocking(move || stopped.has_had(keys?)).await?;
-        if has_had == Some(false) {
-            let (other, revision) = (log.label(log.member), keys.map(|(revision, _)| revision));
-            tracing::warn!(other, revision, "etcd's members had diverged: this one never had the other's keys");
-        }
-        own.evidence.compared.insert(log.state, has_had);
-    }
-    Ok(())
 }
 
 /// The ids of `own` in the cluster that begins with `log`.
@@ -477,6 +462,9 @@ fn describe(own: &Standing, obstacle: Option<&str>, heard: &Heard) -> String {
             Ok(it) if !it.log.has_members_of(log) => "it lists other members (one of the two must catch up as etcd)",
             Ok(it) if it.log.contradicts(log) => "it has other data at the same log position",
             Ok(it) if it.agrees_with(own) == Some(false) && it.evidence.is_doubtful => "it has had other keys",
+            Ok(it) if it.has_items_of(own) == Some(false) && it.evidence.is_doubtful => {
+                "it has had other users, roles, leases or alarms"
+            }
             Ok(it)
                 if it.counts()
                     && it.agrees_with(own).is_none()

@@ -248,6 +248,12 @@ impl Asker {
         Ok(disk::write_atomic(&to.disk, &join(STATES, &name), &bytes)?)
     }
 
+    /// Fetches the manifest of a state from the member at `url`.
+    pub(super) async fn manifest(&self, url: &Url, state: u64) -> Result<Manifest> {
+        let name = state_file(state);
+        Ok(Manifest::decode(&self.file(url, &name).await?, &name)?)
+    }
+
     async fn file(&self, url: &Url, name: &str) -> Result<Bytes> {
         let (code, body) = self.get(url, &format!("{PATH}/{name}"), FILE_BYTES_MAX, FILE_TIME_MAX).await?;
         ensure!(code == 200, "it responds with status {code} for {name}");

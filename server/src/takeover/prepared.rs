@@ -3,8 +3,9 @@
 //! A later state is these records and the newer ones. Those that etcd has compacted since stay in the files as garbage,
 //! which the member drops like any other. So the switch writes only what has changed.
 
-use super::directory::{STATES, retained_file, state_file};
+use super::directory::{EVIDENCE, STATES, retained_file, state_file};
 use super::limits::GARBAGE_BYTES_MAX;
+use crate::backup::anchor::{Anchor, Mark};
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder;
 use crate::storage::store::SledStore;
@@ -13,7 +14,7 @@ use mechi_core::disk::own::{self, Folder};
 use mechi_core::disk::{self, join};
 use mechi_core::record::Record;
 use mechi_core::snapshot::build::Builder;
-use mechi_core::snapshot::chunk::Chunk;
+use mechi_core::snapshot::chunk::{self, Chunk};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::{self, read_chunk};
 use mechi_core::store::catalog::{Catalog, Sizes};
@@ -42,6 +43,15 @@ pub(super) struct Wanted<'a> {
 /// Takes records in the order of their revisions.
 pub(super) type Sink<'a> = &'a mut dyn FnMut(Vec<Entry>) -> Result<()>;
 
+/// The chunks that [`Prepared::open`] reads. Each value also has a copy in the database, and the member's scrubber
+/// checks both after the switch.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verify {
+    All,
+    /// Those that were written after the manifest, or have another length than it says.
+    Changed,
+}
+
 /// The open files of a preparation.
 pub(super) struct Prepared {
     disk: RealDisk,
@@ -62,16 +72,16 @@ impl Prepared {
         empty.remove_other_files().map(|()| empty)
     }
 
-    /// Opens the one on this disk, and checks all chunks and keys. Values in the database have a copy in the chunks.
+    /// Opens the one on this disk, and checks its chunks and all keys.
     ///
     /// - Errors: it is damaged or incomplete.
-    pub(super) fn open(disk: &RealDisk) -> Result<Option<Self>> {
+    pub(super) fn open(disk: &RealDisk, verify: Verify) -> Result<Option<Self>> {
         if !folder::is_there(&disk.resolve(&join(STATES, MANIFEST)))? {
             return Ok(None);
         }
         let (manifest, store) = (snapshot::read_manifest(disk, &join(STATES, MANIFEST))?, store(disk));
         let read = || {
-            snapshot::verify(disk, STATES, &manifest)?;
+            check_chunks(disk, &manifest, verify)?;
             let (mut checkpoint, mut heads) = (Checkpoint::load(&store)?.context("it has no database")?, Vec::new());
             ensure!(checkpoint.tally == manifest.tally, "its database has other records than its chunks");
             checkpoint.remove_others(&store)?;
@@ -97,10 +107,16 @@ impl Prepared {
 
     /// Removes the states of earlier processes. Never after the fence.
     pub(super) fn remove_other_files(&self) -> Result<()> {
-        let kept = BTreeSet::from_iter(self.chunks.iter().map(Chunk::name).chain([MANIFEST, STORE].map(String::from)));
+        let others = [MANIFEST, STORE, EVIDENCE].map(String::from);
+        let kept = BTreeSet::from_iter(self.chunks.iter().map(Chunk::name).chain(others));
         let removal = own::remove_all(&self.disk, Folder::Takeover, STATES, |name| !kept.contains(name));
         ensure!(!removal.has_failed, "files in {} cannot be removed", self.disk.resolve(STATES).display());
         Ok(())
+    }
+
+    /// The heads of all records, ascending.
+    pub(super) fn heads(&self) -> &[Head] {
+        &self.heads
     }
 
     /// Closes the database; returns the heads of its records.
@@ -123,6 +139,7 @@ impl Prepared {
         let mut retained = wanted.retained.iter().take_while(|record| record.revision <= last).peekable();
         let (mut compacted_keys, mut kept_bytes, mut garbage_bytes) = (HashSet::new(), 0, 0);
         let mut kept_keys = HashSet::new();
+        let has_garbage = wanted.retained.partition_point(|record| record.revision <= last) != self.heads.len();
         for Head { summary, record, .. } in &self.heads {
             let (at, key) = (summary.revision, record.key());
             // Only a successor at or below the compaction makes a record garbage.
@@ -130,7 +147,9 @@ impl Prepared {
             ensure!(!has_garbage_before || at.main <= compact, "etcd lacks the version that revision {at} replaces");
             if retained.next_if_eq(&summary).is_some() {
                 kept_bytes += u64::from(summary.wire_len);
-                kept_keys.extend((at.main <= compact).then_some(key));
+                if has_garbage && at.main <= compact {
+                    kept_keys.insert(key);
+                }
                 continue;
             }
             // A compaction removes no version of a key while it keeps an earlier one.
@@ -193,6 +212,34 @@ impl Prepared {
         }
         self.close().map(|_| later.is_some())
     }
+}
+
+/// The anchor of the preparation on this disk; `None` if there is none, or if it cannot be read.
+pub(super) fn anchor(disk: &RealDisk) -> Option<Anchor> {
+    Anchor::of(&snapshot::read_manifest(disk, &join(STATES, MANIFEST)).ok()?)
+}
+
+/// Records that the preparation on this disk is known to have this `member`'s records, up to its WAL's `entry`.
+pub(super) fn set_anchor(disk: &RealDisk, member: u64, entry: Mark) -> Result<()> {
+    let path = join(STATES, MANIFEST);
+    let mut manifest = snapshot::read_manifest(disk, &path)?;
+    Anchor::set(&mut manifest, member, entry);
+    Ok(disk::write_atomic(disk, &path, &manifest.encode())?)
+}
+
+fn check_chunks(disk: &RealDisk, manifest: &Manifest, verify: Verify) -> Result<()> {
+    let stat = |path: &str| disk.resolve(path).metadata().with_context(|| format!("stat {path}"));
+    let finished = stat(&join(STATES, MANIFEST))?.modified()?;
+
+    for chunk in &manifest.chunks {
+        let path = join(STATES, &chunk.name());
+        let file = stat(&path)?;
+        let has_changed = file.modified()? >= finished || file.len() != u64::from(chunk.file_bytes);
+        if has_changed || verify == Verify::All {
+            chunk::check_file(chunk, disk, &path)?;
+        }
+    }
+    Ok(())
 }
 
 fn store(disk: &RealDisk) -> SledStore {

@@ -15,6 +15,9 @@ const DISK_MIB: u64 = 768;
 /// The free space on a disk that is nearly full.
 const NEARLY_FULL_MIB: u64 = 200;
 
+/// The file that has nearly filled it.
+const OTHER_PROGRAM: &str = "other-program";
+
 const ROUND_TRIP: Duration = Duration::from_millis(30);
 
 /// The conditions of one sequence.
@@ -36,7 +39,7 @@ pub struct Conditions {
     pub has_bursts: bool,
     /// The store has 70 MiB of values.
     pub is_large: bool,
-    /// One member of the etcd that is taken over has another value of a key, and no alarm.
+    /// One member of the etcd that is taken over has another key, user, permission or lease, and no alarm.
     pub has_diverged: bool,
 }
 
@@ -84,7 +87,16 @@ impl Site {
                 self.make_distant(n)?;
             }
         }
-        if conditions.is_nearly_full { self.fill_disk(0, "other-program", NEARLY_FULL_MIB).map(drop) } else { Ok(()) }
+        if conditions.is_nearly_full { self.fill_disk(0, OTHER_PROGRAM, NEARLY_FULL_MIB).map(drop) } else { Ok(()) }
+    }
+
+    /// Deletes the file that has nearly filled a disk, if there is one.
+    pub(super) fn make_room(&self) -> Result<()> {
+        let path = self.seen(&self.machines[0].server.home.join(OTHER_PROGRAM));
+        if path.exists() {
+            std::fs::remove_file(path)?;
+        }
+        Ok(())
     }
 
     /// Puts a slow link in front of machine `n`'s peer port.

@@ -12,6 +12,7 @@
 //! - O7: a watcher gets every acknowledged write, once and in order.
 //! - O8: no user, permission or lease is lost.
 //! - O13: the files that the operator has left in the folders of a member are unchanged.
+//! - O14: a member whose rehearsal has passed starts and accepts writes, and no etcd fails because of a takeover.
 //!
 //! And these after a procedure of the [`manual`]:
 //!
@@ -22,7 +23,7 @@
 //!
 //! In reading order: [`Plan`], [`site`] and `conditions`, `life` and `load` (the cluster's past and its clients),
 //! [`judge`] and `audit`, `operator` and `habits` (common steps), [`manual`], `members` and `clusters` (procedures with
-//! slips), `takeover`, `past` and `history` (from a running etcd to Mechi), [`mutants`].
+//! slips), `takeover`, `past`, `history` and `rehearsal` (from a running etcd to Mechi), [`mutants`].
 
 mod audit;
 mod clusters;
@@ -37,6 +38,7 @@ mod members;
 pub mod mutants;
 mod operator;
 mod past;
+mod rehearsal;
 pub mod site;
 mod takeover;
 
@@ -148,7 +150,9 @@ impl Plan {
     pub fn draw_takeover(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let members = *rng.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5]);
-        let conditions = Conditions { has_diverged: members > 2 && rng.chance(30), ..Conditions::default() };
+        let has_diverged = members > 2 && rng.chance(30);
+        let has_small_disks = !has_diverged && members <= 3 && rng.chance(40);
+        let conditions = Conditions { has_diverged, has_small_disks, ..Conditions::default() };
         Self { seed, members, is_grown: false, conditions, steps: vec![(Procedure::TakeOver, Slip::None)] }
     }
 
@@ -157,7 +161,8 @@ impl Plan {
     /// - Errors: the violation, which begins with its rule, or another failure; with the plan and all steps.
     pub fn run(&self, program: &Path) -> Result<u64> {
         if self.steps[0].0 == Procedure::TakeOver {
-            return takeover::run(self, program);
+            let run = if self.conditions.has_small_disks { rehearsal::run } else { takeover::run };
+            return run(self, program);
         }
         let mut operator = Operator::new(self, program)?;
         let ran = operator.follow(self).and_then(|()| operator.judge.finish());

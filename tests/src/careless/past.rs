@@ -5,13 +5,30 @@ use mechi_harness::client::Client;
 use mechi_harness::cluster::Cluster;
 use mechi_harness::process::{Kind, Server};
 use mechi_harness::{command, oracle};
-use mechi_proto::etcdserverpb as pb;
+use mechi_proto::{authpb, etcdserverpb as pb};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A key with the majority's value, and one that is deleted and compacted.
 const KEPT: (&str, &str) = ("past/kept", "right");
 const GONE: &str = "past/gone";
+
+/// The majority's only user, its role without permissions, and a lease that outlasts a sequence.
+const USER: &str = "kept";
+const ROLE: &str = "reader";
+const LEASE: pb::LeaseGrantRequest = pb::LeaseGrantRequest { id: 7, ttl: 86_400 };
+
+/// What a diverged member has of its own.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Difference {
+    Value,
+    User,
+    Permission,
+    MissingLease,
+}
+
+pub(super) const DIFFERENCES: [Difference; 4] =
+    [Difference::Value, Difference::User, Difference::Permission, Difference::MissingLease];
 
 /// Saves a snapshot of a member into its folder.
 pub(super) fn save(member: &Server) -> Result<PathBuf, String> {
@@ -20,11 +37,11 @@ pub(super) fn save(member: &Server) -> Result<PathBuf, String> {
     command::ctl(oracle::mechictl(), &member.endpoint(), &save).result().map(|_| file)
 }
 
-/// Restores all members at one revision with `tool`. The `diverged` one gets another value.
-pub(super) async fn diverge(cluster: &Cluster, diverged: usize, tool: &Path) -> Result<()> {
-    for (value, is_diverged) in [(KEPT.1, false), ("wrong", true)] {
+/// Restores all members at one revision with `tool`. The `diverged` one gets a `difference`.
+pub(super) async fn diverge(cluster: &Cluster, diverged: usize, difference: Difference, tool: &Path) -> Result<()> {
+    for is_diverged in [false, true] {
         let source = Server::start(Kind::Etcd, &[])?;
-        source.call(async |mut client| client.put(KEPT.0, value).await).await;
+        found(&source, is_diverged.then_some(difference)).await;
         let file = mechi_harness::wait::until("a snapshot", async || save(&source)).await;
         for (_, member) in cluster.members.iter().enumerate().filter(|(n, _)| (*n == diverged) == is_diverged) {
             let mut restore = Command::new(tool);
@@ -34,10 +51,41 @@ pub(super) async fn diverge(cluster: &Cluster, diverged: usize, tool: &Path) -> 
     Ok(())
 }
 
+/// Writes what the majority has, or that with a `difference`.
+async fn found(member: &Server, difference: Option<Difference>) {
+    let value = if matches!(difference, Some(Difference::Value)) { "wrong" } else { KEPT.1 };
+    member.call(async |mut client| client.put(KEPT.0, value).await).await;
+    add_user(member, USER).await;
+    let role = pb::AuthRoleAddRequest { name: ROLE.into() };
+    member.call(async |mut client| once(client.auth.role_add(role.clone()).await)).await;
+
+    match difference {
+        Some(Difference::MissingLease) => return,
+        Some(Difference::User) => add_user(member, "fired").await,
+        Some(Difference::Permission) => {
+            let perm = Some(authpb::Permission { key: KEPT.0.into(), ..Default::default() });
+            let grant = pb::AuthRoleGrantPermissionRequest { name: ROLE.into(), perm };
+            member.call(async |mut client| client.auth.role_grant_permission(grant.clone()).await).await;
+        }
+        Some(Difference::Value) | None => {}
+    }
+    member.call(async |mut client| once(client.lease.lease_grant(LEASE).await)).await;
+}
+
+async fn add_user(member: &Server, name: &str) {
+    let user = pb::AuthUserAddRequest { name: name.into(), password: "secret".into(), ..Default::default() };
+    member.call(async |mut client| once(client.auth.user_add(user.clone()).await)).await;
+}
+
+/// Accepts the refusal of a request that an earlier attempt has carried out.
+fn once<T>(response: Result<T, tonic::Status>) -> Result<(), tonic::Status> {
+    response.map(drop).or_else(|status| if status.message().contains("already exists") { Ok(()) } else { Err(status) })
+}
+
 /// Writes the keys that the first preparations have.
 pub(super) async fn write(member: &Server, is_restored: bool) {
     if !is_restored {
-        member.call(async |mut client| client.put(KEPT.0, KEPT.1).await).await;
+        found(member, None).await;
     }
     member.call(async |mut client| client.put(GONE, "soon").await).await;
 }
@@ -59,6 +107,16 @@ pub(super) async fn judge(cluster: &Cluster) -> Result<()> {
             let found = member.call(async |mut client| client.get(key).await).await.kvs.pop().map(|kv| kv.value);
             ensure!(found.as_deref() == wanted.map(str::as_bytes), "O3: machine {n} has {found:?} in {key}");
         }
+
+        let read = async |mut client: Client| {
+            let users = client.auth.user_list(pb::AuthUserListRequest {}).await?.into_inner().users;
+            let role = client.auth.role_get(pb::AuthRoleGetRequest { role: ROLE.into() }).await?.into_inner();
+            let leases = client.lease.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner().leases;
+            Ok((users, role.perm, leases))
+        };
+        let (users, permissions, leases) = member.call(read).await;
+        let is_kept = users == [USER] && permissions.is_empty() && leases.iter().any(|lease| lease.id == LEASE.id);
+        ensure!(is_kept, "O8: machine {n} has the users {users:?}, the permissions {permissions:?}, and {leases:?}");
     }
     Ok(())
 }

@@ -45,6 +45,7 @@ pub(super) fn run(plan: &Plan, mechi: &Path) -> Result<u64> {
     let mut setup = Setup::new(Kind::Etcd, plan.members, &["--heartbeat-interval=50", "--election-timeout=500"]);
     let is_old = rng.chance(30);
     let diverged = plan.conditions.has_diverged.then(|| rng.below(plan.members as u64) as usize);
+    let difference = past::DIFFERENCES[plan.seed as usize % past::DIFFERENCES.len()];
     // A snapshot would heal a diverged member, or give its keys to a majority.
     if diverged.is_none() {
         setup.flags.extend(FEW_ENTRIES.iter().take(if is_old { 1 } else { 2 }).map(ToString::to_string));
@@ -54,9 +55,9 @@ pub(super) fn run(plan: &Plan, mechi: &Path) -> Result<u64> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     if let Some(n) = diverged {
         let tool = if is_old { oracle::etcdctl_3_5() } else { oracle::etcd_3_7("etcdutl") };
-        runtime.block_on(past::diverge(&cluster, n, &tool))?;
+        runtime.block_on(past::diverge(&cluster, n, difference, &tool))?;
     }
-    let steps = vec![format!("{}; diverged: {diverged:?}", etcd.display())];
+    let steps = vec![format!("{}; diverged: {:?}", etcd.display(), diverged.map(|n| (n, difference)))];
     let (programs, history, mechi) = (vec![Program::Etcd; plan.members], History::default(), mechi.to_owned());
     let mut run = Run { cluster, history, runtime, rng, etcd, mechi, programs, diverged, may_be_fenced: false, steps };
     run.follow().map_err(|violation| anyhow::anyhow!("{violation:#}\n{plan:?}\n{}", run.record()))
@@ -71,7 +72,7 @@ struct Run {
     mechi: PathBuf,
     /// What each machine's unit starts.
     programs: Vec<Program>,
-    /// The machine whose etcd has other keys.
+    /// The machine whose etcd has other data.
     diverged: Option<usize>,
     /// Whether a majority has ever had Mechi at once. Until then, going back must cost nothing.
     may_be_fenced: bool,
@@ -274,7 +275,7 @@ impl Run {
         self.steps.push("heal, and wait for writes".into());
         self.cluster.heal();
         let machines = self.with(if self.may_be_fenced { Program::Mechi } else { Program::Etcd });
-        // Mechi needs a majority with equal keys.
+        // Mechi needs a majority with equal data.
         let counted = machines.iter().filter(|n| !self.may_be_fenced || self.diverged != Some(**n)).count();
         if counted > self.programs.len() / 2 { self.must_serve(&machines) } else { Ok(()) }
     }

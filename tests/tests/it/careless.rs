@@ -44,6 +44,13 @@ fn a_takeover_with_kills_partitions_and_returns_to_etcd_is_linearizable() {
     have_no_violation(size::seeds(2, 10).map(Plan::draw_takeover).collect());
 }
 
+#[test]
+fn a_takeover_on_tight_disks_harms_no_etcd_and_starts_if_its_rehearsal_has_passed() {
+    let is_tight = |plan: &Plan| plan.members == 3 && plan.conditions.has_small_disks;
+    let first_tight = |seed: u64| (seed.wrapping_mul(100)..).map(Plan::draw_takeover).find(is_tight);
+    have_no_violation(size::seeds(1, 10).filter_map(first_tight).collect());
+}
+
 fn have_no_violation(plans: Vec<Plan>) {
     let (mut writes, mut violations, count) = (0, Vec::new(), plans.len() as u64);
     run_all(plans.into_iter(), &oracle::mechi(), 2, |plan, outcome| {

@@ -1,7 +1,8 @@
 //! Runs [`next`] beside a model of etcd's raft, with kills, old and lost answers, changes of members, and returns to
-//! etcd.
+//! etcd. Members prepare at any time, and a start reads only the entries after an anchor that its log still has.
 
 use super::*;
+use crate::backup::anchor::{Anchor, Mark};
 use mechi_harness::rng::Rng;
 use mechi_harness::size;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,9 @@ enum Mutant {
     EarlierVotesAreIgnored,
     OpenChangeIsIgnored,
     DoubtIsIgnored,
+    UsersAreNotCompared,
+    PositionAloneAnchors,
+    AnyPreparationIsUsed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -26,6 +30,21 @@ struct Entry {
     term: Term,
     /// The member that it promotes or removes.
     change: Option<u64>,
+    /// The id of its request; 0 for a leader's first entry.
+    request: u32,
+}
+
+/// The entries whose changes a member has prepared.
+struct Preparation {
+    entries: Vec<Entry>,
+    anchor: Anchor,
+}
+
+/// How member 1 differs from the others, although it has their log.
+#[derive(Clone, Copy, PartialEq)]
+enum Divergence {
+    Keys,
+    Users,
 }
 
 #[derive(Default)]
@@ -41,6 +60,7 @@ struct Node {
     /// The standing in the fence.
     durable: Option<Standing>,
     heard: BTreeMap<u64, Standing>,
+    prepared: Option<Preparation>,
 }
 
 struct World {
@@ -52,8 +72,19 @@ struct World {
     /// The log of each state.
     states: Vec<Vec<Entry>>,
     decided: Option<Log>,
-    /// Whether member 1 has silently diverged, so that members compare their keys.
-    has_diverged: bool,
+    /// With a divergence, members compare their data.
+    divergence: Option<Divergence>,
+    /// Decides on preparations, which change no other choice of a history.
+    preparing: Rng,
+    requests: u32,
+    /// The starts that have used a preparation, and whether one of them has got another state than its log's.
+    anchored_starts: usize,
+    has_misread: bool,
+}
+
+fn marks(log: &[Entry]) -> Vec<Mark> {
+    let mark = |(entry, index): (&Entry, Index)| Mark { index, term: entry.term, crc: entry.request };
+    log.iter().zip(1..).map(mark).filter(|mark| mark.crc != 0).collect()
 }
 
 impl World {
@@ -89,7 +120,7 @@ impl World {
         if votes.contains(&id) && votes.len() >= end.quorum() {
             votes.into_iter().for_each(|it| (self.node(it).term, self.node(it).matched) = (term, None));
             self.node(id).matched = Some(BTreeMap::new());
-            self.node(id).log.push(Entry { term, change: None });
+            self.node(id).log.push(Entry { term, change: None, request: 0 });
         }
     }
 
@@ -102,7 +133,9 @@ impl World {
                 let is_settled = log[..commit].last().is_some_and(|it| it.term == term) && !self.has_open_change(id);
                 let may_change = is_settled && other != id && !end.removed.contains(&other) && end.quorum() > 1;
                 let change = (may_change && self.rng.chance(20)).then_some(other);
-                self.node(id).log.push(Entry { term, change });
+                self.requests += 1;
+                let request = self.requests;
+                self.node(id).log.push(Entry { term, change, request });
             }
             1 => {
                 let matched = self.nodes[&id].matched.as_ref().unwrap();
@@ -141,14 +174,56 @@ impl World {
             self.nodes[&id].durable.is_none() || self.mutant == Some(Mutant::EtcdStartsBehindTheFence);
     }
 
+    /// Prepares a member with its committed entries. Some preparations are left from before a restore: that cluster had
+    /// the same ids, terms and indexes, and other requests.
+    fn prepare(&mut self, id: u64) {
+        let node = &self.nodes[&id];
+        let mut entries = node.log[..node.commit].to_vec();
+        if self.preparing.chance(20) {
+            for entry in entries.iter_mut().filter(|entry| entry.request != 0) {
+                entry.request = !entry.request;
+            }
+        }
+
+        let Some(entry) = marks(&entries).pop() else { return };
+        entries.truncate(entry.index as usize);
+        let anchor = Anchor { member: id, entry, ..Anchor::default() };
+        self.node(id).prepared = Some(Preparation { entries, anchor });
+    }
+
+    /// The entries whose changes a start has: those of a preparation up to its anchor, and then those of the log.
+    fn read(&mut self, id: u64) -> Vec<Entry> {
+        let Node { log, prepared, .. } = &self.nodes[&id];
+        let Some(Preparation { entries, anchor }) = prepared else { return log.clone() };
+
+        // etcd removes the oldest segments of its WAL.
+        let mut marks = marks(log);
+        marks.drain(..self.preparing.below(marks.len() as u64 + 1) as usize / 2);
+        if self.mutant == Some(Mutant::PositionAloneAnchors) {
+            for mark in &mut marks {
+                mark.crc = anchor.entry.crc;
+            }
+        }
+        if !anchor.is_in(0, id, &marks) && self.mutant != Some(Mutant::AnyPreparationIsUsed) {
+            return log.clone();
+        }
+
+        let read = [&entries[..], &log[entries.len()..]].concat();
+        self.anchored_starts += 1;
+        self.has_misread |= read != *log;
+        read
+    }
+
     fn start_mechi(&mut self, id: u64) {
         self.kill(id);
-        let keys = (0, u64::from(self.has_diverged && id == 1));
+        let keys = (0, u64::from(self.divergence == Some(Divergence::Keys) && id == 1));
         let log = Log { state: self.states.len() as u64, keys, ..self.end(id) };
-        self.states.push(self.nodes[&id].log.clone());
+        let state = self.read(id);
+        self.states.push(state);
         let is_unfit = self.has_open_change(id) && self.mutant != Some(Mutant::OpenChangeIsIgnored);
         let read = Standing { log, stage: if is_unfit { Stage::Unfit } else { Stage::Read }, ..Standing::default() };
-        let read = Standing { evidence: Evidence { is_doubtful: self.has_diverged, ..Evidence::default() }, ..read };
+        let evidence = Evidence { is_doubtful: self.divergence.is_some(), ..Evidence::default() };
+        let read = Standing { evidence, ..read };
         self.node(id).live = self.nodes[&id].durable.clone().or(Some(read));
     }
 
@@ -171,6 +246,9 @@ impl World {
                     (it.stage, it.promised) = (Stage::Fenced, promised);
                 }
                 Some(Mutant::EarlierVotesAreIgnored) => drop(it.accepted.take_if(|vote| vote.ballot < promised)),
+                Some(Mutant::UsersAreNotCompared) => {
+                    it.evidence.matched.values_mut().for_each(|is_equal| *is_equal = true)
+                }
                 Some(Mutant::DoubtIsIgnored) => it.evidence.is_doubtful = false,
                 _ => {}
             }
@@ -180,8 +258,14 @@ impl World {
 
     fn step(&mut self, id: u64) {
         let Some(mut own) = self.nodes[&id].live.clone().filter(|own| own.decided.is_none()) else { return };
-        for other in self.nodes[&id].heard.values().filter(|other| self.has_diverged && other.log.last < own.log.last) {
-            own.evidence.compared.insert(other.log.state, Some(other.log.keys == own.log.keys));
+        for other in self.nodes[&id].heard.values().filter(|_| self.divergence.is_some()) {
+            if other.log.last < own.log.last {
+                own.evidence.compared.insert(other.log.state, Some(other.log.keys == own.log.keys));
+            }
+            if other.log.last <= own.log.last && other.stage >= Stage::Converted {
+                let differs = self.divergence == Some(Divergence::Users) && [id, other.log.member].contains(&1);
+                own.evidence.matched.insert(other.log.state, !differs);
+            }
         }
         let step = self.next(&own);
         if let Step::Accept(vote) = &step
@@ -196,7 +280,14 @@ impl World {
         self.node(id).live = Some(own);
     }
 
+    fn has_diverged(&self, id: u64) -> bool {
+        self.divergence.is_some() && id == 1
+    }
+
     fn check(&mut self) -> Result<(), &'static str> {
+        if self.has_misread {
+            return Err("a preparation gives another state than the log");
+        }
         let durable = || self.nodes.values().flat_map(|node| &node.durable);
         let Some(log) = self.decided.clone().or_else(|| durable().find_map(|it| it.decided.clone())) else {
             return Ok(());
@@ -206,7 +297,7 @@ impl World {
             (durable().flat_map(|it| &it.decided).any(|other| *other != log), "two logs are decided"),
             (!self.states[log.state as usize].starts_with(&self.committed), "a committed entry is lost"),
             (self.committed.iter().skip(log.commit as usize).any(|it| it.change.is_some()), "a change is lost"),
-            (log.keys.1 != 0 && log.quorum() > 1, "a diverged member is the source"),
+            (self.has_diverged(log.member) && log.quorum() > 1, "a diverged member is the source"),
             (holders < log.quorum(), "members without data are a majority"),
             (self.committed.last().is_some_and(|entry| entry.term >= log.term), "the term is not higher"),
         ];
@@ -217,6 +308,9 @@ impl World {
     fn happen(&mut self, is_calm: bool) {
         let count = self.nodes.len() as u64;
         let (id, other) = (1 + self.rng.below(count), 1 + self.rng.below(count));
+        if self.nodes[&id].durable.is_none() && self.preparing.chance(5) {
+            self.prepare(id);
+        }
         let Node { runs_etcd, matched, live, .. } = &self.nodes[&id];
         match self.rng.below(100) {
             0 if !is_calm => self.kill(id),
@@ -230,14 +324,35 @@ impl World {
     }
 }
 
-/// Runs one history; returns whether a log was decided.
-fn run(seed: u64, mutant: Option<Mutant>) -> Result<bool, &'static str> {
+/// The end of a history without a violation.
+#[derive(Debug, PartialEq)]
+struct Outcome {
+    has_decided: bool,
+    anchored_starts: usize,
+}
+
+fn run(seed: u64, mutant: Option<Mutant>) -> Result<Outcome, &'static str> {
     let mut rng = Rng::new(seed);
     let ids = 1..=*rng.pick(&[1, 2, 3, 3, 3, 5, 5]) + 1;
     let nodes = ids.clone().map(|id| (id, Node { runs_etcd: true, ..Node::default() })).collect();
-    let has_diverged = seed % 8 == 7;
-    let mut world =
-        World { rng, mutant, nodes, committed: Vec::new(), states: Vec::new(), decided: None, has_diverged };
+    let divergence = match seed % 16 {
+        7 => Some(Divergence::Keys),
+        15 => Some(Divergence::Users),
+        _ => None,
+    };
+    let mut world = World {
+        rng,
+        mutant,
+        nodes,
+        committed: Vec::new(),
+        states: Vec::new(),
+        decided: None,
+        divergence,
+        preparing: Rng::new(!seed),
+        requests: 0,
+        anchored_starts: 0,
+        has_misread: false,
+    };
     for event in 0..EVENTS {
         // In a calm period etcd has time to commit, and ballots to compete.
         world.happen(event / 100 % 2 == 0);
@@ -250,23 +365,27 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<bool, &'static str> {
         world.check()?;
     }
     let all: Vec<_> = world.nodes.values().flat_map(|node| &node.live).collect();
-    let agreeing =
-        |log: &Log| all.iter().filter(|it| it.counts() && it.log.has_members_of(log) && it.log.keys.1 == 0).count();
+    let sound = || all.iter().filter(|it| it.counts() && !world.has_diverged(it.log.member));
+    let agreeing = |log: &Log| sound().filter(|it| it.log.has_members_of(log)).count();
     let can_decide = all.iter().any(|it| agreeing(&it.log) >= it.log.quorum());
     let has_decided = all.iter().all(|it| it.decided.is_some());
-    let is_changing = all.iter().any(|it| !it.counts() || !it.log.has_members_of(&all[0].log) || has_diverged);
+    let is_changing = all.iter().any(|it| !it.counts() || !it.log.has_members_of(&all[0].log) || divergence.is_some());
     match has_decided {
         false if can_decide => Err("a majority waits forever"),
         false if !is_changing => Err("members wait although no change of members was under way"),
-        _ => Ok(has_decided),
+        _ => Ok(Outcome { has_decided, anchored_starts: world.anchored_starts }),
     }
 }
 
 #[test]
 fn every_history_decides_one_log_with_all_committed_entries() {
     let seeds = size::seeds(SEEDS, 10 * SEEDS);
-    let histories = seeds.clone().count();
-    let decided = seeds.filter(|seed| run(*seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).count();
+    let outcomes: Vec<_> =
+        seeds.map(|seed| run(seed, None).unwrap_or_else(|why| panic!("seed {seed}: {why}"))).collect();
+    let histories = outcomes.len();
+    let decided = outcomes.iter().filter(|outcome| outcome.has_decided).count();
+    let anchored = outcomes.iter().filter(|outcome| outcome.anchored_starts > 0).count();
+    assert!(anchored > histories / 10 || !size::has_usual_seeds(), "only {anchored} histories have used a preparation");
 
     // `run` has checked that in each of the others a change of members was under way or a member had diverged, so the
     // members refuse each other.
@@ -277,6 +396,7 @@ fn every_history_decides_one_log_with_all_committed_entries() {
 fn each_mutant_of_the_choice_and_of_the_fence_is_found() {
     use Mutant::*;
     let (lost, two) = ("a committed entry is lost", "two logs are decided");
+    let misread = "a preparation gives another state than the log";
     let mut missed = BTreeSet::new();
     // Each search begins with the seed that has found the mutant.
     for (mutant, failure, known) in [
@@ -287,6 +407,9 @@ fn each_mutant_of_the_choice_and_of_the_fence_is_found() {
         (EarlierVotesAreIgnored, two, 2_518),
         (OpenChangeIsIgnored, "a change is lost", 61),
         (DoubtIsIgnored, "a diverged member is the source", 7),
+        (UsersAreNotCompared, "a diverged member is the source", 15),
+        (PositionAloneAnchors, misread, 0),
+        (AnyPreparationIsUsed, misread, 0),
     ] {
         let found = [known].into_iter().chain(0..10 * SEEDS).find(|seed| run(*seed, Some(mutant)) == Err(failure));
         println!("{mutant:?}: seed {found:?}");

@@ -59,7 +59,7 @@ fn switches(earlier: &[Files], last: &Files) -> bool {
         prepared.extend(files.wanted(), tombstones, files.meta.revision, files.source()).unwrap();
     }
     prepared.close().unwrap();
-    let prepared = Prepared::open(&disk).unwrap().unwrap();
+    let prepared = Prepared::open(&disk, Verify::All).unwrap().unwrap();
     let Ok(tombstones) = prepared.fit(last.wanted()) else { return false };
     prepared.convert((1, last.wanted()), tombstones, last.source()).unwrap();
     assert_eq!(decode(&disk::read(&disk, &join(STATES, &retained_file(1))).unwrap()), last.retained);

@@ -156,6 +156,8 @@ pub(super) fn visit_etcd(operator: &mut Operator) -> Result<()> {
     const BACK: &str = "migration.md#back-to-etcd";
     let (keys, via) = (operator.judge.acknowledged(), operator.any());
     operator.run_some(BACK, ..1, via, &[])?;
+    // A preparation refuses a disk on which etcd cannot grow.
+    operator.site.make_room()?;
     operator.install_etcd();
     replace_cluster(operator, &keys, |operator, n, flags| {
         operator.run_some(BACK, 1.., n, &[("back.db", &format!("back.db {flags}"))])

@@ -22,7 +22,11 @@ fn versions() -> [PathBuf; 3] {
 
 /// Gives the cluster a history, a compaction, a lease and a user.
 async fn fill(site: &Site) {
-    let mut client = site.members[0].client().await;
+    fill_through(site, 0).await;
+}
+
+async fn fill_through(site: &Site, place: usize) {
+    let mut client = site.members[place].client().await;
     client.lease.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await.expect("grants");
     for count in 0..20 {
         let put =
@@ -258,6 +262,28 @@ async fn directories_that_etcds_tools_have_restored_start() {
     site.run_mechi(0);
     let (found, bumped) = (site.facts(0).await, before.revisions.1 + 1000);
     assert_eq!((found.keys, found.revisions), (before.keys, (bumped, bumped)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_by_etcds_tool_may_replace_the_member_of_a_directory_that_was_taken_over() {
+    let source = Site::new(oracle::etcd(), 1, &[]).found().await;
+    source.put(0, "k", "saved").await;
+    let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
+    let (data, side) = (site.members[0].data_dir(), site.members[0].home.join("side"));
+    site.run_mechi(0);
+
+    for earlier in ["etcd-backup.1", "etcd-backup.2"] {
+        site.put(0, "k", "mechi's").await;
+        site.members[0].must_stop();
+        restore(&source.members[0], &site, 0, &[&format!("--data-dir={}", side.display())]);
+        fs::remove_dir_all(data.join("member")).expect("removed");
+        fs::rename(side.join("member"), data.join("member")).expect("moved");
+
+        command::mechi(&format!("config --data-dir={}", data.display())).ok();
+        site.run_mechi(0);
+        assert_eq!(site.value(0, "k").await.as_deref(), Some("saved"));
+        assert!(data.join(earlier).join("member/snap/db").exists());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,6 +5,8 @@ use mechi_harness::files;
 use std::path::Path;
 
 const USED: &str = "converts only the changes after the preparation";
+const ANCHORED: &str = "reads only what has changed since the preparation";
+const AUDITED: &str = "each record of the takeover equals that in etcd's database";
 const SET_ASIDE: &str = "the preparation is set aside";
 const REBUILT: &str = "the database is rebuilt";
 
@@ -53,6 +55,7 @@ async fn prepared_members_switch_without_a_rebuild_across_compactions_and_defrag
             assert_kept(site.facts(place).await, &before);
         }
         for member in &site.members[..2] {
+            member.log_with(ANCHORED);
             [SET_ASIDE, REBUILT].into_iter().for_each(|text| member.never_logged(text));
         }
         // The chunks have the same records as the database.
@@ -99,4 +102,96 @@ async fn a_rehearsal_fails_for_a_stopped_etcd_and_for_a_snapshot_of_a_member_wit
     prepare(&site.members[2], &site.members[2].data_dir().join("member/snap/db")).fails_with("has no checksum");
     site.members[0].stop().expect("it runs");
     prepare(&site.members[0], &file).fails_with("it must run");
+}
+
+/// A sole member with many keys, which is prepared and has been written to since.
+async fn prepared_with_many_keys() -> Site {
+    let site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
+    let mut client = site.members[0].client().await;
+    for count in 0..100 {
+        client.put(format!("old{count}"), format!("value {count} of an old key")).await.expect("puts");
+    }
+    prepare(&site.members[0], &save(&site.members[0])).ok();
+    site.put(0, "k", "later").await;
+    site.members[0].must_stop();
+    site
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_reads_no_old_record_and_compares_them_all_afterwards() {
+    let (mut sound, mut damaged) = (prepared_with_many_keys().await, prepared_with_many_keys().await);
+    // The start looks some records up, but not this one.
+    let (path, value) = (damaged.members[0].data_dir().join("member/snap/db"), b"value 50 of an old key");
+    let database = fs::read(&path).expect("reads");
+    for (offset, _) in (0..).zip(database.windows(value.len())).filter(|(_, bytes)| bytes == value) {
+        files::flip(&path, offset);
+    }
+
+    for site in [&mut sound, &mut damaged] {
+        site.run_mechi(0);
+        assert_eq!(site.value(0, "old50").await.as_deref(), Some("value 50 of an old key"));
+        assert!(site.members[0].log_with(ANCHORED).contains(r#""later_records":1,"indexed_records":2,"#));
+    }
+    sound.members[0].log_with(AUDITED);
+    damaged.members[0].log_with("etcd's database was damaged or replaced after the preparation");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_restart_of_etcd_or_a_restore_with_the_same_ids_all_files_are_read() {
+    let mut site = prepared_with_many_keys().await;
+    site.run_etcd(0);
+    site.put(0, "k", "restarted").await;
+    let (folder, aside) = (site.members[0].data_dir().join("unfinished-takeover"), site.members[0].home.join("aside"));
+    files::copy(&folder, &aside);
+    site.run_mechi(0);
+    assert_eq!(site.value(0, "k").await.as_deref(), Some("restarted"));
+    site.members[0].log_with("etcd has restarted");
+
+    site.members[0].must_stop();
+    fs::remove_dir_all(site.members[0].data_dir()).expect("removed");
+    let mut site = site.found().await;
+    for _ in 0..110 {
+        site.put(0, "k", "of another history").await;
+    }
+    let before = site.facts(0).await;
+    site.members[0].must_stop();
+    fs::rename(&aside, &folder).expect("moved");
+    site.run_mechi(0);
+    assert_eq!(site.facts(0).await, before);
+    site.members[0].log_with("does not have the preparation's entry");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_preparation_of_0_3_0_is_compared_record_by_record_and_used() {
+    let Some(released) = oracle::released_mechi("69c1b31d") else { return };
+    let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
+    fill(&site).await;
+    let member = &site.members[0];
+    command::output(Command::new(released).arg("prepare").arg(save(member)).args(member.arguments())).ok();
+    age(&site, 0, "k1").await;
+
+    let before = site.facts(0).await;
+    site.run_mechi(0);
+    assert_eq!(site.facts(0).await, before);
+    site.members[0].log_with(USED);
+    [ANCHORED, SET_ASIDE].into_iter().for_each(|text| site.members[0].never_logged(text));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_start_refuses_is_refused_by_the_rehearsal_and_by_mechi_config_in_the_same_words() {
+    let mut site = Site::new(etcd_3_7("etcd"), 1, &[]).found().await;
+    let file = save(&site.members[0]);
+    let cases: [(&[&str], &str); 4] = [
+        (&["--auth-token=jwt,priv-key=/missing,sign-method=RS256"], "--auth-token"),
+        (&["--enable-distributed-tracing", "--distributed-tracing-address=a^b:1"], "--distributed-tracing-address"),
+        (&["--log-outputs=/missing/log"], "couldn't open sink"),
+        (&["--listen-metrics-urls=http://192.0.2.1:1"], "does not have the address"),
+    ];
+    for (flags, reason) in cases {
+        let member = &mut site.members[0];
+        member.flags = flags.iter().map(ToString::to_string).collect();
+        prepare(member, &file).fails_with(reason);
+        command::output(Command::new(oracle::mechi()).arg("config").args(member.arguments())).fails_with(reason);
+        command::output(Command::new(oracle::mechi()).args(member.arguments())).fails_with(reason);
+    }
 }

@@ -1,0 +1,163 @@
+//! The disk space that a takeover may use, and what it leaves free for the member and for etcd.
+//!
+//! The takeover's files have a budget that follows from the data. A start is refused unless the disk has that budget,
+//! and beside it what the new member needs to accept writes. A preparation is optional, and etcd goes on using its
+//! disk. So it is only made if room for etcd's growth is left too, and that is checked again before each write.
+
+use super::directory::{Directory, STATES};
+use super::limits::{ETCD_GROWTH_BYTES, ETCD_SEGMENTS, FIXED_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, SPACE_FACTOR};
+use crate::storage::recovery::{WAL_DIR, folder};
+use crate::storage::space;
+use anyhow::{Context, Result, ensure};
+use mechi_core::store::tally::Tally;
+use mechi_etcd::wal;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// The space for the takeover of some data.
+#[derive(Clone)]
+pub(super) struct Budget {
+    directory: Directory,
+    data: Tally,
+    /// The bytes that must stay free on the data directory's disk.
+    reserve: u64,
+    /// Whether etcd may still need the disk.
+    is_beside_etcd: bool,
+}
+
+impl Budget {
+    /// The budget of a switch.
+    ///
+    /// - Errors: the disks lack it; with both figures.
+    pub(super) fn of_switch(directory: &Directory, data: Tally) -> Result<Self> {
+        let (total, _) = disk_bytes(directory.disk.root())?;
+        let reserve = member_needs(total, data.bytes);
+        let budget = Self { directory: directory.clone(), data, reserve, is_beside_etcd: false };
+        budget.check("a takeover", "make room, or compact etcd")?;
+
+        if has_own_wal_disk(directory)? {
+            let wal_dir = directory.disk.resolve(WAL_DIR);
+            let (total, free) = disk_bytes(&wal_dir)?;
+            let needed = member_needs(total, 0);
+            ensure!(
+                free >= needed,
+                "a takeover needs {} MiB of free disk space for the WAL beside etcd's, and {} has {} MiB: make room",
+                needed.div_ceil(1 << 20),
+                wal_dir.display(),
+                free >> 20
+            );
+        }
+        Ok(budget)
+    }
+
+    /// The budget of a preparation, after which etcd may go on.
+    ///
+    /// - Errors: the disk lacks it; with both figures.
+    pub(super) fn beside_etcd(&self) -> Result<Self> {
+        let wal = if has_own_wal_disk(&self.directory)? { 0 } else { ETCD_SEGMENTS * wal::SEGMENT_BYTES };
+        // A defragmentation copies all data.
+        let database = self.data.bytes.max(ETCD_GROWTH_BYTES);
+        let budget = Self { reserve: self.reserve.max(wal) + database, is_beside_etcd: true, ..self.clone() };
+        budget.check("a preparation", "make room, or switch without one, which pauses writes for longer")?;
+        Ok(budget)
+    }
+
+    /// Whether the preparation may get the records that it is `lacking`. If not, a new one without its garbage fits.
+    pub(super) fn allows_extension(&self, lacking: Tally) -> Result<bool> {
+        let growth = file_bytes(lacking);
+        // During the switch, a new one would prolong the pause.
+        let is_within = !self.is_beside_etcd || self.used() + growth <= self.bytes();
+        Ok(is_within && self.free()? >= growth + self.reserve)
+    }
+
+    /// Checks that these records can be written without taking etcd's space, which other programs may have reduced.
+    pub(super) fn check_write(&self, records: Tally) -> Result<()> {
+        ensure!(
+            !self.is_beside_etcd || self.free()? >= file_bytes(records) + self.reserve,
+            "it would leave less than {} MiB of free disk space for etcd: make room",
+            self.reserve >> 20
+        );
+        Ok(())
+    }
+
+    fn check(&self, what: &str, advice: &str) -> Result<()> {
+        let needed = self.bytes().saturating_add(self.reserve);
+        let available = self.free()?.saturating_add(self.used());
+        ensure!(
+            available >= needed,
+            "{what} of {} MiB needs {} MiB of free disk space beside etcd's files, of which {} MiB stay free for {}, \
+             and {} has {} MiB: {advice}",
+            self.data.bytes >> 20,
+            needed.div_ceil(1 << 20),
+            self.reserve >> 20,
+            if self.is_beside_etcd { "etcd" } else { "the member" },
+            self.directory.disk.root().display(),
+            available >> 20
+        );
+        Ok(())
+    }
+
+    fn bytes(&self) -> u64 {
+        file_bytes(self.data).saturating_add(FIXED_OVERHEAD_BYTES)
+    }
+
+    fn used(&self) -> u64 {
+        folder::bytes(&self.directory.path(STATES))
+    }
+
+    fn free(&self) -> Result<u64> {
+        Ok(disk_bytes(self.directory.disk.root())?.1)
+    }
+}
+
+/// The free bytes with which a member that has `live` bytes of data starts and accepts writes, on a disk of `total`
+/// bytes: for its ballast, its WAL, and its next snapshot.
+fn member_needs(total: u64, live: u64) -> u64 {
+    9 * space::part_bytes(total) + live / 2
+}
+
+/// The most that these records take in a takeover's files.
+fn file_bytes(records: Tally) -> u64 {
+    records.bytes.saturating_mul(SPACE_FACTOR).saturating_add(records.records * RECORD_OVERHEAD_BYTES)
+}
+
+fn disk_bytes(path: &Path) -> Result<(u64, u64)> {
+    space::disk_bytes(path).context("query the disk's free space")
+}
+
+fn has_own_wal_disk(directory: &Directory) -> Result<bool> {
+    let device = |path: &Path| path.metadata().map(|found| found.dev()).context("look for the disk of the WAL");
+    let disk = &directory.disk;
+    Ok(disk.has_log_elsewhere() && device(&disk.resolve(WAL_DIR))? != device(disk.root())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::disk::RealDisk;
+
+    #[test]
+    fn data_that_does_not_fit_three_times_is_refused_with_both_figures() {
+        let home = tempfile::tempdir().unwrap();
+        let directory = Directory { disk: RealDisk::new(home.path()) };
+        let data = Tally { bytes: disk_bytes(home.path()).unwrap().0 / 2, ..Tally::default() };
+
+        let refusal = Budget::of_switch(&directory, data).err().unwrap().to_string();
+        assert!(refusal.contains("MiB of free disk space") && refusal.contains("make room"), "{refusal}");
+    }
+
+    #[test]
+    fn garbage_beyond_the_budget_is_kept_only_during_the_switch() {
+        let home = tempfile::tempdir().unwrap();
+        let directory = Directory { disk: RealDisk::new(home.path()) };
+        let data = Tally { bytes: 1 << 20, ..Tally::default() };
+        let switch = Budget { directory: directory.clone(), data, reserve: 0, is_beside_etcd: false };
+        let preparation = Budget { is_beside_etcd: true, ..switch.clone() };
+        assert!(preparation.allows_extension(data).unwrap());
+
+        std::fs::create_dir(directory.path(STATES)).unwrap();
+        std::fs::File::create(directory.path(STATES).join("garbage")).unwrap().set_len(switch.bytes()).unwrap();
+        assert!(!preparation.allows_extension(data).unwrap());
+        assert!(switch.allows_extension(data).unwrap());
+    }
+}

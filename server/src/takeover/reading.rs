@@ -1,0 +1,73 @@
+//! Reads etcd's files at a start: only what has changed since the preparation if that is anchored, or else everything.
+
+use super::converter::Converter;
+use super::directory::{Directory, KEPT};
+use super::limits::AUDIT_DELAY;
+use super::prepared::{self, Verify};
+use crate::backup::since::Since;
+use crate::backup::stopped::Stopped;
+use crate::storage::recovery::WAL_DIR;
+use anyhow::{Context, Result, anyhow};
+use std::sync::Arc;
+use std::thread;
+use tokio::sync::oneshot;
+
+/// A member as it was read.
+pub(super) struct Reading {
+    pub(super) stopped: Arc<Stopped>,
+    /// Whether its older records are the preparation's, and were not read from etcd's database.
+    pub(super) is_anchored: bool,
+}
+
+/// Reads the member, and opens its preparation meanwhile. It blocks.
+///
+/// - Errors: etcd's files are damaged or incomplete.
+pub(super) fn read(directory: &Directory, converter: &Converter) -> Result<Reading> {
+    let (data_dir, wal_dir) = (directory.disk.root(), directory.disk.resolve(WAL_DIR));
+    let read_all = || Stopped::read(data_dir, &wal_dir);
+
+    let Some(anchor) = prepared::anchor(&directory.disk) else {
+        let stopped = while_opening(converter, Verify::All, read_all)??;
+        return Ok(Reading { stopped: Arc::new(stopped), is_anchored: false });
+    };
+    let since = while_opening(converter, Verify::Changed, || Since::read(&anchor, data_dir, &wal_dir))?;
+    match since.and_then(|since| converter.read(since)) {
+        Ok(stopped) => Ok(Reading { stopped: Arc::new(stopped), is_anchored: true }),
+        Err(why) => {
+            tracing::info!(why = format!("{why:#}"), "reads all of etcd's files, and compares each record");
+            Ok(Reading { stopped: Arc::new(read_all()?), is_anchored: false })
+        }
+    }
+}
+
+fn while_opening<T>(converter: &Converter, verify: Verify, work: impl FnOnce() -> T) -> Result<T> {
+    thread::scope(|scope| {
+        let opening = scope.spawn(|| converter.open(verify));
+        let done = work();
+        opening.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        Ok(done)
+    })
+}
+
+/// Starts the thread that makes up for an anchored reading: it compares each record with etcd's database, which stays
+/// open when it is moved. Logs the result; the receiver gets a difference too.
+pub(super) fn audit(stopped: Arc<Stopped>) -> Result<oneshot::Receiver<anyhow::Error>> {
+    let (found, difference) = oneshot::channel();
+    let audit = move || {
+        thread::sleep(AUDIT_DELAY);
+        match stopped.compare_with_database() {
+            Ok(records) => tracing::info!(records, "each record of the takeover equals that in etcd's database"),
+            Err(why) => {
+                tracing::error!(
+                    error = format!("{why:#}"),
+                    "etcd's database was damaged or replaced after the preparation. A takeover keeps the prepared \
+                     records: do not delete {KEPT} before you know why"
+                );
+                // After the switch, nothing waits for it.
+                drop(found.send(anyhow!("etcd's database differs from the preparation: {why:#}")));
+            }
+        }
+    };
+    thread::Builder::new().name("takeover-audit".into()).spawn(audit).context("start a thread")?;
+    Ok(difference)
+}
