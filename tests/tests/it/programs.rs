@@ -45,6 +45,7 @@ pytest! {
     package: "test_package.py",
     python: "test_python.py",
     quota: "test_quota.py",
+    released: "test_released.py",
     setup: "test_setup.py",
     signatures: "test_signatures.py",
     takeover: "test_takeover.py",
