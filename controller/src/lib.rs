@@ -109,4 +109,4 @@ pub use mechi_model::json;
 #[doc(inline)]
 pub use mechi_model::{api, cache, elect, format, identity, keys, kv, limits, migrate, queue, types};
 #[doc(inline)]
-pub use mechi_reconcile::{audit, control, events, fake, sched};
+pub use mechi_reconcile::{audit, control, controllers, events, fake, sched, scheduler, simulated_nodes};
