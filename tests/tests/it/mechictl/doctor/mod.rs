@@ -121,6 +121,51 @@ fn endpoints_of_two_clusters_and_unreadable_metrics_are_findings() {
 }
 
 #[test]
+fn two_clusters_are_told_apart_where_the_login_fails() {
+    let servers = ["one", "other"].map(|password| {
+        let server = Server::mechi(&["--bcrypt-cost=4"]).started();
+        Shell::at(&server.endpoint()).must(&format!("mechictl user add root:{password} && mechictl auth enable"));
+        server
+    });
+
+    let mut both = Shell::at(&format!("{},{}", servers[0].endpoint(), servers[1].endpoint()));
+    both.0.insert("ETCDCTL_USER", "root:one".into());
+    both.wait_for("two clusters", |findings| matches!(findings, [only] if only["cause"] == "two-clusters"));
+}
+
+#[test]
+fn a_peer_url_among_the_endpoints_and_a_timeout_of_zero_are_named() {
+    let server = Server::mechi(&[]).started();
+    let shell = Shell::at(&format!("{},{}", server.endpoint(), server.peer_url()));
+
+    shell.wait_for("a peer URL", |findings| matches!(findings, [only] if is(only, "endpoint", "not their peer URLs")));
+    shell.run("mechictl doctor --command-timeout=0s").fails_with("--command-timeout must be above 0");
+}
+
+#[test]
+fn a_user_who_cannot_see_the_history_is_not_advised_to_discard_it() {
+    let server = Server::mechi(&[QUOTA, "--bcrypt-cost=4"]).started();
+    let mut shell = Shell::at(&server.endpoint());
+    shell.must(
+        "mechictl user add root:secret && mechictl user add app:secret && mechictl role add app &&
+         mechictl role grant-permission app read /app/ --prefix && mechictl user grant-role app app &&
+         mechictl put /app/key value && mechictl auth enable",
+    );
+    shell.0.insert("ETCDCTL_USER", "root:secret".into());
+    let mut app = shell.clone();
+    app.0.insert("ETCDCTL_USER", "app:secret".into());
+
+    for _ in 0..9 {
+        shell.put_large("/secret/key").ok();
+    }
+    app.wait_for("it cannot tell", |findings| matches!(findings, [only] if is(only, "unchecked", "as root")));
+
+    shell.fill_quota(|n| format!("/secret/{n}"));
+    let findings = app.wait_for("nospace", |findings| matches!(findings, [only] if is(only, "nospace", "as root")));
+    assert!(commands(&findings[0]).is_empty() && !findings[0].to_string().contains("/app/"), "{}", findings[0]);
+}
+
+#[test]
 fn the_steps_end_nospace_on_etcd() {
     for program in [oracle::etcd(), oracle::newest(Kind::Etcd)] {
         let mut server = Server::temporary(Kind::Etcd, &[QUOTA]).expect("a temporary folder");
@@ -159,6 +204,7 @@ mod long {
         all_stopped: ALL_STOPPED;
         isolated_member: ISOLATED_MEMBER;
         all_isolated: ALL_ISOLATED;
+        all_isolated_with_password: ALL_ISOLATED_WITH_PASSWORD;
         unstarted_member: UNSTARTED_MEMBER;
         nospace_by_history: NOSPACE_BY_HISTORY;
         nospace_by_keys: NOSPACE_BY_KEYS;
@@ -192,6 +238,20 @@ mod long {
         wrong_password_and_full_prefix: WRONG_PASSWORD, FULL_PREFIX;
         isolated_member_and_wrong_clock: ISOLATED_MEMBER, WRONG_CLOCK;
         frozen_member_and_never_compacted: FROZEN_MEMBER, NEVER_COMPACTED;
+    }
+
+    #[test]
+    fn clients_are_not_sent_away_from_every_member_when_all_disks_are_slow() {
+        let mut site = Site::start(false);
+        (SLOW_DISK.stage)(&mut site);
+        for n in 0..2 {
+            site.shim(n).slow_fsyncs(std::time::Duration::from_millis(400)).expect("the file is writable");
+        }
+
+        let are_all_slow =
+            |findings: &[Value]| findings.iter().filter(|found| found["cause"] == "slow-disk").count() == 3;
+        let findings = Value::from(site.shell.wait_for("all disks are slow", are_all_slow));
+        assert!(!findings.to_string().contains("out of your clients' endpoints"), "{findings}");
     }
 
     #[test]

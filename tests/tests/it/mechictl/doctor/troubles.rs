@@ -92,6 +92,15 @@ pub(super) const ALL_ISOLATED: Trouble = Trouble {
     end: repair_network,
 };
 
+pub(super) const ALL_ISOLATED_WITH_PASSWORD: Trouble = Trouble {
+    stage: |site| {
+        site.shell.must("mechictl user add root:secret && mechictl auth enable");
+        site.shell.0.insert("ETCDCTL_USER", "root:secret".into());
+        (ALL_ISOLATED.stage)(site);
+    },
+    ..ALL_ISOLATED
+};
+
 pub(super) const UNSTARTED_MEMBER: Trouble = Trouble {
     cause: "member-unstarted",
     words: "has not started",

@@ -40,9 +40,14 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::new(BAD_FEATURE, "--write-out must be simple or json for this command"));
     }
 
+    let time_max = call.flags.duration("command-timeout");
+    if time_max.is_zero() {
+        return Err(bad_args("--command-timeout must be above 0: it bounds the doctor's run"));
+    }
+
     let config = session::config(call).await?;
     let metrics_urls: Vec<&str> = mechi_text::list(call.flags.text("metrics-urls")).collect();
-    let survey = Survey::take(config, &metrics_urls, call.flags.duration("command-timeout")).await;
+    let survey = Survey::take(config, &metrics_urls, time_max).await;
     let mut survey = survey.map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
     survey.add_details().await;
 

@@ -12,6 +12,7 @@ use futures_util::future::{Either, select};
 use mechi_client::pb::{Member, StatusResponse};
 use mechi_client::{Client, Error, Get, Kind};
 use mechi_pki::Certificate;
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, timeout};
@@ -180,6 +181,12 @@ impl Visit {
         let member = |error: &str| error.strip_prefix("memberID:")?.split(' ').next()?.parse().ok();
         let raised = status.errors.iter().filter(|error| error.contains(&format!("alarm:{kind}")));
         raised.map(|error| member(error).unwrap_or(0)).collect()
+    }
+
+    /// The ids of all members that this one knows, including its own. A member that is starting may know only itself.
+    pub(super) fn known_ids(&self) -> BTreeSet<u64> {
+        let known = self.samples("etcd_network_known_peers").filter(|peer| peer.value > 0.0);
+        known.filter_map(|peer| u64::from_str_radix(peer.label("Remote"), 16).ok()).collect()
     }
 
     /// Whether this member has a connection to another one; `None` without metrics.

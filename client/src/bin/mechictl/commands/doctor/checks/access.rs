@@ -5,15 +5,16 @@ use super::super::obstacle::Obstacle;
 use super::super::survey::Survey;
 use super::super::visit::{Read, Visit, is_about_login, now_seconds};
 use super::show_log;
+use crate::commands::security::endpoint::place;
 use mechi_client::{Config, Error, Kind};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
 
     // One wrong flag shows at every endpoint, and is one finding.
     let mut urls_by_obstacle: Vec<(&Obstacle, Vec<String>)> = Vec::new();
-    for visit in &survey.visits {
+    for visit in survey.visits.iter().filter(|visit| !is_peer_url(survey, visit)) {
         let Some(obstacle) = visit.obstacle().filter(|obstacle| !obstacle.is_absence()) else { continue };
         match urls_by_obstacle.iter_mut().find(|(known, _)| *known == obstacle) {
             Some((_, urls)) => urls.push(visit.url().to_owned()),
@@ -24,6 +25,7 @@ pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
         findings.extend(refused_handshake(survey, obstacle, &listed(&urls)));
     }
 
+    findings.extend(peer_urls(survey, ctl));
     findings.extend(absent_endpoints(survey, ctl));
     findings.extend(login(survey));
     findings.extend(missing_metrics(survey, ctl));
@@ -31,17 +33,7 @@ pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
 }
 
 pub(super) fn two_clusters(survey: &Survey) -> Option<Finding> {
-    let mut urls_by_cluster = BTreeMap::<u64, Vec<String>>::new();
-    for visit in &survey.visits {
-        if let Some(header) = visit.answers.status.as_ref().and_then(|status| status.header) {
-            urls_by_cluster.entry(header.cluster_id).or_default().push(visit.url().to_owned());
-        }
-    }
-    if urls_by_cluster.len() < 2 {
-        return None;
-    }
-
-    let clusters = Vec::from_iter(urls_by_cluster.iter().map(|(id, urls)| format!("{id:x} at {}", listed(urls))));
+    let clusters = clusters_by_id(survey).or_else(|| clusters_by_members(survey))?;
     let text = format!("the endpoints belong to different clusters: {}", clusters.join("; "));
     let finding = Finding::critical(Cause::TwoClusters, text)
         .advise("If they are meant to be separate, name only one cluster's members in --endpoints")
@@ -50,6 +42,58 @@ pub(super) fn two_clusters(survey: &Survey) -> Option<Finding> {
              data directories",
         );
     Some(finding)
+}
+
+/// Describes each cluster that the responses name; `None` unless there are several.
+fn clusters_by_id(survey: &Survey) -> Option<Vec<String>> {
+    let mut urls_by_cluster = BTreeMap::<u64, Vec<String>>::new();
+    for visit in &survey.visits {
+        if let Some(header) = visit.answers.status.as_ref().and_then(|status| status.header) {
+            urls_by_cluster.entry(header.cluster_id).or_default().push(visit.url().to_owned());
+        }
+    }
+
+    let clusters = Vec::from_iter(urls_by_cluster.iter().map(|(id, urls)| format!("{id:x} at {}", listed(urls))));
+    Some(clusters).filter(|clusters| clusters.len() > 1)
+}
+
+/// The same where a login fails. The metrics name no cluster, but two clusters have no member in common.
+fn clusters_by_members(survey: &Survey) -> Option<Vec<String>> {
+    let mut groups: Vec<(BTreeSet<u64>, Vec<String>)> = Vec::new();
+    for visit in &survey.visits {
+        let known = visit.known_ids();
+        if known.is_empty() || !visit.has_leader() {
+            continue;
+        }
+
+        let url = visit.url().to_owned();
+        match groups.iter_mut().find(|(ids, _)| !ids.is_disjoint(&known)) {
+            Some((_, urls)) => urls.push(url),
+            None => groups.push((known, vec![url])),
+        }
+    }
+
+    let clusters = Vec::from_iter(groups.iter().map(|(_, urls)| format!("one at {}", listed(urls))));
+    Some(clusters).filter(|clusters| clusters.len() > 1)
+}
+
+/// Whether an endpoint has reached no member because it is a member's peer URL.
+fn is_peer_url(survey: &Survey, visit: &Visit) -> bool {
+    let (address, _) = place(visit.url());
+    let mut peer_urls = survey.members.iter().flat_map(|member| &member.peer_ur_ls);
+    visit.obstacle().is_some() && peer_urls.any(|url| place(url).0 == address)
+}
+
+fn peer_urls(survey: &Survey, ctl: &str) -> Option<Finding> {
+    let mistaken = survey.visits.iter().filter(|visit| is_peer_url(survey, visit));
+    let urls = Vec::from_iter(mistaken.map(|visit| visit.url().to_owned()));
+    if urls.is_empty() {
+        return None;
+    }
+
+    let text = format!("--endpoints has {}, where members serve only each other", listed(&urls));
+    let advice = "Use the members' client URLs, not their peer URLs";
+    Some(Finding::warning(Cause::Endpoint, text).run(advice, format!("{ctl} member list -w table")))
 }
 
 /// `None` for expired certificates, which `certificates` reports.
@@ -101,7 +145,8 @@ fn refused_certificate(survey: &Survey, alert: &str, urls: &str) -> Option<Findi
         "CertificateRevoked" => ("it is revoked", "Use a new certificate, with a new key"),
         "UnknownCA" | "DecryptError" | "CertificateRequired" => (
             "it is from a CA that the member does not trust",
-            "Pass as --cert and --key a certificate from the CA in the member's --trusted-ca-file",
+            "Check that this is a client URL, and not a peer URL (port 2380 by default). If it is, pass as --cert and \
+             --key a certificate from the CA in the member's --trusted-ca-file",
         ),
         _ => {
             ("the member does not say why", "Look for `rejected connection` in the member's log, which has the reason")
@@ -113,7 +158,7 @@ fn refused_certificate(survey: &Survey, alert: &str, urls: &str) -> Option<Findi
 
 /// Endpoints at which nothing answers, unless `members` can name the member that is missing.
 fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
-    let is_absent = |visit: &&Visit| visit.obstacle().is_some_and(Obstacle::is_absence);
+    let is_absent = |visit: &&Visit| visit.obstacle().is_some_and(Obstacle::is_absence) && !is_peer_url(survey, visit);
     let absent: Vec<&Visit> = survey.visits.iter().filter(is_absent).collect();
     let is_member_missing = survey.members.iter().any(|member| survey.visit_of(member.id).is_none());
     if absent.is_empty() || is_member_missing {
@@ -142,8 +187,8 @@ fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
 
     let finding = if absent.len() == survey.visits.len() {
         Finding::critical(Cause::NoMember, format!("no member answers: {clauses}")).advise(
-            "Check that --endpoints or ETCDCTL_ENDPOINTS has the members' client URLs. Name all of them, since the \
-             others may run",
+            "Check that --endpoints or ETCDCTL_ENDPOINTS has the members' client URLs, and not their peer URLs (port \
+             2380 by default). Name all of them, since the others may run",
         )
     } else {
         Finding::warning(Cause::MemberDown, format!("a member does not answer: {clauses}"))

@@ -138,8 +138,9 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
         let files = Vec::from_iter(flags_by_member.iter().map(|(name, flags)| format!("{} of {name}", listed(flags))));
         let text = format!("a member's certificate {when}. Due for renewal: {}", files.join("; "));
         findings.push(with_renewal(survey, Finding::new(severity, Cause::MemberCertificate, text)).advise(
-            "If the members have copies, replace those .crt files. They load them within seconds. Do not restart a \
-             member before that: it does not start with an expired certificate",
+            "If the members have copies, replace every .crt file that was renewed, also those for peers: a member that \
+             cannot be reached does not tell when these expire. Members load new files within seconds. Do not restart \
+             one before that: it does not start with an expired certificate",
         ));
     }
     findings

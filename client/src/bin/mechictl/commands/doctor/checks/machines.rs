@@ -18,24 +18,28 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
+/// How a member's disk is known to be slow.
+fn slowness(visit: &Visit) -> Option<String> {
+    if let Some(mean) = mean_fsync_seconds(visit).filter(|mean| *mean >= SLOW_FSYNC_SECONDS) {
+        return Some(format!("its fsyncs take {:.0} ms", mean * 1000.0));
+    }
+
+    let was_slow = visit.samples("mechi_wal_disk_slow").next().is_some_and(|gauge| gauge.value > 0.0);
+    was_slow.then(|| "a write or fsync has taken 250 ms or more within the last 10 s".to_owned())
+}
+
 pub(super) fn slow_disk(survey: &Survey, visit: &Visit) -> Option<Finding> {
-    let gauge = visit.samples("mechi_wal_disk_slow").next();
-    let symptom = match mean_fsync_seconds(visit).filter(|mean| *mean >= SLOW_FSYNC_SECONDS) {
-        Some(mean) => format!("its fsyncs take {:.0} ms", mean * 1000.0),
-        None if gauge.is_some_and(|gauge| gauge.value > 0.0) => {
-            "a write or fsync has taken 250 ms or more within the last 10 s".to_owned()
-        }
-        None => return None,
-    };
+    let symptom = slowness(visit)?;
 
     let machine = [survey.name_at(visit)];
     let mut text = format!("the disk of {} is slow: {symptom}", machine[0]);
-    if let Some(gauge) = gauge {
+    if let Some(gauge) = visit.samples("mechi_wal_disk_slow").next() {
         text.push_str(&format!(". It is device {}, with {}", gauge.label("device"), gauge.label("dir")));
     }
 
     let mut finding = Finding::critical(Cause::SlowDisk, text);
-    if survey.members.len() > 1 {
+    let has_faster_member = survey.answering().into_iter().any(|other| slowness(other).is_none());
+    if has_faster_member {
         finding =
             finding.advise(format!("Take {} out of your clients' endpoints, since its clients wait", visit.url()));
     }

@@ -46,18 +46,7 @@ fn no_quorum(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
         if answering.iter().any(|visit| visit.has_leader()) {
             return None;
         }
-        let names = Vec::from_iter(answering.iter().map(|visit| survey.name_at(visit)));
-        let text = format!(
-            "there is no leader, although {running} of {} voters run: they do not reach each other at their peer \
-             URLs, or an election is under way",
-            voters.len()
-        );
-        let peer_urls = Vec::from_iter(voters.iter().flat_map(|member| member.peer_ur_ls.clone()));
-        let finding = Finding::critical(Cause::NoQuorum, text)
-            .advise("Run the doctor again in a few seconds. Nothing is lost, so do not recover or restore")
-            .run_on(&names, "Look for `cannot talk to another member`, which has the reason", show_log(survey))
-            .advise(format!("Repair the network, the firewall or the peer certificates for {}", listed(&peer_urls)));
-        return Some(finding);
+        return Some(no_election(survey, answering, running, voters.len()));
     }
 
     let names = Vec::from_iter(absent.iter().map(|member| survey.name(member.id)));
@@ -71,18 +60,42 @@ fn no_quorum(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
     Some(with_steps_for_quorum(survey, Finding::critical(Cause::NoQuorum, text), &names, is_hung))
 }
 
+/// A majority runs, and has no leader.
+fn no_election(survey: &Survey, answering: &[&Visit], running: usize, voters: usize) -> Finding {
+    let names = Vec::from_iter(answering.iter().map(|visit| survey.name_at(visit)));
+    let text = format!(
+        "there is no leader, although {running} of {voters} voters run: they do not reach each other at their peer \
+         URLs, or an election is under way"
+    );
+
+    let listed_voters = survey.members.iter().filter(|member| !member.is_learner);
+    let peer_urls = Vec::from_iter(listed_voters.flat_map(|member| member.peer_ur_ls.clone()));
+    let peer_urls = if peer_urls.is_empty() { "the peer URLs".to_owned() } else { listed(&peer_urls) };
+
+    Finding::critical(Cause::NoQuorum, text)
+        .advise("Run the doctor again in a few seconds. Nothing is lost, so do not recover or restore")
+        .run_on(&names, "Look for `cannot talk to another member`, which has the reason", show_log(survey))
+        .advise(format!("Repair the network, the firewall or the peer certificates for {peer_urls}"))
+}
+
 /// Without a quorum no login works, and a member that has just started lists no members. Its metrics have their ids.
 fn no_quorum_among_unknown(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
     if answering.iter().any(|visit| visit.has_leader()) {
         return None;
     }
 
+    // A member that has not answered may be a learner. Counting it as a voter only makes a majority less likely.
+    let known_ids = answering[0].known_ids();
+    let running = answering.iter().filter(|visit| !visit.is_learner()).count();
+    let voters = known_ids.len().saturating_sub(answering.len()) + running;
+    if known_ids.len() > 1 && running > voters / 2 {
+        return Some(no_election(survey, answering, running, voters));
+    }
+
     let names = Vec::from_iter(answering.iter().map(|visit| survey.name_at(visit)));
     let mut text = format!("the cluster has no quorum, as seen from {}: there is no leader", listed(&names));
 
-    let known = answering[0].samples("etcd_network_known_peers").filter(|peer| peer.value > 0.0);
-    let known_ids = known.filter_map(|peer| u64::from_str_radix(peer.label("Remote"), 16).ok());
-    let lost = known_ids.filter(|id| survey.visit_of(*id).is_none() && !survey.is_connected(*id));
+    let lost = known_ids.into_iter().filter(|id| survey.visit_of(*id).is_none() && !survey.is_connected(*id));
     let lost_ids = Vec::from_iter(lost.map(|id| format!("{id:x}")));
     if !lost_ids.is_empty() {
         text.push_str(&format!(", and no connection to the members {}", listed(&lost_ids)));
@@ -155,9 +168,12 @@ fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
     let obstacle = obstacle_of(survey, member);
 
     if member.client_ur_ls.is_empty() {
-        let text = format!("member {id:x} at {} was added, and has not started", listed(&member.peer_ur_ls));
+        let text = format!("member {id:x} at {} has not started", listed(&member.peer_ur_ls));
         let finding = Finding::warning(Cause::MemberUnstarted, text)
-            .advise("Start it with an empty data directory and the variables that `member add` has printed")
+            .advise(
+                "Start it with an empty data directory. Unless it is one of the cluster's first members, give it the \
+                 variables that `member add` or `member replace` has printed",
+            )
             .run("If it is not wanted, remove it", format!("{ctl} member remove {id:016x}"));
         return Some(finding);
     }

@@ -79,7 +79,7 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     if let Some(history_bytes) = history_bytes {
         usage.push_str(&format!(", of which {} is history", bytes(history_bytes)));
     }
-    if let Some(largest) = largest_prefix(survey) {
+    if let Some(largest) = largest_prefix(survey).filter(|_| !sees_only_part(survey)) {
         usage.push_str(&format!(". The largest prefix is {}", describe(largest)));
     }
 
@@ -91,9 +91,24 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     } else if history_ratio > Some(HISTORY_RATIO_MAX) {
         let finding = Finding::warning(Cause::Compaction, format!("history fills half of the quota: {usage}"));
         return Some(with_lasting_compaction(with_compaction(finding, fullest, ctl)));
+    } else if sees_only_part(survey) && ratio(fullest) > HISTORY_RATIO_MAX {
+        let text = format!("the need for a compaction is not checked, since this user may not read all keys: {usage}");
+        return Some(Finding::warning(Cause::Unchecked, text).advise("Run the doctor as root"));
     } else {
         return None;
     };
+
+    // A compaction cannot be undone. It is not advised while another run could tell whether it helps.
+    if sees_only_part(survey) {
+        return Some(
+            finding.advise("Run the doctor as root: this user can neither see what takes the space nor free it"),
+        );
+    }
+    if is_nearly_full && survey.space.is_none() {
+        return Some(
+            finding.advise("Run the doctor again once it can read: only then can it see what takes the space"),
+        );
+    }
 
     // Without the size of the history, a compaction is worth a try unless nothing has changed since the last one.
     let is_compacted = fullest.compact_revision() >= Some(fullest.revision());
@@ -112,6 +127,12 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     if is_nearly_full && fullest.is_etcd() {
         let advice = "Return the free pages. Each member pauses meanwhile";
         finding = finding.run(advice, format!("{ctl} defrag --cluster --command-timeout=10m"));
+    }
+    if is_nearly_full && history_ratio.is_none() {
+        finding = finding.advise(
+            "If most of the quota is still used then, or is soon used again, the keys themselves fill it. Delete \
+             some, or raise --quota-backend-bytes",
+        );
     }
     if has_alarm {
         let advice = if is_nearly_full { "End the alarm" } else { "There is room again, so end the alarm" };
@@ -141,6 +162,11 @@ fn with_deletion(mut finding: Finding, visit: &Visit, ctl: &str) -> Finding {
             visit.used_bytes().saturating_mul(2)
         ))
         .run("Deleting alone frees nothing, so ask for the remaining steps", format!("{ctl} doctor"))
+}
+
+/// Whether the sizes count only the keys that this user may read.
+fn sees_only_part(survey: &Survey) -> bool {
+    matches!(&survey.space, Some(Ok(space)) if space.is_partial)
 }
 
 /// What a compaction would free. It is unknown to a user who may not read all keys.
