@@ -231,7 +231,7 @@ groups:
       - alert: MechiClientCertificateExpires
         # Two weeks ahead, or in the last fifth of a shorter life.
         expr: min by (name) (mechi_client_certificate_expiration_timestamp_seconds{job="mechi"} - time()
-          < clamp_max(mechi_client_certificate_lifetime_seconds{job="mechi"} / 5, 1209600))
+          - clamp_max(mechi_client_certificate_lifetime_seconds{job="mechi"} / 5, 1209600)) < 0
         for: 0m
         labels: {severity: warning}
         annotations:
