@@ -130,8 +130,9 @@ mod tests {
     use crate::careless::life::SET_UP;
 
     /// These need an init system or Kubernetes, and their page says that they were run by hand.
-    const NOT_RUN: [&str; 6] = [
+    const NOT_RUN: [&str; 7] = [
         "migration.md#systemd",
+        "migration.md#move-to-mechis-unit",
         "migration.md#kubeadm-stacked-etcd",
         "migration.md#a-statefulset",
         "migration.md#back-under-systemd",
