@@ -243,7 +243,8 @@ mod tests {
             "replicasets/default/d-1",
             json!({
                 "metadata": {
-                    "name": "d-1", "namespace": "default", "uid": "uid-d-1", "ownerReferences": owner(Kind::Deployment, "d"),
+                    "name": "d-1", "namespace": "default", "uid": "uid-d-1",
+                    "ownerReferences": owner(Kind::Deployment, "d"),
                 },
                 "spec": {"replicas": 1, "template": template},
             }),

@@ -211,8 +211,9 @@ mod tests {
 
     #[test]
     fn forms_of_jepsens_files_are_read() {
-        let text = "{:type :ok, :process 3 ; as Jepsen prints it\n :f :txn :value [[:append 7 12] [:r 9 nil]], :set #{1 2}\n \
-                    :error [:timeout \"a\\\"\\u0041\"] #_ :gone #inst \"2026\" #jepsen.history.Op{:n 18446744073709551615N}}";
+        let text = "{:type :ok, :process 3 ; as Jepsen prints it\n :f :txn :value [[:append 7 12] [:r 9 nil]], \
+                    :set #{1 2}\n :error [:timeout \"a\\\"\\u0041\"] #_ :gone #inst \"2026\" \
+                    #jepsen.history.Op{:n 18446744073709551615N}}";
         let form = parse(text).unwrap();
         assert_eq!(form.get("process").int(), Some(3));
         assert_eq!(form.get("value").to_string(), "[[:append 7 12] [:r 9 nil]]");

@@ -319,7 +319,10 @@ mod tests {
     /// The expected objects are those that kube-apiserver 1.34 stores.
     #[test]
     fn a_null_in_a_list_or_a_map_becomes_the_zero_value_and_a_null_field_is_dropped() {
-        let config_map = |empty: Value| json!({"metadata": {"labels": {"a": empty}}, "data": {"b": empty}, "binaryData": {"c": empty}});
+        let config_map = |empty: Value| {
+            let metadata = json!({"labels": {"a": empty}});
+            json!({"metadata": metadata, "data": {"b": empty}, "binaryData": {"c": empty}})
+        };
         assert_eq!(pruned("v1.ConfigMap", config_map(Value::Null)), config_map(json!("")));
         assert_eq!(pruned("v1.ConfigMap", json!({"data": null, "immutable": null})), json!({}));
 
