@@ -4,53 +4,65 @@ use crate::mechi::v1::JoinTokenResponse;
 use crate::{authpb, etcdserverpb as pb};
 use std::fmt::{Debug, Formatter, Result};
 
-/// Stands for a secret; an empty one stays empty.
+/// Returns the text that is printed instead of a secret. An empty secret stays empty.
 fn hidden(secret: impl AsRef<[u8]>) -> &'static str {
     if secret.as_ref().is_empty() { "" } else { "(hidden)" }
 }
 
 impl Debug for authpb::User {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let mut out = f.debug_struct("User");
-        out.field("name", &self.name).field("password", &hidden(&self.password));
-        out.field("roles", &self.roles).field("options", &self.options).finish()
+        f.debug_struct("User")
+            .field("name", &self.name)
+            .field("password", &hidden(&self.password))
+            .field("roles", &self.roles)
+            .field("options", &self.options)
+            .finish()
     }
 }
 
 impl Debug for pb::AuthenticateRequest {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let mut out = f.debug_struct("AuthenticateRequest");
-        out.field("name", &self.name).field("password", &hidden(&self.password)).finish()
+        f.debug_struct("AuthenticateRequest")
+            .field("name", &self.name)
+            .field("password", &hidden(&self.password))
+            .finish()
     }
 }
 
 impl Debug for pb::AuthenticateResponse {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let mut out = f.debug_struct("AuthenticateResponse");
-        out.field("header", &self.header).field("token", &hidden(&self.token)).finish()
+        f.debug_struct("AuthenticateResponse")
+            .field("header", &self.header)
+            .field("token", &hidden(&self.token))
+            .finish()
     }
 }
 
 impl Debug for pb::AuthUserAddRequest {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let mut out = f.debug_struct("AuthUserAddRequest");
-        out.field("name", &self.name).field("password", &hidden(&self.password)).field("options", &self.options);
-        out.field("hashed_password", &hidden(&self.hashed_password)).finish()
+        f.debug_struct("AuthUserAddRequest")
+            .field("name", &self.name)
+            .field("password", &hidden(&self.password))
+            .field("options", &self.options)
+            .field("hashed_password", &hidden(&self.hashed_password))
+            .finish()
     }
 }
 
 impl Debug for pb::AuthUserChangePasswordRequest {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let mut out = f.debug_struct("AuthUserChangePasswordRequest");
-        out.field("name", &self.name).field("password", &hidden(&self.password));
-        out.field("hashed_password", &hidden(&self.hashed_password)).finish()
+        f.debug_struct("AuthUserChangePasswordRequest")
+            .field("name", &self.name)
+            .field("password", &hidden(&self.password))
+            .field("hashed_password", &hidden(&self.hashed_password))
+            .finish()
     }
 }
 
 impl Debug for JoinTokenResponse {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let mut out = f.debug_struct("JoinTokenResponse");
-        out.field("header", &self.header)
+        f.debug_struct("JoinTokenResponse")
+            .field("header", &self.header)
             .field("token", &hidden(&self.token))
             .field("peer_url", &self.peer_url)
             .finish()

@@ -1,5 +1,10 @@
-//! A thread that wakes for a request often waits for the scheduler's next tick, some milliseconds, even if the running thread
-//! has a low priority. Long computations therefore yield the CPU themselves.
+//! Lets a long computation share its processor with requests.
+//!
+//! A thread that wakes for a request often waits some milliseconds for the scheduler's next tick, even if the running
+//! thread has a low priority. So a long computation works in short *turns*, and yields the processor after each one.
+//!
+//! On a busy machine, that alone would starve the computation: each yield can cost it a whole time slice. So after a
+//! few long waits in a row, it takes a turn as long as those waits together.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -7,10 +12,11 @@ use std::time::{Duration, Instant};
 const TURN_MIN: Duration = Duration::from_micros(100);
 const TURN_MAX: Duration = Duration::from_millis(20);
 
-/// Requests give the core back within this time. A longer wait means that the machine is busy.
+/// Requests give the processor back within this time. A longer wait means that the machine is busy.
 const WAIT_FOR_REQUESTS: Duration = Duration::from_millis(1);
 
-/// Long waits in a row that earn a long turn. After one, two computations would lengthen each other's turns for ever.
+/// So many long waits in a row earn a long turn. If one did, two computations would lengthen each other's turns for
+/// ever.
 const LONG_WAITS: u32 = 3;
 
 thread_local! {
@@ -23,31 +29,42 @@ thread_local! {
 #[derive(Clone, Copy, Default)]
 struct Waits {
     count: u32,
-    time: Duration,
+    total: Duration,
 }
 
 impl Waits {
+    /// Records how long a yield took, and returns the length of the next turn.
     fn next_turn(&mut self, waited: Duration) -> Duration {
-        *self = match waited > WAIT_FOR_REQUESTS {
-            true => Self { count: self.count + 1, time: self.time + waited },
-            false => Self::default(),
-        };
-        if self.count < LONG_WAITS { TURN_MIN } else { std::mem::take(self).time.min(TURN_MAX) }
+        if waited <= WAIT_FOR_REQUESTS {
+            *self = Self::default();
+            return TURN_MIN;
+        }
+
+        self.count += 1;
+        self.total += waited;
+        if self.count < LONG_WAITS {
+            return TURN_MIN;
+        }
+
+        let earned = self.total.min(TURN_MAX);
+        *self = Self::default();
+        earned
     }
 }
 
 /// Lets waiting threads run if this thread's turn is over. Call it often, and without holding a lock.
-///
-/// After several long waits the next turn is as long as they were, so the thread keeps its share of a busy machine.
 pub fn give_way() {
-    let began = Instant::now();
-    if IS_GIVING_WAY.get() && began >= TURN_ENDS.get() {
-        std::thread::yield_now();
-        let waited = began.elapsed();
-        let mut waits = WAITS.get();
-        TURN_ENDS.set(began + waited + waits.next_turn(waited));
-        WAITS.set(waits);
+    let start = Instant::now();
+    if !IS_GIVING_WAY.get() || start < TURN_ENDS.get() {
+        return;
     }
+
+    std::thread::yield_now();
+    let resumed = Instant::now();
+
+    let mut waits = WAITS.get();
+    TURN_ENDS.set(resumed + waits.next_turn(resumed - start));
+    WAITS.set(waits);
 }
 
 /// Turns [`give_way()`] on or off for this thread; at first it is on.

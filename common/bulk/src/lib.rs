@@ -1,5 +1,6 @@
-//! Moves large amounts of data with less delay for requests on the same machine: [`give_way()`] shares the processor, [`Steps`]
-//! share the disk.
+//! Keeps large computations and writes from delaying the requests on the same machine.
+//!
+//! [`give_way()`] shares the processor with them, and [`Steps`] shares the disk.
 
 mod give_way;
 mod limits;

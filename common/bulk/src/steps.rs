@@ -1,4 +1,7 @@
-//! An fsync of the WAL waits for all that the disk is writing. Large files are therefore synced in small steps.
+//! Writes large files without delaying the WAL on the same disk.
+//!
+//! An fsync of the WAL waits for all that the disk is writing. So a large file is synced in small steps, and only one
+//! file on a disk syncs at a time. Each sync has a fixed cost, so the steps grow on a disk with slow fsyncs.
 
 use crate::limits::STEP_BYTES_MAX;
 use std::fs::File;
@@ -10,26 +13,28 @@ use std::time::{Duration, Instant};
 
 const STEP_BYTES_MIN: usize = crate::PIECE_BYTES;
 
-/// Steps grow until they allow this rate, so a disk with slow fsyncs gets fewer of them.
+/// The steps grow until they allow this rate.
 const BYTES_PER_SECOND: f64 = 100e6;
 
 /// The steps of the large files on one disk.
 #[derive(Debug)]
 pub struct Steps {
-    bytes: AtomicUsize,
+    step_bytes: AtomicUsize,
     /// Held during a sync, so that the WAL waits for one step at most.
     syncing: Mutex<()>,
 }
 
 impl Default for Steps {
     fn default() -> Self {
-        Self { bytes: STEP_BYTES_MIN.into(), syncing: Mutex::default() }
+        Self { step_bytes: STEP_BYTES_MIN.into(), syncing: Mutex::default() }
     }
 }
 
 impl Steps {
-    /// Writes `data` at `offset`, and calls `sync` after each full step, of `step_bytes_min` at least. The caller syncs
-    /// the rest.
+    /// Writes `data` at `offset`, and calls `sync` at the end of each step. The caller syncs the rest.
+    ///
+    /// A step has at least `step_bytes_min` bytes. Steps are counted from the start of the file, so many small writes
+    /// cause the same syncs as one large write.
     pub fn write<E: From<io::Error>>(
         &self,
         file: &File,
@@ -41,21 +46,31 @@ impl Steps {
         for (piece, offset) in data.chunks(STEP_BYTES_MIN).zip((offset..).step_by(STEP_BYTES_MIN)) {
             crate::give_way();
             file.write_all_at(piece, offset)?;
-            let step = self.bytes.load(Relaxed).max(step_bytes_min);
-            if offset % step as u64 + piece.len() as u64 >= step as u64 {
-                let _alone = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
-                let began = Instant::now();
-                sync()?;
-                self.bytes.store(next_step(step, began.elapsed()), Relaxed);
+
+            let step_bytes = self.step_bytes.load(Relaxed).max(step_bytes_min);
+            let offset_in_step = (offset % step_bytes as u64) as usize;
+            if offset_in_step + piece.len() >= step_bytes {
+                self.end_step(step_bytes, &sync)?;
             }
         }
         Ok(())
     }
+
+    /// Syncs, and adapts the size of the next step to the time that this took.
+    fn end_step<E>(&self, step_bytes: usize, sync: impl Fn() -> Result<(), E>) -> Result<(), E> {
+        let _only_sync = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let start = Instant::now();
+        sync()?;
+
+        self.step_bytes.store(next_step(step_bytes, start.elapsed()), Relaxed);
+        Ok(())
+    }
 }
 
-fn next_step(step: usize, sync_time: Duration) -> usize {
-    let wanted = (sync_time.as_secs_f64() * BYTES_PER_SECOND) as usize;
-    wanted.next_power_of_two().clamp(STEP_BYTES_MIN, STEP_BYTES_MAX.min(2 * step))
+/// The size of the next step. It at most doubles, so that one slow sync does not make it large.
+fn next_step(step_bytes: usize, sync_time: Duration) -> usize {
+    let wanted_bytes = (sync_time.as_secs_f64() * BYTES_PER_SECOND) as usize;
+    wanted_bytes.next_power_of_two().clamp(STEP_BYTES_MIN, STEP_BYTES_MAX.min(2 * step_bytes))
 }
 
 #[cfg(test)]

@@ -1,8 +1,14 @@
 //! A bounded queue of log lines and the thread that writes them: a thread that logs never waits for the log's reader.
 //!
-//! The crate `tracing-appender` has such a queue as well. It is not used, since its bound counts lines instead of bytes,
-//! since a full queue loses the newest line, which is the one that says why a process ends, and since its shutdown may
-//! print to standard output, which blocks when that is the log.
+//! A write to a pipe or a file can block for any time. So each output has a thread, which takes all waiting lines as
+//! one batch, and writes them without holding the lock. When the queue is full, further lines are dropped, and the
+//! thread later reports their number. The newest line is always kept, since it may say why the process ends.
+//!
+//! Invariant: lines are written in the order in which they were pushed, and each line that is lost is counted.
+//!
+//! The crate `tracing-appender` has such a queue as well, but does not fit. Its bound counts lines instead of bytes,
+//! its full queue loses the newest line, and its shutdown may print to standard output, which blocks when that is the
+//! log.
 
 pub mod limits;
 mod stream;
@@ -20,7 +26,9 @@ use std::time::Instant;
 pub trait Output: Send + 'static {
     /// Writes one line, with its line feed.
     ///
-    /// - Errors: the line is lost, and counts as dropped.
+    /// # Errors
+    ///
+    /// After any error, the line counts as dropped.
     fn write(&mut self, line: &[u8]) -> io::Result<()>;
 
     /// Makes the line that reports how many were dropped.
@@ -40,33 +48,53 @@ struct Shared {
     arrived: Condvar,
     /// Wakes the threads that wait in [`Writer::flush`].
     written: Condvar,
+    /// The number of lines that were dropped since the start.
     dropped: AtomicU64,
 }
 
 #[derive(Default)]
 struct Queue {
-    lines: Vec<Arc<[u8]>>,
-    bytes: usize,
-    /// The newest line, if it came when the queue was full. The thread writes it after the report of the dropped lines.
-    newest: Option<Arc<[u8]>>,
-    /// Lines dropped since the thread last took the queue.
-    dropped: u64,
-    reopens: bool,
-    /// How many times the thread has taken the queue, and how many times it has finished what it took.
+    /// The batch that the thread takes next.
+    waiting: Batch,
+    /// The number of batches that the thread has taken.
     taken: u64,
+    /// The number of batches that the thread has written. It is at most one behind `taken`.
     finished: u64,
 }
 
-impl Queue {
+/// The work for one round of the thread.
+#[derive(Default)]
+struct Batch {
+    lines: Vec<Arc<[u8]>>,
+    /// The size of `lines`.
+    bytes: usize,
+    /// The number of lines after `lines` that were dropped.
+    dropped: u64,
+    /// The newest line, if it came when the queue was full. It follows the report of the dropped lines.
+    newest: Option<Arc<[u8]>>,
+    /// Whether to open the output's file again first.
+    reopens: bool,
+}
+
+impl Batch {
     fn is_empty(&self) -> bool {
         self.lines.is_empty() && !self.reopens
+    }
+
+    /// Whether a line may be added to `lines`. The first line always may, however large it is.
+    fn has_room_for(&self, line: &[u8]) -> bool {
+        let fits = self.lines.is_empty() || self.bytes + line.len() <= QUEUE_BYTES_MAX;
+        // A small line must not overtake a larger one that did not fit.
+        fits && self.newest.is_none()
     }
 }
 
 impl Writer {
     /// Starts the thread of an output.
     ///
-    /// - Errors: the operating system gives no thread.
+    /// # Errors
+    ///
+    /// The operating system cannot start a thread.
     pub fn start(output: impl Output) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             queue: Mutex::default(),
@@ -74,6 +102,7 @@ impl Writer {
             written: Condvar::new(),
             dropped: AtomicU64::new(0),
         });
+
         let writer = Self(shared.clone());
         std::thread::Builder::new().name("log".to_owned()).spawn(move || shared.write_forever(output))?;
         Ok(writer)
@@ -83,25 +112,29 @@ impl Writer {
     /// for the newest one.
     pub fn push(&self, line: Arc<[u8]>) {
         let mut queue = self.0.queue.lock();
-        let fits = queue.lines.is_empty() || queue.bytes + line.len() <= QUEUE_BYTES_MAX;
-        if fits && queue.newest.is_none() {
-            queue.bytes += line.len();
-            queue.lines.push(line);
-        } else if queue.newest.replace(line).is_some() {
-            queue.dropped += 1;
-            self.0.dropped.fetch_add(1, Relaxed);
+        let batch = &mut queue.waiting;
+        if batch.has_room_for(&line) {
+            batch.bytes += line.len();
+            batch.lines.push(line);
+        } else {
+            let displaced = batch.newest.replace(line);
+            if displaced.is_some() {
+                batch.dropped += 1;
+                self.0.dropped.fetch_add(1, Relaxed);
+            }
         }
+
         drop(queue);
         self.0.arrived.notify_one();
     }
 
-    /// Has the thread open the output's file again.
+    /// Asks the thread to open the output's file again.
     pub fn reopen(&self) {
-        self.0.queue.lock().reopens = true;
+        self.0.queue.lock().waiting.reopens = true;
         self.0.arrived.notify_one();
     }
 
-    /// The lines that were dropped since the start.
+    /// The number of lines that were dropped since the start.
     pub fn dropped(&self) -> u64 {
         self.0.dropped.load(Relaxed)
     }
@@ -109,63 +142,73 @@ impl Writer {
     /// Waits until the lines that were pushed before are written, at most until `deadline`; returns whether they are.
     pub fn flush(&self, deadline: Instant) -> bool {
         let mut queue = self.0.queue.lock();
-        let last = queue.taken + u64::from(!queue.is_empty());
-        while queue.finished < last {
+        let last_batch = if queue.waiting.is_empty() { queue.taken } else { queue.taken + 1 };
+
+        while queue.finished < last_batch {
             if self.0.written.wait_until(&mut queue, deadline).timed_out() {
-                return queue.finished >= last;
+                break;
             }
         }
-        true
+        queue.finished >= last_batch
     }
 }
 
-/// Waits until all these writers have written what was pushed before, together at most [`FLUSH_MAX`]; returns whether
-/// they have. For the end of a process.
+/// Waits at the end of a process until these writers have written their lines, for at most [`FLUSH_MAX`] in all.
+/// Returns whether they have.
 pub fn flush(writers: &[Writer]) -> bool {
     let deadline = Instant::now() + FLUSH_MAX;
-    let late = writers.iter().filter(|writer| !writer.flush(deadline)).count();
-    late == 0
+
+    let mut all_flushed = true;
+    for writer in writers {
+        all_flushed &= writer.flush(deadline);
+    }
+    all_flushed
 }
 
 impl Shared {
     fn write_forever(&self, mut output: impl Output) {
-        // Lines that are lost and not reported yet.
-        let mut lost = 0;
+        // The number of lost lines that no report has covered yet.
+        let mut unreported = 0;
         loop {
-            let taken = self.take();
-            if taken.reopens {
+            let batch = self.take_batch();
+            if batch.reopens {
                 output.reopen();
             }
-            for line in taken.lines {
-                lost += self.write(&mut output, &line);
+            for line in batch.lines {
+                self.write_line(&mut output, &line, &mut unreported);
             }
-            lost += taken.dropped;
-            if lost > 0 && output.write(&output.report(lost)).is_ok() {
-                lost = 0;
+
+            // The report stands where the dropped lines would. If it fails too, the next batch repeats it.
+            unreported += batch.dropped;
+            if unreported > 0 && output.write(&output.report(unreported)).is_ok() {
+                unreported = 0;
             }
-            if let Some(line) = taken.newest {
-                lost += self.write(&mut output, &line);
+            if let Some(line) = batch.newest {
+                self.write_line(&mut output, &line, &mut unreported);
             }
+
             self.queue.lock().finished += 1;
             self.written.notify_all();
         }
     }
 
-    /// Takes the whole queue; waits while it is empty.
-    fn take(&self) -> Queue {
+    /// Waits for a batch that is not empty, and takes it.
+    fn take_batch(&self) -> Batch {
         let mut queue = self.queue.lock();
-        while queue.is_empty() {
+        while queue.waiting.is_empty() {
             self.arrived.wait(&mut queue);
         }
-        let (taken, finished) = (queue.taken + 1, queue.finished);
-        std::mem::replace(&mut *queue, Queue { taken, finished, ..Queue::default() })
+
+        queue.taken += 1;
+        std::mem::take(&mut queue.waiting)
     }
 
-    /// Writes a line; returns how many lines were lost by that.
-    fn write(&self, output: &mut impl Output, line: &[u8]) -> u64 {
-        let lost = u64::from(output.write(line).is_err());
-        self.dropped.fetch_add(lost, Relaxed);
-        lost
+    /// Writes a line, or counts it as dropped and `unreported`.
+    fn write_line(&self, output: &mut impl Output, line: &[u8], unreported: &mut u64) {
+        if output.write(line).is_err() {
+            self.dropped.fetch_add(1, Relaxed);
+            *unreported += 1;
+        }
     }
 }
 

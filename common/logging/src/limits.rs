@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Bytes of lines that wait for one output; beyond, lines are dropped and counted, and only the newest one is kept. The
-/// lines that the output's thread has already taken come on top, and are at most as many.
+/// Bytes of lines that wait for one output. Further lines are dropped and counted, except the newest one. The output's
+/// thread may hold as many bytes again, which it has already taken from the queue.
 pub const QUEUE_BYTES_MAX: usize = 4 << 20;
 
 /// How long the end of the process waits for its last lines to be written.

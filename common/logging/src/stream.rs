@@ -19,17 +19,21 @@ impl Stream {
         Self { file, is_torn: false }
     }
 
-    /// Standard error. The standard library's own handle has a lock, for which each `eprintln!` would wait while this
-    /// stream's reader does not read.
+    /// Opens standard error, without the standard library's lock. A write that blocks would hold that lock, and every
+    /// `eprintln!` would wait for it.
     ///
-    /// - Errors: the process has no file descriptor left.
+    /// # Errors
+    ///
+    /// The process has no file descriptor left.
     pub fn stderr() -> io::Result<Self> {
         Ok(Self::new(io::stderr().as_fd().try_clone_to_owned()?.into()))
     }
 
-    /// Standard output, without the standard library's lock and buffer.
+    /// Opens standard output, without the standard library's lock and buffer.
     ///
-    /// - Errors: the process has no file descriptor left.
+    /// # Errors
+    ///
+    /// The process has no file descriptor left.
     pub fn stdout() -> io::Result<Self> {
         Ok(Self::new(io::stdout().as_fd().try_clone_to_owned()?.into()))
     }
@@ -49,7 +53,7 @@ impl Stream {
     }
 
     fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        let whole = bytes.len();
+        let total_bytes = bytes.len();
         while !bytes.is_empty() {
             match self.file.write(bytes) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -58,7 +62,8 @@ impl Stream {
                 // The program that started this one may have made the stream non-blocking.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(WRITE_RETRY),
                 Err(error) => {
-                    self.is_torn |= bytes.len() < whole;
+                    let has_begun = bytes.len() < total_bytes;
+                    self.is_torn |= has_begun;
                     return Err(error);
                 }
             }

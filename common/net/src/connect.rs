@@ -1,6 +1,8 @@
 //! Connects to the first address of a name that accepts.
 //!
-//! - Source: RFC 8305 (Happy Eyeballs), 4 and 5.
+//! A name can have dead addresses, and an attempt on one takes a whole timeout. So the attempts overlap, as in RFC 8305
+//! (Happy Eyeballs), sections 4 and 5: the next one starts as soon as one fails or is slow, and the first to succeed
+//! wins.
 
 use crate::limits::{ADDRESSES_MAX, FALLBACK_DELAY, LOOKUP_TIMEOUT};
 use crate::lookup;
@@ -31,56 +33,80 @@ impl Connector {
 
     /// Connects to `host`, a name or an IP address. The stream has `TCP_NODELAY`.
     ///
-    /// - Errors: [`ErrorKind::ConnectionRefused`] only if every address refuses, which proves that nothing listens.
+    /// # Errors
+    ///
+    /// The error is [`ErrorKind::ConnectionRefused`] only if every address refuses, which proves that nothing listens.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<TcpStream> {
-        let late = |_| timed_out(format!("no address for {host} within {:?}", self.lookup_timeout));
-        self.race(timeout(self.lookup_timeout, lookup(host, port)).await.map_err(late)??).await
+        let Ok(addresses) = timeout(self.lookup_timeout, lookup(host, port)).await else {
+            return Err(timed_out(format!("no address for {host} within {:?}", self.lookup_timeout)));
+        };
+        self.race(addresses?).await
     }
 
-    /// Like [`Connector::connect`], for `HOST:PORT`; an IPv6 address stands in brackets.
+    /// Like [`Connector::connect`], for `HOST:PORT`. An IPv6 address stands in brackets.
     pub async fn connect_to(&self, authority: &str) -> io::Result<TcpStream> {
-        let split = authority.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-        let (host, port) = split.ok_or_else(|| io::Error::other(format!("{authority} is not HOST:PORT")))?;
+        let invalid = || io::Error::other(format!("{authority} is not HOST:PORT"));
+        let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
+        let port = port.parse().map_err(|_| invalid())?;
         self.connect(host.trim_matches(['[', ']']), port).await
     }
 
-    /// Begins the next attempt when one fails or is slow; slow ones go on.
+    /// Starts the next attempt whenever one fails, or after [`FALLBACK_DELAY`]. Slow attempts go on.
     async fn race(&self, addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
-        let is_complete = addresses.len() <= ADDRESSES_MAX;
-        let mut waiting = alternate(addresses).take(ADDRESSES_MAX);
-        let (mut attempts, mut errors) = (FuturesUnordered::new(), Vec::new());
+        let tries_all = addresses.len() <= ADDRESSES_MAX;
+        let mut untried = alternate(addresses).take(ADDRESSES_MAX);
+        let mut attempts = FuturesUnordered::new();
+        let mut failures = Vec::new();
+
         loop {
-            let next = waiting.next();
-            attempts.extend(next.map(|address| async move { (address, self.attempt(address).await) }));
+            let next = untried.next();
+            if let Some(address) = next {
+                attempts.push(async move { self.attempt(address).await.map_err(|error| Failure { address, error }) });
+            }
+
             tokio::select! {
                 biased;
                 ended = attempts.next() => match ended {
-                    Some((_, Ok(stream))) => return Ok(stream),
-                    Some((address, Err(error))) => errors.push((address, error)),
+                    Some(Ok(stream)) => return Ok(stream),
+                    Some(Err(failure)) => failures.push(failure),
                     None => break,
                 },
                 () = sleep(FALLBACK_DELAY), if next.is_some() => {}
             }
         }
-        Err(match errors.into_iter().max_by_key(|(address, error)| doubt(*address, error)) {
-            Some((_, error)) if is_complete => error,
-            Some((_, error)) => io::Error::other(format!("the first {ADDRESSES_MAX} addresses fail: {error}")),
+
+        // A refusal must not hide an address at which a server may listen.
+        Err(match failures.into_iter().max_by_key(Failure::doubt) {
+            Some(Failure { error, .. }) if tries_all => error,
+            Some(Failure { error, .. }) => {
+                io::Error::other(format!("the first {ADDRESSES_MAX} addresses fail: {error}"))
+            }
             None => io::Error::other("the name has no address"),
         })
     }
 
     async fn attempt(&self, address: SocketAddr) -> io::Result<TcpStream> {
-        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-        if let Some(source) = self.source.filter(|source| source.is_ipv4() == address.is_ipv4())
-            && let Err(error) = socket.bind(SocketAddr::new(source, 0))
-            && error.kind() != ErrorKind::AddrNotAvailable
+        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        if let Some(source) = self.source
+            && source.is_ipv4() == address.is_ipv4()
         {
-            return Err(error);
+            bind_if_local(&socket, source)?;
         }
-        let late = |_| timed_out(format!("no connection within {:?}", self.connect_timeout));
-        let stream = timeout(self.connect_timeout, socket.connect(address)).await.map_err(late)??;
+
+        let Ok(stream) = timeout(self.connect_timeout, socket.connect(address)).await else {
+            return Err(timed_out(format!("no connection within {:?}", self.connect_timeout)));
+        };
+        let stream = stream?;
         stream.set_nodelay(true)?;
         Ok(stream)
+    }
+}
+
+/// Binds a socket to `source`, if this machine has that address.
+fn bind_if_local(socket: &TcpSocket, source: IpAddr) -> io::Result<()> {
+    match socket.bind(SocketAddr::new(source, 0)) {
+        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => Ok(()),
+        result => result,
     }
 }
 
@@ -89,6 +115,7 @@ fn alternate(addresses: Vec<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
     let first_is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let (mut due, mut other): (VecDeque<_>, VecDeque<_>) =
         addresses.into_iter().partition(|address| address.is_ipv4() == first_is_ipv4);
+
     std::iter::from_fn(move || {
         let next = due.pop_front().or_else(|| other.pop_front());
         std::mem::swap(&mut due, &mut other);
@@ -96,14 +123,30 @@ fn alternate(addresses: Vec<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
-/// Ranks the errors of a name's addresses: the higher, the less it says about whether a server listens.
-fn doubt(address: SocketAddr, error: &io::Error) -> u8 {
-    match error.kind() {
-        ErrorKind::ConnectionRefused => 1,
-        ErrorKind::TimedOut => 2,
-        // This machine has no IPv6 loopback address, so nothing listens there.
-        _ if address.is_ipv6() && address.ip().is_loopback() => 0,
-        _ => 2,
+/// The failed attempt on one address.
+struct Failure {
+    address: SocketAddr,
+    error: io::Error,
+}
+
+/// How much doubt a failure leaves that no server listens, from the least to the most.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Doubt {
+    /// The address does not exist.
+    NoSuchAddress,
+    Refused,
+    MayListen,
+}
+
+impl Failure {
+    fn doubt(&self) -> Doubt {
+        match self.error.kind() {
+            ErrorKind::ConnectionRefused => Doubt::Refused,
+            ErrorKind::TimedOut => Doubt::MayListen,
+            // Any other error at `::1` means that this machine has no IPv6 loopback address.
+            _ if self.address.is_ipv6() && self.address.ip().is_loopback() => Doubt::NoSuchAddress,
+            _ => Doubt::MayListen,
+        }
     }
 }
 

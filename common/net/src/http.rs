@@ -17,29 +17,40 @@ pub fn request(host: &str, path: &str) -> Builder {
     Request::builder().uri(path).header(HOST, host).header(CONNECTION, "close")
 }
 
-/// Sends the request; a GET becomes a POST if there is a `body`. Returns the response's status and body.
-/// The caller sets the timeout.
+/// Sends the request, and returns the response's status and body. A GET becomes a POST if there is a `body`.
 ///
-/// - Errors: the connection fails, or the response's body has more than `bytes_max`.
+/// It has no timeout, so the caller must set one.
+///
+/// # Errors
+///
+/// Fails if the connection does, or if the response's body has more than `bytes_max`.
 pub async fn send(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    request: Builder,
+    mut request: Builder,
     body: String,
     bytes_max: usize,
 ) -> Result<(u16, Bytes), Error> {
-    let posts = !body.is_empty() && request.method_ref().is_some_and(|method| method == "GET");
-    let request = if posts { request.method("POST") } else { request }.body(Full::new(Bytes::from(body)))?;
+    if !body.is_empty() && request.method_ref().is_some_and(|method| method == "GET") {
+        request = request.method("POST");
+    }
+    let request = request.body(Full::new(Bytes::from(body)))?;
+
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let response = async move {
         let (head, body) = sender.send_request(request).await?.into_parts();
-        Ok::<_, Error>((head.status.as_u16(), Limited::new(body, bytes_max).collect().await?.to_bytes()))
+        let body = Limited::new(body, bytes_max).collect().await?.to_bytes();
+        Ok::<_, Error>((head.status.as_u16(), body))
     };
     tokio::pin!(response);
-    // etcd may keep the connection open after its response.
+
+    // The connection makes progress only while it is polled. Its end is not awaited, since etcd may keep it open.
     tokio::select! {
         biased;
-        // The connection's error has the cause, such as a TLS alert.
-        ended = connection => response.await.map_err(|error| ended.err().map_or(error, Error::from)),
-        response = &mut response => response,
+        connection_result = connection => match (response.await, connection_result) {
+            // The connection's error has the cause, such as a TLS alert.
+            (Err(_), Err(cause)) => Err(cause.into()),
+            (result, _) => result,
+        },
+        result = &mut response => result,
     }
 }

@@ -1,14 +1,14 @@
 //! Asks the system's resolver, once for all callers that want a name at the same time.
 //!
-//! A lookup cannot be canceled. It runs on a thread of its own: on the runtime's blocking pool, a dead name server would
-//! take the threads that read files, and delay the end of the program.
+//! A lookup cannot be canceled, so each one runs on a thread of its own. On the runtime's blocking pool, a dead name
+//! server would take the threads that read files, and delay the end of the program.
 
 use crate::limits::{ANSWER_REUSE_FACTOR, ANSWER_REUSE_MAX, LOOKUPS_MAX};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 static LOOKUPS: Lookups = Lookups::new();
@@ -17,29 +17,51 @@ static LOOKUPS: Lookups = Lookups::new();
 ///
 /// It has no timeout. If the caller gives up, the lookup goes on, and the next caller gets its answer.
 ///
-/// - Errors: the resolver's; too many names are being looked up.
+/// # Errors
+///
+/// Fails if the resolver does, or if [`LOOKUPS_MAX`] other names are being looked up.
 pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let resolve = |host: &str| (host, 0).to_socket_addrs().map(Iterator::collect);
+
     // In a URL, the `%` before the zone of an IPv6 address is escaped (RFC 6874).
-    let mut addresses = LOOKUPS.get(&host.replacen("%25", "%", 1), resolve).await?;
-    addresses.iter_mut().for_each(|address| address.set_port(port));
+    let host = host.replacen("%25", "%", 1);
+    let mut addresses = LOOKUPS.get(&host, |host| Ok((host, 0).to_socket_addrs()?.collect())).await?;
+    for address in &mut addresses {
+        address.set_port(port);
+    }
     Ok(addresses)
 }
 
-/// The lookups that run or have a fresh answer, by name.
-struct Lookups(Mutex<BTreeMap<String, watch::Receiver<Option<Answer>>>>);
+/// The lookups that are running, or whose answer is still fresh.
+struct Lookups {
+    by_name: Mutex<BTreeMap<String, Lookup>>,
+}
+
+/// One lookup. It holds `None` until its thread has the answer.
+type Lookup = watch::Receiver<Option<Answer>>;
 
 struct Answer {
     addresses: Result<Vec<SocketAddr>, String>,
     fresh_until: Instant,
 }
 
+impl Answer {
+    /// The answer of a lookup that began at `start`, and that has just ended.
+    fn new(addresses: io::Result<Vec<SocketAddr>>, start: Instant) -> Self {
+        let reuse = match addresses {
+            Ok(_) => (start.elapsed() * ANSWER_REUSE_FACTOR).min(ANSWER_REUSE_MAX),
+            // A name without an address may get one at any moment.
+            Err(_) => Duration::ZERO,
+        };
+        Self { addresses: addresses.map_err(|error| error.to_string()), fresh_until: Instant::now() + reuse }
+    }
+}
+
 impl Lookups {
     const fn new() -> Self {
-        Self(Mutex::new(BTreeMap::new()))
+        Self { by_name: Mutex::new(BTreeMap::new()) }
     }
 
     async fn get(
@@ -52,29 +74,31 @@ impl Lookups {
         answer.as_ref().expect("it was waited for").addresses.clone().map_err(io::Error::other)
     }
 
+    /// Returns the running or fresh lookup of `host`. If there is none, it starts one that calls `resolve`.
     fn join_or_start(
         &self,
         host: &str,
         resolve: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
-    ) -> io::Result<watch::Receiver<Option<Answer>>> {
-        let (mut lookups, began) = (self.0.lock(), Instant::now());
-        lookups.retain(|_, lookup| lookup.borrow().as_ref().is_none_or(|answer| answer.fresh_until > began));
-        if let Some(lookup) = lookups.get(host) {
+    ) -> io::Result<Lookup> {
+        let mut by_name = self.by_name.lock();
+        let now = Instant::now();
+        by_name.retain(|_, lookup| lookup.borrow().as_ref().is_none_or(|answer| answer.fresh_until > now));
+        if let Some(lookup) = by_name.get(host) {
             return Ok(lookup.clone());
         }
-        if lookups.values().filter(|lookup| lookup.borrow().is_none()).count() >= LOOKUPS_MAX {
+
+        let running = by_name.values().filter(|lookup| lookup.borrow().is_none()).count();
+        if running >= LOOKUPS_MAX {
             return Err(io::Error::other(format!("{LOOKUPS_MAX} other names are being looked up")));
         }
-        let ((tx, rx), name) = (watch::channel(None), host.to_owned());
+
+        let (tx, lookup) = watch::channel(None);
+        let name = host.to_owned();
         std::thread::Builder::new().name("lookup".into()).spawn(move || {
-            let addresses = resolve(&name).map_err(|error| error.to_string());
-            // A name without an address may get one at any moment.
-            let factor = if addresses.is_ok() { ANSWER_REUSE_FACTOR } else { 0 };
-            let fresh_until = Instant::now() + (began.elapsed() * factor).min(ANSWER_REUSE_MAX);
-            tx.send_replace(Some(Answer { addresses, fresh_until }));
+            tx.send_replace(Some(Answer::new(resolve(&name), now)));
         })?;
-        lookups.insert(host.to_owned(), rx.clone());
-        Ok(rx)
+        by_name.insert(host.to_owned(), lookup.clone());
+        Ok(lookup)
     }
 }
 

@@ -1,19 +1,22 @@
-//! What the rules need to know of a certificate. x509-parser reads it; what Go's parser refuses is refused here, too.
+//! Parses a certificate into what the rules need to know of it.
+//!
+//! x509-parser does the reading. It is more lenient than Go's parser, so this module refuses what Go refuses.
 
-use crate::der::{OID, Reader, SEQUENCE, explicit};
-use crate::names::{Constraints, Names};
-use crate::policy::Policies;
+use crate::der::{self, OID, Reader, SEQUENCE, explicit};
+use crate::extensions::Extensions;
 use crate::{Algorithm, Hash, PublicKey};
-use std::collections::BTreeSet;
 use std::fmt;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::asn1_rs::{Any, Tag};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::{ParsedExtension, X509Extension};
 use x509_parser::x509::{X509Name, X509Version};
 
+// The OIDs of two attributes of a name, and of three hashes, in DER.
 const COMMON_NAME: &[u8] = b"\x55\x04\x03";
 const ORGANIZATION: &[u8] = b"\x55\x04\x0a";
+const SHA_256: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x01";
+const SHA_384: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x02";
+const SHA_512: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x03";
 
 /// A parsed certificate.
 #[derive(Clone, Debug)]
@@ -32,24 +35,26 @@ pub struct Certificate {
     pub organizations: Vec<String>,
     /// The first second of its validity, as Unix time.
     pub not_before: i64,
-    /// The last one.
+    /// The last second of its validity, as Unix time.
     pub not_after: i64,
     /// Its key.
     pub key: PublicKey,
     /// The `SubjectPublicKeyInfo`.
     pub key_der: Vec<u8>,
+
     pub(crate) subject_der: Vec<u8>,
     pub(crate) issuer_der: Vec<u8>,
+    /// The bytes that the signature covers.
     pub(crate) signed: Vec<u8>,
     pub(crate) signature: Vec<u8>,
-    /// `None` for a weak or unknown one.
+    /// The algorithm of the signature, or `None` if that is weak or unknown.
     pub(crate) algorithm: Option<Algorithm>,
     /// Versions before 3 have no extensions, and so cannot say whether they are CAs.
     pub(crate) is_version_3: bool,
     pub(crate) extensions: Extensions,
 }
 
-/// The end of a connection that a certificate is shown by.
+/// The end of a connection that shows a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
     /// The end that listens.
@@ -58,57 +63,50 @@ pub enum Usage {
     Client,
 }
 
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Extensions {
-    pub(crate) is_ca: bool,
-    /// The number of intermediates that may follow.
-    pub(crate) path_length: Option<u32>,
-    /// It has key usages, and `keyCertSign` is not among them.
-    pub(crate) lacks_cert_sign: bool,
-    /// What its extended key usages exclude.
-    pub(crate) excluded_usages: Vec<Usage>,
-    pub(crate) names: Names,
-    pub(crate) constraints: Constraints,
-    pub(crate) policies: Policies,
-    /// A critical extension that is not understood.
-    pub(crate) unknown_critical: Option<String>,
-}
-
 impl Certificate {
     /// Reads one certificate in DER.
     ///
-    /// - Errors: what is wrong with it.
+    /// # Errors
+    ///
+    /// The error says what is wrong with it.
     pub fn parse(der: &[u8]) -> Result<Self, String> {
         let Ok(([], parsed)) = x509_parser::parse_x509_certificate(der) else { return Err("it is damaged".into()) };
-        if parsed.version().0 > X509Version::V3.0 || parsed.signature_algorithm != parsed.tbs_certificate.signature {
+        let has_unknown_version = parsed.version().0 > X509Version::V3.0;
+        let names_two_algorithms = parsed.signature_algorithm != parsed.tbs_certificate.signature;
+        if has_unknown_version || names_two_algorithms {
             return Err("it is damaged".into());
         }
-        if parsed.raw_serial().first().is_none_or(|first| *first >= 0x80) {
+        if !der::is_unsigned(parsed.raw_serial()) {
             return Err("its serial number is negative".into());
         }
-        attributes(parsed.issuer())?;
-        let subject = attributes(parsed.subject())?;
-        let values = |oid: &'static [u8]| subject.iter().filter(move |one| one.0 == oid).map(|one| one.1.clone());
+
+        // Only the subject's attributes are used, but those of the issuer must be valid, too.
+        Attributes::read(parsed.issuer())?;
+        let subject = Attributes::read(parsed.subject())?;
+        let key = PublicKey::from_spki(parsed.public_key().raw)
+            .ok_or("its key is damaged, compressed, or has explicit curve parameters")?;
+
         let is_version_3 = parsed.version() == X509Version::V3;
+        let extensions = if is_version_3 { Extensions::read(parsed.extensions())? } else { Extensions::default() };
+
         Ok(Self {
             der: der.to_vec().into(),
             subject: parsed.subject().to_string(),
             issuer: parsed.issuer().to_string(),
             serial: parsed.raw_serial().to_vec(),
-            common_name: values(COMMON_NAME).next_back().unwrap_or_default(),
-            organizations: values(ORGANIZATION).collect(),
+            common_name: subject.common_name,
+            organizations: subject.organizations,
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
-            key: PublicKey::from_spki(parsed.public_key().raw)
-                .ok_or("its key is damaged, compressed, or has explicit curve parameters")?,
+            key,
             key_der: parsed.public_key().raw.to_vec(),
             subject_der: parsed.subject().as_raw().to_vec(),
             issuer_der: parsed.issuer().as_raw().to_vec(),
             signed: parsed.tbs_certificate.as_ref().to_vec(),
             signature: parsed.signature_value.data.to_vec(),
-            algorithm: algorithm(&parsed),
+            algorithm: signature_algorithm(&parsed),
             is_version_3,
-            extensions: Extensions::read(if is_version_3 { parsed.extensions() } else { &[] })?,
+            extensions,
         })
     }
 }
@@ -129,87 +127,74 @@ impl fmt::Display for Usage {
     }
 }
 
-impl Extensions {
-    fn read(all: &[X509Extension<'_>]) -> Result<Self, String> {
-        let (mut read, mut seen) = (Self::default(), BTreeSet::new());
-        for extension in all {
-            let oid = &extension.oid;
-            if !seen.insert(oid.as_bytes()) {
-                return Err(format!("it has the extension {oid} twice"));
-            }
-            let is_understood = read.add(extension).ok_or_else(|| format!("its extension {oid} is invalid"))?;
-            if extension.critical && !is_understood {
-                read.unknown_critical = Some(oid.to_string());
-            }
-        }
-        Ok(read)
-    }
+/// The attributes of a name that identify a user.
+#[derive(Default)]
+struct Attributes {
+    /// The last common name.
+    common_name: String,
+    organizations: Vec<String>,
+}
 
-    /// Returns whether the extension is understood; `None` if it is invalid.
-    fn add(&mut self, extension: &X509Extension<'_>) -> Option<bool> {
-        let value = Reader(extension.value);
-        match (extension.oid.as_bytes(), extension.parsed_extension()) {
-            (_, ParsedExtension::BasicConstraints(basic)) => {
-                (self.is_ca, self.path_length) = (basic.ca, basic.path_len_constraint);
+impl Attributes {
+    /// Fails if any attribute, also one of another type, is no valid string.
+    fn read(name: &X509Name<'_>) -> Result<Self, &'static str> {
+        let mut attributes = Self::default();
+        for attribute in name.iter_attributes() {
+            let value = decode_string(attribute.attr_value()).ok_or("its subject or issuer has an invalid string")?;
+            match attribute.attr_type().as_bytes() {
+                COMMON_NAME => attributes.common_name = value,
+                ORGANIZATION => attributes.organizations.push(value),
+                _ => {}
             }
-            (_, ParsedExtension::KeyUsage(usage)) => self.lacks_cert_sign = usage.flags != 0 && !usage.key_cert_sign(),
-            (_, ParsedExtension::ExtendedKeyUsage(usages)) => {
-                let is_empty = extension.value == [SEQUENCE, 0];
-                let all = [(Usage::Server, usages.server_auth), (Usage::Client, usages.client_auth)];
-                let excluded = all.into_iter().filter(|(_, is_listed)| !(*is_listed || usages.any || is_empty));
-                self.excluded_usages = excluded.map(|(usage, _)| usage).collect();
-            }
-            // One of the three above that x509-parser could not read.
-            ([0x55, 0x1d, 15 | 19 | 37], _) => return None,
-            ([0x55, 0x1d, 17], _) => {
-                self.names = Names::read(value)?;
-                return Some(!self.names.is_empty());
-            }
-            ([0x55, 0x1d, 30], _) => return self.constraints.read(value),
-            ([0x55, 0x1d, 32], _) => self.policies.read_policies(value)?,
-            ([0x55, 0x1d, 33], _) => self.policies.read_mappings(value)?,
-            ([0x55, 0x1d, 36], _) => self.policies.read_constraints(value)?,
-            ([0x55, 0x1d, 54], _) => self.policies.read_inhibit_any(value)?,
-            // Where revocation lists are published.
-            ([0x55, 0x1d, 31], _) => {}
-            // Key identifiers and the authority's addresses must not be critical.
-            ([0x55, 0x1d, 14 | 35] | b"\x2b\x06\x01\x05\x05\x07\x01\x01", _) if extension.critical => return None,
-            _ => return Some(false),
         }
-        Some(true)
+        Ok(attributes)
     }
 }
 
-/// The types and values in a name.
-fn attributes(name: &X509Name<'_>) -> Result<Vec<(Vec<u8>, String)>, &'static str> {
-    let all = name.iter_attributes().map(|one| Some((one.attr_type().as_bytes().to_vec(), text(one.attr_value())?)));
-    all.collect::<Option<_>>().ok_or("its subject or issuer has an invalid string")
-}
-
-fn text(value: &Any<'_>) -> Option<String> {
+/// Decodes one of ASN.1's strings. Returns `None` if it has a character that its type does not allow.
+fn decode_string(value: &Any<'_>) -> Option<String> {
     let bytes = value.data;
-    let latin1 = |is_allowed: fn(&u8) -> bool| {
-        bytes.iter().all(is_allowed).then(|| bytes.iter().copied().map(char::from).collect::<String>())
-    };
     match value.header.tag() {
         Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
-        Tag::PrintableString => latin1(|byte| byte.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(byte)),
-        Tag::Ia5String => latin1(u8::is_ascii),
-        Tag::NumericString => latin1(|byte| byte.is_ascii_digit() || *byte == b' '),
-        Tag::T61String => latin1(|_| true),
-        Tag::BmpString => {
-            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks::<2>() else { return None };
-            let is_character = |one: &char| !matches!(one, '\u{fdd0}'..='\u{fdef}' | '\u{fffe}' | '\u{ffff}');
-            units.iter().map(|unit| char::from_u32(u16::from_be_bytes(*unit).into()).filter(is_character)).collect()
-        }
+        Tag::PrintableString => latin1(bytes, |byte| byte.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(byte)),
+        Tag::Ia5String => latin1(bytes, u8::is_ascii),
+        Tag::NumericString => latin1(bytes, |byte| byte.is_ascii_digit() || *byte == b' '),
+        Tag::T61String => latin1(bytes, |_| true),
+        Tag::BmpString => ucs2(bytes),
         _ => None,
     }
 }
 
-fn algorithm(parsed: &X509Certificate<'_>) -> Option<Algorithm> {
+/// Decodes one character from each byte, if all bytes are allowed.
+fn latin1(bytes: &[u8], is_allowed: fn(&u8) -> bool) -> Option<String> {
+    if !bytes.iter().all(is_allowed) {
+        return None;
+    }
+    Some(bytes.iter().copied().map(char::from).collect())
+}
+
+/// Decodes one character from each two bytes. A terminating NUL is dropped.
+fn ucs2(bytes: &[u8]) -> Option<String> {
+    let bytes = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes);
+    let (units, []) = bytes.as_chunks::<2>() else { return None };
+
+    let mut text = String::new();
+    for unit in units {
+        let letter = char::from_u32(u16::from_be_bytes(*unit).into())?;
+        let is_noncharacter = matches!(letter, '\u{fdd0}'..='\u{fdef}' | '\u{fffe}' | '\u{ffff}');
+        if is_noncharacter {
+            return None;
+        }
+        text.push(letter);
+    }
+    Some(text)
+}
+
+/// The algorithm of a certificate's signature, or `None` if that is weak or unknown.
+fn signature_algorithm(parsed: &X509Certificate<'_>) -> Option<Algorithm> {
     let parameters = parsed.signature_algorithm.parameters.as_ref();
     Some(match parsed.signature_algorithm.algorithm.to_id_string().as_str() {
-        "1.2.840.113549.1.1.10" => Algorithm::RsaPss(pss_hash(Reader(parameters?.data))?),
+        "1.2.840.113549.1.1.10" => Algorithm::RsaPss(pss_hash(Reader::new(parameters?.data))?),
         "1.2.840.113549.1.1.11" => Algorithm::RsaPkcs1(Hash::Sha256),
         "1.2.840.113549.1.1.12" => Algorithm::RsaPkcs1(Hash::Sha384),
         "1.2.840.113549.1.1.13" => Algorithm::RsaPkcs1(Hash::Sha512),
@@ -221,15 +206,17 @@ fn algorithm(parsed: &X509Certificate<'_>) -> Option<Algorithm> {
     })
 }
 
-/// The hash in `RSASSA-PSS-params`, if the salt is as long. With another mask than that hash's, the signature fails.
+/// The hash in `RSASSA-PSS-params`, if the salt is as long as that hash.
 fn pss_hash(mut parameters: Reader<'_>) -> Option<Hash> {
     let hash = parameters.enter(explicit(0))?.enter(SEQUENCE)?.take(OID)?;
-    parameters.take(explicit(1))?;
+    // The mask function needs no check: if it uses another hash, the signature does not verify.
+    let _mask_function = parameters.take(explicit(1))?;
     let salt_bytes = parameters.enter(explicit(2))?.unsigned()?;
-    match (hash.strip_prefix(b"\x60\x86\x48\x01\x65\x03\x04\x02")?, salt_bytes) {
-        ([1], [32]) => Some(Hash::Sha256),
-        ([2], [48]) => Some(Hash::Sha384),
-        ([3], [64]) => Some(Hash::Sha512),
+
+    match (hash, salt_bytes) {
+        (SHA_256, [32]) => Some(Hash::Sha256),
+        (SHA_384, [48]) => Some(Hash::Sha384),
+        (SHA_512, [64]) => Some(Hash::Sha512),
         _ => None,
     }
 }

@@ -1,10 +1,14 @@
 //! Finds a chain from a certificate to a trusted one, and says why there is none.
 //!
-//! The rules are those of Go's `crypto/x509`. A trusted certificate may be a root, an intermediate or the leaf itself, and
-//! its dates and constraints count like those of any other.
+//! The rules are those of Go's `crypto/x509`. A trusted certificate may be a root, an intermediate or the leaf itself,
+//! and its dates and constraints count like those of any other.
+//!
+//! A CA can have several certificates, of which only some lead to a valid chain. So this is a depth-first search. It
+//! checks each link as it adds it, and checks what CAs impose on those below them once a chain is complete. A chain is
+//! a list that starts with the leaf.
 
 use crate::limits::SIGNERS_MAX;
-use crate::{Certificate, Usage, policy};
+use crate::{Certificate, Usage, file, policy};
 use std::fmt;
 use x509_parser::time::ASN1Time;
 
@@ -15,9 +19,20 @@ pub struct Roots(pub Vec<Certificate>);
 impl Roots {
     /// The certificates of a PEM text; `None` if it has none. As in Go, invalid ones are skipped.
     pub fn of_pem(pem: &[u8]) -> Option<Self> {
-        let blocks = crate::file::blocks(pem).into_iter().filter(|block| block.label == crate::file::CERTIFICATE);
-        let roots: Vec<_> = blocks.filter_map(|block| Certificate::parse(&block.der).ok()).collect();
-        (!roots.is_empty()).then_some(Self(roots))
+        let blocks = file::blocks(pem).into_iter().filter(|block| block.label == file::CERTIFICATE);
+        let roots: Vec<Certificate> = blocks.filter_map(|block| Certificate::parse(&block.der).ok()).collect();
+        if roots.is_empty() { None } else { Some(Self(roots)) }
+    }
+
+    /// Verifies a leaf. `others` are the certificates that came with it, in any order. `now` is Unix time in seconds.
+    pub fn verify(&self, leaf: &Certificate, others: &[Certificate], usage: Usage, now: i64) -> Result<(), Refusal> {
+        leaf.check_alone(now)?;
+
+        let is_pinned = self.0.iter().any(|root| root.der == leaf.der);
+        if is_pinned {
+            return check_complete_chain(&[leaf], usage);
+        }
+        Search { roots: &self.0, others, usage, now, tries_left: SIGNERS_MAX }.complete(&[leaf])
     }
 }
 
@@ -27,10 +42,10 @@ pub enum Refusal {
     /// No trusted certificate has the issuer's name.
     #[error("{0}")]
     UnknownIssuer(String),
-    /// One has the name, and another key.
+    /// A trusted certificate has the issuer's name, but another key.
     #[error("{0}")]
     BadSignature(String),
-    /// Any other rule.
+    /// Any other rule is broken.
     #[error("{0}")]
     Invalid(String),
 }
@@ -42,18 +57,16 @@ impl fmt::Debug for Refusal {
     }
 }
 
-impl Roots {
-    /// Verifies a leaf. `others` are the certificates that came with it, in any order; `now` is Unix time in seconds.
-    pub fn verify(&self, leaf: &Certificate, others: &[Certificate], usage: Usage, now: i64) -> Result<(), Refusal> {
-        leaf.check_alone(now)?;
-        if self.0.iter().any(|root| root.der == leaf.der) {
-            return check_whole(&[leaf], usage);
+impl Refusal {
+    /// Of the refusals for two candidates, the one that helps most: that of the candidate which got further.
+    fn or_better(self, later: Self) -> Self {
+        match (&self, &later) {
+            (Self::Invalid(_), _) | (Self::BadSignature(_), Self::UnknownIssuer(_)) => self,
+            _ => later,
         }
-        Search { roots: &self.0, others, usage, now, tries_left: SIGNERS_MAX }.extend(&[leaf])
     }
 }
 
-/// A depth-first search. A signer may have several certificates, of which only some are valid.
 struct Search<'a> {
     roots: &'a [Certificate],
     others: &'a [Certificate],
@@ -62,105 +75,151 @@ struct Search<'a> {
     tries_left: usize,
 }
 
+/// A certificate that may have signed another.
+#[derive(Clone, Copy)]
+struct Signer<'a> {
+    certificate: &'a Certificate,
+    is_trusted: bool,
+}
+
 impl<'a> Search<'a> {
-    /// Completes a chain that begins with the leaf.
-    fn extend(&mut self, chain: &[&'a Certificate]) -> Result<(), Refusal> {
+    /// Finds signers that lead from the end of `chain` to a trusted certificate.
+    fn complete(&mut self, chain: &[&'a Certificate]) -> Result<(), Refusal> {
         let child = chain[chain.len() - 1];
         let mut refusal =
             Refusal::UnknownIssuer(format!("{child} is signed by {:?}, which is not a trusted CA", child.issuer));
-        let candidates = self.roots.iter().map(|root| (root, true)).chain(self.others.iter().map(|one| (one, false)));
-        for (signer, is_root) in candidates.filter(|(signer, _)| signer.subject_der == child.issuer_der) {
-            if chain.iter().any(|one| one.is_same_entity(signer)) {
-                continue;
+
+        for signer in self.possible_signers(chain) {
+            if self.tries_left == 0 {
+                return Err(Refusal::Invalid(format!("the chain has more than {SIGNERS_MAX} possible signers")));
             }
-            let too_many = || Refusal::Invalid(format!("the chain has more than {SIGNERS_MAX} possible signers"));
-            self.tries_left = self.tries_left.checked_sub(1).ok_or_else(too_many)?;
-            let longer = [chain, &[signer]].concat();
-            let outcome = check_link(chain, signer, is_root, self.now)
-                .and_then(|()| if is_root { check_whole(&longer, self.usage) } else { self.extend(&longer) });
-            // The reason of the candidate that came furthest helps most.
-            match (outcome, &refusal) {
-                (Ok(()), _) => return Ok(()),
-                (Err(_), Refusal::Invalid(_)) | (Err(Refusal::UnknownIssuer(_)), Refusal::BadSignature(_)) => {}
-                (Err(other), _) => refusal = other,
+            self.tries_left -= 1;
+
+            match self.complete_with(chain, signer) {
+                Ok(()) => return Ok(()),
+                Err(later) => refusal = refusal.or_better(later),
             }
         }
         Err(refusal)
     }
+
+    /// The certificates with the name of the chain's last issuer, the trusted ones first. A chain has no holder twice.
+    fn possible_signers(&self, chain: &[&'a Certificate]) -> Vec<Signer<'a>> {
+        let issuer = &chain[chain.len() - 1].issuer_der;
+        let trusted = self.roots.iter().map(|certificate| Signer { certificate, is_trusted: true });
+        let untrusted = self.others.iter().map(|certificate| Signer { certificate, is_trusted: false });
+
+        trusted
+            .chain(untrusted)
+            .filter(|signer| signer.certificate.subject_der == *issuer)
+            .filter(|signer| !chain.iter().any(|link| link.has_same_holder(signer.certificate)))
+            .collect()
+    }
+
+    fn complete_with(&mut self, chain: &[&'a Certificate], signer: Signer<'a>) -> Result<(), Refusal> {
+        check_signature(chain[chain.len() - 1], signer.certificate)?;
+        check_may_sign(signer, chain.len() - 1, self.now)?;
+
+        let longer = [chain, &[signer.certificate]].concat();
+        if signer.is_trusted { check_complete_chain(&longer, self.usage) } else { self.complete(&longer) }
+    }
 }
 
-/// Checks that `signer` has signed the last certificate of `chain`, and was allowed to.
-fn check_link(chain: &[&Certificate], signer: &Certificate, is_root: bool, now: i64) -> Result<(), Refusal> {
-    let child = chain[chain.len() - 1];
-    let algorithm = child.algorithm.ok_or_else(|| {
-        Refusal::Invalid(format!(
+fn check_signature(child: &Certificate, signer: &Certificate) -> Result<(), Refusal> {
+    let Some(algorithm) = child.algorithm else {
+        return invalid(format!(
             "{child} is signed with a weak or unknown algorithm, such as SHA-1, or RSA-PSS with a salt that is not as \
              long as the hash"
-        ))
-    })?;
+        ));
+    };
     signer.check_key()?;
+
     if !signer.key.verifies(algorithm, &child.signed, &child.signature) {
         let reason = format!("{child} is signed by another CA than the known one with the name {:?}", child.issuer);
         return Err(Refusal::BadSignature(reason));
     }
-    signer.check_signer(now)?;
-    require(is_root || signer.is_version_3, || {
-        format!("{signer} is of version 1, and so cannot be an intermediate CA")
-    })?;
-    let (intermediates, allowed) = (chain.len() - 1, signer.extensions.path_length.unwrap_or(u32::MAX));
-    require(intermediates <= allowed as usize, || {
-        format!("{signer} allows {allowed} intermediate CAs below it (pathlen), and the chain has {intermediates}")
-    })
+    Ok(())
+}
+
+/// Checks that a signer may stand above so many `intermediates`.
+fn check_may_sign(signer: Signer<'_>, intermediates: usize, now: i64) -> Result<(), Refusal> {
+    let Signer { certificate, is_trusted } = signer;
+    certificate.check_signer(now)?;
+
+    if !is_trusted && !certificate.is_version_3 {
+        return invalid(format!("{certificate} is of version 1, and so cannot be an intermediate CA"));
+    }
+    if let Some(allowed) = certificate.extensions.path_length
+        && intermediates > allowed as usize
+    {
+        return invalid(format!(
+            "{certificate} allows {allowed} intermediate CAs below it (pathlen), and the chain has {intermediates}"
+        ));
+    }
+    Ok(())
 }
 
 /// Checks what the CAs of a complete chain impose on all certificates below them.
-fn check_whole(chain: &[&Certificate], usage: Usage) -> Result<(), Refusal> {
-    for (at, certificate) in chain.iter().enumerate() {
-        require(!certificate.extensions.excluded_usages.contains(&usage), || {
-            format!("the extended key usage of {certificate} does not allow {usage}")
-        })?;
-        for below in &chain[..at] {
-            certificate.extensions.constraints.check(&below.extensions.names).map_err(|name| {
-                Refusal::Invalid(format!("the name constraints of {certificate} do not allow {name} in {below}"))
-            })?;
+fn check_complete_chain(chain: &[&Certificate], usage: Usage) -> Result<(), Refusal> {
+    for (position, certificate) in chain.iter().enumerate() {
+        if certificate.extensions.excluded_usages.contains(&usage) {
+            return invalid(format!("the extended key usage of {certificate} does not allow {usage}"));
+        }
+        for below in &chain[..position] {
+            if let Err(name) = certificate.extensions.constraints.check(&below.extensions.names) {
+                return invalid(format!("the name constraints of {certificate} do not allow {name} in {below}"));
+            }
         }
     }
-    require(policy::are_met(chain), || format!("{} lacks a certificate policy that its chain requires", chain[0]))
+
+    if !policy::are_met(chain) {
+        return invalid(format!("{} lacks a certificate policy that its chain requires", chain[0]));
+    }
+    Ok(())
 }
 
 impl Certificate {
     /// Checks that it may sign certificates at the Unix time `now`, if it is trusted.
     pub fn check_signer(&self, now: i64) -> Result<(), Refusal> {
-        require(self.extensions.is_ca || !self.is_version_3, || format!("{self} is no CA: it lacks CA:TRUE"))?;
-        require(!self.extensions.lacks_cert_sign, || format!("the key usage of {self} lacks keyCertSign"))?;
+        if self.is_version_3 && !self.extensions.is_ca {
+            return invalid(format!("{self} is no CA: it lacks CA:TRUE"));
+        }
+        if self.extensions.lacks_cert_sign {
+            return invalid(format!("the key usage of {self} lacks keyCertSign"));
+        }
         self.check_alone(now)
     }
 
+    /// Checks the rules that hold for every certificate of a chain, whatever the others say.
     fn check_alone(&self, now: i64) -> Result<(), Refusal> {
         if let Some(oid) = &self.extensions.unknown_critical {
-            return Err(Refusal::Invalid(format!("{self} has the critical extension {oid}, which is not understood")));
+            return invalid(format!("{self} has the critical extension {oid}, which is not understood"));
         }
-        require(now >= self.not_before, || format!("{self} is not valid before {}", shown(self.not_before)))?;
-        require(now <= self.not_after, || format!("{self} has expired on {}", shown(self.not_after)))?;
+        if now < self.not_before {
+            return invalid(format!("{self} is not valid before {}", format_time(self.not_before)));
+        }
+        if now > self.not_after {
+            return invalid(format!("{self} has expired on {}", format_time(self.not_after)));
+        }
         self.check_key()
     }
 
     fn check_key(&self) -> Result<(), Refusal> {
-        self.key.check_supported().map_err(|why| Refusal::Invalid(format!("{self}: {why}")))
+        self.key.check_supported().map_err(|reason| Refusal::Invalid(format!("{self}: {reason}")))
     }
 
-    /// Whether both are for the same holder, as the certificates of a cross-signed CA are. A chain has each holder once.
-    fn is_same_entity(&self, other: &Self) -> bool {
+    /// Whether both are for the same holder, as the certificates of a cross-signed CA are.
+    fn has_same_holder(&self, other: &Self) -> bool {
         self.subject_der == other.subject_der
             && self.key_der == other.key_der
             && self.extensions.names == other.extensions.names
     }
 }
 
-fn require(holds: bool, reason: impl FnOnce() -> String) -> Result<(), Refusal> {
-    if holds { Ok(()) } else { Err(Refusal::Invalid(reason())) }
+fn invalid(reason: String) -> Result<(), Refusal> {
+    Err(Refusal::Invalid(reason))
 }
 
-fn shown(seconds: i64) -> String {
+fn format_time(seconds: i64) -> String {
     ASN1Time::from_timestamp(seconds).map_or_else(|_| format!("{seconds} s"), |time| time.to_string())
 }

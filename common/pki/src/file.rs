@@ -9,6 +9,8 @@ const BASE64: GeneralPurpose =
     GeneralPurpose::new(&base64::alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
 const BEGIN: &str = "-----BEGIN ";
+const END: &str = "-----END ";
+const DASHES: &str = "-----";
 
 /// The end of the labels of certificates.
 pub const CERTIFICATE: &str = "CERTIFICATE";
@@ -26,40 +28,79 @@ pub struct Block {
     is_encrypted: bool,
 }
 
-/// The complete blocks of a PEM file. As in Go, everything else is skipped: other text, and blocks that are cut or damaged.
+/// The complete blocks of a PEM file. As in Go, all else is skipped: other text, and blocks that are cut or damaged.
 pub fn blocks(bytes: &[u8]) -> Vec<Block> {
     let text = String::from_utf8_lossy(bytes);
-    let (mut blocks, mut open) = (Vec::new(), None);
-    // Some editors begin a file with a byte order mark, and a bundle is several such files.
-    for line in text.split(['\n', '\r']).map(|line| line.trim_start_matches('\u{feff}').trim_ascii_end()) {
+
+    let mut blocks = Vec::new();
+    let mut open: Option<OpenBlock<'_>> = None;
+    for line in text.split(['\n', '\r']) {
+        // Some editors begin a file with a byte order mark, and a bundle is several such files.
+        let line = line.trim_start_matches('\u{feff}').trim_ascii_end();
+
         if let Some(rest) = line.strip_prefix(BEGIN) {
-            open = rest.strip_suffix("-----").map(|label| (label, String::new(), label.contains("ENCRYPTED")));
-        } else if let Some(rest) = line.strip_prefix("-----END ") {
-            if let Some((label, body, is_encrypted)) = open.take()
-                && rest.strip_suffix("-----") == Some(label)
-                && let Ok(der) = BASE64.decode(body)
-            {
-                blocks.push(Block { label: label.to_owned(), der, is_encrypted });
+            open = rest.strip_suffix(DASHES).map(OpenBlock::new);
+        } else if let Some(rest) = line.strip_prefix(END) {
+            if let Some(block) = open.take().and_then(|open| open.close(rest)) {
+                blocks.push(block);
             }
-        } else if let Some((_, body, is_encrypted)) = &mut open {
-            match body.is_empty() && line.contains(':') {
-                true => *is_encrypted |= line.contains("ENCRYPTED"),
-                false => body.extend(line.split([' ', '\t'])),
-            }
+        } else if let Some(open) = &mut open {
+            open.add_line(line);
         }
     }
     blocks
 }
 
-/// A chain or a bundle of certificates; never empty.
+/// A block of PEM whose `END` line has not been read yet.
+struct OpenBlock<'a> {
+    label: &'a str,
+    base64: String,
+    is_encrypted: bool,
+}
+
+impl<'a> OpenBlock<'a> {
+    fn new(label: &'a str) -> Self {
+        Self { label, base64: String::new(), is_encrypted: label.contains("ENCRYPTED") }
+    }
+
+    fn add_line(&mut self, line: &str) {
+        // Headers such as `Proc-Type: 4,ENCRYPTED` stand before the content.
+        let is_header = self.base64.is_empty() && line.contains(':');
+        if is_header {
+            self.is_encrypted |= line.contains("ENCRYPTED");
+        } else {
+            self.base64.extend(line.split([' ', '\t']));
+        }
+    }
+
+    /// Takes what follows `END` on the last line. Returns `None` if that has another label, or the content is damaged.
+    fn close(self, after_end: &str) -> Option<Block> {
+        if after_end.strip_suffix(DASHES) != Some(self.label) {
+            return None;
+        }
+        let der = BASE64.decode(self.base64).ok()?;
+        Some(Block { label: self.label.to_owned(), der, is_encrypted: self.is_encrypted })
+    }
+}
+
+/// A chain or a bundle of certificates. It is never empty.
 pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, String> {
-    let parse = |(at, block): (usize, &Block)| {
-        let advice = "it has OpenSSL's trust settings: remove them with `openssl x509 -in FILE`";
-        let parsed = Certificate::parse(&block.der);
-        let parsed = parsed.map_err(|why| if block.label.starts_with("TRUSTED") { advice.into() } else { why });
-        parsed.map_err(|why| format!("certificate {} of the file is invalid: {why}", at + 1))
-    };
-    find(bytes, &[CERTIFICATE], "certificate")?.iter().enumerate().map(parse).collect()
+    let mut certificates = Vec::new();
+    for (block, number) in find(bytes, &[CERTIFICATE], "certificate")?.iter().zip(1..) {
+        let certificate = parse_certificate(block)
+            .map_err(|reason| format!("certificate {number} of the file is invalid: {reason}"))?;
+        certificates.push(certificate);
+    }
+    Ok(certificates)
+}
+
+fn parse_certificate(block: &Block) -> Result<Certificate, String> {
+    match Certificate::parse(&block.der) {
+        Err(_) if block.label.starts_with("TRUSTED") => {
+            Err("it has OpenSSL's trust settings: remove them with `openssl x509 -in FILE`".into())
+        }
+        result => result,
+    }
 }
 
 /// The first private key. Its content tells its format, since tools do not agree on the labels.
@@ -77,32 +118,57 @@ pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, String> {
 /// The first public key, which may be that of a certificate.
 pub fn public_key(bytes: &[u8]) -> Result<PublicKey, String> {
     let der = &find(bytes, &[PUBLIC_KEY, CERTIFICATE], "public key")?[0].der;
-    let of_certificate = || Some(Certificate::parse(der).ok()?.key);
-    let key = PublicKey::from_spki(der).or_else(|| PublicKey::from_pkcs1(der)).or_else(of_certificate);
-    let key = key.ok_or("the public key is damaged")?;
-    key.check_supported().map(|()| key)
+    let key = PublicKey::from_spki(der)
+        .or_else(|| PublicKey::from_pkcs1(der))
+        .or_else(|| Certificate::parse(der).ok().map(|certificate| certificate.key))
+        .ok_or("the public key is damaged")?;
+
+    key.check_supported()?;
+    Ok(key)
 }
 
-/// The revocation lists as DER; never empty.
+/// The revocation lists as DER. There is at least one.
 pub fn revocation_lists(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     Ok(find(bytes, &[REVOCATION_LIST], "revocation list")?.into_iter().map(|block| block.der).collect())
 }
 
-/// The blocks whose label has one of these ends, or the whole file if it is DER; never empty.
-fn find(bytes: &[u8], labels: &[&str], wanted: &str) -> Result<Vec<Block>, String> {
-    let (found, others): (Vec<_>, Vec<_>) =
-        blocks(bytes).into_iter().partition(|block| labels.iter().any(|label| block.label.ends_with(label)));
+/// The blocks whose labels have one of these ends, or the whole file if it is DER. There is at least one.
+///
+/// `wanted` names their kind in an error.
+fn find(bytes: &[u8], label_ends: &[&str], wanted: &str) -> Result<Vec<Block>, String> {
+    let is_wanted = |block: &Block| label_ends.iter().any(|end| block.label.ends_with(end));
+    let (found, others): (Vec<Block>, Vec<Block>) = blocks(bytes).into_iter().partition(is_wanted);
     if !found.is_empty() {
         return Ok(found);
     }
-    if let Some(format) = foreign_format(bytes) {
+
+    if let Some(format) = foreign_format(bytes, &others) {
         return Err(format!("the file has no {wanted} in PEM or DER: it is {format}"));
     }
-    let mut rest = Reader(bytes);
-    if others.is_empty() && rest.take(SEQUENCE).is_some() {
-        let der = bytes[..bytes.len() - rest.0.len()].to_vec();
-        return Ok(vec![Block { label: String::new(), der, is_encrypted: false }]);
+    if !others.is_empty() {
+        return Err(match others.iter().find_map(describe_kind) {
+            Some(kind) => format!("the file has {kind} and no {wanted}"),
+            None => format!("the file has no {wanted}"),
+        });
     }
+
+    if let Some(der) = leading_sequence(bytes) {
+        return Ok(vec![Block { label: String::new(), der: der.to_vec(), is_encrypted: false }]);
+    }
+    if String::from_utf8_lossy(bytes).contains(BEGIN) {
+        return Err("the file is no valid PEM: its blocks are cut, indented or damaged".into());
+    }
+    Err(format!("the file has no {wanted}"))
+}
+
+/// The sequence with which a file in DER begins, including its tag and its length.
+fn leading_sequence(bytes: &[u8]) -> Option<&[u8]> {
+    let mut reader = Reader::new(bytes);
+    reader.take(SEQUENCE)?;
+    Some(&bytes[..bytes.len() - reader.rest().len()])
+}
+
+fn describe_kind(block: &Block) -> Option<&'static str> {
     let kinds = [
         (CERTIFICATE, "a certificate"),
         (PRIVATE_KEY, "a private key"),
@@ -110,27 +176,28 @@ fn find(bytes: &[u8], labels: &[&str], wanted: &str) -> Result<Vec<Block>, Strin
         (REVOCATION_LIST, "a revocation list"),
         ("REQUEST", "a request for a certificate"),
     ];
-    let instead = others.iter().find_map(|block| kinds.iter().find(|(label, _)| block.label.ends_with(label)));
-    Err(match instead {
-        Some((_, kind)) => format!("the file has {kind} and no {wanted}"),
-        None if others.is_empty() && String::from_utf8_lossy(bytes).contains(BEGIN) => {
-            "the file is no valid PEM: its blocks are cut, indented or damaged".into()
-        }
-        None => format!("the file has no {wanted}"),
-    })
+    kinds.into_iter().find(|(label_end, _)| block.label.ends_with(label_end)).map(|(_, kind)| kind)
 }
 
-/// Names a format that other tools write, and how to convert it.
-fn foreign_format(bytes: &[u8]) -> Option<&'static str> {
-    const PKCS7: &str = "PKCS #7, which `openssl pkcs7 -print_certs` converts";
-    match (bytes, Reader(bytes).take(SEQUENCE)) {
-        ([0xff, 0xfe, ..] | [0xfe, 0xff, ..], _) => Some("UTF-16, and must be saved as UTF-8"),
-        // It begins with its version, 3.
-        (_, Some([2, 1, 3, ..])) => Some("PKCS #12, which `openssl pkcs12` converts"),
-        // It begins with the OID of its content type.
-        (_, Some([6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7, ..])) => Some(PKCS7),
-        _ if blocks(bytes).iter().any(|block| block.label == "PKCS7") => Some(PKCS7),
-        _ if bytes.starts_with(b"LS0tLS1CRUdJT") => Some("PEM in base64, which `base64 -d` converts"),
-        _ => None,
+/// Recognizes a format that other tools write. Returns its name, and how to convert it.
+fn foreign_format(bytes: &[u8], pem_blocks: &[Block]) -> Option<&'static str> {
+    /// The content of PKCS #12 begins with its version, 3.
+    const PKCS12_START: &[u8] = &[2, 1, 3];
+    /// The content of PKCS #7 begins with the OID of its type, which lies below 1.2.840.113549.1.7.
+    const PKCS7_START: &[u8] = &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7];
+    /// This is `-----BEGIN` in base64.
+    const BASE64_PEM_START: &[u8] = b"LS0tLS1CRUdJT";
+
+    let content = Reader::new(bytes).take(SEQUENCE).unwrap_or_default();
+    if matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
+        Some("UTF-16, and must be saved as UTF-8")
+    } else if content.starts_with(PKCS12_START) {
+        Some("PKCS #12, which `openssl pkcs12` converts")
+    } else if content.starts_with(PKCS7_START) || pem_blocks.iter().any(|block| block.label == "PKCS7") {
+        Some("PKCS #7, which `openssl pkcs7 -print_certs` converts")
+    } else if bytes.starts_with(BASE64_PEM_START) {
+        Some("PEM in base64, which `base64 -d` converts")
+    } else {
+        None
     }
 }

@@ -51,18 +51,28 @@ impl Check for Roots {
     ) -> Result<(), Error> {
         // The commonest refusal has an alert of its own, which tells the other end what to do.
         if now > leaf.not_after {
-            let at = |seconds: i64| UnixTime::since_unix_epoch(Duration::from_secs(seconds.try_into().unwrap_or(0)));
-            return Err(CertificateError::ExpiredContext { time: at(now), not_after: at(leaf.not_after) }.into());
-        }
-        self.verify(leaf, others, if host.is_some() { Usage::Server } else { Usage::Client }, now)?;
-        match host.filter(|host| !leaf.is_for(&host.to_str())) {
-            Some(host) => {
-                let (expected, presented) = (host.to_owned(), leaf.hosts());
-                Err(CertificateError::NotValidForNameContext { expected, presented }.into())
+            return Err(CertificateError::ExpiredContext {
+                time: unix_time(now),
+                not_after: unix_time(leaf.not_after),
             }
-            None => Ok(()),
+            .into());
         }
+
+        let usage = if host.is_some() { Usage::Server } else { Usage::Client };
+        self.verify(leaf, others, usage, now)?;
+
+        if let Some(host) = host
+            && !leaf.is_for(&host.to_str())
+        {
+            let error = CertificateError::NotValidForNameContext { expected: host.to_owned(), presented: leaf.hosts() };
+            return Err(error.into());
+        }
+        Ok(())
     }
+}
+
+fn unix_time(seconds: i64) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_secs(seconds.try_into().unwrap_or(0)))
 }
 
 /// rustls chooses the alert for the other end by the variant.
@@ -80,6 +90,7 @@ impl From<Refusal> for Error {
 #[derive(Debug)]
 pub struct Verifier {
     check: Arc<dyn Check>,
+    /// The names of the CAs that a server tells its clients.
     hints: Vec<DistinguishedName>,
     requires_certificate: bool,
 }
@@ -92,12 +103,7 @@ impl Verifier {
 
     /// Names these CAs to clients, so that one with several certificates can choose.
     pub fn naming(mut self, roots: &Roots) -> Self {
-        // A pinned certificate is chosen by its issuer.
-        let names = roots.0.iter().map(|root| match root.is_version_3 && !root.extensions.is_ca {
-            true => &root.issuer_der,
-            false => &root.subject_der,
-        });
-        self.hints = names.map(|name| name.clone().into()).collect();
+        self.hints = roots.0.iter().map(hint_for).collect();
         self
     }
 
@@ -115,8 +121,18 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let others = others.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-        self.check.check(&parse(leaf)?, &others, host, i64::try_from(now.as_secs()).unwrap_or(i64::MAX))
+        let leaf = parse(leaf)?;
+        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        self.check.check(&leaf, &others, host, now)
     }
+}
+
+/// The name that makes a client choose a certificate which this trusted one accepts.
+fn hint_for(trusted: &Certificate) -> DistinguishedName {
+    // A client chooses by the issuer. If a leaf itself is trusted, the client has to show that very leaf.
+    let is_pinned_leaf = trusted.is_version_3 && !trusted.extensions.is_ca;
+    let name = if is_pinned_leaf { &trusted.issuer_der } else { &trusted.subject_der };
+    name.clone().into()
 }
 
 /// The methods that both of rustls' traits have.
@@ -128,7 +144,7 @@ macro_rules! signature_methods {
             leaf: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_signature(message, leaf, signed, false)
+            verify_signature(message, leaf, signed, Version::Tls12)
         }
 
         fn verify_tls13_signature(
@@ -137,7 +153,7 @@ macro_rules! signature_methods {
             leaf: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_signature(message, leaf, signed, true)
+            verify_signature(message, leaf, signed, Version::Tls13)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -183,47 +199,71 @@ impl ClientCertVerifier for Verifier {
 }
 
 fn parse(der: &CertificateDer<'_>) -> Result<Certificate, Refusal> {
-    Certificate::parse(der).map_err(|why| Refusal::Invalid(format!("a certificate of the chain is invalid: {why}")))
+    Certificate::parse(der)
+        .map_err(|reason| Refusal::Invalid(format!("a certificate of the chain is invalid: {reason}")))
 }
 
+#[derive(Clone, Copy)]
+enum Version {
+    Tls12,
+    Tls13,
+}
+
+impl Version {
+    /// TLS 1.3 has no PKCS #1 signatures, and ties each curve to one hash.
+    fn allows(self, algorithm: Algorithm, key: &PublicKey) -> bool {
+        match (self, algorithm, key) {
+            (Self::Tls13, Algorithm::RsaPkcs1(_), _) => false,
+            (Self::Tls13, Algorithm::Ecdsa(hash), PublicKey::Ecdsa(curve, _)) => curve.hash() == hash,
+            _ => true,
+        }
+    }
+}
+
+/// Verifies the signature with which the other end proves that it has the key of its certificate.
 fn verify_signature(
     message: &[u8],
     leaf: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
-    is_tls13: bool,
+    version: Version,
 ) -> Result<HandshakeSignatureValid, Error> {
     let key = parse(leaf)?.key;
-    // TLS 1.3 has no PKCS #1 signatures, and ties each curve to one hash.
-    let is_allowed = |algorithm: &Algorithm| match (algorithm, &key) {
-        (Algorithm::RsaPkcs1(_), _) => !is_tls13,
-        (Algorithm::Ecdsa(hash), PublicKey::Ecdsa(curve, _)) => !is_tls13 || curve.hash() == *hash,
-        _ => true,
+    let algorithm = match SCHEMES.into_iter().find(|(scheme, _)| *scheme == signed.scheme) {
+        Some((_, algorithm)) if version.allows(algorithm, &key) => algorithm,
+        _ => return Err(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme.into()),
     };
-    let algorithm = SCHEMES.iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| *algorithm);
-    let algorithm = algorithm.filter(is_allowed).ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
-    match key.verifies(algorithm, message, signed.signature()) {
-        true => Ok(HandshakeSignatureValid::assertion()),
-        false => Err(CertificateError::BadSignature.into()),
+
+    if !key.verifies(algorithm, message, signed.signature()) {
+        return Err(CertificateError::BadSignature.into());
     }
+    Ok(HandshakeSignatureValid::assertion())
 }
 
-/// What rustls shows to the other end; `None` if the key is not that of the first certificate.
+/// The chain and the key that rustls presents. Returns `None` if the key is not that of the first certificate.
 pub fn certified_key(chain: &[Certificate], key: PrivateKey) -> Option<CertifiedKey> {
-    let ders = chain.iter().map(|one| one.der.clone()).collect();
-    (chain.first()?.key == *key.public()).then(|| CertifiedKey::new(ders, Arc::new(Key(Arc::new(key)))))
+    if chain.first()?.key != *key.public() {
+        return None;
+    }
+
+    let chain = chain.iter().map(|certificate| certificate.der.clone()).collect();
+    Some(CertifiedKey::new(chain, Arc::new(HandshakeKey { key: Arc::new(key) })))
 }
 
+/// A private key in the form that rustls needs.
 #[derive(Debug)]
-struct Key(Arc<PrivateKey>);
+struct HandshakeKey {
+    key: Arc<PrivateKey>,
+}
 
-impl SigningKey for Key {
+impl SigningKey for HandshakeKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        let (scheme, algorithm) = SCHEMES.into_iter().find(|one| offered.contains(&one.0) && self.0.signs(one.1))?;
-        Some(Box::new(Chosen { key: self.0.clone(), scheme, algorithm }))
+        let (scheme, algorithm) =
+            SCHEMES.into_iter().find(|(scheme, algorithm)| offered.contains(scheme) && self.key.signs(*algorithm))?;
+        Some(Box::new(HandshakeSigner { key: self.key.clone(), scheme, algorithm }))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
-        match self.0.public() {
+        match self.key.public() {
             PublicKey::Rsa { .. } => SignatureAlgorithm::RSA,
             PublicKey::Ecdsa(..) => SignatureAlgorithm::ECDSA,
             PublicKey::Ed25519(_) => SignatureAlgorithm::ED25519,
@@ -234,13 +274,13 @@ impl SigningKey for Key {
 
 /// A key with the scheme of one handshake.
 #[derive(Debug)]
-struct Chosen {
+struct HandshakeSigner {
     key: Arc<PrivateKey>,
     scheme: SignatureScheme,
     algorithm: Algorithm,
 }
 
-impl Signer for Chosen {
+impl Signer for HandshakeSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         self.key.sign(self.algorithm, message).ok_or_else(|| Error::General("the key cannot sign".into()))
     }

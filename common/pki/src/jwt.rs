@@ -49,66 +49,96 @@ pub struct Keys {
 enum Key {
     Hmac(hmac::Key),
     /// Without the private key, tokens can only be verified.
-    Pair(Algorithm, PublicKey, Option<PrivateKey>),
+    Pair {
+        algorithm: Algorithm,
+        public: PublicKey,
+        private: Option<PrivateKey>,
+    },
+}
+
+impl Key {
+    fn read_secret(algorithm: hmac::Algorithm, secret: Option<&[u8]>) -> Result<Self, String> {
+        match secret {
+            None => Err("priv-key must name the file with the shared secret".into()),
+            Some([]) => Err("the file with the shared secret is empty".into()),
+            Some(secret) => Ok(Self::Hmac(hmac::Key::new(algorithm, secret))),
+        }
+    }
+
+    fn read_pair(algorithm: Algorithm, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self, String> {
+        let public = public.map(file::public_key).transpose();
+        let public = public.map_err(|reason| format!("pub-key holds no public key: {reason}"))?;
+        let private = private.map(file::private_key).transpose();
+        let private = private.map_err(|reason| format!("read the key in priv-key: {reason}"))?;
+
+        let public = match (&private, public) {
+            (Some(private), Some(public)) if *private.public() != public => {
+                return Err("pub-key and priv-key do not belong together".into());
+            }
+            (_, Some(public)) => public,
+            (Some(private), None) => private.public().clone(),
+            (None, None) => return Err("neither pub-key nor priv-key is given".into()),
+        };
+        if !public.fits(algorithm) {
+            return Err("the key is for another signature method".into());
+        }
+        Ok(Self::Pair { algorithm, public, private })
+    }
+
+    fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+        match self {
+            Self::Hmac(key) => Some(hmac::sign(key, message).as_ref().to_vec()),
+            Self::Pair { algorithm, private, .. } => private.as_ref()?.sign(*algorithm, message),
+        }
+    }
+
+    fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
+        match self {
+            Self::Hmac(key) => hmac::verify(key, message, signature).is_ok(),
+            Self::Pair { algorithm, public, .. } => public.verifies(*algorithm, message, signature),
+        }
+    }
 }
 
 impl Keys {
     /// Reads the contents of key files. For HMAC, `private` is the shared secret.
     ///
-    /// - Errors: the reason, which names the keys as etcd's `--auth-token` does.
+    /// # Errors
+    ///
+    /// The error names the keys as etcd's `--auth-token` does.
     pub fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self, String> {
-        let key = match Method::find(method).ok_or_else(|| format!("the signature method {method} is not known"))? {
-            Method::Hmac(algorithm) => match private.ok_or("priv-key must name the file with the shared secret")? {
-                [] => return Err("the file with the shared secret is empty".into()),
-                secret => Key::Hmac(hmac::Key::new(algorithm, secret)),
-            },
-            Method::Public(algorithm) => {
-                let public = public
-                    .map(file::public_key)
-                    .transpose()
-                    .map_err(|why| format!("pub-key holds no public key: {why}"))?;
-                let private = private
-                    .map(file::private_key)
-                    .transpose()
-                    .map_err(|why| format!("read the key in priv-key: {why}"))?;
-                let public = match (private.as_ref().map(|key| key.public().clone()), public) {
-                    (Some(own), Some(public)) if own != public => {
-                        return Err("pub-key and priv-key do not belong together".into());
-                    }
-                    (Some(key), _) | (None, Some(key)) => key,
-                    (None, None) => return Err("neither pub-key nor priv-key is given".into()),
-                };
-                if !public.fits(algorithm) {
-                    return Err("the key is for another signature method".into());
-                }
-                Key::Pair(algorithm, public, private)
-            }
+        let key = match Method::find(method) {
+            Some(Method::Hmac(algorithm)) => Key::read_secret(algorithm, private)?,
+            Some(Method::Public(algorithm)) => Key::read_pair(algorithm, private, public)?,
+            None => return Err(format!("the signature method {method} is not known")),
         };
         Ok(Self { method: method.to_owned(), key })
     }
 
-    /// Signs the claims; `None` without a private key.
+    /// Makes a token with these claims. Returns `None` without a private key.
     pub fn sign(&self, claims: &Value) -> Option<String> {
-        let parts = [&json!({"alg": self.method, "typ": "JWT"}), claims];
-        let message = parts.map(|part| BASE64.encode(part.to_string())).join(".");
-        let signature = match &self.key {
-            Key::Hmac(key) => BASE64.encode(hmac::sign(key, message.as_bytes())),
-            Key::Pair(algorithm, _, private) => BASE64.encode(private.as_ref()?.sign(*algorithm, message.as_bytes())?),
-        };
-        Some(format!("{message}.{signature}"))
+        let header = json!({"alg": self.method, "typ": "JWT"});
+        let message = format!("{}.{}", BASE64.encode(header.to_string()), BASE64.encode(claims.to_string()));
+        let signature = self.key.sign(message.as_bytes())?;
+        Some(format!("{message}.{}", BASE64.encode(signature)))
     }
 
     /// Returns the JSON of the claims, if the token has a valid signature.
     pub fn verify(&self, token: &str) -> Option<Vec<u8>> {
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
+
+        // The signature is checked first, so that no JSON of an unknown sender is parsed.
         let signature = BASE64.decode(signature).ok()?;
-        let is_signed = match &self.key {
-            Key::Hmac(key) => hmac::verify(key, message.as_bytes(), &signature).is_ok(),
-            Key::Pair(algorithm, public, _) => public.verifies(*algorithm, message.as_bytes(), &signature),
-        };
-        let header: Value = serde_json::from_slice(&BASE64.decode(is_signed.then_some(header)?).ok()?).ok()?;
-        BASE64.decode(claims).ok().filter(|_| header["alg"] == self.method)
+        if !self.key.verifies(message.as_bytes(), &signature) {
+            return None;
+        }
+
+        let header: Value = serde_json::from_slice(&BASE64.decode(header).ok()?).ok()?;
+        if header["alg"] != self.method {
+            return None;
+        }
+        BASE64.decode(claims).ok()
     }
 }
 

@@ -3,16 +3,24 @@
 //! rustls' own verifier follows the rules of the web. It refuses much of what OpenSSL makes by default, and it trusts a
 //! root whatever its dates and constraints say. The deliberate differences from Go are in `docs/operate/tls.md`.
 //!
-//! In reading order: [`Verifier`] (handshakes), `chain` (the rules), `names`, `policy`, [`Certificate`], [`PublicKey`],
-//! [`PrivateKey`], [`file`](mod@file) (PEM and DER), `der`, [`jwt`].
+//! | question | where |
+//! | --- | --- |
+//! | How does a handshake use all this? | [`Verifier`], in `handshake.rs` |
+//! | Is a certificate trusted? | [`Roots::verify`], in `chain.rs`, with `name_constraints.rs` and `policy.rs` |
+//! | Is it for this host? | [`Certificate::is_for`], in `names.rs` |
+//! | What does it say? | [`Certificate`], with `extensions.rs` |
+//! | Is a signature valid, and how is one made? | [`PublicKey`], [`PrivateKey`], and [`jwt`] for tokens |
+//! | What is in this file? | [`file`](mod@file), with `der.rs` |
 
 mod certificate;
 mod chain;
 mod der;
+mod extensions;
 pub mod file;
 mod handshake;
 pub mod jwt;
 pub mod limits;
+mod name_constraints;
 mod names;
 mod policy;
 mod private_key;

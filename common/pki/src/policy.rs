@@ -1,92 +1,168 @@
-//! Certificate policies (RFC 5280, section 6.1). Any policy will do, so they refuse a chain only if a CA requires one.
+//! Certificate policies (RFC 5280, section 6.1).
+//!
+//! Mechi asks for no particular policy. So policies refuse a chain only if one of its CAs requires a policy, and none
+//! is valid all the way down to the leaf.
+//!
+//! The check walks from the root to the leaf, and carries the set of policies that the next certificate may claim. The
+//! RFC builds a tree instead, which is needed only to tell which of the root's policies the leaf's ones stand for.
 
 use crate::Certificate;
-use crate::der::{INTEGER, OID, Reader, SEQUENCE, implicit};
+use crate::der::{INTEGER, OID, Reader, SEQUENCE, implicit, saturating_number};
 use std::collections::BTreeSet;
 
+/// The OID of `anyPolicy`, which stands for all policies.
 const ANY: &[u8] = b"\x55\x1d\x20\x00";
 
-/// What a certificate says about policies. Each number counts the certificates until its restriction begins.
+/// What one certificate says about policies.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policies {
-    own: BTreeSet<Vec<u8>>,
-    /// A policy of the issuer, and what it is called below.
-    mappings: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The OIDs of the policies that it claims.
+    claimed: BTreeSet<Vec<u8>>,
+    mappings: Vec<Mapping>,
+
+    // Each of these restrictions begins after so many more certificates.
     require_explicit: Option<usize>,
     inhibit_mapping: Option<usize>,
     inhibit_any: Option<usize>,
 }
 
-/// Whether a chain, from the leaf to the root, has a policy if it needs one.
+/// A policy of the issuer that has another OID in the certificates below.
+#[derive(Clone, Debug)]
+struct Mapping {
+    issuer_policy: Vec<u8>,
+    subject_policy: Vec<u8>,
+}
+
+/// Whether a chain, from the leaf to the root, has a valid policy if it needs one.
 pub(crate) fn are_met(chain: &[&Certificate]) -> bool {
-    let (mut require_explicit, mut inhibit_mapping, mut inhibit_any) = (chain.len(), chain.len(), chain.len());
-    // The policies that the next certificate may have. The RFC's tree is only needed to tell which of the root's they are.
-    let mut expected = BTreeSet::from([ANY]);
-    for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
-        let policies = &certificate.extensions.policies;
-        let is_renewal = at > 0 && certificate.subject_der == certificate.issuer_der;
-        let own = policies.own.iter().map(Vec::as_slice).filter(|policy| *policy != ANY);
-        let mut valid: BTreeSet<_> = own.filter(|policy| expected.contains(policy) || expected.contains(ANY)).collect();
-        if policies.own.contains(ANY) && (inhibit_any > 0 || is_renewal) {
-            valid.extend(&expected);
-        }
-        if at == 0 {
-            return !valid.is_empty() || (require_explicit > 1 && policies.require_explicit != Some(0));
-        }
-        expected.clone_from(&valid);
-        for (from, _) in &policies.mappings {
-            expected.remove(from.as_slice());
-        }
-        for (from, to) in policies.mappings.iter().filter(|_| inhibit_mapping > 0 && !valid.is_empty()) {
-            if from == ANY || to == ANY {
-                return false;
-            }
-            if valid.contains(from.as_slice()) || valid.contains(ANY) {
-                expected.insert(to);
-            }
-        }
-        for (left, limit) in [
-            (&mut require_explicit, policies.require_explicit),
-            (&mut inhibit_mapping, policies.inhibit_mapping),
-            (&mut inhibit_any, policies.inhibit_any),
-        ] {
-            *left = left.saturating_sub(usize::from(!is_renewal)).min(limit.unwrap_or(usize::MAX));
+    // What the trusted certificate says about policies does not count.
+    let [leaf, intermediates @ .., _trusted] = chain else { return true };
+
+    let mut walk = Walk::new(chain.len());
+    for intermediate in intermediates.iter().rev() {
+        if !walk.pass(intermediate) {
+            return false;
         }
     }
-    true
+
+    // The leaf itself takes the last step of the countdown.
+    let policies = &leaf.extensions.policies;
+    let needs_policy = walk.until_explicit_required <= 1 || policies.require_explicit == Some(0);
+    !needs_policy || !walk.valid_policies(policies, false).is_empty()
 }
 
+/// The state between two certificates, on the way down from the root.
+struct Walk<'a> {
+    /// The policies that the next certificate may claim.
+    expected: BTreeSet<&'a [u8]>,
+
+    // How many more certificates may come before each restriction begins.
+    until_explicit_required: usize,
+    until_mapping_inhibited: usize,
+    until_any_inhibited: usize,
+}
+
+impl<'a> Walk<'a> {
+    /// Starts with countdowns that are too long to end within the chain.
+    fn new(chain_length: usize) -> Self {
+        Self {
+            expected: BTreeSet::from([ANY]),
+            until_explicit_required: chain_length,
+            until_mapping_inhibited: chain_length,
+            until_any_inhibited: chain_length,
+        }
+    }
+
+    /// Passes an intermediate CA. Returns false if its mappings are invalid.
+    fn pass(&mut self, intermediate: &'a Certificate) -> bool {
+        let policies = &intermediate.extensions.policies;
+        // A CA issues a certificate to itself when it changes its key. Such a certificate is not counted.
+        let is_self_issued = intermediate.subject_der == intermediate.issuer_der;
+
+        let valid = self.valid_policies(policies, is_self_issued);
+        let Some(expected) = self.apply_mappings(&valid, &policies.mappings) else { return false };
+        self.expected = expected;
+
+        let count_down = |left: usize, limit: Option<usize>| {
+            let left = if is_self_issued { left } else { left.saturating_sub(1) };
+            limit.map_or(left, |limit| left.min(limit))
+        };
+        self.until_explicit_required = count_down(self.until_explicit_required, policies.require_explicit);
+        self.until_mapping_inhibited = count_down(self.until_mapping_inhibited, policies.inhibit_mapping);
+        self.until_any_inhibited = count_down(self.until_any_inhibited, policies.inhibit_any);
+        true
+    }
+
+    /// The policies that the next certificate claims, and that it may claim.
+    fn valid_policies(&self, policies: &'a Policies, is_self_issued: bool) -> BTreeSet<&'a [u8]> {
+        let expects_any = self.expected.contains(ANY);
+        let named = policies.claimed.iter().map(Vec::as_slice).filter(|policy| *policy != ANY);
+        let mut valid: BTreeSet<&[u8]> = named.filter(|policy| expects_any || self.expected.contains(policy)).collect();
+
+        let may_claim_any = self.until_any_inhibited > 0 || is_self_issued;
+        if may_claim_any && policies.claimed.contains(ANY) {
+            valid.extend(&self.expected);
+        }
+        valid
+    }
+
+    /// Renames the valid policies for the next certificate. Returns `None` if a mapping names `anyPolicy`.
+    fn apply_mappings(&self, valid: &BTreeSet<&'a [u8]>, mappings: &'a [Mapping]) -> Option<BTreeSet<&'a [u8]>> {
+        // A mapped policy loses its old OID even if mappings are inhibited.
+        let mut expected = valid.clone();
+        for mapping in mappings {
+            expected.remove(mapping.issuer_policy.as_slice());
+        }
+        if self.until_mapping_inhibited == 0 || valid.is_empty() {
+            return Some(expected);
+        }
+
+        for Mapping { issuer_policy, subject_policy } in mappings {
+            if issuer_policy == ANY || subject_policy == ANY {
+                return None;
+            }
+            if valid.contains(issuer_policy.as_slice()) || valid.contains(ANY) {
+                expected.insert(subject_policy);
+            }
+        }
+        Some(expected)
+    }
+}
+
+/// Each of these methods reads one extension, and returns `None` if that is invalid.
 impl Policies {
-    pub(crate) fn read_policies(&mut self, mut value: Reader<'_>) -> Option<()> {
-        let mut list = value.enter(SEQUENCE)?;
-        while !list.0.is_empty() {
-            self.own.insert(list.enter(SEQUENCE)?.take(OID)?.to_vec()).then_some(())?;
+    pub(crate) fn read_policies(&mut self, mut extension: Reader<'_>) -> Option<()> {
+        let mut list = extension.enter(SEQUENCE)?;
+        while !list.is_empty() {
+            let policy = list.enter(SEQUENCE)?.take(OID)?;
+            let is_new = self.claimed.insert(policy.to_vec());
+            if !is_new {
+                return None;
+            }
         }
         Some(())
     }
 
-    pub(crate) fn read_mappings(&mut self, mut value: Reader<'_>) -> Option<()> {
-        let mut list = value.enter(SEQUENCE)?;
-        while !list.0.is_empty() {
+    pub(crate) fn read_mappings(&mut self, mut extension: Reader<'_>) -> Option<()> {
+        let mut list = extension.enter(SEQUENCE)?;
+        while !list.is_empty() {
             let mut pair = list.enter(SEQUENCE)?;
-            self.mappings.push((pair.take(OID)?.to_vec(), pair.take(OID)?.to_vec()));
+            let issuer_policy = pair.take(OID)?.to_vec();
+            let subject_policy = pair.take(OID)?.to_vec();
+            self.mappings.push(Mapping { issuer_policy, subject_policy });
         }
         Some(())
     }
 
-    pub(crate) fn read_constraints(&mut self, mut value: Reader<'_>) -> Option<()> {
-        let mut fields = value.enter(SEQUENCE)?;
-        self.require_explicit = fields.take(implicit(0)).map(count);
-        self.inhibit_mapping = fields.take(implicit(1)).map(count);
+    pub(crate) fn read_constraints(&mut self, mut extension: Reader<'_>) -> Option<()> {
+        let mut fields = extension.enter(SEQUENCE)?;
+        self.require_explicit = fields.take(implicit(0)).map(saturating_number);
+        self.inhibit_mapping = fields.take(implicit(1)).map(saturating_number);
         Some(())
     }
 
-    pub(crate) fn read_inhibit_any(&mut self, mut value: Reader<'_>) -> Option<()> {
-        self.inhibit_any = Some(count(value.take(INTEGER)?));
+    pub(crate) fn read_inhibit_any(&mut self, mut extension: Reader<'_>) -> Option<()> {
+        self.inhibit_any = Some(saturating_number(extension.take(INTEGER)?));
         Some(())
     }
-}
-
-fn count(integer: &[u8]) -> usize {
-    integer.iter().fold(0, |count: usize, byte| count.saturating_mul(256).saturating_add(usize::from(*byte)))
 }

@@ -1,4 +1,7 @@
-//! Private keys in PKCS #1, PKCS #8 and SEC 1, and their signatures. ring does what it can, and RustCrypto the rest.
+//! Reads private keys in PKCS #1, PKCS #8 and SEC 1, and signs with them.
+//!
+//! ring signs with the keys that it supports. RustCrypto's crates take the others that Go accepts: P-521, and unusual
+//! RSA keys.
 
 use crate::der::{self, INTEGER, OCTET_STRING, OID, Reader, SEQUENCE, explicit};
 use crate::public_key::{ECDSA, ED25519, RSA, UNSUPPORTED};
@@ -23,7 +26,7 @@ enum Signer {
     Rsa(RsaKeyPair),
     /// A key whose size, exponent or number of primes ring refuses.
     UnusualRsa(rsa::PrivateKey),
-    /// ring ties the form of the signature to the key.
+    /// ring ties the form of the signature to the key, so there is one key for each form.
     Ecdsa {
         der: EcdsaKeyPair,
         fixed: EcdsaKeyPair,
@@ -51,58 +54,41 @@ impl PrivateKey {
         if !self.signs(algorithm) {
             return None;
         }
-        let (random, is_fixed) = (SystemRandom::new(), matches!(algorithm, Algorithm::EcdsaFixed(_)));
+
+        let has_fixed_form = matches!(algorithm, Algorithm::EcdsaFixed(_));
         match &*self.signer {
-            Signer::Rsa(pair) => {
-                let padding: &'static dyn sig::RsaEncoding = match algorithm {
-                    Algorithm::RsaPkcs1(Hash::Sha256) => &sig::RSA_PKCS1_SHA256,
-                    Algorithm::RsaPkcs1(Hash::Sha384) => &sig::RSA_PKCS1_SHA384,
-                    Algorithm::RsaPkcs1(Hash::Sha512) => &sig::RSA_PKCS1_SHA512,
-                    Algorithm::RsaPss(Hash::Sha256) => &sig::RSA_PSS_SHA256,
-                    Algorithm::RsaPss(Hash::Sha384) => &sig::RSA_PSS_SHA384,
-                    Algorithm::RsaPss(Hash::Sha512) => &sig::RSA_PSS_SHA512,
-                    _ => return None,
-                };
-                let mut signature = vec![0; pair.public().modulus_len()];
-                pair.sign(padding, &random, message, &mut signature).ok().map(|()| signature)
-            }
-            Signer::UnusualRsa(key) => match algorithm {
-                Algorithm::RsaPkcs1(Hash::Sha256) => key.pkcs1v15_sign::<Sha256>(message).ok(),
-                Algorithm::RsaPkcs1(Hash::Sha384) => key.pkcs1v15_sign::<Sha384>(message).ok(),
-                Algorithm::RsaPkcs1(Hash::Sha512) => key.pkcs1v15_sign::<Sha512>(message).ok(),
-                Algorithm::RsaPss(Hash::Sha256) => key.pss_sign::<Sha256>(message).ok(),
-                Algorithm::RsaPss(Hash::Sha384) => key.pss_sign::<Sha384>(message).ok(),
-                Algorithm::RsaPss(Hash::Sha512) => key.pss_sign::<Sha512>(message).ok(),
-                _ => None,
-            },
+            Signer::Rsa(pair) => sign_rsa(pair, algorithm, message),
+            Signer::UnusualRsa(key) => sign_unusual_rsa(key, algorithm, message),
             Signer::Ecdsa { der, fixed } => {
-                Some(if is_fixed { fixed } else { der }.sign(&random, message).ok()?.as_ref().to_vec())
+                let pair = if has_fixed_form { fixed } else { der };
+                let signature = pair.sign(&SystemRandom::new(), message).ok()?;
+                Some(signature.as_ref().to_vec())
             }
             Signer::P521(key) => {
                 let signature: p521::ecdsa::Signature = key.try_sign(message).ok()?;
-                Some(if is_fixed { signature.to_bytes().to_vec() } else { signature.to_der().as_bytes().to_vec() })
+                Some(if has_fixed_form {
+                    signature.to_bytes().to_vec()
+                } else {
+                    signature.to_der().as_bytes().to_vec()
+                })
             }
             Signer::Ed25519(pair) => Some(pair.sign(message).as_ref().to_vec()),
         }
     }
 
-    /// Reads a key. The element after the version tells the three formats apart.
+    /// Reads a key in any of the three formats.
     pub(crate) fn parse(der: &[u8]) -> Result<Self, String> {
-        let mut key = Reader(der).enter(SEQUENCE).ok_or(DAMAGED)?;
-        key.take(INTEGER).ok_or("the file is no private key, or an encrypted one")?;
-        let Some(mut algorithm) = key.enter(SEQUENCE) else {
-            return if key.0.first() == Some(&INTEGER) { Self::rsa(der) } else { Self::ecdsa(der, None) };
-        };
-        let inner = key.take(OCTET_STRING).ok_or(DAMAGED)?;
-        match algorithm.take(OID) {
-            Some(RSA) => Self::rsa(inner),
-            Some(ECDSA) => Self::ecdsa(inner, algorithm.take(OID)),
-            Some(ED25519) => {
-                let seed = Reader(inner).take(OCTET_STRING).ok_or(DAMAGED)?;
-                let pair = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| DAMAGED)?;
-                Ok(Self::new(PublicKey::Ed25519(pair.public_key().as_ref().to_vec()), Signer::Ed25519(pair)))
-            }
-            _ => Err(UNSUPPORTED.into()),
+        let mut fields = Reader::new(der).enter(SEQUENCE).ok_or(DAMAGED)?;
+        let _version = fields.take(INTEGER).ok_or("the file is no private key, or an encrypted one")?;
+
+        // The element after the version tells the formats apart.
+        if let Some(algorithm) = fields.enter(SEQUENCE) {
+            let key = fields.take(OCTET_STRING).ok_or(DAMAGED)?;
+            Self::from_pkcs8(algorithm, key)
+        } else if fields.peek_tag() == Some(INTEGER) {
+            Self::from_pkcs1(der)
+        } else {
+            Self::from_sec1(der, None)
         }
     }
 
@@ -110,72 +96,173 @@ impl PrivateKey {
         Self { public, signer: Box::new(signer) }
     }
 
+    /// Reads the `key` that PKCS #8 wraps, in the format that its `algorithm` names.
+    fn from_pkcs8(mut algorithm: Reader<'_>, key: &[u8]) -> Result<Self, String> {
+        match algorithm.take(OID) {
+            Some(RSA) => Self::from_pkcs1(key),
+            Some(ECDSA) => Self::from_sec1(key, algorithm.take(OID)),
+            Some(ED25519) => {
+                let seed = Reader::new(key).take(OCTET_STRING).ok_or(DAMAGED)?;
+                let pair = Ed25519KeyPair::from_seed_unchecked(seed).map_err(|_| DAMAGED)?;
+                let public = PublicKey::Ed25519(pair.public_key().as_ref().to_vec());
+                Ok(Self::new(public, Signer::Ed25519(pair)))
+            }
+            _ => Err(UNSUPPORTED.into()),
+        }
+    }
+
     /// Reads an `RSAPrivateKey` (RFC 8017).
-    fn rsa(der: &[u8]) -> Result<Self, String> {
-        let mut fields = Reader(der).enter(SEQUENCE).ok_or(DAMAGED)?;
-        let numbers = [(); 9].map(|()| fields.unsigned());
-        let [Some(_), Some(modulus), Some(exponent), Some(secret), Some(p), Some(q), ..] = numbers else {
-            return Err(DAMAGED.into());
-        };
-        let public = PublicKey::Rsa { modulus: modulus.to_vec(), exponent: exponent.to_vec() };
+    fn from_pkcs1(der: &[u8]) -> Result<Self, String> {
+        let mut fields = Reader::new(der).enter(SEQUENCE).ok_or(DAMAGED)?;
+        let mut numbers = RsaNumbers::read(&mut fields).ok_or(DAMAGED)?;
+        let public = PublicKey::Rsa { modulus: numbers.modulus.to_vec(), exponent: numbers.public_exponent.to_vec() };
         public.check_supported()?;
+
         if let Ok(pair) = RsaKeyPair::from_der(der) {
             return Ok(Self::new(public, Signer::Rsa(pair)));
         }
-        let mut primes = vec![p, q];
-        let mut others = fields.enter(SEQUENCE).unwrap_or(Reader(&[]));
-        while let Some(mut other) = others.enter(SEQUENCE) {
-            primes.push(other.unsigned().ok_or(DAMAGED)?);
-        }
-        // The modulus is the product of the primes, so its size bounds their number and the work on them.
-        let is_plausible = [exponent, secret].iter().chain(&primes).all(|one| (1..=modulus.len()).contains(&one.len()))
-            && primes.iter().map(|prime| prime.len().max(2) - 1).sum::<usize>() < modulus.len();
-        if !is_plausible {
-            return Err(DAMAGED.into());
-        }
-        let number = BoxedUint::from_be_slice_vartime;
-        let primes = primes.into_iter().map(number).collect();
-        let key = rsa::PrivateKey::from_components(number(modulus), number(exponent), number(secret), primes);
-        Ok(Self::new(public, Signer::UnusualRsa(key.map_err(|why| format!("{DAMAGED}: {why}"))?)))
+
+        numbers.read_other_primes(fields).ok_or(DAMAGED)?;
+        Ok(Self::new(public, Signer::UnusualRsa(numbers.into_key()?)))
     }
 
-    /// Reads an `ECPrivateKey` (RFC 5915); PKCS #8 names the curve outside of it.
-    fn ecdsa(der: &[u8], curve: Option<&[u8]>) -> Result<Self, String> {
-        let mut fields = Reader(der).enter(SEQUENCE).ok_or(DAMAGED)?;
-        let secret = fields.take(INTEGER).and_then(|_| fields.take(OCTET_STRING)).ok_or(DAMAGED)?;
-        let own_curve = fields.enter(explicit(0)).and_then(|mut parameters| parameters.take(OID));
-        let curve = curve.or(own_curve).and_then(Curve::from_oid).ok_or(UNSUPPORTED)?;
+    /// Reads an `ECPrivateKey` (RFC 5915). PKCS #8 names the curve outside of it, in `outer_curve`.
+    fn from_sec1(der: &[u8], outer_curve: Option<&[u8]>) -> Result<Self, String> {
+        let mut fields = Reader::new(der).enter(SEQUENCE).ok_or(DAMAGED)?;
+        let _version = fields.take(INTEGER).ok_or(DAMAGED)?;
+        let secret = fields.take(OCTET_STRING).ok_or(DAMAGED)?;
+        let inner_curve = fields.enter(explicit(0)).and_then(|mut parameters| parameters.take(OID));
+        let curve = outer_curve.or(inner_curve).and_then(Curve::from_oid).ok_or(UNSUPPORTED)?;
+
         // Tools differ in whether they keep leading zeros.
-        let secret = der::without_zeros(secret);
-        let secret = [&vec![0; curve.bytes().checked_sub(secret.len()).ok_or(DAMAGED)?][..], secret].concat();
-        macro_rules! point {
-            ($key:expr) => {
-                $key.verifying_key().to_sec1_point(false).as_bytes().to_vec()
-            };
-        }
-        // The public part is optional, and may be compressed.
-        let (point, in_der, fixed) = match curve {
-            Curve::P256 => (
-                point!(p256::ecdsa::SigningKey::from_slice(&secret).map_err(|_| DAMAGED)?),
-                &sig::ECDSA_P256_SHA256_ASN1_SIGNING,
-                &sig::ECDSA_P256_SHA256_FIXED_SIGNING,
-            ),
-            Curve::P384 => (
-                point!(p384::ecdsa::SigningKey::from_slice(&secret).map_err(|_| DAMAGED)?),
-                &sig::ECDSA_P384_SHA384_ASN1_SIGNING,
-                &sig::ECDSA_P384_SHA384_FIXED_SIGNING,
-            ),
+        let significant = der::without_zeros(secret);
+        let padding_bytes = curve.bytes().checked_sub(significant.len()).ok_or(DAMAGED)?;
+        let mut secret = vec![0; padding_bytes];
+        secret.extend_from_slice(significant);
+
+        Self::from_ecdsa_secret(curve, &secret).ok_or_else(|| DAMAGED.into())
+    }
+
+    /// Computes the public point from the secret, since a file may omit the point or compress it.
+    fn from_ecdsa_secret(curve: Curve, secret: &[u8]) -> Option<Self> {
+        let (point, signer) = match curve {
+            Curve::P256 => {
+                let key = p256::ecdsa::SigningKey::from_slice(secret).ok()?;
+                let point = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+                let der = ring_key(&sig::ECDSA_P256_SHA256_ASN1_SIGNING, secret, &point)?;
+                let fixed = ring_key(&sig::ECDSA_P256_SHA256_FIXED_SIGNING, secret, &point)?;
+                (point, Signer::Ecdsa { der, fixed })
+            }
+            Curve::P384 => {
+                let key = p384::ecdsa::SigningKey::from_slice(secret).ok()?;
+                let point = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+                let der = ring_key(&sig::ECDSA_P384_SHA384_ASN1_SIGNING, secret, &point)?;
+                let fixed = ring_key(&sig::ECDSA_P384_SHA384_FIXED_SIGNING, secret, &point)?;
+                (point, Signer::Ecdsa { der, fixed })
+            }
             Curve::P521 => {
-                let key = p521::ecdsa::SigningKey::from_slice(&secret).map_err(|_| DAMAGED)?;
-                return Ok(Self::new(PublicKey::Ecdsa(curve, point!(key)), Signer::P521(key)));
+                let key = p521::ecdsa::SigningKey::from_slice(secret).ok()?;
+                let point = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+                (point, Signer::P521(key))
             }
         };
-        let pair = |algorithm| {
-            EcdsaKeyPair::from_private_key_and_public_key(algorithm, &secret, &point, &SystemRandom::new())
-                .map_err(|_| DAMAGED)
+        Some(Self::new(PublicKey::Ecdsa(curve, point), signer))
+    }
+}
+
+fn ring_key(algorithm: &'static sig::EcdsaSigningAlgorithm, secret: &[u8], point: &[u8]) -> Option<EcdsaKeyPair> {
+    EcdsaKeyPair::from_private_key_and_public_key(algorithm, secret, point, &SystemRandom::new()).ok()
+}
+
+fn sign_rsa(pair: &RsaKeyPair, algorithm: Algorithm, message: &[u8]) -> Option<Vec<u8>> {
+    let padding: &'static dyn sig::RsaEncoding = match algorithm {
+        Algorithm::RsaPkcs1(Hash::Sha256) => &sig::RSA_PKCS1_SHA256,
+        Algorithm::RsaPkcs1(Hash::Sha384) => &sig::RSA_PKCS1_SHA384,
+        Algorithm::RsaPkcs1(Hash::Sha512) => &sig::RSA_PKCS1_SHA512,
+        Algorithm::RsaPss(Hash::Sha256) => &sig::RSA_PSS_SHA256,
+        Algorithm::RsaPss(Hash::Sha384) => &sig::RSA_PSS_SHA384,
+        Algorithm::RsaPss(Hash::Sha512) => &sig::RSA_PSS_SHA512,
+        _ => return None,
+    };
+
+    let mut signature = vec![0; pair.public().modulus_len()];
+    pair.sign(padding, &SystemRandom::new(), message, &mut signature).ok()?;
+    Some(signature)
+}
+
+fn sign_unusual_rsa(key: &rsa::PrivateKey, algorithm: Algorithm, message: &[u8]) -> Option<Vec<u8>> {
+    match algorithm {
+        Algorithm::RsaPkcs1(Hash::Sha256) => key.pkcs1v15_sign::<Sha256>(message).ok(),
+        Algorithm::RsaPkcs1(Hash::Sha384) => key.pkcs1v15_sign::<Sha384>(message).ok(),
+        Algorithm::RsaPkcs1(Hash::Sha512) => key.pkcs1v15_sign::<Sha512>(message).ok(),
+        Algorithm::RsaPss(Hash::Sha256) => key.pss_sign::<Sha256>(message).ok(),
+        Algorithm::RsaPss(Hash::Sha384) => key.pss_sign::<Sha384>(message).ok(),
+        Algorithm::RsaPss(Hash::Sha512) => key.pss_sign::<Sha512>(message).ok(),
+        _ => None,
+    }
+}
+
+/// The numbers that define an RSA key, big-endian and without leading zeros.
+struct RsaNumbers<'a> {
+    modulus: &'a [u8],
+    public_exponent: &'a [u8],
+    private_exponent: &'a [u8],
+    primes: Vec<&'a [u8]>,
+}
+
+impl<'a> RsaNumbers<'a> {
+    /// Reads the fields that every key has, with its first two primes.
+    fn read(fields: &mut Reader<'a>) -> Option<Self> {
+        let _version = fields.unsigned()?;
+        let numbers = Self {
+            modulus: fields.unsigned()?,
+            public_exponent: fields.unsigned()?,
+            private_exponent: fields.unsigned()?,
+            primes: vec![fields.unsigned()?, fields.unsigned()?],
         };
-        let signer = Signer::Ecdsa { der: pair(in_der)?, fixed: pair(fixed)? };
-        Ok(Self::new(PublicKey::Ecdsa(curve, point), signer))
+
+        // Three numbers for the Chinese remainder theorem follow. They can be computed from the others.
+        for _ in 0..3 {
+            fields.take(INTEGER);
+        }
+        Some(numbers)
+    }
+
+    /// Reads the optional last field, which has the primes after the second.
+    fn read_other_primes(&mut self, mut fields: Reader<'a>) -> Option<()> {
+        let mut others = fields.enter(SEQUENCE).unwrap_or_default();
+        while let Some(mut other) = others.enter(SEQUENCE) {
+            self.primes.push(other.unsigned()?);
+        }
+        Some(())
+    }
+
+    fn into_key(self) -> Result<rsa::PrivateKey, String> {
+        if !self.have_plausible_sizes() {
+            return Err(DAMAGED.into());
+        }
+
+        let number = BoxedUint::from_be_slice_vartime;
+        rsa::PrivateKey::from_components(
+            number(self.modulus),
+            number(self.public_exponent),
+            number(self.private_exponent),
+            self.primes.into_iter().map(number).collect(),
+        )
+        .map_err(|reason| format!("{DAMAGED}: {reason}"))
+    }
+
+    /// The modulus is the product of the primes. So its size bounds their number, and the work that a damaged key
+    /// causes.
+    fn have_plausible_sizes(&self) -> bool {
+        let modulus_bytes = self.modulus.len();
+        let fits = |number: &[u8]| (1..=modulus_bytes).contains(&number.len());
+        let all_fit =
+            fits(self.public_exponent) && fits(self.private_exponent) && self.primes.iter().all(|prime| fits(prime));
+
+        // Each prime adds all its bytes but the first to the product. A prime of one byte counts as one.
+        let product_bytes: usize = self.primes.iter().map(|prime| prime.len().max(2) - 1).sum();
+        all_fit && product_bytes < modulus_bytes
     }
 }
 

@@ -1,11 +1,15 @@
-//! Public keys, and the signatures that they verify. ring does what it can, and RustCrypto the rest.
+//! Reads public keys, and verifies signatures with them.
+//!
+//! ring verifies the combinations that it supports. RustCrypto's crates take the others that Go accepts: P-521, and
+//! SHA-512 with the smaller curves.
 
-use crate::der::{OID, Reader, SEQUENCE};
+use crate::der::{NULL, OID, Reader, SEQUENCE};
 use crate::limits::RSA_BITS;
 use p521::ecdsa::signature::hazmat::PrehashVerifier;
 use ring::digest;
 use ring::signature::{self as sig, UnparsedPublicKey, VerificationAlgorithm};
 
+// The OIDs of the kinds of keys, in DER.
 pub(crate) const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
 pub(crate) const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
 pub(crate) const ED25519: &[u8] = b"\x2b\x65\x70";
@@ -96,13 +100,14 @@ impl Curve {
         }
     }
 
-    pub(crate) fn is_uncompressed(self, point: &[u8]) -> bool {
+    /// Whether a point is the byte 4 and both coordinates.
+    fn is_uncompressed(self, point: &[u8]) -> bool {
         point.len() == 1 + 2 * self.bytes() && point[0] == 4
     }
 }
 
 impl Hash {
-    fn of(self, message: &[u8]) -> digest::Digest {
+    fn digest(self, message: &[u8]) -> digest::Digest {
         let algorithm = match self {
             Self::Sha256 => &digest::SHA256,
             Self::Sha384 => &digest::SHA384,
@@ -117,16 +122,8 @@ impl PublicKey {
     pub fn verifies(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
         match (self, algorithm) {
             (Self::Rsa { modulus, exponent }, _) => {
-                let parameters = match algorithm {
-                    Algorithm::RsaPkcs1(Hash::Sha256) => &sig::RSA_PKCS1_2048_8192_SHA256,
-                    Algorithm::RsaPkcs1(Hash::Sha384) => &sig::RSA_PKCS1_2048_8192_SHA384,
-                    Algorithm::RsaPkcs1(Hash::Sha512) => &sig::RSA_PKCS1_2048_8192_SHA512,
-                    Algorithm::RsaPss(Hash::Sha256) => &sig::RSA_PSS_2048_8192_SHA256,
-                    Algorithm::RsaPss(Hash::Sha384) => &sig::RSA_PSS_2048_8192_SHA384,
-                    Algorithm::RsaPss(Hash::Sha512) => &sig::RSA_PSS_2048_8192_SHA512,
-                    _ => return false,
-                };
-                sig::RsaPublicKeyComponents { n: modulus, e: exponent }.verify(parameters, message, signature).is_ok()
+                let key = sig::RsaPublicKeyComponents { n: modulus, e: exponent };
+                rsa_parameters(algorithm).is_some_and(|parameters| key.verify(parameters, message, signature).is_ok())
             }
             (Self::Ecdsa(curve, point), _) => verify_ecdsa(*curve, point, algorithm, message, signature).is_some(),
             (Self::Ed25519(key), Algorithm::Ed25519) => {
@@ -147,56 +144,80 @@ impl PublicKey {
         }
     }
 
+    /// Refuses a key of an unknown kind, and an RSA key that is too short or too long.
     pub(crate) fn check_supported(&self) -> Result<(), String> {
         match self {
             Self::Unsupported => Err(UNSUPPORTED.into()),
-            Self::Rsa { modulus, .. } => {
-                let bits = modulus.len() * 8 - modulus.first().map_or(0, |first| first.leading_zeros() as usize);
-                // Some old tools make keys that are a bit short of their nominal size.
-                if RSA_BITS.contains(&bits.next_multiple_of(8)) {
-                    return Ok(());
-                }
-                Err(format!("the RSA key has {bits} bits, and needs {} to {}", RSA_BITS.start(), RSA_BITS.end()))
-            }
-            _ => Ok(()),
+            Self::Rsa { modulus, .. } => check_rsa_size(modulus),
+            Self::Ecdsa(..) | Self::Ed25519(_) => Ok(()),
         }
     }
 
-    /// Reads a `SubjectPublicKeyInfo`.
+    /// Reads a `SubjectPublicKeyInfo`. Returns `None` if it is damaged, and `Unsupported` if it is of another kind.
     pub(crate) fn from_spki(der: &[u8]) -> Option<Self> {
-        let mut info = Reader(der).enter(SEQUENCE)?;
-        let (mut algorithm, key) = (info.enter(SEQUENCE)?, info.bits()?);
-        match algorithm.take(OID)? {
-            RSA if algorithm.0 == [5, 0] => Self::from_pkcs1(key),
-            ECDSA => match Curve::from_oid(algorithm.take(OID)?) {
-                Some(curve) => curve.is_uncompressed(key).then(|| Self::Ecdsa(curve, key.to_vec())),
+        let mut info = Reader::new(der).enter(SEQUENCE)?;
+        let mut algorithm = info.enter(SEQUENCE)?;
+        let key = info.bits()?;
+
+        let kind = algorithm.take(OID)?;
+        let mut parameters = algorithm;
+        match kind {
+            RSA if parameters.rest() == [NULL, 0] => Self::from_pkcs1(key),
+            ED25519 if parameters.is_empty() && key.len() == 32 => Some(Self::Ed25519(key.to_vec())),
+            RSA | ED25519 => None,
+            ECDSA => match Curve::from_oid(parameters.take(OID)?) {
+                Some(curve) if curve.is_uncompressed(key) => Some(Self::Ecdsa(curve, key.to_vec())),
+                Some(_) => None,
                 None => Some(Self::Unsupported),
             },
-            ED25519 if algorithm.0.is_empty() && key.len() == 32 => Some(Self::Ed25519(key.to_vec())),
-            RSA | ED25519 => None,
             _ => Some(Self::Unsupported),
         }
     }
 
     /// Reads an `RSAPublicKey`.
     pub(crate) fn from_pkcs1(der: &[u8]) -> Option<Self> {
-        let mut key = Reader(der).enter(SEQUENCE)?;
+        let mut key = Reader::new(der).enter(SEQUENCE)?;
         Some(Self::Rsa { modulus: key.unsigned()?.to_vec(), exponent: key.unsigned()?.to_vec() })
     }
 }
 
+fn check_rsa_size(modulus: &[u8]) -> Result<(), String> {
+    let leading_zeros = modulus.first().map_or(0, |first| first.leading_zeros() as usize);
+    let bits = modulus.len() * 8 - leading_zeros;
+
+    // Some old tools make keys that are a bit short of their nominal size.
+    if !RSA_BITS.contains(&bits.next_multiple_of(8)) {
+        return Err(format!("the RSA key has {bits} bits, and needs {} to {}", RSA_BITS.start(), RSA_BITS.end()));
+    }
+    Ok(())
+}
+
+fn rsa_parameters(algorithm: Algorithm) -> Option<&'static sig::RsaParameters> {
+    match algorithm {
+        Algorithm::RsaPkcs1(Hash::Sha256) => Some(&sig::RSA_PKCS1_2048_8192_SHA256),
+        Algorithm::RsaPkcs1(Hash::Sha384) => Some(&sig::RSA_PKCS1_2048_8192_SHA384),
+        Algorithm::RsaPkcs1(Hash::Sha512) => Some(&sig::RSA_PKCS1_2048_8192_SHA512),
+        Algorithm::RsaPss(Hash::Sha256) => Some(&sig::RSA_PSS_2048_8192_SHA256),
+        Algorithm::RsaPss(Hash::Sha384) => Some(&sig::RSA_PSS_2048_8192_SHA384),
+        Algorithm::RsaPss(Hash::Sha512) => Some(&sig::RSA_PSS_2048_8192_SHA512),
+        _ => None,
+    }
+}
+
+/// Returns `None` unless the signature is valid.
 fn verify_ecdsa(curve: Curve, point: &[u8], algorithm: Algorithm, message: &[u8], signature: &[u8]) -> Option<()> {
     let by_ring = |algorithm: &'static dyn VerificationAlgorithm| {
         UnparsedPublicKey::new(algorithm, point).verify(message, signature).ok()
     };
+    // Each curve has a crate and types of its own, so this is a macro.
     macro_rules! by_rust_crypto {
-        ($curve:ident, $read:ident, $hash:expr) => {
-            $curve::ecdsa::VerifyingKey::from_sec1_bytes(point)
-                .ok()?
-                .verify_prehash($hash.of(message).as_ref(), &$curve::ecdsa::Signature::$read(signature).ok()?)
-                .ok()
-        };
+        ($curve:ident, $read_signature:ident, $hash:expr) => {{
+            let key = $curve::ecdsa::VerifyingKey::from_sec1_bytes(point).ok()?;
+            let signature = $curve::ecdsa::Signature::$read_signature(signature).ok()?;
+            key.verify_prehash($hash.digest(message).as_ref(), &signature).ok()
+        }};
     }
+
     match (curve, algorithm) {
         (Curve::P256, Algorithm::Ecdsa(Hash::Sha256)) => by_ring(&sig::ECDSA_P256_SHA256_ASN1),
         (Curve::P256, Algorithm::Ecdsa(Hash::Sha384)) => by_ring(&sig::ECDSA_P256_SHA384_ASN1),

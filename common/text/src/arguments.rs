@@ -1,11 +1,14 @@
-//! Reads clap command lines with lists as templates write them.
+//! Parses a command line with clap, after tidying the values of its list flags.
+//!
+//! Templates often write a list with spaces, quotes or a trailing comma. clap would take those for parts of the items.
 
 use clap::{Command, Parser};
 use std::ffi::OsString;
 
 /// Like [`Parser::parse_from`], but each value of a list flag is read by [`crate::list`].
 pub fn parse_from<T: Parser>(arguments: impl IntoIterator<Item = impl Into<OsString>>) -> T {
-    T::parse_from(tidy(&T::command(), arguments.into_iter().map(Into::into).collect()))
+    let arguments = arguments.into_iter().map(Into::into).collect();
+    T::parse_from(tidy(&T::command(), arguments))
 }
 
 /// Parses the arguments of this process; see [`parse_from`].
@@ -13,24 +16,35 @@ pub fn parse<T: Parser>() -> T {
     parse_from(std::env::args_os())
 }
 
+/// Rewrites the value of each list flag before `--`, whether it is given as `--flag value` or as `--flag=value`.
 fn tidy(command: &Command, mut arguments: Vec<OsString>) -> Vec<OsString> {
-    let joined = |value: &str| crate::list(value).collect::<Vec<_>>().join(",");
-    let mut is_list_value = false;
+    let mut follows_list_flag = false;
     for argument in arguments.iter_mut().take_while(|argument| *argument != "--") {
+        // An argument that is not UTF-8 counts as empty here, and so stays as it is.
         let text = argument.to_str().unwrap_or_default().to_owned();
-        if std::mem::replace(&mut is_list_value, is_list(command, &text)) && !text.is_empty() {
-            *argument = joined(&text).into();
-        } else if let Some((flag, value)) = text.split_once('=').filter(|(flag, _)| is_list(command, flag)) {
-            *argument = format!("{flag}={}", joined(value)).into();
+
+        if follows_list_flag && !text.is_empty() {
+            *argument = tidy_list(&text).into();
+        } else if let Some((flag, value)) = text.split_once('=')
+            && is_list_flag(command, flag)
+        {
+            *argument = format!("{flag}={}", tidy_list(value)).into();
         }
+
+        follows_list_flag = is_list_flag(command, &text);
     }
     arguments
 }
 
-fn is_list(command: &Command, flag: &str) -> bool {
+fn tidy_list(value: &str) -> String {
+    crate::list(value).collect::<Vec<_>>().join(",")
+}
+
+/// Whether `flag` takes a list in the command, or in any of its subcommands.
+fn is_list_flag(command: &Command, flag: &str) -> bool {
     let Some(long) = flag.strip_prefix("--") else { return false };
-    command.get_arguments().any(|arg| arg.get_long() == Some(long) && arg.get_value_delimiter().is_some())
-        || command.get_subcommands().any(|command| is_list(command, flag))
+    let is_own = command.get_arguments().any(|arg| arg.get_long() == Some(long) && arg.get_value_delimiter().is_some());
+    is_own || command.get_subcommands().any(|subcommand| is_list_flag(subcommand, flag))
 }
 
 #[cfg(test)]

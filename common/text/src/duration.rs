@@ -1,9 +1,11 @@
 //! Go's durations as nanoseconds: `time.ParseDuration` and `Duration.String`.
 
+use super::number::{Sign, split_sign};
 use super::quote::quote;
 
 const SECOND: i128 = 1_000_000_000;
 
+/// Each unit with its nanoseconds. The two `µ` are different characters: the micro sign, and the Greek letter.
 const UNITS: [(&str, i128); 8] = [
     ("ns", 1),
     ("us", 1_000),
@@ -16,75 +18,114 @@ const UNITS: [(&str, i128); 8] = [
 ];
 
 /// Parses `1h2m3.5s` and the like into nanoseconds.
+///
+/// # Errors
+///
+/// The errors have Go's texts.
 pub fn parse(text: &str) -> Result<i64, String> {
-    let invalid = || format!("time: invalid duration {}", quote(text.as_bytes()));
-    let (negative, mut rest) = match text.as_bytes().first() {
-        Some(b'-') => (true, &text[1..]),
-        Some(b'+') => (false, &text[1..]),
-        _ => (false, text),
-    };
-    if rest == "0" {
-        return Ok(0);
+    parse_terms(text).map_err(|error| {
+        let text = quote(text.as_bytes());
+        match error {
+            Error::Invalid => format!("time: invalid duration {text}"),
+            Error::MissingUnit => format!("time: missing unit in duration {text}"),
+            Error::UnknownUnit(unit) => format!("time: unknown unit {} in duration {text}", quote(unit.as_bytes())),
+        }
+    })
+}
+
+enum Error<'a> {
+    Invalid,
+    MissingUnit,
+    UnknownUnit(&'a str),
+}
+
+/// Reads a sign, and then one or more terms, each a number and a unit.
+fn parse_terms(text: &str) -> Result<i64, Error<'_>> {
+    let (sign, mut rest) = split_sign(text);
+    match rest {
+        "" => return Err(Error::Invalid),
+        // Only zero needs no unit.
+        "0" => return Ok(0),
+        _ => {}
     }
-    if rest.is_empty() {
-        return Err(invalid());
-    }
+
+    let is_numeric = |letter: char| letter.is_ascii_digit() || letter == '.';
     let mut total = 0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, tail) = rest.split_at(digits);
-        if !number.contains(|c: char| c.is_ascii_digit()) || number.matches('.').count() > 1 {
-            return Err(invalid());
-        }
-        let letters = tail.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(tail.len());
-        let (unit, tail) = tail.split_at(letters);
-        if unit.is_empty() {
-            return Err(format!("time: missing unit in duration {}", quote(text.as_bytes())));
-        }
-        let Some(&(_, mut scale)) = UNITS.iter().find(|(name, _)| *name == unit) else {
-            let (unit, text) = (quote(unit.as_bytes()), quote(text.as_bytes()));
-            return Err(format!("time: unknown unit {unit} in duration {text}"));
-        };
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        total += i128::from(format!("0{whole}").parse::<i64>().map_err(|_| invalid())?) * scale;
-        for digit in fraction.bytes() {
-            scale /= 10;
-            total += i128::from(digit - b'0') * scale;
-        }
-        rest = tail;
+        let (number, after_number) = split_where(rest, |letter| !is_numeric(letter));
+        let (unit, after_unit) = split_where(after_number, is_numeric);
+        total += term_nanos(number, unit)?;
+        rest = after_unit;
     }
-    i64::try_from(if negative { -total } else { total }).map_err(|_| invalid())
+
+    let signed = if sign == Sign::Negative { -total } else { total };
+    i64::try_from(signed).map_err(|_| Error::Invalid)
+}
+
+/// Splits a text before its first character that `is_end`.
+fn split_where(text: &str, is_end: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(is_end).unwrap_or(text.len()))
+}
+
+/// The nanoseconds of one term. `number` has only digits and dots.
+fn term_nanos<'a>(number: &str, unit: &'a str) -> Result<i128, Error<'a>> {
+    let (whole, decimals) = number.split_once('.').unwrap_or((number, ""));
+    let has_digit = !whole.is_empty() || !decimals.is_empty();
+    if !has_digit || decimals.contains('.') {
+        return Err(Error::Invalid);
+    }
+
+    if unit.is_empty() {
+        return Err(Error::MissingUnit);
+    }
+    let Some(&(_, unit_nanos)) = UNITS.iter().find(|(name, _)| *name == unit) else {
+        return Err(Error::UnknownUnit(unit));
+    };
+
+    let whole: i64 = if whole.is_empty() { 0 } else { whole.parse().map_err(|_| Error::Invalid)? };
+    let mut nanos = i128::from(whole) * unit_nanos;
+    let mut digit_nanos = unit_nanos;
+    for digit in decimals.bytes() {
+        digit_nanos /= 10;
+        nanos += i128::from(digit - b'0') * digit_nanos;
+    }
+    Ok(nanos)
 }
 
 /// Writes nanoseconds as Go prints them: `5s`, `1.5ms`, `2h0m0s`.
 pub fn text(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
-    let n = nanos.unsigned_abs();
-    let body = match n {
+    let magnitude = match nanos.unsigned_abs() {
         0 => "0s".into(),
-        1..1_000 => format!("{n}ns"),
-        1_000..1_000_000 => format!("{}µs", fraction(n, 1_000)),
-        1_000_000..1_000_000_000 => format!("{}ms", fraction(n, 1_000_000)),
-        _ => {
-            let (minutes, nanos) = (n / 60_000_000_000, n % 60_000_000_000);
-            let seconds = fraction(nanos, 1_000_000_000);
-            match (minutes / 60, minutes % 60) {
-                (0, 0) => format!("{seconds}s"),
-                (0, minutes) => format!("{minutes}m{seconds}s"),
-                (hours, minutes) => format!("{hours}h{minutes}m{seconds}s"),
-            }
-        }
+        nanos @ 1..1_000 => format!("{nanos}ns"),
+        nanos @ 1_000..1_000_000 => format!("{}µs", decimal(nanos, 1_000)),
+        nanos @ 1_000_000..1_000_000_000 => format!("{}ms", decimal(nanos, 1_000_000)),
+        nanos => hours_minutes_seconds(nanos),
     };
-    format!("{sign}{body}")
+    format!("{sign}{magnitude}")
 }
 
-/// `n / unit` with as many decimals as it has, no trailing zeros.
-fn fraction(n: u64, unit: u64) -> String {
+fn hours_minutes_seconds(nanos: u64) -> String {
+    const MINUTE: u64 = 60_000_000_000;
+
+    let hours = nanos / MINUTE / 60;
+    let minutes = nanos / MINUTE % 60;
+    let seconds = decimal(nanos % MINUTE, 1_000_000_000);
+    match (hours, minutes) {
+        (0, 0) => format!("{seconds}s"),
+        (0, _) => format!("{minutes}m{seconds}s"),
+        _ => format!("{hours}h{minutes}m{seconds}s"),
+    }
+}
+
+/// Writes `nanos / unit` exactly, without trailing zeros. `unit` is a power of ten.
+fn decimal(nanos: u64, unit: u64) -> String {
+    let whole = nanos / unit;
     let digits = unit.ilog10() as usize;
-    let decimals = format!("{:0digits$}", n % unit);
+    let decimals = format!("{:0digits$}", nanos % unit);
     match decimals.trim_end_matches('0') {
-        "" => (n / unit).to_string(),
-        decimals => format!("{}.{decimals}", n / unit),
+        "" => whole.to_string(),
+        decimals => format!("{whole}.{decimals}"),
     }
 }
 

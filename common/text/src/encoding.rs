@@ -1,4 +1,4 @@
-//! The encodings in which people save text files.
+//! Decodes a text file in the encodings that editors save it in, and refuses the others with advice.
 
 /// What is wrong with a file, and the line, counted from 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -10,7 +10,7 @@ pub struct Flaw {
 }
 
 impl Flaw {
-    /// Makes one.
+    /// A flaw on a line.
     pub fn new(line: usize, reason: impl Into<String>) -> Self {
         Self { line, reason: reason.into() }
     }
@@ -18,7 +18,9 @@ impl Flaw {
 
 /// Reads a file's bytes: UTF-8, or UTF-16 if a byte order mark says so, as etcd reads its config file.
 ///
-/// - Errors: the first line that is in another encoding.
+/// # Errors
+///
+/// The flaw names the first line that is in another encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, Flaw> {
     let text = match bytes {
         [0xEF, 0xBB, 0xBF, rest @ ..] => utf8(rest)?,
@@ -26,35 +28,41 @@ pub fn decode(bytes: &[u8]) -> Result<String, Flaw> {
         [0xFE, 0xFF, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
         _ => utf8(bytes)?,
     };
-    match text.find('\0') {
-        // UTF-16 without a byte order mark, and UTF-32, are full of NUL bytes.
-        Some(at) => Err(Flaw::new(line_at(&text.as_bytes()[..at]), "a NUL character: save the file as UTF-8")),
-        None => Ok(text),
+
+    // UTF-16 without a byte order mark, and UTF-32, are full of NUL bytes.
+    if let Some((before, _)) = text.split_once('\0') {
+        return Err(flaw_after(before.as_bytes(), "a NUL character"));
     }
+    Ok(text)
 }
 
 fn utf8(bytes: &[u8]) -> Result<String, Flaw> {
-    std::str::from_utf8(bytes).map(str::to_string).map_err(|error| {
-        Flaw::new(line_at(&bytes[..error.valid_up_to()]), "a character that is not UTF-8: save the file as UTF-8")
-    })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, Flaw> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let text: String = char::decode_utf16(pairs.iter().map(|pair| unit(*pair)))
-        .map(|character| character.unwrap_or(char::REPLACEMENT_CHARACTER))
-        .collect();
-    match text.find(char::REPLACEMENT_CHARACTER).or((!rest.is_empty()).then_some(text.len())) {
-        Some(at) => {
-            Err(Flaw::new(line_at(&text.as_bytes()[..at]), "half a character of UTF-16: save the file as UTF-8"))
-        }
-        None => Ok(text),
+    match std::str::from_utf8(bytes) {
+        Ok(text) => Ok(text.to_owned()),
+        Err(error) => Err(flaw_after(&bytes[..error.valid_up_to()], "a character that is not UTF-8")),
     }
 }
 
-/// The line on which the text after `before` begins.
-fn line_at(before: &[u8]) -> usize {
-    1 + before.iter().filter(|byte| **byte == b'\n').count()
+fn utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<String, Flaw> {
+    let (pairs, odd_byte) = bytes.as_chunks::<2>();
+    let units: Vec<u16> = pairs.iter().copied().map(read_unit).collect();
+
+    // Half of a surrogate pair decodes to the replacement character. An odd byte at the end counts as one, too.
+    let mut text = String::from_utf16_lossy(&units);
+    if !odd_byte.is_empty() {
+        text.push(char::REPLACEMENT_CHARACTER);
+    }
+
+    if let Some((before, _)) = text.split_once(char::REPLACEMENT_CHARACTER) {
+        return Err(flaw_after(before.as_bytes(), "half a character of UTF-16"));
+    }
+    Ok(text)
+}
+
+/// The flaw of a character that follows the text `before`.
+fn flaw_after(before: &[u8], what: &str) -> Flaw {
+    let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
+    Flaw::new(line, format!("{what}: save the file as UTF-8"))
 }
 
 #[cfg(test)]

@@ -11,8 +11,9 @@ pub mod yaml;
 
 /// The items of a comma-separated list, without the whitespace and double quotes around them, and without empty ones.
 pub fn list(text: &str) -> impl Iterator<Item = &str> {
-    let items = text.split(',').map(str::trim);
-    items
-        .map(|item| item.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(item))
-        .filter(|item| !item.is_empty())
+    text.split(',').map(str::trim).map(without_quotes).filter(|item| !item.is_empty())
+}
+
+fn without_quotes(item: &str) -> &str {
+    item.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(item)
 }

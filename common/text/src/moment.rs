@@ -14,8 +14,10 @@ pub enum Moment {
 /// Parses a revision (`4711`), a time in RFC 3339 (`2026-03-01T14:05:00Z`), or a duration before `now_ms` (`90m`,
 /// `1h30m ago`, `2d`).
 ///
-/// - Errors: a sentence that names the text and the accepted forms. A time without an offset is refused, since
-///   the zone that its author meant is not known.
+/// # Errors
+///
+/// The error names the text and the accepted forms. A time without an offset is refused, since the zone that its author
+/// meant is not known.
 pub fn parse(text: &str, now_ms: i64) -> Result<Moment, String> {
     let text = text.trim();
     if let Ok(revision @ 1..) = text.parse() {
@@ -24,28 +26,36 @@ pub fn parse(text: &str, now_ms: i64) -> Result<Moment, String> {
     if let Ok(time) = text.parse::<jiff::Timestamp>() {
         return Ok(Moment::Time(time.as_millisecond()));
     }
-    let ago = text.strip_suffix("ago").or_else(|| text.strip_prefix('-')).unwrap_or(text).trim_end();
-    match with_days(ago) {
-        Some(nanos @ 1..) => Ok(Moment::Time(now_ms - nanos / 1_000_000)),
-        _ if text.parse::<jiff::civil::DateTime>().is_ok() => Err(format!(
-            "{text:?} has no time zone: write a time like 2026-03-01T14:05:00Z or 2026-03-01T15:05:00+01:00"
-        )),
-        _ => {
-            Err(format!("{text:?} is no revision (4711), time (2026-03-01T14:05:00Z) or duration ago (10m, 1h30m, 2d)"))
-        }
+
+    let duration = text.strip_suffix("ago").or_else(|| text.strip_prefix('-')).unwrap_or(text).trim_end();
+    if let Some(nanos @ 1..) = parse_duration_with_days(duration) {
+        return Ok(Moment::Time(now_ms - nanos / 1_000_000));
     }
+
+    if text.parse::<jiff::civil::DateTime>().is_ok() {
+        return Err(format!(
+            "{text:?} has no time zone: write a time like 2026-03-01T14:05:00Z or 2026-03-01T15:05:00+01:00"
+        ));
+    }
+    Err(format!("{text:?} is no revision (4711), time (2026-03-01T14:05:00Z) or duration ago (10m, 1h30m, 2d)"))
 }
 
 /// Writes milliseconds since 1970 in RFC 3339, in UTC.
 pub fn time(ms: i64) -> String {
-    jiff::Timestamp::from_millisecond(ms).map_or_else(|_| format!("{ms}ms after 1970"), |time| format!("{time:.3}"))
+    match jiff::Timestamp::from_millisecond(ms) {
+        Ok(time) => format!("{time:.3}"),
+        Err(_) => format!("{ms}ms after 1970"),
+    }
 }
 
-/// Parses Go's durations into nanoseconds, with whole days in front.
-fn with_days(text: &str) -> Option<i64> {
+/// Parses one of Go's durations into nanoseconds. Unlike in Go, whole days may stand in front.
+fn parse_duration_with_days(text: &str) -> Option<i64> {
+    const DAY_NANOS: i64 = 86_400_000_000_000;
+
     let Some((days, rest)) = text.split_once('d') else { return duration::parse(text).ok() };
-    let rest = if rest.is_empty() { 0 } else { duration::parse(rest).ok()? };
-    i64::from(days.parse::<u32>().ok()?).checked_mul(86_400_000_000_000)?.checked_add(rest)
+    let days: u32 = days.parse().ok()?;
+    let rest_nanos = if rest.is_empty() { 0 } else { duration::parse(rest).ok()? };
+    i64::from(days).checked_mul(DAY_NANOS)?.checked_add(rest_nanos)
 }
 
 #[cfg(test)]

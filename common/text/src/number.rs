@@ -1,25 +1,28 @@
-//! `strconv`'s integers and booleans, with its error texts.
+//! Parses integers and booleans as Go's `strconv` does, with its error texts.
 
 use super::quote::quote;
 
-/// Parses a signed integer as `strconv.ParseInt(text, base, 64)` does; base 0 reads Go's prefixes and underscores.
+/// The end of the error text for a number that does not fit.
+pub const RANGE: &str = "value out of range";
+
+const SYNTAX: &str = "invalid syntax";
+
+/// Parses a signed integer as `strconv.ParseInt(text, base, 64)` does. Base 0 allows Go's prefixes and underscores.
 pub fn parse_int(text: &str, base: u32) -> Result<i64, String> {
-    let (negative, digits) = match text.as_bytes().first() {
-        Some(b'-') => (true, &text[1..]),
-        Some(b'+') => (false, &text[1..]),
-        _ => (false, text),
+    let error = |reason| go_error("ParseInt", text, reason);
+    let (sign, digits) = split_sign(text);
+    let magnitude = parse_magnitude(digits, base).map_err(error)?;
+
+    let value = match sign {
+        Sign::Positive => i64::try_from(magnitude).ok(),
+        Sign::Negative => 0_i64.checked_sub_unsigned(magnitude),
     };
-    let fail = |why: &str| format!("strconv.ParseInt: parsing {}: {why}", quote(text.as_bytes()));
-    match magnitude(digits, base) {
-        Ok(n) if negative => 0i64.checked_sub_unsigned(n).ok_or_else(|| fail(RANGE)),
-        Ok(n) => i64::try_from(n).map_err(|_| fail(RANGE)),
-        Err(why) => Err(fail(why)),
-    }
+    value.ok_or_else(|| error(RANGE))
 }
 
 /// Parses an unsigned integer as `strconv.ParseUint(text, base, 64)` does.
 pub fn parse_uint(text: &str, base: u32) -> Result<u64, String> {
-    magnitude(text, base).map_err(|why| format!("strconv.ParseUint: parsing {}: {why}", quote(text.as_bytes())))
+    parse_magnitude(text, base).map_err(|reason| go_error("ParseUint", text, reason))
 }
 
 /// Parses a boolean as `strconv.ParseBool` does.
@@ -27,39 +30,57 @@ pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(format!("strconv.ParseBool: parsing {}: {SYNTAX}", quote(text.as_bytes()))),
+        _ => Err(go_error("ParseBool", text, SYNTAX)),
     }
 }
 
-const SYNTAX: &str = "invalid syntax";
+fn go_error(function: &str, text: &str, reason: &str) -> String {
+    format!("strconv.{function}: parsing {}: {reason}", quote(text.as_bytes()))
+}
 
-/// The end of the error text for a number that does not fit.
-pub const RANGE: &str = "value out of range";
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sign {
+    Positive,
+    Negative,
+}
 
-fn magnitude(text: &str, base: u32) -> Result<u64, &'static str> {
-    let lower = text.to_ascii_lowercase();
-    let (radix, digits) = match base {
-        0 => match lower.get(..2) {
-            Some("0x") => (16, &lower[2..]),
-            Some("0b") => (2, &lower[2..]),
-            Some("0o") => (8, &lower[2..]),
-            _ if lower.len() > 1 && lower.starts_with('0') => (8, &lower[1..]),
-            _ => (10, lower.as_str()),
-        },
-        base => (base, lower.as_str()),
-    };
-    // An underscore may stand between digits, and between a base's prefix and the digits.
-    let prefixed = base == 0 && radix != 10;
-    let bad = digits.ends_with('_') || digits.contains("__") || digits.starts_with('_') && !prefixed;
-    if digits.is_empty() || digits.contains('_') && (base != 0 || bad) {
+/// Splits off an optional `+` or `-`.
+pub(crate) fn split_sign(text: &str) -> (Sign, &str) {
+    match text.strip_prefix('-') {
+        Some(rest) => (Sign::Negative, rest),
+        None => (Sign::Positive, text.strip_prefix('+').unwrap_or(text)),
+    }
+}
+
+/// Parses a number without a sign. The error is [`SYNTAX`] or [`RANGE`].
+fn parse_magnitude(text: &str, base: u32) -> Result<u64, &'static str> {
+    let text = text.to_ascii_lowercase();
+    let (radix, digits) = if base == 0 { split_base_prefix(&text) } else { (base, text.as_str()) };
+
+    let has_prefix = digits.len() < text.len();
+    let digits = if base == 0 { remove_underscores(digits, has_prefix).ok_or(SYNTAX)? } else { digits.to_owned() };
+    if digits.is_empty() || !digits.chars().all(|digit| digit.is_digit(radix)) {
         return Err(SYNTAX);
     }
-    let digits: Vec<u32> = match digits.chars().filter(|&c| c != '_').map(|c| c.to_digit(radix)).collect() {
-        Some(digits) => digits,
-        None => return Err(SYNTAX),
-    };
-    let next = |n: u64, digit: u32| n.checked_mul(radix.into())?.checked_add(digit.into());
-    digits.into_iter().try_fold(0, next).ok_or(RANGE)
+
+    u64::from_str_radix(&digits, radix).map_err(|_| RANGE)
+}
+
+/// Splits a lower-case number into the radix that its prefix names, and its digits.
+fn split_base_prefix(text: &str) -> (u32, &str) {
+    match text.as_bytes() {
+        [b'0', b'x', ..] => (16, &text[2..]),
+        [b'0', b'b', ..] => (2, &text[2..]),
+        [b'0', b'o', ..] => (8, &text[2..]),
+        [b'0', _, ..] => (8, &text[1..]),
+        _ => (10, text),
+    }
+}
+
+/// Returns `None` unless each underscore stands between two digits, or between the prefix and the first digit.
+fn remove_underscores(digits: &str, has_prefix: bool) -> Option<String> {
+    let is_misplaced = digits.ends_with('_') || digits.contains("__") || (digits.starts_with('_') && !has_prefix);
+    if is_misplaced { None } else { Some(digits.replace('_', "")) }
 }
 
 #[cfg(test)]

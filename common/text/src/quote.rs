@@ -1,113 +1,119 @@
-//! Go's double-quoted strings: `strconv.Quote` and `strconv.Unquote`.
+//! Quotes and unquotes strings as Go's `strconv.Quote` and `strconv.Unquote` do, and quotes words for a shell.
 
-use std::fmt::Write;
+use std::fmt::{self, Write};
 
-/// Quotes bytes as `%q` does; bytes that are not UTF-8 become `\x` escapes.
+/// Quotes bytes as `%q` does. Bytes that are not UTF-8 become `\x` escapes.
 pub fn quote(bytes: &[u8]) -> String {
-    let mut out = String::from("\"");
-    for chunk in bytes.utf8_chunks() {
-        chunk.valid().chars().for_each(|c| push(&mut out, c));
-        for byte in chunk.invalid() {
-            write!(out, "\\x{byte:02x}").expect("a string takes all writes");
-        }
-    }
-    out.push('"');
-    out
+    let mut quoted = String::new();
+    write_quoted(&mut quoted, bytes).expect("a string takes all writes");
+    quoted
 }
 
-fn push(out: &mut String, c: char) {
-    match c {
-        '"' | '\\' => {
-            out.push('\\');
-            out.push(c);
+fn write_quoted(out: &mut String, bytes: &[u8]) -> fmt::Result {
+    out.push('"');
+    for chunk in bytes.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            write_escaped(out, letter)?;
         }
-        '\x07' => out.push_str("\\a"),
-        '\x08' => out.push_str("\\b"),
-        '\x0c' => out.push_str("\\f"),
-        '\n' => out.push_str("\\n"),
-        '\r' => out.push_str("\\r"),
-        '\t' => out.push_str("\\t"),
-        '\x0b' => out.push_str("\\v"),
-        c if printable(c) => out.push(c),
-        c if c < ' ' => write!(out, "\\x{:02x}", u32::from(c)).expect("a string takes all writes"),
-        c if u32::from(c) < 0x10000 => write!(out, "\\u{:04x}", u32::from(c)).expect("a string takes all writes"),
-        c => write!(out, "\\U{:08x}", u32::from(c)).expect("a string takes all writes"),
+        for byte in chunk.invalid() {
+            write!(out, "\\x{byte:02x}")?;
+        }
+    }
+    out.write_char('"')
+}
+
+fn write_escaped(out: &mut String, letter: char) -> fmt::Result {
+    let code = u32::from(letter);
+    match letter {
+        '"' | '\\' => write!(out, "\\{letter}"),
+        '\x07' => out.write_str("\\a"),
+        '\x08' => out.write_str("\\b"),
+        '\x0c' => out.write_str("\\f"),
+        '\n' => out.write_str("\\n"),
+        '\r' => out.write_str("\\r"),
+        '\t' => out.write_str("\\t"),
+        '\x0b' => out.write_str("\\v"),
+        _ if is_printable(letter) => out.write_char(letter),
+        _ if letter < ' ' => write!(out, "\\x{code:02x}"),
+        _ if code < 0x10000 => write!(out, "\\u{code:04x}"),
+        _ => write!(out, "\\U{code:08x}"),
     }
 }
 
 /// Whether Go prints the character unescaped: letters, marks, numbers, punctuation, symbols and the ASCII space.
-fn printable(c: char) -> bool {
-    // After another character, `escape_debug` escapes only characters without a glyph, and quotes, which the caller
-    // handles.
-    c == '\'' || format!("a{c}").escape_debug().nth(1) == Some(c)
+fn is_printable(letter: char) -> bool {
+    // Rust has the same table, but shows it only through `escape_debug`. That also escapes quotes, and marks at the
+    // start of a string, so the character is put behind another one.
+    letter == '\'' || format!("a{letter}").escape_debug().nth(1) == Some(letter)
 }
 
-/// Quotes as `%#q` does: between back quotes if they can hold it, else as [`quote`] does.
+/// Quotes bytes as `%#q` does: between back quotes if those can hold them, and otherwise as [`quote`] does.
 pub fn backquoted(bytes: &[u8]) -> String {
-    let plain = |text: &str| text.chars().all(|c| c == '\t' || c != '`' && c != '\u{feff}' && !c.is_control());
+    let needs_escape = |letter: char| letter == '`' || letter == '\u{feff}' || (letter.is_control() && letter != '\t');
     match std::str::from_utf8(bytes) {
-        Ok(text) if plain(text) => format!("`{text}`"),
+        Ok(text) if !text.contains(needs_escape) => format!("`{text}`"),
         _ => quote(bytes),
     }
 }
 
 /// Quotes a word for a shell, unless it needs no quotes.
 pub fn shell_word(word: &str) -> String {
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=/.,:@+".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+    let is_safe = |letter: char| letter.is_ascii_alphanumeric() || "-_=/.,:@+".contains(letter);
+    if !word.is_empty() && word.chars().all(is_safe) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Unquotes a double-quoted string; `None` if it is invalid.
+/// Unquotes a double-quoted string. Returns `None` if it is invalid.
 pub fn unquote(quoted: &[u8]) -> Option<Vec<u8>> {
     let mut rest = quoted.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
     let mut out = Vec::with_capacity(rest.len());
-    while let Some((&byte, tail)) = rest.split_first() {
-        rest = tail;
+    while let Some(&byte) = rest.split_off_first() {
         match byte {
             b'"' | b'\n' => return None,
-            b'\\' => rest = escape(tail, &mut out)?,
-            byte => out.push(byte),
+            b'\\' => read_escape(&mut rest, &mut out)?,
+            _ => out.push(byte),
         }
     }
     Some(out)
 }
 
-/// Parses an escape after its backslash and appends its value. Returns the rest.
-fn escape<'a>(text: &'a [u8], out: &mut Vec<u8>) -> Option<&'a [u8]> {
-    let (&kind, tail) = text.split_first()?;
-    let simple = match kind {
-        b'a' => 0x07,
-        b'b' => 0x08,
-        b'f' => 0x0c,
-        b'n' => b'\n',
-        b'r' => b'\r',
-        b't' => b'\t',
-        b'v' => 0x0b,
-        b'\\' | b'"' => kind,
-        b'x' => {
-            let (digits, rest) = tail.split_at_checked(2)?;
-            out.push(u8::try_from(number(digits, 16)?).ok()?);
-            return Some(rest);
-        }
-        b'u' | b'U' => {
-            let (digits, rest) = tail.split_at_checked(if kind == b'u' { 4 } else { 8 })?;
-            let c = char::from_u32(number(digits, 16)?)?;
-            out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
-            return Some(rest);
-        }
-        b'0'..=b'7' => {
-            let (digits, rest) = text.split_at_checked(3)?;
-            out.push(u8::try_from(number(digits, 8)?).ok()?);
-            return Some(rest);
+/// Takes what follows a backslash from `rest`, and appends its value to `out`. Returns `None` if it is invalid.
+fn read_escape(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
+    // An octal escape has no letter before its digits.
+    if rest.first()?.is_ascii_digit() {
+        out.push(u8::try_from(read_number(rest, 3, 8)?).ok()?);
+        return Some(());
+    }
+
+    match *rest.split_off_first()? {
+        b'a' => out.push(0x07),
+        b'b' => out.push(0x08),
+        b'f' => out.push(0x0c),
+        b'n' => out.push(b'\n'),
+        b'r' => out.push(b'\r'),
+        b't' => out.push(b'\t'),
+        b'v' => out.push(0x0b),
+        literal @ (b'\\' | b'"') => out.push(literal),
+        b'x' => out.push(u8::try_from(read_number(rest, 2, 16)?).ok()?),
+        kind @ (b'u' | b'U') => {
+            let digit_count = if kind == b'u' { 4 } else { 8 };
+            let letter = char::from_u32(read_number(rest, digit_count, 16)?)?;
+            out.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes());
         }
         _ => return None,
-    };
-    out.push(simple);
-    Some(tail)
+    }
+    Some(())
 }
 
-fn number(digits: &[u8], radix: u32) -> Option<u32> {
-    digits.iter().try_fold(0u32, |n, &digit| n.checked_mul(radix)?.checked_add(char::from(digit).to_digit(radix)?))
+/// Takes a number of exactly `digit_count` digits from `rest`.
+fn read_number(rest: &mut &[u8], digit_count: usize, radix: u32) -> Option<u32> {
+    let mut number = 0_u32;
+    for &digit in rest.split_off(..digit_count)? {
+        number = number.checked_mul(radix)?.checked_add(char::from(digit).to_digit(radix)?)?;
+    }
+    Some(number)
 }
 
 #[cfg(test)]

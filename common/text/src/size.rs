@@ -1,27 +1,54 @@
-//! Numbers of bytes with binary units.
+//! Numbers of bytes with units.
 
 const UNITS: [(u32, &str); 4] = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
 
-/// Reads a number of bytes: bare, or with KiB, MiB, GiB, TiB (`K`, `M`, `G`, `T` mean the same).
+/// The digits after the point that count; further ones are less than a byte of the largest unit.
+const SIGNIFICANT_FRACTION_DIGITS: usize = 15;
+
+/// Reads a number of bytes, such as `4096`, `1.5GiB` or `1GB`. A fraction of a byte is dropped.
 ///
-/// - Errors: a sentence naming the forms.
+/// KiB, MiB, GiB and TiB are powers of 1,024, and so are `K`, `M`, `G` and `T`. kB, MB, GB and TB are powers of 1,000.
+///
+/// # Errors
+///
+/// A sentence that names the accepted forms.
 pub fn parse_bytes(value: &str) -> Result<u64, String> {
-    let digits_end = value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len());
-    let (digits, unit) = value.split_at(digits_end);
-    let shift = match unit.trim().to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "k" | "ki" | "kib" => 10,
-        "m" | "mi" | "mib" => 20,
-        "g" | "gi" | "gib" => 30,
-        "t" | "ti" | "tib" => 40,
-        _ => return Err("must be a number of bytes such as 1073741824, 512MiB or 2GiB".into()),
-    };
-    let number: u64 =
-        digits.parse().map_err(|_| "must be a number of bytes such as 1073741824, 512MiB or 2GiB".to_string())?;
-    number.checked_mul(1 << shift).ok_or_else(|| "value out of range".into())
+    let malformed = || "must be a number of bytes such as 1073741824, 512MiB or 2GiB".to_owned();
+    let number_end = value.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(value.len());
+    let (number, unit) = value.split_at(number_end);
+    let unit_bytes = unit_bytes(unit).ok_or_else(malformed)?;
+
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
+    // Without a unit, `1.5` and `1.000` are more likely slips than numbers of bytes.
+    if fraction.contains('.') || (unit_bytes == 1 && number.contains('.')) {
+        return Err(malformed());
+    }
+    let fraction = &fraction[..fraction.len().min(SIGNIFICANT_FRACTION_DIGITS)];
+    let (Ok(whole), Ok(numerator)) = (whole.parse::<u64>(), fraction.parse::<u128>()) else { return Err(malformed()) };
+
+    let bytes = u128::from(whole) * unit_bytes + numerator * unit_bytes / 10_u128.pow(fraction.len() as u32);
+    // To most flags, 0 means no limit.
+    if bytes == 0 && numerator > 0 {
+        return Err("must not be less than one byte".to_owned());
+    }
+    u64::try_from(bytes).map_err(|_| "value out of range".to_owned())
 }
 
-/// Formats bytes in the largest unit of [`parse_bytes`] that divides them evenly.
+fn unit_bytes(unit: &str) -> Option<u128> {
+    let unit = unit.trim().to_ascii_lowercase();
+    if unit.is_empty() || unit == "b" {
+        return Some(1);
+    }
+    let (letter, suffix) = unit.split_at_checked(1)?;
+    let power = "kmgt".find(letter)? as u32 + 1;
+    match suffix {
+        "" | "i" | "ib" => Some(1_024_u128.pow(power)),
+        "b" => Some(1_000_u128.pow(power)),
+        _ => None,
+    }
+}
+
+/// Formats bytes in the largest binary unit that divides them evenly.
 pub fn shown_bytes(bytes: u64) -> String {
     let unit = UNITS.into_iter().find(|(shift, _)| bytes > 0 && bytes.trailing_zeros() >= *shift);
     unit.map_or(bytes.to_string(), |(shift, name)| format!("{}{name}", bytes >> shift))
@@ -34,4 +61,29 @@ pub fn rounded_bytes(bytes: u64) -> String {
         let number = bytes as f64 / (1_u64 << shift) as f64;
         format!("{number:.*}{name}", usize::from(number < 100.0) + usize::from(number < 10.0))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fractions_and_decimal_units_are_read() {
+        let rows = [("1GB", 1_000_000_000), ("2 kb", 2_000), ("1.5GiB", 3 << 29), ("0.5M", 1 << 19), ("1.1KiB", 1_126)];
+        for (text, bytes) in rows {
+            assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
+        }
+        for text in ["", "GB", "1.5", "1.000B", "1.MB", ".5MB", "1.2.3MB", "1,5GB", "1é", "0.0001kB", "99999999TiB"] {
+            assert!(parse_bytes(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn every_printed_size_is_read_back() {
+        for bytes in (0..62).flat_map(|shift| [(1_u64 << shift) - 1, 1 << shift, 3 << shift]) {
+            assert_eq!(parse_bytes(&shown_bytes(bytes)), Ok(bytes));
+            let read = parse_bytes(&rounded_bytes(bytes)).expect("it is a size");
+            assert!(read.abs_diff(bytes) <= bytes / 100, "{bytes} became {read}");
+        }
+    }
 }

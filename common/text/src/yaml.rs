@@ -1,4 +1,8 @@
-//! YAML as a tree that keeps what was written, scalar by scalar, with its line: `1.10` is not yet a number here.
+//! Parses YAML into a tree that keeps each scalar as it was written, with its line.
+//!
+//! `1.10` is not yet a number here, because only the caller knows whether its key wants a number or a text.
+//!
+//! Aliases are expanded. A small file could so become a huge tree, which is why each document has [`Bounds`].
 
 use crate::encoding::Flaw;
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
@@ -78,16 +82,22 @@ impl Node {
     }
 
     fn size(&self) -> Size {
-        let own = |bytes| Size { values: 1, bytes: bytes + SEPARATOR_BYTES, depth: 0 };
-        let add = |sum: Size, (key, node): (&str, &Node)| {
-            let Size { values, bytes, depth } = node.size();
-            Size { values: sum.values + values, bytes: sum.bytes + key.len() + bytes, depth: sum.depth.max(depth + 1) }
-        };
+        let mut size = Size { values: 1, bytes: SEPARATOR_BYTES, depth: 0 };
         match &self.value {
-            Value::Scalar { text, .. } => own(text.len()),
-            Value::List(items) => items.iter().map(|item| ("", item)).fold(own(0), add),
-            Value::Mapping(entries) => entries.iter().map(|entry| (&entry.key[..], &entry.node)).fold(own(0), add),
+            Value::Scalar { text, .. } => size.bytes += text.len(),
+            Value::List(items) => {
+                for item in items {
+                    size.add_child(item);
+                }
+            }
+            Value::Mapping(entries) => {
+                for entry in entries {
+                    size.bytes += entry.key.len();
+                    size.add_child(&entry.node);
+                }
+            }
         }
+        size
     }
 }
 
@@ -101,33 +111,52 @@ struct Size {
     depth: usize,
 }
 
-/// Reads a file's first document; etcd ignores further ones too.
+impl Size {
+    fn add_child(&mut self, child: &Node) {
+        let Size { values, bytes, depth } = child.size();
+        self.values += values;
+        self.bytes += bytes;
+        self.depth = self.depth.max(depth + 1);
+    }
+}
+
+/// Reads a file's first document. etcd ignores further ones, too.
 ///
-/// - Errors: invalid YAML or an exceeded bound, with the line.
+/// # Errors
+///
+/// Fails if the YAML is invalid, or if it exceeds a bound.
 pub fn parse(text: &str, bounds: Bounds) -> Result<Document, Flaw> {
     let mut builder =
-        Builder { events: Parser::new_from_str(text), anchors: BTreeMap::new(), nodes: 0, copied_bytes: 0, bounds };
+        Builder { events: Parser::new_from_str(text), bounds, anchors: BTreeMap::new(), values: 0, copied_bytes: 0 };
+
     let mut root = None;
     loop {
-        match builder.next()? {
-            (Event::StreamEnd, _) => return Ok(Document { root, next: None }),
-            (Event::DocumentStart(_), line) if root.is_some() => return Ok(Document { root, next: Some(line) }),
-            (Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing, _) => {}
-            (event, line) => root = Some(builder.node(event, line, 0)?),
+        let (event, line) = builder.next_event()?;
+        match event {
+            Event::StreamEnd => return Ok(Document { root, next: None }),
+            Event::DocumentStart(_) if root.is_some() => return Ok(Document { root, next: Some(line) }),
+            Event::StreamStart | Event::DocumentStart(_) | Event::DocumentEnd | Event::Nothing => {}
+            event => root = Some(builder.node(event, line, 0)?),
         }
     }
 }
 
+/// The parser's id for a value without an anchor.
+const NO_ANCHOR: usize = 0;
+
+/// Builds the tree from the parser's events, and keeps it within its bounds.
 struct Builder<'a> {
     events: Parser<'a, StrInput<'a>>,
-    anchors: BTreeMap<usize, Node>,
-    nodes: usize,
-    copied_bytes: usize,
     bounds: Bounds,
+    /// The complete values that have an anchor, by its id.
+    anchors: BTreeMap<usize, Node>,
+    values: usize,
+    copied_bytes: usize,
 }
 
 impl<'a> Builder<'a> {
-    fn next(&mut self) -> Result<(Event<'a>, usize), Flaw> {
+    /// Returns the next event and its line.
+    fn next_event(&mut self) -> Result<(Event<'a>, usize), Flaw> {
         match self.events.next_event() {
             Some(Ok((event, span))) => Ok((event, span.start.line())),
             Some(Err(error)) => Err(Flaw::new(error.marker().line(), error.info())),
@@ -135,120 +164,134 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Builds the node that begins with `event`.
+    /// Builds the node that begins with `event`, and that lies within `depth` lists and mappings.
     fn node(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Node, Flaw> {
         self.check_depth(depth, line)?;
         let (value, anchor) = match event {
-            Event::Alias(anchor) => {
-                let size = self.anchors.get(&anchor).map(Node::size);
-                let size = size.ok_or_else(|| Flaw::new(line, "an alias of a value that it is part of"))?;
-                self.check_depth(depth + size.depth, line)?;
-                self.count(size.values, line)?;
-                self.count_copy(size.bytes, line)?;
-                return Ok(Node { line, value: self.anchors[&anchor].value.clone() });
-            }
-            Event::Scalar(text, style, anchor, tag) => {
-                let plain = match is_plain(style, tag.as_deref()) {
-                    Err(_) if self.bounds.other_tags => false,
-                    plain => plain.map_err(|reason| Flaw::new(line, reason))?,
-                };
-                let binary = tag.is_some_and(|tag| tag.is_yaml_core_schema() && tag.suffix == "binary");
-                (Value::Scalar { text: text.into_owned(), plain, binary }, anchor)
-            }
-            Event::SequenceStart(anchor, _) => {
-                let mut items = Vec::new();
-                loop {
-                    match self.next()? {
-                        (Event::SequenceEnd, _) => break (Value::List(items), anchor),
-                        (event, line) => items.push(self.node(event, line, depth + 1)?),
-                    }
-                }
-            }
+            Event::Alias(anchor) => return self.expand_alias(anchor, line, depth),
+            Event::Scalar(text, style, anchor, tag) => (self.scalar(text.into(), style, tag.as_deref(), line)?, anchor),
+            Event::SequenceStart(anchor, _) => (Value::List(self.items(depth)?), anchor),
             Event::MappingStart(anchor, _) => (Value::Mapping(self.entries(depth)?), anchor),
             event => return Err(Flaw::new(line, format!("no value, but {event:?}"))),
         };
         let node = Node { line, value };
-        self.count(1, line)?;
-        if anchor > 0 {
+        self.count_values(1, line)?;
+
+        if anchor != NO_ANCHOR {
             self.count_copy(node.size().bytes, line)?;
             self.anchors.insert(anchor, node.clone());
         }
         Ok(node)
     }
 
-    fn check_depth(&self, depth: usize, line: usize) -> Result<(), Flaw> {
-        let most = self.bounds.depth;
-        match depth > most {
-            true => Err(Flaw::new(line, format!("more than {most} lists and mappings within each other"))),
-            false => Ok(()),
+    /// Copies the value of an anchor, if the copy stays within the bounds.
+    fn expand_alias(&mut self, anchor: usize, line: usize, depth: usize) -> Result<Node, Flaw> {
+        // The parser refuses unknown anchors, so a missing one belongs to a value that is not complete yet.
+        let Some(size) = self.anchors.get(&anchor).map(Node::size) else {
+            return Err(Flaw::new(line, "an alias of a value that it is part of"));
+        };
+
+        self.check_depth(depth + size.depth, line)?;
+        self.count_values(size.values, line)?;
+        self.count_copy(size.bytes, line)?;
+        Ok(Node { line, value: self.anchors[&anchor].value.clone() })
+    }
+
+    fn scalar(&self, text: String, style: ScalarStyle, tag: Option<&Tag>, line: usize) -> Result<Value, Flaw> {
+        let Some(tag) = tag else {
+            return Ok(Value::Scalar { text, plain: style == ScalarStyle::Plain, binary: false });
+        };
+
+        // A tag overrides the quotes in deciding whether the scalar may mean something other than its text.
+        let core_tag = if tag.is_yaml_core_schema() { Some(tag.suffix.as_str()) } else { None };
+        let plain = match core_tag {
+            Some("int" | "float" | "bool" | "null") => true,
+            Some("str") => false,
+            _ if self.bounds.other_tags => false,
+            _ => return Err(Flaw::new(line, format!("a value with the tag {tag}, which is not read"))),
+        };
+        Ok(Value::Scalar { text, plain, binary: core_tag == Some("binary") })
+    }
+
+    /// Builds the items of a list, up to its end.
+    fn items(&mut self, depth: usize) -> Result<Vec<Node>, Flaw> {
+        let mut items = Vec::new();
+        loop {
+            match self.next_event()? {
+                (Event::SequenceEnd, _) => return Ok(items),
+                (event, line) => items.push(self.node(event, line, depth + 1)?),
+            }
         }
     }
 
-    fn count_copy(&mut self, bytes: usize, line: usize) -> Result<(), Flaw> {
-        self.copied_bytes += bytes;
-        let most = self.bounds.copied_bytes;
-        match self.copied_bytes > most {
-            true => Err(Flaw::new(line, format!("anchors and aliases copy more than {most} bytes"))),
-            false => Ok(()),
-        }
-    }
-
-    fn count(&mut self, nodes: usize, line: usize) -> Result<(), Flaw> {
-        self.nodes += nodes;
-        match self.nodes > self.bounds.values {
-            true => Err(Flaw::new(line, format!("more than {} values", self.bounds.values))),
-            false => Ok(()),
-        }
-    }
-
+    /// Builds the entries of a mapping, up to its end.
     fn entries(&mut self, depth: usize) -> Result<Vec<Entry>, Flaw> {
         let mut entries = Vec::new();
         loop {
-            let (key, line) = match self.next()? {
-                (Event::MappingEnd, _) => return Ok(entries),
-                (event, line) => (self.node(event, line, depth + 1)?, line),
-            };
-            let Value::Scalar { text: key, plain, .. } = key.value else {
+            let (key_event, line) = self.next_event()?;
+            if matches!(key_event, Event::MappingEnd) {
+                return Ok(entries);
+            }
+            let Value::Scalar { text: key, plain, .. } = self.node(key_event, line, depth + 1)?.value else {
                 return Err(Flaw::new(line, "a key that is a list or a mapping"));
             };
-            let (event, value_line) = self.next()?;
-            let node = self.node(event, value_line, depth + 1)?;
+
+            let (value_event, value_line) = self.next_event()?;
+            let node = self.node(value_event, value_line, depth + 1)?;
+
             if plain && key == "<<" {
-                entries.extend(merged(node)?);
+                entries.extend(merged_entries(node)?);
             } else {
                 entries.push(Entry { key, plain, line, merged: false, node });
             }
         }
     }
+
+    fn check_depth(&self, depth: usize, line: usize) -> Result<(), Flaw> {
+        let bound = self.bounds.depth;
+        if depth > bound {
+            return Err(Flaw::new(line, format!("more than {bound} lists and mappings within each other")));
+        }
+        Ok(())
+    }
+
+    fn count_values(&mut self, values: usize, line: usize) -> Result<(), Flaw> {
+        self.values += values;
+        let bound = self.bounds.values;
+        if self.values > bound {
+            return Err(Flaw::new(line, format!("more than {bound} values")));
+        }
+        Ok(())
+    }
+
+    fn count_copy(&mut self, bytes: usize, line: usize) -> Result<(), Flaw> {
+        self.copied_bytes += bytes;
+        let bound = self.bounds.copied_bytes;
+        if self.copied_bytes > bound {
+            return Err(Flaw::new(line, format!("anchors and aliases copy more than {bound} bytes")));
+        }
+        Ok(())
+    }
 }
 
-/// The entries that `<<` brings: of one mapping, or of several, the first of which wins.
-fn merged(node: Node) -> Result<Vec<Entry>, Flaw> {
+/// The entries that the merge key `<<` brings in, from one mapping or from a list of them.
+///
+/// In a list, the first mapping wins. A later entry overrides an earlier one, so the mappings are taken in reverse.
+fn merged_entries(node: Node) -> Result<Vec<Entry>, Flaw> {
     let line = node.line;
     let mappings = match node.value {
         Value::List(items) => items,
         value => vec![Node { line, value }],
     };
-    let mut entries = Vec::new();
+
+    let mut merged = Vec::new();
     for mapping in mappings.into_iter().rev() {
-        let Value::Mapping(its) = mapping.value else {
+        let Value::Mapping(entries) = mapping.value else {
             return Err(Flaw::new(line, "<< needs a mapping or a list of mappings"));
         };
-        entries.extend(its.into_iter().map(|entry| Entry { merged: true, ..entry }));
+        merged.extend(entries.into_iter().map(|entry| Entry { merged: true, ..entry }));
     }
-    Ok(entries)
-}
-
-/// Whether a scalar may mean something other than its text.
-fn is_plain(style: ScalarStyle, tag: Option<&Tag>) -> Result<bool, String> {
-    match tag {
-        None => Ok(style == ScalarStyle::Plain),
-        Some(tag) if tag.is_yaml_core_schema() && tag.suffix == "str" => Ok(false),
-        Some(tag) if tag.is_yaml_core_schema() && matches!(&tag.suffix[..], "int" | "float" | "bool" | "null") => {
-            Ok(true)
-        }
-        Some(tag) => Err(format!("a value with the tag {tag}, which is not read")),
-    }
+    Ok(merged)
 }
 
 #[cfg(test)]

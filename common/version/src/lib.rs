@@ -16,43 +16,70 @@ const HASH_CHARS: usize = 7;
 /// and `unknown`. Uncommitted changes do not show.
 #[proc_macro]
 pub fn version(_: TokenStream) -> TokenStream {
-    let variable = |name| std::env::var_os(name).unwrap_or_default().to_string_lossy().into_owned();
-    let package = PathBuf::from(variable("CARGO_MANIFEST_DIR"));
-    let mut inputs = Vec::new();
     let mut commit = variable("MECHI_COMMIT");
+    let mut git_files = Vec::new();
     if commit.is_empty() {
-        let hash = packaged(&package).or_else(|| checked_out(&package, &mut inputs));
+        let package = PathBuf::from(variable("CARGO_MANIFEST_DIR"));
+        let hash = packaged_commit(&package).or_else(|| checked_out_commit(&package, &mut git_files));
         commit = hash.map_or("unknown".into(), |hash| hash.chars().take(HASH_CHARS).collect());
     }
-    let code = if commit.chars().all(|letter| letter.is_ascii_alphanumeric() || ".-".contains(letter)) {
-        // Cargo recompiles the caller when the variable or an included file changes.
-        let inputs: String = inputs.iter().map(|file| format!("const _: &[u8] = include_bytes!({file:?});")).collect();
-        let version = variable("CARGO_PKG_VERSION");
-        format!(r#"{{ const _: Option<&str> = option_env!("MECHI_COMMIT"); {inputs} "{version}+{commit}" }}"#)
-    } else {
-        format!("compile_error!({:?})", format!("MECHI_COMMIT={commit} may have only letters, digits, '.' and '-'"))
-    };
-    code.parse().expect("the code is valid")
+
+    expansion(&commit, &git_files).parse().expect("the code is valid")
+}
+
+/// An environment variable of the build, or an empty text.
+fn variable(name: &str) -> String {
+    std::env::var_os(name).unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// The code that the macro expands to.
+fn expansion(commit: &str, git_files: &[String]) -> String {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || ".-".contains(letter);
+    if !commit.chars().all(is_allowed) {
+        let message = format!("MECHI_COMMIT={commit} may have only letters, digits, '.' and '-'");
+        return format!("compile_error!({message:?})");
+    }
+
+    // The unused constants make Cargo recompile the caller when the variable or one of the files changes.
+    let includes: String = git_files.iter().map(|file| format!("const _: &[u8] = include_bytes!({file:?});")).collect();
+    let version = variable("CARGO_PKG_VERSION");
+    format!(r#"{{ const _: Option<&str> = option_env!("MECHI_COMMIT"); {includes} "{version}+{commit}" }}"#)
 }
 
 /// The commit in an archive of `cargo package`.
-fn packaged(package: &Path) -> Option<String> {
+fn packaged_commit(package: &Path) -> Option<String> {
     let json = std::fs::read_to_string(package.join(".cargo_vcs_info.json")).ok()?;
-    Some(json.split('"').skip_while(|text| *text != "sha1").nth(2)?.to_owned())
+    // Split at its quotes, `"sha1": "1a2b"` is the key, the colon, and the hash.
+    let hash = json.split('"').skip_while(|part| *part != "sha1").nth(2)?;
+    Some(hash.to_owned())
 }
 
-/// The commit of the checkout. Adds the files that change with it to `inputs`.
-fn checked_out(package: &Path, inputs: &mut Vec<String>) -> Option<String> {
-    let git = |arguments: &[&str]| {
-        let output = Command::new("git").arg("rev-parse").args(arguments).current_dir(package).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
-    };
-    // The programs are one level below the top. Deeper down they are a copy in another project's repository.
-    git(&["--show-cdup"]).filter(|up| up == "../")?;
-    // A packed branch has no file until its next commit, which also extends the reflog.
-    for name in ["HEAD", "logs/HEAD", &git(&["--symbolic-full-name", "HEAD"])?] {
-        let file = package.join(git(&["--git-path", name])?);
-        inputs.extend(file.to_str().filter(|_| file.is_file()).map(str::to_owned));
+/// The commit of the checkout. Adds the files that change with it to `git_files`.
+fn checked_out_commit(package: &Path, git_files: &mut Vec<String>) -> Option<String> {
+    // The programs are one level below the top. Deeper down, they are a copy in another project's repository.
+    if rev_parse(package, &["--show-cdup"])? != "../" {
+        return None;
     }
-    git(&["HEAD"])
+
+    // A packed branch has no file until its next commit, but that commit also extends the reflog.
+    let branch = rev_parse(package, &["--symbolic-full-name", "HEAD"])?;
+    for name in ["HEAD", "logs/HEAD", &branch] {
+        let file = package.join(rev_parse(package, &["--git-path", name])?);
+        if file.is_file()
+            && let Some(path) = file.to_str()
+        {
+            git_files.push(path.to_owned());
+        }
+    }
+
+    rev_parse(package, &["HEAD"])
+}
+
+/// Runs `git rev-parse` in `dir`, and returns its output if it succeeds.
+fn rev_parse(dir: &Path, arguments: &[&str]) -> Option<String> {
+    let output = Command::new("git").arg("rev-parse").args(arguments).current_dir(dir).output().ok()?;
+    if !output.status.success() {
+        return None;
+    }
+    Some(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }

@@ -1,5 +1,6 @@
 //! etcd's data directory: where its files are, and whether etcd uses them.
 
+use crate::database::Database;
 use crate::limits::SNAP_BYTES_MAX;
 use crate::{Error, schema, snapshot, wal};
 use mechi_proto::etcdfilepb::{Entry, Request, SnapFile, snap_file};
@@ -21,23 +22,26 @@ const RECEIVED: &str = ".snap.db";
 
 /// Keeps etcd from opening a database until the result is dropped. Other readers may do the same meanwhile.
 ///
-/// - Errors: [`ErrorKind::WouldBlock`] if an etcd has it open.
+/// # Errors
+///
+/// [`ErrorKind::WouldBlock`] if an etcd has it open.
 pub fn lock(database: &Path) -> io::Result<File> {
     let file = File::open(database)?;
     match flock(&file, FlockOperation::NonBlockingLockShared).map_err(io::Error::from) {
+        Ok(()) => Ok(file),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Err(io::Error::new(error.kind(), "an etcd runs on it")),
-        locked => locked.map(|()| file),
+        Err(error) => Err(error),
     }
 }
 
 /// Finds the newest snapshot that the member of a data directory has received and not installed, with its index.
 pub fn received(data_dir: &Path) -> io::Result<Option<(u64, PathBuf)>> {
     let mut newest = None;
-    for entry in fs::read_dir(data_dir.join(DATABASE).with_file_name(""))? {
+    for entry in fs::read_dir(snap_folder(data_dir))? {
         let path = entry?.path();
-        let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(RECEIVED));
-        let index = stem.and_then(|stem| u64::from_str_radix(stem, 16).ok());
-        newest = newest.max(index.map(|index| (index, path)));
+        if let Some(index) = received_index(&path) {
+            newest = newest.max(Some((index, path)));
+        }
     }
     Ok(newest)
 }
@@ -46,40 +50,90 @@ pub fn received(data_dir: &Path) -> io::Result<Option<(u64, PathBuf)>> {
 /// these indexes. Returns its index and its JSON.
 pub fn old_store(data_dir: &Path, indexes: RangeInclusive<u64>) -> io::Result<Option<(u64, Vec<u8>)>> {
     let mut newest: Option<(u64, Vec<u8>)> = None;
-    for entry in fs::read_dir(data_dir.join(DATABASE).with_file_name(""))? {
+    for entry in fs::read_dir(snap_folder(data_dir))? {
         let path = entry?.path();
-        let stem = path.file_name().and_then(|name| name.to_str()?.strip_suffix(".snap")?.split_once('-'));
-        let Some(index) = stem.and_then(|(_, index)| u64::from_str_radix(index, 16).ok()) else { continue };
-        let is_wanted = indexes.contains(&index) && newest.as_ref().is_none_or(|(newest, _)| index > *newest);
-        if is_wanted && fs::metadata(&path)?.len() <= SNAP_BYTES_MAX {
-            let file = SnapFile::decode(&fs::read(&path)?[..]).ok();
-            let file = file.filter(|file| !file.content.is_empty() && file.crc == crc32c::crc32c(&file.content));
-            let content = file.and_then(|file| snap_file::Content::decode(&file.content[..]).ok());
-            newest = content.map(|content| (index, content.store.to_vec())).or(newest);
+        let Some(index) = snap_index(&path) else { continue };
+
+        let is_newer = newest.as_ref().is_none_or(|(newest_index, _)| index > *newest_index);
+        if indexes.contains(&index)
+            && is_newer
+            && let Some(store) = read_snap_file(&path)?
+        {
+            newest = Some((index, store));
         }
     }
     Ok(newest)
 }
 
+/// Reads the store in a file `*.snap`; `None` if the file is damaged or too large.
+fn read_snap_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    if fs::metadata(path)?.len() > SNAP_BYTES_MAX {
+        return Ok(None);
+    }
+
+    let Ok(file) = SnapFile::decode(&fs::read(path)?[..]) else { return Ok(None) };
+    if file.content.is_empty() || file.crc != crc32c::crc32c(&file.content) {
+        return Ok(None);
+    }
+
+    let content = snap_file::Content::decode(&file.content[..]).ok();
+    Ok(content.map(|content| content.store.to_vec()))
+}
+
+/// The folder with the database and the snapshots.
+fn snap_folder(data_dir: &Path) -> PathBuf {
+    data_dir.join(DATABASE).with_file_name("")
+}
+
+/// The index in the name of a received snapshot; `None` for other files.
+fn received_index(path: &Path) -> Option<u64> {
+    let index = path.file_name()?.to_str()?.strip_suffix(RECEIVED)?;
+    u64::from_str_radix(index, 16).ok()
+}
+
+/// The index in the name `<term>-<index>.snap`, both hexadecimal; `None` for other files.
+fn snap_index(path: &Path) -> Option<u64> {
+    let (_term, index) = path.file_name()?.to_str()?.strip_suffix(".snap")?.split_once('-')?;
+    u64::from_str_radix(index, 16).ok()
+}
+
 /// Whether a client has written a key to the etcd of this database and of this WAL, if it has one.
 ///
-/// - Errors: it cannot be known, because that etcd runs or its files cannot be read.
+/// # Errors
+///
+/// The answer is unknown, because that etcd runs or its files cannot be read.
 pub fn has_writes(database: &Path, wal_folder: Option<&Path>) -> Result<bool, Error> {
-    let mut found = match lock(database).map_err(Error::Io).and_then(|_lock| snapshot::open(database)) {
-        Ok((database, _)) => match database.bucket(schema::KEY)? {
-            Some(keys) => database.last_key(&keys)?.is_some(),
-            None => false,
-        },
+    let opened = lock(database).map_err(Error::Io).and_then(|_lock| snapshot::open(database));
+    let database_has_writes = match opened {
+        Ok((database, _)) => has_keys(&database)?,
         Err(Error::Io(error)) if error.kind() == ErrorKind::NotFound => false,
         // etcd ended before it had made the database, and so before it served.
         Err(Error::Damaged(_)) if wal_folder.is_none() => false,
         Err(error) => return Err(error),
     };
-    if let Some(folder) = wal_folder.filter(|_| !found) {
-        let writes = |entry: &Entry| {
-            Request::decode(entry.data.clone()).is_ok_and(|request| request.put.is_some() || request.txn.is_some())
-        };
-        wal::read(folder, u64::MAX, &mut |entry| found |= entry.r#type == wal::REQUEST && writes(entry))?;
+
+    match wal_folder {
+        Some(folder) if !database_has_writes => wal_has_writes(folder),
+        _ => Ok(database_has_writes),
     }
+}
+
+fn has_keys(database: &Database) -> Result<bool, Error> {
+    let Some(bucket) = database.bucket(schema::KEY)? else { return Ok(false) };
+    Ok(database.last_key(&bucket)?.is_some())
+}
+
+fn wal_has_writes(folder: &Path) -> Result<bool, Error> {
+    let mut found = false;
+    // With the highest index, every entry goes to the callback, and none is kept in memory.
+    wal::read(folder, u64::MAX, &mut |entry| found |= may_write_key(entry))?;
     Ok(found)
+}
+
+/// Whether an entry is a put or a transaction.
+fn may_write_key(entry: &Entry) -> bool {
+    if entry.r#type != wal::REQUEST {
+        return false;
+    }
+    Request::decode(entry.data.clone()).is_ok_and(|request| request.put.is_some() || request.txn.is_some())
 }

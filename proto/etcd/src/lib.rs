@@ -1,8 +1,12 @@
-//! etcd's own files, to read and to write: they are how data comes from etcd and goes back to it.
+//! Reads and writes etcd's own files, through which data comes from etcd and goes back to it.
 //!
-//! In reading order: [`database`] (a B+ tree in pages, as the library bbolt writes it), [`schema`] (what etcd keeps in it),
-//! [`snapshot`] (a database with a checksum behind it), [`wal`] (requests that the database may lack), [`directory`] (where a
-//! member keeps both).
+//! In reading order:
+//!
+//! - [`database`]: B+ trees in the pages of one file, as the library bbolt writes them.
+//! - [`schema`]: what etcd keeps in that database.
+//! - [`snapshot`]: a database, followed by a checksum.
+//! - [`wal`]: the log, with requests that the database may lack.
+//! - [`directory`]: where a member keeps these files.
 
 pub mod database;
 pub mod directory;

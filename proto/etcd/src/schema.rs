@@ -25,7 +25,7 @@ pub const AUTH_ROLES: &[u8] = b"authRoles";
 pub mod meta {
     /// Index of the last request in the database (8 bytes, big-endian).
     pub const INDEX: &[u8] = b"consistent_index";
-    /// Its term, likewise; from etcd 3.5 on.
+    /// The term of that request (8 bytes, big-endian); from etcd 3.5 on.
     pub const TERM: &[u8] = b"term";
     /// The voters and learners as JSON; from etcd 3.5 on.
     pub const CONF_STATE: &[u8] = b"confState";
@@ -33,7 +33,7 @@ pub mod meta {
     pub const STORAGE_VERSION: &[u8] = b"storageVersion";
     /// The revision of the last compaction, in the form of a [revision](super::Revision).
     pub const COMPACTION: &[u8] = b"scheduledCompactRev";
-    /// The same, once its old revisions are removed.
+    /// The revision of the last compaction whose old revisions are removed, in the same form.
     pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 }
 
@@ -42,13 +42,14 @@ pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 
 /// The keys of the bucket `auth`.
 pub mod auth {
-    /// 1 or 0 (one byte).
+    /// Whether permissions are enforced (one byte, 1 or 0).
     pub const ENABLED: &[u8] = b"authEnabled";
-    /// 8 bytes, big-endian.
+    /// The auth revision (8 bytes, big-endian).
     pub const REVISION: &[u8] = b"authRevision";
 }
 
-/// A key of the bucket [`KEY`].
+/// A key of the bucket [`KEY`]: `main`, `_` and `sub`, and then `t` for a deletion. The numbers are big-endian, so the
+/// keys sort by revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision {
     /// The store's revision.
@@ -59,28 +60,31 @@ pub struct Revision {
     pub tombstone: bool,
 }
 
-const MARK: u8 = b'_';
+const SEPARATOR: u8 = b'_';
 const TOMBSTONE: u8 = b't';
+
+/// Bytes of a key without the mark of a tombstone.
+const REVISION_BYTES: usize = 17;
 
 impl Revision {
     /// Decodes a key; `None` if it has another form.
     pub fn decode(key: &[u8]) -> Option<Self> {
+        // The last byte of `sub` may equal the mark, so the length decides.
         let (tombstone, key) = match key {
-            [key @ .., TOMBSTONE] if key.len() == 17 => (true, key),
-            key => (false, key),
+            [revision @ .., TOMBSTONE] if revision.len() == REVISION_BYTES => (true, revision),
+            revision => (false, revision),
         };
+
         let (main, rest) = key.split_first_chunk()?;
-        let (mark, sub) = rest.split_first()?;
-        let revision =
-            Self { main: i64::from_be_bytes(*main), sub: i64::from_be_bytes(sub.try_into().ok()?), tombstone };
-        (*mark == MARK).then_some(revision)
+        let sub = rest.strip_prefix(&[SEPARATOR])?;
+        Some(Self { main: i64::from_be_bytes(*main), sub: i64::from_be_bytes(sub.try_into().ok()?), tombstone })
     }
 
     /// Encodes the key.
     pub fn encode(&self) -> Vec<u8> {
-        let mut key = Vec::with_capacity(18);
+        let mut key = Vec::with_capacity(REVISION_BYTES + 1);
         key.extend_from_slice(&self.main.to_be_bytes());
-        key.push(MARK);
+        key.push(SEPARATOR);
         key.extend_from_slice(&self.sub.to_be_bytes());
         if self.tombstone {
             key.push(TOMBSTONE);

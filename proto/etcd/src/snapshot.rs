@@ -1,6 +1,6 @@
 //! A snapshot file: a database, and behind it the SHA-256 of all its bytes.
 
-use crate::database::{Database, Seen};
+use crate::database::{Database, Entry, Seen};
 use crate::schema::{self, Revision, meta};
 use crate::{Error, damaged};
 use mechi_proto::mvccpb::KeyValue;
@@ -14,7 +14,7 @@ use std::path::Path;
 /// Bytes of the checksum.
 pub const SUM_BYTES: usize = SHA256_OUTPUT_LEN;
 
-/// A database has whole sectors, so a file with so many bytes beyond them has a checksum.
+/// A database consists of whole sectors. So a file has a checksum if [`SUM_BYTES`] follow its last whole sector.
 const SECTOR_BYTES: u64 = 512;
 
 const READ_BYTES: usize = mechi_bulk::PIECE_BYTES;
@@ -47,10 +47,12 @@ impl Sum {
     }
 }
 
-/// Opens the database in a file, whose checksum must be right if it has one.
+/// Opens the database in a file, and verifies the checksum if there is one. Returns the database, and whether there is.
+/// A file from a data directory has none.
 ///
-/// - Returns: the database, and whether there is a checksum. Files from a data directory have none.
-/// - Errors: with the reason, but without the file's name.
+/// # Errors
+///
+/// The file cannot be read, or is damaged. The message does not name the file.
 pub fn open(path: &Path) -> Result<(Database, bool), Error> {
     Check::new(path)?.finish()
 }
@@ -59,24 +61,27 @@ pub fn open(path: &Path) -> Result<(Database, bool), Error> {
 pub struct Check {
     file: File,
     sum: Sum,
-    /// The bytes in `sum`.
-    read: u64,
+    /// How many bytes of the file `sum` covers.
+    summed_bytes: u64,
 }
 
 impl Check {
     /// Opens the file.
     pub fn new(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: File::open(path)?, sum: Sum::default(), read: 0 })
+        Ok(Self { file: File::open(path)?, sum: Sum::default(), summed_bytes: 0 })
     }
 
     /// Reads the file's new bytes, except the last ones, which may be the checksum.
     pub fn catch_up(&mut self) -> io::Result<()> {
-        let (end, mut buffer) = (self.file.metadata()?.len().saturating_sub(SUM_BYTES as u64), vec![0; READ_BYTES]);
-        while self.read < end {
-            let part = &mut buffer[..(end - self.read).min(READ_BYTES as u64) as usize];
-            self.file.read_exact(part)?;
-            self.sum.add(part);
-            self.read += part.len() as u64;
+        let end = self.file.metadata()?.len().saturating_sub(SUM_BYTES as u64);
+        let mut buffer = vec![0; READ_BYTES];
+
+        while self.summed_bytes < end {
+            let piece_bytes = (end - self.summed_bytes).min(READ_BYTES as u64);
+            let piece = &mut buffer[..piece_bytes as usize];
+            self.file.read_exact(piece)?;
+            self.sum.add(piece);
+            self.summed_bytes += piece_bytes;
         }
         Ok(())
     }
@@ -86,12 +91,14 @@ impl Check {
         let has_sum = self.file.metadata()?.len() % SECTOR_BYTES == SUM_BYTES as u64;
         if has_sum {
             self.catch_up()?;
-            let mut wanted = [0; SUM_BYTES];
-            self.file.read_exact(&mut wanted)?;
-            if self.sum.finish().as_ref() != wanted {
+
+            let mut stored_sum = [0; SUM_BYTES];
+            self.file.read_exact(&mut stored_sum)?;
+            if self.sum.finish().as_ref() != stored_sum {
                 return Err(damaged!("it is damaged: its checksum is not that of its content"));
             }
         }
+
         Ok((Database::open(self.file)?, has_sum))
     }
 }
@@ -117,39 +124,60 @@ pub struct Status {
 
 /// Checks a whole snapshot, and says what it holds.
 ///
-/// - Errors: those of [`open`]; also a damaged page, a malformed change, or an impossible length.
+/// # Errors
+///
+/// Those of [`open`]; also a damaged page, a malformed change, or an impossible length.
 pub fn status(path: &Path) -> Result<Status, Error> {
     let (database, has_sum) = open(path)?;
-    let (mut hash, mut revision, mut version) = (0, 0, String::new());
-    let (mut live, mut total_entries, mut seen) = (HashSet::new(), 0, Seen::default());
+    let mut status = Status {
+        hash: 0,
+        revision: 0,
+        total_keys: 0,
+        total_entries: 0,
+        total_bytes: database.bytes(),
+        version: String::new(),
+        has_sum,
+    };
+
+    let mut live_keys = HashSet::new();
+    let mut seen = Seen::default();
     for (name, bucket) in database.buckets(&mut seen)? {
-        hash = crc32c::crc32c_append(hash, &name);
+        status.hash = crc32c::crc32c_append(status.hash, &name);
+
         let mut entries = database.entries(&bucket);
         while let Some(entry) = entries.next(&mut seen)? {
-            total_entries += 1;
-            hash = crc32c::crc32c_append(hash, entry.key);
-            hash = crc32c::crc32c_append(hash, entry.value);
+            status.total_entries += 1;
+            status.hash = crc32c::crc32c_append(status.hash, entry.key);
+            status.hash = crc32c::crc32c_append(status.hash, entry.value);
+
             if name == schema::META && entry.key == meta::STORAGE_VERSION {
-                version = String::from_utf8_lossy(entry.value).into_owned();
+                status.version = String::from_utf8_lossy(entry.value).into_owned();
             }
             if name == schema::KEY {
-                let change = Revision::decode(entry.key).ok_or_else(|| damaged!("{:?} is no revision", entry.key))?;
-                let key = KeyValue::decode(entry.value).map_err(|why| damaged!("revision {}: {why}", change.main))?.key;
-                revision = change.main;
-                if change.tombstone {
-                    live.remove(&key)
+                let (revision, change) = decode_change(entry)?;
+                status.revision = revision.main;
+                if revision.tombstone {
+                    live_keys.remove(&change.key);
                 } else {
-                    live.insert(key)
-                };
+                    live_keys.insert(change.key);
+                }
             }
         }
     }
+    status.total_keys = live_keys.len() as u64;
+
     let length = path.metadata()?.len();
     if !has_sum && !length.is_multiple_of(SECTOR_BYTES) {
         return Err(damaged!("it is truncated or has trailing data: no snapshot or database has {length} bytes"));
     }
-    let (total_keys, total_bytes) = (live.len() as u64, database.bytes());
-    Ok(Status { hash, revision, total_keys, total_entries, total_bytes, version, has_sum })
+    Ok(status)
+}
+
+/// Decodes an entry of the bucket [`schema::KEY`].
+fn decode_change(entry: Entry<'_>) -> Result<(Revision, KeyValue), Error> {
+    let revision = Revision::decode(entry.key).ok_or_else(|| damaged!("{:?} is no revision", entry.key))?;
+    let change = KeyValue::decode(entry.value).map_err(|error| damaged!("revision {}: {error}", revision.main))?;
+    Ok((revision, change))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! A database: buckets of sorted keys and values, each bucket a B+ tree in pages of one file.
 //!
-//! Pages 0 and 1 are two *metas*; the valid one with the higher transaction counts. It names the root bucket's tree,
-//! whose values are the other buckets. A page whose contents do not fit continues in overflow pages.
+//! Pages 0 and 1 are the *metas*. Of the intact ones, that of the later transaction is in force. It names the tree of
+//! the root bucket, whose values are the other buckets. A page whose contents do not fit continues in overflow pages.
 
 mod page;
 mod read;

@@ -5,7 +5,7 @@
 //! | 8 | id | 4 | 1 if the value is a bucket | 4 | place of the key |
 //! | 2 | kind | 4 | place of key and value | 4 | bytes of the key |
 //! | 2 | number of elements | 4 | bytes of the key | 8 | id of the child |
-//! | 4 | further pages | 4 | bytes of the value | | |
+//! | 4 | overflow pages | 4 | bytes of the value | | |
 //!
 //! Elements follow the header, then come their keys and values. A place counts from the beginning of its element.
 
@@ -15,17 +15,22 @@ pub const PAGE_BYTES: usize = 4_096;
 pub(super) const HEADER_BYTES: usize = 16;
 pub(super) const ELEMENT_BYTES: usize = 16;
 
+/// The first field of a leaf's element if its value is a bucket.
+pub(super) const IS_BUCKET: u32 = 1;
+
 /// The number of metas, which are the first pages.
 pub(super) const METAS: u64 = 2;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-/// Instead of a list of free pages: those that no tree reaches are free.
+/// Stands in a meta instead of the page that lists the free pages. All pages that no tree reaches are then free.
 const NO_FREELIST: u64 = u64::MAX;
 
-/// Bytes of a meta behind the page's header, and of that without its checksum.
+/// Bytes of a meta after the page's header.
 const META_BYTES: usize = 64;
+
+/// Bytes of a meta before its checksum, which covers them.
 const SUMMED_BYTES: usize = 56;
 
 /// What is in a page.
@@ -36,14 +41,40 @@ pub(super) enum Kind {
     Meta = 4,
 }
 
-/// Makes the header of a page with `further` overflow pages.
-pub(super) fn header(id: u64, kind: Kind, elements: usize, further: usize) -> [u8; HEADER_BYTES] {
-    let mut header = [0; HEADER_BYTES];
-    header[..8].copy_from_slice(&id.to_le_bytes());
-    header[8..10].copy_from_slice(&(kind as u16).to_le_bytes());
-    header[10..12].copy_from_slice(&(elements as u16).to_le_bytes());
-    header[12..].copy_from_slice(&(further as u32).to_le_bytes());
-    header
+/// The beginning of every page.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Header {
+    pub(super) id: u64,
+    /// A [`Kind`], unless the page is damaged or of no use here.
+    pub(super) kind: u16,
+    pub(super) element_count: u16,
+    /// The number of pages after this one that hold the rest of its contents.
+    pub(super) overflow_count: u32,
+}
+
+impl Header {
+    pub(super) fn new(id: u64, kind: Kind, element_count: usize, overflow_count: usize) -> Self {
+        Self { id, kind: kind as u16, element_count: element_count as u16, overflow_count: overflow_count as u32 }
+    }
+
+    pub(super) fn encode(&self) -> [u8; HEADER_BYTES] {
+        let mut out = [0; HEADER_BYTES];
+        out[..8].copy_from_slice(&self.id.to_le_bytes());
+        out[8..10].copy_from_slice(&self.kind.to_le_bytes());
+        out[10..12].copy_from_slice(&self.element_count.to_le_bytes());
+        out[12..].copy_from_slice(&self.overflow_count.to_le_bytes());
+        out
+    }
+
+    /// Decodes the header of a page, which must have at least [`HEADER_BYTES`].
+    pub(super) fn decode(page: &[u8]) -> Self {
+        Self {
+            id: u64_at(page, 0),
+            kind: u16_at(page, 8),
+            element_count: u16_at(page, 10),
+            overflow_count: u32_at(page, 12),
+        }
+    }
 }
 
 /// Where a database's trees begin, and how many pages it has.
@@ -67,7 +98,7 @@ impl Layout {
         for id in 0..METAS {
             // As after the first commit: the second transaction is the newer one, and its meta is page 0.
             let meta = Meta { page_bytes: PAGE_BYTES as u64, layout: *self, transaction: METAS - id };
-            out.extend_from_slice(&header(id, Kind::Meta, 0, 0));
+            out.extend_from_slice(&Header::new(id, Kind::Meta, 0, 0).encode());
             out.extend_from_slice(&meta.encode());
             out.resize((id as usize + 1) * PAGE_BYTES, 0);
         }
@@ -76,6 +107,14 @@ impl Layout {
 }
 
 /// One of the first two pages.
+///
+/// | offset | field | offset | field |
+/// | --- | --- | --- | --- |
+/// | 0 | magic number | 24 | the root bucket's sequence number |
+/// | 4 | version | 32 | page of the free list |
+/// | 8 | bytes of a page | 40 | number of pages |
+/// | 12 | flags | 48 | transaction |
+/// | 16 | the root bucket's page | 56 | checksum |
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Meta {
     pub(super) page_bytes: u64,
@@ -94,21 +133,36 @@ impl Meta {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&fnv(&out).to_le_bytes());
-        out.try_into().expect("all of its fields")
+
+        out.try_into().expect("the fields add up to `META_BYTES`")
     }
 
     /// Decodes the meta in a page; `None` if it is damaged or not a meta.
     pub(super) fn decode(page: &[u8]) -> Option<Self> {
         let meta = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES)?;
-        let u32_at = |at: usize| u32::from_le_bytes(meta[at..at + 4].try_into().expect("four bytes"));
-        let u64_at = |at: usize| u64::from_le_bytes(meta[at..at + 8].try_into().expect("eight bytes"));
-        let is_whole = u32_at(0) == MAGIC && u32_at(4) == VERSION && u64_at(SUMMED_BYTES) == fnv(&meta[..SUMMED_BYTES]);
-        is_whole.then(|| Self {
-            page_bytes: u32_at(8).into(),
-            layout: Layout { root: u64_at(16), pages: u64_at(40) },
-            transaction: u64_at(48),
+        let is_meta = u32_at(meta, 0) == MAGIC && u32_at(meta, 4) == VERSION;
+        if !is_meta || u64_at(meta, SUMMED_BYTES) != fnv(&meta[..SUMMED_BYTES]) {
+            return None;
+        }
+
+        Some(Self {
+            page_bytes: u32_at(meta, 8).into(),
+            layout: Layout { root: u64_at(meta, 16), pages: u64_at(meta, 40) },
+            transaction: u64_at(meta, 48),
         })
     }
+}
+
+fn u16_at(bytes: &[u8], offset: usize) -> u16 {
+    u16::from_le_bytes(bytes[offset..offset + 2].try_into().expect("two bytes"))
+}
+
+pub(super) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
+}
+
+pub(super) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }
 
 /// The 64-bit FNV-1a hash.

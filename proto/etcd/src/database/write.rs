@@ -1,22 +1,39 @@
-//! Writes a database from front to back, with one open page for each level of a tree in memory.
+//! Writes a database from front to back, without seeking and without holding it in memory.
+//!
+//! The keys of a bucket arrive in order, so its tree is built from the bottom up. Each level has one open page. When
+//! that page is full, it is written, and its first key becomes an element of the open page one level above. The last
+//! page of the highest level is the root.
+//!
+//! The metas come first in the file, but name the root and the number of pages, which are known only at the end. So the
+//! caller puts the same entries twice. Invariant: both passes break the pages at the same elements, since that depends
+//! only on the lengths of keys and values.
 
-use super::page::{ELEMENT_BYTES, HEADER_BYTES, Kind, Layout, METAS, PAGE_BYTES, header};
+use super::page::{ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, Kind, Layout, METAS, PAGE_BYTES};
 use crate::limits::{ELEMENTS_MAX, EMPTY_SHARE_MAX, SHARED_BYTES_MAX};
 
-/// An element's first field if its value is a bucket.
-const IS_BUCKET: u32 = 1;
+/// The level of a tree's leaves.
+const LEAF_LEVEL: usize = 0;
 
-/// Makes the pages behind the metas, which need to know them all. So the same entries are put twice: first into
-/// [`Writer::measuring`], whose [`Layout`] has the metas, then into [`Writer::new`], whose pages follow them.
+/// Makes the pages of a database that follow its metas.
+///
+/// Put the entries first into [`Writer::measuring`], whose [`Layout`] makes the metas. Then put the same entries into
+/// [`Writer::new`], and write its pages after the metas.
 #[derive(Debug)]
 pub struct Writer {
-    next: u64,
-    /// Whole pages, not forgotten yet.
-    out: Vec<u8>,
+    next_page_id: u64,
+    /// The pages that were completed since the last [`Writer::forget`].
+    completed: Vec<u8>,
     is_measuring: bool,
     /// The open pages of the current bucket, the leaf first.
-    levels: Vec<Open>,
-    buckets: Vec<(Vec<u8>, u64)>,
+    levels: Vec<OpenPage>,
+    buckets: Vec<EndedBucket>,
+}
+
+/// A bucket whose tree is complete.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct EndedBucket {
+    name: Vec<u8>,
+    root: u64,
 }
 
 impl Default for Writer {
@@ -28,142 +45,176 @@ impl Default for Writer {
 impl Writer {
     /// Begins a database.
     pub fn new() -> Self {
-        Self { next: METAS, out: Vec::new(), is_measuring: false, levels: Vec::new(), buckets: Vec::new() }
+        Self {
+            next_page_id: METAS,
+            completed: Vec::new(),
+            is_measuring: false,
+            levels: Vec::new(),
+            buckets: Vec::new(),
+        }
     }
 
-    /// Begins to measure one: it makes no pages.
+    /// Begins to measure a database. This writer counts pages, and makes none.
     pub fn measuring() -> Self {
         Self { is_measuring: true, ..Self::new() }
     }
 
-    /// Adds an entry to the current bucket.
-    ///
-    /// - Shape: keys ascend.
+    /// Adds an entry to the current bucket. The keys of a bucket must ascend.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.add(0, Element::leaf(0, key, value), key, value);
+        self.add(LEAF_LEVEL, Element::leaf(0, key, value), key, value);
     }
 
     /// Ends the current bucket, which may be empty, and names it.
     pub fn end_bucket(&mut self, name: &[u8]) {
         let root = self.end_tree();
-        self.buckets.push((name.to_vec(), root));
+        self.buckets.push(EndedBucket { name: name.to_vec(), root });
     }
 
-    /// Ends the database after its last bucket; then its last pages are complete.
+    /// Ends the database with the root bucket, which lists the others. This completes the last pages.
     pub fn finish(&mut self) -> Layout {
         let mut buckets = std::mem::take(&mut self.buckets);
         buckets.sort_unstable();
-        for (name, root) in buckets {
+        for EndedBucket { name, root } in buckets {
             // The bucket's root, and its sequence number, which etcd does not use.
             let value = [root.to_le_bytes(), [0; 8]].concat();
-            self.add(0, Element::leaf(IS_BUCKET, &name, &value), &name, &value);
+            self.add(LEAF_LEVEL, Element::leaf(IS_BUCKET, &name, &value), &name, &value);
         }
-        Layout { root: self.end_tree(), pages: self.next }
+
+        let root = self.end_tree();
+        Layout { root, pages: self.next_page_id }
     }
 
     /// The pages that were completed since the last [`Writer::forget`].
     pub fn pages(&self) -> &[u8] {
-        &self.out
+        &self.completed
     }
 
     /// Forgets the completed pages, and keeps their memory for the next ones.
     pub fn forget(&mut self) {
-        self.out.clear();
+        self.completed.clear();
     }
 
+    /// Adds an element to a level's open page, and first closes that page if it is full.
     fn add(&mut self, level: usize, element: Element, key: &[u8], value: &[u8]) {
         if self.levels.len() == level {
-            self.levels.push(Open::default());
+            self.levels.push(OpenPage::default());
         }
         if self.levels[level].is_full_for(&element) {
-            self.close(level);
+            self.close_page(level);
         }
-        let open = &mut self.levels[level];
-        if open.elements.is_empty() {
-            open.first = key.to_vec();
+
+        let page = &mut self.levels[level];
+        if page.elements.is_empty() {
+            page.first_key = key.to_vec();
         }
-        open.data_bytes += key.len() + value.len();
+        page.elements.push(element);
+        page.data_bytes += key.len() + value.len();
         if !self.is_measuring {
-            open.data.extend_from_slice(key);
-            open.data.extend_from_slice(value);
+            page.data.extend_from_slice(key);
+            page.data.extend_from_slice(value);
         }
-        open.elements.push(element);
     }
 
-    /// Ends all levels; returns the root's page.
+    /// Writes the open pages of all levels. Returns the id of the root.
     fn end_tree(&mut self) -> u64 {
+        // An empty bucket is an empty leaf.
         if self.levels.is_empty() {
-            self.levels.push(Open::default());
+            self.levels.push(OpenPage::default());
         }
-        let mut level = 0;
-        loop {
-            if level + 1 == self.levels.len() {
-                let root = self.write(level);
-                self.levels.clear();
-                return root;
-            }
-            self.close(level);
+
+        // Closing a page can add a level at the top.
+        let mut level = LEAF_LEVEL;
+        while level + 1 < self.levels.len() {
+            self.close_page(level);
             level += 1;
         }
+
+        let root = self.write_page(level);
+        self.levels.clear();
+        root
     }
 
     /// Writes a level's open page, and adds it to the level above.
-    fn close(&mut self, level: usize) {
-        let first = std::mem::take(&mut self.levels[level].first);
-        let id = self.write(level);
-        self.add(level + 1, Element::Branch { key: first.len(), child: id }, &first, &[]);
+    fn close_page(&mut self, level: usize) {
+        let first_key = std::mem::take(&mut self.levels[level].first_key);
+        let child = self.write_page(level);
+        self.add(level + 1, Element::Branch { key_bytes: first_key.len(), child }, &first_key, &[]);
     }
 
-    fn write(&mut self, level: usize) -> u64 {
-        let mut open = std::mem::take(&mut self.levels[level]);
-        let (id, pages) = (self.next, open.bytes().div_ceil(PAGE_BYTES));
-        self.next += pages as u64;
+    /// Writes a level's open page, and empties it for the next elements. Returns the id of the written page.
+    fn write_page(&mut self, level: usize) -> u64 {
+        let page = &mut self.levels[level];
+        let id = self.next_page_id;
+        self.next_page_id += page.page_count() as u64;
+
         if !self.is_measuring {
-            let kind = if level == 0 { Kind::Leaf } else { Kind::Branch };
-            let end = self.out.len() + pages * PAGE_BYTES;
-            self.out.extend_from_slice(&header(id, kind, open.elements.len(), pages - 1));
-            let mut data = open.elements.len() * ELEMENT_BYTES;
-            for element in &open.elements {
-                self.out.extend_from_slice(&element.encode(data));
-                data = data - ELEMENT_BYTES + element.data_bytes();
-            }
-            self.out.extend_from_slice(&open.data);
-            self.out.resize(end, 0);
+            let kind = if level == LEAF_LEVEL { Kind::Leaf } else { Kind::Branch };
+            page.encode(id, kind, &mut self.completed);
         }
-        // Its memory serves the next page.
-        open.clear();
-        self.levels[level] = open;
+        page.clear();
         id
     }
 }
 
 /// A page that is not full yet.
 #[derive(Debug, Default)]
-struct Open {
-    /// The first key.
-    first: Vec<u8>,
+struct OpenPage {
+    first_key: Vec<u8>,
     elements: Vec<Element>,
-    /// Keys and values, unless they are only measured.
+    /// The keys and values of the elements. It stays empty while measuring.
     data: Vec<u8>,
+    /// The length of `data`, also while measuring.
     data_bytes: usize,
 }
 
-impl Open {
+impl OpenPage {
+    /// Whether the `next` element must begin a new page.
+    ///
+    /// An element that does not fit is still added while much of the page is empty, and the page then overflows. In
+    /// pages of their own, records of about a page's size would leave up to half of the room empty.
+    fn is_full_for(&self, next: &Element) -> bool {
+        if self.elements.is_empty() {
+            return false;
+        }
+        if self.elements.len() == ELEMENTS_MAX {
+            return true;
+        }
+
+        let used = self.bytes();
+        let room = used.next_multiple_of(PAGE_BYTES);
+        let fits = used + next.bytes() <= room;
+        let is_well_filled = (room - used) * EMPTY_SHARE_MAX <= room || used >= SHARED_BYTES_MAX;
+        !fits && is_well_filled
+    }
+
+    /// Appends the page to `out`, padded to whole pages.
+    fn encode(&self, id: u64, kind: Kind, out: &mut Vec<u8>) {
+        let end = out.len() + self.page_count() * PAGE_BYTES;
+        out.extend_from_slice(&Header::new(id, kind, self.elements.len(), self.page_count() - 1).encode());
+
+        // An element gives the place of its key relative to itself. The next element is `ELEMENT_BYTES` nearer to the
+        // data, and its key follows this one's value.
+        let mut key_offset = self.elements.len() * ELEMENT_BYTES;
+        for element in &self.elements {
+            out.extend_from_slice(&element.encode(key_offset));
+            key_offset = key_offset - ELEMENT_BYTES + element.data_bytes();
+        }
+
+        out.extend_from_slice(&self.data);
+        out.resize(end, 0);
+    }
+
+    /// Empties the page, and keeps its memory.
     fn clear(&mut self) {
-        self.first.clear();
+        self.first_key.clear();
         self.elements.clear();
         self.data.clear();
         self.data_bytes = 0;
     }
 
-    /// Whether an element belongs to the next page. Records that are not much smaller than a page, or larger, share several
-    /// pages: alone, each would leave up to half of its room empty.
-    fn is_full_for(&self, next: &Element) -> bool {
-        let used = self.bytes();
-        let room = used.next_multiple_of(PAGE_BYTES);
-        let is_well_filled = (room - used) * EMPTY_SHARE_MAX <= room || used >= SHARED_BYTES_MAX;
-        let fits = used + next.bytes() <= room || !is_well_filled;
-        !self.elements.is_empty() && (!fits || self.elements.len() == ELEMENTS_MAX)
+    /// The number of pages that it takes in the file, with its overflow pages.
+    fn page_count(&self) -> usize {
+        self.bytes().div_ceil(PAGE_BYTES)
     }
 
     fn bytes(&self) -> usize {
@@ -171,22 +222,22 @@ impl Open {
     }
 }
 
-/// An element, with the bytes of its key and value.
+/// An element of an open page, whose `data` holds the key and the value.
 #[derive(Clone, Copy, Debug)]
 enum Element {
-    Leaf { flags: u32, key: usize, value: usize },
-    Branch { key: usize, child: u64 },
+    Leaf { flags: u32, key_bytes: usize, value_bytes: usize },
+    Branch { key_bytes: usize, child: u64 },
 }
 
 impl Element {
     fn leaf(flags: u32, key: &[u8], value: &[u8]) -> Self {
-        Self::Leaf { flags, key: key.len(), value: value.len() }
+        Self::Leaf { flags, key_bytes: key.len(), value_bytes: value.len() }
     }
 
     fn data_bytes(&self) -> usize {
-        match self {
-            Self::Leaf { key, value, .. } => key + value,
-            Self::Branch { key, .. } => *key,
+        match *self {
+            Self::Leaf { key_bytes, value_bytes, .. } => key_bytes + value_bytes,
+            Self::Branch { key_bytes, .. } => key_bytes,
         }
     }
 
@@ -194,14 +245,22 @@ impl Element {
         ELEMENT_BYTES + self.data_bytes()
     }
 
-    /// Encodes it; its key is `data` bytes behind its beginning.
-    fn encode(&self, data: usize) -> [u8; ELEMENT_BYTES] {
+    /// Encodes the element, whose key begins `key_offset` bytes after the element's own beginning.
+    fn encode(&self, key_offset: usize) -> [u8; ELEMENT_BYTES] {
         let mut out = [0; ELEMENT_BYTES];
-        let numbers = match self {
-            Self::Leaf { flags, key, value } => [*flags, data as u32, *key as u32, *value as u32],
-            Self::Branch { key, child } => [data as u32, *key as u32, *child as u32, (child >> 32) as u32],
-        };
-        out.chunks_exact_mut(4).zip(numbers).for_each(|(place, number)| place.copy_from_slice(&number.to_le_bytes()));
+        match *self {
+            Self::Leaf { flags, key_bytes, value_bytes } => {
+                out[..4].copy_from_slice(&flags.to_le_bytes());
+                out[4..8].copy_from_slice(&(key_offset as u32).to_le_bytes());
+                out[8..12].copy_from_slice(&(key_bytes as u32).to_le_bytes());
+                out[12..].copy_from_slice(&(value_bytes as u32).to_le_bytes());
+            }
+            Self::Branch { key_bytes, child } => {
+                out[..4].copy_from_slice(&(key_offset as u32).to_le_bytes());
+                out[4..8].copy_from_slice(&(key_bytes as u32).to_le_bytes());
+                out[8..].copy_from_slice(&child.to_le_bytes());
+            }
+        }
         out
     }
 }

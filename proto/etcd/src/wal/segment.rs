@@ -1,4 +1,12 @@
-//! The records of one segment, and whether it ends as etcd or a crash leaves it.
+//! Reads the records of one segment, and tells a torn write from damage.
+//!
+//! A crash can interrupt only the last write, which is in the newest segment and was not acknowledged. Dropping that
+//! write loses nothing. But to drop anything else might lose an acknowledged request. So the reader accepts that the
+//! newest segment's records end at some byte only if all of this holds:
+//!
+//! - If a bad record begins there, it looks torn: a part of it is missing, or is a sector of zeros.
+//! - The file has the length that etcd leaves, so it is no truncated copy.
+//! - No later records show that an fsync has covered that byte.
 
 use super::{CRC, ENTRY, Ending, HARD_STATE};
 use crate::limits::SEGMENT_BYTES_MAX;
@@ -14,121 +22,151 @@ pub(super) const FULL_BYTES: usize = 64_000_000;
 /// Bytes of the length in front of a record, and the unit to which records are padded.
 const LENGTH_BYTES: usize = 8;
 
-/// The unit in which disks write; a crash may lose whole sectors.
+/// The unit in which disks write. A crash may lose whole sectors.
 const SECTOR_BYTES: usize = 512;
 
-/// The flag in a length's highest byte that says that this byte holds the size of the padding.
-pub(super) const IS_FILLED: u64 = 0x80;
+/// The flag in a length's highest byte that says that this byte also holds the size of the padding.
+pub(super) const HAS_PADDING: u64 = 0x80;
 
-/// Passes the records of a segment to `take`; `sum` is the CRC over those of the segments before. Only the newest
-/// has an `ending`.
+/// Passes the records of a segment to `on_record`. Only the newest segment has an `ending`.
+///
+/// `crc` is the CRC over the segments before, or `None` for the first one that is read. It is advanced over this one.
 pub(super) fn read(
     path: &Path,
     ending: Option<Ending>,
-    sum: &mut Option<u32>,
-    take: &mut dyn FnMut(Record) -> Result<(), Error>,
+    crc: &mut Option<u32>,
+    on_record: &mut dyn FnMut(Record) -> Result<(), Error>,
 ) -> Result<(), Error> {
     if fs::metadata(path)?.len() > SEGMENT_BYTES_MAX {
         return Err(damaged!("it has more than {SEGMENT_BYTES_MAX} bytes"));
     }
-    let (file, mut at) = (fs::read(path)?, 0);
-    while let Some(frame) = Frame::at(&file, at) {
-        let Some(record) = frame.record(&file).filter(|record| is_right(record, sum)) else {
-            // Only the last write of a process can have been interrupted, and it was not acknowledged.
-            if ending.is_some() && is_torn(&file, frame.from, frame.end) {
-                break;
+    let file = fs::read(path)?;
+
+    let mut offset = 0;
+    while let Some(frame) = Frame::at(&file, offset) {
+        match frame.decode_record(&file) {
+            Some(record) if advance_crc(crc, &record) => {
+                on_record(record).map_err(|error| damaged!("the record at byte {offset}: {error}"))?;
             }
-            return Err(damaged!("the record at byte {at} is damaged"));
-        };
-        take(record).map_err(|why| damaged!("the record at byte {at}: {why}"))?;
-        at = frame.next;
+            _ if ending.is_some() && frame.is_torn(&file) => break,
+            _ => return Err(damaged!("the record at byte {offset} is damaged")),
+        }
+        offset = frame.next;
     }
-    // The CRC at the start of the next segment shows whether an older one is complete.
-    ending.map_or(Ok(()), |ending| check_end(path, &file, at, ending))
+
+    match ending {
+        Some(ending) => check_end(path, &file, offset, ending),
+        // The CRC at the start of the next segment shows whether this one is complete.
+        None => Ok(()),
+    }
 }
 
-/// Checks that no acknowledged record can have followed byte `at` of the newest segment.
-fn check_end(path: &Path, file: &[u8], at: usize, ending: Ending) -> Result<(), Error> {
-    if at >= FULL_BYTES && at >= file.len() {
+/// Checks that no acknowledged record can have followed `offset`, where the newest segment's intact records end.
+fn check_end(path: &Path, file: &[u8], offset: usize, ending: Ending) -> Result<(), Error> {
+    if offset >= FULL_BYTES && offset >= file.len() {
         return Err(damaged!("it is full, so the segment after it is missing"));
     }
-    if ending == Ending::AnyRecord && at == file.len() {
+    if ending == Ending::AnyRecord && offset == file.len() {
         return Ok(());
     }
-    let needed = Frame::at(file, at).map_or(at + LENGTH_BYTES, |torn| torn.end);
+
+    // The allocated space must hold the torn record, or else the zero length that ends the records.
+    let needed_bytes = match Frame::at(file, offset) {
+        Some(torn) => torn.end,
+        None => offset + LENGTH_BYTES,
+    };
     // When etcd repairs a torn record, it shortens the segment and keeps a copy under this name.
-    if file.len() < needed.min(FULL_BYTES) && !path.with_extension("wal.broken").try_exists()? {
+    let repair_copy = path.with_extension("wal.broken");
+    if file.len() < needed_bytes.min(FULL_BYTES) && !repair_copy.try_exists()? {
         return Err(damaged!("it is truncated: it has {} bytes, and etcd makes it {FULL_BYTES} long", file.len()));
     }
-    if has_later_fsync(file, at) {
-        return Err(damaged!("the record at byte {at} is damaged, and later writes follow it"));
+
+    if has_later_fsync(file, offset) {
+        return Err(damaged!("the record at byte {offset} is damaged, and later writes follow it"));
     }
     Ok(())
 }
 
-/// Whether records behind byte `at` prove that it was fsynced. etcd writes entries, then its hard state, and fsyncs both before
-/// it writes the next entry.
-fn has_later_fsync(file: &[u8], mut at: usize) -> bool {
-    let mut wanted = [ENTRY, HARD_STATE, ENTRY].as_slice();
-    let zeros = file.rchunks_exact(SECTOR_BYTES).take_while(|sector| *sector == [0; SECTOR_BYTES]).count();
-    while let Some((next, rest)) = wanted.split_first() {
-        if at >= file.len() - zeros * SECTOR_BYTES {
+/// Whether the records after `offset` prove that it was fsynced. etcd writes entries, then its hard state, and fsyncs
+/// both before it writes the next entry.
+fn has_later_fsync(file: &[u8], mut offset: usize) -> bool {
+    let zero_sectors = file.rchunks_exact(SECTOR_BYTES).take_while(|sector| *sector == [0; SECTOR_BYTES]).count();
+    let written = file.len() - zero_sectors * SECTOR_BYTES;
+
+    let mut missing_types = [ENTRY, HARD_STATE, ENTRY].as_slice();
+    while let Some((wanted_type, later_types)) = missing_types.split_first() {
+        if offset >= written {
             return false;
         }
-        let found = Frame::at(file, at).and_then(|frame| Some((frame.record(file)?.r#type, frame.next)));
-        if found.is_some_and(|(kind, _)| kind == *next) {
-            wanted = rest;
+
+        if let Some(frame) = Frame::at(file, offset)
+            && let Some(record) = frame.decode_record(file)
+        {
+            if record.r#type == *wanted_type {
+                missing_types = later_types;
+            }
+            offset = frame.next;
+        } else {
+            // Records are aligned, so the search for the next one goes on in steps of that size.
+            offset += LENGTH_BYTES;
         }
-        at = found.map_or(at + LENGTH_BYTES, |(_, next)| next);
     }
     true
 }
 
-/// Where a record is, by the length in front of it.
+/// Advances the running `crc` over a record. Returns whether the record has the same CRC.
+fn advance_crc(crc: &mut Option<u32>, record: &Record) -> bool {
+    let computed = match (record.r#type, *crc) {
+        // The segments before the first one are removed, so its CRC is taken as it is.
+        (CRC, None) => record.crc,
+        (CRC, Some(so_far)) => so_far,
+        (_, so_far) => crc32c::crc32c_append(so_far.unwrap_or(0), &record.data),
+    };
+
+    *crc = Some(computed);
+    computed == record.crc
+}
+
+/// Where a record is, according to the length in front of it. It may reach beyond the file.
 struct Frame {
-    from: usize,
+    start: usize,
     end: usize,
-    /// Where the next length is.
+    /// Where the next length is, after the padding.
     next: usize,
 }
 
 impl Frame {
-    /// Reads the length at byte `at`; `None` if it is zero or the file ends.
-    fn at(file: &[u8], at: usize) -> Option<Self> {
-        let field = Some(u64::from_le_bytes(*file.get(at..)?.first_chunk()?)).filter(|field| *field != 0)?;
-        let highest = field >> 56;
-        let filled = if highest & IS_FILLED != 0 { highest & 7 } else { 0 };
-        let from = at + LENGTH_BYTES;
-        let end = from.saturating_add(usize::try_from(field & (u64::MAX >> 8)).unwrap_or(usize::MAX));
-        Some(Self { from, end, next: end.saturating_add(filled as usize) })
-    }
-
-    fn record(&self, file: &[u8]) -> Option<Record> {
-        Record::decode(file.get(self.from..self.end)?).ok()
-    }
-}
-
-/// Whether a record's CRC is right, which is then the CRC so far.
-fn is_right(record: &Record, sum: &mut Option<u32>) -> bool {
-    let found = match (record.r#type, *sum) {
-        // The segments before the first one are removed, so its CRC is taken as it is.
-        (CRC, None) => record.crc,
-        (CRC, Some(sum)) => sum,
-        (_, sum) => crc32c::crc32c_append(sum.unwrap_or(0), &record.data),
-    };
-    *sum = Some(found);
-    found == record.crc
-}
-
-/// Whether a damaged record was interrupted by a crash: then a part of it is missing, or a whole sector was never written.
-fn is_torn(file: &[u8], from: usize, end: usize) -> bool {
-    let mut at = from;
-    while at < end {
-        let next = (at + 1).next_multiple_of(SECTOR_BYTES).min(end);
-        if file.get(at..next).is_none_or(|sector| sector.iter().all(|byte| *byte == 0)) {
-            return true;
+    /// Reads the length at `offset`; `None` if it is zero or the file ends.
+    fn at(file: &[u8], offset: usize) -> Option<Self> {
+        let field = u64::from_le_bytes(*file.get(offset..)?.first_chunk()?);
+        if field == 0 {
+            return None;
         }
-        at = next;
+
+        // The lower seven bytes are the record's length.
+        let record_bytes = usize::try_from(field & (u64::MAX >> 8)).unwrap_or(usize::MAX);
+        let highest_byte = field >> 56;
+        let padding_bytes = if highest_byte & HAS_PADDING != 0 { highest_byte & 7 } else { 0 };
+
+        let start = offset + LENGTH_BYTES;
+        let end = start.saturating_add(record_bytes);
+        Some(Self { start, end, next: end.saturating_add(padding_bytes as usize) })
     }
-    false
+
+    fn decode_record(&self, file: &[u8]) -> Option<Record> {
+        Record::decode(file.get(self.start..self.end)?).ok()
+    }
+
+    /// Whether a crash explains that the record is bad: the file ends within it, or its part of a sector is all zeros.
+    fn is_torn(&self, file: &[u8]) -> bool {
+        let mut part_start = self.start;
+        while part_start < self.end {
+            let part_end = (part_start + 1).next_multiple_of(SECTOR_BYTES).min(self.end);
+            if file.get(part_start..part_end).is_none_or(|part| part.iter().all(|byte| *byte == 0)) {
+                return true;
+            }
+            part_start = part_end;
+        }
+        false
+    }
 }

@@ -1,6 +1,6 @@
 //! WALs as crashes, leaders and careless copies leave them.
 
-use super::segment::{FULL_BYTES, IS_FILLED};
+use super::segment::{FULL_BYTES, HAS_PADDING};
 use super::*;
 
 /// Builds the segments of a WAL.
@@ -29,7 +29,7 @@ impl Build {
         self.sum = crc32c::crc32c_append(self.sum, data);
         let record = Record { r#type, crc: self.sum, data: data.to_vec().into() }.encode_to_vec();
         let filled = record.len().next_multiple_of(8) - record.len();
-        let length = if filled > 0 { (IS_FILLED | filled as u64) << 56 } else { 0 } | record.len() as u64;
+        let length = if filled > 0 { (HAS_PADDING | filled as u64) << 56 } else { 0 } | record.len() as u64;
         let file = self.newest();
         file.extend_from_slice(&length.to_le_bytes());
         file.extend_from_slice(&record);
