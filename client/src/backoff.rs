@@ -5,38 +5,47 @@ use std::time::Duration;
 
 /// A random generator with a seed (SplitMix64).
 #[derive(Debug)]
-pub(crate) struct Jitter(u64);
+pub(crate) struct Jitter {
+    state: u64,
+}
 
 impl Jitter {
     pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
+        Self { state: seed }
     }
 
-    /// Takes a random seed.
-    pub(crate) fn any() -> Self {
+    /// Takes its seed from the random keys of the standard library's hasher.
+    pub(crate) fn with_random_seed() -> Self {
         use std::hash::{BuildHasher, Hasher};
-        Self(std::collections::hash_map::RandomState::new().build_hasher().finish())
+        Self::new(std::collections::hash_map::RandomState::new().build_hasher().finish())
     }
 
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
+    /// Draws the length of the back-off after so many `failures` in a row. Each failure after the first doubles it.
+    pub(crate) fn back_off(&mut self, failures: u32) -> Duration {
+        // The cap keeps the shift from overflowing; `BACKOFF_MAX` is reached long before.
+        let doublings = failures.saturating_sub(1).min(16);
+        let back_off = BACKOFF_MIN.saturating_mul(1 << doublings).min(BACKOFF_MAX);
+
+        back_off.mul_f64(1.0 + BACKOFF_JITTER * self.signed_fraction())
     }
 
-    /// A number below `bound`.
+    /// Draws a number below `bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound.max(1) as u64) as usize
     }
 
-    /// The time after the `failures`-th failure in a row, from 1.
-    pub(crate) fn back_off(&mut self, failures: u32) -> Duration {
-        let doubled = BACKOFF_MIN.saturating_mul(1 << failures.saturating_sub(1).min(16));
-        // In [-1, 1].
-        let drawn = (self.next() >> 11) as f64 / (1u64 << 52) as f64 - 1.0;
-        doubled.min(BACKOFF_MAX).mul_f64(1.0 + BACKOFF_JITTER * drawn)
+    /// Draws a number between -1 and 1, from the 53 bits that an `f64` holds exactly.
+    fn signed_fraction(&mut self) -> f64 {
+        (self.next() >> 11) as f64 / (1u64 << 52) as f64 - 1.0
+    }
+
+    fn next(&mut self) -> u64 {
+        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+
+        let mut mixed = self.state;
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^ (mixed >> 31)
     }
 }
 

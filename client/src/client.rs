@@ -1,4 +1,4 @@
-//! The client's handle.
+//! The client's handle, and the macros that connect its methods to the generated stubs.
 
 use crate::config::Config;
 use crate::connection::Link;
@@ -12,25 +12,45 @@ use std::time::Duration;
 
 /// A client of one cluster. Clones share its connection, its token and its watch stream.
 ///
-/// It can be used by many tasks at once, and needs a tokio runtime with timer and I/O. When the last clone is dropped,
-/// the connection is closed once its watches and lease handles are dropped, too.
+/// Many tasks can use it at once. It needs a tokio runtime with timer and I/O. The connection is closed when all
+/// clones, watches and lease handles are dropped.
+///
+/// # Examples
+///
+/// ```
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// // Each task gets a clone, which is cheap.
+/// let writer = client.clone();
+/// tokio::spawn(async move { writer.put("color", "red").await }).await??;
+///
+/// let found = client.get("color").await?.expect("the task has written it");
+/// assert_eq!(found.value, "red");
+/// # Ok(()) });
+/// ```
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
     pub(crate) timeout: Option<Duration>,
 }
 
+/// What the clones of a client share.
 pub(crate) struct Inner {
     pub(crate) pool: Pool,
     pub(crate) tokens: Arc<Tokens>,
+    /// The task of the watch stream, once a watch has needed it.
     pub(crate) stream_handle: OnceLock<StreamHandle>,
 }
 
 impl Client {
     /// Checks the configuration and connects to the first endpoint that can be reached.
     ///
-    /// - Errors: [`Error::Config`]; [`Error::Unavailable`] if none of the endpoints could be reached in one attempt
-    ///   each; the server's error if it refuses the credentials.
+    /// # Errors
+    ///
+    /// - [`Error::Config`] if the configuration is invalid.
+    /// - [`Error::Unavailable`] if no endpoint can be reached in one attempt each.
+    /// - [`Error::Server`] if the server refuses the credentials.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use mechi_client::{Client, Config};
@@ -49,9 +69,11 @@ impl Client {
         Ok(client)
     }
 
-    /// Checks the configuration. The first call connects.
+    /// Checks the configuration, and leaves it to the first call to connect.
     ///
-    /// - Errors: [`Error::Config`].
+    /// # Errors
+    ///
+    /// [`Error::Config`] if the configuration is invalid.
     pub fn lazy(config: Config) -> Result<Self, Error> {
         let tokens = Arc::new(Tokens::new(&config)?);
         Self::with_tokens(config, tokens)
@@ -63,14 +85,19 @@ impl Client {
         Ok(Self { inner: Arc::new(inner), timeout })
     }
 
-    /// The same client with another timeout for calls, including retries; `None` for no timeout.
+    /// Returns a clone with another timeout for calls, including their retries; `None` for no timeout.
     pub fn with_timeout(&self, timeout: impl Into<Option<Duration>>) -> Self {
         Self { inner: self.inner.clone(), timeout: timeout.into() }
     }
 
-    /// A client of a single endpoint, with the same TLS settings and credentials: for requests to one member.
+    /// Returns a client of a single endpoint, for requests to one member. It has the same TLS settings and credentials.
+    /// The endpoint does not have to be one of this client's.
     ///
-    /// - Errors: [`Error::Config`] if the endpoint is invalid. It does not have to be one of this client's.
+    /// # Errors
+    ///
+    /// [`Error::Config`] if the endpoint is invalid.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # mechi_harness::fixtures::doc_test(async |client| {
@@ -83,6 +110,7 @@ impl Client {
     pub fn at(&self, endpoint: &str) -> Result<Self, Error> {
         let mut config = Config::clone(&self.inner.pool.config);
         config.endpoints = vec![endpoint.to_owned()];
+
         let mut client = Self::with_tokens(config, self.inner.tokens.clone())?;
         client.timeout = self.timeout;
         Ok(client)
@@ -105,13 +133,17 @@ impl std::fmt::Debug for Client {
     }
 }
 
+/// Defines a method of [`Link`] for each service, which returns the service's generated stub.
 macro_rules! stubs {
     ($($name:ident: $stub:path;)*) => {
         /// The generated stubs on this link, with the configured message sizes.
         impl Link {
             $(pub(crate) fn $name(self) -> $stub {
-                let (send, receive) = (self.send_bytes_max, self.receive_bytes_max);
-                <$stub>::new(self).max_encoding_message_size(send).max_decoding_message_size(receive)
+                let send_bytes_max = self.send_bytes_max;
+                let receive_bytes_max = self.receive_bytes_max;
+                <$stub>::new(self)
+                    .max_encoding_message_size(send_bytes_max)
+                    .max_decoding_message_size(receive_bytes_max)
             })*
         }
     };
@@ -133,16 +165,24 @@ stubs! {
     health: mechi_proto::health::health_client::HealthClient<Link>;
 }
 
-/// Defines a method for a call of a service: its kind, name and arguments, and the stub's request.
+/// Defines a public method of [`Client`] for each unary call:
+///
+/// ```text
+/// Write lease_revoke(id: i64) = lease.lease_revoke(pb::LeaseRevokeRequest { id }) -> pb::LeaseRevokeResponse;
+/// ```
+///
+/// The first word, `Read` or `Write`, decides whether the call is retried. The method's name and arguments follow. The
+/// right side names the stub, its method, the request and the type of the response.
 macro_rules! calls {
     ($(
         $(#[$doc:meta])*
-        $safety:ident $name:ident($($field:ident: $type:ty),*) = $service:ident.$method:ident($request:expr) -> $answer:ty;
+        $safety:ident $name:ident($($field:ident: $type:ty),*) =
+            $service:ident.$method:ident($request:expr) -> $response:ty;
     )*) => {
         impl crate::Client {
             $(
                 $(#[$doc])*
-                pub async fn $name(&self, $($field: $type),*) -> Result<$answer, crate::Error> {
+                pub async fn $name(&self, $($field: $type),*) -> Result<$response, crate::Error> {
                     let send = |link: crate::connection::Link, message| async move {
                         link.$service().$method(message).await
                     };

@@ -7,9 +7,17 @@ use std::time::Duration;
 
 /// The configuration of a [`Client`](crate::Client). Every field has a default.
 ///
+/// # Examples
+///
 /// ```
-/// let config = mechi_client::Config::new(["127.0.0.1:2379", "127.0.0.1:22379"]);
-/// assert_eq!(config.request_timeout, Some(std::time::Duration::from_secs(5)));
+/// use mechi_client::Config;
+/// use std::time::Duration;
+///
+/// let mut config = Config::new(["127.0.0.1:2379", "127.0.0.1:22379"]).credentials("app", "secret").require_leader();
+/// assert_eq!(config.request_timeout, Some(Duration::from_secs(5)));
+///
+/// // Settings without a method are set as fields.
+/// config.send_bytes_max = 10 << 20;
 /// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -50,6 +58,16 @@ pub struct Config {
 /// are invalid, for example because only one of two was replaced so far, the previous certificates stay in use.
 ///
 /// For a server with a self-signed certificate, trust that certificate as a CA.
+///
+/// # Examples
+///
+/// ```
+/// use mechi_client::{Config, Tls};
+///
+/// let tls = Tls::default().ca_file("members-ca.crt").identity_files("client.crt", "client.key");
+/// let config = Config::new(["https://10.0.0.1:2379"]).tls(tls);
+/// assert!(config.tls.is_some());
+/// ```
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct Tls {

@@ -23,63 +23,27 @@ pub(crate) enum Address {
 }
 
 impl Endpoint {
-    /// Parses `host:port`, `http://host:port`, `https://host:port`, `unix:path`, `unix://path`, `unixs://path`.
+    /// Parses `host:port`, `http://host:port`, `https://host:port`, `unix:path`, `unix://path` or `unixs://path`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] with the text, but without a password in it.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
-        let bad = |why: &str| Error::Config(format!("endpoint {:?}: {why}", without_password(text)));
-        let made = |address, is_secure| Self { text: text.to_owned(), address, is_secure };
-        for (scheme, is_secure) in [("unixs:", true), ("unix:", false)] {
-            if let Some(path) = text.strip_prefix(scheme) {
-                let path = path.strip_prefix("//").unwrap_or(path);
-                return if path.is_empty() {
-                    Err(bad("no path"))
-                } else {
-                    Ok(made(Address::Unix(path.to_owned()), is_secure))
-                };
-            }
-        }
-        let (is_secure, rest) = match text.split_once("://") {
-            // As in etcd's client, a URL's path has no meaning.
-            Some((scheme, rest)) if ["http", "https"].contains(&scheme.to_ascii_lowercase().as_str()) => {
-                let authority = rest.split_once('/').filter(|(_, path)| !path.contains('@'));
-                (scheme.eq_ignore_ascii_case("https"), authority.map_or(rest, |(authority, _)| authority))
-            }
-            Some(_) => return Err(bad("the scheme must be http, https, unix or unixs")),
-            None => (false, text),
+        Self::try_parse(text)
+            .map_err(|problem| Error::Config(format!("endpoint {:?}: {problem}", without_password(text))))
+    }
+
+    fn try_parse(text: &str) -> Result<Self, Problem> {
+        let (scheme, rest) = split_scheme(text)?;
+        let address = match scheme {
+            None => parse_tcp(rest, None)?,
+            Some(Scheme::Http) => parse_tcp(without_path(rest), Some(80))?,
+            Some(Scheme::Https) => parse_tcp(without_path(rest), Some(443))?,
+            Some(Scheme::Unix | Scheme::Unixs) => parse_unix(rest)?,
         };
-        let authority = rest.trim_end_matches('/');
-        if authority.contains(['/', '?', '#', '@']) {
-            return Err(bad(
-                "only a host and a port, no path and no user; a socket needs unix:// and a path without a comma",
-            ));
-        }
-        let (host, port) = match authority.strip_prefix('[') {
-            Some(rest) => {
-                let (host, port) = rest.split_once(']').ok_or_else(|| bad("no closing bracket"))?;
-                (host, port.strip_prefix(':'))
-            }
-            None => match authority.split_once(':') {
-                Some((_, rest)) if rest.contains(':') => return Err(bad("an IPv6 address stands in brackets")),
-                Some((host, port)) => (host, Some(port)),
-                None => (authority, None),
-            },
-        };
-        let host = match (host, port) {
-            ("", Some(_)) => "localhost",
-            ("", None) => return Err(bad("no host")),
-            (host, _) => host,
-        };
-        let port = match port {
-            Some(port) => port.parse().map_err(|_| bad("the port is no number up to 65535"))?,
-            None if text.contains("://") => {
-                if is_secure {
-                    443
-                } else {
-                    80
-                }
-            }
-            None => return Err(bad("no port")),
-        };
-        Ok(made(Address::Tcp(host.to_owned(), port), is_secure))
+
+        let is_secure = matches!(scheme, Some(Scheme::Https | Scheme::Unixs));
+        Ok(Self { text: text.to_owned(), address, is_secure })
     }
 
     /// The host's name in the server's certificate.
@@ -100,18 +64,103 @@ impl Endpoint {
     }
 }
 
-/// A URL or an endpoint for errors and logs, with `xxxxx` instead of the password.
+#[derive(Clone, Copy)]
+enum Scheme {
+    Http,
+    Https,
+    Unix,
+    Unixs,
+}
+
+/// What is wrong with an endpoint, in words for the user.
+type Problem = &'static str;
+
+/// Splits an endpoint into its scheme, if it has one, and the rest.
+fn split_scheme(text: &str) -> Result<(Option<Scheme>, &str), Problem> {
+    if let Some(rest) = text.strip_prefix("unixs:") {
+        return Ok((Some(Scheme::Unixs), rest));
+    }
+    if let Some(rest) = text.strip_prefix("unix:") {
+        return Ok((Some(Scheme::Unix), rest));
+    }
+
+    match text.split_once("://") {
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => Ok((Some(Scheme::Http), rest)),
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => Ok((Some(Scheme::Https), rest)),
+        Some(_) => Err("the scheme must be http, https, unix or unixs"),
+        None => Ok((None, text)),
+    }
+}
+
+/// Cuts off a URL's path, which has no meaning, as in etcd's client. A path with an `@` stays, and is refused later:
+/// its slash may be part of a password.
+fn without_path(url: &str) -> &str {
+    match url.split_once('/') {
+        Some((authority, path)) if !path.contains('@') => authority,
+        _ => url,
+    }
+}
+
+fn parse_unix(text: &str) -> Result<Address, Problem> {
+    let path = text.strip_prefix("//").unwrap_or(text);
+    if path.is_empty() {
+        return Err("no path");
+    }
+    Ok(Address::Unix(path.to_owned()))
+}
+
+/// Parses `host:port`. The port may be left out if there is a `default_port`, and the host if there is a port.
+fn parse_tcp(text: &str, default_port: Option<u16>) -> Result<Address, Problem> {
+    let authority = text.trim_end_matches('/');
+    if authority.contains(['/', '?', '#', '@']) {
+        return Err("only a host and a port, no path and no user; a socket needs unix:// and a path without a comma");
+    }
+
+    let (host, port) = split_port(authority)?;
+    let host = match (host, port) {
+        ("", Some(_)) => "localhost",
+        ("", None) => return Err("no host"),
+        (host, _) => host,
+    };
+    let port = match port {
+        Some(port) => port.parse().map_err(|_| "the port is no number up to 65535")?,
+        None => default_port.ok_or("no port")?,
+    };
+    Ok(Address::Tcp(host.to_owned(), port))
+}
+
+/// Splits an authority into its host, without brackets, and its port.
+fn split_port(authority: &str) -> Result<(&str, Option<&str>), Problem> {
+    if let Some(bracketed) = authority.strip_prefix('[') {
+        let (host, rest) = bracketed.split_once(']').ok_or("no closing bracket")?;
+        return Ok((host, rest.strip_prefix(':')));
+    }
+
+    match authority.split_once(':') {
+        Some((_, rest)) if rest.contains(':') => Err("an IPv6 address stands in brackets"),
+        Some((host, port)) => Ok((host, Some(port))),
+        None => Ok((authority, None)),
+    }
+}
+
+/// Returns a URL or an endpoint with `xxxxx` instead of its password, for errors and logs.
+///
+/// # Examples
 ///
 /// ```
 /// assert_eq!(mechi_client::without_password("http://root:secret@10.0.0.1:2379"), "http://root:xxxxx@10.0.0.1:2379");
 /// ```
 pub fn without_password(url: &str) -> String {
-    let user = url.find("://").map_or(0, |at| at + "://".len());
-    let Some(host) = url[user..].rfind('@').map(|at| user + at) else { return url.to_owned() };
-    match url[user..host].find(':').map(|at| user + at) {
-        Some(colon) => format!("{}:xxxxx{}", &url[..colon], &url[host..]),
-        None => url.to_owned(),
+    let scheme_length = url.find("://").map_or(0, |start| start + "://".len());
+    let (scheme, rest) = url.split_at(scheme_length);
+
+    // The last `@` ends the password, which may contain one itself.
+    if let Some((user_info, host)) = rest.rsplit_once('@')
+        && let Some((user, _password)) = user_info.split_once(':')
+    {
+        return format!("{scheme}{user}:xxxxx@{host}");
     }
+    url.to_owned()
 }
 
 impl fmt::Display for Endpoint {

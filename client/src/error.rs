@@ -20,14 +20,30 @@ pub use tonic::Code;
 /// | [`TooLarge`](Error::TooLarge) | the request exceeds the client's limit; not sent | none | send smaller requests |
 /// | [`Config`](Error::Config) | the configuration or a request is invalid; not sent | none | correct it |
 /// | [`Closed`](Error::Closed) | the client's runtime is shutting down | | |
+///
+/// # Examples
+///
+/// [`Error::kind`] says why a call failed, and [`Error::outcome`] whether a failed write may have been applied.
+///
+/// ```
+/// use mechi_client::{Kind, Outcome, Put};
+///
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// let unknown_lease = 42;
+/// let error = client.put_with(Put::new("workers/a", "up").lease(unknown_lease)).await.unwrap_err();
+///
+/// assert_eq!(error.kind(), Kind::LeaseNotFound);
+/// assert_eq!(error.outcome(), Outcome::NotApplied);
+/// # Ok(()) });
+/// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The server answered with an error.
     #[error("{0}")]
     Server(ServerError),
-    /// A write was sent without a definite response. It may have been applied, may still be, or never. This library
-    /// does not send it again.
+    /// A write was sent, and got no definite response. It may have been applied, may be applied later, or may be lost.
+    /// This library does not send it again.
     #[error("outcome unknown: {cause}")]
     OutcomeUnknown {
         /// The failure.
@@ -42,7 +58,7 @@ pub enum Error {
     /// The call timed out.
     #[error("{}", Deadline(.last))]
     Deadline {
-        /// The error of the last attempt before, if there was one.
+        /// The error of the last failed attempt, if there was one.
         last: Option<Box<Error>>,
     },
     /// The connection broke after the request was sent.
@@ -132,7 +148,7 @@ pub enum LeaseEnd {
 pub enum Outcome {
     /// It had no effect and never will.
     NotApplied,
-    /// It may have been applied, may still be, or never.
+    /// It may have been applied, may be applied later, or may be lost.
     Unknown,
 }
 
@@ -185,22 +201,23 @@ impl ServerError {
 
     /// Whether a write that was refused with this error certainly had no effect.
     ///
-    /// Two definite refusals of etcd have the code Unknown and are recognised by their messages. Any other Unknown, and
-    /// errors about timeouts, leaders or a server that stops, may occur after the write has entered the log.
+    /// Errors about timeouts, leaders or a server that stops may occur after the write has entered the log, and so may
+    /// errors with the code Unknown. A few definite refusals share their codes, and are recognised by their messages.
     pub(crate) fn is_definite(&self) -> bool {
-        match self.kind {
-            Kind::TooManyRequests | Kind::NoLeader => true,
-            Kind::UnhealthyCluster => true,
-            _ => !matches!(
-                self.code,
-                Code::Unavailable
-                    | Code::DeadlineExceeded
-                    | Code::Cancelled
-                    | Code::Aborted
-                    | Code::Internal
-                    | Code::Unknown
-            ),
+        if matches!(self.kind, Kind::TooManyRequests | Kind::NoLeader | Kind::UnhealthyCluster) {
+            return true;
         }
+
+        let may_be_in_log = matches!(
+            self.code,
+            Code::Unavailable
+                | Code::DeadlineExceeded
+                | Code::Cancelled
+                | Code::Aborted
+                | Code::Internal
+                | Code::Unknown
+        );
+        !may_be_in_log
     }
 }
 
@@ -212,7 +229,7 @@ impl fmt::Display for ServerError {
 
 impl std::error::Error for ServerError {}
 
-/// etcd's message for a timeout, with the error before.
+/// Displays etcd's message for a timeout, followed by the error of the last failed attempt.
 struct Deadline<'a>(&'a Option<Box<Error>>);
 
 impl fmt::Display for Deadline<'_> {

@@ -2,15 +2,25 @@
 
 use bytes::Bytes;
 
-/// The end of a range without an end.
+/// The [`Keys::end`] of a range that includes all keys from its first one on.
 pub const FROM_KEY: Bytes = Bytes::from_static(&[0]);
 
-/// A range of keys. `end` is empty for the single key `key`, `\0` for no end, otherwise the first key after the range.
+/// A single key or a range of keys.
+///
+/// # Examples
+///
+/// ```
+/// use mechi_client::{Get, Keys};
+///
+/// // A prefix is a range: `0` is the byte after `/`.
+/// assert_eq!(Keys::prefix("jobs/"), Keys::range("jobs/", "jobs0"));
+/// assert_eq!(Get::keys(Keys::prefix("jobs/")), Get::prefix("jobs/"));
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Keys {
     /// The first key.
     pub key: Bytes,
-    /// See [`Keys`].
+    /// The first key after the range. It is empty for the single key `key`, and [`FROM_KEY`] for a range without end.
     pub end: Bytes,
 }
 
@@ -51,20 +61,19 @@ impl Keys {
 /// The first key after all keys with this prefix: as in clientv3, the last byte that is not 0xff is incremented and the
 /// rest cut off. Without such a byte the result is [`FROM_KEY`].
 ///
+/// # Examples
+///
 /// ```
 /// assert_eq!(&mechi_client::prefix_end(b"foo")[..], b"fop");
 /// assert_eq!(&mechi_client::prefix_end(b"a\xff")[..], b"b");
 /// assert_eq!(&mechi_client::prefix_end(b"\xff\xff")[..], b"\0");
 /// ```
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    match prefix.iter().rposition(|byte| *byte < 0xff) {
-        Some(last) => {
-            let mut end = prefix[..=last].to_vec();
-            end[last] += 1;
-            end.into()
-        }
-        None => FROM_KEY,
-    }
+    let Some(last) = prefix.iter().rposition(|byte| *byte < 0xff) else { return FROM_KEY };
+
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end.into()
 }
 
 /// The first key after `key`.

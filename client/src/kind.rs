@@ -1,8 +1,17 @@
 //! Recognises etcd's errors by their messages, since the gRPC codes are not specific enough and partly wrong.
 
-/// The kind of a server's error, from etcd's exact message.
+/// The kind of a server's error, from its exact message. etcd defines the messages in `api/v3rpc/rpctypes/error.go`.
 ///
-/// - Source: etcd `api/v3rpc/rpctypes/error.go`.
+/// # Examples
+///
+/// ```
+/// use mechi_client::{Get, Kind};
+///
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// let error = client.get_with(Get::key("color").revision(1_000_000)).await.unwrap_err();
+/// assert_eq!(error.kind(), Kind::FutureRevision);
+/// # Ok(()) });
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Kind {
@@ -137,16 +146,18 @@ const TEXTS: [(&str, Kind); 42] = [
 ];
 
 impl Kind {
-    /// Recognises etcd's message.
+    /// Recognises a server's message.
     pub fn of(text: &str) -> Self {
-        let Some(text) = text.strip_prefix("etcdserver: ") else {
-            return match text.split_once(':') {
-                Some(("prefix quota exceeded", _)) => Self::QuotaExceeded,
-                Some(("prefix write rate exceeded", _)) => Self::WriteRateExceeded,
-                _ => Self::Other,
-            };
-        };
-        TEXTS.iter().find(|(known, _)| *known == text).map_or(Self::Other, |(_, kind)| *kind)
+        if let Some(text) = text.strip_prefix("etcdserver: ") {
+            return TEXTS.iter().find(|(known, _)| *known == text).map_or(Self::Other, |(_, kind)| *kind);
+        }
+
+        // Mechi's own messages have details after the colon.
+        match text.split_once(':') {
+            Some(("prefix quota exceeded", _)) => Self::QuotaExceeded,
+            Some(("prefix write rate exceeded", _)) => Self::WriteRateExceeded,
+            _ => Self::Other,
+        }
     }
 
     /// Recognises the reason of a refused watch. etcd sends a formatted gRPC error:

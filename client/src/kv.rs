@@ -13,6 +13,8 @@ use mechi_proto::{etcdserverpb as pb, mvccpb};
 calls! {
     /// Reads keys with options.
     ///
+    /// # Examples
+    ///
     /// ```
     /// use mechi_client::Get;
     ///
@@ -31,12 +33,18 @@ calls! {
 
     /// Writes a key with options.
     ///
-    /// - Errors: [`Error::OutcomeUnknown`] if it was sent without a definite response.
+    /// # Errors
+    ///
+    /// [`Error::OutcomeUnknown`] if the request was sent, and got no definite response.
     Write put_with(put: Put) = kv.put(put.0) -> pb::PutResponse;
 
     /// Deletes keys with options.
     ///
-    /// - Errors: [`Error::OutcomeUnknown`] if it was sent without a definite response.
+    /// # Errors
+    ///
+    /// [`Error::OutcomeUnknown`] if the request was sent, and got no definite response.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use mechi_client::Delete;
@@ -51,6 +59,8 @@ calls! {
 
     /// Compacts the history before `revision`, which can then neither be read nor watched.
     ///
+    /// # Examples
+    ///
     /// ```
     /// use mechi_client::{Get, Kind};
     ///
@@ -63,21 +73,27 @@ calls! {
     /// assert_eq!(error.kind(), Kind::Compacted);
     /// # Ok(()) });
     /// ```
-    Write compact(revision: i64) = kv.compact(pb::CompactionRequest { revision, physical: false }) -> pb::CompactionResponse;
+    Write compact(revision: i64) =
+        kv.compact(pb::CompactionRequest { revision, physical: false }) -> pb::CompactionResponse;
 
     /// Like [`Client::compact`], but returns only when the space has been freed.
-    Write compact_physical(revision: i64) = kv.compact(pb::CompactionRequest { revision, physical: true }) -> pb::CompactionResponse;
+    Write compact_physical(revision: i64) =
+        kv.compact(pb::CompactionRequest { revision, physical: true }) -> pb::CompactionResponse;
 }
 
 impl Client {
-    /// Reads one key, linearizable.
+    /// Reads one key. The read is linearizable: it sees every write that was acknowledged before it began.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<mvccpb::KeyValue>, Error> {
         Ok(self.get_with(Get::key(key)).await?.kvs.pop())
     }
 
     /// Writes `value` at `key`.
     ///
-    /// - Errors: [`Error::OutcomeUnknown`] if it was sent without a definite response.
+    /// # Errors
+    ///
+    /// [`Error::OutcomeUnknown`] if the request was sent, and got no definite response.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # mechi_harness::fixtures::doc_test(async |client| {
@@ -93,14 +109,20 @@ impl Client {
 
     /// Deletes `key`.
     ///
-    /// - Errors: [`Error::OutcomeUnknown`] if it was sent without a definite response.
+    /// # Errors
+    ///
+    /// [`Error::OutcomeUnknown`] if the request was sent, and got no definite response.
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<pb::DeleteRangeResponse, Error> {
         self.delete_with(Delete::key(key)).await
     }
 
     /// Executes a transaction. One that only reads is retried like a read.
     ///
-    /// - Errors: [`Error::OutcomeUnknown`] if it was sent without a definite response.
+    /// # Errors
+    ///
+    /// [`Error::OutcomeUnknown`] if the request was sent, and got no definite response.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use mechi_client::{Compare, Put, Txn};
@@ -121,6 +143,8 @@ impl Client {
 
     /// Lists keys in pages, all at the revision of the first. The limit of `get` is the size of a page, by default 500
     /// keys.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use mechi_client::Get;
@@ -146,7 +170,9 @@ impl Client {
     }
 }
 
+/// Whether both branches consist of reads. A nested transaction counts as a write, whatever it holds.
 fn only_reads(txn: &pb::TxnRequest) -> bool {
     use pb::request_op::Request;
+
     txn.success.iter().chain(&txn.failure).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }

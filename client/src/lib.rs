@@ -1,5 +1,7 @@
 //! An async client for Mechi and for etcd.
 //!
+//! Most programs read a key, change it unless another client was faster, and follow the changes of others:
+//!
 //! ```
 //! use mechi_client::{Client, Compare, Config, Put, Txn, WatchOptions};
 //!
@@ -10,12 +12,12 @@
 //! # let client = client.with_timeout(mechi_harness::fixtures::CALL_MAX);
 //!
 //! client.put("greeting", "hello").await?;
-//! let found = client.get("greeting").await?.expect("was just written");
+//! let found = client.get("greeting").await?.expect("the key was just written");
 //!
-//! // Delivers every later change once and in order, also when servers fail.
+//! // The watch delivers every later change once and in order, even when servers fail.
 //! let mut watch = client.watch(WatchOptions::key("greeting")).await?;
 //!
-//! // Writes only if the key did not change since it was read.
+//! // The transaction writes only if the key has not changed since it was read.
 //! let guarded = Txn::new()
 //!     .when(Compare::mod_revision("greeting").equal(found.mod_revision))
 //!     .and_then(Put::new("greeting", "good morning"));
@@ -47,8 +49,8 @@
 //! - **A write is sent once.** It is sent again only if no server can have received it, or if one refused it because of
 //!   its token or as a learner. Without a response the error is [`Error::OutcomeUnknown`].
 //! - **Reads are retried**, first on another endpoint, while servers are unavailable and until the timeout.
-//! - **Endpoints** are used one at a time. One that is unavailable, has no leader, breaks its connection or does not
-//!   answer during a whole call is not used for 25 ms to 1 s, with jitter, and the next one takes over.
+//! - **Endpoints** are used one at a time. The next one takes over when an endpoint is unavailable, has no leader,
+//!   breaks its connection, or is silent during a whole call. The client then avoids it for 25 ms to 1 s, with jitter.
 //! - **A watch** delivers every change once and in order, over broken connections and failed members, or ends with
 //!   [`Error::WatchCompacted`]. A slow reader uses bounded memory and does not delay others, see [`Watch`].
 //! - **A lease's handle** reports the lease as lost at the latest when its TTL has passed since the last successful

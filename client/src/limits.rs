@@ -8,10 +8,10 @@ pub const ENDPOINTS_MAX: usize = 64;
 /// The default timeout for establishing a connection (etcdctl: 2 s).
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long an endpoint is dialled alone; then the next one is dialled beside it.
+/// How long a call waits for a dial before it also dials the next endpoint.
 pub const ENDPOINT_FALLBACK_DELAY: Duration = Duration::from_millis(500);
 
-/// How long a request on a broken connection waits for the reason, which the connection's own task learns.
+/// How long a request on a broken connection waits for the connection's task to report why it broke.
 pub const REASON_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The default timeout of a call with all its retries (etcdctl: 5 s).
@@ -20,8 +20,8 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default silence after which a connection in use is pinged.
 pub const KEEP_ALIVE_TIME: Duration = Duration::from_secs(10);
 
-/// The shortest such time: etcd closes connections that ping more often than every 5 s, and clientv3 has the same
-/// minimum.
+/// The shortest silence before a ping. etcd closes connections that ping more often than every 5 s, and clientv3 has
+/// the same minimum.
 pub const KEEP_ALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 
 /// The default timeout for the response to a ping (etcdctl: 6 s).
@@ -34,7 +34,7 @@ pub const SEND_BYTES_MAX: usize = 2 << 20;
 /// The default for the largest response: gRPC's limit, as in clientv3.
 pub const RECEIVE_BYTES_MAX: usize = i32::MAX as usize;
 
-/// Attempts of a read, or to reach a server (clientv3: 100).
+/// The attempts of one call, including those that reach no server (clientv3: 100).
 pub const ATTEMPTS_MAX: u32 = 100;
 
 /// New tokens within one call: one for an expired token, one for a concurrent change of users.
@@ -51,13 +51,14 @@ pub const BACKOFF_JITTER: f64 = 0.2;
 
 /// The flow-control window of a connection: enough for a large list over 1 Gbit/s with a latency of some milliseconds.
 pub const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+
 /// The flow-control window of a stream.
 pub const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
 /// The default number of keys in a page (kube-apiserver: 500).
 pub const PAGE_KEYS: i64 = 500;
 
-/// Batches that wait for a watch's reader. A watch with more is paused, see `watch`.
+/// Batches that wait for a watch's reader. A watch with more is paused, see [`Watch`](crate::Watch).
 pub const WATCH_BATCHES_MAX: usize = 64;
 
 /// Bytes of events that wait for a watch's reader. A watch with more is paused; a single batch may be larger.

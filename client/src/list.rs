@@ -13,35 +13,57 @@ use tonic::Streaming;
 ///
 /// Servers from etcd 3.7 on support it (RangeStream); from others the list is read in pages, with the same result. A
 /// broken stream ends in [`Error::Broken`] and cannot be continued, since only the last part has the revision.
+///
+/// # Examples
+///
+/// ```
+/// use mechi_client::Get;
+///
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// client.put("jobs/1", "new").await?;
+/// client.put("jobs/2", "new").await?;
+///
+/// let mut listing = client.get_stream(Get::prefix("jobs/")).await?;
+/// let mut count = 0;
+/// while let Some(part) = listing.next().await? {
+///     count += part.kvs.len();
+/// }
+/// assert_eq!(count, 2);
+/// # Ok(()) });
+/// ```
 #[derive(Debug)]
 pub struct Listing {
     parts: Parts,
 }
 
+/// Where the parts of a list come from.
 enum Parts {
-    Stream(Box<Streaming<pb::RangeStreamResponse>>, Connection, Client),
+    /// The server streams them. If the stream fails, the client's pool learns that of the connection.
+    Stream { stream: Box<Streaming<pb::RangeStreamResponse>>, connection: Connection, client: Client },
+    /// The server has no streams, and the list has no limit.
     Pages(Box<Pages>),
-    /// A list with a limit, from a server without streams.
+    /// The server has no streams, and the list has a limit. [`Pages`] would take that for the size of a page, so the
+    /// list is read in one call.
     Once(Box<Option<pb::RangeResponse>>),
 }
 
 impl Listing {
     pub(crate) async fn open(client: Client, get: Get) -> Result<Self, Error> {
-        pages::check(&get)?;
+        pages::check_pageable(&get)?;
+
         let opened = client
             .open(get.0.clone(), |link, message| async move {
                 let connection = link.connection.clone();
-                let answer = link.kv().range_stream(message).await?;
-                Ok(answer.map(|stream| (stream, connection)))
+                let response = link.kv().range_stream(message).await?;
+                Ok(response.map(|stream| (stream, connection)))
             })
             .await;
+
         let parts = match opened {
-            Ok((stream, connection)) => Parts::Stream(Box::new(stream), connection, client),
-            Err(error) if error.kind() == Kind::Unimplemented => match get.0.limit > 0 {
-                true => Parts::Once(Box::new(Some(client.get_with(get).await?))),
-                false => Parts::Pages(Box::new(client.get_pages(get))),
-            },
-            Err(error) => return Err(error),
+            Ok((stream, connection)) => Parts::Stream { stream: Box::new(stream), connection, client },
+            Err(error) if error.kind() != Kind::Unimplemented => return Err(error),
+            Err(_) if get.0.limit > 0 => Parts::Once(Box::new(Some(client.get_with(get).await?))),
+            Err(_) => Parts::Pages(Box::new(client.get_pages(get))),
         };
         Ok(Self { parts })
     }
@@ -50,9 +72,9 @@ impl Listing {
     /// count. There is no timeout.
     pub async fn next(&mut self) -> Result<Option<pb::RangeResponse>, Error> {
         match &mut self.parts {
-            Parts::Stream(stream, connection, client) => match stream.message().await {
+            Parts::Stream { stream, connection, client } => match stream.message().await {
                 Ok(part) => Ok(part.map(|part| part.range_response.unwrap_or_default())),
-                Err(status) => Err(client.inner.pool.failed(&status, connection).into_error(connection)),
+                Err(status) => Err(client.inner.pool.report_failure(&status, connection).into_error(connection)),
             },
             Parts::Pages(pages) => pages.next().await,
             Parts::Once(part) => Ok(part.take()),
@@ -70,14 +92,14 @@ impl Listing {
 
     /// Whether the server streams the list.
     pub fn is_streamed(&self) -> bool {
-        matches!(self.parts, Parts::Stream(..))
+        matches!(self.parts, Parts::Stream { .. })
     }
 }
 
 impl std::fmt::Debug for Parts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Self::Stream(..) => "Stream(..)",
+            Self::Stream { .. } => "Stream(..)",
             Self::Pages(_) => "Pages(..)",
             Self::Once(_) => "Once(..)",
         })

@@ -1,4 +1,4 @@
-//! What mechictl needs to know of a single member beside its RPCs.
+//! What mechictl needs from a client beside its RPCs: the local addresses, and a member's metrics.
 
 use crate::client::Client;
 use crate::connection::connect_unix;
@@ -34,14 +34,20 @@ impl Client {
     ) -> Result<Bytes, http::Error> {
         let endpoint = self.inner.pool.first_endpoint();
         let request = http::request(&endpoint.authority(), "/metrics");
-        let (status, body) = match self.inner.pool.secure.as_ref().filter(|_| endpoint.is_secure) {
-            Some(secure) => {
-                let (name, connector) = (secure.name(endpoint.host())?, secure.connector().await);
-                let stream = connector.with_alpn(vec![b"http/1.1".to_vec()]).connect(name, stream).await?;
+
+        let (status, body) = match &self.inner.pool.tls {
+            Some(tls) if endpoint.is_secure => {
+                let server_name = tls.server_name(endpoint.host())?;
+                let connector = tls.connector().await;
+                let stream = connector.with_alpn(vec![b"http/1.1".to_vec()]).connect(server_name, stream).await?;
                 http::send(stream, request, String::new(), bytes_max).await?
             }
-            None => http::send(stream, request, String::new(), bytes_max).await?,
+            _ => http::send(stream, request, String::new(), bytes_max).await?,
         };
-        if status == 200 { Ok(body) } else { Err(format!("HTTP status {status}").into()) }
+
+        if status != 200 {
+            return Err(format!("HTTP status {status}").into());
+        }
+        Ok(body)
     }
 }

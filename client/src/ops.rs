@@ -7,10 +7,18 @@ pub use pb::range_request::{SortOrder, SortTarget};
 
 /// A read of one or many keys.
 ///
+/// # Examples
+///
 /// ```
 /// use mechi_client::{Get, SortOrder, SortTarget};
+///
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// client.put("jobs/b", "older").await?;
+/// client.put("jobs/a", "newer").await?;
+///
 /// let newest = Get::prefix("jobs/").sort(SortTarget::Mod, SortOrder::Descend).limit(1);
-/// assert_eq!(newest.as_request().limit, 1);
+/// assert_eq!(client.get_with(newest).await?.kvs[0].key, "jobs/a");
+/// # Ok(()) });
 /// ```
 #[derive(Clone, Debug, PartialEq)]
 #[must_use = "asks nothing until it is sent"]
@@ -61,7 +69,8 @@ impl Get {
 
     /// Sorts the result.
     pub fn sort(mut self, target: SortTarget, order: SortOrder) -> Self {
-        (self.0.sort_target, self.0.sort_order) = (target.into(), order.into());
+        self.0.sort_target = target.into();
+        self.0.sort_order = order.into();
         self
     }
 
@@ -120,6 +129,19 @@ impl From<pb::RangeRequest> for Get {
 }
 
 /// A write of one key.
+///
+/// # Examples
+///
+/// ```
+/// use mechi_client::Put;
+///
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// client.put("color", "red").await?;
+///
+/// let response = client.put_with(Put::new("color", "blue").prev_kv()).await?;
+/// assert_eq!(response.prev_kv.expect("the key existed").value, "red");
+/// # Ok(()) });
+/// ```
 #[derive(Clone, Debug, PartialEq)]
 #[must_use = "writes nothing until it is sent"]
 pub struct Put(pub(crate) pb::PutRequest);
@@ -167,6 +189,19 @@ impl From<pb::PutRequest> for Put {
 }
 
 /// A delete of one or many keys.
+///
+/// # Examples
+///
+/// ```
+/// use mechi_client::Delete;
+///
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// client.put("jobs/1", "done").await?;
+///
+/// let response = client.delete_with(Delete::prefix("jobs/").prev_kv()).await?;
+/// assert_eq!(response.prev_kvs[0].value, "done");
+/// # Ok(()) });
+/// ```
 #[derive(Clone, Debug, PartialEq)]
 #[must_use = "deletes nothing until it is sent"]
 pub struct Delete(pub(crate) pb::DeleteRangeRequest);

@@ -17,14 +17,18 @@ calls! {
     /// Grants a lease of `ttl` seconds. The server may raise a TTL that is too short, see the response. With `id` 0 it
     /// chooses the id.
     ///
-    /// - Errors: [`Error::OutcomeUnknown`]: if the lease exists, it will expire.
-    Write lease_grant(ttl: i64, id: i64) = lease.lease_grant(pb::LeaseGrantRequest { ttl, id }) -> pb::LeaseGrantResponse;
+    /// # Errors
+    ///
+    /// After [`Error::OutcomeUnknown`] the lease may exist. It then expires by itself.
+    Write lease_grant(ttl: i64, id: i64) =
+        lease.lease_grant(pb::LeaseGrantRequest { ttl, id }) -> pb::LeaseGrantResponse;
 
     /// Revokes a lease and deletes its keys.
     Write lease_revoke(id: i64) = lease.lease_revoke(pb::LeaseRevokeRequest { id }) -> pb::LeaseRevokeResponse;
 
     /// Reads a lease's remaining TTL, and with `keys` its keys. The TTL of a lease that does not exist is −1.
-    Read lease_time_to_live(id: i64, keys: bool) = lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys }) -> pb::LeaseTimeToLiveResponse;
+    Read lease_time_to_live(id: i64, keys: bool) =
+        lease.lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys }) -> pb::LeaseTimeToLiveResponse;
 
     /// Lists the leases.
     Read leases() = lease.lease_leases(pb::LeaseLeasesRequest {}) -> pb::LeaseLeasesResponse;
@@ -34,26 +38,33 @@ calls! {
 calls! {
     /// Asks gRPC's health service about `service`; the empty name stands for the server as a whole.
     ///
-    /// - Errors: the code `NotFound` if the server does not know the name.
-    Read health_check(service: String) = health.check(health::HealthCheckRequest { service }) -> health::HealthCheckResponse;
+    /// # Errors
+    ///
+    /// The code `NotFound` if the server does not know the name.
+    Read health_check(service: String) =
+        health.check(health::HealthCheckRequest { service }) -> health::HealthCheckResponse;
 }
 
 // Members.
 calls! {
     /// Lists the members. With `linearizable` a quorum confirms the list.
-    Read member_list(linearizable: bool) = cluster.member_list(pb::MemberListRequest { linearizable }) -> pb::MemberListResponse;
+    Read member_list(linearizable: bool) =
+        cluster.member_list(pb::MemberListRequest { linearizable }) -> pb::MemberListResponse;
 
     /// Adds a member with these peer URLs.
-    Write member_add(peer_urls: Vec<String>, is_learner: bool) = cluster.member_add(pb::MemberAddRequest { peer_ur_ls: peer_urls, is_learner }) -> pb::MemberAddResponse;
+    Write member_add(peer_urls: Vec<String>, is_learner: bool) =
+        cluster.member_add(pb::MemberAddRequest { peer_ur_ls: peer_urls, is_learner }) -> pb::MemberAddResponse;
 
     /// Removes a member.
     Write member_remove(id: u64) = cluster.member_remove(pb::MemberRemoveRequest { id }) -> pb::MemberRemoveResponse;
 
     /// Changes a member's peer URLs.
-    Write member_update(id: u64, peer_urls: Vec<String>) = cluster.member_update(pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls }) -> pb::MemberUpdateResponse;
+    Write member_update(id: u64, peer_urls: Vec<String>) =
+        cluster.member_update(pb::MemberUpdateRequest { id, peer_ur_ls: peer_urls }) -> pb::MemberUpdateResponse;
 
     /// Promotes a learner to a voter.
-    Write member_promote(id: u64) = cluster.member_promote(pb::MemberPromoteRequest { id }) -> pb::MemberPromoteResponse;
+    Write member_promote(id: u64) =
+        cluster.member_promote(pb::MemberPromoteRequest { id }) -> pb::MemberPromoteResponse;
 }
 
 // Single members: see [`Client::at`].
@@ -77,7 +88,8 @@ calls! {
     Read hash_kv(revision: i64) = maintenance.hash_kv(pb::HashKvRequest { revision }) -> pb::HashKvResponse;
 
     /// Transfers the leadership to the member `target_id`. Only the leader accepts the request.
-    Write move_leader(target_id: u64) = maintenance.move_leader(pb::MoveLeaderRequest { target_id }) -> pb::MoveLeaderResponse;
+    Write move_leader(target_id: u64) =
+        maintenance.move_leader(pb::MoveLeaderRequest { target_id }) -> pb::MoveLeaderResponse;
 
     /// Validates, enables or cancels a downgrade.
     Write downgrade(request: pb::DowngradeRequest) = maintenance.downgrade(request) -> pb::DowngradeResponse;
@@ -123,10 +135,12 @@ calls! {
     Read auth_status() = auth.auth_status(pb::AuthStatusRequest {}) -> pb::AuthStatusResponse;
 
     /// Requests a token. The client does this by itself for its own user.
-    Read authenticate(name: String, password: String) = auth.authenticate(pb::AuthenticateRequest { name, password }) -> pb::AuthenticateResponse;
+    Read authenticate(name: String, password: String) =
+        auth.authenticate(pb::AuthenticateRequest { name, password }) -> pb::AuthenticateResponse;
 
     /// Adds a user; without a password the user must authenticate by a certificate.
-    Write user_add(name: String, password: Option<String>) = auth.user_add(user_add_request(name, password)) -> pb::AuthUserAddResponse;
+    Write user_add(name: String, password: Option<String>) =
+        auth.user_add(user_add_request(name, password)) -> pb::AuthUserAddResponse;
 
     /// Reads a user's roles.
     Read user_get(name: String) = auth.user_get(pb::AuthUserGetRequest { name }) -> pb::AuthUserGetResponse;
@@ -135,16 +149,21 @@ calls! {
     Read user_list() = auth.user_list(pb::AuthUserListRequest {}) -> pb::AuthUserListResponse;
 
     /// Deletes a user.
-    Write user_delete(name: String) = auth.user_delete(pb::AuthUserDeleteRequest { name }) -> pb::AuthUserDeleteResponse;
+    Write user_delete(name: String) =
+        auth.user_delete(pb::AuthUserDeleteRequest { name }) -> pb::AuthUserDeleteResponse;
 
     /// Changes a user's password.
-    Write user_change_password(name: String, password: String) = auth.user_change_password(pb::AuthUserChangePasswordRequest { name, password, ..Default::default() }) -> pb::AuthUserChangePasswordResponse;
+    Write user_change_password(name: String, password: String) =
+        auth.user_change_password(pb::AuthUserChangePasswordRequest { name, password, ..Default::default() })
+            -> pb::AuthUserChangePasswordResponse;
 
     /// Grants a role to a user.
-    Write user_grant_role(user: String, role: String) = auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }) -> pb::AuthUserGrantRoleResponse;
+    Write user_grant_role(user: String, role: String) =
+        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user, role }) -> pb::AuthUserGrantRoleResponse;
 
     /// Revokes a role from a user.
-    Write user_revoke_role(name: String, role: String) = auth.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }) -> pb::AuthUserRevokeRoleResponse;
+    Write user_revoke_role(name: String, role: String) =
+        auth.user_revoke_role(pb::AuthUserRevokeRoleRequest { name, role }) -> pb::AuthUserRevokeRoleResponse;
 
     /// Adds a role.
     Write role_add(name: String) = auth.role_add(pb::AuthRoleAddRequest { name }) -> pb::AuthRoleAddResponse;
@@ -156,13 +175,18 @@ calls! {
     Read role_list() = auth.role_list(pb::AuthRoleListRequest {}) -> pb::AuthRoleListResponse;
 
     /// Deletes a role.
-    Write role_delete(role: String) = auth.role_delete(pb::AuthRoleDeleteRequest { role }) -> pb::AuthRoleDeleteResponse;
+    Write role_delete(role: String) =
+        auth.role_delete(pb::AuthRoleDeleteRequest { role }) -> pb::AuthRoleDeleteResponse;
 
     /// Grants a permission to a role.
-    Write role_grant_permission(name: String, permission: authpb::Permission) = auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm: Some(permission) }) -> pb::AuthRoleGrantPermissionResponse;
+    Write role_grant_permission(name: String, permission: authpb::Permission) =
+        auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name, perm: Some(permission) })
+            -> pb::AuthRoleGrantPermissionResponse;
 
     /// Revokes a role's permission for these keys.
-    Write role_revoke_permission(role: String, keys: crate::Keys) = auth.role_revoke_permission(pb::AuthRoleRevokePermissionRequest { role, key: keys.key, range_end: keys.end }) -> pb::AuthRoleRevokePermissionResponse;
+    Write role_revoke_permission(role: String, keys: crate::Keys) =
+        auth.role_revoke_permission(pb::AuthRoleRevokePermissionRequest { role, key: keys.key, range_end: keys.end })
+            -> pb::AuthRoleRevokePermissionResponse;
 }
 
 // Locks and elections.
@@ -170,7 +194,11 @@ calls! {
     /// Waits until it holds the lock `name` under `lease`, at most for the call's timeout. The response's key
     /// identifies the lock.
     ///
-    /// - Errors: [`Error::OutcomeUnknown`]: the lock may be held. Revoke the lease to release it.
+    /// # Errors
+    ///
+    /// After [`Error::OutcomeUnknown`] the lock may be held. Revoke the lease to release it.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use mechi_client::{Compare, Put, Txn};
@@ -192,16 +220,19 @@ calls! {
     Write unlock(key: Bytes) = lock.unlock(lock::UnlockRequest { key }) -> lock::UnlockResponse;
 
     /// Waits until it wins the election `name`, at most for the call's timeout. Others can read `value`.
-    Write campaign(name: Bytes, lease: i64, value: Bytes) = election.campaign(election::CampaignRequest { name, lease, value }) -> election::CampaignResponse;
+    Write campaign(name: Bytes, lease: i64, value: Bytes) =
+        election.campaign(election::CampaignRequest { name, lease, value }) -> election::CampaignResponse;
 
     /// Changes the leader's value.
-    Write proclaim(leader: election::LeaderKey, value: Bytes) = election.proclaim(election::ProclaimRequest { leader: Some(leader), value }) -> election::ProclaimResponse;
+    Write proclaim(leader: election::LeaderKey, value: Bytes) =
+        election.proclaim(election::ProclaimRequest { leader: Some(leader), value }) -> election::ProclaimResponse;
 
     /// Reads the current leader.
     Read leader(name: Bytes) = election.leader(election::LeaderRequest { name }) -> election::LeaderResponse;
 
     /// Gives up the leadership.
-    Write resign(leader: election::LeaderKey) = election.resign(election::ResignRequest { leader: Some(leader) }) -> election::ResignResponse;
+    Write resign(leader: election::LeaderKey) =
+        election.resign(election::ResignRequest { leader: Some(leader) }) -> election::ResignResponse;
 }
 
 impl Client {

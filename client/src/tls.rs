@@ -1,4 +1,7 @@
 //! Converts the TLS settings to rustls' configuration, and reads certificate files again for new connections.
+//!
+//! Certificates are renewed while programs run, and a certificate and its key are not replaced at the same moment. So
+//! the files are read before each dial, and their contents are used only if they are valid together.
 
 use crate::config::Tls;
 use crate::error::Error;
@@ -19,13 +22,13 @@ use tokio_rustls::rustls::{
 };
 
 /// The TLS configuration for all endpoints.
-pub(crate) struct Secure {
-    tls: Tls,
+pub(crate) struct TlsContext {
+    settings: Tls,
     server_name: Option<ServerName<'static>>,
     current: Mutex<Current>,
 }
 
-/// The certificates in use, and what was made from them.
+/// The certificates in use, and the connector that was made from them.
 struct Current {
     pem: Pem,
     connector: TlsConnector,
@@ -35,101 +38,117 @@ struct Current {
 #[derive(PartialEq, Eq)]
 struct Pem {
     ca: Option<Bytes>,
-    /// The client's certificates and their key.
-    identity: Option<(Bytes, Bytes)>,
+    identity: Option<IdentityPem>,
 }
 
-impl Secure {
+/// The client's certificate chain and its key.
+#[derive(PartialEq, Eq)]
+struct IdentityPem {
+    chain: Bytes,
+    key: Bytes,
+}
+
+impl TlsContext {
     /// Reads and parses the certificates.
     ///
-    /// - Errors: [`Error::Config`] with the invalid part.
-    pub(crate) fn new(tls: &Tls) -> Result<Self, Error> {
-        let pem = Pem::read(tls).map_err(Error::Config)?;
-        let connector = connector(&pem, tls.insecure_skip_verify).map_err(Error::Config)?;
-        let server_name = match &tls.server_name {
-            Some(name) => {
-                let name = ServerName::try_from(name.clone());
-                Some(name.map_err(|why| Error::Config(format!("server name: {why}")))?)
-            }
-            None => None,
-        };
-        Ok(Self { tls: tls.clone(), server_name, current: Mutex::new(Current { pem, connector }) })
+    /// # Errors
+    ///
+    /// [`Error::Config`], which names the invalid part.
+    pub(crate) fn new(settings: &Tls) -> Result<Self, Error> {
+        let pem = Pem::read(settings).map_err(Error::Config)?;
+        let connector = build_connector(&pem, settings.insecure_skip_verify).map_err(Error::Config)?;
+
+        let server_name = settings.server_name.clone().map(ServerName::try_from).transpose();
+        let server_name = server_name.map_err(|error| Error::Config(format!("server name: {error}")))?;
+
+        Ok(Self { settings: settings.clone(), server_name, current: Mutex::new(Current { pem, connector }) })
     }
 
-    /// The configuration for a new connection, with the certificates that the files hold now.
+    /// Returns the connector for a new connection, with the certificates that the files hold now.
     pub(crate) async fn connector(self: &Arc<Self>) -> TlsConnector {
-        if self.tls.ca_file.is_some() || self.tls.identity_files.is_some() {
-            let secure = self.clone();
+        let has_files = self.settings.ca_file.is_some() || self.settings.identity_files.is_some();
+        if has_files {
+            let context = self.clone();
             // Only the end of the runtime cancels this, which also ends the connection.
-            let _ = tokio::task::spawn_blocking(move || secure.reload()).await;
+            let _ = tokio::task::spawn_blocking(move || context.reload()).await;
         }
+
         self.current.lock().connector.clone()
     }
 
     /// Uses the certificates in the files if they have changed and are valid.
     fn reload(&self) {
-        let renewed = Pem::read(&self.tls).and_then(|pem| {
-            if pem == self.current.lock().pem {
-                return Ok(None);
-            }
-            let connector = connector(&pem, self.tls.insecure_skip_verify)?;
-            Ok(Some(Current { pem, connector }))
-        });
-        match renewed {
-            Ok(Some(renewed)) => *self.current.lock() = renewed,
-            Ok(None) => {}
-            Err(why) => tracing::warn!(why, "the previous certificates stay in use, since the new ones are invalid"),
+        if let Err(why) = self.try_reload() {
+            tracing::warn!(why, "the previous certificates stay in use, since the new ones are invalid");
         }
     }
 
-    /// The expected name in the certificate of `host`.
-    pub(crate) fn name(&self, host: &str) -> Result<ServerName<'static>, Error> {
+    fn try_reload(&self) -> Result<(), String> {
+        let pem = Pem::read(&self.settings)?;
+        if pem == self.current.lock().pem {
+            return Ok(());
+        }
+
+        let connector = build_connector(&pem, self.settings.insecure_skip_verify)?;
+        *self.current.lock() = Current { pem, connector };
+        Ok(())
+    }
+
+    /// Returns the name that the certificate of `host` must have.
+    pub(crate) fn server_name(&self, host: &str) -> Result<ServerName<'static>, Error> {
         match &self.server_name {
             Some(name) => Ok(name.clone()),
-            None => mechi_pki::server_name(host).map_err(|why| Error::Config(format!("host {host:?}: {why}"))),
+            None => mechi_pki::server_name(host).map_err(|error| Error::Config(format!("host {host:?}: {error}"))),
         }
     }
 }
 
 impl Pem {
-    fn read(tls: &Tls) -> Result<Self, String> {
-        let ca = match &tls.ca_file {
-            Some(path) => Some(read(path)?),
-            None => tls.ca.clone(),
+    /// Collects the certificates and keys. A file takes precedence over bytes in the settings.
+    fn read(settings: &Tls) -> Result<Self, String> {
+        let ca = match &settings.ca_file {
+            Some(path) => Some(read_file(path)?),
+            None => settings.ca.clone(),
         };
-        let identity = match (&tls.identity_files, &tls.identity) {
-            (Some(files), _) => Some((read(&files.certificates)?, read(&files.key)?)),
-            (None, Some(identity)) => Some((identity.certificates.clone(), identity.key.clone())),
+
+        let identity = match (&settings.identity_files, &settings.identity) {
+            (Some(files), _) => {
+                Some(IdentityPem { chain: read_file(&files.certificates)?, key: read_file(&files.key)? })
+            }
+            (None, Some(given)) => Some(IdentityPem { chain: given.certificates.clone(), key: given.key.clone() }),
             (None, None) => None,
         };
         Ok(Self { ca, identity })
     }
 }
 
-fn read(path: &Path) -> Result<Bytes, String> {
-    std::fs::read(path).map(Bytes::from).map_err(|why| format!("read {}: {why}", path.display()))
+fn read_file(path: &Path) -> Result<Bytes, String> {
+    std::fs::read(path).map(Bytes::from).map_err(|error| format!("read {}: {error}", path.display()))
 }
 
-fn connector(pem: &Pem, accepts_any_server: bool) -> Result<TlsConnector, String> {
-    let check: Arc<dyn Check> = match accepts_any_server {
-        true => Arc::new(Unchecked),
-        false => Arc::new(roots(pem.ca.as_deref()).map_err(|why| format!("trusted certificates: {why}"))?),
+fn build_connector(pem: &Pem, accepts_any_server: bool) -> Result<TlsConnector, String> {
+    let check: Arc<dyn Check> = if accepts_any_server {
+        Arc::new(Unchecked)
+    } else {
+        Arc::new(trusted_roots(pem.ca.as_deref()).map_err(|error| format!("trusted certificates: {error}"))?)
     };
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .map_err(|why| format!("TLS: {why}"))?
+        .map_err(|error| format!("TLS: {error}"))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier::new(check)));
+
     let mut config = match &pem.identity {
         None => builder.with_no_client_auth(),
-        Some((chain, key)) => {
-            let chain = file::certificates(chain).map_err(|why| format!("client certificate: {why}"))?;
-            let key = file::private_key(key).map_err(|why| format!("client key: {why}"))?;
+        Some(IdentityPem { chain, key }) => {
+            let chain = file::certificates(chain).map_err(|error| format!("client certificate: {error}"))?;
+            let key = file::private_key(key).map_err(|error| format!("client key: {error}"))?;
             let identity = mechi_pki::certified_key(&chain, key)
                 .ok_or("client certificate: the key does not belong to the first certificate")?;
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
         }
     };
+
     // gRPC needs HTTP/2.
     config.alpn_protocols = vec![b"h2".to_vec()];
     // A resumed session would skip the check of a certificate that has expired since.
@@ -137,14 +156,19 @@ fn connector(pem: &Pem, accepts_any_server: bool) -> Result<TlsConnector, String
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-fn roots(ca: Option<&[u8]>) -> Result<Roots, String> {
+/// Parses the certificates in `ca`, or else loads the system's.
+fn trusted_roots(ca: Option<&[u8]>) -> Result<Roots, String> {
     if let Some(bytes) = ca {
         return file::certificates(bytes).map(Roots);
     }
+
     // Some systems have unparsable certificates, which are skipped.
     let system = rustls_native_certs::load_native_certs().certs;
     let roots: Vec<_> = system.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
-    if roots.is_empty() { Err("there is none".into()) } else { Ok(Roots(roots)) }
+    if roots.is_empty() {
+        return Err("there is none".into());
+    }
+    Ok(Roots(roots))
 }
 
 /// Accepts every chain.
@@ -171,12 +195,12 @@ pub struct AnyServer {
 }
 
 impl AnyServer {
-    /// Checks signatures with all algorithms that a client of this library accepts, whatever the provider has.
+    /// Makes a verifier that checks signatures with the same algorithms as a client. It ignores the provider.
     pub fn new(_provider: Arc<CryptoProvider>) -> Self {
         Self { signatures: Verifier::new(Arc::new(Unchecked)), certificate: OnceLock::new() }
     }
 
-    /// The first server's own certificate, as DER; also if the server has then refused the connection.
+    /// The certificate that the first server presented, as DER, even if that server then refused the connection.
     pub fn certificate(&self) -> Option<&[u8]> {
         self.certificate.get().map(Vec::as_slice)
     }
@@ -224,15 +248,18 @@ pub(crate) const CERTIFICATE_NEEDED: &str = "the server requires a client certif
 /// What a user can do about a failure of TLS that `error` reports; `None` if its own text is enough.
 pub(crate) fn advice(error: &io::Error) -> Option<&'static str> {
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
-    Some(match error.get_ref()?.downcast_ref::<rustls::Error>()? {
-        InvalidMessage(_) => "the server does not speak TLS there: use http:// instead of https://",
-        InvalidCertificate(CertificateError::UnknownIssuer) => "trust the CA that issued the server's certificate",
+
+    match error.get_ref()?.downcast_ref::<rustls::Error>()? {
+        InvalidMessage(_) => Some("the server does not speak TLS there: use http:// instead of https://"),
+        InvalidCertificate(CertificateError::UnknownIssuer) => {
+            Some("trust the CA that issued the server's certificate")
+        }
         // etcd before 3.6 reports a missing certificate as a bad one.
         AlertReceived(
             AlertDescription::CertificateRequired | AlertDescription::BadCertificate | AlertDescription::UnknownCA,
-        ) => CERTIFICATE_NEEDED,
-        _ => return None,
-    })
+        ) => Some(CERTIFICATE_NEEDED),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -241,13 +268,13 @@ mod tests {
 
     #[test]
     fn an_invalid_certificate_is_reported() {
-        let error = Secure::new(&Tls::ca("not PEM")).err().unwrap().to_string();
+        let error = TlsContext::new(&Tls::ca("not PEM")).err().unwrap().to_string();
         assert_eq!(error, "trusted certificates: the file has no certificate");
     }
 
     #[test]
     fn a_missing_file_is_reported_with_its_path() {
-        let error = Secure::new(&Tls::default().ca_file("/no/such/ca.crt")).err().unwrap().to_string();
+        let error = TlsContext::new(&Tls::default().ca_file("/no/such/ca.crt")).err().unwrap().to_string();
         assert!(error.starts_with("read /no/such/ca.crt: No such file"), "{error}");
     }
 }

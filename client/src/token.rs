@@ -1,4 +1,6 @@
-//! The user's token: requested by the first call, and again when a server refuses it.
+//! The user's token. The first call logs in, and a call whose token the server refuses logs in again.
+//!
+//! No lock is held during a login, so concurrent calls may each request a token. The last one to arrive is kept.
 
 use crate::config::{Config, Credentials, FixedToken};
 use crate::connection::Link;
@@ -13,76 +15,92 @@ use tonic::Status;
 /// The token, which a client shares with its clones and single-endpoint clients.
 #[derive(Debug)]
 pub(crate) struct Tokens {
+    /// Without credentials the client never logs in, and the token never changes.
     credentials: Option<Credentials>,
     current: Mutex<Token>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 enum Token {
-    Unasked,
+    /// The next call logs in, if there are credentials.
+    Missing,
     /// Authentication is disabled, but may be enabled later.
     NotNeeded,
-    Given(HeaderValue),
+    /// Every call carries this token.
+    Issued(HeaderValue),
 }
 
 impl Tokens {
-    /// - Errors: a fixed token that no header can carry.
+    /// Takes the fixed token of the configuration, or else its credentials.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Config`] if no header can carry the fixed token.
     pub(crate) fn new(config: &Config) -> Result<Self, Error> {
         let Some(FixedToken(token)) = &config.token else {
-            return Ok(Self { credentials: config.credentials.clone(), current: Mutex::new(Token::Unasked) });
+            return Ok(Self { credentials: config.credentials.clone(), current: Mutex::new(Token::Missing) });
         };
-        let token = header(token).ok_or_else(|| Error::Config("the token has a control character".to_owned()))?;
-        Ok(Self { credentials: None, current: Mutex::new(Token::Given(token)) })
+
+        let Some(token) = sensitive_header(token) else {
+            return Err(Error::Config("the token has a control character".to_owned()));
+        };
+        Ok(Self { credentials: None, current: Mutex::new(Token::Issued(token)) })
     }
 
-    /// Adds the token to `link`, and requests it first if necessary. Concurrent calls may request it twice.
+    /// Adds the token to `link`, and logs in first if necessary.
     ///
-    /// - Errors: the error of Authenticate.
+    /// # Errors
+    ///
+    /// The status of a failed login.
     pub(crate) async fn attach(&self, link: Link) -> Result<Link, Status> {
         let current = self.current.lock().clone();
         let token = match (current, &self.credentials) {
-            (Token::Given(token), _) => Some(token),
-            (Token::NotNeeded, _) | (_, None) => None,
-            (Token::Unasked, Some(credentials)) => {
-                let asked = authenticate(link.clone(), credentials).await?;
-                *self.current.lock() = asked.clone().map_or(Token::NotNeeded, Token::Given);
-                asked
+            (Token::Issued(token), _) => Some(token),
+            (Token::NotNeeded, _) | (Token::Missing, None) => None,
+            (Token::Missing, Some(credentials)) => {
+                let issued = log_in(link.clone(), credentials).await?;
+                *self.current.lock() = issued.clone().map_or(Token::NotNeeded, Token::Issued);
+                issued
             }
         };
         Ok(Link { token, ..link })
     }
 
-    /// Drops the refused token, so that the next call requests a new one.
-    ///
-    /// - Returns: whether a new token may help: there are credentials, and `kind` is about tokens.
-    pub(crate) fn renew(&self, carried: Option<&HeaderValue>, kind: Kind) -> bool {
+    /// Discards the token that a request has `sent`, if an error of this `kind` refuses it and the client can log in
+    /// again. Returns whether that is so, and a retry may therefore succeed.
+    pub(crate) fn discard_if_refused(&self, sent: Option<&HeaderValue>, kind: Kind) -> bool {
         if self.credentials.is_none() || !kind.is_about_token() {
             return false;
         }
-        let carried = carried.cloned().map_or(Token::NotNeeded, Token::Given);
+
+        let sent = sent.cloned().map_or(Token::NotNeeded, Token::Issued);
         let mut current = self.current.lock();
-        // Another call may have a newer one already.
-        if *current == carried {
-            *current = Token::Unasked;
+        // Another call may have fetched a newer token already.
+        if *current == sent {
+            *current = Token::Missing;
         }
         true
     }
 }
 
-async fn authenticate(link: Link, credentials: &Credentials) -> Result<Option<HeaderValue>, Status> {
+/// Requests a token. Returns `None` if authentication is disabled.
+async fn log_in(link: Link, credentials: &Credentials) -> Result<Option<HeaderValue>, Status> {
     let request = pb::AuthenticateRequest { name: credentials.user.clone(), password: credentials.password.clone() };
-    match AuthClient::new(link).authenticate(request).await {
-        Ok(answer) => {
-            let token = header(&answer.into_inner().token);
-            token.map(Some).ok_or_else(|| Status::internal("the server's token is no header"))
-        }
-        Err(status) if Kind::of(status.message()) == Kind::AuthNotEnabled => Ok(None),
-        Err(status) => Err(status),
+    let response = match AuthClient::new(link).authenticate(request).await {
+        Ok(response) => response.into_inner(),
+        Err(status) if Kind::of(status.message()) == Kind::AuthNotEnabled => return Ok(None),
+        Err(status) => return Err(status),
+    };
+
+    match sensitive_header(&response.token) {
+        Some(token) => Ok(Some(token)),
+        None => Err(Status::internal("the server's token is no header")),
     }
 }
 
-fn header(token: &str) -> Option<HeaderValue> {
-    let mut token = HeaderValue::try_from(token).ok()?;
-    token.set_sensitive(true);
-    Some(token)
+/// Makes a header's value that `{:?}` does not print.
+fn sensitive_header(token: &str) -> Option<HeaderValue> {
+    let mut value = HeaderValue::try_from(token).ok()?;
+    value.set_sensitive(true);
+    Some(value)
 }

@@ -11,14 +11,23 @@ use pb::request_op::Request;
 ///
 /// If all compares hold, the first list of operations is executed, otherwise the second: in order, and in one revision.
 ///
+/// # Examples
+///
 /// ```
 /// use mechi_client::{Compare, Get, Put, Txn};
-/// // Writes a key only if it did not change after revision 7.
+///
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// client.put("config", "old").await?;
+/// let read = client.get("config").await?.expect("the key was just written");
+///
+/// // Writes the key if it has not changed since it was read, and otherwise reads it again.
 /// let guarded = Txn::new()
-///     .when(Compare::mod_revision("config").equal(7))
+///     .when(Compare::mod_revision("config").equal(read.mod_revision))
 ///     .and_then(Put::new("config", "new"))
 ///     .or_else(Get::key("config"));
-/// assert_eq!(guarded.as_request().compare.len(), 1);
+/// assert!(client.txn(guarded.clone()).await?.succeeded);
+/// assert!(!client.txn(guarded).await?.succeeded);
+/// # Ok(()) });
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 #[must_use = "does nothing until it is sent"]
@@ -91,6 +100,20 @@ impl From<Txn> for Op {
 /// A comparison of a key, or of every key of a range, with a value. [`Compare::version`] and the like create one.
 ///
 /// A missing key has version, revisions and lease 0. It has no value, so a comparison of its value never holds.
+///
+/// # Examples
+///
+/// ```
+/// use mechi_client::{Compare, Keys, Txn};
+///
+/// # mechi_harness::fixtures::doc_test(async |client| {
+/// client.put("phase", "idle").await?;
+///
+/// let is_idle = Compare::value("phase").equal("idle");
+/// let has_no_jobs = Compare::version("jobs/").of(Keys::prefix("jobs/")).equal(0);
+/// assert!(client.txn(Txn::new().when(is_idle).when(has_no_jobs)).await?.succeeded);
+/// # Ok(()) });
+/// ```
 #[derive(Clone, Debug, PartialEq)]
 pub struct Compare(pub(crate) pb::Compare);
 
@@ -99,33 +122,34 @@ pub struct Compare(pub(crate) pb::Compare);
 #[must_use = "compares with nothing yet"]
 pub struct Comparing<V> {
     compare: pb::Compare,
+    /// Puts the right side into the field of the message that belongs to the target.
     wrap: fn(V) -> TargetUnion,
 }
 
 impl Compare {
     /// Compares the key's version.
     pub fn version(key: impl Into<Bytes>) -> Comparing<i64> {
-        begin(key, CompareTarget::Version, TargetUnion::Version)
+        Comparing::new(key, CompareTarget::Version, TargetUnion::Version)
     }
 
     /// Compares the key's creation revision, which is 0 if the key does not exist.
     pub fn create_revision(key: impl Into<Bytes>) -> Comparing<i64> {
-        begin(key, CompareTarget::Create, TargetUnion::CreateRevision)
+        Comparing::new(key, CompareTarget::Create, TargetUnion::CreateRevision)
     }
 
     /// Compares the key's modification revision.
     pub fn mod_revision(key: impl Into<Bytes>) -> Comparing<i64> {
-        begin(key, CompareTarget::Mod, TargetUnion::ModRevision)
+        Comparing::new(key, CompareTarget::Mod, TargetUnion::ModRevision)
     }
 
     /// Compares the value, byte by byte.
     pub fn value(key: impl Into<Bytes>) -> Comparing<Bytes> {
-        begin(key, CompareTarget::Value, TargetUnion::Value)
+        Comparing::new(key, CompareTarget::Value, TargetUnion::Value)
     }
 
     /// Compares the key's lease.
     pub fn lease(key: impl Into<Bytes>) -> Comparing<i64> {
-        begin(key, CompareTarget::Lease, TargetUnion::Lease)
+        Comparing::new(key, CompareTarget::Lease, TargetUnion::Lease)
     }
 
     /// The protocol's message.
@@ -140,38 +164,39 @@ impl From<pb::Compare> for Compare {
     }
 }
 
-fn begin<V>(key: impl Into<Bytes>, target: CompareTarget, wrap: fn(V) -> TargetUnion) -> Comparing<V> {
-    Comparing { compare: pb::Compare { key: key.into(), target: target.into(), ..Default::default() }, wrap }
-}
-
 impl<V> Comparing<V> {
+    fn new(key: impl Into<Bytes>, target: CompareTarget, wrap: fn(V) -> TargetUnion) -> Self {
+        Self { compare: pb::Compare { key: key.into(), target: target.into(), ..Default::default() }, wrap }
+    }
+
     /// Compares every key of a range. An empty range counts as a missing key.
     pub fn of(mut self, keys: Keys) -> Self {
-        (self.compare.key, self.compare.range_end) = (keys.key, keys.end);
+        self.compare.key = keys.key;
+        self.compare.range_end = keys.end;
         self
     }
 
     /// Holds if both are equal.
     pub fn equal(self, right: impl Into<V>) -> Compare {
-        self.end(CompareResult::Equal, right)
+        self.finish(CompareResult::Equal, right)
     }
 
     /// Holds if they differ.
     pub fn not_equal(self, right: impl Into<V>) -> Compare {
-        self.end(CompareResult::NotEqual, right)
+        self.finish(CompareResult::NotEqual, right)
     }
 
-    /// Holds if the key's is greater.
+    /// Holds if the key's side is greater than `right`.
     pub fn greater(self, right: impl Into<V>) -> Compare {
-        self.end(CompareResult::Greater, right)
+        self.finish(CompareResult::Greater, right)
     }
 
-    /// Holds if the key's is less.
+    /// Holds if the key's side is less than `right`.
     pub fn less(self, right: impl Into<V>) -> Compare {
-        self.end(CompareResult::Less, right)
+        self.finish(CompareResult::Less, right)
     }
 
-    fn end(mut self, result: CompareResult, right: impl Into<V>) -> Compare {
+    fn finish(mut self, result: CompareResult, right: impl Into<V>) -> Compare {
         self.compare.result = result.into();
         self.compare.target_union = Some((self.wrap)(right.into()));
         Compare(self.compare)

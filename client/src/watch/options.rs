@@ -7,8 +7,11 @@ use pb::watch_create_request::FilterType;
 
 /// The keys and options of a new watch.
 ///
+/// # Examples
+///
 /// ```
 /// use mechi_client::WatchOptions;
+///
 /// let all_jobs_since_7 = WatchOptions::prefix("jobs/").from_revision(7).prev_kv();
 /// assert_eq!(all_jobs_since_7.as_request().start_revision, 7);
 /// ```

@@ -1,9 +1,18 @@
 //! The task that maintains the stream of a client's watches, and moves it to another endpoint after a failure.
+//!
+//! The task owns the [`Registry`], which decides what to send and what to deliver; this module does the I/O. A stream
+//! is open only while there are watches. When it fails, the task opens another one, and the registry creates its
+//! watches again. Only an error that every new stream would meet ends the watches.
+//!
+//! Callers reach the task in two ways. [`Request`]s go through a bounded channel, and wait for room in it. [`Signal`]s
+//! come from `drop` and `poll`, which cannot wait, so they go into a list.
+//!
+//! Invariant: the task never waits for a reader, so a slow reader delays no other watch.
 
 use crate::call::Failure;
 use crate::client::{Client, Inner};
 use crate::connection::{Connection, Link};
-use crate::error::{Code, Error, ServerError};
+use crate::error::{Code, Error};
 use crate::kind::Kind;
 use crate::limits::{BACKOFF_MIN, STREAM_QUEUE, TOKEN_RENEWALS_MAX, WATCH_ASKS_MAX, WATCH_OPEN_MAX};
 use crate::watch::registry::{Action, NewWatch, Registry, WatchKey};
@@ -19,131 +28,137 @@ use tonic::{Status, Streaming};
 /// The handle of the task. The client's first watch starts it.
 pub(crate) struct StreamHandle {
     requests: mpsc::Sender<Request>,
+    next_key: AtomicU64,
     shared: Arc<Shared>,
 }
 
-/// State that the task shares with readers.
+/// The state that the task shares with its handle.
 #[derive(Default)]
-pub(crate) struct Shared {
-    next_key: AtomicU64,
-    /// Signals of readers, at most two for each watch.
+struct Shared {
+    /// The signals that the task has not handled yet, at most two for each watch.
     signals: Mutex<Vec<Signal>>,
     signalled: Notify,
-    /// The error of the last attempt to open a stream, for calls that time out.
-    last: Mutex<Option<Error>>,
+    /// Why the last stream failed, until a server confirms a watch again. Calls that time out report it.
+    last_error: Mutex<Option<Error>>,
 }
 
-enum Signal {
-    Dropped(WatchKey),
-    Drained(WatchKey),
-}
-
+/// What a caller asks of the task.
 enum Request {
     Add(WatchKey, NewWatch),
     Progress,
 }
 
-/// Why a stream ended.
-enum StreamEnd {
-    /// It failed. The watches continue on another endpoint.
-    Lost,
-    /// It has no watches any more.
-    Idle,
-    /// The client was dropped.
-    Closed,
+/// What the reader of a watch reports to the task.
+enum Signal {
+    /// The reader is gone.
+    Dropped(WatchKey),
+    /// The reader has emptied the queue of its paused watch.
+    Drained(WatchKey),
 }
 
 impl StreamHandle {
-    /// Starts the task. Must be called in a runtime.
+    /// Starts the task.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a tokio runtime.
     pub(crate) fn start(client: Weak<Inner>) -> Self {
         let (requests, incoming) = mpsc::channel(WATCH_ASKS_MAX);
         let shared = Arc::<Shared>::default();
-        let keeper =
-            StreamTask { client, registry: Registry::default(), incoming, shared: shared.clone(), renewals: 0 };
-        tokio::spawn(keeper.run());
-        Self { requests, shared }
+
+        let registry = Registry::default();
+        let task = StreamTask { client, registry, incoming, shared: shared.clone(), token_renewals: 0 };
+        tokio::spawn(task.run());
+
+        Self { requests, next_key: AtomicU64::new(0), shared }
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.shared
+    /// Returns the key for a new watch.
+    pub(crate) fn new_key(&self) -> WatchKey {
+        self.next_key.fetch_add(1, Ordering::Relaxed)
     }
 
     pub(crate) async fn add(&self, key: WatchKey, new_watch: NewWatch) -> Result<(), Error> {
         self.requests.send(Request::Add(key, new_watch)).await.map_err(|_| Error::Closed)
     }
 
-    pub(crate) async fn progress(&self) -> Result<(), Error> {
+    pub(crate) async fn request_progress(&self) -> Result<(), Error> {
         self.requests.send(Request::Progress).await.map_err(|_| Error::Closed)
     }
-}
 
-impl Shared {
-    pub(crate) fn key(&self) -> WatchKey {
-        self.next_key.fetch_add(1, Ordering::Relaxed)
-    }
-
-    pub(crate) fn dropped(&self, key: WatchKey) {
+    pub(crate) fn report_dropped(&self, key: WatchKey) {
         self.signal(Signal::Dropped(key));
     }
 
-    pub(crate) fn drained(&self, key: WatchKey) {
+    pub(crate) fn report_drained(&self, key: WatchKey) {
         self.signal(Signal::Drained(key));
     }
 
-    pub(crate) fn last(&self) -> Option<Error> {
-        self.last.lock().clone()
+    /// Why the last stream failed, unless a server has confirmed a watch since.
+    pub(crate) fn last_error(&self) -> Option<Error> {
+        self.shared.last_error.lock().clone()
     }
 
     fn signal(&self, signal: Signal) {
-        self.signals.lock().push(signal);
-        self.signalled.notify_one();
+        self.shared.signals.lock().push(signal);
+        self.shared.signalled.notify_one();
     }
 }
 
 struct StreamTask {
-    // Weak, so that dropping the client ends the task. Every watch keeps its client alive.
+    /// Weak, so that dropping the client ends the task. Every watch keeps its client alive.
     client: Weak<Inner>,
     registry: Registry,
     incoming: mpsc::Receiver<Request>,
     shared: Arc<Shared>,
-    /// New tokens since the last successful response.
-    renewals: u32,
+    /// The number of tokens that servers have refused since one last confirmed a watch.
+    token_renewals: u32,
 }
+
+/// Why a stream ended.
+enum StreamEnd {
+    /// It failed. The watches continue on another endpoint.
+    Failed,
+    /// It has no watches any more.
+    Idle,
+    /// The client was dropped.
+    Closed,
+}
+
+/// The client was dropped.
+struct Closed;
 
 impl StreamTask {
     async fn run(mut self) {
         loop {
             while self.registry.is_empty() {
-                if !self.wait_for_request().await {
+                if self.handle_next_input().await.is_err() {
                     return;
                 }
             }
-            match self.stream().await {
+
+            match self.run_stream().await {
                 StreamEnd::Closed => return,
                 StreamEnd::Idle => {}
-                // The endpoint has a back-off, and the next one is tried at once. This pause limits failures that
-                // happen faster.
-                StreamEnd::Lost => tokio::time::sleep(BACKOFF_MIN).await,
+                // The pool offers the next endpoint at once. Without a pause, streams that fail at once would spin.
+                StreamEnd::Failed => tokio::time::sleep(BACKOFF_MIN).await,
             }
         }
     }
 
-    /// Waits for a request or a signal. Returns whether the client still exists.
-    async fn wait_for_request(&mut self) -> bool {
+    /// Waits for a request or for signals, and passes them to the registry. Cancellation safe.
+    async fn handle_next_input(&mut self) -> Result<(), Closed> {
         tokio::select! {
             biased;
-            () = self.shared.signalled.notified() => self.take_signals(),
-            request = self.incoming.recv() => match request {
-                Some(request) => self.take(request),
-                None => return false,
-            },
+            () = self.shared.signalled.notified() => self.handle_signals(),
+            request = self.incoming.recv() => self.handle_request(request.ok_or(Closed)?),
         }
-        true
+        Ok(())
     }
 
-    fn take(&mut self, request: Request) {
+    fn handle_request(&mut self, request: Request) {
         match request {
-            // The caller was canceled before the request arrived here.
+            // The caller was canceled before its request arrived here.
             Request::Add(_, new_watch) if new_watch.confirm.is_closed() => {}
             Request::Add(key, new_watch) => self.registry.add(key, new_watch),
             // Without watches there is no stream.
@@ -152,7 +167,7 @@ impl StreamTask {
         }
     }
 
-    fn take_signals(&mut self) {
+    fn handle_signals(&mut self) {
         let signals = std::mem::take(&mut *self.shared.signals.lock());
         for signal in signals {
             match signal {
@@ -162,183 +177,211 @@ impl StreamTask {
         }
     }
 
-    /// Opens a stream and maintains it until it ends.
-    async fn stream(&mut self) -> StreamEnd {
-        let Some(inner) = self.client.upgrade() else { return StreamEnd::Closed };
-        let client = Client { inner, timeout: None };
-        let mut linking = Box::pin(client.link());
-        let linked = loop {
-            // Watches may be added and removed while the stream is being opened.
-            tokio::select! {
-                linked = &mut linking => break linked,
-                lives = self.wait_for_request() => if !lives { return StreamEnd::Closed },
-            }
-            if self.registry.is_empty() {
-                return StreamEnd::Idle;
-            }
-        };
-        drop(linking);
-        drop(client);
-        match linked {
+    /// Opens a stream, and serves it until it ends.
+    async fn run_stream(&mut self) -> StreamEnd {
+        match self.connect().await {
             Ok(link) => {
                 self.registry.begin_stream();
-                self.keep(Stream::open(link)).await
+                self.serve(Stream::open(link)).await
             }
-            Err(error) => self.lost(error),
+            Err(end) => end,
         }
     }
 
-    async fn keep(&mut self, mut stream: Stream) -> StreamEnd {
-        let opened_by = tokio::time::sleep(WATCH_OPEN_MAX);
-        tokio::pin!(opened_by);
+    /// Waits for a connection. Callers may add and remove watches meanwhile.
+    async fn connect(&mut self) -> Result<Link, StreamEnd> {
+        let inner = self.client.upgrade().ok_or(StreamEnd::Closed)?;
+        let client = Client { inner, timeout: None };
+        let mut linking = Box::pin(client.link());
+
+        loop {
+            tokio::select! {
+                linked = &mut linking => return linked.map_err(|error| self.end_stream(error)),
+                handled = self.handle_next_input() => if handled.is_err() {
+                    return Err(StreamEnd::Closed);
+                },
+            }
+
+            if self.registry.is_empty() {
+                return Err(StreamEnd::Idle);
+            }
+        }
+    }
+
+    /// Sends the registry's messages and hands it the responses, until the stream fails or has no watches.
+    async fn serve(&mut self, mut stream: Stream) -> StreamEnd {
+        let open_timeout = tokio::time::sleep(WATCH_OPEN_MAX);
+        tokio::pin!(open_timeout);
+
         loop {
             let is_opening = stream.is_opening();
             let requests = stream.requests.clone();
-            let ended = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                lives = self.wait_for_request() => match lives {
-                    true => None,
-                    false => return StreamEnd::Closed,
+                handled = self.handle_next_input() => match handled {
+                    Ok(()) => Ok(()),
+                    Err(Closed) => return StreamEnd::Closed,
                 },
-                answer = stream.next() => match answer {
-                    Ok(Some(answer)) => self.answered(answer, &stream).err(),
-                    Ok(None) => Some(self.failed(&Status::unavailable("the server ended the stream"), &stream)),
-                    Err(status) => Some(self.failed(&status, &stream)),
+                response = stream.next() => match response {
+                    Ok(Some(response)) => self.handle_response(response, &stream),
+                    Ok(None) => Err(self.report_unavailable("the server ended the stream", &stream)),
+                    Err(status) => Err(self.report_failure(&status, &stream)),
                 },
-                // An error means that the connection ended; its reason arrives in the branch above.
-                Ok(room) = requests.reserve(), if self.registry.has_message() => {
-                    room.send(self.registry.take_message().expect("nothing was taken since it was looked at"));
-                    None
+                // An error means that the connection has ended. The branch above receives the reason.
+                Ok(permit) = requests.reserve(), if self.registry.has_message() => {
+                    permit.send(self.registry.take_message().expect("the branch's condition saw a message"));
+                    Ok(())
                 }
-                () = &mut opened_by, if is_opening => {
-                    Some(self.failed(&Status::unavailable("no response to a new watch stream"), &stream))
+                () = &mut open_timeout, if is_opening => {
+                    Err(self.report_unavailable("no response to a new watch stream", &stream))
                 }
             };
-            match ended {
-                Some(error) => return self.lost(error),
-                // Ending the stream cancels its watches on the server.
-                None if self.registry.is_empty() => return StreamEnd::Idle,
-                None => {}
+
+            if let Err(error) = result {
+                return self.end_stream(error);
+            }
+            // Dropping the stream cancels its watches on the server.
+            if self.registry.is_empty() {
+                return StreamEnd::Idle;
             }
         }
     }
 
-    /// Processes a response. An error ends the stream.
-    fn answered(&mut self, answer: pb::WatchResponse, stream: &Stream) -> Result<(), Error> {
-        match self.registry.answer(answer) {
+    /// Hands a response to the registry, and does what the registry asks for. An error ends the stream.
+    fn handle_response(&mut self, response: pb::WatchResponse, stream: &Stream) -> Result<(), Error> {
+        match self.registry.handle_response(response) {
             Action::Continue => Ok(()),
             Action::Confirmed => {
-                self.renewals = 0;
-                *self.shared.last.lock() = None;
+                self.token_renewals = 0;
+                *self.shared.last_error.lock() = None;
                 if let Some(inner) = self.client.upgrade() {
-                    inner.pool.succeeded(&stream.connection);
+                    inner.pool.report_success(&stream.connection);
                 }
                 Ok(())
             }
-            Action::Refused(key, reason) => {
-                let mut kind = Kind::of_refusal(&reason);
-                // etcd 3.5.1 denies permission to a watch whose token has expired.
-                if kind == Kind::PermissionDenied && self.registry.deny(key) {
-                    kind = Kind::InvalidAuthToken;
-                }
-                if self.renews(kind, stream) {
-                    return Err(Error::WatchCanceled { reason });
-                }
-                self.registry.fail(key, reason);
-                Ok(())
-            }
+            Action::Refused(key, reason) => self.handle_refusal(key, reason, stream),
             Action::ProtocolViolation(what) => {
                 tracing::warn!(what, "restarting a watch stream after a protocol violation");
-                Err(self.failed(&Status::unavailable(what), stream))
+                Err(self.report_unavailable(what, stream))
             }
         }
     }
 
-    /// Whether a new token on a new stream may help.
-    fn renews(&mut self, kind: Kind, stream: &Stream) -> bool {
-        let renewed = self.client.upgrade().is_some_and(|inner| inner.tokens.renew(stream.token.as_ref(), kind));
-        self.renewals += u32::from(renewed);
-        renewed && self.renewals <= TOKEN_RENEWALS_MAX
+    /// Ends the stream with an error if a new token may help the refused watch. Otherwise ends only that watch.
+    fn handle_refusal(&mut self, key: WatchKey, reason: String, stream: &Stream) -> Result<(), Error> {
+        let mut kind = Kind::of_refusal(&reason);
+        // etcd 3.5.1 denies permission to a watch whose token has expired, so the first denial counts as that.
+        if kind == Kind::PermissionDenied && self.registry.note_denial(key) {
+            kind = Kind::InvalidAuthToken;
+        }
+
+        if self.prepare_new_token(kind, stream) {
+            return Err(Error::WatchCanceled { reason });
+        }
+        self.registry.fail(key, reason);
+        Ok(())
     }
 
-    /// Converts a stream's failure, and starts a back-off for its endpoint.
-    fn failed(&mut self, status: &Status, stream: &Stream) -> Error {
-        let connection = &stream.connection;
+    /// Discards the stream's token if an error of this `kind` refuses it. Returns whether to try a new stream with a
+    /// new token.
+    fn prepare_new_token(&mut self, kind: Kind, stream: &Stream) -> bool {
+        let Some(inner) = self.client.upgrade() else { return false };
+        if !inner.tokens.discard_if_refused(stream.token.as_ref(), kind) {
+            return false;
+        }
+
+        self.token_renewals += 1;
+        self.token_renewals <= TOKEN_RENEWALS_MAX
+    }
+
+    /// Converts a stream's failure into an error, and starts a back-off for its endpoint unless a new token may help.
+    fn report_failure(&mut self, status: &Status, stream: &Stream) -> Error {
         let Some(inner) = self.client.upgrade() else { return Error::Closed };
-        let failure = inner.pool.failed(status, connection);
+        let failure = inner.pool.report_failure(status, &stream.connection);
+
         if let Failure::Server(error) = &failure {
-            if self.renews(error.kind, stream) {
+            if self.prepare_new_token(error.kind, stream) {
                 return Error::WatchCanceled { reason: error.message.clone() };
             }
-            inner.pool.back_off(connection, false);
+            inner.pool.back_off(&stream.connection);
         }
-        failure.into_error(connection)
+        failure.into_error(&stream.connection)
     }
 
-    /// Decides whether an error ends the watches or only their stream.
-    fn lost(&mut self, error: Error) -> StreamEnd {
-        let is_final = match &error {
-            Error::Server(error) => is_final(error),
-            Error::Config(_) | Error::Closed => true,
-            _ => false,
-        };
+    /// Reports a failure that the task itself has found, as if the server had declared itself unavailable.
+    fn report_unavailable(&mut self, message: &str, stream: &Stream) -> Error {
+        self.report_failure(&Status::unavailable(message), stream)
+    }
+
+    /// Decides whether an error ends the watches, or only their stream.
+    fn end_stream(&mut self, error: Error) -> StreamEnd {
+        let is_final = is_final(&error);
         tracing::debug!(%error, is_final, "watch stream ended");
-        *self.shared.last.lock() = Some(error.clone());
+        *self.shared.last_error.lock() = Some(error.clone());
+
         if is_final {
             self.registry.fail_all(&error);
             return StreamEnd::Idle;
         }
-        StreamEnd::Lost
+        StreamEnd::Failed
     }
 }
 
 /// Whether another attempt to open a stream would fail in the same way.
-fn is_final(error: &ServerError) -> bool {
-    matches!(
-        error.code,
-        Code::Unimplemented
-            | Code::InvalidArgument
-            | Code::PermissionDenied
-            | Code::Unauthenticated
-            | Code::FailedPrecondition
-            | Code::OutOfRange
-            | Code::NotFound
-    )
+fn is_final(error: &Error) -> bool {
+    match error {
+        Error::Server(error) => matches!(
+            error.code,
+            Code::Unimplemented
+                | Code::InvalidArgument
+                | Code::PermissionDenied
+                | Code::Unauthenticated
+                | Code::FailedPrecondition
+                | Code::OutOfRange
+                | Code::NotFound
+        ),
+        Error::Config(_) | Error::Closed => true,
+        _ => false,
+    }
 }
 
-/// A stream on one endpoint, which ends on drop.
+/// A gRPC stream to one endpoint. Dropping it ends the stream.
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
-    answers: Answers,
+    responses: Responses,
     connection: Connection,
+    /// The token with which the stream was opened.
     token: Option<http::HeaderValue>,
 }
 
-enum Answers {
-    /// etcd sends its headers with the first response, so requests must be sent before the stream is open.
+enum Responses {
+    /// etcd sends its headers only with the first response, so requests must be sent before the stream is open.
     Opening(BoxFuture<'static, Result<Streaming<pb::WatchResponse>, Status>>),
     Open(Box<Streaming<pb::WatchResponse>>),
 }
 
 impl Stream {
     fn open(link: Link) -> Self {
-        let Link { connection, token, .. } = link.clone();
+        let connection = link.connection.clone();
+        let token = link.token.clone();
+
         let (requests, mut outgoing) = mpsc::channel(STREAM_QUEUE);
         let outgoing = futures_util::stream::poll_fn(move |cx| outgoing.poll_recv(cx));
         let opening = async move { Ok(link.watch().watch(outgoing).await?.into_inner()) };
-        Self { requests, answers: Answers::Opening(opening.boxed()), connection, token }
+
+        Self { requests, responses: Responses::Opening(opening.boxed()), connection, token }
     }
 
     fn is_opening(&self) -> bool {
-        matches!(self.answers, Answers::Opening(_))
+        matches!(self.responses, Responses::Opening(_))
     }
 
     /// Waits for the next response. Cancellation safe.
     async fn next(&mut self) -> Result<Option<pb::WatchResponse>, Status> {
         loop {
-            match &mut self.answers {
-                Answers::Opening(opening) => self.answers = Answers::Open(Box::new(opening.await?)),
-                Answers::Open(answers) => return answers.message().await,
+            match &mut self.responses {
+                Responses::Opening(opening) => self.responses = Responses::Open(Box::new(opening.await?)),
+                Responses::Open(responses) => return responses.message().await,
             }
         }
     }

@@ -27,16 +27,16 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// The entries of `--endpoints`, without the empty one that a template's final comma leaves.
-    pub(crate) fn endpoints(&self) -> Vec<String> {
-        let entries = self.flags.list("endpoints").iter().map(|entry| entry.trim());
-        entries.filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
-    }
-
     pub(crate) fn new(program: Arc<Program>, path: Path, flags: Flags, words: Vec<Vec<u8>>) -> Self {
         let variables = environment::variables();
         let invocation = invocation(&program, &flags);
         Self { program, path, flags, words, variables, invocation, is_environment_read: false }
+    }
+
+    /// The entries of `--endpoints`, without the empty one that a template's final comma leaves.
+    pub(crate) fn endpoints(&self) -> Vec<String> {
+        let entries = self.flags.list("endpoints").iter().map(|entry| entry.trim());
+        entries.filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
     }
 
     /// The arguments that are not flags.
@@ -46,20 +46,23 @@ impl Call {
 
     /// An argument that must be text: a name or a number.
     ///
-    /// - Errors: the argument is not UTF-8. The message does not contain it, since it may be a user's name with a
-    ///   password.
-    pub(crate) fn text(&self, n: usize) -> Result<String, Exit> {
-        let text = String::from_utf8(self.args()[n].clone());
-        text.map_err(|_| bad_args(format!("argument {} is not UTF-8", n + 1)))
+    /// # Errors
+    ///
+    /// The argument is not UTF-8. The message does not contain it, since it may be a user's name with a password.
+    pub(crate) fn text(&self, index: usize) -> Result<String, Exit> {
+        let text = String::from_utf8(self.args()[index].clone());
+        text.map_err(|_| bad_args(format!("argument {} is not UTF-8", index + 1)))
     }
 
     /// Sets flags that are not on the command line from the environment and DNS. Only the first call has an effect.
     pub(crate) fn read_environment(&mut self) -> Result<(), Exit> {
-        if !std::mem::replace(&mut self.is_environment_read, true) {
-            environment::apply(&self.program, &self.path, &mut self.flags, &self.variables)?;
-            self.discover_endpoints()?;
+        if self.is_environment_read {
+            return Ok(());
         }
-        Ok(())
+        self.is_environment_read = true;
+
+        environment::apply(&self.program, &self.path, &mut self.flags, &self.variables)?;
+        self.discover_endpoints()
     }
 
     /// With `--discovery-srv`, takes the endpoints from SRV records.
@@ -71,27 +74,41 @@ impl Call {
         if self.flags.changed("endpoints") {
             return Err(bad_args("--discovery-srv and --endpoints exclude each other"));
         }
-        let found = mechi_net::discovery::urls("etcd-client", self.flags.text("discovery-srv-name"), &domain);
-        let mut urls = found.map_err(|why| Exit::new(ERROR, why.to_string()))?;
-        // DNS is not authenticated. A record must neither turn TLS off, nor name a foreign host that a public CA vouches for.
-        let has = |flag| !self.flags.bytes(flag).is_empty();
-        let within = format!(".{}:", domain.trim_end_matches('.'));
-        urls.retain(|url| match url.strip_prefix("https://") {
-            Some(host) => has("cacert") || format!(".{host}").contains(&within),
-            None => self.flags.on("insecure-discovery") && !has("cacert") && !has("cert"),
-        });
+
+        let mut urls = mechi_net::discovery::urls("etcd-client", self.flags.text("discovery-srv-name"), &domain)
+            .map_err(|why| Exit::new(ERROR, why.to_string()))?;
+        urls.retain(|url| self.is_safe_srv_target(url, &domain));
         if urls.is_empty() {
             let why = "TLS flags need https records, and without --cacert their hosts must be in that domain";
             return Err(Exit::new(ERROR, format!("no SRV record of {domain} is safe to use: {why}")));
         }
-        let set = self.flags.set("endpoints", urls.join(",").as_bytes());
-        set.map_err(|_| Exit::new(ERROR, format!("the SRV records of {domain} are malformed")))
+
+        self.flags
+            .set("endpoints", urls.join(",").as_bytes())
+            .map_err(|_| Exit::new(ERROR, format!("the SRV records of {domain} are malformed")))
+    }
+
+    /// Whether a URL from the SRV records of `domain` may be used.
+    ///
+    /// DNS is not authenticated. So a record must neither turn TLS off, nor name a host of another domain, for which a
+    /// public CA would vouch.
+    fn is_safe_srv_target(&self, url: &str, domain: &str) -> bool {
+        let has_own_ca = !self.flags.bytes("cacert").is_empty();
+
+        if let Some(host_and_port) = url.strip_prefix("https://") {
+            let domain_suffix = format!(".{}:", domain.trim_end_matches('.'));
+            return has_own_ca || format!(".{host_and_port}").contains(&domain_suffix);
+        }
+
+        let wants_tls = has_own_ca || !self.flags.bytes("cert").is_empty();
+        self.flags.on("insecure-discovery") && !wants_tls
     }
 
     /// The printer that the flags choose.
     pub(crate) fn printer(&self) -> Result<Printer, Exit> {
-        let terminal = !self.program.is_etcdctl() && style::allowed(&std::io::stdout());
-        Printer::new(self.flags.text("write-out"), self.flags.on("hex"), terminal, self.program.is_etcdctl())
+        let is_etcdctl = self.program.is_etcdctl();
+        let is_styled = !is_etcdctl && style::allowed(&std::io::stdout());
+        Printer::new(self.flags.text("write-out"), self.flags.on("hex"), is_styled, is_etcdctl)
     }
 }
 

@@ -56,13 +56,13 @@ pub(crate) const CERTIFICATE_TIME_LEFT: Duration = Duration::from_secs(30 * 24 *
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Revisions that `history --prefix` lists at once; a higher `--limit` is refused.
 pub(crate) const HISTORY_ROWS_MAX: usize = 1_000_000;
-/// How long it waits for the next events of a server that must be watched.
+/// How long mechictl waits for the next events when it reads a server's history by a watch.
 pub(crate) const HISTORY_SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Bytes of a message of an undo; a larger page is requested again with fewer keys.
 pub(crate) const UNDO_RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// The bytes that it aims at for a page.
+/// The bytes that an undo aims at for a page.
 pub(crate) const UNDO_PAGE_BYTES: i64 = 4 << 20;
-/// Keys of a page.
+/// Keys of a page that an undo reads.
 pub(crate) const UNDO_PAGE_KEYS_MAX: i64 = 10_000;
 /// Memory for sorting the keys of a snapshot file; more keys take more passes over it.
 pub(crate) const UNDO_SORT_BYTES_MAX: usize = 64 << 20;
@@ -72,7 +72,7 @@ pub(crate) const UNDO_TXN_OPS_MAX: usize = 128;
 pub(crate) const UNDO_TXN_BYTES_MAX: usize = 1 << 20;
 /// Attempts of a request while the cluster is unavailable; then the undo ends, and can be repeated.
 pub(crate) const UNDO_ATTEMPTS_MAX: usize = 6;
-/// Time between two of them.
+/// Time between two attempts of an undo's request.
 pub(crate) const UNDO_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Leases whose existence is remembered; then they are forgotten, and read again.
 pub(crate) const UNDO_LEASES_MAX: usize = 100_000;
@@ -92,7 +92,7 @@ pub(crate) const UNDO_STEPS_BACK_MAX: usize = 32;
 pub(crate) const HASH_PIECE_BYTES: usize = 1 << 20;
 /// By how much a change may be dated before an earlier one; beyond that, a time near them does not name a revision.
 pub(crate) const HISTORY_DISORDER_MAX: Duration = Duration::from_secs(1);
-/// By how much a change may be dated after the clock of mechictl; the same holds beyond that.
+/// By how much a change may be dated after mechictl's clock; beyond that, a time near it does not name a revision.
 pub(crate) const HISTORY_FUTURE_MAX: Duration = Duration::from_secs(120);
 /// Revisions of other keys with which the date of a change is compared, on each side.
 pub(crate) const HISTORY_NEIGHBOURS_MAX: i64 = 64;
@@ -100,9 +100,9 @@ pub(crate) const HISTORY_NEIGHBOURS_MAX: i64 = 64;
 pub(crate) const HISTORY_SEARCHES_MAX: usize = 3;
 /// Comparisons of the members' hashes in `migrate check`; the last one counts.
 pub(crate) const MIGRATE_HASH_ATTEMPTS_MAX: usize = 3;
-/// Changes that are shown before the question.
+/// Changes that `undo` shows before it asks for confirmation.
 pub(crate) const UNDO_SHOWN_CHANGES_MAX: u64 = 50;
-/// Bytes of a value that are shown.
+/// Bytes of a value that `undo` shows.
 pub(crate) const UNDO_SHOWN_BYTES_MAX: usize = 48;
 
 /// How long a command without a timeout runs before it checks that an endpoint accepts connections.
@@ -118,7 +118,7 @@ pub(crate) const QUOTA_DEPTH_MAX: u32 = 4;
 /// The pause before `undo` searches continuous backups again that have not caught up: `--backup-interval` by default.
 pub(crate) const UNDO_BACKUP_LAG_PAUSE: Duration = Duration::from_secs(5);
 
-/// After so many such pauses, it refuses.
+/// Pauses for continuous backups that have not caught up; then `undo` refuses.
 pub(crate) const UNDO_BACKUP_LAG_PAUSES_MAX: u32 = 2;
 
 /// After this time, a call that still waits is diagnosed. It is above the default of `--command-timeout`.

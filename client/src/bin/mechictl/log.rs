@@ -6,16 +6,21 @@ use crate::program::Program;
 use crate::style;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Logs a message about the environment; `fatal` if the program ends because of it.
-pub(crate) fn about_environment(program: &Program, fatal: bool, message: &str, variable: &str) {
+/// Logs a message about an environment variable. It is fatal if the program ends because of it.
+pub(crate) fn about_environment(program: &Program, is_fatal: bool, message: &str, variable: &str) {
     if !program.is_etcdctl() {
-        complain(&format!("{} {message}: {variable}", style::label(if fatal { "Error:" } else { "Warning:" }, fatal)));
+        let label = style::label(if is_fatal { "Error:" } else { "Warning:" }, is_fatal);
+        complain(&format!("{label} {message}: {variable}"));
         return;
     }
-    let (level, caller) = if fatal { ("fatal", "flags/flag.go:85") } else { ("warn", "flags/flag.go:93") };
+
     let now = since_epoch();
-    let line = Object::new().text("level", level).raw("ts", format!("{}.{:06}", now.as_secs(), now.subsec_micros()));
-    let line = line.text("caller", caller).text("msg", message).raw("environment-variable", string(variable));
+    let line = Object::new()
+        .text("level", if is_fatal { "fatal" } else { "warn" })
+        .raw("ts", format!("{}.{:06}", now.as_secs(), now.subsec_micros()))
+        .text("caller", if is_fatal { "flags/flag.go:85" } else { "flags/flag.go:93" })
+        .text("msg", message)
+        .raw("environment-variable", string(variable));
     complain(&line.end());
 }
 
@@ -24,9 +29,16 @@ pub(crate) fn about_call(program: &Program, endpoint: &str, error: &str) {
     if !program.is_etcdctl() {
         return;
     }
-    let line = Object::new().text("level", "warn").text("ts", &timestamp(since_epoch())).text("logger", "etcd-client");
-    let line = line.text("caller", "v3/retry_interceptor.go:62").text("msg", "retrying of unary invoker failed");
-    let line = line.text("target", &format!("etcd-endpoints://{endpoint}")).raw("attempt", 0).text("error", error);
+
+    let line = Object::new()
+        .text("level", "warn")
+        .text("ts", &timestamp(since_epoch()))
+        .text("logger", "etcd-client")
+        .text("caller", "v3/retry_interceptor.go:62")
+        .text("msg", "retrying of unary invoker failed")
+        .text("target", &format!("etcd-endpoints://{endpoint}"))
+        .raw("attempt", 0)
+        .text("error", error);
     complain(&line.end());
 }
 

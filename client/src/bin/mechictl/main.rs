@@ -42,6 +42,7 @@ const WORKER_THREADS: usize = 2;
 fn main() -> ExitCode {
     let words: Vec<Vec<u8>> = std::env::args_os().map(OsStringExt::into_vec).collect();
     let program = Arc::new(Program::called(std::env::args_os().next().as_deref()));
+
     match run(&program, words) {
         Ok(()) => ExitCode::SUCCESS,
         Err(exit) => {
@@ -54,47 +55,56 @@ fn main() -> ExitCode {
 fn print_error(program: &Program, exit: &Exit) {
     let Some(message) = &exit.message else { return };
 
-    // It may repeat what a server or a file has said.
+    // The message may quote a server or a file, which must not control the terminal.
     let message = if program.is_etcdctl() { message.clone() } else { quoting::escaped(message) };
     complain(&format!("{} {message}", style::label("Error:", true)));
 }
 
+/// Finds the command, parses its flags, and runs it or prints its help.
 fn run(program: &Arc<Program>, mut words: Vec<Vec<u8>>) -> Result<(), Exit> {
     refuse_other_apis(program)?;
-    // etcdctl has only the command.
-    if let Some(word) = words.get_mut(1).filter(|word| *word == b"--version" && !program.is_etcdctl()) {
-        *word = b"version".into();
-    }
-    if words.get(1).is_some_and(|word| word == complete::COMMAND.as_bytes()) {
-        complete::print(program, &words[2..]);
-        return Ok(());
-    }
-    let args = words.get(1..).unwrap_or_default();
-    let (path, rest) = find::find(program.root, program.name, args).map_err(|why| {
-        if program.is_etcdctl() {
-            complain(&format!("Error: {why}\nRun '{} --help' for usage.", program.name));
+
+    if let Some(first_arg) = words.get_mut(1) {
+        // etcdctl has no such flag, only the command `version`.
+        if *first_arg == b"--version" && !program.is_etcdctl() {
+            *first_arg = b"version".into();
         }
-        Exit::new(ERROR, why)
-    })?;
-    let command = *path.last().expect("the root is there");
-    let mut flags = Flags::new(find::flags(&path));
-    if let Err(Malformed(why)) = flags.parse(&rest) {
-        return Err(malformed(program, &path, why));
+        if *first_arg == complete::COMMAND.as_bytes() {
+            complete::print(program, &words[2..]);
+            return Ok(());
+        }
     }
-    let Some(action) = command.action.filter(|_| !flags.on(HELP_FLAG.name)) else {
-        out(usage::usage(program, &path));
-        return Ok(());
-    };
+
+    let args = words.get(1..).unwrap_or_default();
+    let (path, rest) = find::find(program.root, program.name, args).map_err(|why| unknown_command(program, why))?;
+    let command = *path.last().expect("the root is there");
+
+    let mut flags = Flags::new(find::flags(&path));
+    flags.parse(&rest).map_err(|Malformed(why)| malformed_flags(program, &path, why))?;
+
+    match command.action {
+        Some(action) if !flags.on(HELP_FLAG.name) => {
+            run_in_runtime(action, Call::new(program.clone(), path, flags, words))
+        }
+        _ => {
+            out(usage::usage(program, &path));
+            Ok(())
+        }
+    }
+}
+
+fn run_in_runtime(action: Action, mut call: Call) -> Result<(), Exit> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .enable_all()
         .build()
         .map_err(|error| Exit::new(ERROR, format!("start the runtime: {error}")))?;
-    let mut call = Call::new(program.clone(), path, flags, words);
-    let ended = runtime.block_on(run_and_diagnose(action, &mut call));
-    // Does not wait for a thread that reads standard input, which may block for ever.
+
+    let outcome = runtime.block_on(run_and_diagnose(action, &mut call));
+
+    // Dropping the runtime would wait for a thread that reads standard input, which may block for ever.
     runtime.shutdown_background();
-    ended
+    outcome
 }
 
 /// Runs a command. As mechictl, it also says why a call has failed or takes long.
@@ -115,8 +125,11 @@ async fn run_and_diagnose(action: Action, call: &mut Call) -> Result<(), Exit> {
 
 /// As etcdctl, refuses to run with `ETCDCTL_API` set to another version than 3.
 fn refuse_other_apis(program: &Program) -> Result<(), Exit> {
+    if !program.is_etcdctl() {
+        return Ok(());
+    }
+
     match std::env::var(environment::API).as_deref() {
-        _ if !program.is_etcdctl() => Ok(()),
         Err(_) | Ok("" | "3") => Ok(()),
         Ok(other) => {
             complain(&format!("unsupported API version: {other}"));
@@ -125,12 +138,22 @@ fn refuse_other_apis(program: &Program) -> Result<(), Exit> {
     }
 }
 
-fn malformed(program: &Program, path: &find::Path, why: String) -> Exit {
+/// The exit for an unknown command. etcdctl prints this error twice.
+fn unknown_command(program: &Program, why: String) -> Exit {
+    if program.is_etcdctl() {
+        complain(&format!("Error: {why}\nRun '{} --help' for usage.", program.name));
+    }
+    Exit::new(ERROR, why)
+}
+
+/// The exit for flags that cannot be parsed. etcdctl prints the whole help, and the error twice.
+fn malformed_flags(program: &Program, path: &find::Path, why: String) -> Exit {
     if program.is_etcdctl() {
         out(usage::usage(program, path));
         complain(&format!("Error: {why}\n"));
         return Exit::new(ERROR, why);
     }
+
     let names: Vec<&str> = path.iter().map(|command| command.name).collect();
     Exit::new(ERROR, format!("{why}\nRun '{} --help' for usage.", names.join(" ")))
 }

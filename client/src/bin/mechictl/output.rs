@@ -10,24 +10,25 @@ const BROKEN_PIPE: i32 = 141;
 
 /// Writes to standard output.
 pub(crate) fn out(bytes: impl AsRef<[u8]>) {
-    finish(std::io::stdout().lock(), bytes.as_ref());
+    write_or_exit(std::io::stdout().lock(), bytes.as_ref());
 }
 
-/// Writes a line of JSON, whose names may come from other people, to standard output.
+/// Writes a line of JSON to standard output. It may hold other people's text, so unprintable characters are escaped.
 pub(crate) fn say_json(json: impl Display) {
     out(quoting::json(&json.to_string()) + "\n");
 }
 
 /// Writes a line to standard error.
 pub(crate) fn complain(line: &str) {
-    finish(std::io::stderr().lock(), format!("{line}\n").as_bytes());
+    write_or_exit(std::io::stderr().lock(), format!("{line}\n").as_bytes());
 }
 
-fn finish(mut stream: impl Write, bytes: &[u8]) {
+fn write_or_exit(mut stream: impl Write, bytes: &[u8]) {
     let Err(error) = stream.write_all(bytes).and_then(|()| stream.flush()) else { return };
     if error.kind() == ErrorKind::BrokenPipe {
         exit(BROKEN_PIPE);
     }
+
     // Standard error may be what has failed.
     let _ = writeln!(std::io::stderr(), "Error: write the output: {error}");
     exit(1);

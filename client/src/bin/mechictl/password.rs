@@ -36,43 +36,39 @@ impl Line {
 
 /// Asks for a password at the terminal, or reads a line if standard input is not one.
 ///
-/// - Errors: standard input cannot be read, or the echo cannot be disabled.
+/// # Errors
+///
+/// Standard input cannot be read, or the echo cannot be disabled.
 pub(crate) fn ask(prompt: &str) -> Result<Line, String> {
     out(prompt);
+
     let stdin = std::io::stdin();
-    let before = if stdin.is_terminal() { Some(tcgetattr(&stdin).map_err(|error| error.to_string())?) } else { None };
-    if let Some(before) = &before {
-        let mut silent = before.clone();
-        silent.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&stdin, OptionalActions::Flush, &silent).map_err(|error| error.to_string())?;
-    }
-    let line = read_line();
-    if let Some(before) = &before {
-        tcsetattr(&stdin, OptionalActions::Flush, before).map_err(|error| error.to_string())?;
-    }
+    let line = if stdin.is_terminal() {
+        let original = tcgetattr(&stdin).map_err(|error| error.to_string())?;
+        let mut without_echo = original.clone();
+        without_echo.local_modes.remove(LocalModes::ECHO);
+
+        tcsetattr(&stdin, OptionalActions::Flush, &without_echo).map_err(|error| error.to_string())?;
+        let line = read_line();
+        tcsetattr(&stdin, OptionalActions::Flush, &original).map_err(|error| error.to_string())?;
+        line
+    } else {
+        read_line()
+    };
+
     out("\n");
     line
-}
-
-fn read_line() -> Result<Line, String> {
-    let mut line = Vec::new();
-    std::io::stdin().lock().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).map_err(|error| error.to_string())?;
-    if line.starts_with(&[0xff, 0xfe]) && line.len() % 2 == 1 {
-        // The second byte of UTF-16's line feed.
-        line.push(0);
-    }
-    let text = mechi_text::encoding::decode(&line).map_err(|flaw| format!("standard input has {}", flaw.reason))?;
-    let text = text.trim_end_matches(['\r', '\n']).to_owned();
-    Ok(Line { text, has_byte_order_mark: line.starts_with(BYTE_ORDER_MARK.as_bytes()) })
 }
 
 /// Asks for a user's new password, twice.
 pub(crate) fn ask_new(user: &str) -> Result<String, String> {
     let failed = |why: String| format!("failed to ask password: {why}");
+
     let first = ask(&format!("Password of {user}: ")).map_err(failed)?;
     if first.password().is_empty() {
         return Err("empty password".into());
     }
+
     let second = ask(&format!("Type password of {user} again for confirmation: ")).map_err(failed)?;
     if first.password() != second.password() {
         return Err("given passwords are different".into());
@@ -80,10 +76,28 @@ pub(crate) fn ask_new(user: &str) -> Result<String, String> {
     Ok(first.password().to_owned())
 }
 
-/// The first word of standard input, as `--interactive=false` reads it; without a line it is empty, as with etcdctl.
+/// The first word of standard input, as `--interactive=false` reads it. Without a line it is empty, as with etcdctl.
 ///
-/// - Errors: standard input cannot be read, or is not text.
+/// # Errors
+///
+/// Standard input cannot be read, or is not text.
 pub(crate) fn read_word() -> Result<String, String> {
     let line = read_line().map_err(|error| format!("failed to read the password: {error}"))?;
     Ok(line.text.split_whitespace().next().unwrap_or_default().to_owned())
+}
+
+fn read_line() -> Result<Line, String> {
+    let mut bytes = Vec::new();
+    let mut input = std::io::stdin().lock().take(LINE_BYTES_MAX);
+    input.read_until(b'\n', &mut bytes).map_err(|error| error.to_string())?;
+
+    // In little-endian UTF-16, a line feed has a second byte, before which the read has stopped.
+    let is_utf16_le = bytes.starts_with(&[0xff, 0xfe]);
+    if is_utf16_le && bytes.len() % 2 == 1 {
+        bytes.push(0);
+    }
+
+    let text = mechi_text::encoding::decode(&bytes).map_err(|flaw| format!("standard input has {}", flaw.reason))?;
+    let text = text.trim_end_matches(['\r', '\n']).to_owned();
+    Ok(Line { text, has_byte_order_mark: bytes.starts_with(BYTE_ORDER_MARK.as_bytes()) })
 }

@@ -2,23 +2,31 @@
 
 use mechi_text::quote::quote;
 
-/// A name as it is, or in quotes if it would not be read as it is.
+/// A name for display: unchanged, or in quotes if a reader could mistake it.
 pub(crate) fn shown(name: &[u8]) -> String {
-    // Rows that sum up, such as `(others)`, are in parentheses.
-    let is_ambiguous = |text: &str| text.starts_with('"') || (text.starts_with('(') && text.ends_with(')'));
     match str::from_utf8(name) {
-        Ok(text) if text.chars().all(is_printable) && text.trim() == text && !is_ambiguous(text) => text.to_owned(),
+        Ok(text) if !needs_quotes(text) => text.to_owned(),
         _ => quote(name),
     }
+}
+
+fn needs_quotes(text: &str) -> bool {
+    let has_invisible_parts = !text.chars().all(is_printable) || text.trim() != text;
+    let looks_quoted = text.starts_with('"');
+    // Rows that sum up, such as `(others)`, are in parentheses.
+    let looks_like_summary = text.starts_with('(') && text.ends_with(')');
+
+    has_invisible_parts || looks_quoted || looks_like_summary
 }
 
 /// Lines of text, with an escape for each character that cannot be printed.
 pub(crate) fn escaped(text: &str) -> String {
     let mut safe = String::new();
     for letter in text.chars() {
-        match letter {
-            _ if matches!(letter, '\n' | '\t') || is_printable(letter) => safe.push(letter),
-            _ => safe.push_str(quoted(letter).trim_matches('"')),
+        if matches!(letter, '\n' | '\t') || is_printable(letter) {
+            safe.push(letter);
+        } else {
+            safe.push_str(quoted(letter).trim_matches('"'));
         }
     }
     safe
@@ -44,6 +52,7 @@ pub(crate) fn json(text: &str) -> String {
     safe
 }
 
+/// Whether a character is visible ASCII, or else one that Go's quoting leaves as it is.
 fn is_printable(letter: char) -> bool {
     matches!(letter, ' '..='~') || !quoted(letter).contains('\\')
 }

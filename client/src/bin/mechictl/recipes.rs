@@ -1,4 +1,9 @@
-//! Locks and elections on leases, transactions and watches, compatible with etcd's client.
+//! Locks and elections, compatible with etcd's client.
+//!
+//! Both are a queue of keys under a common prefix, ordered by their create revisions. Each candidate puts one key, with
+//! a lease that it keeps alive. The candidate with the oldest key holds the lock, or is the leader. When it deletes its
+//! key, or its lease ends, the next one follows. A candidate watches only the key just before its own, so a deletion
+//! wakes only one of them.
 
 use bytes::Bytes;
 use mechi_client::pb::range_request::{SortOrder, SortTarget};
@@ -7,16 +12,28 @@ use mechi_client::pb::{RangeResponse, ResponseOp, TxnResponse};
 use mechi_client::proto::mvccpb::event::EventType;
 use mechi_client::{Client, Compare, Delete, Error, Get, KeepAlive, Put, Txn, WatchOptions};
 
-/// A candidate's key under a common prefix, with a lease. The oldest key holds the lock or is the leader.
+/// Why a candidate has not reached the front of the queue.
+pub(crate) enum WaitError {
+    Call(Error),
+    /// The candidate's own key was deleted, for example because its lease has ended.
+    KeyDeleted,
+}
+
+impl From<Error> for WaitError {
+    fn from(error: Error) -> Self {
+        Self::Call(error)
+    }
+}
+
+/// A candidate's place in the queue.
 pub(crate) struct Place {
     client: Client,
     prefix: Vec<u8>,
     /// The lease, which is kept alive.
     pub(crate) lease: KeepAlive,
-    /// The key.
+    /// The prefix, followed by the lease's id.
     pub(crate) key: Vec<u8>,
-    /// The key's create revision.
-    revision: i64,
+    create_revision: i64,
     /// The revision at which the key became the oldest.
     pub(crate) held_at: i64,
 }
@@ -24,42 +41,43 @@ pub(crate) struct Place {
 impl Place {
     /// Creates a lease of `ttl` seconds, and a key with `value` under `name`.
     pub(crate) async fn take(client: Client, name: &[u8], ttl: i64, value: impl Into<Bytes>) -> Result<Self, Error> {
-        let id = client.lease_grant(ttl, 0).await?.id;
-        let lease = client.lease_keep_alive(id).await?;
+        let lease_id = client.lease_grant(ttl, 0).await?.id;
+        let lease = client.lease_keep_alive(lease_id).await?;
+
         let prefix = [name, b"/"].concat();
-        let key = [&prefix[..], format!("{id:x}").as_bytes()].concat();
-        let absent = Compare::create_revision(key.clone()).equal(0);
-        let put = Put::new(key.clone(), value).lease(id);
-        let txn = Txn::new().when(absent).and_then(put).or_else(Get::key(key.clone()));
-        let response = client.txn(txn).await?;
-        let revision = created(&response).unwrap_or_else(|| header_revision(&response));
-        Ok(Self { client, prefix, lease, key, revision, held_at: revision })
+        let key = [&prefix[..], format!("{lease_id:x}").as_bytes()].concat();
+        let is_absent = Compare::create_revision(key.clone()).equal(0);
+        let put = Put::new(key.clone(), value).lease(lease_id);
+        let response = client.txn(Txn::new().when(is_absent).and_then(put).or_else(Get::key(key.clone()))).await?;
+
+        let create_revision = existing_create_revision(&response).unwrap_or_else(|| header_revision(&response));
+        Ok(Self { client, prefix, lease, key, create_revision, held_at: create_revision })
     }
 
     /// Waits until all older keys are deleted.
-    ///
-    /// - Errors: the client's, or `None` if the own key was deleted.
-    pub(crate) async fn wait(&mut self) -> Result<(), Option<Error>> {
+    pub(crate) async fn wait(&mut self) -> Result<(), WaitError> {
         loop {
-            let older = Get::prefix(self.prefix.clone())
+            let newest_older_key = Get::prefix(self.prefix.clone())
                 .sort(SortTarget::Create, SortOrder::Descend)
-                .max_create_revision(self.revision - 1)
+                .max_create_revision(self.create_revision - 1)
                 .limit(1);
-            let response = self.client.get_with(older).await.map_err(Some)?;
-            let Some(last) = response.kvs.first() else { break };
-            let from = response.header.map_or(0, |header| header.revision);
-            self.deleted(last.key.clone(), from).await.map_err(Some)?;
+            let response = self.client.get_with(newest_older_key).await?;
+            let Some(predecessor) = response.kvs.first() else { break };
+
+            let read_revision = response.header.map_or(0, |header| header.revision);
+            self.wait_for_deletion(predecessor.key.clone(), read_revision).await?;
         }
-        let own = self.read().await.map_err(Some)?;
+
+        let own = self.read().await?;
         if own.kvs.is_empty() {
-            return Err(None);
+            return Err(WaitError::KeyDeleted);
         }
-        self.held_at = own.header.map_or(self.revision, |header| header.revision);
+        self.held_at = own.header.map_or(self.create_revision, |header| header.revision);
         Ok(())
     }
 
-    async fn deleted(&self, key: Bytes, from: i64) -> Result<(), Error> {
-        let mut watch = self.client.watch(WatchOptions::key(key).from_revision(from)).await?;
+    async fn wait_for_deletion(&self, key: Bytes, from_revision: i64) -> Result<(), Error> {
+        let mut watch = self.client.watch(WatchOptions::key(key).from_revision(from_revision)).await?;
         while let Some(batch) = watch.next().await {
             if batch?.events().iter().any(|event| event.r#type() == EventType::Delete) {
                 return Ok(());
@@ -68,20 +86,21 @@ impl Place {
         Err(Error::Closed)
     }
 
-    /// Reads the own key.
+    /// Reads the candidate's key.
     pub(crate) async fn read(&self) -> Result<RangeResponse, Error> {
         self.client.get_with(Get::key(self.key.clone())).await
     }
 
-    /// Deletes the key.
+    /// Deletes the candidate's key, unless it was created anew meanwhile.
     pub(crate) async fn leave(&self) -> Result<(), Error> {
-        let mine = Compare::create_revision(self.key.clone()).equal(self.revision);
-        self.client.txn(Txn::new().when(mine).and_then(Delete::key(self.key.clone()))).await.map(|_| ())
+        let is_own = Compare::create_revision(self.key.clone()).equal(self.create_revision);
+        self.client.txn(Txn::new().when(is_own).and_then(Delete::key(self.key.clone()))).await?;
+        Ok(())
     }
 }
 
-/// The creation revision of a key that existed already.
-fn created(response: &TxnResponse) -> Option<i64> {
+/// The create revision of the key, if the transaction found that it existed already.
+fn existing_create_revision(response: &TxnResponse) -> Option<i64> {
     let [ResponseOp { response: Some(Response::ResponseRange(range)) }] = response.responses.as_slice() else {
         return None;
     };

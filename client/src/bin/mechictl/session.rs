@@ -1,8 +1,11 @@
 //! Creates the client from the flags, and converts its errors to etcdctl's messages.
+//!
+//! A command opens a [`Session`], and passes each call through [`Session::ask`] or [`Session::done`]. These log a
+//! failure as etcdctl does, and note it for the diagnosis that mechictl adds ([`failures`]).
 
 use crate::call::Call;
 use crate::cli::environment;
-use crate::exit::{BAD_ARGS, BAD_CONNECTION, ERROR, Exit, bad_args};
+use crate::exit::{BAD_CONNECTION, ERROR, Exit, bad_args};
 use crate::failures::{self, Failure};
 use crate::limits::{PASSWORD_TRIAL_MAX, PROBE_DELAY, SLOW_CALL_TIME};
 use crate::log;
@@ -32,40 +35,42 @@ impl Session {
     /// Reads environment and flags, and creates the client. With credentials it connects at once.
     pub(crate) async fn open(call: &mut Call) -> Result<Self, Exit> {
         call.read_environment()?;
+
+        // etcdctl reports an invalid format only after the errors of the other flags.
         let printer = call.printer();
         let config = config(call).await?;
-        // etcdctl reports an invalid format last.
-        let printer = printer?;
-        Self::with(call, config, printer).await
+        Self::connect(call, config, printer?).await
     }
 
     /// A session with the destination of `make-mirror`, by the flags `--dest-*`.
     pub(crate) async fn destination(&self, call: &Call, endpoints: &[String]) -> Result<Self, Exit> {
-        Self::with(call, config_of(call, "dest-", endpoints).await?, self.printer).await
+        let config = config_of(call, Side::Destination, endpoints).await?;
+        Self::connect(call, config, self.printer).await
     }
 
-    async fn with(call: &Call, config: Config, printer: Printer) -> Result<Self, Exit> {
-        let has_user = config.credentials.is_some();
-        let timeout = call.flags.duration("command-timeout");
-        let config = config.request_timeout(timeout);
+    /// Creates the client. Without credentials, it connects only at its first call.
+    async fn connect(call: &Call, config: Config, printer: Printer) -> Result<Self, Exit> {
+        let config = config.request_timeout(call.flags.duration("command-timeout"));
         let program = call.program.clone();
+
         let lazy = Client::lazy(config.clone()).map_err(|error| match &error {
             // For etcdctl, an unusable TLS file is a bad argument.
             Error::Config(why) if !why.starts_with("endpoint ") => bad_args(words(&error)),
-            _ => Exit::new(BAD_CONNECTION, words(&error)),
+            _ => bad_connection(&error),
         })?;
-        let client = if has_user {
-            // Wrong credentials have an exit code of their own.
-            match noting_slowness(Client::connect(config)).await {
-                Ok(client) => client,
-                Err(error @ Error::Server(_)) => {
-                    log::about_call(&program, &lazy.endpoints().join(","), &status(&error));
-                    return Err(Exit::new(BAD_CONNECTION, words(&error)));
-                }
-                Err(_) => lazy,
+        if config.credentials.is_none() {
+            return Ok(Self { client: lazy, printer, program });
+        }
+
+        // Log in now, since wrong credentials have an exit code of their own.
+        let client = match noting_slowness(Client::connect(config)).await {
+            Ok(client) => client,
+            Err(error @ Error::Server(_)) => {
+                log::about_call(&program, &lazy.endpoints().join(","), &status(&error));
+                return Err(bad_connection(&error));
             }
-        } else {
-            lazy
+            // The command's first call tries again, and reports the error.
+            Err(_) => lazy,
         };
         Ok(Self { client, printer, program })
     }
@@ -73,7 +78,7 @@ impl Session {
     /// A session with a single endpoint.
     pub(crate) fn at(&self, endpoint: &str) -> Result<Self, Exit> {
         let address = address(endpoint, self.client.config().tls.is_some());
-        let client = self.client.at(&address).map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
+        let client = self.client.at(&address).map_err(|error| bad_connection(&error))?;
         Ok(Self { client, ..self.clone() })
     }
 
@@ -81,32 +86,36 @@ impl Session {
     pub(crate) fn at_any(&self, endpoints: &[String]) -> Result<Self, Exit> {
         let mut config = self.client.config().clone();
         config.endpoints = endpoints.iter().map(|endpoint| address(endpoint, config.tls.is_some())).collect();
-        let client = Client::lazy(config).map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
+        let client = Client::lazy(config).map_err(|error| bad_connection(&error))?;
         Ok(Self { client, ..self.clone() })
     }
 
     /// Clients with separate connections and no timeout.
     pub(crate) fn others(&self, count: usize) -> Result<Vec<Client>, Exit> {
         let config = self.client.config().clone().request_timeout(None);
-        let client = || Client::lazy(config.clone()).map_err(|error| Exit::new(BAD_CONNECTION, words(&error)));
-        (0..count).map(|_| client()).collect()
+        (0..count).map(|_| Client::lazy(config.clone()).map_err(|error| bad_connection(&error))).collect()
     }
 
     /// The client without a timeout. It retries for more than a minute, so mechictl warns once if it cannot connect.
     pub(crate) fn patient(&self) -> Client {
         static PROBE: Once = Once::new();
         if !self.program.is_etcdctl() {
-            PROBE.call_once(|| drop(tokio::spawn(warn_if_unreachable(self.client.config().clone()))));
+            PROBE.call_once(|| {
+                tokio::spawn(warn_if_unreachable(self.client.config().clone()));
+            });
         }
         self.client.with_timeout(None)
     }
 
     /// Waits for a response. Logs a failure, and returns etcdctl's message.
     pub(crate) async fn ask<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
-        noting_slowness(call).await.map_err(|error| {
-            log::about_call(&self.program, &self.client.endpoints().join(","), &status(&error));
-            self.words(&error)
-        })
+        noting_slowness(call).await.map_err(|error| self.report(&error))
+    }
+
+    /// Logs a failed call as etcdctl does, and returns etcdctl's message.
+    pub(crate) fn report(&self, error: &Error) -> String {
+        log::about_call(&self.program, &self.client.endpoints().join(","), &status(error));
+        self.words(error)
     }
 
     /// Like [`Session::ask`], for commands that end with exit code 1 after a failure.
@@ -122,8 +131,11 @@ impl Session {
     /// etcdctl's message for an error. As mechictl it adds the outcome of a write.
     pub(crate) fn words(&self, error: &Error) -> String {
         let text = words(error);
+        if self.program.is_etcdctl() {
+            return text;
+        }
+
         match error {
-            _ if self.program.is_etcdctl() => text,
             Error::OutcomeUnknown { .. } => format!("{text}; the write may or may not have been done"),
             Error::Unavailable { last } => format!("no endpoint was reached, nothing was sent: {last}"),
             Error::Deadline { last: Some(last) } => format!("{text}; {last}"),
@@ -132,6 +144,10 @@ impl Session {
             _ => text,
         }
     }
+}
+
+fn bad_connection(error: &Error) -> Exit {
+    Exit::new(BAD_CONNECTION, words(error))
 }
 
 /// Waits for a call, and has it diagnosed if it takes long.
@@ -147,6 +163,7 @@ async fn noting_slowness<T>(call: impl Future<Output = T>) -> T {
 
 async fn warn_if_unreachable(mut config: Config) {
     tokio::time::sleep(PROBE_DELAY).await;
+
     config.credentials = None;
     if let Err(Error::Unavailable { last }) = Client::connect(config).await {
         complain(&format!("warning: cannot connect, retrying: {}", one_line(&last)));
@@ -161,18 +178,41 @@ pub(crate) async fn config(call: &Call) -> Result<Config, Exit> {
             complain(&format!("{}={}", environment::variable(flag.name), flags.printed(flag.name)));
         }
     }
-    let mut config = config_of(call, "", &call.endpoints()).await?;
+
+    let mut config = config_of(call, Side::Main, &call.endpoints()).await?;
     // Otherwise a watch on a member without a leader would be silent.
     config.require_leader = call.path.last().is_some_and(|command| matches!(command.name, "watch" | "make-mirror"));
     Ok(config)
 }
 
-/// The configuration for `endpoints`, with the flags for TLS and users whose names begin with `side`.
-async fn config_of(call: &Call, side: &str, endpoints: &[String]) -> Result<Config, Exit> {
+/// The cluster that a set of flags for TLS and users belongs to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Side {
+    /// The cluster in `--endpoints`.
+    Main,
+    /// The destination of `make-mirror`.
+    Destination,
+}
+
+impl Side {
+    /// The name that a flag has for this side.
+    fn flag(self, name: &str) -> String {
+        match self {
+            Self::Main => name.to_owned(),
+            Self::Destination => format!("dest-{name}"),
+        }
+    }
+}
+
+/// The configuration for `endpoints`, with one side's flags for TLS and users.
+async fn config_of(call: &Call, side: Side, endpoints: &[String]) -> Result<Config, Exit> {
     let flags = &call.flags;
     let tls = tls(call, side)?;
-    let token = Some(flags.text("auth-jwt-token").trim()).filter(|token| side.is_empty() && !token.is_empty());
-    let credentials = if token.is_some() { None } else { credentials(call, side)? };
+
+    let token = flags.text("auth-jwt-token").trim();
+    let uses_token = side == Side::Main && !token.is_empty();
+    let login = if uses_token { None } else { credentials(call, side)? };
+
     if endpoints.is_empty() {
         return Err(Exit::new(BAD_CONNECTION, "etcdclient: no available endpoints"));
     }
@@ -180,19 +220,27 @@ async fn config_of(call: &Call, side: &str, endpoints: &[String]) -> Result<Conf
         .dial_timeout(flags.duration("dial-timeout"))
         .keep_alive(flags.duration("keepalive-time"), flags.duration("keepalive-timeout"));
     config.tls = tls;
-    let bytes = |name: &str, default: usize| match usize::try_from(flags.number(name)) {
-        Ok(bytes) => Ok(if bytes == 0 { default } else { bytes }),
-        Err(_) => Err(bad_args(format!("--{name}={} is negative", flags.number(name)))),
-    };
-    config.send_bytes_max = bytes("max-request-bytes", config.send_bytes_max)?;
-    config.receive_bytes_max = bytes("max-recv-bytes", config.receive_bytes_max)?;
-    let config = match (token, credentials) {
-        (Some(token), _) => config.token(token),
-        (None, Some(login)) => with_accepted_password(config, login).await,
-        (None, None) => config,
-    };
+    config.send_bytes_max = size_flag(call, "max-request-bytes", config.send_bytes_max)?;
+    config.receive_bytes_max = size_flag(call, "max-recv-bytes", config.receive_bytes_max)?;
+
+    if uses_token {
+        config = config.token(token);
+    } else if let Some(login) = login {
+        config = with_accepted_password(config, login).await;
+    }
+
     failures::note_cluster(&config);
     Ok(config)
+}
+
+/// Reads a flag with a number of bytes, in which 0 stands for `default`.
+fn size_flag(call: &Call, name: &str, default: usize) -> Result<usize, Exit> {
+    let number = call.flags.number(name);
+    match usize::try_from(number) {
+        Ok(0) => Ok(default),
+        Ok(bytes) => Ok(bytes),
+        Err(_) => Err(bad_args(format!("--{name}={number} is negative"))),
+    }
 }
 
 /// A user, and what its password may be.
@@ -222,26 +270,28 @@ fn address(endpoint: &str, is_secure: bool) -> String {
     if is_secure && !endpoint.contains("://") { format!("https://{endpoint}") } else { endpoint.to_owned() }
 }
 
-fn tls(call: &Call, side: &str) -> Result<Option<Tls>, Exit> {
+/// The TLS settings of one side, or `None` if its flags ask for none.
+fn tls(call: &Call, side: Side) -> Result<Option<Tls>, Exit> {
     let flags = &call.flags;
-    let names = ["cert", "key", "cacert"].map(|name| format!("{side}{name}"));
-    if let Some(name) = names.iter().find(|name| flags.bytes(name).is_empty() && flags.changed(name)) {
-        return Err(Exit::new(BAD_ARGS, format!("empty string is passed to --{name} option")));
-    }
-    let [cert, key, ca] = names.map(|name| flags.bytes(&name));
-    let is_secure =
-        !flags.on(&format!("{side}insecure-transport")) || [cert, key, ca].iter().any(|path| !path.is_empty());
-    let has_secure_endpoint = call.endpoints().iter().any(|word| word.to_ascii_lowercase().starts_with("https://"));
-    let skips_verification =
-        side.is_empty() && flags.on("insecure-skip-tls-verify") && (is_secure || has_secure_endpoint);
+    let cert = path_flag(call, &side.flag("cert"))?;
+    let key = path_flag(call, &side.flag("key"))?;
+    let ca = path_flag(call, &side.flag("cacert"))?;
+
+    let has_files = !cert.is_empty() || !key.is_empty() || !ca.is_empty();
+    let is_secure = has_files || !flags.on(&side.flag("insecure-transport"));
+    let has_secure_endpoint = call.endpoints().iter().any(|url| url.to_ascii_lowercase().starts_with("https://"));
+    let may_skip_verification = side == Side::Main && flags.on("insecure-skip-tls-verify");
+    let skips_verification = may_skip_verification && (is_secure || has_secure_endpoint);
     if !is_secure && !skips_verification {
         return Ok(None);
     }
+
     if cert.is_empty() != key.is_empty() {
-        let [key, cert] = [key, cert].map(String::from_utf8_lossy);
-        let why = format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]");
-        return Err(Exit::new(BAD_ARGS, why));
+        let key = String::from_utf8_lossy(key);
+        let cert = String::from_utf8_lossy(cert);
+        return Err(bad_args(format!("KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")));
     }
+
     let mut tls = Tls::default();
     if !cert.is_empty() {
         tls = tls.identity_files(readable(cert)?, readable(key)?);
@@ -258,35 +308,52 @@ fn tls(call: &Call, side: &str) -> Result<Option<Tls>, Exit> {
     Ok(Some(tls))
 }
 
-/// The path of a file, once it was read: the client's own error has other words than etcdctl's.
-fn readable(path: &[u8]) -> Result<&Path, Exit> {
-    let path = Path::new(OsStr::from_bytes(path));
-    std::fs::read(path).map(|_| path).map_err(|error| {
-        // Go's message is in lower case and has no error number.
-        let text = error.to_string();
-        let text = text.split(" (os error").next().unwrap_or_default().to_lowercase();
-        Exit::new(BAD_ARGS, format!("open {}: {text}", path.display()))
-    })
+/// Reads a flag with a path. The result is empty only if the flag is not given.
+fn path_flag<'a>(call: &'a Call, name: &str) -> Result<&'a [u8], Exit> {
+    let path = call.flags.bytes(name);
+    if path.is_empty() && call.flags.changed(name) {
+        return Err(bad_args(format!("empty string is passed to --{name} option")));
+    }
+    Ok(path)
 }
 
-fn credentials(call: &Call, side: &str) -> Result<Option<Login>, Exit> {
-    let (user, password) = (call.flags.text(&format!("{side}user")), call.flags.text(&format!("{side}password")));
+/// Checks that a file can be read. The client checks that too, but its message differs from etcdctl's.
+fn readable(path: &[u8]) -> Result<&Path, Exit> {
+    let path = Path::new(OsStr::from_bytes(path));
+    let Err(error) = std::fs::read(path) else { return Ok(path) };
+
+    // Go's message is in lower case and has no error number.
+    let message = error.to_string();
+    let why = message.split(" (os error").next().unwrap_or_default().to_lowercase();
+    Err(bad_args(format!("open {}: {why}", path.display())))
+}
+
+/// The user of one side. The password comes from its own flag, or else from `--user`, or else from a prompt.
+fn credentials(call: &Call, side: Side) -> Result<Option<Login>, Exit> {
+    let user = call.flags.text(&side.flag("user"));
+    let password = call.flags.text(&side.flag("password"));
+    if user.is_empty() {
+        return Ok(None);
+    }
+
     let login = |user: &str, password: &str| Login {
         user: user.to_owned(),
         password: password.to_owned(),
         older_passwords: Vec::new(),
     };
+    if !password.is_empty() {
+        return Ok(Some(login(user, password)));
+    }
+    if let Some((user, password)) = user.split_once(':') {
+        return Ok(Some(login(user, password)));
+    }
 
-    Ok(match (user.split_once(':'), password) {
-        _ if user.is_empty() => None,
-        (Some((user, password)), "") => Some(login(user, password)),
-        (None, "") => {
-            let given = password::ask(if side.is_empty() { "Password: " } else { "Destination Password: " })
-                .map_err(|why| Exit::new(ERROR, why))?;
-            Some(Login { older_passwords: given.older_passwords(), ..login(user, given.password()) })
-        }
-        (_, password) => Some(login(user, password)),
-    })
+    let prompt = match side {
+        Side::Main => "Password: ",
+        Side::Destination => "Destination Password: ",
+    };
+    let line = password::ask(prompt).map_err(|why| Exit::new(ERROR, why))?;
+    Ok(Some(Login { older_passwords: line.older_passwords(), ..login(user, line.password()) }))
 }
 
 /// The message of etcd's client for an error. If the command fails, the last error that was worded is diagnosed.

@@ -15,12 +15,15 @@ pub(crate) fn paint(style: &str, text: &str) -> String {
 
 /// Whether a stream is a terminal with colours, and `NO_COLOR` is not set.
 pub(crate) fn allowed(stream: &impl IsTerminal) -> bool {
-    let refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
-    stream.is_terminal() && !refused && !dumb
+    let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let is_dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
+    stream.is_terminal() && !is_refused && !is_dumb
 }
 
 /// A label before a message on standard error: red for errors, bold for others.
-pub(crate) fn label(text: &str, wrong: bool) -> String {
-    if allowed(&std::io::stderr()) { paint(if wrong { RED } else { BOLD }, text) } else { text.to_owned() }
+pub(crate) fn label(text: &str, is_error: bool) -> String {
+    if !allowed(&std::io::stderr()) {
+        return text.to_owned();
+    }
+    paint(if is_error { RED } else { BOLD }, text)
 }

@@ -89,7 +89,7 @@ fn live() -> (Registry, Reader) {
     let mut registry = Registry::default();
     let mut reader = add(&mut registry, 0, 0);
     assert_eq!(sent(&mut registry), ["+0"]);
-    assert_eq!(registry.answer(created(7, 10)), Action::Confirmed);
+    assert_eq!(registry.handle_response(created(7, 10)), Action::Confirmed);
     assert!(matches!(reader.confirmed.try_recv(), Ok(Ok(()))));
     (registry, reader)
 }
@@ -97,13 +97,13 @@ fn live() -> (Registry, Reader) {
 #[test]
 fn a_watch_continues_after_its_last_event() {
     let (mut registry, reader) = live();
-    registry.answer(events(7, &[11, 11, 12]));
+    registry.handle_response(events(7, &[11, 11, 12]));
     registry.begin_stream();
     assert_eq!(sent(&mut registry), ["+13"]);
     // On the new stream the old id is unknown, or another watch's.
-    registry.answer(events(7, &[13]));
-    registry.answer(created(0, 20));
-    registry.answer(events(0, &[13, 14]));
+    registry.handle_response(events(7, &[13]));
+    registry.handle_response(created(0, 20));
+    registry.handle_response(events(0, &[13, 14]));
     assert_eq!(reader.read(&mut registry, 0), ["11+11+12", "13+14"]);
 }
 
@@ -117,20 +117,20 @@ fn a_watch_without_events_continues_from_its_creation() {
 #[test]
 fn delivered_events_are_not_delivered_again() {
     let (mut registry, reader) = live();
-    registry.answer(events(7, &[11, 12]));
-    registry.answer(events(7, &[11, 12, 13]));
-    registry.answer(events(7, &[12]));
+    registry.handle_response(events(7, &[11, 12]));
+    registry.handle_response(events(7, &[11, 12, 13]));
+    registry.handle_response(events(7, &[12]));
     assert_eq!(reader.read(&mut registry, 0), ["11+12", "13"]);
 }
 
 #[test]
 fn only_a_watchs_own_progress_moves_it_forward() {
     let (mut registry, reader) = live();
-    registry.answer(progress(-1, 15));
+    registry.handle_response(progress(-1, 15));
     registry.begin_stream();
     assert_eq!(sent(&mut registry), ["+11"]);
-    registry.answer(created(0, 20));
-    registry.answer(progress(0, 20));
+    registry.handle_response(created(0, 20));
+    registry.handle_response(progress(0, 20));
     registry.begin_stream();
     assert_eq!(sent(&mut registry), ["+21"]);
     assert_eq!(reader.read(&mut registry, 0), ["p15", "p20"]);
@@ -141,8 +141,8 @@ fn progress_does_not_move_a_watch_of_a_future_revision_back() {
     let mut registry = Registry::default();
     let _reader = add(&mut registry, 0, 100);
     sent(&mut registry);
-    registry.answer(created(0, 10));
-    registry.answer(progress(0, 20));
+    registry.handle_response(created(0, 10));
+    registry.handle_response(progress(0, 20));
     registry.begin_stream();
     assert_eq!(sent(&mut registry), ["+100"]);
 }
@@ -150,22 +150,22 @@ fn progress_does_not_move_a_watch_of_a_future_revision_back() {
 #[test]
 fn fragments_are_reassembled_by_revision() {
     let (mut registry, reader) = live();
-    registry.answer(part(7, &[11, 12]));
-    registry.answer(part(7, &[12, 12]));
-    registry.answer(part(7, &[12, 13]));
+    registry.handle_response(part(7, &[11, 12]));
+    registry.handle_response(part(7, &[12, 12]));
+    registry.handle_response(part(7, &[12, 13]));
     assert_eq!(reader.read(&mut registry, 0), ["11", "12+12+12+12"], "13 may have more");
-    registry.answer(events(7, &[13, 14]));
+    registry.handle_response(events(7, &[13, 14]));
     assert_eq!(reader.read(&mut registry, 0), ["13+13+14"]);
 }
 
 #[test]
 fn an_incomplete_revision_is_requested_again_on_the_next_stream() {
     let (mut registry, reader) = live();
-    registry.answer(part(7, &[11, 12]));
+    registry.handle_response(part(7, &[11, 12]));
     registry.begin_stream();
     assert_eq!(sent(&mut registry), ["+12"]);
-    registry.answer(created(0, 20));
-    registry.answer(events(0, &[12, 12]));
+    registry.handle_response(created(0, 20));
+    registry.handle_response(events(0, &[12, 12]));
     assert_eq!(reader.read(&mut registry, 0), ["11", "12+12"]);
 }
 
@@ -174,7 +174,7 @@ fn a_watch_with_a_slow_reader_is_paused_and_loses_nothing() {
     let (mut registry, reader) = live();
     let end = 11 + WATCH_BATCHES_MAX as i64;
     for revision in 11..=end + 3 {
-        registry.answer(events(7, &[revision]));
+        registry.handle_response(events(7, &[revision]));
     }
     assert_eq!(sent(&mut registry), ["-7"], "canceled once; what was under way is nobody's");
     registry.begin_stream();
@@ -186,9 +186,9 @@ fn a_watch_with_a_slow_reader_is_paused_and_loses_nothing() {
 #[test]
 fn a_compaction_ends_a_watch_after_its_waiting_batches() {
     let (mut registry, reader) = live();
-    registry.answer(events(7, &[11]));
+    registry.handle_response(events(7, &[11]));
     let compacted = pb::WatchResponse { watch_id: 7, canceled: true, compact_revision: 30, ..Default::default() };
-    registry.answer(compacted);
+    registry.handle_response(compacted);
     assert!(registry.is_empty());
     let told = reader.read(&mut registry, 0);
     assert_eq!(told[0], "11");
@@ -209,12 +209,12 @@ fn answers_are_matched_in_order_even_if_a_reader_was_dropped() {
         cancel_reason: "no".to_owned(),
         ..Default::default()
     };
-    assert_eq!(registry.answer(refused), Action::Refused(0, "no".to_owned()));
+    assert_eq!(registry.handle_response(refused), Action::Refused(0, "no".to_owned()));
     registry.fail(0, "no".to_owned());
-    registry.answer(created(0, 10));
-    registry.answer(created(1, 10));
+    registry.handle_response(created(0, 10));
+    registry.handle_response(created(1, 10));
     assert_eq!(sent(&mut registry), ["-0"], "the watch whose reader has gone");
-    registry.answer(events(1, &[3]));
+    registry.handle_response(events(1, &[3]));
     assert_eq!(third.read(&mut registry, 2), ["3"]);
     assert!(second.read(&mut registry, 1).is_empty());
     let Ok(Err(error)) = first.confirmed.blocking_recv() else { panic!("it was refused") };
@@ -225,8 +225,8 @@ fn answers_are_matched_in_order_even_if_a_reader_was_dropped() {
 fn a_watch_whose_token_is_refused_continues_on_the_next_stream() {
     let mut registry = Registry::default();
     let reader = add(&mut registry, 0, 0);
-    registry.answer(created(7, 10));
-    registry.answer(events(7, &[11, 12]));
+    registry.handle_response(created(7, 10));
+    registry.handle_response(events(7, &[11, 12]));
     let canceled = |reason: &str| pb::WatchResponse {
         watch_id: 7,
         canceled: true,
@@ -234,18 +234,18 @@ fn a_watch_whose_token_is_refused_continues_on_the_next_stream() {
         ..Default::default()
     };
     let stale = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
-    assert_eq!(registry.answer(canceled(stale)), Action::Refused(0, stale.to_owned()));
+    assert_eq!(registry.handle_response(canceled(stale)), Action::Refused(0, stale.to_owned()));
     sent(&mut registry);
     registry.begin_stream();
     assert_eq!(sent(&mut registry), ["+13"]);
-    registry.answer(created(7, 12));
-    assert_eq!(registry.answer(canceled("etcdserver: permission denied")), Action::Continue);
+    registry.handle_response(created(7, 12));
+    assert_eq!(registry.handle_response(canceled("etcdserver: permission denied")), Action::Continue);
     assert_eq!(reader.read(&mut registry, 0), ["11+12", "watch canceled: etcdserver: permission denied"]);
 }
 
 #[test]
 fn an_answer_without_a_request_is_a_protocol_violation() {
     let mut registry = Registry::default();
-    assert!(matches!(registry.answer(created(0, 1)), Action::ProtocolViolation(_)));
-    assert_eq!(registry.answer(events(5, &[1])), Action::Continue, "an event of a canceled watch is not");
+    assert!(matches!(registry.handle_response(created(0, 1)), Action::ProtocolViolation(_)));
+    assert_eq!(registry.handle_response(events(5, &[1])), Action::Continue, "an event of a canceled watch is not");
 }

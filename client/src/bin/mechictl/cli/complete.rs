@@ -10,34 +10,51 @@ pub(crate) const COMMAND: &str = "__complete";
 
 /// Prints the candidates with their descriptions, and cobra's directive "no files".
 pub(crate) fn print(program: &Program, words: &[Vec<u8>]) {
-    out(candidates(program, words).iter().map(|line| format!("{line}\n")).collect::<String>() + ":4\n");
+    let mut text = String::new();
+    for Candidate { name, help } in candidates(program, words) {
+        text.push_str(&format!("{name}\t{help}\n"));
+    }
+    text.push_str(":4\n");
+
+    out(text);
     complain("Completion ended with directive: ShellCompDirectiveNoFileComp");
 }
 
-fn candidates(program: &Program, words: &[Vec<u8>]) -> Vec<String> {
+/// A flag or a command that may complete the last word.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    name: String,
+    help: String,
+}
+
+fn candidates(program: &Program, words: &[Vec<u8>]) -> Vec<Candidate> {
     let Some((typed, before)) = words.split_last() else { return Vec::new() };
     let typed = String::from_utf8_lossy(typed);
     let Ok((path, rest)) = find::find(program.root, program.name, before) else { return Vec::new() };
-    let mut found = Vec::new();
+    let command = path.last().expect("the root is there");
+    let flags = find::flags(&path);
+
+    // The value of a flag has no candidates.
     let awaits_value = |flag: &Flag| !flag.is_bool() && before.last() == Some(&format!("--{}", flag.name).into_bytes());
-    if find::flags(&path).iter().any(awaits_value) {
+    if flags.iter().any(awaits_value) {
         return Vec::new();
-    } else if typed.starts_with('-') {
-        for flag in find::flags(&path).into_iter().filter(|flag| !flag.is_hidden) {
-            let help = if flag.name == "help" {
-                format!("help for {}", path.last().map_or("", |c| c.name))
-            } else {
-                flag.help.into()
-            };
-            found.push((format!("--{}", flag.name), help));
+    }
+
+    let mut candidates = Vec::new();
+    if typed.starts_with('-') {
+        for flag in flags.iter().filter(|flag| !flag.is_hidden) {
+            let help = if flag.name == "help" { format!("help for {}", command.name) } else { flag.help.to_owned() };
+            candidates.push(Candidate { name: format!("--{}", flag.name), help });
         }
     } else if find::without_flags(&rest, &path).is_empty() {
-        let command = path.last().expect("the root is there");
-        found.extend(command.children.iter().map(|child| (child.name.to_owned(), child.short.to_owned())));
+        for child in command.children {
+            candidates.push(Candidate { name: child.name.to_owned(), help: child.short.to_owned() });
+        }
     }
-    found.retain(|(name, _)| name.starts_with(typed.trim_end()));
-    found.sort();
-    found.into_iter().map(|(name, help)| format!("{name}\t{help}")).collect()
+
+    candidates.retain(|candidate| candidate.name.starts_with(typed.trim_end()));
+    candidates.sort();
+    candidates
 }
 
 /// The script for a shell; `None` for an unknown one.

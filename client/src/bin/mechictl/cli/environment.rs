@@ -28,46 +28,54 @@ pub(crate) fn inherited(path: &Path) -> Vec<Flag> {
 ///
 /// For mechictl a flag overrides its variable, so that a printed command with `--endpoints` works in any shell.
 ///
-/// - Errors: as etcdctl, both the flag and its variable are set; the value must be UTF-8 and is not.
+/// # Errors
+///
+/// A value must be UTF-8 and is not. As etcdctl, it is also an error if both a flag and its variable are set.
 pub(crate) fn apply(
     program: &Program,
     path: &Path,
     flags: &mut Flags,
     variables: &BTreeMap<String, Vec<u8>>,
 ) -> Result<(), Exit> {
-    let is_watch = path.last().is_some_and(|command| command.name == "watch");
-    let (mut given, mut used) = (Vec::new(), Vec::new());
+    // The variables whose flags are on the command line, and those that have an effect.
+    let mut shadowed = Vec::new();
+    let mut used = Vec::new();
+
     for flag in inherited(path) {
-        let variable = variable(flag.name);
+        let name = variable(flag.name);
         if flags.changed(flag.name) {
-            given.push(variable);
-        } else if let Some(value) = variables.get(&variable).filter(|value| !value.is_empty()) {
-            if flags.set(flag.name, value).is_err() && std::str::from_utf8(value).is_err() {
-                return Err(Exit::new(ERROR, format!("the value of {variable} is not UTF-8")));
+            shadowed.push(name);
+        } else if let Some(value) = variables.get(&name).filter(|value| !value.is_empty()) {
+            let is_refused = flags.set(flag.name, value).is_err();
+            if is_refused && std::str::from_utf8(value).is_err() {
+                return Err(Exit::new(ERROR, format!("the value of {name} is not UTF-8")));
             }
-            used.push(variable);
+            used.push(name);
         }
     }
-    if is_watch {
+    if path.last().is_some_and(|command| command.name == "watch") {
         used.extend(WATCH_ONLY.map(variable));
     }
-    for name in variables.keys() {
-        if used.contains(name) {
-            continue;
-        }
-        if given.contains(name) {
-            if !program.is_etcdctl() {
-                continue;
-            }
-            let message = "conflicting environment variable is shadowed by corresponding command-line flag \
-                           (either unset environment variable or disable flag))";
-            log::about_environment(program, true, message, name);
-            return Err(Exit::silent(ERROR));
-        }
-        if name.starts_with(PREFIX) && name != API {
-            // The value is not logged: it may be a password whose variable is misspelled.
-            log::about_environment(program, false, "unrecognized environment variable", name);
-        }
+
+    for name in variables.keys().filter(|name| !used.contains(name)) {
+        report_unused(program, name, shadowed.contains(name))?;
+    }
+    Ok(())
+}
+
+/// Warns of a variable that has no effect. As etcdctl, fails if a flag on the command line shadows it.
+fn report_unused(program: &Program, name: &str, is_shadowed: bool) -> Result<(), Exit> {
+    if is_shadowed && program.is_etcdctl() {
+        let message = "conflicting environment variable is shadowed by corresponding command-line flag \
+                       (either unset environment variable or disable flag))";
+        log::about_environment(program, true, message, name);
+        return Err(Exit::silent(ERROR));
+    }
+
+    let is_unknown = !is_shadowed && name.starts_with(PREFIX) && name != API;
+    if is_unknown {
+        // The value is not logged: it may be a password whose variable is misspelled.
+        log::about_environment(program, false, "unrecognized environment variable", name);
     }
     Ok(())
 }

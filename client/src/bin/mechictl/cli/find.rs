@@ -10,44 +10,51 @@ pub(crate) type Path = Vec<&'static Command>;
 
 /// Finds the command. Returns it with the remaining words.
 ///
-/// - Errors: the message about an unknown command.
+/// # Errors
+///
+/// The first name is not a command. An unknown name after a command is left as that command's argument.
 pub(crate) fn find(root: &'static Command, program: &str, words: &[Vec<u8>]) -> Result<(Path, Vec<Vec<u8>>), String> {
     let mut path = vec![root];
     let mut rest = words.to_vec();
-    loop {
-        let here = *path.last().expect("the root is there");
-        let names = without_flags(&rest, &path);
-        let Some(name) = names.first() else { return Ok((path, rest)) };
-        match next(here, name) {
-            Some(child) => {
-                path.push(child);
-                // Removes the first equal word, even if it is a flag's value, like cobra.
-                let at = rest.iter().position(|word| word == name).expect("the name is one of the words");
-                rest.remove(at);
+
+    while let Some(name) = without_flags(&rest, &path).into_iter().next() {
+        let parent = *path.last().expect("the root is there");
+        let Some(child) = subcommand(parent, &name) else {
+            if path.len() == 1 {
+                return Err(unknown_command(root, program, &name));
             }
-            None if path.len() == 1 => {
-                let quoted = mechi_text::quote::quote(name);
-                let name = String::from_utf8_lossy(name);
-                return Err(format!("unknown command {quoted} for \"{program}\"{}", suggestions(here, &name)));
-            }
-            None => return Ok((path, rest)),
-        }
+            break;
+        };
+        path.push(child);
+
+        // Like cobra, this removes the first equal word, even if that is a flag's value.
+        let position = rest.iter().position(|word| *word == name).expect("the name is one of the words");
+        rest.remove(position);
     }
+    Ok((path, rest))
 }
 
-fn next(command: &'static Command, name: &[u8]) -> Option<&'static Command> {
-    let children = || command.children.iter().copied();
-    if let Some(child) = children().find(|child| child.name.as_bytes() == name) {
+/// The subcommand that has this name, or else the only one that it abbreviates.
+fn subcommand(parent: &'static Command, name: &[u8]) -> Option<&'static Command> {
+    if let Some(child) = parent.children.iter().copied().find(|child| child.name.as_bytes() == name) {
         return Some(child);
     }
-    // Scripts for etcdctl 3.5, which has no `completion`, abbreviate `compaction`.
-    let is_compaction = |child: &&Command| child.name == "completion" && b"compaction".starts_with(name);
-    // `do` meant `downgrade` before there was `doctor`.
-    let is_downgrade = |child: &&Command| child.name == "doctor" && name == b"do";
-    let mut matches = children()
-        .filter(|child| child.name.as_bytes().starts_with(name) && !is_compaction(child) && !is_downgrade(child));
+
+    let mut matches = parent.children.iter().copied().filter(|child| abbreviates(name, child));
     let first = matches.next()?;
     matches.next().is_none().then_some(first)
+}
+
+/// Whether `prefix` may stand for the command. A newer command leaves the older ones their abbreviations.
+fn abbreviates(prefix: &[u8], command: &Command) -> bool {
+    let means_older_command = match command.name {
+        // Scripts for etcdctl 3.5, which has no `completion`, abbreviate `compaction`.
+        "completion" => b"compaction".starts_with(prefix),
+        // `do` meant `downgrade` before there was `doctor`.
+        "doctor" => prefix == b"do",
+        _ => false,
+    };
+    command.name.as_bytes().starts_with(prefix) && !means_older_command
 }
 
 /// All flags of a command, including inherited ones.
@@ -61,25 +68,22 @@ pub(crate) fn flags(path: &[&'static Command]) -> Vec<Flag> {
 /// The words that are neither flags nor values of flags that this command knows.
 pub(super) fn without_flags(words: &[Vec<u8>], path: &[&'static Command]) -> Vec<Vec<u8>> {
     let flags = flags(path);
-    let alone = |name: &[u8]| flags.iter().any(|flag| flag.is_bool() && flag.name.as_bytes() == name);
-    let letter_alone = |letter: u8| flags.iter().any(|flag| flag.is_bool() && flag.short == Some(char::from(letter)));
+    let is_long_switch = |name: &[u8]| flags.iter().any(|flag| flag.is_bool() && flag.name.as_bytes() == name);
+    let is_short_switch = |letter: u8| flags.iter().any(|flag| flag.is_bool() && flag.short == Some(letter.into()));
+
     let mut found = Vec::new();
-    let mut rest = words;
-    while let Some((word, tail)) = rest.split_first() {
-        rest = tail;
-        let takes_next = match word.as_slice() {
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        let takes_next_word = match word.as_slice() {
             b"--" => break,
             text if text.contains(&b'=') => false,
-            [b'-', b'-', name @ ..] => !alone(name),
-            [b'-', letter] => !letter_alone(*letter),
+            [b'-', b'-', name @ ..] => !is_long_switch(name),
+            [b'-', letter] => !is_short_switch(*letter),
             _ => false,
         };
-        if takes_next {
-            // The last word cannot be both a value and a command.
-            if rest.len() <= 1 {
-                break;
-            }
-            rest = &rest[1..];
+
+        if takes_next_word {
+            words.next();
         } else if !word.is_empty() && !word.starts_with(b"-") {
             found.push(word.clone());
         }
@@ -87,33 +91,38 @@ pub(super) fn without_flags(words: &[Vec<u8>], path: &[&'static Command]) -> Vec
     found
 }
 
-fn suggestions(root: &'static Command, typed: &str) -> String {
-    let typed = typed.to_lowercase();
-    let near: Vec<&str> = root
-        .children
-        .iter()
-        .copied()
-        .filter(|child| !child.is_help())
-        .map(|child| child.name)
-        .filter(|name| distance(&typed, name) <= SUGGESTION_DISTANCE_MAX || name.starts_with(&typed))
-        .collect();
-    if near.is_empty() {
-        return String::new();
+/// cobra's message for an unknown command, which suggests similar ones.
+fn unknown_command(root: &Command, program: &str, name: &[u8]) -> String {
+    let typed = String::from_utf8_lossy(name).to_lowercase();
+    let mut suggestions = String::new();
+    for child in root.children {
+        let is_similar = distance(&typed, child.name) <= SUGGESTION_DISTANCE_MAX || child.name.starts_with(&typed);
+        if is_similar && !child.is_help() {
+            suggestions.push_str(&format!("\t{}\n", child.name));
+        }
     }
-    let lines: String = near.iter().map(|name| format!("\t{name}\n")).collect();
-    format!("\n\nDid you mean this?\n{lines}")
+
+    let message = format!("unknown command {} for \"{program}\"", mechi_text::quote::quote(name));
+    if suggestions.is_empty() { message } else { format!("{message}\n\nDid you mean this?\n{suggestions}") }
 }
 
 /// Levenshtein's distance.
 fn distance(left: &str, right: &str) -> usize {
     let right: Vec<char> = right.chars().collect();
+
+    // `row[length]` is the distance between the letters of `left` so far and the first `length` letters of `right`.
     let mut row: Vec<usize> = (0..=right.len()).collect();
-    for (n, a) in left.chars().enumerate() {
+    for (left_index, left_letter) in left.chars().enumerate() {
         let mut diagonal = row[0];
-        row[0] = n + 1;
-        for (m, &b) in right.iter().enumerate() {
-            let above = row[m + 1];
-            row[m + 1] = (diagonal + usize::from(a != b)).min(above + 1).min(row[m] + 1);
+        row[0] = left_index + 1;
+
+        for (right_index, &right_letter) in right.iter().enumerate() {
+            let above = row[right_index + 1];
+            let by_substitution = diagonal + usize::from(left_letter != right_letter);
+            let by_deletion = above + 1;
+            let by_insertion = row[right_index] + 1;
+
+            row[right_index + 1] = by_substitution.min(by_deletion).min(by_insertion);
             diagonal = above;
         }
     }

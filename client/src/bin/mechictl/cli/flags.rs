@@ -66,168 +66,190 @@ enum Value {
     List(Vec<String>),
 }
 
+impl Value {
+    fn default_of(kind: Kind) -> Self {
+        match kind {
+            Kind::Bool(is_on) => Self::Bool(is_on),
+            Kind::Text(text) => Self::Text(text.into()),
+            Kind::Bytes(text) => Self::Bytes(text.into()),
+            Kind::Attached => Self::Bytes(Vec::new()),
+            Kind::Number(number) => Self::Number(number),
+            Kind::Duration(nanos) => Self::Duration(nanos),
+            Kind::List(word) => Self::List(vec![word.into()]),
+        }
+    }
+}
+
 /// The flags of a command with their values, and the other arguments.
+///
+/// The getters take a flag's name. They panic if the command's entry in the table has no such flag.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Flags {
-    held: Vec<Held>,
+    settings: Vec<Setting>,
     /// The arguments that are not flags.
     pub(crate) args: Vec<Vec<u8>>,
 }
 
+/// A flag with its current value.
 #[derive(Clone, Debug)]
-struct Held {
+struct Setting {
     flag: Flag,
     value: Value,
-    changed: bool,
+    /// Whether the value was set, even if to the default.
+    is_changed: bool,
+}
+
+impl Setting {
+    /// The value that the flag gets from `given`.
+    fn parse(&self, given: &[u8]) -> Result<Value, Malformed> {
+        let Flag { name, short, .. } = self.flag;
+        let as_text = || str::from_utf8(given).map_err(|_| Malformed(format!("the value of --{name} is not UTF-8")));
+
+        let parsed = match &self.value {
+            Value::Bytes(_) => Ok(Value::Bytes(given.to_vec())),
+            Value::Bool(_) => parse_bool(as_text()?).map(Value::Bool),
+            Value::Text(_) => Ok(Value::Text(as_text()?.into())),
+            Value::Number(_) => parse_int(as_text()?, 0).map(Value::Number),
+            Value::Duration(_) => duration::parse(as_text()?).map(Value::Duration),
+            Value::List(words) if self.is_changed => Ok(Value::List([words.clone(), split_list(as_text()?)].concat())),
+            Value::List(_) => Ok(Value::List(split_list(as_text()?))),
+        };
+
+        parsed.map_err(|why| {
+            let names = match short {
+                Some(letter) => format!("-{letter}, --{name}"),
+                None => format!("--{name}"),
+            };
+            Malformed(format!("invalid argument {} for \"{names}\" flag: {why}", quote(given)))
+        })
+    }
 }
 
 /// Why the command line is invalid.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Malformed(pub(crate) String);
 
+/// The words of a command line that are not parsed yet. A flag may take its value from them.
+type Words<'a> = std::slice::Iter<'a, Vec<u8>>;
+
 impl Flags {
     /// The flags at their defaults.
     pub(crate) fn new(flags: impl IntoIterator<Item = Flag>) -> Self {
-        let held = |flag: Flag| {
-            let value = match flag.kind {
-                Kind::Bool(on) => Value::Bool(on),
-                Kind::Text(text) => Value::Text(text.into()),
-                Kind::Bytes(text) => Value::Bytes(text.into()),
-                Kind::Attached => Value::Bytes(Vec::new()),
-                Kind::Number(n) => Value::Number(n),
-                Kind::Duration(nanos) => Value::Duration(nanos),
-                Kind::List(words) => Value::List(vec![words.into()]),
-            };
-            Held { flag, value, changed: false }
-        };
-        Self { held: flags.into_iter().map(held).collect(), args: Vec::new() }
+        let at_default = |flag: Flag| Setting { flag, value: Value::default_of(flag.kind), is_changed: false };
+        Self { settings: flags.into_iter().map(at_default).collect(), args: Vec::new() }
     }
 
     /// Parses `words`. Flags may stand between other arguments; `--` ends them.
     pub(crate) fn parse(&mut self, words: &[Vec<u8>]) -> Result<(), Malformed> {
         self.args.clear();
-        let mut rest = words;
-        while let Some((word, tail)) = rest.split_first() {
-            rest = tail;
+
+        let mut rest = words.iter();
+        while let Some(word) = rest.next() {
             match word.as_slice() {
                 b"--" => {
-                    self.args.extend_from_slice(rest);
+                    self.args.extend_from_slice(rest.as_slice());
                     break;
                 }
-                [b'-', b'-', ..] => rest = self.long(word, rest)?,
-                [b'-', _, ..] => rest = self.shorts(word, rest)?,
+                [b'-', b'-', body @ ..] => self.parse_long(body, &mut rest)?,
+                [b'-', letters @ ..] if !letters.is_empty() => self.parse_shorts(letters, &mut rest)?,
                 _ => self.args.push(word.clone()),
             }
         }
         Ok(())
     }
 
-    fn long<'a>(&mut self, word: &[u8], rest: &'a [Vec<u8>]) -> Result<&'a [Vec<u8>], Malformed> {
-        let body = &word[2..];
-        // Errors do not contain the value, which may be a password after a misspelled flag.
-        let (name, given) = match body.iter().skip(1).position(|byte| *byte == b'=').map(|at| at + 1) {
-            Some(at) => (&body[..at], Some(&body[at + 1..])),
-            None => (body, None),
-        };
-        let name = String::from_utf8_lossy(name);
+    /// Parses what follows two dashes: `name` or `name=value`.
+    fn parse_long(&mut self, body: &[u8], rest: &mut Words<'_>) -> Result<(), Malformed> {
+        // The first byte belongs to the name, even if it is `=`.
+        let separator = (1..body.len()).find(|&index| body[index] == b'=');
+        let name = String::from_utf8_lossy(&body[..separator.unwrap_or(body.len())]);
+
+        // These errors do not contain the value, which may be a password after a misspelled flag.
         if name.starts_with(['-', '=']) {
             return Err(Malformed(format!("bad flag syntax: --{name}")));
         }
-        let Some(flag) = self.find(&name).map(|held| held.flag) else {
+        let Some(flag) = self.find(&name).map(|setting| setting.flag) else {
             return Err(Malformed(format!("unknown flag: --{name}")));
         };
-        let (value, rest) = match (given, rest.split_first()) {
-            (Some(value), _) => (value, rest),
-            (None, _) if matches!(flag.kind, Kind::Attached) => (&b""[..], rest),
-            (None, _) if flag.is_bool() => (&b"true"[..], rest),
-            (None, Some((next, rest))) => (next.as_slice(), rest),
-            (None, None) => return Err(Malformed(format!("flag needs an argument: --{name}"))),
-        };
-        self.set(flag.name, value)?;
-        Ok(rest)
+
+        if let Some(separator) = separator {
+            return self.set(flag.name, &body[separator + 1..]);
+        }
+        match flag.kind {
+            Kind::Attached => self.set(flag.name, b""),
+            Kind::Bool(_) => self.set(flag.name, b"true"),
+            _ => {
+                let value = rest.next().ok_or_else(|| Malformed(format!("flag needs an argument: --{name}")))?;
+                self.set(flag.name, value)
+            }
+        }
     }
 
-    /// Short flags after one dash. The first one with a value takes the rest of the word.
-    fn shorts<'a>(&mut self, word: &[u8], mut rest: &'a [Vec<u8>]) -> Result<&'a [Vec<u8>], Malformed> {
-        let mut letters = &word[1..];
+    /// Parses the letters after one dash. The first flag that has a value takes the rest of the word, or the next word.
+    fn parse_shorts(&mut self, mut letters: &[u8], rest: &mut Words<'_>) -> Result<(), Malformed> {
         while let Some((&letter, after)) = letters.split_first() {
             let letter = char::from(letter);
-            let Some(flag) = self.held.iter().find(|held| held.flag.short == Some(letter)).map(|held| held.flag) else {
-                // The rest may be a password, as after `-p` of other programs.
+            let Some(flag) = self.find_short(letter) else {
+                // The rest of the word may be a password, as after `-p` of other programs.
                 let more = if after.is_empty() { "" } else { "..." };
                 return Err(Malformed(format!("unknown shorthand flag: '{letter}' in -{letter}{more}")));
             };
-            // As in pflag, an `=` without a value belongs to the value.
-            let (value, left) = if let Some(value) = after.strip_prefix(b"=").filter(|value| !value.is_empty()) {
-                (value, &b""[..])
-            } else if flag.is_bool() {
-                (&b"true"[..], after)
-            } else if !after.is_empty() {
-                (after, &b""[..])
-            } else if let Some((next, tail)) = rest.split_first() {
-                rest = tail;
-                (next.as_slice(), &b""[..])
-            } else {
-                return Err(Malformed(format!("flag needs an argument: '{letter}' in -{letter}")));
-            };
-            self.set(flag.name, value)?;
-            letters = left;
+
+            match after {
+                // As in pflag, an `=` that nothing follows is not a separator.
+                [b'=', value @ ..] if !value.is_empty() => return self.set(flag.name, value),
+                _ if flag.is_bool() => self.set(flag.name, b"true")?,
+                [] => {
+                    let missing = || Malformed(format!("flag needs an argument: '{letter}' in -{letter}"));
+                    let value = rest.next().ok_or_else(missing)?;
+                    return self.set(flag.name, value);
+                }
+                value => return self.set(flag.name, value),
+            }
+            letters = after;
         }
-        Ok(rest)
+        Ok(())
     }
 
     /// Sets one flag by its name.
     ///
-    /// - Errors: the value has the wrong type; the flag keeps its value.
+    /// # Errors
+    ///
+    /// The value has the wrong type. The flag then keeps its old value.
     pub(crate) fn set(&mut self, name: &str, given: &[u8]) -> Result<(), Malformed> {
-        let held = self.held.iter_mut().find(|held| held.flag.name == name).expect("the caller has found the flag");
-        if let Value::Bytes(bytes) = &mut held.value {
-            *bytes = given.to_vec();
-            held.changed = true;
-            return Ok(());
-        }
-        let Ok(given) = std::str::from_utf8(given) else {
-            return Err(Malformed(format!("the value of --{name} is not UTF-8")));
-        };
-        let value = match (&held.value, held.changed) {
-            (Value::Bytes(_), _) => unreachable!("handled above"),
-            (Value::Bool(_), _) => parse_bool(given).map(Value::Bool),
-            (Value::Text(_), _) => Ok(Value::Text(given.into())),
-            (Value::Number(_), _) => parse_int(given, 0).map(Value::Number),
-            (Value::Duration(_), _) => duration::parse(given).map(Value::Duration),
-            (Value::List(_), false) => Ok(Value::List(list(given))),
-            (Value::List(words), true) => Ok(Value::List([words.clone(), list(given)].concat())),
-        };
-        let flag = &held.flag;
-        held.value = value.map_err(|why| {
-            let name = flag.short.map_or(format!("--{}", flag.name), |short| format!("-{short}, --{}", flag.name));
-            Malformed(format!("invalid argument {} for \"{name}\" flag: {why}", quote(given.as_bytes())))
-        })?;
-        held.changed = true;
+        let setting = self.settings.iter_mut().find(|setting| setting.flag.name == name);
+        let setting = setting.expect("the caller has found the flag");
+
+        setting.value = setting.parse(given)?;
+        setting.is_changed = true;
         Ok(())
     }
 
-    fn find(&self, name: &str) -> Option<&Held> {
-        self.held.iter().find(|held| held.flag.name == name)
+    fn find(&self, name: &str) -> Option<&Setting> {
+        self.settings.iter().find(|setting| setting.flag.name == name)
     }
 
-    fn held(&self, name: &str) -> &Held {
+    fn find_short(&self, letter: char) -> Option<Flag> {
+        self.settings.iter().map(|setting| setting.flag).find(|flag| flag.short == Some(letter))
+    }
+
+    fn setting(&self, name: &str) -> &Setting {
         self.find(name).unwrap_or_else(|| panic!("the table has no flag {name} for this command"))
     }
 
     /// Whether the flag was set.
     pub(crate) fn changed(&self, name: &str) -> bool {
-        self.held(name).changed
+        self.setting(name).is_changed
     }
 
     /// The value of a boolean.
     pub(crate) fn on(&self, name: &str) -> bool {
-        matches!(self.held(name).value, Value::Bool(true))
+        matches!(self.setting(name).value, Value::Bool(true))
     }
 
     /// The value of a text.
     pub(crate) fn text(&self, name: &str) -> &str {
-        match &self.held(name).value {
+        match &self.setting(name).value {
             Value::Text(text) => text,
             other => panic!("--{name} is no text: {other:?}"),
         }
@@ -235,7 +257,7 @@ impl Flags {
 
     /// The value of a path or a key.
     pub(crate) fn bytes(&self, name: &str) -> &[u8] {
-        match &self.held(name).value {
+        match &self.setting(name).value {
             Value::Bytes(bytes) => bytes,
             other => panic!("--{name} is text: {other:?}"),
         }
@@ -243,15 +265,15 @@ impl Flags {
 
     /// The value of a number.
     pub(crate) fn number(&self, name: &str) -> i64 {
-        match self.held(name).value {
-            Value::Number(n) => n,
+        match self.setting(name).value {
+            Value::Number(number) => number,
             ref other => panic!("--{name} is no number: {other:?}"),
         }
     }
 
     /// The value of a duration; a negative one counts as 0.
     pub(crate) fn duration(&self, name: &str) -> std::time::Duration {
-        match self.held(name).value {
+        match self.setting(name).value {
             Value::Duration(nanos) => std::time::Duration::from_nanos(nanos.try_into().unwrap_or(0)),
             ref other => panic!("--{name} is no duration: {other:?}"),
         }
@@ -259,7 +281,7 @@ impl Flags {
 
     /// The value of a list.
     pub(crate) fn list(&self, name: &str) -> &[String] {
-        match &self.held(name).value {
+        match &self.setting(name).value {
             Value::List(words) => words,
             other => panic!("--{name} is no list: {other:?}"),
         }
@@ -267,11 +289,11 @@ impl Flags {
 
     /// A flag's value as Go prints it, without passwords.
     pub(crate) fn printed(&self, name: &str) -> String {
-        match &self.held(name).value {
+        match &self.setting(name).value {
             Value::Bool(on) => on.to_string(),
             Value::Text(text) => secret::shown(name, text),
             Value::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-            Value::Number(n) => n.to_string(),
+            Value::Number(number) => number.to_string(),
             Value::Duration(nanos) => duration::text(*nanos),
             Value::List(words) => {
                 let words: Vec<String> = words.iter().map(|word| without_password(word)).collect();
@@ -282,28 +304,24 @@ impl Flags {
 }
 
 /// Splits a comma-separated list, whose quoted words may contain commas. An empty text is an empty list.
-fn list(text: &str) -> Vec<String> {
+fn split_list(text: &str) -> Vec<String> {
     let mut words = Vec::new();
-    if text.is_empty() {
-        return words;
-    }
-    let mut rest = text;
-    loop {
-        let quoted = rest.strip_prefix('"').and_then(|inner| inner.split_once('"'));
+    let mut rest = if text.is_empty() { None } else { Some(text) };
+
+    while let Some(text) = rest {
+        let quoted = text.strip_prefix('"').and_then(|inner| inner.split_once('"'));
         if let Some((word, tail)) = quoted {
             words.push(word.to_owned());
-            match tail.strip_prefix(',') {
-                Some(tail) => rest = tail,
-                None => return words,
-            }
-        } else if let Some((word, tail)) = rest.split_once(',') {
+            rest = tail.strip_prefix(',');
+        } else if let Some((word, tail)) = text.split_once(',') {
             words.push(word.to_owned());
-            rest = tail;
+            rest = Some(tail);
         } else {
-            words.push(rest.to_owned());
-            return words;
+            words.push(text.to_owned());
+            rest = None;
         }
     }
+    words
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ $ mechictl quota set '/registry/*/' --bytes=1GiB --report-only
     )
     .flags(&[
         number("keys", 0, "live keys; 0 for no limit"),
-        text("bytes", "0", "bytes of their newest versions, such as 512MiB; 0 for no limit"),
+        text("bytes", "0", "bytes of their newest versions, such as 512MiB or 1.5GB; 0 for no limit"),
         text("write-rate", "0", "bytes written per second, with a burst of 60 s; 0 for no limit"),
         switch("report-only", "refuse nothing, and count what would be refused"),
     ]);
@@ -25,7 +25,7 @@ const PROPOSE: Command =
     Command::new("propose", "propose [options]", "Proposes rules for Kubernetes' keys", Action::QuotaPropose)
         .long(
             "
-Prints the commands for rules with which a flooded resource takes at most a third of the free space. They follow from
+Prints the commands for rules with which a flooded resource takes only a part of the free space. They follow from
 the store's quota and present use, so run it on a cluster in good health.
 
 $ mechictl quota propose

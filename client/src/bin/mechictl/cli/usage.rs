@@ -8,7 +8,6 @@ use crate::go::tabwriter;
 use crate::program::Program;
 use mechi_text::duration;
 use mechi_text::quote::quote;
-use std::fmt::Write;
 
 /// mechictl's commands by what a user wants to do. The rest follows under [`OTHER_TASKS`].
 const TASKS: [(&str, &[&str]); 7] = [
@@ -32,45 +31,60 @@ pub(crate) fn usage_without_help_flag(program: &Program) -> String {
     text(program, &vec![program.root], &[])
 }
 
-fn text(program: &Program, path: &Path, more: &[Flag]) -> String {
+/// The help of the path's last command, section by section. `extra_flags` are listed among its own.
+fn text(program: &Program, path: &Path, extra_flags: &[Flag]) -> String {
     let (command, ancestors) = path.split_last().expect("the root is there");
-    let name = names(&path[1..]);
-    let mut text = format!("NAME:\n\t{} - {}\n\n", if name.is_empty() { command.name } else { &name }, command.short);
-    let mut line: Vec<&str> = ancestors.iter().map(|ancestor| ancestor.name).collect();
-    line.push(command.usage);
-    write!(text, "USAGE:\n\t{} [flags]\n", line.join(" ")).expect("a string takes all writes");
-    if ancestors.is_empty() {
-        write!(text, "\nVERSION:\n\t{}\n", program.version).expect("a string takes all writes");
+    let is_root = ancestors.is_empty();
+
+    let name = if is_root { command.name.to_owned() } else { names(&path[1..]) };
+    let mut text = format!("NAME:\n\t{name} - {}\n\n", command.short);
+
+    let mut usage_words: Vec<&str> = ancestors.iter().map(|ancestor| ancestor.name).collect();
+    usage_words.push(command.usage);
+    text.push_str(&format!("USAGE:\n\t{} [flags]\n", usage_words.join(" ")));
+    if is_root {
+        text.push_str(&format!("\nVERSION:\n\t{}\n", program.version));
     }
+
     if !command.children.is_empty() {
-        write!(text, "\nAPI VERSION:\n\t{}\n\n\nCOMMANDS:\n", program.api_version).expect("a string takes all writes");
-        if ancestors.is_empty() && !program.is_etcdctl() {
+        text.push_str(&format!("\nAPI VERSION:\n\t{}\n\n\nCOMMANDS:\n", program.api_version));
+        if is_root && !program.is_etcdctl() {
             list_by_task(command, &mut text);
         } else {
-            list(command, "", &mut text);
+            list_by_name(command, "", &mut text);
         }
     }
+
     if !command.long.is_empty() {
-        text.push_str("\nDESCRIPTION:\n");
-        let long =
-            if command.is_help() { command.long.replace("etcdctl", program.name) } else { command.long.to_owned() };
-        long.trim_matches(['\n', '\t', ' ']).split('\n').for_each(|line| {
-            writeln!(text, "\t{line}").expect("a string takes all writes");
-        });
+        text.push_str(&format!("\nDESCRIPTION:\n{}", description(program, command)));
     }
-    let own = command.flags.iter().chain(command.persistent).chain(more).copied();
-    write!(text, "\nOPTIONS:\n{}", lines(own.collect(), command.name)).expect("a string takes all writes");
+
+    let own: Vec<Flag> = command.flags.iter().chain(command.persistent).chain(extra_flags).copied().collect();
+    text.push_str(&format!("\nOPTIONS:\n{}", flag_lines(own, command.name)));
+
     let inherited: Vec<Flag> = ancestors.iter().flat_map(|ancestor| ancestor.persistent).copied().collect();
     if !inherited.is_empty() {
-        write!(text, "\nGLOBAL OPTIONS:\n{}", lines(inherited, "")).expect("a string takes all writes");
+        text.push_str(&format!("\nGLOBAL OPTIONS:\n{}", flag_lines(inherited, "")));
     }
+
     text.push('\n');
     tabwriter::align(&text)
 }
 
+/// A command's long text, with each line indented.
+fn description(program: &Program, command: &Command) -> String {
+    let long = if command.is_help() { command.long.replace("etcdctl", program.name) } else { command.long.to_owned() };
+
+    let mut text = String::new();
+    for line in long.trim_matches(['\n', '\t', ' ']).split('\n') {
+        text.push_str(&format!("\t{line}\n"));
+    }
+    text
+}
+
 /// The flags that every command knows.
 pub(crate) fn options(root: &Command) -> String {
-    tabwriter::align(&format!("GLOBAL OPTIONS:\n{}", lines(root.persistent.to_vec(), "")))
+    tabwriter::align(&format!("GLOBAL OPTIONS:\n{}", flag_lines(root.persistent.to_vec(), "")))
 }
 
 fn names(path: &[&Command]) -> String {
@@ -102,21 +116,24 @@ fn list_by_task(root: &Command, text: &mut String) {
 }
 
 /// Lists the commands within a command by name, with subcommands instead of groups.
-fn list(command: &Command, prefix: &str, text: &mut String) {
+fn list_by_name(command: &Command, prefix: &str, text: &mut String) {
     let mut children = command.children.to_vec();
     children.sort_by_key(|child| child.name);
+
     for child in children {
         let name = format!("{prefix}{}", child.name);
         if child.action.is_some() {
-            writeln!(text, "\t{name}\t{}", child.short).expect("a string takes all writes");
+            text.push_str(&format!("\t{name}\t{}\n", child.short));
         }
-        list(child, &format!("{name} "), text);
+        list_by_name(child, &format!("{name} "), text);
     }
 }
 
-fn lines(mut flags: Vec<Flag>, command: &str) -> String {
+/// A line for each visible flag of `command`, with its default and its help.
+fn flag_lines(mut flags: Vec<Flag>, command: &str) -> String {
     flags.retain(|flag| !flag.is_hidden);
     flags.sort_by_key(|flag| flag.name);
+
     let mut text = String::new();
     for flag in flags {
         let name = match flag.short {
@@ -124,15 +141,16 @@ fn lines(mut flags: Vec<Flag>, command: &str) -> String {
             None => format!("      --{}", flag.name),
         };
         let default = match flag.kind {
-            Kind::Bool(on) => format!("[={on}]"),
+            Kind::Bool(is_on) => format!("[={is_on}]"),
             Kind::Text(text) | Kind::Bytes(text) => format!("={}", quote(text.as_bytes())),
             Kind::Attached => "[=PREFIX]".to_owned(),
-            Kind::Number(n) => format!("={n}"),
+            Kind::Number(number) => format!("={number}"),
             Kind::Duration(nanos) => format!("={}", duration::text(nanos)),
             Kind::List(word) => format!("=[{word}]"),
         };
         let help = if flag.name == HELP_FLAG.name { format!("help for {command}") } else { flag.help.to_owned() };
-        writeln!(text, "{name}{default}\t{help}").expect("a string takes all writes");
+
+        text.push_str(&format!("{name}{default}\t{help}\n"));
     }
     text
 }

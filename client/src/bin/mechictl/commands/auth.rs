@@ -10,24 +10,28 @@ use mechi_client::Error;
 /// The server's error when authentication is enabled while the user root lacks the role root.
 const NO_ROOT_ROLE: &str = "etcdserver: root user does not have root role";
 
+/// Enables authentication. Like etcdctl, it gives the user root the role root if the server misses that.
 pub(super) async fn enable(call: &mut Call) -> Result<(), Exit> {
     let session = open(call, "enable").await?;
     let client = &session.client;
-    let missing = |error: &Error| error.server().is_some_and(|refused| refused.message == NO_ROOT_ROLE);
-    match client.auth_enable().await {
-        // Grant the role, then enable authentication again.
-        Err(error) if missing(&error) => {
-            let _ = session.ask(async { Err::<(), _>(error) }).await;
-            session.done(client.role_add("root".into())).await?;
-            session.done(client.user_grant_role("root".into(), "root".into())).await?;
-            session.done(client.auth_enable()).await?;
+
+    if let Err(error) = client.auth_enable().await {
+        let why = session.report(&error);
+        if !lacks_root_role(&error) {
+            return Err(Exit::new(ERROR, why));
         }
-        answer => {
-            session.done(async { answer }).await?;
-        }
+
+        session.done(client.role_add("root".into())).await?;
+        session.done(client.user_grant_role("root".into(), "root".into())).await?;
+        session.done(client.auth_enable()).await?;
     }
+
     say!("Authentication Enabled");
     Ok(())
+}
+
+fn lacks_root_role(error: &Error) -> bool {
+    error.server().is_some_and(|refused| refused.message == NO_ROOT_ROLE)
 }
 
 pub(super) async fn disable(call: &mut Call) -> Result<(), Exit> {
@@ -39,7 +43,7 @@ pub(super) async fn disable(call: &mut Call) -> Result<(), Exit> {
 
 pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     let session = open(call, "status").await?;
-    let response = session.ask(session.client.auth_status()).await.map_err(|why| Exit::new(ERROR, why))?;
+    let response = session.done(session.client.auth_status()).await?;
     session.print(&Reply::AuthStatus(response))
 }
 

@@ -8,20 +8,28 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+/// Replaces this process by the server's program, so it returns only with an error.
 pub(super) fn run(call: &mut Call) -> Result<(), Exit> {
     call.read_environment()?;
-    let own = *call.path.last().expect("the root is there");
+    let subcommand = *call.path.last().expect("the root is there");
+    let name = subcommand.name;
     let [source] = call.args() else {
-        return Err(bad_args(format!("backup {} needs one argument: a directory or s3://BUCKET/PREFIX", own.name)));
+        return Err(bad_args(format!("backup {name} needs one argument: a directory or s3://BUCKET/PREFIX")));
     };
+
     let mut command = Command::new(server());
-    command.args(["backup", own.name]);
-    for flag in own.flags.iter().chain(own.persistent).filter(|flag| call.flags.changed(flag.name)) {
-        command.arg(OsStr::from_bytes(&[b"--", flag.name.as_bytes(), b"=", call.flags.bytes(flag.name)].concat()));
+    command.args(["backup", name]);
+    for flag in subcommand.flags.iter().chain(subcommand.persistent) {
+        if call.flags.changed(flag.name) {
+            let argument = [b"--", flag.name.as_bytes(), b"=", call.flags.bytes(flag.name)].concat();
+            command.arg(OsStr::from_bytes(&argument));
+        }
     }
-    if own.name == "list" {
+    if name == "list" {
         command.arg(format!("--write-out={}", call.flags.text("write-out")));
     }
-    let why = command.arg("--").arg(OsStr::from_bytes(source)).exec();
+    command.arg("--").arg(OsStr::from_bytes(source));
+
+    let why = command.exec();
     Err(Exit::new(ERROR, format!("run {}: {why}", command.get_program().display())))
 }

@@ -16,17 +16,18 @@ pub(crate) async fn until<T>(total: u64, current: impl Fn() -> u64, work: impl F
     let bar = Bar { total, width: width(), begun: Instant::now() };
     let mut refresh = interval(REFRESH);
     tokio::pin!(work);
+
     loop {
         tokio::select! {
             biased;
-            ended = &mut work => {
-                let took = bar.begun.elapsed().as_secs();
-                out(format!("{}\n", bar.line(current(), &format!(" {took}s"))));
-                return ended;
+            outcome = &mut work => {
+                let elapsed_secs = bar.begun.elapsed().as_secs();
+                out(format!("{}\n", bar.line(current(), &format!(" {elapsed_secs}s"))));
+                return outcome;
             }
             _ = refresh.tick() => {
                 let current = current();
-                out(bar.line(current, &bar.left(current)));
+                out(bar.line(current, &bar.time_left(current)));
             }
         }
     }
@@ -48,28 +49,33 @@ struct Bar {
 }
 
 impl Bar {
+    /// The count, the bar, the percentage and `time`, as a line that overwrites the last one.
     fn line(&self, current: u64, time: &str) -> String {
         let count = format!(" {current} / {} ", self.total);
         let share = current.min(self.total) as f64 / self.total as f64;
         let percent = format!(" {:6.2}%", share * 100.0);
+
+        // The bar gets the remaining columns, but for its two ends.
         let room = self.width.saturating_sub(count.len() + percent.len() + time.len() + 2);
         let bar = if room < WIDTH_MIN {
             String::new()
         } else {
-            let full = ((share * room as f64).ceil() as usize).min(room);
-            format!("B{}{}!", "o".repeat(full), " ".repeat(room - full))
+            let filled = ((share * room as f64).ceil() as usize).min(room);
+            format!("B{}{}!", "o".repeat(filled), " ".repeat(room - filled))
         };
+
         let line = format!("{count}{bar}{percent}{time}");
         format!("\r{line:width$}", width = self.width)
     }
 
     /// The estimated remaining time.
-    fn left(&self, current: u64) -> String {
+    fn time_left(&self, current: u64) -> String {
         if current == 0 {
             return String::new();
         }
-        let per_entry = self.begun.elapsed().as_secs_f64() / current as f64;
-        let seconds = (per_entry * self.total.saturating_sub(current) as f64) as u64;
+
+        let seconds_per_step = self.begun.elapsed().as_secs_f64() / current as f64;
+        let seconds = (seconds_per_step * self.total.saturating_sub(current) as f64) as u64;
         if seconds == 0 { String::new() } else { format!(" {:02}m{:02}s", seconds / 60, seconds % 60) }
     }
 }

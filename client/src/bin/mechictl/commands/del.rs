@@ -1,6 +1,6 @@
 //! `del`: deletes a key or a range.
 
-use super::get::range;
+use super::get::Extent;
 use crate::call::Call;
 use crate::cli::flags::Flags;
 use crate::exit::{Exit, bad_args};
@@ -16,20 +16,13 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     session.print(&Reply::Del(response))
 }
 
-/// Builds the request.
+/// Builds the request, also for a line of a transaction.
 pub(super) fn request(flags: &Flags) -> Result<DeleteRangeRequest, Exit> {
-    let (prefix, from_key) = (flags.on("prefix"), flags.on("from-key"));
-    let (key, end) = match flags.args.as_slice() {
-        [key] => (key, None),
-        [key, end] => (key, Some(end.as_slice())),
-        _ => return Err(bad_args("del command needs one argument as key and an optional argument as range_end")),
-    };
-    if prefix && from_key {
-        return Err(bad_args("`--prefix` and `--from-key` cannot be set at the same time, choose one"));
+    if !matches!(flags.args.len(), 1 | 2) {
+        return Err(bad_args("del command needs one argument as key and an optional argument as range_end"));
     }
-    if end.is_some() && (prefix || from_key) {
-        return Err(bad_args("too many arguments, only accept one argument when `--prefix` or `--from-key` is set"));
-    }
-    let (key, end) = range(key, end, prefix, from_key);
-    Ok(DeleteRangeRequest { key: key.into(), range_end: end.into(), prev_kv: flags.on("prev-kv") })
+
+    Extent::check_flags(flags)?;
+    let keys = Extent::from_flags(flags)?.keys(&flags.args[0]);
+    Ok(DeleteRangeRequest { key: keys.key, range_end: keys.end, prev_kv: flags.on("prev-kv") })
 }

@@ -1,6 +1,6 @@
 //! `elect`: takes part in an election until it is interrupted or its program ends, or observes the leader.
 
-use super::lock::{SESSION_TTL, execute, interrupted};
+use super::lock::{SESSION_TTL, execute, hold, interrupted, leave, wait_for_turn};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Reply;
@@ -11,92 +11,95 @@ use mechi_client::pb::range_request::{SortOrder, SortTarget};
 use mechi_client::proto::mvccpb::event::EventType;
 use mechi_client::{Client, Error, Get, WatchOptions};
 
+const SESSION_EXPIRED: &str = "elect: session expired";
+
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let args = call.args().to_vec();
-    if args.is_empty() || args.len() > 2 && call.program.is_etcdctl() {
+    // Only mechictl takes a command after the proposal.
+    let has_too_many = args.len() > 2 && call.program.is_etcdctl();
+    if args.is_empty() || has_too_many {
         return Err(bad_args("elect takes one election name argument and an optional proposal argument"));
     }
+
     let session = Session::open(call).await?;
-    match (args.as_slice(), call.flags.on("listen")) {
-        ([_], false) => Err(bad_args("no proposal argument but -l not set")),
-        ([_, _, ..], true) => Err(bad_args("proposal given but -l is set")),
-        ([name], true) => observe(&session, name).await,
-        (words, _) => campaign(&session, &words[0], &words[1], &words[2..]).await,
+    let name = &args[0];
+    match (args.get(1), call.flags.on("listen")) {
+        (None, false) => Err(bad_args("no proposal argument but -l not set")),
+        (Some(_), true) => Err(bad_args("proposal given but -l is set")),
+        (None, true) => observe(&session, name).await,
+        (Some(proposal), false) => campaign(&session, name, proposal, &args[2..]).await,
     }
 }
 
-async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command: &[Vec<u8>]) -> Result<(), Exit> {
-    let stop = interrupted()?;
-    tokio::pin!(stop);
-    let fail = |error: Error| Exit::new(ERROR, session.words(&error));
-    let taken = Place::take(session.patient(), name, SESSION_TTL, proposal.to_vec());
-    let mut place = session.done(taken).await?;
-    tokio::select! {
-        biased;
-        () = &mut stop => {
-            place.leave().await.map_err(fail)?;
-            return Err(Exit::new(ERROR, "context canceled"));
-        }
-        won = place.wait() => won.map_err(|error| match error {
-            Some(error) => fail(error),
-            None => Exit::new(ERROR, "elect: session expired"),
-        })?,
+/// Waits to become the leader. Then it leads while `command_line` runs, or without one until it is interrupted.
+async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command_line: &[Vec<u8>]) -> Result<(), Exit> {
+    let interruption = interrupted()?;
+    tokio::pin!(interruption);
+
+    let mut place = session.done(Place::take(session.patient(), name, SESSION_TTL, proposal.to_vec())).await?;
+    wait_for_turn(session, &mut place, &mut interruption, SESSION_EXPIRED).await?;
+
+    if !command_line.is_empty() {
+        let outcome = execute(&place, "ELECT", command_line).await;
+        leave(session, &place).await?;
+        return outcome;
     }
-    if !command.is_empty() {
-        let ended = execute(&place, "ELECT", command).await;
-        place.leave().await.map_err(fail)?;
-        return ended;
-    }
-    session.print(&Reply::Get(session.done(place.read()).await?))?;
-    tokio::select! {
-        biased;
-        () = stop => place.leave().await.map_err(fail),
-        _ = place.lease.lost() => Err(Exit::new(ERROR, "elect: session expired")),
-    }
+
+    let own = session.done(place.read()).await?;
+    session.print(&Reply::Get(own))?;
+    hold(session, &mut place, interruption, SESSION_EXPIRED).await
 }
 
 async fn observe(session: &Session, name: &[u8]) -> Result<(), Exit> {
-    let stop = interrupted()?;
+    let interruption = interrupted()?;
     tokio::select! {
         biased;
-        () = stop => Ok(()),
-        Err(lost) = follow(session, [name, b"/"].concat()) => Err(lost),
+        () = interruption => Ok(()),
+        Err(exit) = print_leaders(session, [name, b"/"].concat()) => Err(exit),
     }
 }
 
 /// Prints each leader and its proclamations.
-async fn follow(session: &Session, prefix: Vec<u8>) -> Result<std::convert::Infallible, Exit> {
+async fn print_leaders(session: &Session, prefix: Vec<u8>) -> Result<std::convert::Infallible, Exit> {
     let client = session.patient();
-    let lost = |_: Error| Exit::new(ERROR, "elect: observer lost");
     loop {
-        let oldest = Get::prefix(prefix.clone()).sort(SortTarget::Create, SortOrder::Ascend).limit(1);
-        let mut response = client.get_with(oldest).await.map_err(lost)?;
-        if response.kvs.is_empty() {
-            response = first_put(&client, &prefix, &response).await.map_err(lost)?;
+        let oldest_key = Get::prefix(prefix.clone()).sort(SortTarget::Create, SortOrder::Ascend).limit(1);
+        let mut leader = client.get_with(oldest_key).await.map_err(observer_lost)?;
+        if leader.kvs.is_empty() {
+            leader = wait_for_leader(&client, &prefix, &leader).await.map_err(observer_lost)?;
         }
-        session.print(&Reply::Get(response.clone()))?;
-        let (Some(kv), Some(header)) = (response.kvs.first(), response.header) else { continue };
-        let options = WatchOptions::key(kv.key.clone()).from_revision(header.revision + 1);
-        let mut watch = client.watch(options).await.map_err(lost)?;
-        'leader: while let Some(batch) = watch.next().await {
-            let batch = batch.map_err(lost)?;
-            for event in batch.events() {
-                if event.r#type() == EventType::Delete {
-                    break 'leader;
-                }
-                response.header = batch.0.header;
-                response.kvs = event.kv.iter().cloned().collect();
-                session.print(&Reply::Get(response.clone()))?;
-            }
-        }
+
+        session.print(&Reply::Get(leader.clone()))?;
+        print_proclamations(session, &client, leader).await?;
     }
 }
 
-/// Waits for the first leader.
-async fn first_put(client: &Client, prefix: &[u8], empty: &RangeResponse) -> Result<RangeResponse, Error> {
-    let from = empty.header.map_or(0, |header| header.revision);
-    let options = WatchOptions::prefix(prefix.to_vec()).from_revision(from);
-    let mut watch = client.watch(options).await?;
+/// Prints each new value of the leader's key, until that key is deleted.
+async fn print_proclamations(session: &Session, client: &Client, mut leader: RangeResponse) -> Result<(), Exit> {
+    let Some(kv) = leader.kvs.first() else { return Ok(()) };
+    let Some(header) = leader.header else { return Ok(()) };
+    let options = WatchOptions::key(kv.key.clone()).from_revision(header.revision + 1);
+    let mut watch = client.watch(options).await.map_err(observer_lost)?;
+
+    while let Some(batch) = watch.next().await {
+        let batch = batch.map_err(observer_lost)?;
+        for event in batch.events() {
+            if event.r#type() == EventType::Delete {
+                return Ok(());
+            }
+            leader.header = batch.0.header;
+            leader.kvs = event.kv.iter().cloned().collect();
+            session.print(&Reply::Get(leader.clone()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Waits for the first candidate after the read `empty`, which found none. Returns its key as if it had been read.
+async fn wait_for_leader(client: &Client, prefix: &[u8], empty: &RangeResponse) -> Result<RangeResponse, Error> {
+    let read_revision = empty.header.map_or(0, |header| header.revision);
+    let mut watch = client.watch(WatchOptions::prefix(prefix.to_vec()).from_revision(read_revision)).await?;
+
     while let Some(batch) = watch.next().await {
         let batch = batch?;
         let put = batch.events().iter().find(|event| event.r#type() == EventType::Put);
@@ -107,4 +110,8 @@ async fn first_put(client: &Client, prefix: &[u8], empty: &RangeResponse) -> Res
         }
     }
     Err(Error::Closed)
+}
+
+fn observer_lost(_: Error) -> Exit {
+    Exit::new(ERROR, "elect: observer lost")
 }

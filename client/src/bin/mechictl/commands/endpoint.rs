@@ -6,7 +6,7 @@ use crate::failures::{self, Failure};
 use crate::output::complain;
 use crate::printers::{Health, Reply};
 use crate::session::{Session, words};
-use mechi_client::pb::AlarmType;
+use mechi_client::pb::{AlarmMember, AlarmType};
 use mechi_client::{Get, Kind};
 use mechi_text::duration;
 use std::time::Instant;
@@ -27,85 +27,96 @@ pub(super) async fn endpoints(call: &Call, session: &Session) -> Result<Vec<Stri
 /// Checks all endpoints concurrently, and prints them in the order of their responses.
 pub(super) async fn health(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
-    let mut asked = JoinSet::new();
+
+    let mut checks = JoinSet::new();
     for endpoint in endpoints(call, &session).await? {
         let member = session.at(&endpoint)?;
-        asked.spawn(async move { ask(&member, endpoint).await });
+        checks.spawn(async move { check_health(&member, endpoint).await });
     }
+
     let mut healths = Vec::new();
-    while let Some(health) = asked.join_next().await {
+    while let Some(health) = checks.join_next().await {
         healths.push(health.expect("no task panics or is aborted"));
     }
-    session.print(&Reply::EndpointHealth(healths.clone()))?;
-    if healths.iter().any(|health| !health.error.is_empty()) {
-        return Err(Exit::new(ERROR, "unhealthy cluster"));
-    }
-    Ok(())
+
+    let is_healthy = healths.iter().all(|health| health.healthy);
+    session.print(&Reply::EndpointHealth(healths))?;
+    if is_healthy { Ok(()) } else { Err(Exit::new(ERROR, "unhealthy cluster")) }
 }
 
-/// Checks an endpoint by a linearizable read of any key, which needs a quorum.
-async fn ask(member: &Session, endpoint: String) -> Health {
+/// Checks an endpoint by a linearizable read of any key, which needs a quorum, and then looks for alarms.
+async fn check_health(member: &Session, endpoint: String) -> Health {
     let begun = Instant::now();
-    let answer = member.client.get_with(Get::key("health")).await;
+    let read = member.client.get_with(Get::key("health")).await;
     let took = duration::text(begun.elapsed().as_nanos().try_into().unwrap_or(i64::MAX));
-    let mut health = Health { endpoint, healthy: true, took, error: String::new() };
-    match answer {
+
+    let error = match read {
         // A refused permission also proves that there is a quorum.
         Err(error) if error.kind() != Kind::PermissionDenied => {
-            health.error = words(&error);
-            let failed = async { Err::<(), _>(error) };
-            let _ = member.ask(failed).await;
+            member.report(&error);
+            words(&error)
         }
-        _ => match member.ask(member.client.alarms()).await {
-            Err(_) => health.error = "Unable to fetch the alarm list".into(),
-            Ok(response) if response.alarms.is_empty() => {}
-            Ok(response) => {
-                let name = |alarm: &mechi_client::pb::AlarmMember| match AlarmType::try_from(alarm.alarm) {
-                    Ok(AlarmType::Nospace) => "NOSPACE ",
-                    Ok(AlarmType::Corrupt) => "CORRUPT ",
-                    _ => "UNKNOWN ",
-                };
-                let names: String = response.alarms.iter().map(name).collect();
-                health.error = format!("Active Alarm(s): {names}");
-                failures::note(Failure::Alarm);
-            }
-        },
+        _ => check_alarms(member).await.err().unwrap_or_default(),
+    };
+    Health { endpoint, healthy: error.is_empty(), took, error }
+}
+
+/// Fails with etcdctl's message if an alarm is active, or if the alarms cannot be read.
+async fn check_alarms(member: &Session) -> Result<(), String> {
+    let Ok(response) = member.ask(member.client.alarms()).await else {
+        return Err("Unable to fetch the alarm list".into());
+    };
+    if response.alarms.is_empty() {
+        return Ok(());
     }
-    health.healthy = health.error.is_empty();
-    health
+
+    failures::note(Failure::Alarm);
+    let name = |alarm: &AlarmMember| match AlarmType::try_from(alarm.alarm) {
+        Ok(AlarmType::Nospace) => "NOSPACE ",
+        Ok(AlarmType::Corrupt) => "CORRUPT ",
+        _ => "UNKNOWN ",
+    };
+    let names: String = response.alarms.iter().map(name).collect();
+    Err(format!("Active Alarm(s): {names}"))
 }
 
 pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
-    let (mut found, mut failed) = (Vec::new(), false);
+
+    let mut statuses = Vec::new();
+    let mut has_failed = false;
     for endpoint in endpoints(call, &session).await? {
         let member = session.at(&endpoint)?;
         match member.ask(member.client.status()).await {
-            Ok(response) => found.push((endpoint, response)),
+            Ok(response) => statuses.push((endpoint, response)),
             Err(why) => {
                 complain(&format!("Failed to get the status of endpoint {endpoint} ({why})"));
-                failed = true;
+                has_failed = true;
             }
         }
     }
-    session.print(&Reply::EndpointStatus(found))?;
-    if failed { Err(Exit::silent(ERROR)) } else { Ok(()) }
+
+    session.print(&Reply::EndpointStatus(statuses))?;
+    if has_failed { Err(Exit::silent(ERROR)) } else { Ok(()) }
 }
 
 pub(super) async fn hash_kv(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
     let revision = call.flags.number("rev");
-    let (mut found, mut failed) = (Vec::new(), None);
+
+    let mut hashes = Vec::new();
+    let mut outcome = Ok(());
     for endpoint in endpoints(call, &session).await? {
         let member = session.at(&endpoint)?;
         match member.ask(member.client.hash_kv(revision)).await {
-            Ok(response) => found.push((endpoint, response)),
+            Ok(response) => hashes.push((endpoint, response)),
             Err(why) => {
                 complain(&format!("Failed to get the hash of endpoint {endpoint} ({why})"));
-                failed = Some(why);
+                outcome = Err(Exit::new(ERROR, why));
             }
         }
     }
-    session.print(&Reply::EndpointHashKv(found))?;
-    failed.map_or(Ok(()), |why| Err(Exit::new(ERROR, why)))
+
+    session.print(&Reply::EndpointHashKv(hashes))?;
+    outcome
 }

@@ -10,51 +10,63 @@ use crate::quoting::shown;
 use crate::session::Session;
 use mechi_client::pb::range_request::{SortOrder, SortTarget};
 use mechi_client::pb::{RangeRequest, RangeResponse};
-use mechi_client::{Client, Error, FROM_KEY, prefix_end};
+use mechi_client::{Client, Error, FROM_KEY, Keys, prefix_end};
 use mechi_text::quote::quote;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let request = request(&call.flags)?;
     let mut session = Session::open(call).await?;
-    let response = match call.flags.on("stream") && !request.count_only {
-        true => session.done(streamed(&session.client, request)).await?,
-        false => session.done(session.client.get_with(request.into())).await?,
-    };
     let flags = &call.flags;
-    if flags.on("count-only") && session.printer.format != Format::Fields {
+
+    let response = if flags.on("stream") && !request.count_only {
+        session.done(streamed(&session.client, request)).await?
+    } else {
+        session.done(session.client.get_with(request.into())).await?
+    };
+
+    let format = session.printer.format;
+    if flags.on("count-only") && format != Format::Fields {
         return Err(bad_args("--count-only is only for `--write-out=fields`"));
     }
     if flags.on("print-value-only") {
-        if session.printer.format != Format::Simple {
+        if format != Format::Simple {
             return Err(bad_args("print-value-only is only for `--write-out=simple`"));
         }
         session.printer.value_only = true;
     }
+
     if !call.program.is_etcdctl() && flags.on("decode") {
-        if session.printer.format != Format::Simple || flags.on("keys-only") {
+        if format != Format::Simple || flags.on("keys-only") {
             return Err(bad_args("--decode prints values as YAML: it takes neither --write-out nor --keys-only"));
         }
-        for kv in &response.kvs {
-            let key = if session.printer.value_only { String::new() } else { format!(" # {}", shown(&kv.key)) };
-            say!("---{key}\n{}", decode::yaml(&kv.value));
-        }
+        print_decoded(&response, session.printer.value_only);
         return Ok(());
     }
     session.print(&Reply::Get(response))
 }
 
+/// Prints each value as a YAML document, with its key in a comment.
+fn print_decoded(response: &RangeResponse, is_value_only: bool) {
+    for kv in &response.kvs {
+        let comment = if is_value_only { String::new() } else { format!(" # {}", shown(&kv.key)) };
+        say!("---{comment}\n{}", decode::yaml(&kv.value));
+    }
+}
+
 /// Reads a range by RangeStream, and joins its parts.
 async fn streamed(client: &Client, request: RangeRequest) -> Result<RangeResponse, Error> {
-    let parts = client.get_stream(request.into()).await.map_err(|error| match error {
+    let mut parts = client.get_stream(request.into()).await.map_err(|error| match error {
         Error::Config(_) => {
             Error::Config("--stream takes no other order than by key, and no --min-* or --max-*-rev".into())
         }
         other => other,
-    });
-    let (mut parts, mut whole) = (parts?, RangeResponse::default());
+    })?;
+
+    let mut whole = RangeResponse::default();
     while let Some(part) = parts.next().await? {
         whole.kvs.extend(part.kvs);
-        (whole.header, whole.more) = (whole.header.or(part.header), part.more);
+        whole.header = whole.header.or(part.header);
+        whole.more = part.more;
         whole.count = whole.count.max(part.count);
     }
     Ok(whole)
@@ -69,74 +81,129 @@ pub(super) fn is_serializable(flags: &Flags) -> Result<bool, Exit> {
     }
 }
 
-/// The revisions in `--min-KIND-rev` and `--max-KIND-rev`; 0 is no bound.
-fn revisions(flags: &Flags, kind: &str) -> Result<(i64, i64), Exit> {
-    let [min, max] = ["min", "max"].map(|end| flags.number(&format!("{end}-{kind}-rev")).max(0));
-    if max > 0 && min > max {
-        return Err(Exit::new(BAD_FEATURE, format!("--min-{kind}-rev={min} is above --max-{kind}-rev={max}")));
-    }
-    Ok((min, max))
-}
-
 /// Builds the request, also for a line of a transaction.
 pub(super) fn request(flags: &Flags) -> Result<RangeRequest, Exit> {
-    let (prefix, from_key) = (flags.on("prefix"), flags.on("from-key"));
-    let args = &flags.args;
-    let Some(key) = args.first() else {
+    let Some(key) = flags.args.first() else {
         return Err(bad_args("get command needs one argument as key and an optional argument as range_end"));
     };
-    if prefix && from_key {
-        return Err(bad_args("`--prefix` and `--from-key` cannot be set at the same time, choose one"));
-    }
+    Extent::check_flags(flags)?;
     if flags.on("keys-only") && flags.on("count-only") {
         return Err(bad_args("`--keys-only` and `--count-only` cannot be set at the same time, choose one"));
     }
-    let mut request = RangeRequest {
-        serializable: is_serializable(flags)?,
+
+    let serializable = is_serializable(flags)?;
+    let keys = Extent::from_flags(flags)?.keys(key);
+
+    let mut sort_order = sort_order(flags)?;
+    let sort_target = sort_target(flags)?;
+    // Keys are always in ascending order. Requesting it would make the server read and sort the whole range.
+    if sort_target == SortTarget::Key && sort_order == SortOrder::Ascend {
+        sort_order = SortOrder::None;
+    }
+
+    let created = RevisionBounds::from_flags(flags, "create")?;
+    let modified = RevisionBounds::from_flags(flags, "mod")?;
+
+    Ok(RangeRequest {
+        key: keys.key,
+        range_end: keys.end,
         limit: flags.number("limit"),
         revision: flags.number("rev").max(0),
+        sort_order: sort_order.into(),
+        sort_target: sort_target.into(),
+        serializable,
         keys_only: flags.on("keys-only"),
         count_only: flags.on("count-only"),
-        ..RangeRequest::default()
-    };
-    if args.len() > 1 && (prefix || from_key) {
-        return Err(bad_args("too many arguments, only accept one argument when `--prefix` or `--from-key` is set"));
+        min_mod_revision: modified.min,
+        max_mod_revision: modified.max,
+        min_create_revision: created.min,
+        max_create_revision: created.max,
+    })
+}
+
+fn sort_order(flags: &Flags) -> Result<SortOrder, Exit> {
+    let given = flags.text("order");
+    match given.to_uppercase().as_str() {
+        "ASCEND" => Ok(SortOrder::Ascend),
+        "DESCEND" => Ok(SortOrder::Descend),
+        "" => Ok(SortOrder::None),
+        _ => Err(Exit::new(BAD_FEATURE, format!("bad sort order {given}"))),
     }
-    (request.sort_target, request.sort_order) = sort(flags)?;
-    (request.min_create_revision, request.max_create_revision) = revisions(flags, "create")?;
-    (request.min_mod_revision, request.max_mod_revision) = revisions(flags, "mod")?;
-    let (key, end) = range(key, args.get(1).map(Vec::as_slice), prefix, from_key);
-    (request.key, request.range_end) = (key.into(), end.into());
-    Ok(request)
 }
 
-fn sort(flags: &Flags) -> Result<(i32, i32), Exit> {
-    let order = match flags.text("order").to_uppercase().as_str() {
-        "ASCEND" => SortOrder::Ascend,
-        "DESCEND" => SortOrder::Descend,
-        "" => SortOrder::None,
-        _ => return Err(Exit::new(BAD_FEATURE, format!("bad sort order {}", flags.text("order")))),
-    };
-    let target = match flags.text("sort-by").to_uppercase().as_str() {
-        "CREATE" => SortTarget::Create,
-        "KEY" | "" => SortTarget::Key,
-        "MODIFY" => SortTarget::Mod,
-        "VALUE" => SortTarget::Value,
-        "VERSION" => SortTarget::Version,
-        _ => return Err(Exit::new(BAD_FEATURE, format!("bad sort target {}", flags.text("sort-by")))),
-    };
-    // Keys are always in ascending order. Requesting it would make the server read and sort the whole range.
-    let order = if target == SortTarget::Key && order == SortOrder::Ascend { SortOrder::None } else { order };
-    Ok((target.into(), order.into()))
+fn sort_target(flags: &Flags) -> Result<SortTarget, Exit> {
+    let given = flags.text("sort-by");
+    match given.to_uppercase().as_str() {
+        "CREATE" => Ok(SortTarget::Create),
+        "KEY" | "" => Ok(SortTarget::Key),
+        "MODIFY" => Ok(SortTarget::Mod),
+        "VALUE" => Ok(SortTarget::Value),
+        "VERSION" => Ok(SortTarget::Version),
+        _ => Err(Exit::new(BAD_FEATURE, format!("bad sort target {given}"))),
+    }
 }
 
-/// The key and the end of the range in etcd's API.
-pub(super) fn range(key: &[u8], end: Option<&[u8]>, prefix: bool, from_key: bool) -> (Vec<u8>, Vec<u8>) {
-    match end {
-        _ if key.is_empty() && (prefix || from_key) => (b"\0".to_vec(), FROM_KEY.to_vec()),
-        _ if from_key => (key.to_vec(), FROM_KEY.to_vec()),
-        _ if prefix => (key.to_vec(), prefix_end(key).to_vec()),
-        Some(end) => (key.to_vec(), end.to_vec()),
-        None => (key.to_vec(), Vec::new()),
+/// A filter on revisions, in which 0 is no bound.
+struct RevisionBounds {
+    min: i64,
+    max: i64,
+}
+
+impl RevisionBounds {
+    /// Reads `--min-KIND-rev` and `--max-KIND-rev`.
+    fn from_flags(flags: &Flags, kind: &str) -> Result<Self, Exit> {
+        let min = flags.number(&format!("min-{kind}-rev")).max(0);
+        let max = flags.number(&format!("max-{kind}-rev")).max(0);
+        if max > 0 && min > max {
+            return Err(Exit::new(BAD_FEATURE, format!("--min-{kind}-rev={min} is above --max-{kind}-rev={max}")));
+        }
+        Ok(Self { min, max })
+    }
+}
+
+/// How far a range reaches from its first key.
+#[derive(Clone, Copy)]
+pub(super) enum Extent<'a> {
+    OneKey,
+    /// Up to this key, which is excluded.
+    Until(&'a [u8]),
+    Prefix,
+    /// All greater keys.
+    FromKey,
+}
+
+impl<'a> Extent<'a> {
+    /// Refuses `--prefix` together with `--from-key`.
+    pub(super) fn check_flags(flags: &Flags) -> Result<(), Exit> {
+        if flags.on("prefix") && flags.on("from-key") {
+            return Err(bad_args("`--prefix` and `--from-key` cannot be set at the same time, choose one"));
+        }
+        Ok(())
+    }
+
+    /// Reads the second argument, `--prefix` or `--from-key`.
+    pub(super) fn from_flags(flags: &'a Flags) -> Result<Self, Exit> {
+        match flags.args.get(1) {
+            Some(_) if flags.on("prefix") || flags.on("from-key") => {
+                Err(bad_args("too many arguments, only accept one argument when `--prefix` or `--from-key` is set"))
+            }
+            Some(end) => Ok(Self::Until(end)),
+            None if flags.on("from-key") => Ok(Self::FromKey),
+            None if flags.on("prefix") => Ok(Self::Prefix),
+            None => Ok(Self::OneKey),
+        }
+    }
+
+    /// The range from `key` on, as etcd's API writes it.
+    pub(super) fn keys(self, key: &[u8]) -> Keys {
+        let range = |key: &[u8], end: &[u8]| Keys { key: key.to_vec().into(), end: end.to_vec().into() };
+        match self {
+            // The API has no empty key, so all keys begin at a zero byte.
+            Self::Prefix | Self::FromKey if key.is_empty() => range(b"\0", &FROM_KEY[..]),
+            Self::FromKey => range(key, &FROM_KEY[..]),
+            Self::Prefix => range(key, &prefix_end(key)),
+            Self::Until(end) => range(key, end),
+            Self::OneKey => range(key, b""),
+        }
     }
 }

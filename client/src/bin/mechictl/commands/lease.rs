@@ -14,6 +14,7 @@ pub(super) async fn grant(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("lease grant command needs TTL argument"));
     }
     let ttl = parse_int(&call.text(0)?, 10).map_err(|why| bad_args(format!("bad TTL ({why})")))?;
+
     let session = Session::open(call).await?;
     let response = session.ask(session.client.lease_grant(ttl, 0)).await;
     let response = response.map_err(|why| Exit::new(ERROR, format!("failed to grant lease ({why})")))?;
@@ -21,7 +22,8 @@ pub(super) async fn grant(call: &mut Call) -> Result<(), Exit> {
 }
 
 pub(super) async fn revoke(call: &mut Call) -> Result<(), Exit> {
-    let id = id(call, "lease revoke command needs 1 argument")?;
+    let id = id_argument(call, "lease revoke command needs 1 argument")?;
+
     let session = Session::open(call).await?;
     let response = session.ask(session.client.lease_revoke(id)).await;
     let response = response.map_err(|why| Exit::new(ERROR, format!("failed to revoke lease ({why})")))?;
@@ -29,46 +31,30 @@ pub(super) async fn revoke(call: &mut Call) -> Result<(), Exit> {
 }
 
 pub(super) async fn time_to_live(call: &mut Call) -> Result<(), Exit> {
-    let keys = call.flags.on("keys");
-    let id = id(call, "lease timetolive command needs lease ID as argument")?;
+    let id = id_argument(call, "lease timetolive command needs lease ID as argument")?;
+    let with_keys = call.flags.on("keys");
+
     let session = Session::open(call).await?;
-    let response = session.ask(session.patient().lease_time_to_live(id, keys)).await;
-    session.print(&Reply::TimeToLive(response.map_err(|why| Exit::new(BAD_CONNECTION, why))?, keys))
+    let response = session.ask(session.patient().lease_time_to_live(id, with_keys)).await;
+    let response = response.map_err(|why| Exit::new(BAD_CONNECTION, why))?;
+    session.print(&Reply::TimeToLive(response, with_keys))
 }
 
 pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
-    let response = session.ask(session.patient().leases()).await;
-    session.print(&Reply::Leases(response.map_err(|why| Exit::new(BAD_CONNECTION, why))?))
+    let response = session.ask(session.patient().leases()).await.map_err(|why| Exit::new(BAD_CONNECTION, why))?;
+    session.print(&Reply::Leases(response))
 }
 
 pub(super) async fn keep_alive(call: &mut Call) -> Result<(), Exit> {
-    let id = id(call, "lease keep-alive command needs lease ID as argument")?;
-    let once = call.flags.on("once");
+    let id = id_argument(call, "lease keep-alive command needs lease ID as argument")?;
+    let is_once = call.flags.on("once");
+
     let session = Session::open(call).await?;
-    // This is a stream, for which etcd's client logs no failed call.
-    let failed = |error: Error| Exit::new(BAD_CONNECTION, session.words(&error));
-    if once {
-        let response = session.patient().lease_keep_alive_once(id).await.map_err(failed)?;
-        if response.ttl <= 0 {
-            return Err(Exit::new(BAD_CONNECTION, "etcdserver: requested lease not found"));
-        }
-        return session.print(&Reply::KeepAlive(response));
+    if is_once {
+        return renew_once(&session, id).await;
     }
-    let end = match session.patient().lease_keep_alive(id).await {
-        Ok(mut lease) => {
-            let mut answer = lease.latest();
-            loop {
-                match answer {
-                    Ok(response) => session.print(&Reply::KeepAlive(response))?,
-                    Err(end) => break end,
-                }
-                answer = lease.next().await;
-            }
-        }
-        Err(Error::LeaseLost(end)) => end,
-        Err(error) => return Err(failed(error)),
-    };
+    let end = renew_until_lost(&session, id).await?;
 
     // etcdctl also says "expired or revoked" if it has only lost sight of the lease.
     if !matches!(end, LeaseEnd::Gone { .. }) && !session.program.is_etcdctl() {
@@ -81,9 +67,41 @@ pub(super) async fn keep_alive(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-fn id(call: &Call, missing: &str) -> Result<i64, Exit> {
+async fn renew_once(session: &Session, id: i64) -> Result<(), Exit> {
+    let response = session.patient().lease_keep_alive_once(id).await.map_err(|error| stream_failed(session, &error))?;
+    if response.ttl <= 0 {
+        return Err(Exit::new(BAD_CONNECTION, "etcdserver: requested lease not found"));
+    }
+    session.print(&Reply::KeepAlive(response))
+}
+
+/// Keeps a lease alive, and prints each renewal. Returns why that has ended.
+async fn renew_until_lost(session: &Session, id: i64) -> Result<LeaseEnd, Exit> {
+    let mut lease = match session.patient().lease_keep_alive(id).await {
+        Ok(lease) => lease,
+        Err(Error::LeaseLost(end)) => return Ok(end),
+        Err(error) => return Err(stream_failed(session, &error)),
+    };
+
+    let mut renewal = lease.latest();
+    loop {
+        match renewal {
+            Ok(response) => session.print(&Reply::KeepAlive(response))?,
+            Err(end) => return Ok(end),
+        }
+        renewal = lease.next().await;
+    }
+}
+
+/// The exit after a stream has failed. Unlike a failed call, etcd's client does not log that.
+fn stream_failed(session: &Session, error: &Error) -> Exit {
+    Exit::new(BAD_CONNECTION, session.words(error))
+}
+
+/// Reads the only argument as a lease's id. `usage` is the message for another number of arguments.
+fn id_argument(call: &Call, usage: &str) -> Result<i64, Exit> {
     if call.args().len() != 1 {
-        return Err(bad_args(missing));
+        return Err(bad_args(usage));
     }
     parse_id(&call.text(0)?).map_err(|why| bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
 }

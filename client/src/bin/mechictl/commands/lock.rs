@@ -4,7 +4,7 @@ use super::execute::{command, ended, not_started};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::printers::Reply;
-use crate::recipes::Place;
+use crate::recipes::{Place, WaitError};
 use crate::session::Session;
 use mechi_client::Error;
 use std::ffi::OsString;
@@ -16,48 +16,82 @@ use tokio::signal::unix::{SignalKind, signal};
 pub(super) const SESSION_TTL: i64 = 60;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
-    let Some((name, words)) = call.args().split_first() else {
+    let args = call.args().to_vec();
+    let Some((name, command_line)) = args.split_first() else {
         return Err(bad_args("lock takes a lock name argument and an optional command to execute"));
     };
-    let (name, words) = (name.clone(), words.to_vec());
-    let ttl = Some(call.flags.number("ttl")).filter(|&ttl| ttl > 0).unwrap_or(SESSION_TTL);
+    let given_ttl = call.flags.number("ttl");
+    let ttl = if given_ttl > 0 { given_ttl } else { SESSION_TTL };
+
     let session = Session::open(call).await?;
-    let stop = interrupted()?;
-    tokio::pin!(stop);
-    let fail = |error: Error| Exit::new(ERROR, session.words(&error));
-    let mut place = session.done(Place::take(session.patient(), &name, ttl, "")).await?;
-    tokio::select! {
-        biased;
-        () = &mut stop => {
-            place.leave().await.map_err(fail)?;
-            return Err(Exit::new(ERROR, "context canceled"));
-        }
-        held = place.wait() => held.map_err(|error| match error {
-            Some(error) => fail(error),
-            None => Exit::new(ERROR, "mutex: session is expired"),
-        })?,
+    let interruption = interrupted()?;
+    tokio::pin!(interruption);
+
+    let mut place = session.done(Place::take(session.patient(), name, ttl, "")).await?;
+    wait_for_turn(&session, &mut place, &mut interruption, "mutex: session is expired").await?;
+
+    if !command_line.is_empty() {
+        let outcome = execute(&place, "LOCK", command_line).await;
+        leave(&session, &place).await?;
+        return outcome;
     }
-    if !words.is_empty() {
-        let ended = execute(&place, "LOCK", &words).await;
-        place.leave().await.map_err(fail)?;
-        return ended;
-    }
+
     let own = session.done(place.read()).await?;
     if own.kvs.is_empty() {
         return Err(Exit::new(ERROR, "lock lost on init"));
     }
     session.print(&Reply::Get(own))?;
+    hold(&session, &mut place, interruption, "session expired").await
+}
+
+/// Waits until `place` is the first in its queue. At an interruption, it leaves the queue and fails.
+pub(super) async fn wait_for_turn(
+    session: &Session,
+    place: &mut Place,
+    interruption: impl Future<Output = ()>,
+    expiry_message: &str,
+) -> Result<(), Exit> {
     tokio::select! {
         biased;
-        () = stop => place.leave().await.map_err(fail),
-        _ = place.lease.lost() => Err(Exit::new(ERROR, "session expired")),
+        () = interruption => {
+            leave(session, place).await?;
+            Err(Exit::new(ERROR, "context canceled"))
+        }
+        outcome = place.wait() => outcome.map_err(|error| match error {
+            WaitError::Call(error) => failed(session, &error),
+            WaitError::KeyDeleted => Exit::new(ERROR, expiry_message),
+        }),
     }
+}
+
+/// Keeps `place` until an interruption, and then leaves it. Fails if its lease is lost before that.
+pub(super) async fn hold(
+    session: &Session,
+    place: &mut Place,
+    interruption: impl Future<Output = ()>,
+    expiry_message: &str,
+) -> Result<(), Exit> {
+    tokio::select! {
+        biased;
+        () = interruption => leave(session, place).await,
+        _ = place.lease.lost() => Err(Exit::new(ERROR, expiry_message)),
+    }
+}
+
+pub(super) async fn leave(session: &Session, place: &Place) -> Result<(), Exit> {
+    place.leave().await.map_err(|error| failed(session, &error))
+}
+
+fn failed(session: &Session, error: &Error) -> Exit {
+    Exit::new(ERROR, session.words(error))
 }
 
 /// Completes at the first SIGINT or SIGTERM.
 pub(super) fn interrupted() -> Result<impl Future<Output = ()>, Exit> {
     let listen = |kind| signal(kind).map_err(|error| Exit::new(ERROR, format!("listen for signals: {error}")));
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
+
     Ok(async move {
         tokio::select! {
             _ = interrupt.recv() => {}
@@ -70,22 +104,26 @@ pub(super) fn interrupted() -> Result<impl Future<Output = ()>, Exit> {
 pub(super) async fn execute(place: &Place, kind: &str, words: &[Vec<u8>]) -> Result<(), Exit> {
     let (program, args) = words.split_first().expect("the caller has a command");
     let mut command = command(program, args);
-    // As with etcdctl, existing variables of these names have priority.
-    for (name, value) in [
+
+    let variables = [
         (format!("ETCD_{kind}_KEY"), OsString::from_vec(place.key.clone())),
         (format!("ETCD_{kind}_REV"), place.held_at.to_string().into()),
-    ] {
+    ];
+    for (name, value) in variables {
+        // As with etcdctl, existing variables of these names have priority.
         if std::env::var_os(&name).is_none() {
             command.env(name, value);
         }
     }
+
     match command.status().await {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(Exit::new(code(status), ended(status))),
+        Ok(status) => Err(Exit::new(exit_code(status), ended(status))),
         Err(error) => Err(Exit::new(ERROR, not_started(program, &error))),
     }
 }
 
-fn code(status: ExitStatus) -> u8 {
+/// A program's exit code, or 255 if a signal has ended it.
+fn exit_code(status: ExitStatus) -> u8 {
     status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(u8::MAX)
 }

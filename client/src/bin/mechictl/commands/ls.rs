@@ -1,6 +1,6 @@
 //! `ls`: lists one level of keys, as if `/` separated folders.
 
-use super::get::range;
+use super::get::Extent;
 use crate::call::Call;
 use crate::exit::{Exit, bad_args};
 use crate::output::say;
@@ -20,10 +20,13 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         [folder] => [folder, &b"/"[..]].concat(),
         _ => return Err(bad_args("ls takes one folder")),
     };
+
     let session = Session::open(call).await?;
     let mut level = Level::new(&folder, b"");
     while let Some(names) = session.done(level.next_page(&session.client)).await? {
-        names.iter().for_each(|name| say!("{}", shown(name)));
+        for name in names {
+            say!("{}", shown(&name));
+        }
     }
     Ok(())
 }
@@ -31,6 +34,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
 /// The keys and folders of one level, at one revision.
 pub(super) struct Level {
     folder_bytes: usize,
+    /// The request for the next page.
     request: RangeRequest,
     is_done: bool,
 }
@@ -38,9 +42,10 @@ pub(super) struct Level {
 impl Level {
     /// Begins at the name `from`, or at the first one if that is later.
     pub(super) fn new(folder: &[u8], from: &[u8]) -> Self {
-        let (key, end) = range(folder, None, true, false);
-        let (key, range_end) = (key.max(from.to_vec()).into(), end.into());
-        let request = RangeRequest { key, range_end, limit: PAGE_KEYS, keys_only: true, ..Default::default() };
+        let keys = Extent::Prefix.keys(folder);
+        let key = keys.key.max(Bytes::copy_from_slice(from));
+        let request =
+            RangeRequest { key, range_end: keys.end, limit: PAGE_KEYS, keys_only: true, ..Default::default() };
         Self { folder_bytes: folder.len(), request, is_done: false }
     }
 
@@ -60,19 +65,29 @@ impl Level {
         if self.is_done {
             return Ok(None);
         }
-        let (page, mut names) = (client.get_with(self.request.clone().into()).await?, Vec::new());
-        for key in page.kvs.into_iter().map(|kv| kv.key) {
-            if key < self.request.key {
-                continue;
-            }
-            let slash = key[self.folder_bytes..].iter().position(|byte| *byte == b'/').map(|at| self.folder_bytes + at);
-            // `0` is the character after `/`.
-            self.request.key = slash.map_or([&key[..], b"\0"], |at| [&key[..at], b"0"]).concat().into();
-            names.push(key.slice(..slash.map_or(key.len(), |at| at + 1)));
-        }
+
+        let page = client.get_with(self.request.clone().into()).await?;
         self.is_done = !page.more;
         if self.request.revision == 0 {
             self.request.revision = page.header.unwrap_or_default().revision;
+        }
+
+        let mut names = Vec::new();
+        for key in page.kvs.into_iter().map(|kv| kv.key) {
+            let is_in_listed_folder = key < self.request.key;
+            if is_in_listed_folder {
+                continue;
+            }
+
+            if let Some(offset) = key[self.folder_bytes..].iter().position(|byte| *byte == b'/') {
+                // The key is in a subfolder. All its keys are skipped, since `0` is the character after `/`.
+                let slash = self.folder_bytes + offset;
+                self.request.key = [&key[..slash], b"0"].concat().into();
+                names.push(key.slice(..=slash));
+            } else {
+                self.request.key = [&key[..], b"\0"].concat().into();
+                names.push(key);
+            }
         }
         Ok(Some(names))
     }

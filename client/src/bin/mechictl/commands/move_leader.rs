@@ -11,13 +11,17 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("move-leader command needs 1 argument"));
     }
     let wanted = call.text(0)?;
+
     let session = Session::open(call).await?;
-    let target = super::member::id(&session, &wanted, |why| why).await?;
+    let target = super::member::resolve_id(&session, &wanted, |why| why).await?;
+
     let endpoints = session.client.endpoints().to_vec();
     for endpoint in &endpoints {
         let member = session.at(endpoint)?;
         let status = member.done(member.client.status()).await?;
-        if status.header.is_some_and(|header| header.member_id == status.leader) {
+
+        let is_leader = status.header.is_some_and(|header| header.member_id == status.leader);
+        if is_leader {
             let response = member.done(member.client.move_leader(target)).await?;
             return session.print(&Reply::MoveLeader(status.leader, target, response));
         }

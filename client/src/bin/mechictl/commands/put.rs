@@ -11,18 +11,24 @@ use mechi_client::pb::PutRequest;
 use std::io::Read;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
-    let request = request(&call.flags, || {
-        let mut value = Vec::new();
-        // Reads one byte more than allowed, to detect a value that is too long.
-        let mut input = std::io::stdin().lock().take(VALUE_BYTES_MAX + 1);
-        input.read_to_end(&mut value).ok().filter(|&read| read > 0).map(|_| value)
-    })?;
+    let request = request(&call.flags, read_stdin)?;
     if request.value.len() as u64 > VALUE_BYTES_MAX {
         return Err(bad_args(format!("a value of more than {VALUE_BYTES_MAX} bytes")));
     }
+
     let session = Session::open(call).await?;
     let response = session.done(session.client.put_with(Put::from(request))).await?;
     session.print(&Reply::Put(response))
+}
+
+/// All of standard input, or `None` if it is empty or cannot be read.
+fn read_stdin() -> Option<Vec<u8>> {
+    // One byte more than allowed reveals a value that is too long.
+    let mut input = std::io::stdin().lock().take(VALUE_BYTES_MAX + 1);
+    let mut value = Vec::new();
+    input.read_to_end(&mut value).ok()?;
+
+    if value.is_empty() { None } else { Some(value) }
 }
 
 /// Builds the request; `read` returns the value if it is not an argument.
@@ -30,6 +36,7 @@ pub(super) fn request(flags: &Flags, read: impl FnOnce() -> Option<Vec<u8>>) -> 
     let args = &flags.args;
     let missing = || bad_args("put command needs 1 argument and input from stdin or 2 arguments");
     let key = args.first().ok_or_else(missing)?;
+
     let ignore_value = flags.on("ignore-value");
     if ignore_value && args.len() > 1 {
         return Err(bad_args("put command needs only 1 argument when 'ignore-value' is set"));
@@ -39,8 +46,10 @@ pub(super) fn request(flags: &Flags, read: impl FnOnce() -> Option<Vec<u8>>) -> 
         Some(value) => value.clone(),
         None => read().ok_or_else(missing)?,
     };
+
     let lease = super::lease::parse_id(flags.text("lease"))
         .map_err(|why| bad_args(format!("bad lease ID ({why}), expecting ID in Hex")))?;
+
     Ok(PutRequest {
         key: key.clone().into(),
         value: value.into(),

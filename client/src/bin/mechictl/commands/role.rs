@@ -1,13 +1,14 @@
 //! `role`: roles and their permissions.
 
+use super::get::Extent;
 use crate::call::Call;
 use crate::cli::flags::Flags;
 use crate::exit::{Exit, bad_args};
 use crate::printers::Reply;
 use crate::session::Session;
+use mechi_client::Keys;
 use mechi_client::proto::authpb::Permission;
 use mechi_client::proto::authpb::permission::Type;
-use mechi_client::{FROM_KEY, Keys, prefix_end};
 
 pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
     let name = name(call, "add")?;
@@ -44,15 +45,18 @@ pub(super) async fn grant(call: &mut Call) -> Result<(), Exit> {
         let why = "role grant command requires role name, permission type, and key [endkey] as its argument";
         return Err(bad_args(why));
     }
-    let perm_type = match call.text(1)?.to_uppercase().as_str() {
+
+    let type_name = call.text(1)?;
+    let perm_type = match type_name.to_uppercase().as_str() {
         "READ" => Type::Read,
         "WRITE" => Type::Write,
         "READWRITE" => Type::Readwrite,
-        _ => return Err(bad_args(format!("invalid permission type: {}", call.text(1)?))),
+        _ => return Err(bad_args(format!("invalid permission type: {type_name}"))),
     };
-    let (key, end) = range(&call.flags, &call.args()[2..])?;
+    let keys = permission_keys(&call.flags, &call.args()[2..])?;
+    let permission = Permission { perm_type: perm_type.into(), key: keys.key, range_end: keys.end };
+
     let session = Session::open(call).await?;
-    let permission = Permission { perm_type: perm_type.into(), key: key.into(), range_end: end.into() };
     let name = call.text(0)?;
     let response = session.done(session.patient().role_grant_permission(name.clone(), permission)).await?;
     session.print(&Reply::RoleGrant(name, response))
@@ -63,12 +67,15 @@ pub(super) async fn revoke(call: &mut Call) -> Result<(), Exit> {
         let why = "role revoke-permission command requires role name and key [endkey] as its argument";
         return Err(bad_args(why));
     }
-    let (key, end) = range(&call.flags, &call.args()[1..])?;
+
+    let keys = permission_keys(&call.flags, &call.args()[1..])?;
+    let given_key = call.args()[1].clone();
+    let end = keys.end.to_vec();
+
     let session = Session::open(call).await?;
-    let (name, given) = (call.text(0)?, call.args()[1].clone());
-    let keys = Keys { key: key.into(), end: end.clone().into() };
+    let name = call.text(0)?;
     let response = session.done(session.patient().role_revoke_permission(name.clone(), keys)).await?;
-    session.print(&Reply::RoleRevoke(name, given, end, response))
+    session.print(&Reply::RoleRevoke(name, given_key, end, response))
 }
 
 fn name(call: &Call, command: &str) -> Result<String, Exit> {
@@ -78,26 +85,23 @@ fn name(call: &Call, command: &str) -> Result<String, Exit> {
     call.text(0)
 }
 
-/// The key and the end of the range. In permissions, all keys begin at a zero byte.
-fn range(flags: &Flags, words: &[Vec<u8>]) -> Result<(Vec<u8>, Vec<u8>), Exit> {
-    let (prefix, from_key) = (flags.on("prefix"), flags.on("from-key"));
-    let key = words[0].clone();
-    let both = || bad_args("--from-key and --prefix flags are mutually exclusive");
-    if key.is_empty() {
-        if prefix && from_key {
-            return Err(both());
-        }
-        let end = if prefix || from_key { FROM_KEY.to_vec() } else { Vec::new() };
-        return Ok((b"\0".to_vec(), end));
+/// The range of a permission, from the flags and from `words`: a key, and optionally the range's end.
+fn permission_keys(flags: &Flags, words: &[Vec<u8>]) -> Result<Keys, Exit> {
+    let is_prefix = flags.on("prefix");
+    let is_from_key = flags.on("from-key");
+
+    // An empty key stands for a zero byte, and an end after it is ignored.
+    let key = words[0].as_slice();
+    let end = if key.is_empty() { None } else { words.get(1) };
+
+    match end {
+        Some(_) if is_prefix => Err(bad_args("unexpected endkey argument with --prefix flag")),
+        Some(_) if is_from_key => Err(bad_args("unexpected endkey argument with --from-key flag")),
+        Some(end) => Ok(Extent::Until(end).keys(key)),
+        None if is_prefix && is_from_key => Err(bad_args("--from-key and --prefix flags are mutually exclusive")),
+        None if is_prefix => Ok(Extent::Prefix.keys(key)),
+        None if is_from_key => Ok(Extent::FromKey.keys(key)),
+        None if key.is_empty() => Ok(Extent::OneKey.keys(b"\0")),
+        None => Ok(Extent::OneKey.keys(key)),
     }
-    let end = match words.get(1) {
-        None if prefix && from_key => return Err(both()),
-        None if prefix => prefix_end(&key).to_vec(),
-        None if from_key => FROM_KEY.to_vec(),
-        None => Vec::new(),
-        Some(_) if prefix => return Err(bad_args("unexpected endkey argument with --prefix flag")),
-        Some(_) if from_key => return Err(bad_args("unexpected endkey argument with --from-key flag")),
-        Some(end) => end.clone(),
-    };
-    Ok((key, end))
 }

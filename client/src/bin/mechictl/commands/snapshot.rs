@@ -9,7 +9,7 @@ use crate::quoting::one_line;
 use crate::session::Session;
 use futures_util::future::join_all;
 use mechi_client::pb::SnapshotResponse;
-use mechi_client::{Get, Streaming};
+use mechi_client::{Client, Get, Streaming};
 use mechi_etcd::snapshot;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
@@ -26,29 +26,35 @@ const MIB: u64 = 1 << 20;
 /// The program that makes data directories: it is the one that will use them.
 const SERVER: &str = "mechi";
 
+/// The flags with a text that `snapshot restore` passes on to the server's program.
+const RESTORE_FLAGS: [&str; 6] =
+    ["data-dir", "wal-dir", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls", "name"];
+
 /// Saves a member's snapshot. The file gets its name once it was read back and found whole.
 pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     let [path] = call.args() else { return Err(bad_args("snapshot save expects one argument <filename>")) };
     let path = PathBuf::from(OsStr::from_bytes(path));
+
     let mut session = Session::open(call).await?;
     if call.endpoints().len() > 1 {
         let endpoints = call.endpoints().join(" ");
         let why = format!("snapshot must be requested to one selected node, not multiple [{endpoints}]");
         session = current_member(&session).await.ok_or_else(|| Exit::new(INTERRUPTED, why))?;
     }
-    let part = PathBuf::from([path.as_os_str(), OsStr::new(".part")].join(OsStr::new("")));
     // As with etcdctl, there is no time limit unless it is given.
     let client = if call.flags.changed("command-timeout") { session.client.clone() } else { session.patient() };
-    let saved = async {
-        let stream = session.ask(client.snapshot()).await?;
-        receive(&session, stream, &part).await
+
+    let mut part = path.clone();
+    part.as_mut_os_string().push(".part");
+    let version = match download(&session, &client, &part, &path).await {
+        Ok(version) => version,
+        Err(why) => {
+            // Only the first error is reported.
+            let _ = fs::remove_file(&part);
+            return Err(Exit::new(INTERRUPTED, why));
+        }
     };
-    let saved = saved.await.and_then(|version| name(&part, &path).map(|()| version));
-    let version = saved.map_err(|why| {
-        // Only the first error is reported.
-        let _ = fs::remove_file(&part);
-        Exit::new(INTERRUPTED, why)
-    })?;
+
     say!("Snapshot saved at {}", path.display());
     if !session.program.is_etcdctl() {
         if !version.is_empty() {
@@ -87,45 +93,59 @@ async fn current_member(session: &Session) -> Option<Session> {
     Some(chosen)
 }
 
-/// Writes the stream to a file, and reads it back; returns the server's version.
+/// Writes a snapshot to `part`, and renames that to `path`. Returns the server's version.
+async fn download(session: &Session, client: &Client, part: &Path, path: &Path) -> Result<String, String> {
+    let stream = session.ask(client.snapshot()).await?;
+    let version = receive(session, stream, part).await?;
+    rename_durably(part, path)?;
+    Ok(version)
+}
+
+/// Writes the stream to a file, and reads it back. Returns the server's version.
 async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, part: &Path) -> Result<String, String> {
     let io = |why: std::io::Error| format!("could not write {}: {why}", part.display());
     let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part).map_err(io)?;
     let mut check = snapshot::Check::new(part).map_err(io)?;
-    let first = next(&mut stream).await?.ok_or("the server sent an empty snapshot")?;
-    let total = (first.blob.len() as u64 + first.remaining_bytes) / MIB;
-    let written = AtomicU64::new(0);
+
+    let first = next_chunk(&mut stream).await?.ok_or("the server sent an empty snapshot")?;
+    let total_mib = (first.blob.len() as u64 + first.remaining_bytes) / MIB;
     let version = first.version.clone();
+
+    let written_bytes = AtomicU64::new(0);
     let copy = async {
-        // Small steps, since the member may use the same disk and cores.
-        let (mut next_part, steps) = (Some(first), mechi_bulk::Steps::default());
-        while let Some(SnapshotResponse { blob, .. }) = next_part {
-            let offset = written.fetch_add(blob.len() as u64, Relaxed);
+        // The file is written in small steps, since the member may use the same disk and cores.
+        let steps = mechi_bulk::Steps::default();
+        let mut chunk = Some(first);
+        while let Some(SnapshotResponse { blob, .. }) = chunk {
+            let offset = written_bytes.fetch_add(blob.len() as u64, Relaxed);
             steps.write(&file, &blob, offset, mechi_bulk::PIECE_BYTES, || file.sync_data()).map_err(io)?;
             check.catch_up().map_err(io)?;
+
             mechi_bulk::give_way();
-            next_part = next(&mut stream).await?;
+            chunk = next_chunk(&mut stream).await?;
         }
         file.sync_all().map_err(io)
     };
-    if session.program.is_etcdctl() || total == 0 || !std::io::stdout().is_terminal() {
-        copy.await?;
+
+    let shows_progress = !session.program.is_etcdctl() && total_mib > 0 && std::io::stdout().is_terminal();
+    if shows_progress {
+        bar::until(total_mib, || written_bytes.load(Relaxed) / MIB, copy).await?;
     } else {
-        bar::until(total, || written.load(Relaxed) / MIB, copy).await?;
+        copy.await?;
     }
-    match check.finish() {
-        Ok((_, true)) => Ok(version),
-        Ok((_, false)) => Err("the server sent no checksum behind the snapshot".to_owned()),
-        Err(why) => Err(format!("the snapshot was not saved whole: {why}")),
+
+    let (_, has_checksum) = check.finish().map_err(|why| format!("the snapshot was not saved whole: {why}"))?;
+    if !has_checksum {
+        return Err("the server sent no checksum behind the snapshot".to_owned());
     }
+    Ok(version)
 }
 
-async fn next(stream: &mut Streaming<SnapshotResponse>) -> Result<Option<SnapshotResponse>, String> {
+async fn next_chunk(stream: &mut Streaming<SnapshotResponse>) -> Result<Option<SnapshotResponse>, String> {
     stream.message().await.map_err(|status| format!("the server broke the snapshot off: {}", status.message()))
 }
 
-/// Gives the file its name, durably.
-fn name(part: &Path, path: &Path) -> Result<(), String> {
+fn rename_durably(part: &Path, path: &Path) -> Result<(), String> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let renamed = fs::rename(part, path).and_then(|()| File::open(folder)?.sync_all());
     renamed.map_err(|why| format!("could not rename {} to {}: {why}", part.display(), path.display()))
@@ -137,6 +157,7 @@ pub(super) fn status(call: &mut Call) -> Result<(), Exit> {
     let path = PathBuf::from(OsStr::from_bytes(path));
     call.read_environment()?;
     let printer = call.printer()?;
+
     let status = snapshot::status(&path).map_err(|why| Exit::new(ERROR, format!("{}: {why}", path.display())))?;
     if !status.has_sum && !call.program.is_etcdctl() {
         complain(&format!("warning: {} has no checksum, so its keys and values were not verified", path.display()));
@@ -148,11 +169,10 @@ pub(super) fn status(call: &mut Call) -> Result<(), Exit> {
 pub(super) fn restore(call: &Call) -> Result<(), Exit> {
     let [path] = call.args() else { return Err(bad_args("snapshot restore requires exactly one argument")) };
     let flags = &call.flags;
+
     let mut command = Command::new(server());
     command.arg("import").arg(OsStr::from_bytes(path));
-    for name in
-        ["data-dir", "wal-dir", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls", "name"]
-    {
+    for name in RESTORE_FLAGS {
         if !flags.text(name).is_empty() && flags.changed(name) {
             command.arg(format!("--{name}={}", flags.text(name)));
         }
@@ -160,26 +180,37 @@ pub(super) fn restore(call: &Call) -> Result<(), Exit> {
     if flags.on("skip-hash-check") {
         command.arg("--skip-hash-check");
     }
+
     if !call.program.is_etcdctl() {
-        command.arg(format!("--bump-revision={}", bump(call)?));
-        let overrides = ["fewer-members", "without-log"].into_iter().filter(|name| flags.on(name));
-        command.args(overrides.map(|name| format!("--{name}")));
+        command.arg(format!("--bump-revision={}", revision_bump(call)?));
+        for name in ["fewer-members", "without-log"] {
+            if flags.on(name) {
+                command.arg(format!("--{name}"));
+            }
+        }
     }
+
     let why = command.exec();
     Err(Exit::new(ERROR, format!("run {}: {why}", command.get_program().display())))
 }
 
-/// By how much the revision is raised. Without one of its two flags the other has no meaning.
-fn bump(call: &Call) -> Result<i64, Exit> {
-    let (bump, marks) = (call.flags.number("bump-revision"), call.flags.on("mark-compacted"));
-    let is_asked = |name| call.flags.changed(name);
-    match (bump, marks) {
-        (0, true) if is_asked("mark-compacted") => Err(bad_args("--mark-compacted needs --bump-revision above 0")),
-        (1.., false) if is_asked("bump-revision") => Err(bad_args("--bump-revision needs --mark-compacted")),
-        (..0, _) => Err(bad_args("--bump-revision must not be negative")),
-        (_, false) => Ok(0),
-        (bump, true) => Ok(bump),
+/// By how much the revision is raised. That takes both `--bump-revision` and `--mark-compacted`, so an explicit flag
+/// is refused if the other one cancels it.
+fn revision_bump(call: &Call) -> Result<i64, Exit> {
+    let flags = &call.flags;
+    let bump = flags.number("bump-revision");
+    let marks_compacted = flags.on("mark-compacted");
+
+    if bump < 0 {
+        return Err(bad_args("--bump-revision must not be negative"));
     }
+    if bump == 0 && marks_compacted && flags.changed("mark-compacted") {
+        return Err(bad_args("--mark-compacted needs --bump-revision above 0"));
+    }
+    if bump > 0 && !marks_compacted && flags.changed("bump-revision") {
+        return Err(bad_args("--bump-revision needs --mark-compacted"));
+    }
+    Ok(if marks_compacted { bump } else { 0 })
 }
 
 /// The server's program beside this one, or else the one on the PATH.

@@ -23,27 +23,35 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(bad_args("txn command does not accept argument"));
     }
-    let interactive = call.flags.on("interactive");
+    let is_interactive = call.flags.on("interactive");
+
     let session = Session::open(call).await?;
-    let prompt = |text: &str| {
-        if interactive {
-            say!("{text}");
-        }
-    };
-    let mut input = std::io::stdin().lock();
-    prompt("compares:");
-    let compare = paragraph(&mut input, parse_compare)?;
-    prompt("success requests (get, put, del):");
-    let success = paragraph(&mut input, parse_op)?;
-    prompt("failure requests (get, put, del):");
-    let failure = paragraph(&mut input, parse_op)?;
-    drop(input);
-    let request = TxnRequest { compare, success, failure };
+    let request = read_request(is_interactive)?;
     let response = session.done(session.patient().txn(Txn::from(request))).await?;
     session.print(&Reply::Txn(response))
 }
 
-fn paragraph<T>(input: &mut impl BufRead, parse: impl Fn(&[u8]) -> Result<T, Exit>) -> Result<Vec<T>, Exit> {
+/// Reads the three parts of a transaction from standard input.
+fn read_request(is_interactive: bool) -> Result<TxnRequest, Exit> {
+    let mut input = std::io::stdin().lock();
+    let prompt = |text: &str| {
+        if is_interactive {
+            say!("{text}");
+        }
+    };
+
+    prompt("compares:");
+    let compare = read_part(&mut input, parse_compare)?;
+    prompt("success requests (get, put, del):");
+    let success = read_part(&mut input, parse_op)?;
+    prompt("failure requests (get, put, del):");
+    let failure = read_part(&mut input, parse_op)?;
+
+    Ok(TxnRequest { compare, success, failure })
+}
+
+/// Parses each line up to the next empty one.
+fn read_part<T>(input: &mut impl BufRead, parse: impl Fn(&[u8]) -> Result<T, Exit>) -> Result<Vec<T>, Exit> {
     let mut parsed = Vec::new();
     loop {
         let mut line = Vec::new();
@@ -52,6 +60,7 @@ fn paragraph<T>(input: &mut impl BufRead, parse: impl Fn(&[u8]) -> Result<T, Exi
         if line.pop() != Some(b'\n') {
             return Err(Exit::new(INVALID_INPUT, "EOF"));
         }
+
         let line = trimmed(&line);
         if line.is_empty() {
             return Ok(parsed);
@@ -69,13 +78,17 @@ fn trimmed(line: &[u8]) -> &[u8] {
 fn parse_compare(line: &[u8]) -> Result<Compare, Exit> {
     let shown = String::from_utf8_lossy(line);
     let malformed = |why: String| Exit::new(INVALID_INPUT, format!("malformed comparison: {shown}{why}"));
+
     let Some(open) = line.iter().position(|&byte| byte == b'(') else { return Err(malformed(String::new())) };
     let found = comparison(&line[open + 1..]);
-    let [target, operator] = [&line[..open], &found.operator].map(String::from_utf8_lossy);
+    let target = String::from_utf8_lossy(&line[..open]);
+    let operator = String::from_utf8_lossy(&found.operator);
     if found.read != 3 {
-        let (key, value) = (quote(&found.key), quote(&found.value));
+        let key = quote(&found.key);
+        let value = quote(&found.value);
         return Err(malformed(format!("; got {target}({key}) {operator} {value}")));
     }
+
     let value = String::from_utf8_lossy(&found.value);
     let invalid = |_| Exit::new(INVALID_INPUT, format!("invalid txn compare request: {shown}"));
     let number = |base| parse_int(&value, base).map_err(invalid);
@@ -87,6 +100,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, Exit> {
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(super::lease::parse_id(&value).map_err(invalid)?)),
         _ => return Err(malformed(format!(" (unknown target {target})"))),
     };
+
     let result = match &*operator {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
@@ -94,6 +108,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, Exit> {
         "<" => CompareResult::Less,
         other => return Err(malformed(format!(" (unknown operator {other})"))),
     };
+
     Ok(Compare {
         result: result.into(),
         target: target.into(),
@@ -107,16 +122,19 @@ fn parse_compare(line: &[u8]) -> Result<Compare, Exit> {
 fn parse_op(line: &[u8]) -> Result<RequestOp, Exit> {
     let invalid =
         |what: &str| Exit::new(INVALID_INPUT, format!("invalid txn {what}: {}", String::from_utf8_lossy(line)));
+
     let words = words(line).map_err(|why| Exit::new(INVALID_INPUT, why))?;
     if words.len() < 2 {
         return Err(invalid("compare request"));
     }
+
     let (command, rest) = find(&words).ok_or_else(|| invalid("request"))?;
     let mut flags = Flags::new(command.flags.iter().copied().chain([HELP_FLAG]));
     flags.parse(&rest).map_err(|Malformed(_)| invalid("request"))?;
     if flags.on(HELP_FLAG.name) {
         return Err(invalid("request"));
     }
+
     let request = match command.name {
         "get" => Request::RequestRange(get::request(&flags)?),
         "put" => Request::RequestPut(put::request(&flags, || None)?),
@@ -127,10 +145,11 @@ fn parse_op(line: &[u8]) -> Result<RequestOp, Exit> {
 
 /// Finds the command by its name or a prefix. Returns it with the remaining words.
 fn find(words: &[Vec<u8>]) -> Option<(&'static Command, Vec<Vec<u8>>)> {
-    let at = words.iter().position(|word| !word.starts_with(b"-"))?;
-    let command = [&PUT, &GET, &DEL].into_iter().find(|command| command.name.as_bytes().starts_with(&words[at]))?;
+    let position = words.iter().position(|word| !word.starts_with(b"-"))?;
     let mut rest = words.to_vec();
-    rest.remove(at);
+    let name = rest.remove(position);
+
+    let command = [&PUT, &GET, &DEL].into_iter().find(|command| command.name.as_bytes().starts_with(&name))?;
     Some((command, rest))
 }
 

@@ -8,8 +8,9 @@ use crate::printers::Reply;
 use crate::session::Session;
 
 pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
-    one(call, "user add command requires user name as its argument")?;
+    expect_one_argument(call, "user add command requires user name as its argument")?;
     let given = call.text(0)?;
+
     let from_flag = call.flags.text("new-user-password");
     let (name, password) = if call.flags.on("no-password") {
         (given, None)
@@ -24,6 +25,7 @@ pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
         let password = new_password(call, &given)?;
         (given, Some(password))
     };
+
     let session = Session::open(call).await?;
     let response = session.done(session.patient().user_add(name.clone(), password)).await?;
     session.print(&Reply::UserAdd(name, response))
@@ -38,7 +40,7 @@ fn new_password(call: &Call, name: &str) -> Result<String, Exit> {
 }
 
 pub(super) async fn delete(call: &mut Call) -> Result<(), Exit> {
-    one(call, "user delete command requires user name as its argument")?;
+    expect_one_argument(call, "user delete command requires user name as its argument")?;
     let session = Session::open(call).await?;
     let name = call.text(0)?;
     let response = session.done(session.patient().user_delete(name.clone())).await?;
@@ -46,7 +48,7 @@ pub(super) async fn delete(call: &mut Call) -> Result<(), Exit> {
 }
 
 pub(super) async fn get(call: &mut Call) -> Result<(), Exit> {
-    one(call, "user get command requires user name as its argument")?;
+    expect_one_argument(call, "user get command requires user name as its argument")?;
     let session = Session::open(call).await?;
     let name = call.text(0)?;
     let client = session.patient();
@@ -54,6 +56,7 @@ pub(super) async fn get(call: &mut Call) -> Result<(), Exit> {
     if !call.flags.on("detail") {
         return session.print(&Reply::UserGet(name, response));
     }
+
     say!("User: {name}");
     for role in response.roles {
         say!("");
@@ -73,7 +76,7 @@ pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
 }
 
 pub(super) async fn passwd(call: &mut Call) -> Result<(), Exit> {
-    one(call, "user passwd command requires user name as its argument")?;
+    expect_one_argument(call, "user passwd command requires user name as its argument")?;
     let name = call.text(0)?;
     let password = new_password(call, &name)?;
     let session = Session::open(call).await?;
@@ -86,7 +89,9 @@ pub(super) async fn grant_role(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("user grant command requires user name and role name as its argument"));
     }
     let session = Session::open(call).await?;
-    let (user, role) = (call.text(0)?, call.text(1)?);
+    let user = call.text(0)?;
+    let role = call.text(1)?;
+
     let response = session.done(session.patient().user_grant_role(user.clone(), role.clone())).await?;
     session.print(&Reply::UserGrantRole(user, role, response))
 }
@@ -96,11 +101,14 @@ pub(super) async fn revoke_role(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("user revoke-role requires user name and role name as its argument"));
     }
     let session = Session::open(call).await?;
-    let (user, role) = (call.text(0)?, call.text(1)?);
+    let user = call.text(0)?;
+    let role = call.text(1)?;
+
     let response = session.done(session.patient().user_revoke_role(user.clone(), role.clone())).await?;
     session.print(&Reply::UserRevokeRole(user, role, response))
 }
 
-fn one(call: &Call, missing: &str) -> Result<(), Exit> {
-    if call.args().len() == 1 { Ok(()) } else { Err(bad_args(missing)) }
+/// Fails with the message `usage` unless there is exactly one argument.
+fn expect_one_argument(call: &Call, usage: &str) -> Result<(), Exit> {
+    if call.args().len() == 1 { Ok(()) } else { Err(bad_args(usage)) }
 }

@@ -1,6 +1,7 @@
 //! `watch`: prints events until the server ends the watch, and optionally runs a program for each.
 
 use super::execute::{command, ended, not_started};
+use super::get::Extent;
 use super::watch_args::{FromEnvironment, Words, of_command_line, of_line};
 use crate::call::Call;
 use crate::cli::flags::Flags;
@@ -13,9 +14,9 @@ use crate::session::Session;
 use mechi_client::pb::{WatchCreateRequest, WatchResponse};
 use mechi_client::proto::mvccpb::Event;
 use mechi_client::proto::mvccpb::event::EventType;
-use mechi_client::{Batch, Error, Watch, WatchOptions, prefix_end};
+use mechi_client::{Batch, Error, Watch, WatchOptions};
 use mechi_text::quote::quote;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Stdin};
 
 const CANCELED: &str = "watch is canceled by the server";
 
@@ -26,13 +27,17 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         let end = quote(&env.end);
         return Err(bad_args(format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}")));
     }
+
     if call.flags.on("interactive") {
         return interactive(call, &env).await;
     }
     let words = of_command_line(&call.words, call.args(), &env).map_err(bad_args)?;
+
     let session = Session::open(call).await?;
     let options = options(&words.keys, &call.flags).map_err(bad_args)?;
-    follow(&session, open(&session, options).await?, &words.command).await?;
+    let watch = open(&session, options).await?;
+
+    follow(&session, watch, &words.command).await?;
     Err(Exit::new(INTERRUPTED, CANCELED))
 }
 
@@ -40,17 +45,13 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
 async fn interactive(call: &mut Call, env: &FromEnvironment) -> Result<(), Exit> {
     let session = Session::open(call).await?;
     let mut input = BufReader::new(tokio::io::stdin());
+
     loop {
-        let mut line = Vec::new();
-        let end = |why: String| Exit::new(INVALID_INPUT, format!("error reading watch request line: {why}"));
-        let mut bounded = (&mut input).take(LINE_BYTES_MAX);
-        bounded.read_until(b'\n', &mut line).await.map_err(|error| end(error.to_string()))?;
-        if line.pop() != Some(b'\n') {
-            return Err(end("EOF".into()));
-        }
-        let parsed = words(line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line))
-            .map_err(|why| Exit::new(INVALID_INPUT, why))?;
+        let line = read_line(&mut input).await?;
+        let without_byte_order_mark = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line);
+        let parsed = words(without_byte_order_mark).map_err(|why| Exit::new(INVALID_INPUT, why))?;
         let line = String::from_utf8_lossy(&line);
+
         match parsed.first().map(Vec::as_slice) {
             None => complain(&format!("Invalid command: {line} (watch and progress supported)")),
             Some(b"watch") if parsed.len() < 2 && env.key.is_empty() => {
@@ -59,18 +60,7 @@ async fn interactive(call: &mut Call, env: &FromEnvironment) -> Result<(), Exit>
             Some(b"watch") => {
                 let (Words { keys, command }, flags) = of_line(&parsed, env).map_err(bad_args)?;
                 match options(&keys, &flags) {
-                    Ok(options) => {
-                        let session = session.clone();
-                        // The watch must exist before the next line, which may request its progress.
-                        let watch = open(&session, options).await?;
-                        tokio::spawn(async move {
-                            if let Err(Exit { code, message }) = follow(&session, watch, &command).await {
-                                // The task has no caller that could return the exit code, so it ends the program.
-                                message.iter().for_each(|message| complain(&format!("Error: {message}")));
-                                std::process::exit(code.into());
-                            }
-                        });
-                    }
+                    Ok(options) => follow_in_background(session.clone(), options, command).await?,
                     Err(why) => complain(&format!("Invalid command {line} ({why})")),
                 }
             }
@@ -80,19 +70,50 @@ async fn interactive(call: &mut Call, env: &FromEnvironment) -> Result<(), Exit>
     }
 }
 
-fn options(keys: &[Vec<u8>], flags: &Flags) -> Result<WatchOptions, String> {
-    let prefix = flags.on("prefix");
-    let (key, end) = match keys {
+/// Reads a line, without its end. The end of the input is an error.
+async fn read_line(input: &mut BufReader<Stdin>) -> Result<Vec<u8>, Exit> {
+    let failed = |why: &str| Exit::new(INVALID_INPUT, format!("error reading watch request line: {why}"));
+
+    let mut line = Vec::new();
+    let mut bounded = input.take(LINE_BYTES_MAX);
+    bounded.read_until(b'\n', &mut line).await.map_err(|error| failed(&error.to_string()))?;
+    if line.pop() != Some(b'\n') {
+        return Err(failed("EOF"));
+    }
+    Ok(line)
+}
+
+/// Opens a watch, and leaves its events to a task.
+async fn follow_in_background(session: Session, options: WatchOptions, command: Vec<Vec<u8>>) -> Result<(), Exit> {
+    // The watch must exist before the next line, which may request its progress.
+    let watch = open(&session, options).await?;
+
+    tokio::spawn(async move {
+        let Err(exit) = follow(&session, watch, &command).await else { return };
+
+        // The task has no caller that could return the exit code, so it ends the program.
+        if let Some(message) = exit.message {
+            complain(&format!("Error: {message}"));
+        }
+        std::process::exit(exit.code.into());
+    });
+    Ok(())
+}
+
+/// The options of a watch on `args`: a key, and optionally the end of a range.
+fn options(args: &[Vec<u8>], flags: &Flags) -> Result<WatchOptions, String> {
+    let is_prefix = flags.on("prefix");
+    let keys = match args {
         [] => return Err("bad number of arguments".into()),
-        [_, _] if prefix => return Err("`range_end` and `--prefix` are mutually exclusive".into()),
-        [key, end] => (key.clone(), end.clone()),
-        [key, ..] if prefix && key.is_empty() => (b"\0".to_vec(), b"\0".to_vec()),
-        [key, ..] if prefix => (key.clone(), prefix_end(key).to_vec()),
-        [key, ..] => (key.clone(), Vec::new()),
+        [_, _] if is_prefix => return Err("`range_end` and `--prefix` are mutually exclusive".into()),
+        [key, end] => Extent::Until(end).keys(key),
+        [key, ..] if is_prefix => Extent::Prefix.keys(key),
+        [key, ..] => Extent::OneKey.keys(key),
     };
+
     Ok(WatchOptions::from(WatchCreateRequest {
-        key: key.into(),
-        range_end: end.into(),
+        key: keys.key,
+        range_end: keys.end,
         start_revision: flags.number("rev"),
         prev_kv: flags.on("prev-kv"),
         progress_notify: flags.on("progress-notify"),
@@ -127,8 +148,9 @@ async fn print(session: &Session, batch: &Batch, command: &[Vec<u8>]) -> Result<
         say!("progress notify: {}", batch.revision());
     }
     session.print(&Reply::Watch(batch.0.clone()))?;
-    for event in batch.events() {
-        if let Some((program, args)) = command.split_first() {
+
+    if let Some((program, args)) = command.split_first() {
+        for event in batch.events() {
             execute(program, args, event, batch.revision()).await?;
         }
     }
@@ -145,6 +167,7 @@ async fn canceled(session: &Session, error: &Error) -> Result<(), Exit> {
         other => (session.words(other), 0),
     };
     complain(&format!("watch was canceled ({reason})"));
+
     let mut last = WatchResponse { canceled: true, compact_revision, ..WatchResponse::default() };
     if session.printer.format != Format::Simple {
         // The last response's header names the member, but has no revision.
@@ -165,6 +188,7 @@ async fn execute(program: &[u8], args: &[Vec<u8>], event: &Event, revision: i64)
         .env("ETCD_WATCH_VALUE", quote(&kv.value))
         .status()
         .await;
+
     let why = match ran {
         Ok(status) if status.success() => return Ok(()),
         Ok(status) => ended(status),

@@ -23,56 +23,66 @@ pub(super) struct Words {
 
 /// Parses the command line: `all` has all words, `args` those that are not flags.
 pub(super) fn of_command_line(all: &[Vec<u8>], args: &[Vec<u8>], env: &FromEnvironment) -> Result<Words, String> {
-    let after = all.iter().position(|word| word == b"watch").map_or(all, |at| &all[at + 1..]);
-    let separator = after.iter().position(|word| word == b"--");
-    if separator.is_some_and(|at| at + 1 == after.len()) {
-        return Err(SEPARATOR.into());
-    }
-    if separator.is_none() && after.is_empty() && env.key.is_empty() {
+    let words = match all.iter().position(|word| word == b"watch") {
+        Some(position) => &all[position + 1..],
+        None => all,
+    };
+    let command = command_after_separator(words)?;
+
+    if env.key.is_empty() && words.is_empty() {
         return Err(NUMBER.into());
     }
-    if !env.key.is_empty() {
-        let is_conflict = match separator {
-            None => !args.is_empty(),
-            // There is a key before the separator in addition to the one from the environment.
-            Some(at) => args.len() > after.len() - at - 1,
-        };
-        if is_conflict {
-            return Err(CONFLICT.into());
-        }
+    // The arguments end with the command's words, so any more of them are keys.
+    let has_key_argument = args.len() > command.len();
+    if !env.key.is_empty() && has_key_argument {
+        return Err(CONFLICT.into());
     }
-    Ok(split(after, separator, args.to_vec(), env))
+
+    Ok(split(args, command, env))
 }
 
 /// Parses a line of an interactive watch with its flags.
 pub(super) fn of_line(line: &[Vec<u8>], env: &FromEnvironment) -> Result<(Words, Flags), String> {
     let words = line.get(1..).unwrap_or_default();
-    let separator = words.iter().position(|word| word == b"--");
-    if separator.is_some_and(|at| at + 1 == words.len()) {
-        return Err(SEPARATOR.into());
-    }
+    let command = command_after_separator(words)?;
+
     let mut flags = Flags::new(WATCH.flags.iter().copied().chain([HELP_FLAG]));
     flags.parse(words).map_err(|Malformed(why)| why)?;
-    let args = flags.args.clone();
-    if separator.is_none() && env.key.is_empty() && args.is_empty() {
-        return Err(NUMBER.into());
+
+    if command.is_empty() {
+        if env.key.is_empty() && flags.args.is_empty() {
+            return Err(NUMBER.into());
+        }
+        if !env.key.is_empty() && !flags.args.is_empty() {
+            return Err(CONFLICT.into());
+        }
     }
-    if separator.is_none() && !env.key.is_empty() && !args.is_empty() {
-        return Err(CONFLICT.into());
-    }
-    Ok((split(words, separator, args, env), flags))
+
+    Ok((split(&flags.args, command, env), flags))
 }
 
-/// Splits off the program at the end.
-fn split(words: &[Vec<u8>], separator: Option<usize>, args: Vec<Vec<u8>>, env: &FromEnvironment) -> Words {
-    let mut keys: Vec<Vec<u8>> = [&env.key, &env.end].into_iter().filter(|word| !word.is_empty()).cloned().collect();
-    keys.extend(args);
-    let command = separator.map_or(Vec::new(), |at| words[at + 1..].to_vec());
-    if let Some(first) = command.first() {
-        let at = keys.iter().rposition(|word| word == first).unwrap_or(keys.len());
-        keys.truncate(at);
+/// The words after `--`: a program and its arguments. They are empty only if there is no `--`.
+fn command_after_separator(words: &[Vec<u8>]) -> Result<&[Vec<u8>], String> {
+    let Some(separator) = words.iter().position(|word| word == b"--") else { return Ok(&[]) };
+
+    let command = &words[separator + 1..];
+    if command.is_empty() {
+        return Err(SEPARATOR.into());
     }
-    Words { keys, command }
+    Ok(command)
+}
+
+/// Takes the keys from the environment, and from the arguments before the last mention of the program.
+fn split(args: &[Vec<u8>], command: &[Vec<u8>], env: &FromEnvironment) -> Words {
+    let mut keys: Vec<Vec<u8>> = [&env.key, &env.end].into_iter().filter(|word| !word.is_empty()).cloned().collect();
+    keys.extend_from_slice(args);
+
+    if let Some(program) = command.first()
+        && let Some(position) = keys.iter().rposition(|word| word == program)
+    {
+        keys.truncate(position);
+    }
+    Words { keys, command: command.to_vec() }
 }
 
 #[cfg(test)]

@@ -19,10 +19,12 @@ pub(crate) fn comparison(text: &[u8]) -> Comparison {
     found
 }
 
+/// Fills in the parts of a comparison, up to the first one that is malformed.
 fn fill(text: &[u8], found: &mut Comparison) -> Option<()> {
     let (key, rest) = quoted(text)?;
     found.key = key;
     found.read = 1;
+
     let rest = without_spaces(rest.strip_prefix(b")")?);
     let end = rest.iter().position(|&byte| is_space(byte)).unwrap_or(rest.len());
     if end == 0 {
@@ -31,6 +33,7 @@ fn fill(text: &[u8], found: &mut Comparison) -> Option<()> {
     let (operator, rest) = rest.split_at(end);
     found.operator = operator.to_vec();
     found.read = 2;
+
     let (value, _) = quoted(rest)?;
     found.value = value;
     found.read = 3;
@@ -70,21 +73,26 @@ fn closing_quote(text: &[u8]) -> Option<usize> {
 
 /// Splits a line into words: bare ones, `'quoted'` ones, and `"quoted"` ones with Go's escapes.
 ///
-/// - Errors: a double-quoted word with an escape that Go does not know.
+/// # Errors
+///
+/// A double-quoted word has an escape that Go does not know.
 pub(crate) fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
     let mut rest = without_spaces(line);
-    while let Some(first) = rest.first() {
-        let end = word_end(rest);
-        // An unclosed quote is skipped.
-        let (word, tail) = rest.split_at(end.unwrap_or(1));
-        if end.is_some() {
-            words.push(match first {
-                b'\'' => word[1..word.len() - 1].to_vec(),
-                b'"' => unquote(word).ok_or("invalid syntax")?,
-                _ => word.to_vec(),
-            });
-        }
+
+    while !rest.is_empty() {
+        let Some(end) = word_end(rest) else {
+            // An unclosed quote is skipped.
+            rest = without_spaces(&rest[1..]);
+            continue;
+        };
+
+        let (word, tail) = rest.split_at(end);
+        words.push(match word[0] {
+            b'\'' => word[1..word.len() - 1].to_vec(),
+            b'"' => unquote(word).ok_or("invalid syntax")?,
+            _ => word.to_vec(),
+        });
         rest = without_spaces(tail);
     }
     Ok(words)

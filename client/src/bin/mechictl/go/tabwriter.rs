@@ -13,36 +13,36 @@ pub(crate) fn align(text: &str) -> String {
     out
 }
 
-/// A column's width is computed for each run of lines that have a cell after it.
+/// Writes lines whose first columns have these `widths` already.
+///
+/// Each run of adjacent lines with a tab after the next column gets its own width for that column. The further columns
+/// of the run follow by recursion.
 fn format(lines: &[Vec<&str>], widths: &mut Vec<usize>, out: &mut String) {
     let column = widths.len();
-    let mut written = 0;
-    let mut line = 0;
-    while line < lines.len() {
-        if column + 1 >= lines[line].len() {
-            line += 1;
+    let has_column = |cells: &[&str]| cells.len() > column + 1;
+
+    for run in lines.chunk_by(|one, other| has_column(one) == has_column(other)) {
+        if !has_column(&run[0]) {
+            write(run, widths, out);
             continue;
         }
-        write(&lines[written..line], widths, out);
-        let end = lines[line..].iter().position(|cells| column + 1 >= cells.len()).map_or(lines.len(), |n| line + n);
-        let width = lines[line..end].iter().map(|cells| cells[column].chars().count() + PADDING).max();
+
+        let width = run.iter().map(|cells| cells[column].chars().count() + PADDING).max();
         widths.push(width.expect("the run has a line"));
-        format(&lines[line..end], widths, out);
+        format(run, widths, out);
         widths.pop();
-        line = end;
-        written = end;
     }
-    write(&lines[written..], widths, out);
 }
 
+/// Writes lines, and pads each cell that has a width with tabs.
 fn write(lines: &[Vec<&str>], widths: &[usize], out: &mut String) {
     for cells in lines {
-        for (n, cell) in cells.iter().enumerate() {
+        for (column, cell) in cells.iter().enumerate() {
             out.push_str(cell);
-            if let Some(width) = widths.get(n) {
-                let full = width.next_multiple_of(TAB_WIDTH);
-                let tabs = (full - cell.chars().count()).div_ceil(TAB_WIDTH);
-                out.extend(std::iter::repeat_n('\t', tabs));
+            if let Some(width) = widths.get(column) {
+                let padded_width = width.next_multiple_of(TAB_WIDTH);
+                let tab_count = (padded_width - cell.chars().count()).div_ceil(TAB_WIDTH);
+                out.extend(std::iter::repeat_n('\t', tab_count));
             }
         }
         out.push('\n');

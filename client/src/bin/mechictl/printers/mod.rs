@@ -128,15 +128,16 @@ impl Printer {
 
     /// Formats a reply.
     pub(crate) fn format(&self, reply: &Reply) -> Result<Printed, Exit> {
-        let (name, printed) = match self.format {
+        let (name, printed): (&str, Option<Printed>) = match self.format {
             Format::Simple if self.terminal => ("simple", Some(terminal::print(reply, self))),
             Format::Simple => ("simple", Some(simple::print(reply, self))),
             Format::Fields => ("fields", fields::print(reply).map(Printed::from)),
-            Format::Json if self.is_etcdctl => ("json", json::print(reply, self.hex).map(Printed::from)),
-            Format::Json => ("json", json::print(reply, self.hex).map(|text| quoting::json(&text).into())),
+            Format::Json if self.is_etcdctl => ("json", Some(json::print(reply, self.hex).into())),
+            Format::Json => ("json", Some(quoting::json(&json::print(reply, self.hex)).into())),
             Format::Protobuf => ("protobuf", protobuf::print(reply).map(Printed::from)),
             Format::Table => ("table", table::print(reply, self.terminal).map(Printed::from)),
         };
+
         printed.ok_or_else(|| Exit::new(BAD_FEATURE, format!("{name} not supported as output format")))
     }
 

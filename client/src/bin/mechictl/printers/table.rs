@@ -1,135 +1,177 @@
 //! `-w table`: etcdctl's tables, right-aligned, with long texts wrapped at 30 characters.
 
-use super::{Reply, humanize};
+use super::{Health, Reply, humanize};
 use crate::limits::CELL_WIDTH_MAX;
-use std::fmt::Write;
+use mechi_etcd::snapshot::Status;
+use mechi_proto::etcdserverpb as pb;
 
 /// Formats a reply; `None` if it has no rows.
 pub(super) fn print(reply: &Reply, is_terminal: bool) -> Option<String> {
-    let (header, rows) = if is_terminal { rows_for_terminal(reply) } else { rows(reply) }?;
-    let header: Vec<String> = header.iter().map(|title| title.to_uppercase()).collect();
-    let mut widths: Vec<usize> = header.iter().map(|title| width(title)).collect();
-    for (n, cell) in rows.iter().flat_map(|row| row.iter().enumerate()) {
-        // A wrapped text gets the full width, even if all its lines are shorter.
-        let whole = width(cell).min(CELL_WIDTH_MAX);
-        widths[n] = wrap(cell).iter().map(|line| width(line)).chain([widths[n], whole]).max().expect("two at least");
+    let table = if is_terminal { Table::for_terminal(reply)? } else { Table::of(reply)? };
+    let widths = table.widths();
+
+    let mut rule = String::new();
+    for width in &widths {
+        rule.push_str(&format!("+{}", "-".repeat(width + 2)));
     }
-    let rows = rows.iter().map(|row| row.iter().map(|cell| wrap(cell)).collect::<Vec<_>>());
-    let rule = widths.iter().map(|width| format!("+{}", "-".repeat(width + 2))).collect::<String>() + "+\n";
+    rule.push_str("+\n");
+
     let mut out = rule.clone();
-    for (title, width) in header.iter().zip(&widths) {
-        let gap = width - self::width(title);
-        let left = gap / 2;
-        write!(out, "| {}{title}{} ", " ".repeat(left), " ".repeat(gap - left)).expect("a string takes all writes");
-    }
-    out.push_str("|\n");
+    write_titles(&table.titles, &widths, &mut out);
     out.push_str(&rule);
-    for row in rows {
-        let height = row.iter().map(Vec::len).max().unwrap_or(0);
-        for n in 0..height {
-            for (cell, width) in row.iter().zip(&widths) {
-                let text = cell.get(n).map_or("  ", String::as_str);
-                let gap = width.saturating_sub(self::width(text));
-                write!(out, "| {}{text} ", " ".repeat(gap)).expect("a string takes all writes");
-            }
-            out.push_str("|\n");
-        }
+    for row in &table.rows {
+        write_row(row, &widths, &mut out);
     }
-    Some(out + &rule)
+    out.push_str(&rule);
+    Some(out)
 }
 
-/// Like [`rows`], with the use of the quota as in etcdctl 3.7. Scripts keep the columns of etcdctl 3.5.
-pub(super) fn rows_for_terminal(reply: &Reply) -> Option<(Vec<&'static str>, Vec<Vec<String>>)> {
-    let (mut titles, mut rows) = rows(reply)?;
+/// Writes the titles, centred and in capitals.
+fn write_titles(titles: &[&str], widths: &[usize], out: &mut String) {
+    for (title, &width) in titles.iter().zip(widths) {
+        out.push_str(&format!("| {:^width$} ", title.to_uppercase()));
+    }
+    out.push_str("|\n");
+}
 
-    if let Reply::EndpointStatus(all) = reply {
-        let column = 1 + titles.iter().position(|title| *title == "db size").expect("a status has that column");
-        titles.splice(column..column, ["in use", "quota"]);
+/// Writes a row, in as many lines as its longest cell takes.
+fn write_row(row: &[String], widths: &[usize], out: &mut String) {
+    let cells: Vec<Vec<String>> = row.iter().map(|cell| wrap(cell)).collect();
+    let height = cells.iter().map(Vec::len).max().unwrap_or(0);
+
+    for line in 0..height {
+        for (cell, &width) in cells.iter().zip(widths) {
+            let text = cell.get(line).map_or("  ", String::as_str);
+            out.push_str(&format!("| {text:>width$} "));
+        }
+        out.push_str("|\n");
+    }
+}
+
+/// A reply as rows of text. Each row has a cell for each title.
+pub(super) struct Table {
+    pub(super) titles: Vec<&'static str>,
+    pub(super) rows: Vec<Vec<String>>,
+}
+
+impl Table {
+    /// `None` if the reply has no rows.
+    pub(super) fn of(reply: &Reply) -> Option<Self> {
+        match reply {
+            Reply::MemberList(response) => Some(Self::of_members(&response.members)),
+            Reply::EndpointHealth(healths) => Some(Self::of_healths(healths)),
+            Reply::EndpointStatus(statuses) => Some(Self::of_statuses(statuses)),
+            Reply::EndpointHashKv(hashes) => Some(Self::of_hashes(hashes)),
+            Reply::SnapshotStatus(status, is_etcdctl) => Some(Self::of_snapshot(status, *is_etcdctl)),
+            _ => None,
+        }
+    }
+
+    /// Like [`Table::of`], with the use of the quota as in etcdctl 3.7. Scripts keep the columns of etcdctl 3.5.
+    pub(super) fn for_terminal(reply: &Reply) -> Option<Self> {
+        let mut table = Self::of(reply)?;
+        let Reply::EndpointStatus(statuses) = reply else { return Some(table) };
+
+        let column = 1 + table.titles.iter().position(|title| *title == "db size").expect("a status has that column");
+        table.titles.splice(column..column, ["in use", "quota"]);
 
         // etcd before 3.6 does not tell its quota.
         let size = |bytes: i64| if bytes > 0 { humanize::bytes(bytes.unsigned_abs()) } else { String::new() };
-        for (row, (_, status)) in rows.iter_mut().zip(all) {
+        for (row, (_, status)) in table.rows.iter_mut().zip(statuses) {
             row.splice(column..column, [size(status.db_size_in_use), size(status.db_size_quota)]);
         }
+        Some(table)
     }
-    Some((titles, rows))
-}
 
-/// The titles and rows of a reply.
-pub(super) fn rows(reply: &Reply) -> Option<(Vec<&'static str>, Vec<Vec<String>>)> {
-    match reply {
-        Reply::MemberList(r) => {
-            let titles = vec!["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
-            let row = |member: &mechi_proto::etcdserverpb::Member| {
-                vec![
-                    format!("{:x}", member.id),
-                    if member.name.is_empty() { "unstarted".into() } else { "started".into() },
-                    member.name.clone(),
-                    member.peer_ur_ls.join(","),
-                    member.client_ur_ls.join(","),
-                    member.is_learner.to_string(),
-                ]
-            };
-            Some((titles, r.members.iter().map(row).collect()))
-        }
-        Reply::EndpointHealth(healths) => {
-            let row =
-                |h: &super::Health| vec![h.endpoint.clone(), h.healthy.to_string(), h.took.clone(), h.error.clone()];
-            Some((vec!["endpoint", "health", "took", "error"], healths.iter().map(row).collect()))
-        }
-        Reply::EndpointStatus(all) => {
-            let titles = vec![
-                "endpoint",
-                "ID",
-                "version",
-                "db size",
-                "is leader",
-                "is learner",
-                "raft term",
-                "raft index",
-                "raft applied index",
-                "errors",
-            ];
-            let row = |(endpoint, r): &(String, mechi_proto::etcdserverpb::StatusResponse)| {
-                let member = super::header(&r.header).member_id;
-                vec![
-                    endpoint.clone(),
-                    format!("{member:x}"),
-                    r.version.clone(),
-                    humanize::bytes(r.db_size.try_into().unwrap_or(0)),
-                    (r.leader == member).to_string(),
-                    r.is_learner.to_string(),
-                    r.raft_term.to_string(),
-                    r.raft_index.to_string(),
-                    r.raft_applied_index.to_string(),
-                    r.errors.join(", "),
-                ]
-            };
-            Some((titles, all.iter().map(row).collect()))
-        }
-        Reply::EndpointHashKv(all) => {
-            let row = |(endpoint, r): &(String, mechi_proto::etcdserverpb::HashKvResponse)| {
-                vec![endpoint.clone(), r.hash.to_string()]
-            };
-            Some((vec!["endpoint", "hash"], all.iter().map(row).collect()))
-        }
-        Reply::SnapshotStatus(status, is_old) => {
-            let keys = if *is_old { status.total_entries } else { status.total_keys };
-            let mut titles = vec!["hash", "revision", "total keys", "total size", "version"];
-            let mut row = vec![
-                format!("{:x}", status.hash),
-                status.revision.to_string(),
-                keys.to_string(),
-                humanize::bytes(status.total_bytes),
+    fn of_members(members: &[pb::Member]) -> Self {
+        let titles = vec!["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
+        let row = |member: &pb::Member| {
+            vec![
+                format!("{:x}", member.id),
+                if member.name.is_empty() { "unstarted".into() } else { "started".into() },
+                member.name.clone(),
+                member.peer_ur_ls.join(","),
+                member.client_ur_ls.join(","),
+                member.is_learner.to_string(),
+            ]
+        };
+        Self { titles, rows: members.iter().map(row).collect() }
+    }
+
+    fn of_healths(healths: &[Health]) -> Self {
+        let row = |health: &Health| {
+            vec![health.endpoint.clone(), health.healthy.to_string(), health.took.clone(), health.error.clone()]
+        };
+        Self { titles: vec!["endpoint", "health", "took", "error"], rows: healths.iter().map(row).collect() }
+    }
+
+    fn of_statuses(statuses: &[(String, pb::StatusResponse)]) -> Self {
+        let titles = vec![
+            "endpoint",
+            "ID",
+            "version",
+            "db size",
+            "is leader",
+            "is learner",
+            "raft term",
+            "raft index",
+            "raft applied index",
+            "errors",
+        ];
+
+        let mut rows = Vec::new();
+        for (endpoint, status) in statuses {
+            let member_id = super::header(&status.header).member_id;
+            rows.push(vec![
+                endpoint.clone(),
+                format!("{member_id:x}"),
                 status.version.clone(),
-            ];
-            if *is_old {
-                titles.pop();
-                row.pop();
-            }
-            Some((titles, vec![row]))
+                humanize::bytes(status.db_size.try_into().unwrap_or(0)),
+                (status.leader == member_id).to_string(),
+                status.is_learner.to_string(),
+                status.raft_term.to_string(),
+                status.raft_index.to_string(),
+                status.raft_applied_index.to_string(),
+                status.errors.join(", "),
+            ]);
         }
-        _ => None,
+        Self { titles, rows }
+    }
+
+    fn of_hashes(hashes: &[(String, pb::HashKvResponse)]) -> Self {
+        let rows = hashes.iter().map(|(endpoint, response)| vec![endpoint.clone(), response.hash.to_string()]);
+        Self { titles: vec!["endpoint", "hash"], rows: rows.collect() }
+    }
+
+    fn of_snapshot(status: &Status, is_etcdctl: bool) -> Self {
+        let key_count = if is_etcdctl { status.total_entries } else { status.total_keys };
+        let mut titles = vec!["hash", "revision", "total keys", "total size"];
+        let mut row = vec![
+            format!("{:x}", status.hash),
+            status.revision.to_string(),
+            key_count.to_string(),
+            humanize::bytes(status.total_bytes),
+        ];
+
+        if !is_etcdctl {
+            titles.push("version");
+            row.push(status.version.clone());
+        }
+        Self { titles, rows: vec![row] }
+    }
+
+    /// The width of each column, with wrapped cells.
+    fn widths(&self) -> Vec<usize> {
+        let mut widths: Vec<usize> = self.titles.iter().map(|title| width(title)).collect();
+        for row in &self.rows {
+            for (column_width, cell) in widths.iter_mut().zip(row) {
+                let longest_line = wrap(cell).iter().map(|line| width(line)).max().unwrap_or(0);
+                // A wrapped text gets the full width, even if all its lines are shorter.
+                let cell_width = width(cell).min(CELL_WIDTH_MAX).max(longest_line);
+                *column_width = cell_width.max(*column_width);
+            }
+        }
+        widths
     }
 }
 
@@ -137,25 +179,40 @@ fn width(text: &str) -> usize {
     text.chars().count()
 }
 
+/// The best way to wrap the words from some word on.
+#[derive(Clone, Copy)]
+struct Wrapping {
+    cost: usize,
+    /// The word that begins the second line.
+    first_line_end: usize,
+}
+
 /// Wraps a text into lines of similar length: minimizes the sum of the squares of unused characters.
 fn wrap(text: &str) -> Vec<String> {
     let words: Vec<&str> = text.split([' ', '\n']).collect();
-    let longest = words.iter().map(|word| width(word)).max().unwrap_or(0);
-    let limit = width(text).min(CELL_WIDTH_MAX).max(longest);
+    let longest_word = words.iter().map(|word| width(word)).max().unwrap_or(0);
+    let limit = width(text).min(CELL_WIDTH_MAX).max(longest_word);
     let length = |from: usize, to: usize| words[from..to].iter().map(|word| width(word) + 1).sum::<usize>() - 1;
-    // best[i]: the minimal cost of the lines from word i on, and the end of the first of them.
-    let mut best = vec![(0, words.len()); words.len() + 1];
+
+    // The best wrapping from each word on follows from those of the later words. The last line costs nothing.
+    let mut best = vec![Wrapping { cost: 0, first_line_end: words.len() }; words.len() + 1];
     for from in (0..words.len()).rev() {
-        if length(from, words.len()) > limit {
-            let ends = (from + 1..words.len()).filter(|&to| to == from + 1 || length(from, to) <= limit);
-            let cost = |to: usize| (limit.abs_diff(length(from, to)).pow(2) + best[to].0, to);
-            best[from] = ends.map(cost).min_by_key(|&(cost, _)| cost).expect("a word at least");
+        if length(from, words.len()) <= limit {
+            continue;
         }
+
+        let ends = (from + 1..words.len()).filter(|&to| to == from + 1 || length(from, to) <= limit);
+        let ending_at = |to: usize| {
+            let cost = limit.abs_diff(length(from, to)).pow(2) + best[to].cost;
+            Wrapping { cost, first_line_end: to }
+        };
+        best[from] = ends.map(ending_at).min_by_key(|wrapping| wrapping.cost).expect("a word at least");
     }
+
     let mut lines = Vec::new();
     let mut from = 0;
     while from < words.len() {
-        let to = best[from].1;
+        let to = best[from].first_line_end;
         lines.push(words[from..to].join(" "));
         from = to;
     }
@@ -165,7 +222,6 @@ fn wrap(text: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::printers::Health;
 
     #[test]
     fn long_cells_are_wrapped_into_even_lines() {

@@ -31,7 +31,7 @@ impl Pace {
     }
 }
 
-/// The load.
+/// What is written, and for how long.
 pub(super) struct Load {
     pub(super) prefix: Vec<u8>,
     pub(super) key_bytes: usize,
@@ -43,10 +43,10 @@ pub(super) struct Load {
     pub(super) pace: Option<Pace>,
 }
 
-/// The results.
+/// The latencies and errors of a load.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Stats {
-    /// The latency of each request in seconds.
+    /// The latency of each successful request in seconds.
     latencies: Vec<f64>,
     pub(super) errors: BTreeMap<String, u64>,
     seconds: f64,
@@ -71,13 +71,16 @@ impl Stats {
 /// Runs the load on all clients concurrently; `done` counts the responses.
 pub(super) async fn run(clients: Vec<Client>, load: Load, done: Arc<AtomicU64>) -> Stats {
     let begun = Instant::now();
-    let (load, next) = (Arc::new(load), Arc::new(AtomicU64::new(0)));
+    let load = Arc::new(load);
+    let next = Arc::new(AtomicU64::new(0));
     let random = RandomState::new();
+
     let mut writers = JoinSet::new();
     for client in clients {
         writers.spawn(write(client, load.clone(), next.clone(), done.clone(), random.clone()));
     }
     let mut stats = Stats::default();
+
     while let Some(writer) = writers.join_next().await {
         let part = writer.expect("no writer panics or is aborted");
         stats.latencies.extend(part.latencies);
@@ -89,6 +92,7 @@ pub(super) async fn run(clients: Vec<Client>, load: Load, done: Arc<AtomicU64>) 
     stats
 }
 
+/// Puts keys with one client until the load ends. `next` numbers the requests of all clients.
 async fn write(
     client: Client,
     load: Arc<Load>,
@@ -98,6 +102,7 @@ async fn write(
 ) -> Stats {
     let mut stats = Stats::default();
     let value = bytes::Bytes::from(vec![0; load.value_bytes]);
+
     loop {
         let number = next.fetch_add(1, Ordering::Relaxed);
         if number >= load.requests_max {
@@ -109,6 +114,7 @@ async fn write(
         if load.end.is_some_and(|end| Instant::now() >= end) {
             return stats;
         }
+
         let mut hasher = random.build_hasher();
         hasher.write_u64(number);
         let begun = Instant::now();

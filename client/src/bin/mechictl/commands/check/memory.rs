@@ -14,8 +14,13 @@ pub(super) async fn resident(endpoint: &str) -> Result<f64, String> {
     if host.contains("://") {
         return Err(format!("fetch error: metrics are read over plain HTTP only, not from {endpoint}"));
     }
-    let text = timeout(TIMEOUT, fetch(host.trim_end_matches('/'))).await;
-    let text = text.map_err(|_| "fetch error: timed out".to_owned())?.map_err(|why| format!("fetch error: {why}"))?;
+
+    let text = match timeout(TIMEOUT, fetch(host.trim_end_matches('/'))).await {
+        Ok(Ok(text)) => text,
+        Ok(Err(why)) => return Err(format!("fetch error: {why}")),
+        Err(_) => return Err("fetch error: timed out".to_owned()),
+    };
+
     let value = text.lines().find_map(|line| line.strip_prefix(METRIC));
     let value = value.ok_or_else(|| format!("could not find: {}", METRIC.trim_end()))?;
     value.trim().parse().map_err(|why| format!("parse error: {why}"))

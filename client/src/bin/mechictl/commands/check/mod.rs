@@ -9,7 +9,7 @@ use super::bar;
 use crate::exit::{BAD_FEATURE, ERROR, Exit};
 use crate::output::say;
 use crate::session::Session;
-use mechi_client::{Client, Delete};
+use mechi_client::{Client, Delete, Get};
 use mechi_text::quote::quote;
 use std::time::Duration;
 
@@ -19,15 +19,31 @@ pub(super) use perf::run as perf;
 /// The timeout for cleaning up.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The index of a load: `s`, `m`, `l` or `xl`.
-fn model(given: &str) -> Result<usize, Exit> {
-    match given {
-        "s" | "small" => Ok(0),
-        "m" | "medium" => Ok(1),
-        "l" | "large" => Ok(2),
-        "xl" | "xLarge" => Ok(3),
-        other => Err(Exit::new(BAD_FEATURE, format!("unknown load option {other}"))),
+/// The value of `--load`.
+#[derive(Clone, Copy)]
+enum Size {
+    Small,
+    Medium,
+    Large,
+    ExtraLarge,
+}
+
+impl Size {
+    fn parse(given: &str) -> Result<Self, Exit> {
+        match given {
+            "s" | "small" => Ok(Self::Small),
+            "m" | "medium" => Ok(Self::Medium),
+            "l" | "large" => Ok(Self::Large),
+            "xl" | "xLarge" => Ok(Self::ExtraLarge),
+            other => Err(Exit::new(BAD_FEATURE, format!("unknown load option {other}"))),
+        }
     }
+}
+
+/// Whether a prefix has keys. A check must not use such a prefix, since it deletes all of it at its end.
+async fn has_keys(session: &Session, prefix: &[u8]) -> Result<bool, Exit> {
+    let response = session.done(session.patient().get_with(Get::prefix(prefix.to_vec()).limit(1))).await?;
+    Ok(!response.kvs.is_empty())
 }
 
 /// Deletes the written keys. Returns the revision.
@@ -55,7 +71,7 @@ async fn defragment(session: &Session) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Prints the requests' errors.
+/// Prints the requests' errors, and fails if there are any.
 fn say_errors(stats: &load::Stats) -> Result<(), Exit> {
     if stats.errors.is_empty() {
         return Ok(());

@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
 
-/// Changes of a snapshot between two looks for a signal.
+/// The changes of a snapshot that are read before the task yields, so that a signal can end the command.
 pub(crate) const CHANGES_PER_TURN: u64 = 4096;
 
 /// One change of one key.
@@ -91,38 +91,70 @@ impl Past<'_> {
     }
 }
 
-/// Watches the history of a cluster. Only an event shows how far a watch has got, so it must know the last one.
+/// What a watch on a cluster's history must cover.
+struct Replay {
+    /// The keys to watch, which may be more than the wanted ones.
+    watched: Keys,
+    /// The history begins after this revision.
+    after: i64,
+    /// The revision of the last event. Only an event shows how far a watch has got, so it must be known beforehand.
+    last: i64,
+    /// The time of each revision, as far as the server knows it.
+    times: BTreeMap<i64, i64>,
+}
+
+impl Replay {
+    async fn plan(session: &Session, keys: &Keys, until: Option<i64>) -> Result<Self, String> {
+        match Self::from_revisions(session, keys, until).await {
+            Ok(replay) => Ok(replay),
+            // etcd cannot tell the last change of some keys, but every revision has a change of some key.
+            Err(error) if error.kind() == Kind::Unimplemented => {
+                let get = Get::key(keys.key.clone()).count_only().revision(until.unwrap_or(0));
+                let newest = session.ask(session.client.get_with(get)).await?.header.unwrap_or_default().revision;
+                Ok(Self { watched: Keys::all(), after: 1, last: until.unwrap_or(newest), times: BTreeMap::new() })
+            }
+            Err(error) => Err(format!("read the history: {}", session.words(&error))),
+        }
+    }
+
+    /// Asks Mechi for the newest revisions up to `until` that changed `keys`.
+    async fn from_revisions(session: &Session, keys: &Keys, until: Option<i64>) -> Result<Self, Error> {
+        let mut times = BTreeMap::new();
+        let mut next = until.unwrap_or(0);
+        loop {
+            let page = session.client.revisions(keys.clone(), next).await?;
+            times.extend(page.revisions.iter().map(|row| (row.revision, row.wall_ms)));
+
+            let after = page.compact_revision.max(1);
+            next = page.first_revision - 1;
+            if next < after || times.len() >= HISTORY_ROWS_MAX {
+                let last = times.last_key_value().map_or(0, |(revision, _)| *revision);
+                return Ok(Self { watched: keys.clone(), after, last, times });
+            }
+        }
+    }
+}
+
+/// Reads the history of a cluster by a watch. If a compaction ends the watch, a new one goes on behind that.
 async fn watch(session: &Session, keys: &Keys, until: Option<i64>, sink: Sink<'_>) -> Result<Span, String> {
-    let client = &session.client;
-    let (watched, times, mut after, last) = match revision_times(session, keys, until).await {
-        Ok((times, compacted)) => {
-            let last = times.last_key_value().map_or(0, |(revision, _)| *revision);
-            (keys.clone(), times, compacted.max(1), last)
-        }
-        // etcd cannot tell the last change of some keys, but every revision has a change of some key.
-        Err(error) if error.kind() == Kind::Unimplemented => {
-            let get = Get::key(keys.key.clone()).count_only().revision(until.unwrap_or(0));
-            let newest = session.ask(client.get_with(get)).await?.header.unwrap_or_default().revision;
-            (Keys::all(), BTreeMap::new(), 1, until.unwrap_or(newest))
-        }
-        Err(error) => return Err(format!("read the history: {}", session.words(&error))),
-    };
+    let Replay { watched, mut after, last, times } = Replay::plan(session, keys, until).await?;
+    let action = if watched == *keys { "watch the keys" } else { "watch all keys, as this server needs" };
 
     let mut next = after + 1;
     while next <= last {
-        let watch = client.watch(WatchOptions::keys(watched.clone()).from_revision(next)).await;
-        let what = if watched == *keys { "watch the keys" } else { "watch all keys, as this server needs" };
-        let mut watch = watch.map_err(|error| format!("{what}: {error}"))?;
+        let options = WatchOptions::keys(watched.clone()).from_revision(next);
+        let mut watch = session.client.watch(options).await.map_err(|error| format!("{action}: {error}"))?;
 
         while next <= last {
-            let batch = tokio::time::timeout(HISTORY_SILENCE_MAX, watch.next()).await.ok().flatten();
-            let batch = match batch.ok_or(format!("the server does not send revision {next}"))? {
-                Err(Error::WatchCompacted { compact_revision }) => {
+            let batch = match tokio::time::timeout(HISTORY_SILENCE_MAX, watch.next()).await {
+                Ok(Some(Ok(batch))) => batch,
+                Ok(Some(Err(Error::WatchCompacted { compact_revision }))) => {
                     after = next.max(compact_revision);
                     next = after + 1;
                     break;
                 }
-                batch => batch.map_err(|error| session.words(&error))?,
+                Ok(Some(Err(error))) => return Err(session.words(&error)),
+                Ok(None) | Err(_) => return Err(format!("the server does not send revision {next}")),
             };
 
             for event in batch.events() {
@@ -139,25 +171,6 @@ async fn watch(session: &Session, keys: &Keys, until: Option<i64>, sink: Sink<'_
     Ok(Span { after, until: until.unwrap_or(i64::MAX), has_older: false })
 }
 
-/// The times of the newest revisions up to `until` that changed `keys`, and the revision of the last compaction.
-async fn revision_times(
-    session: &Session,
-    keys: &Keys,
-    until: Option<i64>,
-) -> Result<(BTreeMap<i64, i64>, i64), Error> {
-    let mut times = BTreeMap::new();
-    let mut next = until.unwrap_or(0);
-    loop {
-        let page = session.client.revisions(keys.clone(), next).await?;
-        times.extend(page.revisions.iter().map(|row| (row.revision, row.wall_ms)));
-
-        next = page.first_revision - 1;
-        if next < page.compact_revision.max(1) || times.len() >= HISTORY_ROWS_MAX {
-            return Ok((times, page.compact_revision));
-        }
-    }
-}
-
 /// The revisions whose states a snapshot has.
 pub(crate) fn snapshot_revisions(database: &Database) -> Result<RangeInclusive<i64>, Box<dyn std::error::Error>> {
     let (Some(changes), Some(facts)) = (database.bucket(schema::KEY)?, database.bucket(schema::META)?) else {
@@ -166,7 +179,8 @@ pub(crate) fn snapshot_revisions(database: &Database) -> Result<RangeInclusive<i
 
     let main = |key: Option<Vec<u8>>| key.as_deref().and_then(Revision::decode).map_or(1, |found| found.main.max(1));
     let oldest = main(database.get(&facts, meta::COMPACTION)?);
-    Ok(oldest..=main(database.last_key(&changes)?).max(oldest))
+    let newest = main(database.last_key(&changes)?).max(oldest);
+    Ok(oldest..=newest)
 }
 
 async fn read_snapshot(
@@ -200,6 +214,7 @@ async fn read_snapshot(
     Ok(Span { after, until: newest.min(until.unwrap_or(newest)), has_older: false })
 }
 
+/// The arguments with which `mechi backup` prints the changes of `keys`.
 fn backup_words(keys: &Keys, until: Option<i64>, values: Values) -> Vec<OsString> {
     let mut words = vec!["changes".to_owned()];
     words.push(format!("--key={}", BASE64_STANDARD.encode(&keys.key)));
@@ -233,7 +248,10 @@ fn take_backup_line(line: &str, until: Option<i64>, span: &mut Option<Span>, sin
         });
     }
 
-    let (after, last, newest) = (number("after")?, number("until")?, number("newest")?);
+    let after = number("after")?;
+    let last = number("until")?;
+    let newest = number("newest")?;
+
     // The callers go back span by span, which must end.
     if until.is_some_and(|until| after >= until) {
         return Err(malformed());

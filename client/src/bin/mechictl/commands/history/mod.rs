@@ -21,22 +21,30 @@ use mechi_text::moment;
 use origin::Origin;
 use std::collections::VecDeque;
 
-/// For what was changed before the cluster kept authors and times, or without a user.
+/// Stands for the author or the time of a change from before the cluster kept these, and for a client without a user.
 const UNKNOWN: &str = "unknown";
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     origin::check_flags(call, &[])?;
     if call.flags.changed("prefix") || call.flags.changed("from") {
-        return of_prefix(call).await;
+        return print_revisions(call).await;
     }
+    print_changes_of_key(call).await
+}
+
+/// Lists the changes of one key in the cluster.
+async fn print_changes_of_key(call: &mut Call) -> Result<(), Exit> {
     let [key] = call.args() else { return Err(bad_args("history command needs a key")) };
     let key = key.clone();
+
     let session = Session::open(call).await?;
-    let answer = session.client.history(key.clone().into()).await;
-    if answer.as_ref().is_err_and(|error| error.kind() == Kind::Unimplemented) {
-        return Err(Exit::new(ERROR, "this server does not know who changed its keys: only mechi does"));
-    }
-    let changes = session.done(async { answer }).await?.changes;
+    let changes = match session.client.history(key.clone().into()).await {
+        Ok(response) => response.changes,
+        Err(error) if error.kind() == Kind::Unimplemented => {
+            return Err(Exit::new(ERROR, "this server does not know who changed its keys: only mechi does"));
+        }
+        Err(error) => return Err(Exit::new(ERROR, session.report(&error))),
+    };
 
     // The changes of a key do not show a compaction, and older members have no other call that does.
     if let Ok(page) = session.client.revisions(Keys::one(key), 0).await {
@@ -44,29 +52,29 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
 
     if call.flags.text("write-out") == "json" {
-        say_json(list(&changes, json));
-        return Ok(());
+        say_json(list(&changes, change_json));
+    } else {
+        print_table(changes.iter().map(change_line));
     }
-    table(changes.iter().map(|change| {
-        let what = if change.version == 0 { "deleted".to_owned() } else { format!("put, version {}", change.version) };
-        (change.revision, change.wall_ms, &change.author, what)
-    }));
     Ok(())
 }
 
 /// The keys that the argument and `--prefix` name; `None` without both.
 pub(super) fn keys(call: &Call) -> Result<Option<Keys>, Exit> {
-    Ok(Some(match (call.args(), call.flags.changed("prefix"), call.flags.bytes("prefix")) {
-        ([], false, _) => return Ok(None),
-        ([key], false, _) if key.is_empty() => return Err(bad_args("the key is empty")),
-        ([key], false, _) => Keys::one(key.clone()),
-        ([], true, prefix) => Keys::prefix(prefix.to_vec()),
-        ([prefix], true, []) => Keys::prefix(prefix.clone()),
-        _ => return Err(bad_args("more than one key or prefix is given")),
-    }))
+    let prefix_flag = call.flags.changed("prefix").then(|| call.flags.bytes("prefix"));
+    match (call.args(), prefix_flag) {
+        ([], None) => Ok(None),
+        ([key], None) if key.is_empty() => Err(bad_args("the key is empty")),
+        ([key], None) => Ok(Some(Keys::one(key.clone()))),
+        ([], Some(prefix)) => Ok(Some(Keys::prefix(prefix.to_vec()))),
+        // `--prefix` without a value makes the argument a prefix.
+        ([prefix], Some([])) => Ok(Some(Keys::prefix(prefix.clone()))),
+        _ => Err(bad_args("more than one key or prefix is given")),
+    }
 }
 
-async fn of_prefix(call: &mut Call) -> Result<(), Exit> {
+/// Lists the revisions that changed a range of keys, in the cluster or in a backup.
+async fn print_revisions(call: &mut Call) -> Result<(), Exit> {
     let keys = keys(call)?.ok_or_else(|| bad_args("history command needs a key or --prefix"))?;
     let limit = usize::try_from(call.flags.number("limit")).ok().filter(|limit| (1..=HISTORY_ROWS_MAX).contains(limit));
     let limit = limit.ok_or_else(|| bad_args(format!("--limit must be between 1 and {HISTORY_ROWS_MAX}")))?;
@@ -80,13 +88,15 @@ async fn of_prefix(call: &mut Call) -> Result<(), Exit> {
         None => cluster_rows(&Session::open(call).await?, &keys, until, limit + 1).await?,
     };
 
-    let older = rows.drain(..rows.len().saturating_sub(limit)).next_back();
+    let excess_count = rows.len().saturating_sub(limit);
+    let newest_unlisted = rows.drain(..excess_count).next_back();
+
     if call.flags.text("write-out") == "json" {
         say_json(list(rows.make_contiguous(), revision_json));
     } else {
-        table(rows.iter().map(|row| (row.revision, row.wall_ms, &row.author, summary(row))));
+        print_table(rows.iter().map(|row| table_line(row.revision, row.wall_ms, &row.author, summary(row))));
     }
-    if let Some(older) = older {
+    if let Some(older) = newest_unlisted {
         complain(&format!("--rev={} shows older revisions", older.revision));
     }
     Ok(())
@@ -115,7 +125,8 @@ async fn cluster_rows(session: &Session, keys: &Keys, until: Option<i64>, count:
                 note_compaction(next + 1);
                 break;
             }
-            page => session.done(async { page }).await?,
+            Err(error) => return Err(Exit::new(ERROR, session.report(&error))),
+            Ok(page) => page,
         };
 
         for row in page.revisions.into_iter().rev() {
@@ -132,7 +143,7 @@ async fn cluster_rows(session: &Session, keys: &Keys, until: Option<i64>, count:
     Ok(rows)
 }
 
-/// The same in a snapshot or in continuous backups.
+/// The newest `count` revisions up to `until` that a snapshot or continuous backups have.
 async fn backup_rows(
     call: &Call,
     origin: &Origin,
@@ -171,7 +182,9 @@ async fn summarize(
     let mut rows = Rows::new();
     let mut add = |Event { revision, wall_ms, author, key, value }| {
         if rows.back().is_none_or(|row| row.revision != revision) {
-            rows.drain(..(rows.len() + 1).saturating_sub(count));
+            if rows.len() == count {
+                rows.pop_front();
+            }
             // A copy, since the key may keep a large response alive.
             let key = key.to_vec().into();
             rows.push_back(RevisionSummary { revision, wall_ms, author, key, ..RevisionSummary::default() });
@@ -196,6 +209,7 @@ fn note_compaction(revision: i64) {
     }
 }
 
+/// Whether a key is in a range.
 pub(super) fn contains(keys: &Keys, key: &[u8]) -> bool {
     match &keys.end[..] {
         [] => keys.key == key,
@@ -214,30 +228,49 @@ fn summary(row: &RevisionSummary) -> String {
     }
 }
 
-/// Prints rows of revision, time, author and change.
-fn table<'a>(rows: impl Iterator<Item = (i64, i64, &'a String, String)>) {
-    let rows = rows.map(|(revision, wall_ms, author, what)| {
-        let author = if author.is_empty() { UNKNOWN } else { author };
-        [revision.to_string(), time(wall_ms), shown(author.as_bytes()), what]
-    });
+fn change_line(change: &Change) -> [String; 4] {
+    let what = if change.version == 0 { "deleted".to_owned() } else { format!("put, version {}", change.version) };
+    table_line(change.revision, change.wall_ms, &change.author, what)
+}
+
+/// The cells of a line of [`print_table`].
+fn table_line(revision: i64, wall_ms: i64, author: &str, what: String) -> [String; 4] {
+    let author = if author.is_empty() { UNKNOWN } else { author };
+    [revision.to_string(), time(wall_ms), shown(author.as_bytes()), what]
+}
+
+fn print_table(lines: impl Iterator<Item = [String; 4]>) {
     let titles = ["REVISION", "TIME", "AUTHOR", "CHANGE"].map(str::to_owned);
-    let rows: Vec<_> = std::iter::once(titles).chain(rows).collect();
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let widths = [width(0), width(1), width(2)];
-    for [revision, time, author, what] in &rows {
-        let [first, second, third] = widths;
-        out(format!("{revision:first$}  {time:second$}  {author:third$}  {what}\n"));
+    let lines: Vec<_> = std::iter::once(titles).chain(lines).collect();
+
+    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
+    let revision_width = width(0);
+    let time_width = width(1);
+    let author_width = width(2);
+
+    for [revision, time, author, what] in &lines {
+        out(format!("{revision:revision_width$}  {time:time_width$}  {author:author_width$}  {what}\n"));
     }
 }
 
-fn json(change: &Change) -> String {
-    let object = Object::new().raw("revision", change.revision).raw("version", change.version);
-    object.text("time", &time(change.wall_ms)).text("author", &change.author).end()
+fn change_json(change: &Change) -> String {
+    Object::new()
+        .raw("revision", change.revision)
+        .raw("version", change.version)
+        .text("time", &time(change.wall_ms))
+        .text("author", &change.author)
+        .end()
 }
 
 fn revision_json(row: &RevisionSummary) -> String {
-    let object = Object::new().raw("revision", row.revision).text("time", &time(row.wall_ms));
-    object.text("author", &row.author).raw("puts", row.puts).raw("deletes", row.deletes).bytes("key", &row.key).end()
+    Object::new()
+        .raw("revision", row.revision)
+        .text("time", &time(row.wall_ms))
+        .text("author", &row.author)
+        .raw("puts", row.puts)
+        .raw("deletes", row.deletes)
+        .bytes("key", &row.key)
+        .end()
 }
 
 /// The time in UTC.

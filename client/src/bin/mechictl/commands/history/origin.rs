@@ -61,7 +61,7 @@ impl Origin {
         self.open_file(call, &self.path)
     }
 
-    /// The same for a file that was restored from here.
+    /// Opens and checks a snapshot file that stands for this origin, such as one that was restored from it.
     pub(crate) fn open_file(&self, call: &Call, path: &Path) -> Result<Database, String> {
         let shown = &self.shown;
         let (database, has_sum) = snapshot::open(path).map_err(|why| format!("{shown}: {why}"))?;
@@ -83,9 +83,10 @@ impl Origin {
     fn hash_place(&self, call: &Call, hash: &mut Context) -> io::Result<()> {
         let given = self.path.as_os_str().as_bytes();
         let directory = Path::new(OsStr::from_bytes(given.strip_prefix(b"file://").unwrap_or(given)));
-        let place = match directory.is_dir() {
-            true => format!("{:?}", (fs::canonicalize(directory)?, fs::metadata(directory)?.ino())),
-            false => format!("{:?}", ENDPOINT_VARIABLES.map(std::env::var_os)),
+        let place = if directory.is_dir() {
+            format!("{:?}", (fs::canonicalize(directory)?, fs::metadata(directory)?.ino()))
+        } else {
+            format!("{:?}", ENDPOINT_VARIABLES.map(std::env::var_os))
         };
 
         hash.update(place.as_bytes());

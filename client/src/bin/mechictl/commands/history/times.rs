@@ -49,11 +49,14 @@ pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) ->
     }
 }
 
+/// Says that `second` is the later revision, but has the earlier date.
 fn disorder(first: Stamp, second: Stamp) -> String {
-    let (first_time, second_time) = (time(first.wall_ms), time(second.wall_ms));
+    let first_time = time(first.wall_ms);
+    let second_time = time(second.wall_ms);
     format!("revision {} is dated {second_time}, but follows {} of {first_time}", second.revision, first.revision)
 }
 
+/// The refusal of a time that may mean any of `revisions`.
 fn unclear(why: &str, revisions: RangeInclusive<i64>) -> String {
     let (earliest, latest) = revisions.into_inner();
     format!(
@@ -160,13 +163,15 @@ struct Search {
     earliest: Option<Stamp>,
     /// The newest revision that is known to be due.
     last_due: Option<i64>,
-    /// The oldest change that is not due, and the one with the earliest time after it.
+    /// The oldest change that is not due.
     first_later: Option<Stamp>,
+    /// Of the changes after `first_later`, the one with the earliest time.
     earliest_after: Option<Stamp>,
     /// A change that is not due, and a due one that follows and predates it.
     crossing: Option<(Stamp, Stamp)>,
-    /// The change before `first_later`, or else the newest; and the one with the latest time up to there.
+    /// The change before `first_later`, or else the newest. It is the result of the search.
     before: Option<Stamp>,
+    /// Of the changes up to `before`, the one with the latest time.
     latest_before: Option<Stamp>,
 }
 
@@ -175,6 +180,7 @@ impl Search {
         Self { wanted_ms, ..Self::default() }
     }
 
+    /// Takes the change before all that were added so far.
     fn add_older(&mut self, stamp: Stamp) {
         if stamp.wall_ms > self.wanted_ms {
             self.first_later = Some(stamp);

@@ -17,8 +17,11 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a request waits for a first change, and then for further ones or for the watch's progress.
-const CHANGE_WAITS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(200));
+/// How long a request for changes waits for the first one.
+const FIRST_CHANGE_WAIT: Duration = Duration::from_secs(2);
+
+/// How long it then waits for further changes, or for the watch's progress.
+const FURTHER_CHANGES_WAIT: Duration = Duration::from_millis(200);
 
 /// Keys of one request of a search.
 const SEARCH_PAGE_KEYS: i64 = 10_000;
@@ -32,48 +35,76 @@ pub(super) async fn answer(cluster: &Cluster, samples: &Samples, path: &str, que
         view["samples"] = samples.after(after_ms.unwrap_or(0));
         return Ok(view);
     }
+
     let mut readers = cluster.reader();
     loop {
         let reader = readers.borrow_and_update().clone().ok_or("unknown, since no member answers")?;
-        // A request does not wait for a member that is gone, or for a quorum that is lost.
+        // A request does not wait for a member that is gone, or for a quorum that is lost. It starts again instead.
         tokio::select! {
-            answer = read(&reader, path, query) => return answer,
+            answer = read(&reader, path, Query(query)) => return answer,
             _ = readers.changed() => {}
         }
     }
 }
 
-async fn read(reader: &Reader, path: &str, query: &str) -> Result<Value, String> {
-    let given = |name: &str| query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
-    let bytes = |name: &str| unhex(given(name).unwrap_or_default()).ok_or_else(|| format!("{name} is not hexadecimal"));
-    let number = |name: &str| given(name).map_or(Ok(0), str::parse::<i64>).map_err(|_| format!("{name} is no number"));
-    let revision = number("revision")?;
-    let (client, prefix, key) = (&reader.client, bytes("prefix")?, bytes("key")?);
-    let answered = match path {
-        "keys" => keys(reader, &prefix, bytes("from")?, &Filter::new(&bytes("filter")?)).await,
-        "history" => history(reader, key).await,
-        "value" => value(reader, key, [revision, number("until")?], given("reveal").is_some()).await,
+/// The parameters of a request. A missing one counts as empty, or as 0.
+#[derive(Clone, Copy)]
+struct Query<'a>(&'a str);
+
+impl<'a> Query<'a> {
+    fn get(self, name: &str) -> Option<&'a str> {
+        self.0.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+    }
+
+    fn bytes(self, name: &str) -> Result<Bytes, String> {
+        unhex(self.get(name).unwrap_or_default()).ok_or_else(|| format!("{name} is not hexadecimal"))
+    }
+
+    fn number(self, name: &str) -> Result<i64, String> {
+        self.get(name).unwrap_or("0").parse().map_err(|_| format!("{name} is no number"))
+    }
+}
+
+/// Answers a request from one member.
+async fn read(reader: &Reader, path: &str, query: Query<'_>) -> Result<Value, String> {
+    let client = &reader.client;
+    let revision = query.number("revision")?;
+    let prefix = query.bytes("prefix")?;
+    let key = query.bytes("key")?;
+    let failed = |error: Error| why_not("this", &error);
+
+    match path {
+        "keys" => {
+            let from = query.bytes("from")?;
+            let filter = Filter::new(&query.bytes("filter")?);
+            keys(reader, &prefix, &from, &filter).await.map_err(failed)
+        }
+        "history" => history(reader, key).await.map_err(failed),
+        "value" => {
+            let is_revealed = query.get("reveal").is_some();
+            value(reader, key, revision, query.number("until")?, is_revealed).await.map_err(failed)
+        }
         "space" | "quotas" | "leases" | "changes" if !reader.has_quorum => {
-            return Err("unknown, since there is no quorum".to_owned());
+            Err("unknown, since there is no quorum".to_owned())
         }
         "space" => {
             let mut json = space(client, &prefix).await?.json();
             json["path"] = path_to(&prefix);
             json["quotas"] = quota::json(&quota::below(client, &prefix, DU_QUOTA_FOLDERS_MAX).await?);
-            return Ok(json);
+            Ok(json)
         }
         "quotas" => {
             let list = client.quota_list(DU_QUOTA_FOLDERS_MAX).await.map_err(|error| why_not("quota rules", &error))?;
-            return Ok(json!({ "quotas": quota::json(&list.rules), "member": reader.name }));
+            Ok(json!({ "quotas": quota::json(&list.rules), "member": reader.name }))
         }
         "leases" => {
-            let from = u64::from_str_radix(given("from").unwrap_or("0"), 16).map_err(|_| "from is no lease's id")?;
-            leases::page(client, from).await
+            let from = query.get("from").unwrap_or("0");
+            let from = u64::from_str_radix(from, 16).map_err(|_| "from is no lease's id")?;
+            leases::page(client, from).await.map_err(failed)
         }
-        "changes" => changes(client, prefix, revision).await,
-        _ => return Err("no such page".to_owned()),
-    };
-    answered.map_err(|error| why_not("this", &error))
+        "changes" => changes(client, prefix, revision).await.map_err(failed),
+        _ => Err("no such page".to_owned()),
+    }
 }
 
 /// Two levels below a prefix. The content of one large folder must not crowd out that folder's neighbours.
@@ -105,16 +136,23 @@ impl Reader {
 }
 
 /// Words that must all be in a name, in any case.
-struct Filter(Vec<String>);
+struct Filter {
+    words: Vec<String>,
+}
 
 impl Filter {
     fn new(typed: &[u8]) -> Self {
-        Self(String::from_utf8_lossy(typed).to_lowercase().split_whitespace().map(str::to_owned).collect())
+        let typed = String::from_utf8_lossy(typed).to_lowercase();
+        Self { words: typed.split_whitespace().map(str::to_owned).collect() }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.words.is_empty()
     }
 
     fn matches(&self, name: &[u8]) -> bool {
         let name = String::from_utf8_lossy(name).to_lowercase();
-        self.0.iter().all(|word| name.contains(word))
+        self.words.iter().all(|word| name.contains(word))
     }
 }
 
@@ -124,137 +162,184 @@ fn unhex(text: &str) -> Option<Bytes> {
 
 /// The folders that lead to a prefix.
 fn path_to(prefix: &[u8]) -> Value {
-    let parts = prefix.split_inclusive(|byte| *byte == b'/').scan(0, |end, part| {
-        *end += part.len();
-        Some(json!({ "name": shown(part), "hex": hex(&prefix[..*end]) }))
-    });
-    parts.collect()
+    let mut folders = Vec::new();
+    let mut end = 0;
+    for part in prefix.split_inclusive(|byte| *byte == b'/') {
+        end += part.len();
+        folders.push(json!({ "name": shown(part), "hex": hex(&prefix[..end]) }));
+    }
+    Value::Array(folders)
 }
 
-/// Names, each with whether it is a key and no folder.
+/// A key or a folder.
+struct Entry {
+    name: Bytes,
+    is_key: bool,
+}
+
+/// Entries by name. There may be more than a page holds.
 #[derive(Default)]
-struct Listed {
-    names: Vec<(bool, Bytes)>,
+struct Listing {
+    entries: Vec<Entry>,
     /// Where a search that has reached its bound goes on.
     unsearched: Option<Bytes>,
     revision: i64,
+    /// Tells the user why entries may be missing.
+    note: Option<String>,
 }
 
-/// One page by name: of a level, or with a filter of the matching keys of all levels.
-async fn keys(reader: &Reader, prefix: &Bytes, from: Bytes, filter: &Filter) -> Result<Value, Error> {
-    let listed = if filter.0.is_empty() {
-        level(reader, prefix, &from).await
-    } else {
-        search(reader, prefix, &from, filter).await
-    };
-    let (listed, note) = match listed {
-        // A range needs the permission for all its keys. The space is that of the readable ones.
+/// One page of names, beginning at `from`: of one level, or with a filter of the matching keys of all levels.
+async fn keys(reader: &Reader, prefix: &Bytes, from: &Bytes, filter: &Filter) -> Result<Value, Error> {
+    let listing =
+        if filter.is_empty() { level(reader, prefix, from).await } else { search(reader, prefix, from, filter).await };
+    let listing = match listing {
+        Ok(listing) => listing,
         Err(error) if error.kind() == Kind::PermissionDenied && reader.has_quorum => {
-            let depth = if filter.0.is_empty() { 1 } else { DU_DEPTH_MAX };
-            let request = SpaceRequest { prefix: prefix.clone(), depth, limit: DU_ROWS_MAX };
-            let mut trees = du::measure(&reader.client, request).await.map_err(|_| error)?.tree.children;
-            let mut names = Vec::new();
-            while let Some(du::Tree { space, children }) = trees.pop() {
-                let rest = space.name.get(prefix.len()..).unwrap_or_default();
-                let is_wanted = filter.0.is_empty() || (space.is_key && filter.matches(rest));
-                names.extend((is_wanted && space.keys > 0 && space.name >= from).then_some((space.is_key, space.name)));
-                trees.extend(children);
-            }
-            names.sort_by(|one, other| one.1.cmp(&other.1));
-            let note = format!("You may not read all of this prefix. Up to {DU_ROWS_MAX} readable entries are found.");
-            (Listed { names, ..Listed::default() }, Some(note))
+            readable_entries(&reader.client, prefix, from, filter).await.map_err(|_| error)?
         }
-        listed => {
-            let listed = listed?;
-            let note = format!("{UI_SEARCHED_KEYS_MAX} keys were searched. The next page goes on.");
-            let is_cut = listed.unsearched.is_some();
-            (listed, is_cut.then_some(note))
-        }
+        Err(error) => return Err(error),
     };
-    let folder = &prefix[..prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |at| at + 1)];
-    let entry = |(is_key, name): &(bool, Bytes)| {
-        let own = name.strip_prefix(folder).filter(|own| !own.is_empty()).unwrap_or(name);
-        json!({ "name": shown(own), "hex": hex(name), "is_key": is_key })
+
+    let folder_bytes = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+    let folder = &prefix[..folder_bytes];
+    let entry_json = |Entry { name, is_key }: &Entry| {
+        let short_name = name.strip_prefix(folder).filter(|rest| !rest.is_empty()).unwrap_or(name);
+        json!({ "name": shown(short_name), "hex": hex(name), "is_key": is_key })
     };
-    let next = listed.names.get(UI_ROWS_MAX).map(|(_, name)| name).or(listed.unsearched.as_ref());
+    let next = listing.entries.get(UI_ROWS_MAX).map(|entry| &entry.name).or(listing.unsearched.as_ref());
+
     Ok(json!({
         "path": path_to(prefix),
-        "entries": listed.names.iter().take(UI_ROWS_MAX).map(entry).collect::<Value>(),
+        "entries": listing.entries.iter().take(UI_ROWS_MAX).map(entry_json).collect::<Value>(),
         "next": next.map(|name| hex(name)),
-        "revision": listed.revision,
-        "note": note,
+        "revision": listing.revision,
+        "note": listing.note,
         "unconfirmed_by": (!reader.has_quorum).then_some(&reader.name),
     }))
 }
 
-async fn level(reader: &Reader, prefix: &Bytes, from: &[u8]) -> Result<Listed, Error> {
-    let (mut level, mut names) = (Level::new(prefix, from).serializable(!reader.has_quorum), Vec::new());
-    while names.len() <= UI_ROWS_MAX
-        && let Some(page) = level.next_page(&reader.client).await?
-    {
-        names.extend(page.into_iter().map(|name| (name.len() == prefix.len() || !name.ends_with(b"/"), name)));
+/// The keys and folders directly below a prefix.
+async fn level(reader: &Reader, prefix: &Bytes, from: &[u8]) -> Result<Listing, Error> {
+    let mut level = Level::new(prefix, from).serializable(!reader.has_quorum);
+
+    let mut entries = Vec::new();
+    while entries.len() <= UI_ROWS_MAX {
+        let Some(names) = level.next_page(&reader.client).await? else { break };
+        for name in names {
+            // The prefix itself may be a key, although it ends with a slash.
+            let is_key = name.len() == prefix.len() || !name.ends_with(b"/");
+            entries.push(Entry { name, is_key });
+        }
     }
-    Ok(Listed { names, unsearched: None, revision: level.revision() })
+    Ok(Listing { entries, revision: level.revision(), ..Listing::default() })
 }
 
-async fn search(reader: &Reader, prefix: &Bytes, from: &Bytes, filter: &Filter) -> Result<Listed, Error> {
+/// The keys of all levels below a prefix that match a filter.
+async fn search(reader: &Reader, prefix: &Bytes, from: &Bytes, filter: &Filter) -> Result<Listing, Error> {
     let mut keys = Keys::prefix(prefix.clone());
     keys.key = keys.key.max(from.clone());
     let mut pages = reader.client.get_pages(reader.get(keys).keys_only().limit(SEARCH_PAGE_KEYS));
-    let (mut listed, mut searched) = (Listed::default(), 0);
-    while listed.names.len() <= UI_ROWS_MAX
-        && listed.unsearched.is_none()
-        && let Some(page) = pages.next().await?
-    {
-        searched += page.kvs.len();
-        let last = page.kvs.last().filter(|_| page.more && searched >= UI_SEARCHED_KEYS_MAX);
-        listed.unsearched = last.map(|kv| [&kv.key[..], b"\0"].concat().into());
-        let found = page.kvs.into_iter().filter(|kv| filter.matches(&kv.key[prefix.len()..]));
-        listed.names.extend(found.map(|kv| (true, kv.key)));
+
+    let mut listing = Listing::default();
+    let mut searched_count = 0;
+    while listing.entries.len() <= UI_ROWS_MAX && listing.unsearched.is_none() {
+        let Some(page) = pages.next().await? else { break };
+
+        searched_count += page.kvs.len();
+        let is_at_bound = page.more && searched_count >= UI_SEARCHED_KEYS_MAX;
+        if is_at_bound && let Some(last) = page.kvs.last() {
+            listing.unsearched = Some([&last.key[..], b"\0"].concat().into());
+            listing.note = Some(format!("{UI_SEARCHED_KEYS_MAX} keys were searched. The next page goes on."));
+        }
+
+        for kv in page.kvs {
+            if filter.matches(&kv.key[prefix.len()..]) {
+                listing.entries.push(Entry { name: kv.key, is_key: true });
+            }
+        }
     }
-    Ok(Listed { revision: pages.revision(), ..listed })
+
+    listing.revision = pages.revision();
+    Ok(listing)
+}
+
+/// Lists a prefix for a user who may read only parts of it. A range needs the permission for all its keys, but the
+/// space of a prefix is that of the readable ones.
+async fn readable_entries(client: &Client, prefix: &Bytes, from: &Bytes, filter: &Filter) -> Result<Listing, String> {
+    let depth = if filter.is_empty() { 1 } else { DU_DEPTH_MAX };
+    let request = SpaceRequest { prefix: prefix.clone(), depth, limit: DU_ROWS_MAX };
+    let mut unvisited = du::measure(client, request).await?.tree.children;
+
+    let mut entries = Vec::new();
+    while let Some(du::Tree { space, children }) = unvisited.pop() {
+        unvisited.extend(children);
+
+        let rest = space.name.get(prefix.len()..).unwrap_or_default();
+        let is_wanted = filter.is_empty() || (space.is_key && filter.matches(rest));
+        if is_wanted && space.keys > 0 && space.name >= *from {
+            entries.push(Entry { name: space.name, is_key: space.is_key });
+        }
+    }
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
+
+    let note = format!("You may not read all of this prefix. Up to {DU_ROWS_MAX} readable entries are found.");
+    Ok(Listing { entries, note: Some(note), ..Listing::default() })
 }
 
 /// The last changes of a key, the newest first.
 async fn history(reader: &Reader, key: Bytes) -> Result<Value, Error> {
-    let told = if reader.has_quorum { Some(reader.client.history(key.clone()).await) } else { None };
-    let note = match told {
-        Some(Ok(history)) => {
-            let changes = history.changes.iter().rev().take(UI_ROWS_MAX).map(|change| {
-                let (revision, author) = (change.revision, shown(change.author.as_bytes()));
-                json!({ "revision": revision, "version": change.version, "ms": change.wall_ms, "author": author })
-            });
-            return Ok(json!({ "name": shown(&key), "changes": changes.collect::<Value>() }));
+    if !reader.has_quorum {
+        return history_by_reads(reader, key, "authors and times are unknown, since there is no quorum").await;
+    }
+    let history = match reader.client.history(key.clone()).await {
+        Ok(history) => history,
+        Err(error) if error.kind() == Kind::Unimplemented => {
+            return history_by_reads(reader, key, &why_not("authors and times", &error)).await;
         }
-        Some(Err(error)) if error.kind() == Kind::Unimplemented => why_not("authors and times", &error),
-        Some(Err(error)) => return Err(error),
-        None => "authors and times are unknown, since there is no quorum".to_owned(),
+        Err(error) => return Err(error),
     };
-    let (mut changes, mut at) = (Vec::new(), 0);
+
+    let changes = history.changes.iter().rev().take(UI_ROWS_MAX).map(|change| {
+        let author = shown(change.author.as_bytes());
+        json!({ "revision": change.revision, "version": change.version, "ms": change.wall_ms, "author": author })
+    });
+    Ok(json!({ "name": shown(&key), "changes": changes.collect::<Value>() }))
+}
+
+/// Finds the versions of a key one by one, each by a read just before the next. `note` says why they have no authors.
+async fn history_by_reads(reader: &Reader, key: Bytes, note: &str) -> Result<Value, Error> {
+    let mut changes = Vec::new();
+    let mut revision = 0;
+
     while changes.len() < UI_PAST_READS_MAX {
-        let get = reader.get(Keys::one(key.clone())).keys_only().revision(at);
+        let get = reader.get(Keys::one(key.clone())).keys_only().revision(revision);
         let found = match reader.client.get_with(get).await {
             Err(error) if error.kind() == Kind::Compacted => None,
             response => response?.kvs.pop(),
         };
         let Some(kv) = found else { break };
+
         changes.push(json!({ "revision": kv.mod_revision, "version": kv.version }));
-        at = kv.mod_revision - 1;
+        revision = kv.mod_revision - 1;
     }
     Ok(json!({ "name": shown(&key), "changes": changes, "note": note }))
 }
 
-/// A value as text. A secret one does not reach the browser unless it is `revealed`.
+/// A key's value at `revision`, as text. A secret one does not reach the browser unless it is revealed.
 ///
-/// A compaction keeps a value whose revision it removes. That is read at `until`, its last revision (0: the newest).
-async fn value(reader: &Reader, key: Bytes, [revision, until]: [i64; 2], is_revealed: bool) -> Result<Value, Error> {
-    let found = match reader.key(&key, revision).await {
+/// A compaction may remove that revision, but keep the value. The value is then read at `until`, the last revision that
+/// has it; 0 is the newest.
+async fn value(reader: &Reader, key: Bytes, revision: i64, until: i64, is_revealed: bool) -> Result<Value, Error> {
+    let kv = match reader.key(&key, revision).await {
+        Ok(Some(kv)) => kv,
+        Ok(None) => return Ok(json!({})),
         Err(error) if error.kind() == Kind::Compacted => {
-            Some(reader.key(&key, until).await?.filter(|kv| kv.mod_revision <= revision).ok_or(error)?)
+            let kept = reader.key(&key, until).await?;
+            kept.filter(|kv| kv.mod_revision <= revision).ok_or(error)?
         }
-        found => found?,
+        Err(error) => return Err(error),
     };
-    let Some(kv) = found else { return Ok(json!({})) };
+
     let is_secret = is_secret(&kv.key, &kv.value);
     Ok(json!({
         "text": (is_revealed || !is_secret).then(|| escaped(&decode::text(&kv.value))),
@@ -264,35 +349,58 @@ async fn value(reader: &Reader, key: Bytes, [revision, until]: [i64; 2], is_reve
     }))
 }
 
-/// The next changes from `revision` on (0: from now), and the revision to ask for then. Each request has a watch of its
-/// own, so it does not matter which member serves the next.
-async fn changes(client: &Client, prefix: Bytes, mut revision: i64) -> Result<Value, Error> {
-    let mut watch = client.watch(WatchOptions::prefix(prefix).from_revision(revision)).await?;
-    let (mut changes, mut deadline, mut is_ending) = (Vec::new(), Instant::now() + CHANGE_WAITS.0, false);
+/// An event of a watch, without its value.
+struct Change {
+    key: Bytes,
+    revision: i64,
+    version: i64,
+}
+
+/// The changes from the revision `next` on (0: from now), and the revision to ask for then. Each request has a watch of
+/// its own, so it does not matter which member serves the next.
+async fn changes(client: &Client, prefix: Bytes, mut next: i64) -> Result<Value, Error> {
+    let mut watch = client.watch(WatchOptions::prefix(prefix).from_revision(next)).await?;
+    let mut changes: Vec<Change> = Vec::new();
+    let mut deadline = Instant::now() + FIRST_CHANGE_WAIT;
+    let mut is_first_wait = true;
+
     while changes.len() < UI_CHANGES_BEHIND_MAX {
         match timeout_at(deadline, watch.next()).await {
             Ok(Some(Err(error))) if error.kind() == Kind::Compacted => return Ok(json!({ "changes": [], "next": 0 })),
             Ok(Some(batch)) => {
                 let batch = batch?;
-                let kvs = batch.events().iter().filter_map(|event| event.kv.as_ref());
-                changes.extend(kvs.map(|kv| (Bytes::copy_from_slice(&kv.key), kv.mod_revision, kv.version)));
-                let last = changes.last().filter(|_| !batch.is_progress()).map_or(batch.revision(), |change| change.1);
-                revision = revision.max(last + 1).max(batch.revision() - UI_CHANGES_BEHIND_MAX as i64);
+                for kv in batch.events().iter().filter_map(|event| event.kv.as_ref()) {
+                    // The key is copied, so that it does not keep the values of its response in memory.
+                    let key = Bytes::copy_from_slice(&kv.key);
+                    changes.push(Change { key, revision: kv.mod_revision, version: kv.version });
+                }
+
+                let seen_until = match changes.last() {
+                    Some(change) if !batch.is_progress() => change.revision,
+                    _ => batch.revision(),
+                };
+                let oldest_wanted = batch.revision() - UI_CHANGES_BEHIND_MAX as i64;
+                next = next.max(seen_until + 1).max(oldest_wanted);
             }
-            // Without it, the next watch of a quiet prefix would search the same history again.
-            Err(_) if !is_ending => _ = timeout_at(deadline + CHANGE_WAITS.1, client.watch_progress()).await,
+            // Without its progress, the next watch of a quiet prefix would search the same history again.
+            Err(_) if is_first_wait => {
+                let _ = timeout_at(deadline + FURTHER_CHANGES_WAIT, client.watch_progress()).await;
+            }
             Ok(None) | Err(_) => break,
         }
-        if !std::mem::replace(&mut is_ending, true) {
-            deadline = Instant::now() + CHANGE_WAITS.1;
+
+        if is_first_wait {
+            is_first_wait = false;
+            deadline = Instant::now() + FURTHER_CHANGES_WAIT;
         } else if Instant::now() >= deadline {
             break;
         }
     }
-    let change = |(key, at, version): &(Bytes, i64, i64)| {
-        let (name, hex) = (shown(key), hex(key));
-        json!({ "name": name, "hex": hex, "revision": at, "version": version })
+
+    let change_json = |Change { key, revision, version }: &Change| {
+        let name = shown(key);
+        json!({ "name": name, "hex": hex(key), "revision": revision, "version": version })
     };
-    let newest: Value = changes.iter().rev().take(UI_ROWS_MAX).map(change).collect();
-    Ok(json!({ "changes": newest, "is_cut": changes.len() > UI_ROWS_MAX, "next": revision }))
+    let newest: Value = changes.iter().rev().take(UI_ROWS_MAX).map(change_json).collect();
+    Ok(json!({ "changes": newest, "is_cut": changes.len() > UI_ROWS_MAX, "next": next }))
 }

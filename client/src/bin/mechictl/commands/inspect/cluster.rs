@@ -1,4 +1,8 @@
-//! Asks all members at once, and remembers them, so that the loss of the configured endpoint ends no view.
+//! Polls all members of a cluster, for `top` and `ui`.
+//!
+//! These views matter most when members are down. So a poll asks every endpoint at once, and does not wait long for the
+//! others once one has answered. The members are remembered, so the view goes on if the configured endpoint is lost.
+//! Each poll also chooses the member that serves the page's reads.
 
 use super::load::{self, Reports};
 use super::versions::{self, Running};
@@ -21,9 +25,11 @@ use tokio::sync::watch;
 /// How long a poll waits for the other members once one has answered, so that a member that is down stalls no view.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(1_500);
 
-/// How long a version holds on one connection, which a restart ends unless there is a proxy. Then the same for a
-/// failure to read it.
-const VERSION_LIVES: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(10));
+/// How long a member's version is cached. A new connection ends that sooner, but a proxy may hide a restart.
+const VERSION_LIFE: Duration = Duration::from_secs(60);
+
+/// How long a failure to read the version is cached.
+const VERSION_FAILURE_LIFE: Duration = Duration::from_secs(10);
 
 pub(super) const NO_URL: &str = "it has no client URL that leads to it from here";
 
@@ -53,15 +59,23 @@ struct Known {
     reports: BTreeMap<u64, Reports>,
     /// The members whose load the last poll has got.
     reporting: Vec<u64>,
-    /// The newest that any member has reported; only a leader does, and it may be gone.
+    /// The time of the newest proven backup. It is kept since only a leader reports it, and the leader may be gone.
     backup_proven_seconds: i64,
 }
 
+/// A cached result of reading an endpoint's version.
 #[derive(Clone)]
 struct Version {
     running: Result<Running, String>,
     read_at: Instant,
     connections: Vec<SocketAddr>,
+}
+
+impl Version {
+    fn is_current(&self, connections: &[SocketAddr]) -> bool {
+        let life = if self.running.is_ok() { VERSION_LIFE } else { VERSION_FAILURE_LIFE };
+        self.connections == connections && self.read_at.elapsed() < life
+    }
 }
 
 /// What one endpoint has answered.
@@ -75,8 +89,97 @@ struct Answers {
 }
 
 impl Answers {
-    fn id(&self) -> Option<u64> {
+    fn member_id(&self) -> Option<u64> {
         Some(self.status.as_ref().ok()?.header.as_ref()?.member_id)
+    }
+
+    fn applied_index(&self) -> u64 {
+        self.status.as_ref().map_or(0, |status| status.raft_applied_index)
+    }
+}
+
+/// What all endpoints have answered in one poll.
+#[derive(Default)]
+struct Poll {
+    answers: Vec<Answers>,
+}
+
+impl Poll {
+    fn has_asked(&self, client: &Client) -> bool {
+        self.answers.iter().any(|answers| answers.client.endpoints() == client.endpoints())
+    }
+
+    fn of(&self, member: &pb::Member) -> Option<&Answers> {
+        self.answers.iter().find(|answers| answers.member_id() == Some(member.id))
+    }
+
+    fn statuses(&self) -> impl Iterator<Item = &pb::StatusResponse> {
+        self.answers.iter().filter_map(|answers| answers.status.as_ref().ok())
+    }
+
+    /// The members by name, as the endpoint lists them that has applied the most.
+    fn members(&self) -> Option<Vec<pb::Member>> {
+        let with_list = self.answers.iter().filter(|answers| !answers.members.is_empty());
+        let mut members = with_list.max_by_key(|answers| answers.applied_index())?.members.clone();
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+        Some(members)
+    }
+
+    /// Why no load is known. The reason of a member that has answered comes first.
+    fn why_no_load(&self, members: &[pb::Member]) -> &str {
+        let mut candidates = members.iter().filter_map(|member| self.of(member)).chain(&self.answers);
+        candidates.find_map(|answers| answers.load.as_ref().err()).map_or("no member answers", String::as_str)
+    }
+
+    /// A member's alarms. Each member's status lists the alarms of all, as `memberID:7 alarm:NOSPACE`.
+    fn alarms(&self, member: &pb::Member) -> BTreeSet<&str> {
+        let own_prefix = format!("memberID:{} ", member.id);
+
+        let mut alarms = BTreeSet::new();
+        for error in self.statuses().flat_map(|status| &status.errors) {
+            let concerns_member = error.starts_with(&own_prefix) || error.starts_with("alarm:");
+            if concerns_member && let Some((_, alarm)) = error.split_once("alarm:") {
+                alarms.insert(alarm.trim());
+            }
+        }
+        alarms
+    }
+
+    /// A member's entry in the view.
+    fn describe(&self, member: &pb::Member) -> Value {
+        let version = versions::of(member, self.answers.iter().map(|answers| (&answers.client, &answers.running)));
+        let mut json = json!({
+            "id": format!("{:x}", member.id),
+            "name": shown(member.name.as_bytes()),
+            "urls": member.client_ur_ls.iter().map(|url| shown(url.as_bytes())).collect::<Value>(),
+            "role": "unreachable",
+            "alarms": self.alarms(member),
+            "version": version.as_ref().ok(),
+            "version_error": version.as_ref().err(),
+        });
+
+        let Some(Answers { status: Ok(status), took, load, .. }) = self.of(member) else {
+            let mut tried = self.answers.iter().filter(|answers| is_of(&answers.client, member));
+            let why = tried.find_map(|answers| answers.status.as_ref().err());
+            json["error"] = why.map_or(NO_URL, String::as_str).into();
+            return json;
+        };
+
+        let role = match status.leader {
+            0 => "no leader",
+            leader if leader == member.id => "leader",
+            _ if status.is_learner => "learner",
+            _ => "follower",
+        };
+        let committed = self.statuses().map(|status| status.raft_index).max().unwrap_or(0);
+
+        json["role"] = role.into();
+        json["lag"] = committed.saturating_sub(status.raft_applied_index).into();
+        json["used_bytes"] = status.db_size_in_use.into();
+        json["quota_bytes"] = status.db_size_quota.into();
+        json["round_trip_ms"] = (took.as_secs_f64() * 1e3).into();
+        json["error"] = load.as_ref().err().cloned().into();
+        json
     }
 }
 
@@ -93,69 +196,77 @@ impl Cluster {
     pub(super) fn load(&self, window: Duration) -> Value {
         let known = self.known.lock();
         let loads = Vec::from_iter(known.reporting.iter().filter_map(|id| known.reports.get(id)?.over(window)));
-        (!loads.is_empty()).then(|| load::sum(&loads)).into()
+        if loads.is_empty() { Value::Null } else { load::sum(&loads) }
     }
 
     /// The members, and their load over `window` or the reason why it is unknown.
     pub(super) async fn poll(&self, window: Duration) -> Value {
         // A poll may replace connections, and the members' last windows still have the old ones.
-        let mut own = self.local_addresses();
-        let (mut all, answered) = (Vec::<Answers>::new(), watch::Sender::new(false));
-        // The first round may name further members.
-        for _ in 0..2 {
-            let mut clients = self.clients();
-            clients.retain(|client| all.iter().all(|asked| asked.client.endpoints() != client.endpoints()));
-            all.extend(join_all(clients.into_iter().map(|client| self.ask(client, &answered))).await);
-            let listing = all.iter().filter(|answers| !answers.members.is_empty());
-            let applied = |answers: &&Answers| answers.status.as_ref().map_or(0, |status| status.raft_applied_index);
-            if let Some(newest) = listing.max_by_key(applied) {
-                let mut members = newest.members.clone();
-                members.sort_by(|one, other| one.name.cmp(&other.name));
-                self.known.lock().members = members;
-            }
-        }
-        own.extend(self.local_addresses());
+        let mut own_addresses = self.local_addresses();
+        let poll = self.ask_all().await;
+        own_addresses.extend(self.local_addresses());
+
         let members = self.known.lock().members.clone();
-        let of = |member: &pb::Member| all.iter().find(|answers| answers.id() == Some(member.id));
-        self.choose_reader(members.iter().filter_map(|member| Some((member, of(member)?))));
-        let reports = members.iter().filter_map(|member| Some((member.id, of(member)?.load.clone().ok()?)));
-        let proven = self.known.lock().keep(reports, &own);
-        let answering_first = members.iter().filter_map(of).chain(&all);
-        let why = answering_first.filter_map(|answers| answers.load.as_ref().err()).next();
-        let statuses = all.iter().filter_map(|answers| answers.status.as_ref().ok());
+        self.choose_reader(&members, &poll);
+
+        let reports = members.iter().filter_map(|member| Some((member.id, poll.of(member)?.load.clone().ok()?)));
+        let backup_proven_seconds = self.known.lock().keep(reports, &own_addresses);
         let load = self.load(window);
+
         json!({
-            "members": members.iter().map(|member| describe(member, of(member), &all)).collect::<Value>(),
-            "revision": statuses.filter_map(|status| Some(status.header.as_ref()?.revision)).max(),
-            "error": load.is_null().then(|| why.map_or("no member answers", String::as_str)),
+            "members": members.iter().map(|member| poll.describe(member)).collect::<Value>(),
+            "revision": poll.statuses().filter_map(|status| Some(status.header.as_ref()?.revision)).max(),
+            "error": load.is_null().then(|| poll.why_no_load(&members)),
             "load": load,
-            "last_known_backup_age_seconds": (proven > 0).then(|| load::age(proven)),
+            "last_known_backup_age_seconds": (backup_proven_seconds > 0).then(|| load::age(backup_proven_seconds)),
         })
     }
 
+    /// Asks all known endpoints, and in a second round those of further members that they name.
+    async fn ask_all(&self) -> Poll {
+        let answered = watch::Sender::new(false);
+        let mut poll = Poll::default();
+
+        for _ in 0..2 {
+            let mut clients = self.clients();
+            clients.retain(|client| !poll.has_asked(client));
+            let answers = join_all(clients.into_iter().map(|client| self.ask(client, &answered))).await;
+            poll.answers.extend(answers);
+
+            if let Some(members) = poll.members() {
+                self.known.lock().members = members;
+            }
+        }
+        poll
+    }
+
     /// Stays with a member while it has a leader. Without a quorum, it takes the one that has applied the most.
-    fn choose_reader<'a>(&self, answering: impl Iterator<Item = (&'a pb::Member, &'a Answers)>) {
-        self.reader.send_if_modified(|reader| {
-            let is_current =
-                |client: &Client| reader.as_ref().is_some_and(|it| it.client.endpoints() == client.endpoints());
-            let ranked = answering.filter_map(|(member, Answers { client, status, .. })| {
+    fn choose_reader(&self, members: &[pb::Member], poll: &Poll) {
+        self.reader.send_if_modified(|current| {
+            let candidates = members.iter().filter_map(|member| {
+                let Answers { client, status, .. } = poll.of(member)?;
                 let status = status.as_ref().ok()?;
+
                 let has_quorum = status.leader != 0 && !status.is_learner;
-                let rank = (has_quorum, has_quorum && is_current(client), status.raft_applied_index);
+                let is_current = current.as_ref().is_some_and(|reader| reader.client.endpoints() == client.endpoints());
+                let rank = (has_quorum, has_quorum && is_current, status.raft_applied_index);
                 Some((rank, Reader { client: client.clone(), name: shown(member.name.as_bytes()), has_quorum }))
             });
-            let chosen = ranked.max_by_key(|(rank, _)| *rank).map(|(_, chosen)| chosen);
-            let identity = |it: &Option<Reader>| it.as_ref().map(|it| (it.client.endpoints().to_vec(), it.has_quorum));
-            let has_changed = identity(reader) != identity(&chosen);
-            *reader = chosen;
+            let chosen = candidates.max_by_key(|(rank, _)| *rank).map(|(_, reader)| reader);
+
+            let identity = |reader: &Reader| (reader.client.endpoints().to_vec(), reader.has_quorum);
+            let has_changed = current.as_ref().map(identity) != chosen.as_ref().map(identity);
+            *current = chosen;
             has_changed
         });
     }
 
+    /// The addresses of this program's own connections.
     fn local_addresses(&self) -> Vec<SocketAddr> {
         self.known.lock().clients.iter().chain([&self.session.client]).flat_map(Client::local_addresses).collect()
     }
 
+    /// A client for each endpoint. It forgets the clients and versions of endpoints that are gone.
     fn clients(&self) -> Vec<Client> {
         let mut known = self.known.lock();
         let clients = clients_of(&self.session.client, &known.members, &known.clients);
@@ -179,27 +290,34 @@ impl Cluster {
         let members = unless_late(client.member_list(false), answered);
         let load = unless_late(client.inspect(Topic::Load(LoadRequest {})), answered);
         let ((status, took, running), members, load) = tokio::join!(status, members, load);
-        let load = load.map(|response| response.load.unwrap_or_default()).map_err(|error| match error.kind() {
-            Kind::PermissionDenied => "permission denied: the load of clients needs the role root".to_owned(),
-            _ => why_not("the load of its clients", &error),
-        });
         if status.is_ok() {
             answered.send_replace(true);
         }
-        Answers { client, status, took, members: members.map(|list| list.members).unwrap_or_default(), load, running }
+
+        let members = members.map(|list| list.members).unwrap_or_default();
+        let load = match load {
+            Ok(response) => Ok(response.load.unwrap_or_default()),
+            Err(error) if error.kind() == Kind::PermissionDenied => {
+                Err("permission denied: the load of clients needs the role root".to_owned())
+            }
+            Err(error) => Err(why_not("the load of its clients", &error)),
+        };
+        Answers { client, status, took, members, load, running }
     }
 
+    /// What runs at an endpoint, from the cache if that is current.
     async fn version(&self, client: &Client, answered: &watch::Sender<bool>) -> Result<Running, String> {
-        let (endpoints, connections) = (client.endpoints().to_vec(), client.local_addresses());
-        let known = self.known.lock().versions.get(&endpoints).cloned();
-        let life = |known: &Version| if known.running.is_ok() { VERSION_LIVES.0 } else { VERSION_LIVES.1 };
-        if let Some(known) =
-            known.filter(|known| known.connections == connections && known.read_at.elapsed() < life(known))
-        {
-            return known.running;
+        let endpoints = client.endpoints().to_vec();
+        let connections = client.local_addresses();
+
+        let cached = self.known.lock().versions.get(&endpoints).cloned();
+        if let Some(cached) = cached.filter(|cached| cached.is_current(&connections)) {
+            return cached.running;
         }
+
         let read = unless_late(async { Ok(versions::read(client).await) }, answered).await;
         let running = read.unwrap_or_else(|_| Err(versions::LATE.to_owned()));
+
         let version = Version { running: running.clone(), read_at: Instant::now(), connections };
         self.known.lock().versions.insert(endpoints, version);
         running
@@ -226,16 +344,23 @@ pub(crate) fn clients_of(client: &Client, members: &[pb::Member], old: &[Client]
     // A member's URL must not take the password out of TLS.
     let needs_tls = client.endpoints().iter().any(is_tls);
     let urls = members.iter().flat_map(|member| &member.client_ur_ls).filter(|url| !needs_tls || is_tls(url));
+
     let mut clients: Vec<Client> = Vec::new();
     for url in client.endpoints().iter().chain(urls).take(POLLED_ENDPOINTS_MAX) {
-        if !clients.iter().any(|client| is_at(client, url)) {
-            let old = old.iter().find(|client| is_at(client, url)).cloned();
-            clients.extend(old.or_else(|| client.at(url).ok()));
+        if clients.iter().any(|client| is_at(client, url)) {
+            continue;
+        }
+
+        if let Some(reused) = old.iter().find(|client| is_at(client, url)) {
+            clients.push(reused.clone());
+        } else if let Ok(new) = client.at(url) {
+            clients.push(new);
         }
     }
     clients
 }
 
+/// Waits for a call, but only for [`STRAGGLER_WAIT`] once any endpoint has `answered`.
 async fn unless_late<T>(
     call: impl Future<Output = Result<T, Error>>,
     answered: &watch::Sender<bool>,
@@ -258,41 +383,4 @@ fn is_at(client: &Client, url: &str) -> bool {
 /// Whether a client is at one of the member's URLs.
 pub(crate) fn is_of(client: &Client, member: &pb::Member) -> bool {
     member.client_ur_ls.iter().any(|url| is_at(client, url))
-}
-
-fn describe(member: &pb::Member, answers: Option<&Answers>, all: &[Answers]) -> Value {
-    let statuses = || all.iter().filter_map(|answers| answers.status.as_ref().ok());
-    // Each member's status lists the alarms of all, as "memberID:7 alarm:NOSPACE".
-    let own = format!("memberID:{} ", member.id);
-    let errors = statuses().flat_map(|status| &status.errors);
-    let errors = errors.filter(|error| error.starts_with(&own) || error.starts_with("alarm:"));
-    let alarms: BTreeSet<_> = errors.filter_map(|error| Some(error.split_once("alarm:")?.1.trim())).collect();
-    let version = versions::of(member, all.iter().map(|answers| (&answers.client, &answers.running)));
-    let mut json = json!({
-        "id": format!("{:x}", member.id),
-        "name": shown(member.name.as_bytes()),
-        "urls": member.client_ur_ls.iter().map(|url| shown(url.as_bytes())).collect::<Value>(),
-        "role": "unreachable",
-        "alarms": alarms,
-        "version": version.as_ref().ok(),
-        "version_error": version.as_ref().err(),
-    });
-    let Some(Answers { status: Ok(status), took, load, .. }) = answers else {
-        let tried = all.iter().filter(|answers| is_of(&answers.client, member));
-        let why = tried.filter_map(|answers| answers.status.as_ref().err()).next();
-        json["error"] = why.map_or(NO_URL, String::as_str).into();
-        return json;
-    };
-    let role = match status.leader {
-        0 => "no leader",
-        leader if leader == member.id => "leader",
-        _ if status.is_learner => "learner",
-        _ => "follower",
-    };
-    let committed = statuses().map(|status| status.raft_index).max().unwrap_or(0);
-    (json["role"], json["lag"]) = (role.into(), committed.saturating_sub(status.raft_applied_index).into());
-    (json["used_bytes"], json["quota_bytes"]) = (status.db_size_in_use.into(), status.db_size_quota.into());
-    json["round_trip_ms"] = (took.as_secs_f64() * 1e3).into();
-    json["error"] = load.as_ref().err().cloned().into();
-    json
 }

@@ -32,13 +32,17 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
         [prefix] => prefix.clone().into(),
         _ => return Err(bad_args("du takes one prefix")),
     };
-    let (depth, limit) = (number(call, "depth", 0, DU_DEPTH_MAX)?, number(call, "limit", 1, DU_ROWS_MAX)?);
+    let depth = number(call, "depth", 0, DU_DEPTH_MAX)?;
+    let limit = number(call, "limit", 1, DU_ROWS_MAX)?;
+
     let session = Session::open(call).await?;
     let is_json = wants_json(call)?;
-    let measured = measure(&session.client, SpaceRequest { prefix: prefix.clone(), depth, limit }).await;
-    let measured = measured.map_err(|why| Exit::new(ERROR, why))?;
-    let rules =
-        quota::below(&session.client, &prefix, DU_QUOTA_FOLDERS_MAX).await.map_err(|why| Exit::new(ERROR, why))?;
+    let failed = |why: String| Exit::new(ERROR, why);
+
+    let request = SpaceRequest { prefix: prefix.clone(), depth, limit };
+    let measured = measure(&session.client, request).await.map_err(failed)?;
+    let rules = quota::below(&session.client, &prefix, DU_QUOTA_FOLDERS_MAX).await.map_err(failed)?;
+
     if is_json {
         let mut json = measured.json();
         if !rules.is_empty() {
@@ -47,6 +51,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
         say!("{json}");
         return Ok(());
     }
+
     say!("{:>9} {:>7} {:>7}  PREFIX", "KEYS", "LIVE", "HISTORY");
     measured.tree.print(0);
     if !rules.is_empty() {
@@ -63,21 +68,25 @@ pub(super) async fn measure(client: &Client, request: SpaceRequest) -> Result<Me
     let response = client.inspect(Topic::Space(request)).await;
     let response = response.map_err(|error| why_not("the space of its keys", &error))?;
     let space = response.space.unwrap_or_default();
+
     let mut tree = Tree { space: space.total.unwrap_or_default(), children: Vec::new() };
-    space.rows.into_iter().for_each(|row| tree.insert(row));
+    for row in space.rows {
+        tree.insert(row);
+    }
     Ok(Measured { tree, revision: response.header.unwrap_or_default().revision, is_partial: space.is_partial })
 }
 
 impl Measured {
     pub(super) fn json(&self) -> Value {
         let mut json = self.tree.json();
-        (json["revision"], json["partial"]) = (self.revision.into(), self.is_partial.into());
+        json["revision"] = self.revision.into();
+        json["partial"] = self.is_partial.into();
         json
     }
 }
 
 impl Tree {
-    /// A folder arrives before its content.
+    /// Adds a row below the folder that contains it. The server lists a folder before its content.
     fn insert(&mut self, space: Space) {
         match self.children.iter_mut().find(|child| !child.space.is_key && space.name.starts_with(&child.space.name)) {
             Some(folder) => folder.insert(space),
@@ -85,40 +94,50 @@ impl Tree {
         }
     }
 
-    /// What the listed children leave of this folder, if there are some and they leave something.
+    /// The space of this folder beyond its listed children. `None` if it has no children, or they take all its bytes.
     pub(super) fn others(&self) -> Option<Space> {
-        let rest = self.children.iter().fold(self.space.clone(), |rest, child| Space {
-            keys: rest.keys.saturating_sub(child.space.keys),
-            live_bytes: rest.live_bytes.saturating_sub(child.space.live_bytes),
-            history_bytes: rest.history_bytes.saturating_sub(child.space.history_bytes),
-            ..rest
-        });
-        (!self.children.is_empty() && (rest.live_bytes, rest.history_bytes) != (0, 0)).then_some(rest)
+        if self.children.is_empty() {
+            return None;
+        }
+
+        let mut rest = self.space.clone();
+        for child in &self.children {
+            rest.keys = rest.keys.saturating_sub(child.space.keys);
+            rest.live_bytes = rest.live_bytes.saturating_sub(child.space.live_bytes);
+            rest.history_bytes = rest.history_bytes.saturating_sub(child.space.history_bytes);
+        }
+        (rest.live_bytes > 0 || rest.history_bytes > 0).then_some(rest)
     }
 
     fn print(&self, level: usize) {
-        let line = |space: &Space, level: usize, name: &str| {
-            let [live, history] = [space.live_bytes, space.history_bytes].map(humanize::bytes);
-            say!("{:>9} {live:>7} {history:>7}  {}{name}", space.keys, "  ".repeat(level));
-        };
-        let name = &self.space.name;
-        line(&self.space, level, &if name.is_empty() { "(all keys)".to_owned() } else { shown(name) });
-        self.children.iter().for_each(|child| child.print(level + 1));
+        let name = if self.space.name.is_empty() { "(all keys)".to_owned() } else { shown(&self.space.name) };
+        print_line(&self.space, level, &name);
+
+        for child in &self.children {
+            child.print(level + 1);
+        }
         if let Some(others) = self.others() {
-            line(&others, level + 1, "(others)");
+            print_line(&others, level + 1, "(others)");
         }
     }
 
     fn json(&self) -> Value {
-        let sizes = |space: &Space| {
-            let Space { keys, live_bytes, history_bytes, .. } = space;
-            json!({ "keys": keys, "live_bytes": live_bytes, "history_bytes": history_bytes })
-        };
-        let mut json = sizes(&self.space);
-        (json["name"], json["hex"]) = (shown(&self.space.name).into(), hex(&self.space.name).into());
+        let mut json = sizes_json(&self.space);
+        json["name"] = shown(&self.space.name).into();
+        json["hex"] = hex(&self.space.name).into();
         json["is_key"] = self.space.is_key.into();
         json["children"] = self.children.iter().map(Self::json).collect();
-        json["others"] = self.others().as_ref().map(sizes).into();
+        json["others"] = self.others().as_ref().map(sizes_json).into();
         json
     }
+}
+
+fn print_line(space: &Space, level: usize, name: &str) {
+    let live = humanize::bytes(space.live_bytes);
+    let history = humanize::bytes(space.history_bytes);
+    say!("{:>9} {live:>7} {history:>7}  {}{name}", space.keys, "  ".repeat(level));
+}
+
+fn sizes_json(space: &Space) -> Value {
+    json!({ "keys": space.keys, "live_bytes": space.live_bytes, "history_bytes": space.history_bytes })
 }

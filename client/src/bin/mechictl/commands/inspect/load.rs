@@ -1,4 +1,7 @@
 //! Adds up the load of several members and windows, as rates in JSON.
+//!
+//! A member reports only its last window of two seconds. For a longer view, [`Reports`] keeps each member's reports and
+//! joins them. The polls themselves are requests too, so they are taken out first. [`sum`] then adds up the members.
 
 use super::hex;
 use crate::limits::{LOAD_WINDOW_MAX, TOP_ROWS_MAX};
@@ -13,10 +16,29 @@ use std::time::{Duration, Instant};
 /// The window of which a member reports.
 pub(super) const WINDOW: Duration = Duration::from_secs(2);
 
-/// The fields of a row: per second its requests, its bytes, and the milliseconds that its requests took.
-pub(super) const RATES: [&str; 3] = ["requests_per_second", "bytes_per_second", "ms_per_second"];
+/// A figure of each row, per second.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Measure {
+    Requests,
+    Bytes,
+    /// The milliseconds that the requests took.
+    Time,
+}
 
-/// A member's recent reports, each with the time of its arrival.
+impl Measure {
+    pub(super) const ALL: [Self; 3] = [Self::Requests, Self::Bytes, Self::Time];
+
+    /// The name of its field in a row.
+    pub(super) fn field(self) -> &'static str {
+        match self {
+            Self::Requests => "requests_per_second",
+            Self::Bytes => "bytes_per_second",
+            Self::Time => "ms_per_second",
+        }
+    }
+}
+
+/// A member's recent reports, each with the time of its arrival, the oldest first.
 #[derive(Default)]
 pub(super) struct Reports {
     kept: VecDeque<(Instant, LoadResponse)>,
@@ -26,71 +48,106 @@ impl Reports {
     /// Keeps a report without the requests from the `own` addresses. It replaces an earlier one of the same window.
     pub(super) fn add(&mut self, mut report: LoadResponse, own: &[SocketAddr], now: Instant) {
         leave_out(&mut report, own);
+
         // Windows have no number, but two in a row hardly have the same microseconds and total.
-        let is_same = |last: &LoadResponse| (last.window_micros, &last.total) == (report.window_micros, &report.total);
+        let is_same = |last: &LoadResponse| last.window_micros == report.window_micros && last.total == report.total;
         if self.kept.back().is_some_and(|(_, last)| is_same(last)) {
             self.kept.pop_back();
         }
-        self.kept.retain(|(at, _)| now.saturating_duration_since(*at) < LOAD_WINDOW_MAX);
+
+        self.kept.retain(|(arrival, _)| now.saturating_duration_since(*arrival) < LOAD_WINDOW_MAX);
         self.kept.push_back((now, report));
     }
 
     /// The newest report, extended by the earlier ones that fit into `window`. Its lists may repeat a name.
     pub(super) fn over(&self, window: Duration) -> Option<LoadResponse> {
-        let mut kept = self.kept.iter().rev();
-        let (newest, mut all) = kept.next()?.clone();
-        for (_, report) in kept.take_while(|(at, _)| newest.saturating_duration_since(*at) < window) {
-            if Duration::from_micros(all.window_micros) + WINDOW / 2 > window {
+        let mut newest_first = self.kept.iter().rev();
+        let (newest_arrival, mut joined) = newest_first.next()?.clone();
+
+        for (arrival, report) in newest_first {
+            let is_too_old = newest_arrival.saturating_duration_since(*arrival) >= window;
+            let is_full = Duration::from_micros(joined.window_micros) + WINDOW / 2 > window;
+            if is_too_old || is_full {
                 break;
             }
-            all.window_micros += report.window_micros;
-            let (total, more) = (all.total.get_or_insert_default(), report.total.clone().unwrap_or_default());
-            change(total, &more, u64::saturating_add);
-            all.latencies.resize(all.latencies.len().max(report.latencies.len()), 0);
-            all.latencies.iter_mut().zip(&report.latencies).for_each(|(count, more)| *count += more);
-            all.clients.extend_from_slice(&report.clients);
-            all.connections.extend_from_slice(&report.connections);
-            all.prefixes.extend_from_slice(&report.prefixes);
-            all.keys.extend_from_slice(&report.keys);
+            append(&mut joined, report);
         }
-        Some(all)
+        Some(joined)
     }
+}
+
+/// Extends a report by the window of another.
+fn append(joined: &mut LoadResponse, report: &LoadResponse) {
+    joined.window_micros += report.window_micros;
+    combine(joined.total.get_or_insert_default(), &report.total.clone().unwrap_or_default(), u64::saturating_add);
+
+    joined.latencies.resize(joined.latencies.len().max(report.latencies.len()), 0);
+    for (count, more) in joined.latencies.iter_mut().zip(&report.latencies) {
+        *count += more;
+    }
+
+    joined.clients.extend_from_slice(&report.clients);
+    joined.connections.extend_from_slice(&report.connections);
+    joined.prefixes.extend_from_slice(&report.prefixes);
+    joined.keys.extend_from_slice(&report.keys);
 }
 
 /// Removes the connections from these addresses, and takes their figures off the other lists.
 fn leave_out(report: &mut LoadResponse, own: &[SocketAddr]) {
+    // A connection's name is `user@host:port`, and its client's name lacks the port.
     let names = Vec::from_iter(own.iter().map(|own| SocketAddr::new(own.ip().to_canonical(), own.port()).to_string()));
     let is_own = |row: &mut Load| {
         let address = row.name.rsplit(|byte| *byte == b'@').next().unwrap_or_default();
         names.iter().any(|name| name.as_bytes() == address)
     };
+
     let total = report.total.get_or_insert_default();
-    for own in report.connections.extract_if(.., is_own) {
-        let client = &own.name[..own.name.iter().rposition(|byte| *byte == b':').unwrap_or(0)];
-        for row in report.clients.iter_mut().filter(|row| row.name == client).chain([&mut *total]) {
-            change(row, &own, u64::saturating_sub);
+    for connection in report.connections.extract_if(.., is_own) {
+        let colon = connection.name.iter().rposition(|byte| *byte == b':').unwrap_or(0);
+        let client_name = &connection.name[..colon];
+        for client in report.clients.iter_mut().filter(|row| row.name == client_name) {
+            combine(client, &connection, u64::saturating_sub);
         }
-        // Only the mean of their durations is known, so they leave the buckets nearest to it.
-        let mean = (own.micros / own.requests.max(1)).saturating_pow(2).max(1).ilog2() as usize;
-        let (mut buckets, mut left) = (Vec::from_iter(report.latencies.iter_mut().enumerate()), own.requests);
-        buckets.sort_by_key(|(bucket, _)| bucket.abs_diff(mean));
-        for (_, count) in buckets {
-            (*count, left) = (count.saturating_sub(left), left.saturating_sub(*count));
-        }
+
+        combine(total, &connection, u64::saturating_sub);
+        remove_latencies(&mut report.latencies, &connection);
     }
-    // Their prefixes are not known either, but none has more than what is left in all.
-    report.prefixes.iter_mut().for_each(|row| change(row, total, u64::min));
+
+    // The prefixes of the removed requests are not known, but no prefix has more than the remaining total.
+    for prefix in &mut report.prefixes {
+        combine(prefix, total, u64::min);
+    }
     for list in [&mut report.clients, &mut report.prefixes] {
         list.retain(|row| row.requests > 0 || row.bytes > 0);
     }
 }
 
-fn change(row: &mut Load, by: &Load, how: fn(u64, u64) -> u64) {
-    row.requests = how(row.requests, by.requests);
-    row.bytes = how(row.bytes, by.bytes);
-    row.micros = how(row.micros, by.micros);
+/// Takes a connection's requests out of the histogram. Only the mean of their durations is known, so they leave the
+/// buckets nearest to it.
+fn remove_latencies(latencies: &mut [u64], connection: &Load) {
+    // There are two buckets for each power of two.
+    let mean_micros = connection.micros / connection.requests.max(1);
+    let mean_bucket = mean_micros.saturating_pow(2).max(1).ilog2() as usize;
+
+    let mut buckets = Vec::from_iter(0..latencies.len());
+    buckets.sort_by_key(|bucket| bucket.abs_diff(mean_bucket));
+
+    let mut remaining = connection.requests;
+    for bucket in buckets {
+        let removed = remaining.min(latencies[bucket]);
+        latencies[bucket] -= removed;
+        remaining -= removed;
+    }
 }
 
+/// Applies `operation` to each figure of `row` and the same figure of `other`.
+fn combine(row: &mut Load, other: &Load, operation: fn(u64, u64) -> u64) {
+    row.requests = operation(row.requests, other.requests);
+    row.bytes = operation(row.bytes, other.bytes);
+    row.micros = operation(row.micros, other.micros);
+}
+
+/// The load of a cluster, from one report of each member.
 pub(super) fn sum(loads: &[LoadResponse]) -> Value {
     let mut watchers: Vec<_> = loads.iter().flat_map(|load| &load.watchers).collect();
     watchers.sort_by_key(|watcher| Reverse(watcher.revisions));
@@ -98,7 +155,8 @@ pub(super) fn sum(loads: &[LoadResponse]) -> Value {
         let connection = shown(watcher.connection.as_bytes());
         json!({ "connection": connection, "key": shown(&watcher.key), "revisions": watcher.revisions })
     });
-    // Each member applies all writes, so one of them tells.
+
+    // Each member applies all writes, so only one report of the written keys counts.
     let writes = loads.iter().max_by_key(|load| load.keys.iter().map(|key| key.requests).sum::<u64>());
     let proven = loads.iter().map(|load| load.backup_proven_seconds).max().filter(|seconds| *seconds > 0);
     json!({
@@ -123,41 +181,75 @@ pub(super) fn age(seconds: i64) -> i64 {
     (jiff::Timestamp::now().as_second() - seconds).max(0)
 }
 
-/// Joins the members' entries by name, the most requests first. The member with the most requests names the prefix.
-fn rows(loads: &[LoadResponse], list: fn(&LoadResponse) -> &[Load]) -> Vec<Value> {
-    let mut joined: BTreeMap<&[u8], ([f64; 3], &Load)> = BTreeMap::new();
-    for load in loads {
-        let seconds = load.window_micros.max(1) as f64 / 1e6;
-        for entry in list(load) {
-            let (rates, heaviest) = joined.entry(&entry.name).or_insert(([0.0; 3], entry));
-            let amounts = [entry.requests as f64, entry.bytes as f64, entry.micros as f64 / 1e3];
-            rates.iter_mut().zip(amounts).for_each(|(rate, amount)| *rate += amount / seconds);
-            if entry.requests > heaviest.requests {
-                *heaviest = entry;
-            }
-        }
-    }
-    let mut joined: Vec<_> = joined.into_values().collect();
-    let mut heaviest = BTreeSet::new();
-    for measure in (0..RATES.len()).rev() {
-        joined.sort_by(|one, other| other.0[measure].total_cmp(&one.0[measure]));
-        heaviest.extend(joined.iter().take(TOP_ROWS_MAX as usize).map(|(_, entry)| entry.name.clone()));
-    }
-    joined.retain(|(_, entry)| heaviest.contains(&entry.name));
-    let row = |(rates, entry): ([f64; 3], &Load)| {
-        let mut row = json!({ "name": shown(&entry.name), "hex": hex(&entry.name), "prefix": shown(&entry.prefix) });
-        RATES.into_iter().zip(rates).for_each(|(field, rate)| row[field] = ((rate * 100.0).round() / 100.0).into());
-        row
-    };
-    joined.into_iter().map(row).collect()
+/// The entries of one name, of all members.
+struct Row<'a> {
+    /// By [`Measure`].
+    rates: [f64; 3],
+    /// The entry with the most requests. It names the prefix.
+    heaviest: &'a Load,
 }
 
-/// The milliseconds within which a part of all requests ended, rounded up to the histogram's next bound.
-fn quantile(loads: &[LoadResponse], part: f64) -> Option<f64> {
-    let buckets = loads.iter().map(|load| load.latencies.len()).max()?;
-    let within = |buckets: usize| loads.iter().flat_map(|load| load.latencies.iter().take(buckets)).sum::<u64>() as f64;
-    let bucket = (1..=buckets).find(|bucket| within(*bucket) >= (within(buckets) * part).max(1.0))?;
-    Some((bucket as f64 / 2.0).exp2().round() / 1e3)
+impl<'a> Row<'a> {
+    fn rate(&self, measure: Measure) -> f64 {
+        self.rates[measure as usize]
+    }
+
+    fn add(&mut self, entry: &'a Load, window_seconds: f64) {
+        self.rates[Measure::Requests as usize] += entry.requests as f64 / window_seconds;
+        self.rates[Measure::Bytes as usize] += entry.bytes as f64 / window_seconds;
+        self.rates[Measure::Time as usize] += entry.micros as f64 / 1e3 / window_seconds;
+
+        if entry.requests > self.heaviest.requests {
+            self.heaviest = entry;
+        }
+    }
+
+    fn json(&self) -> Value {
+        let Load { name, prefix, .. } = self.heaviest;
+        let mut json = json!({ "name": shown(name), "hex": hex(name), "prefix": shown(prefix) });
+        for measure in Measure::ALL {
+            json[measure.field()] = ((self.rate(measure) * 100.0).round() / 100.0).into();
+        }
+        json
+    }
+}
+
+/// Joins one list of the members' reports by name. Returns the heaviest rows by any measure, the most requests first.
+fn rows(loads: &[LoadResponse], list: fn(&LoadResponse) -> &[Load]) -> Vec<Value> {
+    let mut by_name: BTreeMap<&[u8], Row<'_>> = BTreeMap::new();
+    for load in loads {
+        let window_seconds = load.window_micros.max(1) as f64 / 1e6;
+        for entry in list(load) {
+            let row = by_name.entry(&entry.name).or_insert(Row { rates: [0.0; 3], heaviest: entry });
+            row.add(entry, window_seconds);
+        }
+    }
+
+    // The last sort, by requests, is the order of the result.
+    let mut rows: Vec<Row<'_>> = by_name.into_values().collect();
+    let mut kept_names = BTreeSet::new();
+    for measure in Measure::ALL.into_iter().rev() {
+        rows.sort_by(|one, other| other.rate(measure).total_cmp(&one.rate(measure)));
+        for row in rows.iter().take(TOP_ROWS_MAX as usize) {
+            kept_names.insert(row.heaviest.name.clone());
+        }
+    }
+
+    rows.iter().filter(|row| kept_names.contains(&row.heaviest.name)).map(Row::json).collect()
+}
+
+/// The milliseconds within which a `share` of all requests ended, rounded up to the histogram's next bound.
+fn quantile(loads: &[LoadResponse], share: f64) -> Option<f64> {
+    let bucket_count = loads.iter().map(|load| load.latencies.len()).max()?;
+    let requests_in_first =
+        |buckets: usize| loads.iter().flat_map(|load| load.latencies.iter().take(buckets)).sum::<u64>() as f64;
+
+    let wanted_requests = (requests_in_first(bucket_count) * share).max(1.0);
+    let buckets = (1..=bucket_count).find(|buckets| requests_in_first(*buckets) >= wanted_requests)?;
+
+    // There are two buckets for each power of two.
+    let bound_micros = (buckets as f64 / 2.0).exp2().round();
+    Some(bound_micros / 1e3)
 }
 
 #[cfg(test)]
@@ -178,7 +270,10 @@ mod tests {
             reports.add(report, &[], began + Duration::from_secs(second));
         }
         let minute = sum(reports.over(LOAD_WINDOW_MAX).as_slice());
-        assert_eq!((&minute["window_seconds"], &minute["clients"][0][RATES[0]]), (&json!(60), &json!(0.3)));
+        assert_eq!(
+            (&minute["window_seconds"], &minute["clients"][0][Measure::Requests.field()]),
+            (&json!(60), &json!(0.3))
+        );
         assert_eq!(sum(reports.over(WINDOW).as_slice())["clients"], json!([]));
     }
 

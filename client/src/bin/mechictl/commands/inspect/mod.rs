@@ -27,8 +27,9 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
-/// Says why a server has not told `what`.
+/// Explains why a server has not answered a question about `what`.
 fn why_not(what: &str, error: &Error) -> String {
+    // This also notes the error for the diagnosis, whichever message is used.
     let etcdctl_words = words(error);
     match error {
         _ if error.kind() == Kind::Unimplemented => {

@@ -37,6 +37,7 @@ impl Samples {
     }
 }
 
+/// The point for one poll. The rate of revisions is that since the `last` point.
 fn sample(view: &Value, last: Option<&Value>, now_ms: i64) -> Value {
     let members = view["members"].as_array().map_or(&[][..], Vec::as_slice);
     let slowest = members.iter().filter_map(|member| member["round_trip_ms"].as_f64()).reduce(f64::max);

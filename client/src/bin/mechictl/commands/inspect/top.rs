@@ -1,7 +1,7 @@
 //! `top`: the heaviest clients, prefixes and keys of all members, again and again.
 
 use super::cluster::Cluster;
-use super::load::{RATES, WINDOW};
+use super::load::{Measure, WINDOW};
 use super::{number, wants_json};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
@@ -13,130 +13,224 @@ use crate::style::{self, BOLD, paint};
 use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tokio::time::MissedTickBehavior;
-
-/// The values of `--sort` and the titles of their columns, in the order of [`RATES`].
-const MEASURES: [(&str, &str); 3] = [("requests", "REQ/S"), ("bytes", "BYTES/S"), ("time", "MS/S")];
 
 /// A terminal with fewer columns gets only the figure that is sorted by.
 const WIDE_COLUMNS: u16 = 64;
+
+/// The lists in a view's load.
+const LISTS: [&str; 5] = ["clients", "connections", "prefixes", "keys", "watchers"];
+
+struct Options {
+    sort: Measure,
+    /// The rows of each list.
+    limit: usize,
+    window: Duration,
+    is_once: bool,
+}
+
+impl Options {
+    fn from_flags(call: &Call) -> Result<Self, Exit> {
+        let sort = match call.flags.text("sort") {
+            "requests" => Measure::Requests,
+            "bytes" => Measure::Bytes,
+            "time" => Measure::Time,
+            other => return Err(bad_args(format!("--sort must be requests, bytes or time, not {other:?}"))),
+        };
+        let limit = number(call, "limit", 1, TOP_ROWS_MAX)? as usize;
+
+        let window = call.flags.duration("window");
+        if !(WINDOW..=LOAD_WINDOW_MAX).contains(&window) {
+            return Err(bad_args(format!("--window must be from {WINDOW:?} to {LOAD_WINDOW_MAX:?}")));
+        }
+        Ok(Self { sort, limit, window, is_once: call.flags.on("once") })
+    }
+}
 
 pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(bad_args("top takes no arguments"));
     }
-    let sort = call.flags.text("sort");
-    let unknown = || bad_args(format!("--sort must be requests, bytes or time, not {sort:?}"));
-    let sort = MEASURES.iter().position(|(name, _)| *name == sort).ok_or_else(unknown)?;
-    let limit = number(call, "limit", 1, TOP_ROWS_MAX)? as usize;
-    let window = call.flags.duration("window");
-    if !(WINDOW..=LOAD_WINDOW_MAX).contains(&window) {
-        return Err(bad_args(format!("--window must be from {WINDOW:?} to {LOAD_WINDOW_MAX:?}")));
-    }
+    let options = Options::from_flags(call)?;
+
     let cluster = Cluster::open(call).await?;
-    let (is_json, is_once) = (wants_json(call)?, call.flags.on("once"));
-    let mut view = cluster.poll(window).await;
-    if let Some(why) = view["error"].as_str() {
-        return Err(Exit::new(ERROR, why));
-    }
+    let is_json = wants_json(call)?;
+    let mut view = cluster.poll(options.window).await;
+    expect_load(&view)?;
+
     let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + WINDOW, WINDOW);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    if is_once {
-        for _ in 1..window.div_duration_f64(WINDOW).round() as u32 {
+
+    if options.is_once {
+        // Members report only their last window, so a longer one takes several polls.
+        let poll_count = options.window.div_duration_f64(WINDOW).round() as u32;
+        for _ in 1..poll_count {
             ticks.tick().await;
-            view = cluster.poll(window).await;
+            view = cluster.poll(options.window).await;
         }
-        if let Some(why) = view["error"].as_str() {
-            return Err(Exit::new(ERROR, why));
-        }
+
+        expect_load(&view)?;
+        show(view, &options, is_json);
+        return Ok(());
     }
+
     loop {
-        for list in ["clients", "connections", "prefixes", "keys", "watchers"] {
-            let Some(Value::Array(rows)) = view["load"].get_mut(list) else { continue };
-            rows.sort_by(|one, other| rate(other, sort).total_cmp(&rate(one, sort)));
-            rows.truncate(limit);
-        }
-        let has_screen = !is_once && std::env::var_os("TERM").is_some_and(|term| term != "dumb");
-        match tcgetwinsize(std::io::stdout()).ok().filter(|size| has_screen && size.ws_row > 0) {
-            _ if is_json => say_json(&view),
-            None => say!("{}\n", lines(&view, None, false).join("\n")),
-            Some(size) => draw(&mut view, (size.ws_col < WIDE_COLUMNS).then_some(sort), size.ws_row.into()),
-        }
-        if is_once {
-            return Ok(());
-        }
+        show(view, &options, is_json);
         ticks.tick().await;
-        view = cluster.poll(window).await;
+        view = cluster.poll(options.window).await;
+    }
+}
+
+fn expect_load(view: &Value) -> Result<(), Exit> {
+    match view["error"].as_str() {
+        Some(why) => Err(Exit::new(ERROR, why)),
+        None => Ok(()),
+    }
+}
+
+/// Prints the heaviest rows of a view: as JSON, in place on a terminal, or else as plain lines.
+fn show(mut view: Value, options: &Options, is_json: bool) {
+    for list in LISTS {
+        let Some(Value::Array(rows)) = view["load"].get_mut(list) else { continue };
+        rows.sort_by(|one, other| rate(other, options.sort).total_cmp(&rate(one, options.sort)));
+        rows.truncate(options.limit);
+    }
+    if is_json {
+        say_json(&view);
+        return;
+    }
+
+    let may_redraw = !options.is_once && std::env::var_os("TERM").is_some_and(|term| term != "dumb");
+    match tcgetwinsize(std::io::stdout()) {
+        Ok(size) if may_redraw && size.ws_row > 0 => {
+            let only_sorted = [options.sort];
+            let columns: &[Measure] = if size.ws_col < WIDE_COLUMNS { &only_sorted } else { &Measure::ALL };
+            draw(&mut view, columns, size.ws_row.into());
+        }
+        _ => say!("{}\n", lines(&view, &Measure::ALL, false).join("\n")),
     }
 }
 
 /// Replaces the screen, with as many rows of each list as fit. Long lines are clipped. It leaves the terminal in its
 /// usual mode, so that a signal needs no handler.
-fn draw(view: &mut Value, only: Option<usize>, height: usize) {
-    let has_styles = style::allowed(&std::io::stdout());
-    while lines(view, only, false).len() >= height {
+fn draw(view: &mut Value, columns: &[Measure], height: usize) {
+    const CURSOR_HOME: &str = "\x1b[H";
+    const WRAP_OFF: &str = "\x1b[?7l";
+    const WRAP_ON: &str = "\x1b[?7h";
+    const CLEAR_LINE: &str = "\x1b[2K";
+    const CLEAR_BELOW: &str = "\x1b[J";
+
+    // Shorten the longest list until all fit, or each has one row.
+    while lines(view, columns, false).len() >= height {
         let lists = view["load"].as_object_mut().into_iter().flat_map(|load| load.values_mut());
         let longest = lists.filter_map(Value::as_array_mut).max_by_key(|rows| rows.len());
-        if longest.filter(|rows| rows.len() > 1).and_then(Vec::pop).is_none() {
-            break;
-        }
+        let Some(rows) = longest.filter(|rows| rows.len() > 1) else { break };
+        rows.pop();
     }
-    let shown: String =
-        lines(view, only, has_styles).iter().take(height - 1).map(|line| format!("\x1b[2K{line}\n")).collect();
-    out(format!("\x1b[H\x1b[?7l{shown}\x1b[?7h\x1b[J"));
+
+    let mut screen = String::new();
+    for line in lines(view, columns, style::allowed(&std::io::stdout())).iter().take(height - 1) {
+        screen.push_str(&format!("{CLEAR_LINE}{line}\n"));
+    }
+    out(format!("{CURSOR_HOME}{WRAP_OFF}{screen}{WRAP_ON}{CLEAR_BELOW}"));
 }
 
-/// The lines of one view; with `only`, they have that measure alone.
-fn lines(view: &Value, only: Option<usize>, has_styles: bool) -> Vec<String> {
-    let (load, members) = (&view["load"], rows(&view["members"]));
+/// One list as text.
+struct Section {
+    title: String,
+    lines: Vec<String>,
+}
+
+/// The lines of one view. Its lists of requests have a column for each measure in `columns`.
+fn lines(view: &Value, columns: &[Measure], has_styles: bool) -> Vec<String> {
+    let load = &view["load"];
+    let members = rows(&view["members"]);
     let failed: Vec<_> = members.iter().filter(|member| member["error"].is_string()).collect();
-    let figures = format!(
-        "{:.0} requests/s, {}/s, p50 {:.1} ms, p99 {:.1} ms",
-        rate(&load["total"], 0),
-        humanize::bytes(rate(&load["total"], 1) as u64),
-        load["p50_ms"].as_f64().unwrap_or(0.0),
-        load["p99_ms"].as_f64().unwrap_or(0.0),
-    );
-    let figures = match load["window_seconds"].as_u64() {
-        None => "the load is unknown".to_owned(),
-        Some(seconds) if seconds >= 2 * WINDOW.as_secs() => format!("{figures}, over {seconds} s"),
-        Some(_) => figures,
-    };
+
     let counted = format!("{} of {} members", members.len() - failed.len(), members.len());
-    let mut lines = vec![format!("{counted}: {figures}"), versions(members)];
+    let mut lines = vec![format!("{counted}: {}", totals(load)), versions(members)];
     for member in failed {
         lines.push(format!("without {}: {}", field(member, "name"), one_line(field(member, "error"))));
     }
-    let mut section = |title: String, rows: Vec<String>| {
-        if !rows.is_empty() {
-            lines.extend([String::new(), if has_styles { paint(BOLD, &title) } else { title }]);
-            lines.extend(rows);
-        }
-    };
-    let cells = |cell: &dyn Fn(usize) -> String| -> String {
-        only.map_or(0..MEASURES.len(), |only| only..only + 1).map(|measure| format!("{:>8} ", cell(measure))).collect()
-    };
-    for (list, title) in [("clients", "CLIENT"), ("connections", "CONNECTION"), ("prefixes", "PREFIX")] {
-        let rows = rows(&load[list]);
-        let width = rows.iter().map(|row| field(row, "name").chars().count()).fold(title.len(), usize::max);
-        let line = |row: &Value| {
-            let figures = cells(&|measure| match measure {
-                1 => humanize::bytes(rate(row, measure) as u64),
-                _ => decimal(rate(row, measure)),
-            });
-            format!("{figures} {:width$}  {}", field(row, "name"), field(row, "prefix")).trim_end().to_owned()
-        };
-        let titles = cells(&|measure| MEASURES[measure].1.to_owned());
-        let last = if list == "prefixes" { "" } else { "MOSTLY" };
-        section(format!("{titles} {title:width$}  {last}").trim_end().to_owned(), rows.iter().map(line).collect());
+
+    let sections = [
+        requests_section(&load["clients"], columns, "CLIENT", "MOSTLY"),
+        requests_section(&load["connections"], columns, "CONNECTION", "MOSTLY"),
+        requests_section(&load["prefixes"], columns, "PREFIX", ""),
+        keys_section(&load["keys"]),
+        watchers_section(&load["watchers"]),
+    ];
+    for section in sections.into_iter().filter(|section| !section.lines.is_empty()) {
+        lines.push(String::new());
+        lines.push(if has_styles { paint(BOLD, &section.title) } else { section.title });
+        lines.extend(section.lines);
     }
-    let key = |row: &Value| format!("{:>8}  {}", decimal(rate(row, 0)), field(row, "name"));
-    section("WRITES/S  KEY".to_owned(), rows(&load["keys"]).iter().map(key).collect());
-    let watcher = |row: &Value| {
-        format!("{:>8}  {}  {}", row["revisions"].to_string(), field(row, "connection"), field(row, "key"))
-    };
-    section("  BEHIND  WATCHER".to_owned(), rows(&load["watchers"]).iter().map(watcher).collect());
     lines
+}
+
+/// The rates and latencies of all requests.
+fn totals(load: &Value) -> String {
+    let Some(window_seconds) = load["window_seconds"].as_u64() else { return "the load is unknown".to_owned() };
+
+    let figures = format!(
+        "{:.0} requests/s, {}/s, p50 {:.1} ms, p99 {:.1} ms",
+        rate(&load["total"], Measure::Requests),
+        humanize::bytes(rate(&load["total"], Measure::Bytes) as u64),
+        load["p50_ms"].as_f64().unwrap_or(0.0),
+        load["p99_ms"].as_f64().unwrap_or(0.0),
+    );
+    if window_seconds >= 2 * WINDOW.as_secs() { format!("{figures}, over {window_seconds} s") } else { figures }
+}
+
+/// A list of clients, connections or prefixes. After the figures, each line has a name and its most used prefix.
+fn requests_section(list: &Value, columns: &[Measure], name_title: &str, prefix_title: &str) -> Section {
+    let rows = rows(list);
+    let width = rows.iter().map(|row| field(row, "name").chars().count()).fold(name_title.len(), usize::max);
+    let line = |cells: Vec<String>, name: &str, prefix: &str| {
+        let mut figures = String::new();
+        for cell in cells {
+            figures.push_str(&format!("{cell:>8} "));
+        }
+        format!("{figures} {name:width$}  {prefix}").trim_end().to_owned()
+    };
+
+    let mut lines = Vec::new();
+    for row in rows {
+        let cells = columns.iter().map(|measure| figure(row, *measure)).collect();
+        lines.push(line(cells, field(row, "name"), field(row, "prefix")));
+    }
+
+    let titles = columns.iter().map(|measure| column_title(*measure).to_owned()).collect();
+    Section { title: line(titles, name_title, prefix_title), lines }
+}
+
+fn column_title(measure: Measure) -> &'static str {
+    match measure {
+        Measure::Requests => "REQ/S",
+        Measure::Bytes => "BYTES/S",
+        Measure::Time => "MS/S",
+    }
+}
+
+fn figure(row: &Value, measure: Measure) -> String {
+    match measure {
+        Measure::Bytes => humanize::bytes(rate(row, measure) as u64),
+        Measure::Requests | Measure::Time => decimal(rate(row, measure)),
+    }
+}
+
+fn keys_section(list: &Value) -> Section {
+    let line = |row: &Value| format!("{:>8}  {}", figure(row, Measure::Requests), field(row, "name"));
+    Section { title: "WRITES/S  KEY".to_owned(), lines: rows(list).iter().map(line).collect() }
+}
+
+fn watchers_section(list: &Value) -> Section {
+    let line = |row: &Value| {
+        let revisions_behind = row["revisions"].to_string();
+        format!("{revisions_behind:>8}  {}  {}", field(row, "connection"), field(row, "key"))
+    };
+    Section { title: "  BEHIND  WATCHER".to_owned(), lines: rows(list).iter().map(line).collect() }
 }
 
 /// Each version with its members.
@@ -162,6 +256,6 @@ fn field<'a>(row: &'a Value, name: &str) -> &'a str {
     row[name].as_str().unwrap_or_default()
 }
 
-fn rate(row: &Value, measure: usize) -> f64 {
-    row[RATES[measure]].as_f64().unwrap_or(0.0)
+fn rate(row: &Value, measure: Measure) -> f64 {
+    row[measure.field()].as_f64().unwrap_or(0.0)
 }

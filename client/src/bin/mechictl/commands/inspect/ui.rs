@@ -25,7 +25,7 @@ use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
 /// Path, type and content.
@@ -77,11 +77,13 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let port = number(call, "port", 0, u16::MAX.into())? as u16;
     let allowed_uids = allowed_uids(call)?;
+
     let cluster = Cluster::open(call).await?;
     let view = cluster.poll(load::WINDOW).await;
     if view["revision"].is_null() {
         return Err(Exit::new(ERROR, view["error"].as_str().unwrap_or_default()));
     }
+
     let failed = |error| Exit::new(ERROR, format!("listen on 127.0.0.1:{port}: {error}"));
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
     let address = listener.local_addr().map_err(failed)?;
@@ -93,22 +95,23 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
 
     complain("Open this link in a browser. It works once; then the next one is printed. Ctrl-C stops.");
     say!("http://{address}/{}", site.link.lock());
-    let room = Arc::new(Semaphore::new(UI_CONNECTIONS_MAX));
+    accept_for_ever(listener, site).await
+}
+
+/// Serves each connection in a task of its own. At the bound on connections, further ones wait.
+async fn accept_for_ever(listener: TcpListener, site: Arc<Site>) -> Result<(), Exit> {
+    let permits = Arc::new(Semaphore::new(UI_CONNECTIONS_MAX));
     loop {
-        let place = room.clone().acquire_owned().await.expect("it is never closed");
+        let permit = permits.clone().acquire_owned().await.expect("it is never closed");
         let Ok((stream, from)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
+
         let site = site.clone();
         tokio::spawn(async move {
-            let refusal = site.refusal_of(from).await;
-            let service = service_fn(|request| site.serve(request, refusal.as_deref()));
-            let mut server = http1::Builder::new();
-            server.timer(TokioTimer::new()).header_read_timeout(UI_HEAD_TIME_MAX).max_buf_size(UI_HEAD_BYTES_MAX);
-            // Browsers drop connections all the time.
-            let _ = server.serve_connection(TokioIo::new(stream), service).await;
-            drop(place);
+            site.serve_connection(stream, from).await;
+            drop(permit);
         });
     }
 }
@@ -121,6 +124,16 @@ fn allowed_uids(call: &Call) -> Result<Vec<u32>, Exit> {
 }
 
 impl Site {
+    async fn serve_connection(&self, stream: TcpStream, from: SocketAddr) {
+        let refusal = self.refusal_of(from).await;
+        let service = service_fn(|request| self.serve(request, refusal.as_deref()));
+
+        let mut server = http1::Builder::new();
+        server.timer(TokioTimer::new()).header_read_timeout(UI_HEAD_TIME_MAX).max_buf_size(UI_HEAD_BYTES_MAX);
+        // Browsers drop connections all the time.
+        let _ = server.serve_connection(TokioIo::new(stream), service).await;
+    }
+
     /// Why the user at the other end of a connection may not use the page.
     async fn refusal_of(&self, from: SocketAddr) -> Option<String> {
         if !cfg!(target_os = "linux") {
@@ -135,11 +148,13 @@ impl Site {
         }
     }
 
+    /// Answers `/LINK_TOKEN` with a redirection, and `/PAGE_TOKEN/FILE` with that file. All else is forbidden.
     async fn serve(&self, request: Request<Incoming>, refusal: Option<&str>) -> Result<Response<String>, Infallible> {
         let (head, _) = request.into_parts();
         let path = head.uri.path().trim_start_matches('/');
         let (token, file) = path.split_once('/').map_or((path, None), |(token, file)| (token, Some(file)));
         let is_allowed = refusal.is_none() && head.method == Method::GET && is_own(&head.headers);
+
         let mut response = match file {
             Some(file) if is_allowed && equals(token, &self.page) => self.content(file, head.uri.query()).await,
             None if is_allowed && self.redeem(token) => {
@@ -152,6 +167,7 @@ impl Site {
                 respond(StatusCode::FORBIDDEN, "text/plain", why)
             }
         };
+
         for (name, value) in HEADERS {
             response.headers_mut().insert(name, HeaderValue::from_static(value));
         }
@@ -161,16 +177,18 @@ impl Site {
     /// Whether `given` is the token of the link, which is replaced then.
     fn redeem(&self, given: &str) -> bool {
         let mut link = self.link.lock();
-        let is_valid = equals(given, &link);
-        if is_valid {
-            *link = token();
-            let line = format!("http://{}/{link}", self.address);
-            // The reader of the first link may have stopped reading.
-            tokio::task::spawn_blocking(move || writeln!(std::io::stdout(), "{line}"));
+        if !equals(given, &link) {
+            return false;
         }
-        is_valid
+
+        *link = token();
+        let line = format!("http://{}/{link}", self.address);
+        // The write may block, since the reader of the first link may have stopped reading.
+        tokio::task::spawn_blocking(move || writeln!(std::io::stdout(), "{line}"));
+        true
     }
 
+    /// One of the page's files, or else the answer to one of its requests.
     async fn content(&self, file: &str, query: Option<&str>) -> Response<String> {
         if let Some((_, kind, content)) = FILES.iter().find(|(path, ..)| *path == file) {
             return respond(StatusCode::OK, kind, *content);
@@ -181,17 +199,21 @@ impl Site {
     }
 }
 
-/// Whether a request names loopback, as no DNS rebinding does, and comes from the page or from the user. The port may
-/// be that of a tunnel.
+/// Whether a request comes from the page or from the user, and not from another site.
 fn is_own(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+
+    // After a DNS rebinding, the host has another name. Any port is fine, since it may be that of a tunnel.
     let host = text(HOST.as_str()).unwrap_or_default();
     let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
+    let names_loopback = matches!(name, "127.0.0.1" | "localhost" | "[::1]");
+
+    let has_own_origin = text(ORIGIN.as_str()).is_none_or(|origin| origin.strip_prefix("http://") == Some(host));
+    let is_same_site = matches!(text("sec-fetch-site"), None | Some("none" | "same-origin"));
     // A terminal in a browser opens the link from another site.
     let is_navigation = text("sec-fetch-dest") == Some("document");
-    matches!(name, "127.0.0.1" | "localhost" | "[::1]")
-        && text(ORIGIN.as_str()).is_none_or(|origin| origin.strip_prefix("http://") == Some(host))
-        && (is_navigation || matches!(text("sec-fetch-site"), None | Some("none" | "same-origin")))
+
+    names_loopback && has_own_origin && (is_same_site || is_navigation)
 }
 
 fn token() -> String {

@@ -24,31 +24,55 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(bad_args("member versions takes no arguments"));
     }
+
     let session = Session::open(call).await?;
     let is_json = wants_json(call)?;
     let mut members = session.done(session.client.member_list(false)).await?.members;
     members.sort_by(|one, other| one.name.cmp(&other.name));
+
     let clients = clients_of(&session.client, &members, &[]);
-    let found: Vec<_> = clients.iter().zip(join_all(clients.iter().map(read)).await).collect();
-    let rows: Vec<_> =
-        members.iter().map(|member| (member, of(member, found.iter().map(|(at, it)| (*at, it))))).collect();
+    let results = join_all(clients.iter().map(read)).await;
+    let rows: Vec<Row<'_>> =
+        members.iter().map(|member| Row { member, version: of(member, clients.iter().zip(&results)) }).collect();
+
     if is_json {
-        let row = |(member, version): &(&pb::Member, Result<String, String>)| {
-            let (id, error) = (format!("{:x}", member.id), version.as_ref().err());
-            json!({ "id": id, "name": member.name, "version": version.as_ref().ok(), "error": error })
-        };
-        say_json(rows.iter().map(row).collect::<Value>());
+        say_json(rows.iter().map(Row::json).collect::<Value>());
     } else {
-        for (member, version) in &rows {
-            let name = if member.name.is_empty() { format!("{:x}", member.id) } else { shown(member.name.as_bytes()) };
-            say!("{name}: {}", version.as_deref().unwrap_or("unknown"));
-            version.as_ref().err().inspect(|why| complain(&format!("{name}: {why}")));
+        for row in &rows {
+            row.print();
         }
     }
-    if rows.iter().all(|(_, version)| version.is_ok()) {
-        Ok(())
-    } else {
-        Err(Exit::new(ERROR, "not all versions are known"))
+
+    if rows.iter().any(|row| row.version.is_err()) {
+        return Err(Exit::new(ERROR, "not all versions are known"));
+    }
+    Ok(())
+}
+
+struct Row<'a> {
+    member: &'a pb::Member,
+    /// The version, or why it is unknown.
+    version: Result<String, String>,
+}
+
+impl Row<'_> {
+    fn json(&self) -> Value {
+        json!({
+            "id": format!("{:x}", self.member.id),
+            "name": self.member.name,
+            "version": self.version.as_ref().ok(),
+            "error": self.version.as_ref().err(),
+        })
+    }
+
+    fn print(&self) {
+        let member = self.member;
+        let name = if member.name.is_empty() { format!("{:x}", member.id) } else { shown(member.name.as_bytes()) };
+
+        say!("{name}: {}", self.version.as_deref().unwrap_or("unknown"));
+        if let Err(why) = &self.version {
+            complain(&format!("{name}: {why}"));
+        }
     }
 }
 
@@ -59,6 +83,7 @@ pub(super) async fn read(client: &Client) -> Result<Running, String> {
         None => client.metrics(METRICS_BYTES_MAX).await,
     };
     let metrics = metrics.map_err(|why| one_line(&format!("read /metrics: {why}")))?;
+
     let metrics = Metrics::parse(&metrics);
     match (metrics.member_id(), metrics.version()) {
         (Some(id), Some(version)) => Ok(Running { id, version }),
@@ -68,7 +93,7 @@ pub(super) async fn read(client: &Client) -> Result<Running, String> {
 
 pub(super) const LATE: &str = "read /metrics: no response in time";
 
-/// A member's version among the results of all endpoints. Only its id tells that an endpoint has led to it.
+/// A member's version among the results of all endpoints. Only the id in a result proves which member gave it.
 pub(super) fn of<'a>(
     member: &pb::Member,
     found: impl Iterator<Item = (&'a Client, &'a Result<Running, String>)>,

@@ -3,6 +3,7 @@
 use super::{Finding, Voter};
 use crate::limits::MIGRATE_HASH_ATTEMPTS_MAX;
 use mechi_client::Kind;
+use mechi_client::pb::HashKvResponse;
 use std::collections::{BTreeMap, BTreeSet};
 
 const CHECK: &str = "data";
@@ -49,7 +50,11 @@ pub(super) async fn check(voters: &[Voter<'_>]) -> Finding {
     }
 }
 
-/// Errors: a member does not respond, or the hashes cover different revisions, so that they prove nothing.
+/// Hashes all voters at the newest revision that any of them has.
+///
+/// # Errors
+///
+/// A member does not respond, or the hashes cover different revisions, so that they prove nothing.
 async fn compare(voters: &[Voter<'_>]) -> Result<Compared, String> {
     let mut revision = 0;
     for voter in voters {
@@ -60,17 +65,20 @@ async fn compare(voters: &[Voter<'_>]) -> Result<Compared, String> {
     let mut compactions = BTreeSet::new();
     for voter in voters {
         let hashed = hash_at(voter, revision).await?;
-        groups.entry(hashed.map(|(hash, _)| hash)).or_default().push(voter.name.clone());
-        compactions.extend(hashed.map(|(_, compaction)| compaction));
+        groups.entry(hashed.as_ref().map(|hashed| hashed.hash)).or_default().push(voter.name.clone());
+        if let Some(hashed) = hashed {
+            compactions.insert(hashed.compact_revision);
+        }
     }
+
     if compactions.len() > 1 {
         return Err(format!("the members have compacted at the different revisions {compactions:?}"));
     }
     Ok(Compared { revision, groups })
 }
 
-/// The hash of a member with the compaction from which it counts; `None` if the member lacks the revision.
-async fn hash_at(voter: &Voter<'_>, revision: i64) -> Result<Option<(u32, i64)>, String> {
+/// A member's hash at a revision; `None` if the member lacks that revision.
+async fn hash_at(voter: &Voter<'_>, revision: i64) -> Result<Option<HashKvResponse>, String> {
     // For the revision of its last compaction, etcd sends an error, or a hash that it keeps only until it restarts.
     // But that revision can be asked for as the newest one, which is 0.
     let is_newest = voter.catch_up().await? == revision;
@@ -78,12 +86,12 @@ async fn hash_at(voter: &Voter<'_>, revision: i64) -> Result<Option<(u32, i64)>,
     if is_newest {
         let hashed = client.hash_kv(0).await.map_err(|error| voter.words(&error))?;
         if hashed.header.unwrap_or_default().revision == revision {
-            return Ok(Some((hashed.hash, hashed.compact_revision)));
+            return Ok(Some(hashed));
         }
     }
 
     match client.hash_kv(revision).await {
-        Ok(hashed) => Ok(Some((hashed.hash, hashed.compact_revision))),
+        Ok(hashed) => Ok(Some(hashed)),
         Err(error) if error.kind() == Kind::FutureRevision => Ok(None),
         Err(error) => Err(voter.words(&error)),
     }

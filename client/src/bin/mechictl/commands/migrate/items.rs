@@ -1,7 +1,7 @@
 //! Compares what the voters store beside keys: users, roles, leases and alarms.
 //!
-//! These have no revision at which all members could be asked. So an item differs only if it does in every attempt,
-//! which one that a client is just changing does not.
+//! These have no revision at which all members could be asked, so a client's change may look like a difference. An
+//! item therefore counts as different only if it differs in every attempt.
 
 use super::{Finding, Voter};
 use crate::limits::MIGRATE_HASH_ATTEMPTS_MAX;
@@ -29,7 +29,7 @@ pub(super) async fn check(voters: &[Voter<'_>]) -> Finding {
     }
 }
 
-/// Describes the first item that differs in all attempts.
+/// Describes one of the items that differ in all attempts.
 async fn difference(voters: &[Voter<'_>]) -> Result<Option<String>, String> {
     let mut members = read_all(voters).await?;
     let mut differing: BTreeSet<String> = members.iter().flat_map(BTreeMap::keys).cloned().collect();

@@ -7,11 +7,13 @@ use mechi_client::pb::{AlarmType, Member};
 /// The minor versions of etcd 3 whose files Mechi reads.
 const MINORS: std::ops::RangeInclusive<u32> = 4..=7;
 
-/// The pause of writes on a small cluster, and the bytes of data that add a second to it.
+/// The pause of writes on a small cluster.
 const PAUSE_SECONDS: u64 = 2;
+
+/// The bytes of data that add a second to the pause.
 const BYTES_PER_SECOND: u64 = 50_000_000;
 
-/// The members of a cluster of Mechi at most.
+/// The most members that a cluster of Mechi can have.
 const CLUSTER_MEMBERS: usize = 7;
 
 const CLUSTER: &str = "cluster";
@@ -35,57 +37,86 @@ pub(super) fn missing(member: &Member, why: &str) -> Finding {
 
 /// Judges one member.
 pub(super) fn member(member: &Member, answer: &Answer) -> [Finding; 2] {
-    let (target, status) = (name(member), &answer.status);
+    let target = name(member);
+    [version(&target, answer), health(&target, answer)]
+}
+
+fn version(target: &str, answer: &Answer) -> Finding {
+    const CHECK: &str = "version";
+    if answer.is_mechi {
+        return Finding::pass(target, CHECK, "it is Mechi already");
+    }
+
+    let status = &answer.status;
     let minor = status.version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse().ok());
-    let version = if answer.is_mechi {
-        Finding::pass(&target, "version", "it is Mechi already")
-    } else if !minor.is_some_and(|minor| MINORS.contains(&minor)) {
+    if !minor.is_some_and(|minor| MINORS.contains(&minor)) {
         let reason = format!("Mechi does not read the files of etcd {}", status.version);
-        Finding::fail(&target, "version", reason, format!("change to etcd 3.{} to 3.{}", MINORS.start(), MINORS.end()))
-    } else if status.downgrade_info.as_ref().is_some_and(|downgrade| downgrade.enabled) {
-        Finding::fail(&target, "version", "a downgrade of etcd is under way", "finish or cancel it")
-    } else {
-        Finding::pass(&target, "version", format!("etcd {}", status.version))
-    };
-    let health = match status.leader {
-        0 => Finding::fail(&target, "health", "it has no leader", "see that it reaches the other members"),
-        _ if status.is_learner => Finding::pass(&target, "health", "it is a learner"),
-        leader if leader == answer.id => Finding::pass(&target, "health", "it leads"),
-        _ => Finding::pass(&target, "health", "it follows the leader"),
-    };
-    [version, health]
+        let fix = format!("change to etcd 3.{} to 3.{}", MINORS.start(), MINORS.end());
+        return Finding::fail(target, CHECK, reason, fix);
+    }
+
+    if status.downgrade_info.as_ref().is_some_and(|downgrade| downgrade.enabled) {
+        return Finding::fail(target, CHECK, "a downgrade of etcd is under way", "finish or cancel it");
+    }
+    Finding::pass(target, CHECK, format!("etcd {}", status.version))
+}
+
+fn health(target: &str, answer: &Answer) -> Finding {
+    const CHECK: &str = "health";
+    match answer.status.leader {
+        0 => Finding::fail(target, CHECK, "it has no leader", "see that it reaches the other members"),
+        _ if answer.status.is_learner => Finding::pass(target, CHECK, "it is a learner"),
+        leader if leader == answer.id => Finding::pass(target, CHECK, "it leads"),
+        _ => Finding::pass(target, CHECK, "it follows the leader"),
+    }
 }
 
 /// Judges the cluster as a whole; says nothing if no member has answered.
 pub(super) fn cluster(answers: &[Answer]) -> Vec<Finding> {
-    let Some(first) = answers.iter().find(|answer| !answer.status.is_learner) else {
-        let only_learners = Finding::fail(CLUSTER, "members", "only learners respond", "name a voter in --endpoints");
-        return answers.first().map(|_| only_learners).into_iter().collect();
+    if answers.is_empty() {
+        return Vec::new();
+    }
+    let Some(first_voter) = answers.iter().find(|answer| !answer.status.is_learner) else {
+        return vec![Finding::fail(CLUSTER, "members", "only learners respond", "name a voter in --endpoints")];
     };
-    let mut findings = vec![members(first, answers)];
-    let has = |kind: AlarmType| answers.iter().flat_map(|answer| &answer.alarms).any(|one| one.alarm == kind as i32);
-    findings.push(if has(AlarmType::Corrupt) {
-        let fix = "replace the damaged member while the cluster is etcd, then `mechictl alarm disarm`";
-        Finding::fail(CLUSTER, "alarms", "CORRUPT: the members' data differ, and Mechi might take the wrong one", fix)
-    } else if has(AlarmType::Nospace) {
-        let fix = "compact and defragment, or raise --quota-backend-bytes; then `mechictl alarm disarm`";
-        Finding::warn(CLUSTER, "alarms", "NOSPACE: Mechi keeps the alarm, and refuses writes as etcd does", fix)
-    } else {
-        Finding::pass(CLUSTER, "alarms", "there is none")
-    });
-    if !first.is_mechi {
-        let used = answers.iter().map(|answer| answer.status.db_size_in_use).max().unwrap_or(0).unsigned_abs();
-        let pause = PAUSE_SECONDS + used / BYTES_PER_SECOND;
-        let reason = format!(
-            "{} in use: writes pause for about {pause} s, or less after `mechi prepare`, which also checks each \
-             member's free space",
-            bytes(used)
-        );
-        findings.push(Finding::pass(CLUSTER, "size", reason));
+
+    let mut findings = vec![members(first_voter, answers), alarms(answers)];
+    if !first_voter.is_mechi {
+        findings.push(size(answers));
     }
     findings
 }
 
+fn alarms(answers: &[Answer]) -> Finding {
+    const CHECK: &str = "alarms";
+    let is_raised =
+        |kind: AlarmType| answers.iter().flat_map(|answer| &answer.alarms).any(|alarm| alarm.alarm == kind as i32);
+
+    if is_raised(AlarmType::Corrupt) {
+        let fix = "replace the damaged member while the cluster is etcd, then `mechictl alarm disarm`";
+        Finding::fail(CLUSTER, CHECK, "CORRUPT: the members' data differ, and Mechi might take the wrong one", fix)
+    } else if is_raised(AlarmType::Nospace) {
+        let fix = "compact and defragment, or raise --quota-backend-bytes; then `mechictl alarm disarm`";
+        Finding::warn(CLUSTER, CHECK, "NOSPACE: Mechi keeps the alarm, and refuses writes as etcd does", fix)
+    } else {
+        Finding::pass(CLUSTER, CHECK, "there is none")
+    }
+}
+
+/// Estimates the pause of writes from the size of the data.
+fn size(answers: &[Answer]) -> Finding {
+    let used_bytes = answers.iter().map(|answer| answer.status.db_size_in_use).max().unwrap_or(0).unsigned_abs();
+    let pause_seconds = PAUSE_SECONDS + used_bytes / BYTES_PER_SECOND;
+
+    let reason = format!(
+        "{} in use: writes pause for about {pause_seconds} s, or less after `mechi prepare`, which also checks each \
+         member's free space",
+        bytes(used_bytes)
+    );
+    Finding::pass(CLUSTER, "size", reason)
+}
+
+/// Judges the list of members, by comparing all answers with that of the `first` voter.
 fn members(first: &Answer, answers: &[Answer]) -> Finding {
     const CHECK: &str = "members";
     if answers.iter().any(|answer| answer.cluster != first.cluster) {
@@ -96,6 +127,7 @@ fn members(first: &Answer, answers: &[Answer]) -> Finding {
             "run this again; if they still differ, compare `member list` of each, and replace those that are wrong";
         return Finding::fail(CLUSTER, CHECK, "the members list different members", fix);
     }
+
     let voters = first.members.iter().filter(|member| !member.is_learner).count();
     let counted = format!("voters: {voters}, learners: {}", first.members.len() - voters);
     if first.members.len() > CLUSTER_MEMBERS {

@@ -28,7 +28,7 @@ struct Answer {
     id: u64,
     cluster: u64,
     status: StatusResponse,
-    /// All members, by their ids.
+    /// All members, in the order of their ids.
     members: Vec<Member>,
     alarms: Vec<AlarmMember>,
     is_mechi: bool,
@@ -42,7 +42,7 @@ struct Voter<'a> {
 }
 
 impl Voter<'_> {
-    /// Returns its revision after a linearizable read, with which it has all that the others had before.
+    /// Returns its revision after a linearizable read, which gives it all writes that were acknowledged before.
     async fn catch_up(&self) -> Result<i64, String> {
         let read = self.session.client.get_with(Get::key("health")).await.map_err(|error| self.words(&error))?;
         Ok(read.header.unwrap_or_default().revision)
@@ -57,67 +57,111 @@ pub(super) async fn check(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(bad_args("migrate check takes no argument: name the members with --endpoints"));
     }
+
     let session = Session::open(call).await?;
     let format = call.flags.text("write-out");
     if !["simple", "json"].contains(&format) {
         return Err(Exit::new(BAD_FEATURE, format!("{format} is not supported as output format")));
     }
-    let (mut findings, mut answers) = (Vec::new(), Vec::new());
-    for endpoint in call.endpoints() {
-        match ask(&session, &endpoint).await {
-            Ok(answer) => answers.push(answer),
-            Err(why) => findings.push(judge::silent(&without_password(&endpoint), &why)),
-        }
-    }
-    let members = answers
-        .iter()
-        .find(|answer| !answer.status.is_learner)
-        .map(|answer| answer.members.clone())
-        .unwrap_or_default();
-    if members.len() > MIGRATED_MEMBERS_MAX {
-        let why = format!("the cluster has {} members, and at most {MIGRATED_MEMBERS_MAX} are checked", members.len());
-        return Err(Exit::new(ERROR, why));
-    }
-    let config = session.client.config();
-    let ports = ports::Ports::new(config);
-    let is_secure = config.tls.is_some() || config.endpoints.iter().any(|url| url.starts_with("https://"));
+
+    let mut survey = Survey { session: &session, answers: Vec::new(), findings: Vec::new() };
+    survey.ask_endpoints(&call.endpoints()).await;
+    let members = survey.members()?;
+
+    let ports = ports::Ports::new(session.client.config());
     for member in &members {
-        let mut why = "it has no client URL that is as secure as --endpoints".to_owned();
-        // The password was meant for a connection with TLS.
-        for url in member.client_ur_ls.iter().filter(|url| !is_secure || url.starts_with("https://")) {
-            if answers.iter().any(|answer| answer.id == member.id) {
-                break;
-            }
-            match ask(&session, url).await {
-                Ok(answer) if answer.id == member.id => answers.push(answer),
-                Ok(_) => why = format!("another member responds at {}", without_password(url)),
-                Err(error) => why = error,
-            }
-        }
-        match answers.iter().find(|answer| answer.id == member.id) {
-            Some(answer) => findings.extend(judge::member(member, answer)),
-            None => findings.push(judge::missing(member, &why)),
-        }
-        findings.extend(ports.check(member).await);
+        survey.check_member(member).await;
+        survey.findings.extend(ports.check(member).await);
     }
+
+    let Survey { answers, mut findings, .. } = survey;
     findings.extend(judge::cluster(&answers));
     let voters = voters(&session, &members, &answers)?;
     if voters.len() > 1 {
         findings.push(data::check(&voters).await);
         findings.push(items::check(&voters).await);
     }
+
     let has_failed = findings.iter().any(|finding| finding.verdict == Verdict::Fail);
     let steps = if has_failed { Vec::new() } else { steps::steps(&members, &answers) };
-    if format == "json" {
-        let checks = Object::new().raw("checks", report::json(&findings).trim_end());
-        say!("{}", checks.list("steps", &steps, |step| string(step)).end());
-    } else {
-        out(report::text(&findings, style::allowed(&std::io::stdout())) + "\n");
-        for (step, number) in steps.iter().zip(1..) {
-            say!("{number}. {step}");
+    print(&findings, &steps, format == "json");
+
+    if has_failed { Err(Exit::new(ERROR, "the cluster is not ready for a takeover")) } else { Ok(()) }
+}
+
+fn print(findings: &[Finding], steps: &[String], is_json: bool) {
+    if is_json {
+        let checks = Object::new().raw("checks", report::json(findings).trim_end());
+        say!("{}", checks.list("steps", steps, |step| string(step)).end());
+        return;
+    }
+
+    out(report::text(findings, style::allowed(&std::io::stdout())) + "\n");
+    for (step, number) in steps.iter().zip(1..) {
+        say!("{number}. {step}");
+    }
+}
+
+/// Collects the members' answers: first at `--endpoints`, and then at the URLs of the members that are still missing.
+struct Survey<'a> {
+    session: &'a Session,
+    answers: Vec<Answer>,
+    findings: Vec<Finding>,
+}
+
+impl Survey<'_> {
+    async fn ask_endpoints(&mut self, endpoints: &[String]) {
+        for endpoint in endpoints {
+            match ask(self.session, endpoint).await {
+                Ok(answer) => self.answers.push(answer),
+                Err(why) => self.findings.push(judge::silent(&without_password(endpoint), &why)),
+            }
         }
     }
-    if has_failed { Err(Exit::new(ERROR, "the cluster is not ready for a takeover")) } else { Ok(()) }
+
+    /// The members, as the first voter that has answered lists them.
+    fn members(&self) -> Result<Vec<Member>, Exit> {
+        let Some(voter) = self.answers.iter().find(|answer| !answer.status.is_learner) else { return Ok(Vec::new()) };
+
+        let count = voter.members.len();
+        if count > MIGRATED_MEMBERS_MAX {
+            let why = format!("the cluster has {count} members, and at most {MIGRATED_MEMBERS_MAX} are checked");
+            return Err(Exit::new(ERROR, why));
+        }
+        Ok(voter.members.clone())
+    }
+
+    async fn check_member(&mut self, member: &Member) {
+        if let Some(answer) = self.answers.iter().find(|answer| answer.id == member.id) {
+            self.findings.extend(judge::member(member, answer));
+            return;
+        }
+
+        match ask_member(self.session, member).await {
+            Ok(answer) => {
+                self.findings.extend(judge::member(member, &answer));
+                self.answers.push(answer);
+            }
+            Err(why) => self.findings.push(judge::missing(member, &why)),
+        }
+    }
+}
+
+/// Asks a member at the first of its client URLs that leads to it. Fails with the last URL's reason.
+async fn ask_member(session: &Session, member: &Member) -> Result<Answer, String> {
+    // A password that was meant for a connection with TLS must not go to a URL without.
+    let config = session.client.config();
+    let needs_tls = config.tls.is_some() || config.endpoints.iter().any(|url| url.starts_with("https://"));
+
+    let mut why = "it has no client URL that is as secure as --endpoints".to_owned();
+    for url in member.client_ur_ls.iter().filter(|url| !needs_tls || url.starts_with("https://")) {
+        match ask(session, url).await {
+            Ok(answer) if answer.id == member.id => return Ok(answer),
+            Ok(_) => why = format!("another member responds at {}", without_password(url)),
+            Err(error) => why = error,
+        }
+    }
+    Err(why)
 }
 
 /// The voters that have answered, and run etcd.
@@ -134,28 +178,38 @@ fn voters<'a>(session: &Session, members: &[Member], answers: &'a [Answer]) -> R
 
 /// Asks the member at an endpoint.
 ///
-/// - Errors: it does not respond, or has no quorum.
+/// # Errors
+///
+/// The member does not respond, or has no quorum.
 async fn ask(session: &Session, endpoint: &str) -> Result<Answer, String> {
     let client = session.at(endpoint).map_err(|exit| exit.message.unwrap_or_default())?.client;
     let words = |error| session.words(&error);
+
     let status = client.status().await.map_err(words)?;
-    let (id, cluster) = status.header.as_ref().map(|header| (header.member_id, header.cluster_id)).unwrap_or_default();
+    let header = status.header.unwrap_or_default();
+    let id = header.member_id;
+    let cluster = header.cluster_id;
     // A learner serves nothing else.
     if status.is_learner {
         return Ok(Answer { id, cluster, status, ..Answer::default() });
     }
+
     // After a linearizable read, the member has applied all changes of the members. A refusal also needs the quorum.
-    match client.get_with(Get::key("health")).await {
-        Err(error) if error.kind() != Kind::PermissionDenied => return Err(words(error)),
-        _ => {}
+    if let Err(error) = client.get_with(Get::key("health")).await
+        && error.kind() != Kind::PermissionDenied
+    {
+        return Err(words(error));
     }
     let mut members = client.member_list(false).await.map_err(words)?.members;
     members.sort_by_key(|member| member.id);
     let alarms = client.alarms().await.map_err(words)?.alarms;
+
+    // Only Mechi knows this call, even if it refuses it to this user.
     let is_mechi = match client.history("health".into()).await {
+        Ok(_) => true,
+        Err(error) if error.kind() == Kind::PermissionDenied => true,
         Err(error) if error.kind() == Kind::Unimplemented => false,
-        Err(error) if error.kind() != Kind::PermissionDenied => return Err(words(error)),
-        _ => true,
+        Err(error) => return Err(words(error)),
     };
     Ok(Answer { endpoint: endpoint.to_owned(), id, cluster, status, members, alarms, is_mechi })
 }

@@ -2,12 +2,12 @@
 //! request.
 
 use super::super::security::endpoint::{is_open, place};
-use super::super::security::probe;
+use super::super::security::probe::{self, Secure};
 use super::{Finding, name};
 use mechi_client::pb::Member;
 use mechi_client::{Config, without_password};
 use mechi_pki::{Certificate, Refusal, Roots, Usage, file};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const NEW_CERTIFICATE: &str = "give etcd another certificate first; `mechi certs` makes them";
@@ -19,9 +19,27 @@ enum Side {
     Peer,
 }
 
+impl Side {
+    /// The name of the check in a finding.
+    fn check(self) -> &'static str {
+        match self {
+            Self::Client => "client URL",
+            Self::Peer => "peer URL",
+        }
+    }
+
+    /// The flag with which Mechi accepts such a URL without protection.
+    fn insecure_flag(self) -> &'static str {
+        match self {
+            Self::Client => "--insecure-listen",
+            Self::Peer => "--insecure-peers",
+        }
+    }
+}
+
 /// What the checks of all ports need.
 pub(super) struct Ports {
-    /// Those of `--cacert`.
+    /// The certificates of `--cacert`.
     roots: Roots,
     patience: Duration,
 }
@@ -48,33 +66,24 @@ impl Ports {
     }
 
     async fn url(&self, target: &str, side: Side, url: &str) -> Finding {
-        let (check, flag) = match side {
-            Side::Client => ("client URL", "--insecure-listen"),
-            Side::Peer => ("peer URL", "--insecure-peers"),
+        let Some(authority) = url.strip_prefix("https://") else {
+            if is_open(url) {
+                return unprotected(target, side, "it has no TLS");
+            }
+            return Finding::pass(target, side.check(), "it is local");
         };
-        let unprotected = |what: &str| {
-            let fix = format!("set up TLS with certificates at both ends first, or add {flag} to Mechi's flags");
-            Finding::warn(target, check, format!("{what}, and Mechi does not start so off loopback"), fix)
-        };
-        let Some(rest) = url.strip_prefix("https://") else {
-            return if is_open(url) {
-                unprotected("it has no TLS")
-            } else {
-                Finding::pass(target, check, "it is local")
-            };
-        };
+
         let (address, host) = place(url);
-        let secure = match probe::secure(&address, &host, self.patience).await {
-            Ok(secure) => secure,
-            Err(why) if why.kind() == ErrorKind::InvalidData => {
-                let fix = "use RSA of 2,048 bits or more, ECDSA or Ed25519, and cipher suites with AES-GCM or ChaCha20";
-                return Finding::fail(target, check, format!("Mechi cannot make a handshake with it: {why}"), fix);
-            }
-            Err(why) => {
-                let reason = format!("its certificate is not checked, since it is not reached from here: {why}");
-                return Finding::warn(target, check, reason, "run this on a member's machine");
-            }
-        };
+        let is_remote = is_open(&format!("http://{authority}"));
+        match probe::secure(&address, &host, self.patience).await {
+            Ok(secure) => self.judge_handshake(target, side, &secure, &host, is_remote),
+            Err(error) => no_handshake(target, side, &error),
+        }
+    }
+
+    /// Judges the certificate that a port has shown, and whether it asks for one.
+    fn judge_handshake(&self, target: &str, side: Side, secure: &Secure, host: &str, is_remote: bool) -> Finding {
+        let check = side.check();
         let leaf = match Certificate::parse(&secure.certificate) {
             Ok(leaf) => leaf,
             Err(why) => return Finding::fail(target, check, format!("its certificate: {why}"), NEW_CERTIFICATE),
@@ -82,25 +91,28 @@ impl Ports {
         if let Err(why) = self.verify(&leaf, Usage::Server) {
             return Finding::fail(target, check, format!("Mechi refuses it: {why}"), NEW_CERTIFICATE);
         }
+
+        // Where peers ask for certificates, the member may present this one as a client, too.
         if side == Side::Peer && secure.asks {
-            if !leaf.is_for(&host) {
+            if !leaf.is_for(host) {
                 return Finding::fail(target, check, format!("{leaf} is not for {host}"), NEW_CERTIFICATE);
             }
             if let Err(why) = self.verify(&leaf, Usage::Client) {
                 return Finding::warn(target, check, why.to_string(), "none if it has a --peer-client-cert-file");
             }
         }
-        if !secure.asks && is_open(&format!("http://{rest}")) {
-            return match side {
-                Side::Client => {
-                    let fix =
-                        format!("none if authentication is enabled; else --client-cert-auth, or {flag} for Mechi");
-                    Finding::warn(target, check, "it asks for no certificate", fix)
-                }
-                Side::Peer => unprotected("it asks for no certificate"),
-            };
+
+        if secure.asks || !is_remote {
+            return Finding::pass(target, check, format!("Mechi accepts {leaf}"));
         }
-        Finding::pass(target, check, format!("Mechi accepts {leaf}"))
+        match side {
+            Side::Client => {
+                let flag = side.insecure_flag();
+                let fix = format!("none if authentication is enabled; else --client-cert-auth, or {flag} for Mechi");
+                Finding::warn(target, check, "it asks for no certificate", fix)
+            }
+            Side::Peer => unprotected(target, side, "it asks for no certificate"),
+        }
     }
 
     /// Verifies a certificate with `--cacert`, or by itself if another CA has signed it.
@@ -112,4 +124,21 @@ impl Ports {
             verdict => verdict,
         }
     }
+}
+
+/// The warning for a URL that Mechi serves only with its flag for insecure ones.
+fn unprotected(target: &str, side: Side, flaw: &str) -> Finding {
+    let flag = side.insecure_flag();
+    let fix = format!("set up TLS with certificates at both ends first, or add {flag} to Mechi's flags");
+    Finding::warn(target, side.check(), format!("{flaw}, and Mechi does not start so off loopback"), fix)
+}
+
+fn no_handshake(target: &str, side: Side, error: &io::Error) -> Finding {
+    if error.kind() == ErrorKind::InvalidData {
+        let fix = "use RSA of 2,048 bits or more, ECDSA or Ed25519, and cipher suites with AES-GCM or ChaCha20";
+        return Finding::fail(target, side.check(), format!("Mechi cannot make a handshake with it: {error}"), fix);
+    }
+
+    let reason = format!("its certificate is not checked, since it is not reached from here: {error}");
+    Finding::warn(target, side.check(), reason, "run this on a member's machine")
 }

@@ -11,30 +11,23 @@ pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
                     delete the data: first move each member to Mechi's own unit and directory.";
         return vec![step.to_owned()];
     }
+
     // With the leader last among the voters, etcd needs no election.
     let leader = answers.first().map(|answer| answer.status.leader);
     let mut order: Vec<&Member> = members.iter().collect();
     order.sort_by_key(|member| (member.is_learner, Some(member.id) == leader, &member.name));
-    let voters = members.iter().filter(|member| !member.is_learner).count();
-    let quorum = voters / 2 + 1;
+    let voter_count = members.iter().filter(|member| !member.is_learner).count();
+
     let mut steps = vec![
         "Save a snapshot: `mechictl snapshot save before.db`.".to_owned(),
         "On each member, run `mechi prepare before.db` with etcd's flags and variables, and correct what it reports."
             .to_owned(),
     ];
-    for (member, replaced) in order.into_iter().zip(1..) {
-        let effect = if replaced > quorum {
-            "Do it at once: its clients get no service until then. End etcd with SIGKILL, so that their requests \
-             fail instead of timing out. It catches up."
-        } else if replaced == quorum {
-            "Writes pause, and Mechi takes over. From here, only a snapshot leads back to etcd."
-        } else if voters - replaced < quorum {
-            "Writes stop until the next step. To go back, start etcd again."
-        } else {
-            "It waits, and etcd goes on serving. To go back, start etcd again."
-        };
+    for (member, replaced_count) in order.into_iter().zip(1..) {
+        let effect = effect(replaced_count, voter_count);
         steps.push(format!("Replace etcd with Mechi on {}, with the same flags and directory. {effect}", name(member)));
     }
+
     steps.push("Check the cluster: `mechictl endpoint health --cluster`.".to_owned());
     steps.push(
         "If etcd came from a package, move each member to Mechi's own unit and directory before you remove that \
@@ -42,6 +35,22 @@ pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
             .to_owned(),
     );
     steps
+}
+
+/// What the cluster does once so many members are replaced.
+fn effect(replaced_count: usize, voter_count: usize) -> &'static str {
+    let quorum = voter_count / 2 + 1;
+
+    if replaced_count > quorum {
+        "Do it at once: its clients get no service until then. End etcd with SIGKILL, so that their requests \
+         fail instead of timing out. It catches up."
+    } else if replaced_count == quorum {
+        "Writes pause, and Mechi takes over. From here, only a snapshot leads back to etcd."
+    } else if voter_count - replaced_count < quorum {
+        "Writes stop until the next step. To go back, start etcd again."
+    } else {
+        "It waits, and etcd goes on serving. To go back, start etcd again."
+    }
 }
 
 #[cfg(test)]

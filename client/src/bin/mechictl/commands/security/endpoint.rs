@@ -33,7 +33,9 @@ const ENABLE_USERS: &str = "`mechictl user add root`, `mechictl user grant-role 
 struct Seen {
     /// Whether it is on this machine's loopback or a unix socket.
     is_local: bool,
+    /// Whether the port serves HTTP/2 without TLS.
     is_plain: bool,
+    /// How the port serves TLS, or why it does not.
     secure: Result<Secure, String>,
     accepts_old_tls: bool,
     server: Server,
@@ -51,17 +53,33 @@ struct Server {
     insecure_peers: bool,
 }
 
+impl Server {
+    /// A server that could not be asked anything.
+    fn unasked(why: String) -> Self {
+        Self { distrust: None, has_users: Err(why), members: Ok(Vec::new()), insecure_peers: false }
+    }
+}
+
 /// Checks an endpoint. The time is bounded by the timeouts of `config`.
 pub(super) async fn check(config: &Config, endpoint: &str) -> Vec<Finding> {
     let target = without_password(endpoint);
+    match observe(config, endpoint, &target).await {
+        Ok(seen) => judge(&target, &seen),
+        Err(finding) => vec![finding],
+    }
+}
+
+/// Probes an endpoint's port, and asks its server. Fails with a finding about `target` if no server answers there.
+async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Seen, Finding> {
     if endpoint.starts_with("unix") {
         let secure = Err("a unix socket".to_owned());
         let server = ask(config.clone(), endpoint.to_owned()).await;
-        return judge(&target, &Seen { is_local: true, is_plain: true, secure, accepts_old_tls: false, server });
+        return Ok(Seen { is_local: true, is_plain: true, secure, accepts_old_tls: false, server });
     }
+
     let (address, host) = place(endpoint);
     let patience = config.dial_timeout;
-    let (plain, secure, old) = tokio::join!(
+    let (plain, secure, accepts_old_tls) = tokio::join!(
         probe::plain(&address, patience),
         probe::secure(&address, &host, patience),
         probe::accepts_old_tls(&address, patience),
@@ -70,34 +88,38 @@ pub(super) async fn check(config: &Config, endpoint: &str) -> Vec<Finding> {
         Ok(plain) => plain,
         Err(why) => {
             let reason = format!("the endpoint is not reached: {why}");
-            return vec![Finding::fail(&target, ENCRYPTION, reason, "start the member, or correct --endpoints")];
+            return Err(Finding::fail(target, ENCRYPTION, reason, "start the member, or correct --endpoints"));
         }
     };
+
     let has_certificate = config.tls.as_ref().is_some_and(|tls| tls.identity_files.is_some());
     let server = match &secure {
-        Ok(secure) if !secure.serves_anyone && !has_certificate => Server {
-            distrust: None,
-            has_users: Err("the server requires a client certificate".to_owned()),
-            members: Ok(Vec::new()),
-            insecure_peers: false,
-        },
+        Ok(secure) if !secure.serves_anyone && !has_certificate => {
+            Server::unasked("the server requires a client certificate".to_owned())
+        }
         Ok(_) => ask(config.clone(), format!("https://{address}")).await,
         Err(_) if is_plain => {
             let mut config = config.clone();
             if endpoint.starts_with("https://") {
                 // The password was meant for a connection with TLS.
-                (config.credentials, config.token) = (None, None);
+                remove_secrets(&mut config);
             }
             ask(config, format!("http://{address}")).await
         }
         Err(why) => {
             let reason = format!("the port speaks neither TLS nor HTTP/2: {why}");
             let fix = "correct --endpoints, or see in the member's log whether it is waiting for its cluster";
-            return vec![Finding::fail(&target, ENCRYPTION, reason, fix)];
+            return Err(Finding::fail(target, ENCRYPTION, reason, fix));
         }
     };
+
     let secure = secure.map_err(|why| why.to_string());
-    judge(&target, &Seen { is_local, is_plain, secure, accepts_old_tls: old.unwrap_or(false), server })
+    Ok(Seen { is_local, is_plain, secure, accepts_old_tls: accepts_old_tls.unwrap_or(false), server })
+}
+
+fn remove_secrets(config: &mut Config) {
+    config.credentials = None;
+    config.token = None;
 }
 
 /// Whether a finding says that its check could not be made.
@@ -118,7 +140,7 @@ pub(crate) fn place(endpoint: &str) -> (String, String) {
 
 /// Whether a URL has no TLS and is not on loopback.
 pub(crate) fn is_open(url: &str) -> bool {
-    let host = place(url).1;
+    let (_, host) = place(url);
     let is_loopback = host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
     url.starts_with("http://") && !is_loopback
 }
@@ -126,78 +148,63 @@ pub(crate) fn is_open(url: &str) -> bool {
 /// Asks the server about users and members. If its certificate is not trusted, it gets no password.
 async fn ask(mut config: Config, url: String) -> Server {
     config.endpoints = vec![url];
+
     let mut distrust = None;
     if let Err(Error::Unavailable { last }) = Client::connect(config.clone()).await
         && last.contains(UNTRUSTED)
     {
         distrust = Some(last.split("TLS: ").last().unwrap_or_default().to_owned());
-        (config.credentials, config.token) = (None, None);
+        remove_secrets(&mut config);
         config.tls = Some(config.tls.unwrap_or_default().insecure_skip_verify());
     }
     let client = match Client::lazy(config) {
         Ok(client) => client,
-        Err(error) => {
-            return Server { distrust, has_users: Err(words(&error)), members: Ok(Vec::new()), insecure_peers: false };
-        }
+        Err(error) => return Server { distrust, ..Server::unasked(words(&error)) },
     };
+
     let has_users = match client.auth_status().await {
         Ok(status) => Ok(status.enabled),
-        Err(error) => match error.kind() {
-            Kind::UserEmpty | Kind::PermissionDenied | Kind::AuthFailed => Ok(true),
-            Kind::InvalidAuthToken | Kind::OldAuthRevision => Ok(true),
-            _ => Err(words(&error)),
-        },
+        Err(error) if proves_authentication(&error) => Ok(true),
+        Err(error) => Err(words(&error)),
     };
     let members = client.member_list(false).await.map(|list| list.members).map_err(|error| words(&error));
+
     let responds = members.is_ok() || has_users.is_ok();
     let insecure_peers = responds && client.health_check(INSECURE_PEERS.to_owned()).await.is_ok();
     Server { distrust, has_users, members, insecure_peers }
 }
 
+/// Whether an error is a refusal by the server's authentication.
+fn proves_authentication(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        Kind::UserEmpty | Kind::PermissionDenied | Kind::AuthFailed | Kind::InvalidAuthToken | Kind::OldAuthRevision
+    )
+}
+
+impl Seen {
+    fn requires_client_certificate(&self) -> bool {
+        self.secure.as_ref().is_ok_and(|secure| secure.asks && !secure.serves_anyone)
+    }
+}
+
+/// All findings about one endpoint.
 fn judge(target: &str, seen: &Seen) -> Vec<Finding> {
     let mut findings = vec![encryption(target, seen)];
-    let has_users = matches!(seen.server.has_users, Ok(true));
-    let mut needs_certificate = false;
     if let Ok(secure) = &seen.secure {
-        needs_certificate = secure.asks && !secure.serves_anyone;
-        findings.push(match seen.accepts_old_tls {
-            true => Finding::fail(target, "TLS versions", "TLS 1.1 or older is accepted", "--tls-min-version=TLS1.2"),
-            false => Finding::pass(target, "TLS versions", "only TLS 1.2 and newer are accepted"),
-        });
+        findings.push(tls_versions(target, seen));
         findings.push(certificate(target, &secure.certificate, seen.server.distrust.as_deref()));
-        findings.push(match (needs_certificate, has_users) {
-            (true, _) => Finding::pass(target, CLIENT_CERTIFICATES, "they are required"),
-            (false, true) => {
-                Finding::warn(target, CLIENT_CERTIFICATES, "they are not required: a password is enough", ASK_CLIENTS)
-            }
-            (false, false) => Finding::fail(target, CLIENT_CERTIFICATES, "they are not required", ASK_CLIENTS),
-        });
+        findings.push(client_certificates(target, seen));
     }
-    findings.push(match &seen.server.has_users {
-        Ok(true) => Finding::pass(target, AUTHENTICATION, "it is enabled"),
-        Ok(false) => {
-            let (who, is_known) = match (needs_certificate, seen.is_local) {
-                (true, _) => ("every client with a certificate", true),
-                (false, true) => ("every program on this machine", true),
-                (false, false) => ("every machine that reaches the port", false),
-            };
-            let reason = format!("it is off: {who} can read and change all keys");
-            match is_known {
-                true => Finding::warn(target, AUTHENTICATION, reason, ENABLE_USERS),
-                false => Finding::fail(target, AUTHENTICATION, reason, ENABLE_USERS),
-            }
-        }
-        Err(why) => {
-            let fix = "name a client certificate with --cert and --key";
-            Finding::warn(target, AUTHENTICATION, format!("it is {UNKNOWN} {why}"), fix)
-        }
-    });
+    findings.push(authentication(target, seen));
+
     if seen.server.insecure_peers {
         let reason = "the member runs with --insecure-peers: every machine that reaches a peer URL without \
                       certificates can read and change all keys";
         let fix = "--peer-cert-file, --peer-key-file and --peer-trusted-ca-file instead; `mechi certs` makes the files";
         findings.push(Finding::fail(target, "peer certificates", reason, fix));
     }
+
     match &seen.server.members {
         Ok(members) => findings.extend(members.iter().flat_map(urls)),
         Err(why) => {
@@ -208,18 +215,59 @@ fn judge(target: &str, seen: &Seen) -> Vec<Finding> {
     findings
 }
 
+fn tls_versions(target: &str, seen: &Seen) -> Finding {
+    const CHECK: &str = "TLS versions";
+    if seen.accepts_old_tls {
+        Finding::fail(target, CHECK, "TLS 1.1 or older is accepted", "--tls-min-version=TLS1.2")
+    } else {
+        Finding::pass(target, CHECK, "only TLS 1.2 and newer are accepted")
+    }
+}
+
+fn client_certificates(target: &str, seen: &Seen) -> Finding {
+    if seen.requires_client_certificate() {
+        Finding::pass(target, CLIENT_CERTIFICATES, "they are required")
+    } else if seen.server.has_users == Ok(true) {
+        Finding::warn(target, CLIENT_CERTIFICATES, "they are not required: a password is enough", ASK_CLIENTS)
+    } else {
+        Finding::fail(target, CLIENT_CERTIFICATES, "they are not required", ASK_CLIENTS)
+    }
+}
+
+/// Without authentication, the verdict depends on what else keeps clients out.
+fn authentication(target: &str, seen: &Seen) -> Finding {
+    let open_to = |clients: &str| format!("it is off: {clients} can read and change all keys");
+
+    match &seen.server.has_users {
+        Ok(true) => Finding::pass(target, AUTHENTICATION, "it is enabled"),
+        Ok(false) if seen.requires_client_certificate() => {
+            Finding::warn(target, AUTHENTICATION, open_to("every client with a certificate"), ENABLE_USERS)
+        }
+        Ok(false) if seen.is_local => {
+            Finding::warn(target, AUTHENTICATION, open_to("every program on this machine"), ENABLE_USERS)
+        }
+        Ok(false) => {
+            Finding::fail(target, AUTHENTICATION, open_to("every machine that reaches the port"), ENABLE_USERS)
+        }
+        Err(why) => {
+            let fix = "name a client certificate with --cert and --key";
+            Finding::warn(target, AUTHENTICATION, format!("it is {UNKNOWN} {why}"), fix)
+        }
+    }
+}
+
 fn encryption(target: &str, seen: &Seen) -> Finding {
-    match (&seen.secure, seen.is_plain, seen.is_local) {
-        (Ok(secure), false, _) => Finding::pass(target, ENCRYPTION, secure.version),
-        (Ok(_), true, _) => {
+    match &seen.secure {
+        Ok(_) if seen.is_plain => {
             let fix = "remove the http:// URL of this port from --listen-client-urls";
             Finding::fail(target, ENCRYPTION, "the port also serves connections without TLS", fix)
         }
-        (Err(_), _, true) => {
+        Ok(secure) => Finding::pass(target, ENCRYPTION, secure.version),
+        Err(_) if seen.is_local => {
             let reason = "there is no TLS, which is safe only if other machines cannot reach the member";
             Finding::warn(target, ENCRYPTION, reason, USE_TLS)
         }
-        (Err(_), _, false) => {
+        Err(_) => {
             let reason = "there is no TLS: any machine on the way can read and change requests, and take passwords";
             Finding::fail(target, ENCRYPTION, reason, USE_TLS)
         }
@@ -229,12 +277,11 @@ fn encryption(target: &str, seen: &Seen) -> Finding {
 /// Checks the server's certificate; `distrust` is why the client does not trust it.
 fn certificate(target: &str, der: &[u8], distrust: Option<&str>) -> Finding {
     const CHECK: &str = "certificate";
-    let expiry = expiry(target, CHECK, der);
     match distrust {
         Some(why) => {
             Finding::fail(target, CHECK, why, "name the CA that issued it with --cacert; `mechi certs` has one")
         }
-        None => expiry,
+        None => expiry(target, CHECK, der),
     }
 }
 
@@ -244,10 +291,12 @@ pub(super) fn expiry(target: &str, check: &'static str, der: &[u8]) -> Finding {
     let Ok(parsed) = Certificate::parse(der) else {
         return Finding::fail(target, check, "the certificate is malformed", FIX);
     };
+
     let until = Duration::from_secs(parsed.not_after.try_into().unwrap_or(0));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let time = log::timestamp(until);
     let date = time.split('T').next().unwrap_or_default();
+
     if until < now {
         Finding::fail(target, check, format!("it has expired on {date}"), FIX)
     } else if until < now + CERTIFICATE_TIME_LEFT {

@@ -14,20 +14,22 @@ const MODE: &str = "file mode";
 /// Checks a member's data directory, and the keys in it.
 pub(super) fn data_dir(path: &Path) -> Vec<Finding> {
     let target = path.display().to_string();
-    let members = path.join("member");
-    let is_closed = match (fs::metadata(path), fs::metadata(&members)) {
+    let member_dir = path.join("member");
+    let is_protected = match (fs::metadata(path), fs::metadata(&member_dir)) {
         // Mechi protects the folder within, so that the directory itself may be a mounted volume.
         (Ok(outer), Ok(inner)) => is_private(&outer) || is_private(&inner),
-        (Err(why), _) => return vec![unread(&target, &why)],
-        (_, Err(why)) => return vec![unread(&members.display().to_string(), &why)],
+        (Err(why), _) => return vec![unreadable(&target, &why)],
+        (_, Err(why)) => return vec![unreadable(&member_dir.display().to_string(), &why)],
     };
-    let mut findings = vec![match is_closed {
-        true => Finding::pass(&target, MODE, "only its owner can enter the data directory"),
-        false => {
-            let fix = format!("chmod 700 {}", members.display());
-            Finding::fail(&target, MODE, "other users of this machine can enter the data directory", fix)
-        }
-    }];
+
+    let mode = if is_protected {
+        Finding::pass(&target, MODE, "only its owner can enter the data directory")
+    } else {
+        let fix = format!("chmod 700 {}", member_dir.display());
+        Finding::fail(&target, MODE, "other users of this machine can enter the data directory", fix)
+    };
+
+    let mut findings = vec![mode];
     findings.extend(certificates(path));
     findings
 }
@@ -36,9 +38,10 @@ pub(super) fn data_dir(path: &Path) -> Vec<Finding> {
 pub(super) fn certificates(path: &Path) -> Vec<Finding> {
     let mut files = Vec::new();
     let listed = list(path, &mut files);
+
     let mut findings: Vec<Finding> = files.iter().flat_map(|file| check(file)).collect();
     if let Err(why) = listed {
-        findings.push(unread(&path.display().to_string(), &why));
+        findings.push(unreadable(&path.display().to_string(), &why));
     }
     if files.len() >= CHECKED_FILES_MAX {
         let reason = format!("it has more than {CHECKED_FILES_MAX} certificates and keys: the others are not checked");
@@ -54,6 +57,7 @@ fn list(path: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
         files.push(path.to_owned());
         return Ok(());
     }
+
     let mut entries = fs::read_dir(path)?.collect::<io::Result<Vec<_>>>()?;
     entries.sort_by_key(DirEntry::path);
     for entry in entries {
@@ -69,22 +73,18 @@ fn list(path: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
+/// Checks each key and certificate in a PEM file.
 fn check(path: &Path) -> Vec<Finding> {
     let target = path.display().to_string();
-    let (about, text) = match fs::metadata(path).and_then(|about| Ok((about, fs::read(path)?))) {
+    let (metadata, text) = match fs::metadata(path).and_then(|metadata| Ok((metadata, fs::read(path)?))) {
         Ok(read) => read,
-        Err(why) => return vec![unread(&target, &why)],
+        Err(why) => return vec![unreadable(&target, &why)],
     };
+
     let mut findings = Vec::new();
     for pem in blocks(&text) {
         if pem.label.ends_with(PRIVATE_KEY) {
-            findings.push(match is_private(&about) {
-                true => Finding::pass(&target, MODE, "only its owner can read the key"),
-                false => {
-                    let fix = format!("chmod 600 {target}, and make a new key if another user may have read it");
-                    Finding::fail(&target, MODE, "other users of this machine can read the key", fix)
-                }
-            });
+            findings.push(key_mode(&target, &metadata));
         } else if pem.label == CERTIFICATE {
             findings.push(expiry(&target, "certificate", &pem.der));
         }
@@ -92,10 +92,20 @@ fn check(path: &Path) -> Vec<Finding> {
     findings
 }
 
-fn is_private(about: &Metadata) -> bool {
-    about.permissions().mode() & 0o077 == 0
+fn key_mode(target: &str, metadata: &Metadata) -> Finding {
+    if is_private(metadata) {
+        return Finding::pass(target, MODE, "only its owner can read the key");
+    }
+
+    let fix = format!("chmod 600 {target}, and make a new key if another user may have read it");
+    Finding::fail(target, MODE, "other users of this machine can read the key", fix)
 }
 
-fn unread(target: &str, why: &io::Error) -> Finding {
+/// Whether a file's group and others have no permission.
+fn is_private(metadata: &Metadata) -> bool {
+    metadata.permissions().mode() & 0o077 == 0
+}
+
+fn unreadable(target: &str, why: &io::Error) -> Finding {
     Finding::fail(target, MODE, format!("it cannot be checked: {why}"), "run this as the user of the member")
 }

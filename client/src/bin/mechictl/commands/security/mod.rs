@@ -12,12 +12,11 @@ use crate::exit::{BAD_CONNECTION, BAD_FEATURE, ERROR, Exit};
 use crate::output::out;
 use crate::session::{self, words};
 use crate::style;
-use mechi_client::Client;
+use mechi_client::{Client, Config};
 use report::{Finding, Verdict};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use tokio::task::JoinSet;
 
 pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     call.read_environment()?;
@@ -29,45 +28,66 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
         return Err(Exit::new(BAD_FEATURE, format!("{format} is not supported as output format")));
     }
     let is_json = format == "json";
+
     let config = session::config(call).await?;
-    // Checks the endpoints and reads the certificates.
+    // Creating a client checks the endpoints and reads the certificates.
     Client::lazy(config.clone()).map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
-    let path = |flag: &str| {
-        let path = call.flags.bytes(flag);
-        (!path.is_empty()).then(|| Path::new(OsStr::from_bytes(path)))
-    };
-    // With files alone, the default endpoint is left alone.
-    let has_files = path("data-dir").or(path("certs-dir")).is_some();
-    let files_alone = has_files && !call.flags.changed("endpoints");
-    let mut asked = JoinSet::new();
-    for (n, endpoint) in config.endpoints.iter().enumerate().filter(|_| !files_alone) {
-        let (config, endpoint) = (config.clone(), endpoint.clone());
-        asked.spawn(async move { (n, endpoint::check(&config, &endpoint).await) });
+
+    // A check of files alone does not connect to the default endpoint.
+    let has_files = path_flag(call, "data-dir").is_some() || path_flag(call, "certs-dir").is_some();
+    let checks_endpoints = !has_files || call.flags.changed("endpoints");
+    let mut findings = if checks_endpoints { check_endpoints(&config).await } else { Vec::new() };
+    findings.extend(check_files(call));
+
+    if is_json {
+        out(report::json(&findings));
+    } else {
+        out(report::text(&findings, style::allowed(&std::io::stdout())));
     }
-    let mut of_endpoints = Vec::new();
-    while let Some(checked) = asked.join_next().await {
-        of_endpoints.push(checked.expect("no task panics or is aborted"));
-    }
-    of_endpoints.sort_by_key(|(n, _)| *n);
-    let mut findings: Vec<Finding> = Vec::new();
-    for finding in of_endpoints.into_iter().flat_map(|(_, findings)| findings) {
-        // Each endpoint lists all members, so findings can repeat.
-        if !findings.contains(&finding) {
-            findings.push(finding);
-        }
-    }
-    findings.extend(path("data-dir").into_iter().flat_map(files::data_dir));
-    findings.extend(["certs-dir", "key"].into_iter().filter_map(path).flat_map(files::certificates));
-    out(match is_json {
-        true => report::json(&findings),
-        false => report::text(&findings, style::allowed(&std::io::stdout())),
-    });
-    let has_failed = findings.iter().any(|finding| finding.verdict == Verdict::Fail);
-    if has_failed {
+
+    if findings.iter().any(|finding| finding.verdict == Verdict::Fail) {
         return Err(Exit::silent(ERROR));
     }
     if findings.iter().any(endpoint::is_unknown) {
         return Err(Exit::new(ERROR, "not all checks could be made"));
     }
     Ok(())
+}
+
+/// Checks all endpoints at once. The findings are in the order of the endpoints.
+async fn check_endpoints(config: &Config) -> Vec<Finding> {
+    let mut tasks = Vec::new();
+    for url in config.endpoints.clone() {
+        let config = config.clone();
+        tasks.push(tokio::spawn(async move { endpoint::check(&config, &url).await }));
+    }
+
+    let mut findings = Vec::new();
+    for task in tasks {
+        for finding in task.await.expect("no task panics or is aborted") {
+            // Each endpoint lists all members, so findings can repeat.
+            if !findings.contains(&finding) {
+                findings.push(finding);
+            }
+        }
+    }
+    findings
+}
+
+fn check_files(call: &Call) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(path) = path_flag(call, "data-dir") {
+        findings.extend(files::data_dir(path));
+    }
+    for flag in ["certs-dir", "key"] {
+        if let Some(path) = path_flag(call, flag) {
+            findings.extend(files::certificates(path));
+        }
+    }
+    findings
+}
+
+fn path_flag<'a>(call: &'a Call, flag: &str) -> Option<&'a Path> {
+    let path = call.flags.bytes(flag);
+    (!path.is_empty()).then(|| Path::new(OsStr::from_bytes(path)))
 }

@@ -22,6 +22,15 @@ const FRAME_HEADER_BYTES: usize = 9;
 const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 
+// The types of a TLS record, and of the handshake's messages in it.
+const HANDSHAKE: u8 = 22;
+const CLIENT_HELLO: u8 = 1;
+const SERVER_HELLO: u8 = 2;
+
+// Versions of TLS as they are sent.
+const TLS_1_0: [u8; 2] = [3, 1];
+const TLS_1_1: [u8; 2] = [3, 2];
+
 /// How a port serves TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Secure {
@@ -36,7 +45,9 @@ pub(crate) struct Secure {
 
 /// Whether the port at `address` speaks HTTP/2 without TLS, and whether this machine's loopback leads there.
 ///
-/// - Errors: no connection.
+/// # Errors
+///
+/// The port takes no connection.
 pub(crate) async fn plain(address: &str, patience: Duration) -> io::Result<(bool, bool)> {
     let mut stream = connect(address, patience).await?;
     let is_loopback = stream.peer_addr().is_ok_and(|address| address.ip().is_loopback());
@@ -45,21 +56,27 @@ pub(crate) async fn plain(address: &str, patience: Duration) -> io::Result<(bool
 
 /// Makes a TLS connection without checking the certificate, and without a client certificate.
 ///
-/// - Errors: no connection, or no TLS.
+/// # Errors
+///
+/// The port takes no connection, or does not speak TLS.
 pub(crate) async fn secure(address: &str, host: &str, patience: Duration) -> io::Result<Secure> {
     let stream = connect(address, patience).await?;
+
     let provider = Arc::new(ring::default_provider());
-    let (any, asked) = (Arc::new(AnyServer::new(provider.clone())), Arc::new(Asked::default()));
+    let verifier = Arc::new(AnyServer::new(provider.clone()));
+    let resolver = Arc::new(NoCertificate::default());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(any.clone())
-        .with_client_cert_resolver(asked.clone());
+        .with_custom_certificate_verifier(verifier.clone())
+        .with_client_cert_resolver(resolver.clone());
     config.alpn_protocols = vec![b"h2".to_vec()];
+
     let name = mechi_pki::server_name(host).map_err(io::Error::other)?;
     let connected = timeout(patience, TlsConnector::from(Arc::new(config)).connect(name, stream)).await?;
-    let asks = asked.0.load(Ordering::Relaxed);
+    let asks = resolver.was_asked.load(Ordering::Relaxed);
+
     let (version, serves_anyone) = match connected {
         Ok(mut stream) => {
             let version = match stream.get_ref().1.protocol_version() {
@@ -73,15 +90,19 @@ pub(crate) async fn secure(address: &str, host: &str, patience: Duration) -> io:
         Err(_) if asks => ("TLS 1.2", false),
         Err(why) => return Err(why),
     };
-    Ok(Secure { version, certificate: any.certificate().unwrap_or_default().to_vec(), asks, serves_anyone })
+
+    Ok(Secure { version, certificate: verifier.certificate().unwrap_or_default().to_vec(), asks, serves_anyone })
 }
 
 /// Whether the port accepts TLS 1.1 or 1.0. rustls does not speak them, so the first message is written by hand.
 ///
-/// - Errors: no connection.
+/// # Errors
+///
+/// The port takes no connection.
 pub(crate) async fn accepts_old_tls(address: &str, patience: Duration) -> io::Result<bool> {
     let mut stream = connect(address, patience).await?;
     stream.write_all(&old_hello()).await?;
+
     // The header of a record, type and length of its message, and the version that the server chooses.
     let mut answer = [0; 11];
     let is_answered = matches!(timeout(patience, stream.read_exact(&mut answer)).await, Ok(Ok(_)));
@@ -90,22 +111,32 @@ pub(crate) async fn accepts_old_tls(address: &str, patience: Duration) -> io::Re
 
 /// A ClientHello for TLS 1.1 and the cipher suites that servers with it have.
 fn old_hello() -> Vec<u8> {
-    const VERSION: [u8; 2] = [3, 2];
+    // The client's random number has no secret to protect here.
+    const RANDOM: [u8; 32] = [7; 32];
+    const NO_SESSION: [u8; 1] = [0];
     const SUITES: [u8; 12] = [0xc0, 0x13, 0xc0, 0x14, 0xc0, 0x09, 0xc0, 0x0a, 0x00, 0x2f, 0x00, 0x35];
+    const NO_COMPRESSION: [u8; 2] = [1, 0];
     // The curves P-256 and P-384, and uncompressed points.
     const EXTENSIONS: [u8; 16] = [0, 10, 0, 6, 0, 4, 0, 23, 0, 24, 0, 11, 0, 2, 1, 0];
-    let length = |bytes: usize| u16::try_from(bytes).expect("the parts are short").to_be_bytes();
-    // The client's random number has no secret to protect here.
-    let mut body = [&VERSION[..], &[7; 32], &[0], &length(SUITES.len()), &SUITES, &[1, 0]].concat();
-    body.extend([&length(EXTENSIONS.len())[..], &EXTENSIONS].concat());
-    let message = [&[1, 0][..], &length(body.len()), &body].concat();
-    [&[22, 3, 1][..], &length(message.len()), &message].concat()
+
+    let body = [&TLS_1_1[..], &RANDOM, &NO_SESSION, &with_length(&SUITES), &NO_COMPRESSION, &with_length(&EXTENSIONS)]
+        .concat();
+    // The length of a message has three bytes, of which the first is 0 here.
+    let message = [&[CLIENT_HELLO, 0][..], &with_length(&body)].concat();
+    [&[HANDSHAKE][..], &TLS_1_0, &with_length(&message)].concat()
+}
+
+/// Bytes after their length in two bytes.
+fn with_length(bytes: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(bytes.len()).expect("the parts are short");
+    [&length.to_be_bytes()[..], bytes].concat()
 }
 
 /// Whether a server's first bytes are a ServerHello with TLS 1.1 or older.
 fn is_old_hello(answer: &[u8; 11]) -> bool {
-    let [kind, _, _, _, _, message, _, _, _, major, minor] = answer;
-    (*kind, *message, *major) == (22, 2, 3) && *minor <= 2
+    let [record_type, _, _, _, _, message_type, _, _, _, major, minor] = *answer;
+    let is_server_hello = record_type == HANDSHAKE && message_type == SERVER_HELLO;
+    is_server_hello && major == TLS_1_1[0] && minor <= TLS_1_1[1]
 }
 
 async fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
@@ -117,6 +148,7 @@ async fn greets(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), patience: Du
     let exchange = async {
         stream.write_all(HELLO).await?;
         stream.flush().await?;
+
         let mut header = [0; FRAME_HEADER_BYTES];
         stream.read_exact(&mut header).await?;
         if header[3] != SETTINGS {
@@ -124,20 +156,23 @@ async fn greets(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), patience: Du
         }
         let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
         tokio::io::copy(&mut (&mut *stream).take(length.into()), &mut tokio::io::sink()).await?;
-        // It also acknowledges the settings that it got.
+
+        // The next frame acknowledges the settings that the server got, or ends the connection.
         stream.read_exact(&mut header).await?;
         io::Result::Ok(header[3] != GOAWAY)
     };
     matches!(timeout(patience, exchange).await, Ok(Ok(true)))
 }
 
-/// Notes whether the server asks for a certificate, and has none.
+/// Offers no client certificate, and notes whether the server asks for one.
 #[derive(Debug, Default)]
-struct Asked(AtomicBool);
+struct NoCertificate {
+    was_asked: AtomicBool,
+}
 
-impl ResolvesClientCert for Asked {
+impl ResolvesClientCert for NoCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.0.store(true, Ordering::Relaxed);
+        self.was_asked.store(true, Ordering::Relaxed);
         None
     }
 

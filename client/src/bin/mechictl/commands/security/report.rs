@@ -48,10 +48,11 @@ fn name(verdict: Verdict) -> &'static str {
 
 /// A line for each finding.
 pub(crate) fn text(findings: &[Finding], has_colours: bool) -> String {
-    let width = |length: fn(&Finding) -> usize| findings.iter().map(length).max().unwrap_or(0);
-    let (targets, checks) = (width(|finding| finding.target.chars().count()), width(|finding| finding.check.len()));
-    let line = |finding: &Finding| {
-        let Finding { target, check, verdict, reason, fix } = finding;
+    let target_width = findings.iter().map(|finding| finding.target.chars().count()).max().unwrap_or(0);
+    let check_width = findings.iter().map(|finding| finding.check.len()).max().unwrap_or(0);
+
+    let mut text = String::new();
+    for Finding { target, check, verdict, reason, fix } in findings {
         let style = match verdict {
             Verdict::Pass => GREEN,
             Verdict::Warn => BOLD,
@@ -59,18 +60,24 @@ pub(crate) fn text(findings: &[Finding], has_colours: bool) -> String {
         };
         let verdict = if has_colours { paint(style, name(*verdict)) } else { name(*verdict).to_owned() };
         let fix = if fix.is_empty() { String::new() } else { format!(". Fix: {fix}") };
-        // Names and errors come from servers.
-        let text = one_line(&format!("{target:targets$}  {check:checks$}  {reason}{fix}"));
-        format!("{verdict}  {text}\n")
-    };
-    findings.iter().map(line).collect()
+
+        // Names and errors come from servers, so they are escaped.
+        let details = one_line(&format!("{target:target_width$}  {check:check_width$}  {reason}{fix}"));
+        text.push_str(&format!("{verdict}  {details}\n"));
+    }
+    text
 }
 
-/// One array.
+/// The findings as one array.
 pub(crate) fn json(findings: &[Finding]) -> String {
     let object = |finding: &Finding| {
-        let object = Object::new().text("target", &finding.target).text("check", finding.check);
-        object.text("result", name(finding.verdict)).text("reason", &finding.reason).text("fix", &finding.fix).end()
+        Object::new()
+            .text("target", &finding.target)
+            .text("check", finding.check)
+            .text("result", name(finding.verdict))
+            .text("reason", &finding.reason)
+            .text("fix", &finding.fix)
+            .end()
     };
     quoting::json(&list(findings, object)) + "\n"
 }

@@ -127,7 +127,7 @@ struct Step {
     written: i64,
 }
 
-/// Takes the events of one span, oldest first.
+/// Collects the endings in one span of the history. It takes the events oldest first.
 struct Search<'a> {
     scope: &'a Scope,
     subject: Option<Bytes>,
@@ -238,7 +238,8 @@ impl<'a> Search<'a> {
 }
 
 impl Step {
-    /// Whether it is part of a deletion that goes on with `next`, and whose keys were last `written` at a revision.
+    /// Whether this step belongs to the deletion that goes on with `next`. The revision `written` has last written one
+    /// of that deletion's keys.
     fn leads_to(&self, next: &Self, written: i64) -> bool {
         let is_long_ago = self.wall_ms > 0 && next.wall_ms - self.wall_ms > UNDO_DELETION_GAP_MAX.as_millis() as i64;
         let is_another_kind = self.keys == 1 && next.keys > 1;

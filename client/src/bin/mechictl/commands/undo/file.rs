@@ -31,6 +31,7 @@ pub(super) struct Snapshot {
     changes: Bucket,
     /// The keys that no pass has covered.
     rest: Option<Keys>,
+    /// The remaining keys of the last pass, each with the revision of its value. All are below `rest`.
     sorted: BTreeMap<Bytes, Revision>,
     sorted_bytes_max: usize,
 }
@@ -45,29 +46,26 @@ pub(super) async fn open(
     to: Option<Moment>,
 ) -> Result<Snapshot, String> {
     let shown = &origin.shown;
-    let (database, at) = match to {
+
+    // A continuous backup is restored at the wanted moment, so its newest state is the right one.
+    let (database, revision) = match to {
         _ if origin.is_continuous => (restore(call, origin, header, to).await?, None),
         Some(Moment::Time(_)) => return Err(format!("{shown} has no times: give --to a revision, or leave it out")),
         Some(Moment::Revision(revision)) => (origin.open_snapshot(call)?, Some(revision)),
         None => (origin.open_snapshot(call)?, None),
     };
     let members = members(&database).map_err(|why| format!("{shown}: {why}"))?;
-    let snapshot = Snapshot::new(database, keys, at).map_err(|why| format!("{shown}: {why}"))?;
+    let snapshot = Snapshot::new(database, keys, revision).map_err(|why| format!("{shown}: {why}"))?;
     if call.flags.on("other-cluster") {
         return Ok(snapshot);
     }
-    let is_own = match members.iter().find_map(|member| member["mechiClusterID"].as_u64()) {
-        Some(cluster_id) => cluster_id == header.cluster_id,
-        // etcd's snapshots lack the cluster's id.
-        None => {
-            let listed = session.ask(session.client.member_list(false)).await?.members;
-            listed.iter().any(|listed| members.iter().any(|member| member["id"] == listed.id))
-        }
-    };
-    // The backup may have been written since `header`.
-    let newest = session.ask(session.client.get_with(Get::keys(keys.clone()).count_only())).await?;
-    let (newest, advice) =
-        (newest.header.unwrap_or_default().revision, "To take the keys all the same, add --other-cluster");
+
+    let is_own = is_same_cluster(session, header.cluster_id, &members).await?;
+    // The backup may have been written since `header`, so the cluster's revision is read again.
+    let present = session.ask(session.client.get_with(Get::keys(keys.clone()).count_only())).await?;
+    let newest = present.header.unwrap_or_default().revision;
+
+    let advice = "To take the keys all the same, add --other-cluster";
     if !is_own {
         let id = header.cluster_id;
         return Err(format!(
@@ -82,6 +80,17 @@ pub(super) async fn open(
         ));
     }
     Ok(snapshot)
+}
+
+/// Whether a snapshot with these `members` is of the session's cluster.
+async fn is_same_cluster(session: &Session, cluster_id: u64, members: &[Value]) -> Result<bool, String> {
+    if let Some(stored_id) = members.iter().find_map(|member| member["mechiClusterID"].as_u64()) {
+        return Ok(stored_id == cluster_id);
+    }
+
+    // etcd's snapshots lack the cluster's id, so one common member counts.
+    let present = session.ask(session.client.member_list(false)).await?.members;
+    Ok(present.iter().any(|present| members.iter().any(|member| member["id"] == present.id)))
 }
 
 /// The cluster whose continuous backups are read, unless the flags allow any.
@@ -113,7 +122,10 @@ async fn restore(
 /// The members in a database, as JSON.
 fn members(database: &Database) -> Result<Vec<Value>, Box<dyn Error>> {
     let Some(bucket) = database.bucket(schema::MEMBERS)? else { return Ok(Vec::new()) };
-    let (mut entries, mut seen, mut members) = (database.entries(&bucket), Seen::default(), Vec::new());
+    let mut entries = database.entries(&bucket);
+    let mut seen = Seen::default();
+
+    let mut members = Vec::new();
     while let Some(entry) = entries.next(&mut seen)? {
         members.push(serde_json::from_slice(entry.value)?);
     }
@@ -124,12 +136,20 @@ impl Snapshot {
     fn new(database: Database, keys: &Keys, at: Option<i64>) -> Result<Self, Box<dyn Error>> {
         let (oldest, newest) = snapshot_revisions(&database)?.into_inner();
         let changes = database.bucket(schema::KEY)?.ok_or("it is no snapshot of etcd")?;
+
         let revision = at.unwrap_or(newest);
         if !(oldest..=newest).contains(&revision) {
             return Err(format!("it has the revisions {oldest} to {newest}, and not {revision}").into());
         }
-        let (rest, sorted) = (Some(keys.clone()), BTreeMap::new());
-        Ok(Self { revision, database, changes, rest, sorted, sorted_bytes_max: UNDO_SORT_BYTES_MAX })
+
+        Ok(Self {
+            revision,
+            database,
+            changes,
+            rest: Some(keys.clone()),
+            sorted: BTreeMap::new(),
+            sorted_bytes_max: UNDO_SORT_BYTES_MAX,
+        })
     }
 
     /// Begins again, with another range of keys.
@@ -143,41 +163,55 @@ impl Snapshot {
     }
 
     async fn read(&mut self) -> Result<Option<KeyValue>, Box<dyn Error>> {
-        while let Some(keys) = self.rest.take_if(|_| self.sorted.is_empty()) {
+        while self.sorted.is_empty() {
+            let Some(keys) = self.rest.take() else { return Ok(None) };
             self.sort(keys).await?;
         }
-        let Some((_, revision)) = self.sorted.pop_first() else { return Ok(None) };
+
+        let (_, revision) = self.sorted.pop_first().expect("the loop has ended");
         let record = self.database.get(&self.changes, &revision.encode())?.ok_or("it has changed meanwhile")?;
         Ok(Some(KeyValue::decode(Bytes::from(record))?))
     }
 
-    /// Finds the newest put of the first of `keys`, and leaves the others in `rest`.
+    /// Makes one pass over the file. The lowest of `keys` go into `sorted`, as many as fit, and the others into `rest`.
     async fn sort(&mut self, keys: Keys) -> Result<(), Box<dyn Error>> {
-        let (mut entries, mut seen) = (self.database.entries(&self.changes), Seen::default());
-        let (mut bytes, mut read, mut progress) = (0, 0_u64, Progress::new());
+        let mut entries = self.database.entries(&self.changes);
+        let mut seen = Seen::default();
+        let mut progress = Progress::new();
+        let mut read_count = 0_u64;
+        let mut sorted_bytes = 0;
+
         while let Some(entry) = entries.next(&mut seen)? {
-            read += 1;
-            if read.is_multiple_of(CHANGES_PER_TURN) {
-                progress.show(|| format!("read {read} changes of the backup"));
+            read_count += 1;
+            if read_count.is_multiple_of(CHANGES_PER_TURN) {
+                progress.show(|| format!("read {read_count} changes of the backup"));
                 tokio::task::yield_now().await;
             }
+
             let revision = Revision::decode(entry.key).ok_or("a change has no revision")?;
             if revision.main > self.revision {
                 break;
             }
             let key = KeyValue::decode(entry.value)?.key;
-            if !contains(&keys, &key) || self.rest.as_ref().is_some_and(|rest| rest.key <= key) {
+            let is_for_later_pass = self.rest.as_ref().is_some_and(|rest| rest.key <= key);
+            if is_for_later_pass || !contains(&keys, &key) {
                 continue;
             }
-            bytes -= self.sorted.remove(&key).map_or(0, |_| key.len() + SORTED_KEY_BYTES);
+
+            // This change replaces the key's earlier one.
+            if self.sorted.remove(&key).is_some() {
+                sorted_bytes -= key.len() + SORTED_KEY_BYTES;
+            }
             if !revision.tombstone {
-                bytes += key.len() + SORTED_KEY_BYTES;
+                sorted_bytes += key.len() + SORTED_KEY_BYTES;
                 self.sorted.insert(key, revision);
             }
-            while bytes > self.sorted_bytes_max && self.sorted.len() > 1 {
-                let (last, _) = self.sorted.pop_last().expect("it has several");
-                bytes -= last.len() + SORTED_KEY_BYTES;
-                self.rest = Some(Keys::range(last, keys.end.clone()));
+
+            // If memory runs out, the highest keys wait for a later pass.
+            while sorted_bytes > self.sorted_bytes_max && self.sorted.len() > 1 {
+                let (highest, _) = self.sorted.pop_last().expect("it has several");
+                sorted_bytes -= highest.len() + SORTED_KEY_BYTES;
+                self.rest = Some(Keys::range(highest, keys.end.clone()));
             }
         }
         Ok(())

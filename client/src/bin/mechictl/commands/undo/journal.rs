@@ -1,6 +1,11 @@
-//! An undo that has begun to write, in a file. A repetition finishes it from there, without the history.
+//! The file of an undo that has begun to write.
 //!
-//! The file has records: a [`Head`], the plan's changes, and a [`Settled`] for each transaction since.
+//! An undo may be interrupted, and a compaction may remove the old state before it is repeated. So the plan is saved
+//! with its old values before the first write, and a repetition finishes it from there.
+//!
+//! The file has records: a [`Head`], the plan's changes, and a [`Settled`] for each transaction since. It gets its name
+//! only once the plan is whole and synced. Only the last `Settled` may be torn. A lock on the file keeps a second
+//! process from running the same undo.
 
 use super::plan::{Plan, read_record, write_record};
 use super::report::Report;
@@ -38,7 +43,7 @@ pub(super) struct Head {
     /// The number of keys that the plan has left.
     #[prost(uint64, tag = "6")]
     left: u64,
-    /// See [`input`].
+    /// See [`Identity::input`].
     #[prost(bytes = "vec", tag = "7")]
     input: Vec<u8>,
     /// Whether the old state is the one before a deletion that the command has found.
@@ -66,22 +71,44 @@ pub(super) struct Journal {
     pub(super) earlier: Option<Settled>,
 }
 
-/// The beginning of the names of all undos of these keys with these options.
-pub(super) fn name(call: &Call, wanted: &Wanted, header: &ResponseHeader) -> String {
-    let (flags, keys) = (&call.flags, &wanted.scope.keys);
-    let options = ["namespace", "only-deleted", "without-leases", "live-leases", "backup"].map(|it| flags.printed(it));
-    let text = format!("{:?}", (header.cluster_id, &keys.key[..], &keys.end[..], flags.bytes("from"), options));
-    let sum = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-    sum.as_ref()[..8].iter().fold(String::new(), |name, byte| format!("{name}{byte:02x}"))
+/// What tells one undo from another.
+pub(super) struct Identity {
+    /// A hash of the cluster, the keys and the options. The name of the journal begins with it.
+    name: String,
+    /// Stands for what the plan is made from, beyond that: the same path may lead to another backup later.
+    input: Vec<u8>,
 }
 
-/// Stands for what a plan is made from, beyond its [`name`]: the same path may lead to another backup later.
-pub(super) fn input(call: &Call, origin: Option<&Origin>) -> Result<Vec<u8>, String> {
-    let mut input = origin.map(|origin| origin.fingerprint(call)).transpose()?.unwrap_or_default();
-    if call.flags.on("terminating") {
-        input.extend(b"terminating");
+impl Identity {
+    pub(super) fn new(
+        call: &Call,
+        wanted: &Wanted,
+        header: &ResponseHeader,
+        origin: Option<&Origin>,
+    ) -> Result<Self, String> {
+        let flags = &call.flags;
+        let keys = &wanted.scope.keys;
+
+        // The journals of earlier releases are found only while this text stays the same.
+        let option_names = ["namespace", "only-deleted", "without-leases", "live-leases", "backup"];
+        let options = option_names.map(|name| flags.printed(name));
+        let text = format!("{:?}", (header.cluster_id, &keys.key[..], &keys.end[..], flags.bytes("from"), options));
+        let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
+
+        let mut name = String::new();
+        for byte in &digest.as_ref()[..8] {
+            name.push_str(&format!("{byte:02x}"));
+        }
+
+        let mut input = match origin {
+            Some(origin) => origin.fingerprint(call)?,
+            None => Vec::new(),
+        };
+        if flags.on("terminating") {
+            input.extend(b"terminating");
+        }
+        Ok(Self { name, input })
     }
-    Ok(input)
 }
 
 /// The folders of journals: the user's, and one for a user without a writable home.
@@ -89,13 +116,17 @@ fn folders() -> impl Iterator<Item = PathBuf> {
     let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let state = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
     let temporary = std::env::temp_dir().join(format!("mechi-undo-{}", rustix::process::geteuid().as_raw()));
+
     state.map(|state| state.join("mechi/undo")).into_iter().chain([temporary])
 }
 
 /// Whether only this user can have put a file into a folder.
 fn is_own(folder: &Path) -> bool {
-    let user = rustix::process::geteuid().as_raw();
-    fs::symlink_metadata(folder).is_ok_and(|it| it.is_dir() && it.uid() == user && it.mode() & 0o022 == 0)
+    let Ok(metadata) = fs::symlink_metadata(folder) else { return false };
+
+    let is_owner = metadata.uid() == rustix::process::geteuid().as_raw();
+    let others_may_write = metadata.mode() & 0o022 != 0;
+    metadata.is_dir() && is_owner && !others_may_write
 }
 
 fn lock(file: File) -> io::Result<File> {
@@ -106,35 +137,75 @@ fn lock(file: File) -> io::Result<File> {
     }
 }
 
+/// Writes a new journal into `folder`, first as `part` and then renamed to `path`. Returns the file, locked.
+fn create(folder: &Path, part: &Path, path: &Path, head: &Head, plan: &mut Plan) -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    if !is_own(folder) {
+        return Err(io::Error::other("another user can write there"));
+    }
+
+    let mut file = lock(File::options().append(true).create(true).mode(0o600).open(part)?)?;
+    let written = write_plan(&mut file, head, plan).and_then(|()| fs::rename(part, path));
+    if let Err(error) = written {
+        // Only the first error is reported.
+        let _ = fs::remove_file(part);
+        return Err(error);
+    }
+
+    File::open(folder)?.sync_all()?;
+    Ok(file)
+}
+
+fn write_plan(file: &mut File, head: &Head, plan: &mut Plan) -> io::Result<()> {
+    file.set_len(0)?;
+    write_record(file, head)?;
+    plan.copy_to(file)?;
+    file.sync_all()
+}
+
+/// Reads and sums up the records after the plan. Cuts off the last one if a kill has torn it.
+fn read_progress(reader: &mut BufReader<File>, file: &File) -> io::Result<Settled> {
+    let mut progress = Settled::default();
+    let mut end = reader.stream_position()?;
+    while let Ok(Settled { changes, left }) = read_record(reader) {
+        progress.changes = progress.changes.max(changes);
+        progress.left.extend(left);
+        end = reader.stream_position()?;
+    }
+
+    file.set_len(end)?;
+    Ok(progress)
+}
+
 impl Journal {
-    /// Saves a plan before its first write.
+    /// Saves a plan before its first write, in the first folder that takes it.
+    ///
+    /// The plan goes back to `revision`, was made at the cluster's revision `planned_at`, and leaves `left` keys.
     pub(super) fn begin(
         call: &Call,
-        name: &str,
-        input: Vec<u8>,
-        revisions: (i64, i64),
+        identity: Identity,
+        revision: i64,
+        planned_at: i64,
         plan: &mut Plan,
         left: u64,
     ) -> Result<Self, String> {
-        let ((revision, planned_at), began_ms) = (revisions, jiff::Timestamp::now().as_millisecond());
-        let to = call.flags.text("to").to_owned();
-        let Plan { changes, is_searched, .. } = *plan;
-        let head = Head { to, revision, planned_at, began_ms, changes, left, input, is_searched };
+        let Identity { name, input } = identity;
+        let head = Head {
+            to: call.flags.text("to").to_owned(),
+            revision,
+            planned_at,
+            began_ms: jiff::Timestamp::now().as_millisecond(),
+            changes: plan.changes,
+            left,
+            input,
+            is_searched: plan.is_searched,
+        };
+
         let mut failures = Vec::new();
         for folder in folders() {
-            let (path, part) = (folder.join(format!("{name}-{revision}.plan")), folder.join(format!("{name}.part")));
-            let mut save = || {
-                DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-                if !is_own(&folder) {
-                    return Err(io::Error::other("another user can write there"));
-                }
-                let mut file = lock(File::options().append(true).create(true).mode(0o600).open(&part)?)?;
-                let written = file.set_len(0).and_then(|()| write_record(&mut file, &head));
-                let written = written.and_then(|()| plan.copy_to(&mut file)).and_then(|()| file.sync_all());
-                written.and_then(|()| fs::rename(&part, &path)).inspect_err(|_| drop(fs::remove_file(&part)))?;
-                File::open(&folder)?.sync_all().map(|()| file)
-            };
-            match save() {
+            let part = folder.join(format!("{name}.part"));
+            let path = folder.join(format!("{name}-{revision}.plan"));
+            match create(&folder, &part, &path, &head, plan) {
                 Ok(file) => return Ok(Self { path, head, file, earlier: None }),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(error.to_string()),
                 Err(error) => failures.push(format!("{}: {error}", folder.display())),
@@ -146,39 +217,39 @@ impl Journal {
     /// Opens the unfinished undo that the command line repeats, and reads its plan.
     pub(super) fn find(
         call: &Call,
-        name: &str,
-        input: &[u8],
+        identity: &Identity,
         wanted: &Wanted,
         header: &ResponseHeader,
         report: &mut Report,
     ) -> Result<Option<(Self, Plan)>, String> {
+        let name_prefix = format!("{}-", identity.name);
+
         for folder in folders().filter(|folder| is_own(folder)) {
             let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
             for entry in entries.map_err(|error| format!("read {}: {error}", folder.display()))? {
-                if !entry.file_name().to_string_lossy().starts_with(&format!("{name}-")) {
+                if !entry.file_name().to_string_lossy().starts_with(&name_prefix) {
                     continue;
                 }
+
                 let path = entry.path();
-                let found =
-                    Self::open(&path, call.flags.text("to"), input, wanted.to, header, report).map_err(|error| {
-                        let advice = if error.kind() == ErrorKind::WouldBlock {
-                            ""
-                        } else {
-                            "; to begin anew, delete that file"
-                        };
-                        format!("the unfinished undo in {}: {error}{advice}", path.display())
-                    });
-                if let Some(found) = found? {
-                    return Ok(Some(found));
+                match Self::open(&path, call.flags.text("to"), &identity.input, wanted.to, header, report) {
+                    Ok(None) => {}
+                    Ok(found) => return Ok(found),
+                    Err(error) => {
+                        let is_running = error.kind() == ErrorKind::WouldBlock;
+                        let advice = if is_running { "" } else { "; to begin anew, delete that file" };
+                        return Err(format!("the unfinished undo in {}: {error}{advice}", path.display()));
+                    }
                 }
             }
         }
         Ok(None)
     }
 
+    /// Opens a journal, or returns `None` if it is of another undo. `to_text` is `--to` as it was given.
     fn open(
         path: &Path,
-        text: &str,
+        to_text: &str,
         input: &[u8],
         to: To,
         header: &ResponseHeader,
@@ -187,32 +258,31 @@ impl Journal {
         let file = File::options().read(true).append(true).open(path)?;
         let mut reader = BufReader::new(file.try_clone()?);
         let head: Head = read_record(&mut reader)?;
-        let is_by_revision = to == To::Moment(Moment::Revision(head.revision));
-        // A cluster that was founded again has the same id.
-        if !is_by_revision && head.to != text || head.planned_at > header.revision {
+
+        let names_its_revision = to == To::Moment(Moment::Revision(head.revision));
+        let has_same_goal = names_its_revision || head.to == to_text;
+        // A cluster that was founded again has the same id, but may be behind the plan.
+        let is_of_earlier_cluster = head.planned_at > header.revision;
+        if !has_same_goal || is_of_earlier_cluster {
             return Ok(None);
         }
         if head.input != input {
             complain(&format!("the unfinished undo in {} had another input, so all keys are compared", path.display()));
             return Ok(None);
         }
-        let is_absolute = is_by_revision || moment::parse(text, 0).is_ok_and(|moment| To::Moment(moment) == to);
+
+        // A `--to` such as `10m` means another state as time passes. An absolute one is the same at any present time.
+        let is_absolute = names_its_revision || moment::parse(to_text, 0).is_ok_and(|moment| To::Moment(moment) == to);
         let age_ms = jiff::Timestamp::now().as_millisecond() - head.began_ms;
         if !is_absolute && age_ms > UNDO_AGE_REPEAT_MAX.as_millis() as i64 {
-            let (began, revision) = (moment::time(head.began_ms), head.revision);
-            return Err(io::Error::other(format!("it began at {began}; to finish it, give --to={revision}")));
+            let began = moment::time(head.began_ms);
+            return Err(io::Error::other(format!("it began at {began}; to finish it, give --to={}", head.revision)));
         }
+
         let file = lock(file)?;
         let plan = Plan::load(&mut reader, head.changes, report)?;
         report.left_before(head.left);
-        let (mut earlier, mut end) = (Settled::default(), reader.stream_position()?);
-        while let Ok(Settled { changes, left }) = read_record(&mut reader) {
-            earlier.changes = earlier.changes.max(changes);
-            earlier.left.extend(left);
-            end = reader.stream_position()?;
-        }
-        // A kill may have torn the last record.
-        file.set_len(end)?;
+        let earlier = read_progress(&mut reader, &file)?;
         Ok(Some((Self { path: path.to_owned(), head, file, earlier: Some(earlier) }, plan)))
     }
 

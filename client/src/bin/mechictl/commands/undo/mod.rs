@@ -1,5 +1,9 @@
 //! `undo`: gives keys their state of an earlier revision, by ordinary writes.
 //!
+//! An undo compares the old state with the present keys, shows the difference as a plan, and writes that once the user
+//! agrees. Other clients go on writing meanwhile, so each write is guarded by the revision that the comparison saw. The
+//! plan is saved before the first write, so that the same command can finish an undo that was interrupted.
+//!
 //! In reading order: `source` and `file` (the old and the present keys), `old` and `deletion` (which old state), `plan`
 //! (the difference), `quotas` and `room` (whether it fits), `report` (the output), `journal` (what a repetition needs),
 //! `write` (guarded transactions), `objects` and `order` (what Kubernetes needs).
@@ -26,7 +30,7 @@ use crate::output::complain;
 use crate::printers::Format;
 use crate::session::{Session, words};
 use deletion::Since;
-use journal::Journal;
+use journal::{Identity, Journal};
 use mechi_client::pb::RangeResponse;
 use mechi_client::{Client, Delete, Get, Keys, Kind, Txn};
 use mechi_text::moment::{self, Moment};
@@ -42,7 +46,7 @@ struct Wanted {
     to: To,
 }
 
-/// Which old state it asks for.
+/// Which old state the command line asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum To {
     Moment(Moment),
@@ -63,60 +67,68 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         Format::Json => true,
         _ => return Err(bad_args("undo has the output formats simple and json")),
     };
+    let is_dry_run = call.flags.on("dry-run");
+
     // The server decides how large a request may be.
     let mut config = session.client.config().clone();
-    (config.send_bytes_max, config.receive_bytes_max) = (UNDO_RESPONSE_BYTES_MAX, UNDO_RESPONSE_BYTES_MAX);
+    config.send_bytes_max = UNDO_RESPONSE_BYTES_MAX;
+    config.receive_bytes_max = UNDO_RESPONSE_BYTES_MAX;
     session.client = Client::lazy(config).map_err(|error| Exit::new(ERROR, words(&error)))?;
-    let mut report = Report::new(is_json, call.flags.on("dry-run"));
-    let planned = until_signal(prepare(call, &session, &wanted, &mut report)).await;
-    let planned = planned.map_err(|why| Exit::new(ERROR, format!("{why}\nNothing was changed.")))?;
-    if let Some((mut journal, mut plan)) = planned {
-        let pause = call.flags.duration("pause");
-        let written =
-            until_signal(order::write(&session, &mut plan, &wanted.scope, pause, &mut report, &mut journal)).await;
-        report.outcome(written.is_ok());
-        let (revision, path) = (journal.head.revision, journal.path.display());
-        let repeat = format!("repeat the command with --to={revision}. Its plan, with the old values, is in {path}");
-        written.map_err(|why| Exit::new(INTERRUPTED, format!("{why}\nThe undo is unfinished: {repeat}")))?;
-        journal.remove().unwrap_or_else(|why| complain(&why));
+
+    let mut report = Report::new(is_json, is_dry_run);
+    let prepared = until_signal(prepare(call, &session, &wanted, &mut report))
+        .await
+        .map_err(|why| Exit::new(ERROR, format!("{why}\nNothing was changed.")))?;
+    if let Some((journal, plan)) = prepared {
+        execute(call, &session, &wanted.scope, journal, plan, &mut report).await?;
     }
-    if report.has_left_keys() && !call.flags.on("dry-run") { Err(Exit::silent(INCOMPLETE)) } else { Ok(()) }
+
+    if report.has_left_keys() && !is_dry_run { Err(Exit::silent(INCOMPLETE)) } else { Ok(()) }
 }
 
+/// Writes a plan. The journal stays unless the undo finishes.
+async fn execute(
+    call: &Call,
+    session: &Session,
+    scope: &Scope,
+    mut journal: Journal,
+    mut plan: Plan,
+    report: &mut Report,
+) -> Result<(), Exit> {
+    let pause = call.flags.duration("pause");
+    let written = until_signal(order::write(session, &mut plan, scope, pause, report, &mut journal)).await;
+    report.outcome(written.is_ok());
+
+    if let Err(why) = written {
+        let revision = journal.head.revision;
+        let path = journal.path.display();
+        let advice = format!("repeat the command with --to={revision}. Its plan, with the old values, is in {path}");
+        return Err(Exit::new(INTERRUPTED, format!("{why}\nThe undo is unfinished: {advice}")));
+    }
+
+    if let Err(why) = journal.remove() {
+        complain(&why);
+    }
+    Ok(())
+}
+
+/// Reads and checks the command line.
 fn wanted(call: &Call) -> Result<Wanted, Exit> {
     let flags = &call.flags;
-    let keys = match (flags.on("all"), history::keys(call)?) {
-        (true, None) => Keys::all(),
-        (true, Some(_)) => return Err(bad_args("--all excludes a key and --prefix")),
-        (false, None) if flags.changed("namespace") => Keys::prefix(KUBERNETES_PREFIX),
-        (false, None) => return Err(bad_args("undo needs --prefix PREFIX, a key, --namespace NAME, or --all")),
-        // As a variable that is not set gives it.
-        (false, Some(keys)) if keys == Keys::all() => {
-            return Err(bad_args("the prefix is empty: to undo the changes of all keys, use --all"));
+    let keys = wanted_keys(call)?;
+    for name in ["to", "namespace"] {
+        if flags.changed(name) && flags.text(name).is_empty() {
+            return Err(bad_args(format!("--{name} is empty")));
         }
-        (false, Some(keys)) => keys,
-    };
-    if let Some(name) = ["to", "namespace"].into_iter().find(|name| flags.changed(name) && flags.text(name).is_empty())
-    {
-        return Err(bad_args(format!("--{name} is empty")));
     }
     origin::check_flags(call, &["other-cluster"])?;
+    let to = wanted_state(call)?;
 
-    let now_ms = jiff::Timestamp::now().as_millisecond();
-    let to = match flags.text("to") {
-        "" if flags.changed("from") => To::Newest,
-        "" | TO_DELETION => To::Deletion,
-        text => To::Moment(moment::parse(text, now_ms).map_err(|why| bad_args(format!("--to: {why}")))?),
-    };
-    if let To::Moment(Moment::Time(ms)) = to
-        && ms > now_ms
-    {
-        return Err(bad_args(format!("--to: {} is in the future", moment::time(ms))));
-    }
-
-    if !flags.on("yes") && !flags.on("dry-run") && !std::io::stdin().is_terminal() {
+    let must_ask = !flags.on("yes") && !flags.on("dry-run");
+    if must_ask && !std::io::stdin().is_terminal() {
         return Err(bad_args("undo asks before it writes, and there is no terminal: add --dry-run, or --yes"));
     }
+
     let scope = Scope {
         keys,
         namespace: flags.changed("namespace").then(|| flags.text("namespace").to_owned()),
@@ -134,6 +146,37 @@ fn wanted(call: &Call) -> Result<Wanted, Exit> {
     Ok(Wanted { scope, to })
 }
 
+fn wanted_keys(call: &Call) -> Result<Keys, Exit> {
+    match (call.flags.on("all"), history::keys(call)?) {
+        (true, None) => Ok(Keys::all()),
+        (true, Some(_)) => Err(bad_args("--all excludes a key and --prefix")),
+        (false, None) if call.flags.changed("namespace") => Ok(Keys::prefix(KUBERNETES_PREFIX)),
+        (false, None) => Err(bad_args("undo needs --prefix PREFIX, a key, --namespace NAME, or --all")),
+        // An empty prefix may come from a shell variable that is not set.
+        (false, Some(keys)) if keys == Keys::all() => {
+            Err(bad_args("the prefix is empty: to undo the changes of all keys, use --all"))
+        }
+        (false, Some(keys)) => Ok(keys),
+    }
+}
+
+/// Reads `--to`.
+fn wanted_state(call: &Call) -> Result<To, Exit> {
+    let now_ms = jiff::Timestamp::now().as_millisecond();
+    let to = match call.flags.text("to") {
+        "" if call.flags.changed("from") => To::Newest,
+        "" | TO_DELETION => To::Deletion,
+        text => To::Moment(moment::parse(text, now_ms).map_err(|why| bad_args(format!("--to: {why}")))?),
+    };
+
+    if let To::Moment(Moment::Time(ms)) = to
+        && ms > now_ms
+    {
+        return Err(bad_args(format!("--to: {} is in the future", moment::time(ms))));
+    }
+    Ok(to)
+}
+
 /// Makes the plan or finds an unfinished one, shows it, and asks. Returns it if there is something to write.
 async fn prepare(
     call: &Call,
@@ -141,52 +184,63 @@ async fn prepare(
     wanted: &Wanted,
     report: &mut Report,
 ) -> Result<Option<(Journal, Plan)>, String> {
-    let (client, keys) = (&session.client, &wanted.scope.keys);
-    let first = client.get_with(Get::keys(keys.clone()).count_only()).await;
-    let first = first.map_err(|error| format!("read the keys: {}", session.words(&error)))?;
-    let header = first.header.unwrap_or_default();
-    let name = journal::name(call, wanted, &header);
+    let present = session.client.get_with(Get::keys(wanted.scope.keys.clone()).count_only()).await;
+    let present = present.map_err(|error| format!("read the keys: {}", session.words(&error)))?;
+    let header = present.header.unwrap_or_default();
     let origin = Origin::of(call);
-    let input = journal::input(call, origin.as_ref())?;
-    let (journal, mut plan, revision) = match Journal::find(call, &name, &input, wanted, &header, report)? {
-        Some((journal, plan)) => {
-            check_still_last(session, wanted, &journal).await?;
-            let (began, revision, path) =
-                (moment::time(journal.head.began_ms), journal.head.revision, journal.path.display());
-            let settled = journal.earlier.as_ref().map_or(0, |earlier| earlier.changes);
-            complain(&format!(
-                "this finishes the plan of {began}, of which {settled} keys were done. To compare all keys anew, \
-                 delete {path}"
-            ));
-            report.plan(revision, header.revision);
-            (Some(journal), plan, revision)
-        }
-        None => {
-            let (plan, revision) = compare(call, session, origin.as_ref(), wanted, &first, report).await?;
-            (None, plan, revision)
-        }
-    };
-    // Part of an unfinished plan is written already.
-    if journal.is_none() && report.changes() > 0 {
+    let identity = Identity::new(call, wanted, &header, origin.as_ref())?;
+
+    // Part of an unfinished plan is written already, so it is not checked again whether it fits.
+    if let Some((journal, plan)) = Journal::find(call, &identity, wanted, &header, report)? {
+        check_still_last(session, wanted, &journal).await?;
+        announce_repetition(&journal);
+        report.plan(journal.head.revision, header.revision);
+
+        let is_approved = approve(call, session, &wanted.scope.keys, report).await?;
+        return Ok(is_approved.then_some((journal, plan)));
+    }
+
+    let (mut plan, old_revision) = compare(call, session, origin.as_ref(), wanted, &present, report).await?;
+    if report.changes() > 0 {
         room::check(session, &mut plan).await?;
         quotas::check(session, &mut plan).await?;
     }
-    if report.changes() == 0 || call.flags.on("dry-run") {
+    if !approve(call, session, &wanted.scope.keys, report).await? {
         return Ok(None);
     }
-    // The permissions of both branches are checked. Without a compare, the second one never runs.
-    match client.txn(Txn::new().or_else(Delete::keys(keys.clone()))).await {
-        Err(error) if error.kind() == Kind::PermissionDenied => {
-            return Err(format!("{}: undo needs the permission to write all keys that it reads", words(&error)));
-        }
-        // Other errors meet the first write again.
-        _ => {}
+
+    let journal = Journal::begin(call, identity, old_revision, header.revision, &mut plan, report.left)?;
+    Ok(Some((journal, plan)))
+}
+
+fn announce_repetition(journal: &Journal) {
+    let began = moment::time(journal.head.began_ms);
+    let settled = journal.earlier.as_ref().map_or(0, |earlier| earlier.changes);
+    let path = journal.path.display();
+    complain(&format!(
+        "this finishes the plan of {began}, of which {settled} keys were done. To compare all keys anew, delete {path}"
+    ));
+}
+
+/// Returns whether there is something to write. Fails if the user may not write the keys, or does not agree.
+async fn approve(call: &Call, session: &Session, keys: &Keys, report: &Report) -> Result<bool, String> {
+    if report.changes() == 0 || call.flags.on("dry-run") {
+        return Ok(false);
     }
+
+    // A server checks the permissions of both branches. Without a compare, the second one never runs.
+    let probe = session.client.txn(Txn::new().or_else(Delete::keys(keys.clone()))).await;
+    // Any other error will meet the first write again.
+    if let Err(error) = probe
+        && error.kind() == Kind::PermissionDenied
+    {
+        return Err(format!("{}: undo needs the permission to write all keys that it reads", words(&error)));
+    }
+
     if !call.flags.on("yes") {
         confirm(report.changes()).await?;
     }
-    let begin = || Journal::begin(call, &name, input, (revision, header.revision), &mut plan, report.left);
-    Ok(Some((journal.map_or_else(begin, Ok)?, plan)))
+    Ok(true)
 }
 
 /// Refuses to take an unfinished plan for the undo of the last deletion, if there may be a later one.
@@ -208,43 +262,62 @@ async fn check_still_last(session: &Session, wanted: &Wanted, journal: &Journal)
     ))
 }
 
-/// Makes the plan and shows it; `first` has counted the present keys. Also returns the revision of the old state.
+/// Makes the plan and shows it. Also returns the revision of the old state. `present` has counted the present keys.
 async fn compare(
     call: &Call,
     session: &Session,
     origin: Option<&Origin>,
     wanted: &Wanted,
-    first: &RangeResponse,
+    present: &RangeResponse,
     report: &mut Report,
 ) -> Result<(Plan, i64), String> {
-    let (keys, header) = (&wanted.scope.keys, first.header.unwrap_or_default());
-    if let (None, To::Moment(Moment::Revision(revision))) = (origin, wanted.to)
+    let scope = &wanted.scope;
+    let header = present.header.unwrap_or_default();
+    if origin.is_none()
+        && let To::Moment(Moment::Revision(revision)) = wanted.to
         && revision > header.revision
     {
         return Err(format!("revision {revision} is in the future: the cluster is at {}", header.revision));
     }
 
-    let (old, goal) =
-        Chooser { call, session, scope: &wanted.scope, origin, header: &header }.choose(wanted.to).await?;
-    let revision = old.revision();
-    let plan = Plan::make(session, old, &wanted.scope, goal, report).await?;
-    report.is_about_lost_keys = goal == Goal::LostKeys;
-    report.plan(revision, header.revision);
+    let chooser = Chooser { call, session, scope, origin, header: &header };
+    let (old, goal) = chooser.choose(wanted.to).await?;
+    let old_revision = old.revision();
 
-    let is_empty = report.changes() == 0 && goal == Goal::State;
-    if is_empty && wanted.to == To::Newest && !wanted.scope.is_everything() {
+    let plan = Plan::make(session, old, scope, goal, report).await?;
+    report.is_about_lost_keys = goal == Goal::LostKeys;
+    report.plan(old_revision, header.revision);
+
+    if report.changes() == 0 && goal == Goal::State {
+        explain_empty_plan(wanted, &plan, present.count, report);
+    }
+    warn_about_kubernetes(&scope.keys, &plan);
+    Ok((plan, old_revision))
+}
+
+/// Names the likely mistake behind a plan without changes.
+fn explain_empty_plan(wanted: &Wanted, plan: &Plan, present_count: i64, report: &Report) {
+    let scope = &wanted.scope;
+    if wanted.to == To::Newest && !scope.is_everything() {
         complain(&format!("the backup's newest state has no more: --to={TO_DELETION} searches it for deleted keys"));
     }
-    if is_empty && keys.end.is_empty() {
+
+    if scope.keys.end.is_empty() {
         complain("only this one key was compared: for all keys that begin with it, add --prefix");
-    } else if is_empty && first.count == 0 && !report.has_left_keys() {
+    } else if present_count == 0 && !report.has_left_keys() {
         complain("no key was found under this prefix or range: check its spelling");
-    } else if is_empty && wanted.scope.namespace.is_some() && !plan.has_namespace {
+    } else if scope.namespace.is_some() && !plan.has_namespace {
         complain("no key of this namespace was found: check its spelling");
     }
-    if keys.end.is_empty() && objects::folder(&keys.key) == b"namespaces" && plan.has_objects {
+}
+
+/// Says where a plan does less for objects of Kubernetes than the user may expect.
+fn warn_about_kubernetes(keys: &Keys, plan: &Plan) {
+    let is_namespace_key = keys.end.is_empty() && objects::folder(&keys.key) == b"namespaces";
+    if is_namespace_key && plan.has_objects {
         complain("this key is only the namespace itself: --namespace brings it back with its objects");
     }
+
     if plan.opaque > 0 {
         complain(&format!(
             "{} values of Kubernetes cannot be read: their namespaces are taken from their keys, and \
@@ -252,7 +325,6 @@ async fn compare(
             plan.opaque
         ));
     }
-    Ok((plan, revision))
 }
 
 async fn confirm(changes: u64) -> Result<(), String> {
@@ -270,7 +342,9 @@ async fn confirm(changes: u64) -> Result<(), String> {
 /// Ends `work` at SIGINT or SIGTERM, so that it removes its files and the command can say how to go on.
 async fn until_signal<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let listen = |kind| signal(kind).map_err(|error| format!("listen for signals: {error}"));
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
+
     tokio::select! {
         biased;
         _ = interrupt.recv() => Err("interrupted".to_owned()),

@@ -7,15 +7,15 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encode
 use serde_json::Value;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// Fields of the envelope, of its type, of the object in it, of that one's metadata, and of a reference to an owner.
-const TYPE: u32 = 1;
-const KIND: u32 = 2;
-const RAW: u32 = 2;
-const METADATA: u32 = 1;
-const NAMESPACE: u32 = 3;
-const UID: u32 = 5;
-const DELETION_TIMESTAMP: u32 = 9;
-const OWNERS: u32 = 13;
+// The numbers of fields in Kubernetes' protobuf. A stored value is an envelope with the object's type and its bytes.
+const ENVELOPE_TYPE: u32 = 1;
+const ENVELOPE_OBJECT: u32 = 2;
+const TYPE_KIND: u32 = 2;
+const OBJECT_METADATA: u32 = 1;
+const METADATA_NAMESPACE: u32 = 3;
+const METADATA_UID: u32 = 5;
+const METADATA_DELETION_TIMESTAMP: u32 = 9;
+const METADATA_OWNERS: u32 = 13;
 const OWNER_UID: u32 = 4;
 
 /// What an undo needs to know of an object. Its uid and those of its owners are hashed, to save memory.
@@ -33,31 +33,47 @@ impl Object {
     /// `None` if the value is no object, or cannot be read.
     pub(super) fn read(value: &[u8]) -> Option<Self> {
         let value = stored::unwrap(value).ok()?;
-        let Some(envelope) = value.strip_prefix(MAGIC) else { return Self::from_json(&value) };
-        let metadata = metadata(envelope)?;
-        let owners = fields(metadata)?.into_iter().filter(|field| field.number == OWNERS);
-        Some(Self {
-            kind: String::from_utf8_lossy(field(field(envelope, TYPE)?, KIND)?).into_owned(),
-            namespace: field(metadata, NAMESPACE).unwrap_or_default().to_vec(),
-            uid: hash(field(metadata, UID).filter(|uid| !uid.is_empty())?),
-            owners: owners.filter_map(|owner| field(owner.payload, OWNER_UID)).map(hash).collect(),
-            is_terminating: field(metadata, DELETION_TIMESTAMP).is_some_and(|time| !time.is_empty()),
-        })
+        match value.strip_prefix(MAGIC) {
+            Some(envelope) => Self::from_protobuf(envelope),
+            None => Self::from_json(&value),
+        }
     }
 
     /// Whether a key has this object, in whatever state, unless its deletion has begun since.
-    pub(super) fn is(&self, now: Option<&KeyValue>) -> bool {
-        let now = now.and_then(|now| Self::read(&now.value));
-        now.is_some_and(|now| now.uid == self.uid && (self.is_terminating || !now.is_terminating))
+    pub(super) fn is_stored_in(&self, record: Option<&KeyValue>) -> bool {
+        let Some(stored) = record.and_then(|record| Self::read(&record.value)) else { return false };
+
+        let has_begun_terminating = stored.is_terminating && !self.is_terminating;
+        stored.uid == self.uid && !has_begun_terminating
     }
 
     pub(super) fn is_namespace(&self) -> bool {
         self.kind == "Namespace"
     }
 
+    fn from_protobuf(envelope: &[u8]) -> Option<Self> {
+        let kind = field(field(envelope, ENVELOPE_TYPE)?, TYPE_KIND)?;
+        let metadata = metadata(envelope)?;
+        let uid = field(metadata, METADATA_UID).filter(|uid| !uid.is_empty())?;
+        let owner_uids = owner_references(metadata)?.into_iter().filter_map(|owner| field(owner, OWNER_UID));
+
+        Some(Self {
+            kind: String::from_utf8_lossy(kind).into_owned(),
+            namespace: field(metadata, METADATA_NAMESPACE).unwrap_or_default().to_vec(),
+            uid: hash(uid),
+            owners: owner_uids.map(hash).collect(),
+            is_terminating: field(metadata, METADATA_DELETION_TIMESTAMP).is_some_and(|time| !time.is_empty()),
+        })
+    }
+
     fn from_json(value: &[u8]) -> Option<Self> {
-        let object: Value = serde_json::from_slice(value.starts_with(b"{").then_some(value)?).ok()?;
-        let (metadata, uid) = (&object["metadata"], |of: &Value| Some(hash(of["uid"].as_str()?.as_bytes())));
+        if !value.starts_with(b"{") {
+            return None;
+        }
+        let object: Value = serde_json::from_slice(value).ok()?;
+        let metadata = &object["metadata"];
+        let uid = |of: &Value| Some(hash(of["uid"].as_str()?.as_bytes()));
+
         Some(Self {
             kind: object["kind"].as_str()?.to_owned(),
             namespace: metadata["namespace"].as_str().unwrap_or_default().into(),
@@ -68,8 +84,8 @@ impl Object {
     }
 }
 
-/// Whether a value that is no [`Object`] comes from Kubernetes all the same, as one that is encrypted, or of an
-/// encoding that is yet to come.
+/// Whether a value that cannot be read as an [`Object`] still comes from Kubernetes. It may be encrypted, or have a
+/// newer encoding.
 pub(super) fn is_opaque(key: &[u8], value: &[u8]) -> bool {
     key.starts_with(b"/registry/") || stored::is_encoded(value)
 }
@@ -84,7 +100,7 @@ pub(super) fn name(key: &[u8]) -> &[u8] {
     key.rsplit(|byte| *byte == b'/').next().unwrap_or_default()
 }
 
-/// The part before that, which is the namespace of an object that has one.
+/// The last but one part of a key, which is the namespace of an object that has one.
 pub(super) fn folder(key: &[u8]) -> &[u8] {
     key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default()
 }
@@ -99,40 +115,56 @@ pub(super) fn is_event(key: &[u8], value: &[u8]) -> bool {
 
 /// Whether a key is that of a namespace, or of an object in it.
 pub(super) fn is_in(namespace: &str, key: &[u8], value: &[u8]) -> bool {
-    let (namespace, mut parts) = (namespace.as_bytes(), key.rsplit(|byte| *byte == b'/'));
-    let (name, folder) = (parts.next(), parts.next());
-    match Object::read(value) {
-        Some(object) => object.namespace == namespace || object.kind == "Namespace" && name == Some(namespace),
-        None => {
-            let is_namespace = folder == Some(b"namespaces") && name == Some(namespace);
-            // kube-apiserver may have another prefix.
-            (is_opaque(key, value) || str::from_utf8(value).is_err()) && (is_namespace || folder == Some(namespace))
-        }
+    let namespace = namespace.as_bytes();
+    let mut parts = key.rsplit(|byte| *byte == b'/');
+    let has_its_name = parts.next() == Some(namespace);
+    let folder = parts.next();
+
+    if let Some(object) = Object::read(value) {
+        return object.namespace == namespace || (object.is_namespace() && has_its_name);
     }
+
+    // Only the key can tell. kube-apiserver may have another prefix, so any binary value counts as its object.
+    let is_of_kubernetes = is_opaque(key, value) || str::from_utf8(value).is_err();
+    let is_namespace_itself = folder == Some(b"namespaces") && has_its_name;
+    is_of_kubernetes && (is_namespace_itself || folder == Some(namespace))
 }
 
 /// Gives the object `value` the owners of the object `model`, or none. All its other fields stay. The result is plain
 /// protobuf or JSON, which every kube-apiserver reads.
 pub(super) fn with_owners(value: &[u8], model: Option<&[u8]>) -> Option<Bytes> {
-    let (value, model) = (stored::unwrap(value).ok()?, model.map(stored::unwrap).transpose().ok()?);
-    let (value, model) = (&value[..], model.as_deref());
-    let Some(envelope) = value.strip_prefix(MAGIC) else {
-        let mut object: Value = serde_json::from_slice(value).ok()?;
-        let metadata = object.get_mut("metadata")?.as_object_mut()?;
-        metadata.remove("ownerReferences");
-        if let Some(model) = model {
-            let model: Value = serde_json::from_slice(model).ok()?;
-            metadata.insert("ownerReferences".to_owned(), model["metadata"]["ownerReferences"].clone());
-        }
-        return Some(object.to_string().into());
-    };
-    let theirs = match model {
-        Some(model) => fields(metadata(model.strip_prefix(MAGIC)?)?)?,
+    let value = stored::unwrap(value).ok()?;
+    let model = model.map(stored::unwrap).transpose().ok()?;
+
+    match value.strip_prefix(MAGIC) {
+        Some(envelope) => protobuf_with_owners(envelope, model.as_deref()),
+        None => json_with_owners(&value, model.as_deref()),
+    }
+}
+
+fn json_with_owners(value: &[u8], model: Option<&[u8]>) -> Option<Bytes> {
+    let mut object: Value = serde_json::from_slice(value).ok()?;
+    let metadata = object.get_mut("metadata")?.as_object_mut()?;
+
+    metadata.remove("ownerReferences");
+    if let Some(model) = model {
+        let model: Value = serde_json::from_slice(model).ok()?;
+        metadata.insert("ownerReferences".to_owned(), model["metadata"]["ownerReferences"].clone());
+    }
+    Some(object.to_string().into())
+}
+
+fn protobuf_with_owners(envelope: &[u8], model: Option<&[u8]>) -> Option<Bytes> {
+    let owners = match model {
+        Some(model) => owner_references(metadata(model.strip_prefix(MAGIC)?)?)?,
         None => Vec::new(),
     };
-    let owners = theirs.iter().filter(|field| field.number == OWNERS).map(|field| field.payload);
-    let raw = replace(field(envelope, RAW)?, METADATA, [&replace(metadata(envelope)?, OWNERS, owners)?[..]])?;
-    Some([MAGIC, &replace(envelope, RAW, [&raw[..]])?].concat().into())
+
+    // Each message contains the length of the next inner one, so they are rebuilt from the inside out.
+    let new_metadata = replace(metadata(envelope)?, METADATA_OWNERS, owners)?;
+    let new_object = replace(field(envelope, ENVELOPE_OBJECT)?, OBJECT_METADATA, [&new_metadata[..]])?;
+    let new_envelope = replace(envelope, ENVELOPE_OBJECT, [&new_object[..]])?;
+    Some([MAGIC, &new_envelope[..]].concat().into())
 }
 
 /// A field of a message in protobuf.
@@ -144,6 +176,7 @@ struct Field<'a> {
     payload: &'a [u8],
 }
 
+/// Splits a message into its fields; `None` if it is malformed.
 fn fields(mut rest: &[u8]) -> Option<Vec<Field<'_>>> {
     let mut fields = Vec::new();
     while !rest.is_empty() {
@@ -153,30 +186,43 @@ fn fields(mut rest: &[u8]) -> Option<Vec<Field<'_>>> {
             WireType::LengthDelimited => usize::try_from(decode_varint(&mut rest).ok()?).ok()?,
             _ => skip_field(wire, number, &mut rest, DecodeContext::default()).map(|()| 0).ok()?,
         };
+
         let payload = rest.split_off(..length)?;
         fields.push(Field { number, whole: &begin[..begin.len() - rest.len()], payload });
     }
     Some(fields)
 }
 
+/// The payload of a field. As in protobuf, the last one of its number counts.
 fn field(message: &[u8], number: u32) -> Option<&[u8]> {
     Some(fields(message)?.into_iter().rfind(|field| field.number == number)?.payload)
 }
 
 fn metadata(envelope: &[u8]) -> Option<&[u8]> {
-    field(field(envelope, RAW)?, METADATA)
+    field(field(envelope, ENVELOPE_OBJECT)?, OBJECT_METADATA)
+}
+
+fn owner_references(metadata: &[u8]) -> Option<Vec<&[u8]>> {
+    let owners = fields(metadata)?.into_iter().filter(|field| field.number == METADATA_OWNERS);
+    Some(owners.map(|field| field.payload).collect())
 }
 
 /// Replaces all fields of a number. The fields ascend afterwards if they did before, as Kubernetes writes them.
 fn replace<'a>(message: &[u8], number: u32, payloads: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
-    let (fields, mut out) = (fields(message)?, Vec::new());
-    fields.iter().filter(|field| field.number < number).for_each(|field| out.extend_from_slice(field.whole));
+    let fields = fields(message)?;
+
+    let mut out = Vec::new();
+    for field in fields.iter().filter(|field| field.number < number) {
+        out.extend_from_slice(field.whole);
+    }
     for payload in payloads {
         encode_key(number, WireType::LengthDelimited, &mut out);
         encode_varint(payload.len() as u64, &mut out);
         out.extend_from_slice(payload);
     }
-    fields.iter().filter(|field| field.number > number).for_each(|field| out.extend_from_slice(field.whole));
+    for field in fields.iter().filter(|field| field.number > number) {
+        out.extend_from_slice(field.whole);
+    }
     Some(out)
 }
 

@@ -28,7 +28,7 @@ pub(super) struct Chooser<'a> {
     pub(super) scope: &'a Scope,
     /// The backup to read; `None` for the cluster's history.
     pub(super) origin: Option<&'a Origin>,
-    /// That of a recent response of the cluster.
+    /// The header of a recent response of the cluster.
     pub(super) header: &'a ResponseHeader,
 }
 
@@ -99,7 +99,7 @@ impl Chooser<'_> {
         complain(&format!("Nothing to undo from revision {revision}: it lacks {what} too, so the search goes back"));
         match self.find_last().await? {
             Some(deletion) => Ok((self.open_before(&deletion).await?, Some(deletion))),
-            // It may have objects of the namespace all the same.
+            // The backup lacks the namespace's key, but may still have its objects.
             None if self.has_any_key(&mut newest).await? => Ok((newest, None)),
             None => Err(self.none_found()),
         }
@@ -119,7 +119,7 @@ impl Chooser<'_> {
                  --to a revision before the put that marked it, which `mechictl history` lists"
             ));
         };
-        if then.is(self.subject_now().await?.as_ref()) {
+        if then.is_stored_in(self.subject_now().await?.as_ref()) {
             return Err(format!(
                 "{what} is back since its last deletion. To return it to the state before that, give --to={revision}"
             ));
@@ -143,10 +143,12 @@ impl Chooser<'_> {
     }
 
     fn none_found(&self) -> String {
-        let other_ways = match self.names_namespace() {
-            true => "For objects in a namespace that still exists, name their key or prefix, or give --to",
-            false if self.scope.keys.end.is_empty() => "For all keys that begin with it, add --prefix",
-            false => "To undo other changes, give --to",
+        let other_ways = if self.names_namespace() {
+            "For objects in a namespace that still exists, name their key or prefix, or give --to"
+        } else if self.scope.keys.end.is_empty() {
+            "For all keys that begin with it, add --prefix"
+        } else {
+            "To undo other changes, give --to"
         };
         format!("no deletion of {} is in {}. {other_ways}", self.what(), self.reach())
     }
@@ -159,6 +161,7 @@ impl Chooser<'_> {
         }
     }
 
+    /// What the undo is about, for messages.
     fn what(&self) -> String {
         match &self.scope.namespace {
             Some(name) if self.names_namespace() => format!("the namespace {}", shown(name.as_bytes())),

@@ -13,7 +13,7 @@
 
 use super::journal::Journal;
 use super::objects::{self, Object, with_owners};
-use super::plan::{Change, Plan, Scope};
+use super::plan::{Change, Ownership, Plan, Scope};
 use super::report::{Left, Report};
 use super::source::Pages;
 use super::write::Writer;
@@ -53,10 +53,11 @@ impl Step {
 /// The objects that the plan brings back.
 struct Returning {
     uids: HashSet<u64>,
-    /// Those of the owners among them.
+    /// For each owner among them, the length of its longest chain of dependents.
     heights: HashMap<u64, u8>,
-    /// The hashed names of the closed namespaces, and their uids.
+    /// The hashed names of the closed namespaces.
     closed_names: HashSet<u64>,
+    /// The uids of the closed namespaces.
     closed_uids: HashSet<u64>,
 }
 
@@ -163,7 +164,8 @@ impl Run<'_> {
         }
 
         self.writer.report.written += changes.count() as u64;
-        self.enforce(step).await.map(drop)
+        self.enforce(step).await?;
+        Ok(())
     }
 
     /// Writes the objects of a step in closed namespaces that are not in place. Returns whether there were any.
@@ -176,7 +178,7 @@ impl Run<'_> {
 
         for change in self.plan.read()? {
             let change = change?;
-            if self.returning.step(&change) != step || self.writer.left.contains(&objects::hash(&change.key)) {
+            if self.returning.step(&change) != step || self.writer.has_left(&change.key) {
                 continue;
             }
 
@@ -227,7 +229,7 @@ impl Run<'_> {
             for change in self.plan.read()? {
                 let change = change?;
                 let Some(old) = change.object().filter(|old| self.returning.is_dependent(old)) else { continue };
-                if self.writer.left.contains(&objects::hash(&change.key)) {
+                if self.writer.has_left(&change.key) {
                     continue;
                 }
                 let Some(now) = present.find(&change.key).await? else { continue };
@@ -238,7 +240,7 @@ impl Run<'_> {
                 }
 
                 let is_untouched = self.returning.orphaned(change.clone()).is_done(Some(&now));
-                let amended = with_owners(&now.value, change.value.as_deref()).filter(|_| !is_untouched);
+                let amended = if is_untouched { None } else { with_owners(&now.value, change.value.as_deref()) };
                 self.writer.push(Change { seen: now.mod_revision, value: amended.or(change.value), ..change }).await?;
                 has_orphans = true;
             }
@@ -257,9 +259,9 @@ impl Run<'_> {
         for change in self.plan.read()? {
             let change = change?;
             // An object with a lease may have expired.
-            let is_written = change.lease == 0 && !self.writer.left.contains(&objects::hash(&change.key));
+            let is_written = change.lease == 0 && !self.writer.has_left(&change.key);
             let Some(old) = change.object().filter(|_| is_written) else { continue };
-            if !old.is(present.find(&change.key).await?.as_ref()) {
+            if !old.is_stored_in(present.find(&change.key).await?.as_ref()) {
                 self.writer.take_back(&change, Left::DeletedAgain);
             }
         }
@@ -282,35 +284,41 @@ fn place(change: &Change, now: Option<&KeyValue>) -> Place {
         _ if change.is_done(now) => Place::Held,
         None => Place::Free,
         Some(record) if record.mod_revision == change.seen => Place::Free,
-        Some(_) if change.object().is_some_and(|object| object.is(now)) => Place::Held,
+        Some(_) if change.object().is_some_and(|object| object.is_stored_in(now)) => Place::Held,
         Some(record) if objects::is_terminating(&record.value) => Place::Free,
         Some(_) => Place::Taken,
     }
 }
 
 impl Returning {
+    /// Takes the objects and their ownerships out of the plan.
     fn take(plan: &mut Plan) -> Self {
-        let (uids, mut ownerships) = (std::mem::take(&mut plan.returning), std::mem::take(&mut plan.ownerships));
-        ownerships.retain(|(_, owner)| uids.contains(owner));
-        let mut heights = HashMap::new();
-        // A cycle of owners ends at the bound.
+        let uids = std::mem::take(&mut plan.returning);
+        let mut ownerships = std::mem::take(&mut plan.ownerships);
+        ownerships.retain(|ownership| uids.contains(&ownership.owner));
+
+        // Each round raises every owner above its dependents. A cycle of owners ends at the bound.
+        let mut heights = HashMap::<u64, u8>::new();
         for _ in 0..UNDO_OWNER_DEPTH_MAX {
-            for (dependent, owner) in &ownerships {
-                let above = UNDO_OWNER_DEPTH_MAX.min(heights.get(dependent).map_or(1, |height| height + 1));
-                heights.entry(*owner).and_modify(|height: &mut u8| *height = above.max(*height)).or_insert(above);
+            for Ownership { dependent, owner } in &ownerships {
+                let dependent_height = heights.get(dependent).copied().unwrap_or(0);
+                let above_dependent = UNDO_OWNER_DEPTH_MAX.min(dependent_height + 1);
+
+                let owner_height = heights.entry(*owner).or_default();
+                *owner_height = above_dependent.max(*owner_height);
             }
         }
+
         Self { uids, heights, closed_names: HashSet::new(), closed_uids: HashSet::new() }
     }
 
     fn step(&self, change: &Change) -> Step {
         let is_closed = |name: &[u8]| self.closed_names.contains(&objects::hash(name));
         let Some(object) = change.object() else {
-            return match change.is_opaque() {
-                true if is_closed(objects::folder(&change.key)) => Step::Enclosed(Reverse(None)),
-                true => Step::Opaque,
-                false => Step::Height(0),
-            };
+            if !change.is_opaque() {
+                return Step::Height(0);
+            }
+            return if is_closed(objects::folder(&change.key)) { Step::Enclosed(Reverse(None)) } else { Step::Opaque };
         };
 
         let height = self.heights.get(&object.uid).copied().unwrap_or(0);
@@ -329,15 +337,21 @@ impl Returning {
     /// Whether an object is written before one of its owners.
     fn is_orphaned(&self, change: &Change) -> bool {
         let Some(object) = change.object() else { return false };
-        match self.step(change).is_closed() {
-            true => object.owners.iter().any(|owner| self.closed_uids.contains(owner)),
-            false => self.is_dependent(&object),
+        if self.step(change).is_closed() {
+            // In a closed namespace, owners come first. Only a namespace that is an owner comes later.
+            object.owners.iter().any(|owner| self.closed_uids.contains(owner))
+        } else {
+            self.is_dependent(&object)
         }
     }
 
     /// The change without its references, if an owner has yet to come.
     fn orphaned(&self, change: Change) -> Change {
-        let orphan = change.value.as_ref().filter(|_| self.is_orphaned(&change)).and_then(|old| with_owners(old, None));
+        if !self.is_orphaned(&change) {
+            return change;
+        }
+
+        let orphan = change.value.as_ref().and_then(|old| with_owners(old, None));
         Change { value: orphan.or(change.value), ..change }
     }
 }

@@ -82,11 +82,17 @@ pub(super) struct Plan {
     pub(super) has_namespace: bool,
     /// The objects that do not exist now.
     pub(super) returning: HashSet<u64>,
-    /// Pairs of an object and an owner of it.
-    pub(super) ownerships: Vec<(u64, u64)>,
+    pub(super) ownerships: Vec<Ownership>,
+}
+
+/// An object of the plan and one of its owners, by their hashed uids.
+pub(super) struct Ownership {
+    pub(super) dependent: u64,
+    pub(super) owner: u64,
 }
 
 impl Plan {
+    /// An empty plan, and the writer for its changes.
     fn new() -> io::Result<(Self, BufWriter<File>)> {
         let file = tempfile::tempfile()?;
         let out = BufWriter::new(file.try_clone()?);
@@ -114,12 +120,15 @@ impl Plan {
             plan.note(&change).map_err(io::Error::other)?;
             write_record(&mut out, &change)?;
         }
-        out.flush().map(|()| plan)
+
+        out.flush()?;
+        Ok(plan)
     }
 
     pub(super) fn copy_to(&mut self, out: &mut File) -> io::Result<()> {
         self.file.rewind()?;
-        io::copy(&mut self.file, out).map(drop)
+        io::copy(&mut self.file, out)?;
+        Ok(())
     }
 
     /// Compares `old` with the present keys, and reports each difference.
@@ -130,93 +139,31 @@ impl Plan {
         goal: Goal,
         report: &mut Report,
     ) -> Result<Self, String> {
-        let (mut plan, mut out) = Self::new().map_err(unusable)?;
-        plan.is_searched = goal != Goal::State;
-        let mut namespaces = Namespaces::default();
-        let is_being_emptied = match scope.namespace_key() {
-            Some(key) => is_terminating(Pages::new(session, &Keys::one(key), 0).next().await?.as_ref()),
-            None => false,
-        };
-        let old_revision = old.revision();
-        let mut skipped = 0_u64;
+        let mut planner = Planner::new(session, scope, goal, old.revision(), report).await?;
+        let mut progress = Progress::new();
+        let mut compared_count = 0_u64;
 
-        let (mut present, mut leases) = (Pages::new(session, &scope.keys, 0), HashMap::new());
-        let (mut next_old, mut next_present) = (old.next().await?, present.next().await?);
-        let (mut compared, mut progress) = (0_u64, Progress::new());
+        // Both states ascend by their keys, so they are merged.
+        let mut present = Pages::new(session, &scope.keys, 0);
+        let mut next_old = old.next().await?;
+        let mut next_present = present.next().await?;
         while let Some(key) = next_old.iter().chain(&next_present).map(|record| record.key.clone()).min() {
             let then = next_old.take_if(|record| record.key == key);
-            let now = next_present.take_if(|record| record.key == key);
             if then.is_some() {
                 next_old = old.next().await?;
             }
+            let now = next_present.take_if(|record| record.key == key);
             if now.is_some() {
                 next_present = present.next().await?;
             }
-            compared += 1;
-            progress.show(|| format!("compared {compared} keys"));
+
+            compared_count += 1;
+            progress.show(|| format!("compared {compared_count} keys"));
             tokio::task::consume_budget().await;
-            let is_namespace = |name: &String| key.split(|byte| *byte == b'/').any(|part| part == name.as_bytes());
-            plan.has_namespace = plan.has_namespace || scope.namespace.as_ref().is_some_and(is_namespace);
-            let (value, lease) = (then.as_ref().map(|then| then.value.clone()), then.as_ref().map_or(0, |it| it.lease));
-            let seen = now.as_ref().map_or(0, |now| now.mod_revision);
-            let mut change = Change { key, seen, value, lease, is_returning: false, is_kept: false };
-            namespaces.add(&change.key, then.as_ref(), now.as_ref());
 
-            let is_done = change.is_done(now.as_ref());
-            if is_done && !is_being_emptied || !scope.covers(&change, now.as_ref()) {
-                continue;
-            }
-            if goal == Goal::LostKeys && !is_lost(&change, now.as_ref(), old_revision, report) {
-                continue;
-            }
-            if !scope.terminating && is_terminating(then.as_ref()) {
-                match goal {
-                    _ if is_done => {}
-                    Goal::Namespace => skipped += 1,
-                    Goal::State | Goal::LostKeys => report.left(&change.key, Left::Terminating),
-                }
-                continue;
-            }
-            if is_done {
-                let kept = Change { is_returning: change.object().is_some(), is_kept: true, ..change };
-                plan.note(&kept)?;
-                write_record(&mut out, &kept).map_err(unusable)?;
-                continue;
-            }
-
-            let is_lease_gone = lease != 0 && !lease_exists(session, &mut leases, lease).await?;
-            // A lock's key ends with its lease. Restored after its release, it would block all others.
-            let is_released = lease != 0 && !is_lease_gone && change.key.ends_with(format!("/{lease:x}").as_bytes());
-            let is_held = now.as_ref().is_some_and(|now| now.lease != 0 && !objects::is_event(&now.key, &now.value));
-            if (is_held || is_released) && !scope.live_leases {
-                report.left(&change.key, Left::LeaseLive);
-                continue;
-            }
-            if is_lease_gone {
-                if !scope.without_leases {
-                    report.left(&change.key, Left::LeaseGone);
-                    continue;
-                }
-                change.lease = 0;
-                if change.is_done(now.as_ref()) {
-                    continue;
-                }
-            }
-            report.change(&change, now.as_ref());
-            change.is_returning = change.object().is_some_and(|object| !object.is(now.as_ref()));
-            namespaces.add_returning(&change);
-            plan.note(&change)?;
-            write_record(&mut out, &change).map_err(unusable)?;
+            planner.compare(key, then.as_ref(), now.as_ref()).await?;
         }
-        out.flush().map_err(unusable)?;
-
-        if scope.namespace_key().is_none() && !scope.terminating {
-            namespaces.check()?;
-        }
-        if skipped > 0 {
-            complain(&format!("{skipped} objects were being deleted even before that, and are not brought back"));
-        }
-        Ok(plan)
+        planner.finish()
     }
 
     /// Reads all changes again.
@@ -226,21 +173,170 @@ impl Plan {
         Ok((0..self.changes).map(move |_| read_record(&mut reader).map_err(unusable)))
     }
 
+    /// Counts a change, and remembers what the order of the writes depends on.
     fn note(&mut self, change: &Change) -> Result<(), String> {
         self.changes += 1;
         let Some(object) = change.object() else {
             self.opaque += u64::from(change.is_opaque());
             return Ok(());
         };
+
         self.has_objects = true;
         if change.is_returning {
             self.returning.insert(object.uid);
         }
-        self.ownerships.extend(object.owners.iter().map(|owner| (object.uid, *owner)));
+        for &owner in &object.owners {
+            self.ownerships.push(Ownership { dependent: object.uid, owner });
+        }
+
         if self.returning.len().max(self.ownerships.len()) > UNDO_OWNERSHIPS_MAX {
             return Err(format!("more than {UNDO_OWNERSHIPS_MAX} objects or owners: undo each --namespace by itself"));
         }
         Ok(())
+    }
+}
+
+/// Decides for each key whether it is changed, left with a reason, or passed over.
+struct Planner<'a> {
+    session: &'a Session,
+    scope: &'a Scope,
+    goal: Goal,
+    old_revision: i64,
+    report: &'a mut Report,
+    plan: Plan,
+    out: BufWriter<File>,
+    /// Whether the scope's namespace is terminating now, so that Kubernetes may yet delete keys that are unchanged.
+    is_being_emptied: bool,
+    namespaces: Namespaces,
+    /// Whether a lease exists, by its id.
+    leases: HashMap<i64, bool>,
+    /// The number of objects that were terminating before their namespace was.
+    skipped_count: u64,
+}
+
+impl<'a> Planner<'a> {
+    async fn new(
+        session: &'a Session,
+        scope: &'a Scope,
+        goal: Goal,
+        old_revision: i64,
+        report: &'a mut Report,
+    ) -> Result<Self, String> {
+        let (mut plan, out) = Plan::new().map_err(unusable)?;
+        plan.is_searched = goal != Goal::State;
+
+        let namespace = match scope.namespace_key() {
+            Some(key) => Pages::new(session, &Keys::one(key), 0).next().await?,
+            None => None,
+        };
+
+        Ok(Self {
+            session,
+            scope,
+            goal,
+            old_revision,
+            report,
+            plan,
+            out,
+            is_being_emptied: is_terminating(namespace.as_ref()),
+            namespaces: Namespaces::default(),
+            leases: HashMap::new(),
+            skipped_count: 0,
+        })
+    }
+
+    /// Plans one key, from its old state `then` and its present state `now`.
+    async fn compare(&mut self, key: Bytes, then: Option<&KeyValue>, now: Option<&KeyValue>) -> Result<(), String> {
+        self.note_namespaces(&key, then, now);
+        let change = Change {
+            key,
+            seen: now.map_or(0, |now| now.mod_revision),
+            value: then.map(|then| then.value.clone()),
+            lease: then.map_or(0, |then| then.lease),
+            is_returning: false,
+            is_kept: false,
+        };
+
+        let is_done = change.is_done(now);
+        let is_safe = is_done && !self.is_being_emptied;
+        if is_safe || !self.scope.covers(&change, now) {
+            return Ok(());
+        }
+        if self.goal == Goal::LostKeys && !is_lost(&change, now, self.old_revision, self.report) {
+            return Ok(());
+        }
+
+        // Kubernetes would finish the deletion of an object that was terminating.
+        if !self.scope.terminating && is_terminating(then) {
+            match self.goal {
+                _ if is_done => {}
+                Goal::Namespace => self.skipped_count += 1,
+                Goal::State | Goal::LostKeys => self.report.left(&change.key, Left::Terminating),
+            }
+            return Ok(());
+        }
+        if is_done {
+            return self.add(&Change { is_returning: change.object().is_some(), is_kept: true, ..change });
+        }
+
+        let Some(mut change) = self.respect_leases(change, now).await? else { return Ok(()) };
+        self.report.change(&change, now);
+        change.is_returning = change.object().is_some_and(|object| !object.is_stored_in(now));
+        self.namespaces.add_returning(&change);
+        self.add(&change)
+    }
+
+    fn note_namespaces(&mut self, key: &[u8], then: Option<&KeyValue>, now: Option<&KeyValue>) {
+        self.namespaces.add(key, then, now);
+
+        if !self.plan.has_namespace
+            && let Some(name) = &self.scope.namespace
+        {
+            self.plan.has_namespace = key.split(|byte| *byte == b'/').any(|part| part == name.as_bytes());
+        }
+    }
+
+    /// Returns the change as the key's old and present leases allow it, or `None` if nothing is to be written.
+    async fn respect_leases(&mut self, mut change: Change, now: Option<&KeyValue>) -> Result<Option<Change>, String> {
+        let lease = change.lease;
+        let is_lease_gone = lease != 0 && !lease_exists(self.session, &mut self.leases, lease).await?;
+        let is_lease_live = lease != 0 && !is_lease_gone;
+
+        // The name of a lock's key ends with its lease. Restored after its release, the key would block all others.
+        let is_released = is_lease_live && change.key.ends_with(format!("/{lease:x}").as_bytes());
+        let is_held = now.is_some_and(|now| now.lease != 0 && !objects::is_event(&now.key, &now.value));
+        if (is_held || is_released) && !self.scope.live_leases {
+            self.report.left(&change.key, Left::LeaseLive);
+            return Ok(None);
+        }
+        if !is_lease_gone {
+            return Ok(Some(change));
+        }
+
+        if !self.scope.without_leases {
+            self.report.left(&change.key, Left::LeaseGone);
+            return Ok(None);
+        }
+        change.lease = 0;
+        Ok(if change.is_done(now) { None } else { Some(change) })
+    }
+
+    fn add(&mut self, change: &Change) -> Result<(), String> {
+        self.plan.note(change)?;
+        write_record(&mut self.out, change).map_err(unusable)
+    }
+
+    fn finish(mut self) -> Result<Plan, String> {
+        self.out.flush().map_err(unusable)?;
+
+        if self.scope.namespace_key().is_none() && !self.scope.terminating {
+            self.namespaces.check()?;
+        }
+        if self.skipped_count > 0 {
+            let count = self.skipped_count;
+            complain(&format!("{count} objects were being deleted even before that, and are not brought back"));
+        }
+        Ok(self.plan)
     }
 }
 
@@ -250,7 +346,12 @@ impl Change {
         now.map(|now| (&now.value, now.lease)) == self.value.as_ref().map(|value| (value, self.lease))
     }
 
-    /// Whether its value, if that is no object, is of Kubernetes all the same.
+    /// Whether the key has the object that this change writes, in whatever state, unless its deletion has begun since.
+    pub(super) fn is_same_object(&self, now: Option<&KeyValue>) -> bool {
+        self.object().is_some_and(|object| object.is_stored_in(now))
+    }
+
+    /// For a value that cannot be read as an object: whether it still comes from Kubernetes.
     pub(super) fn is_opaque(&self) -> bool {
         self.value.as_ref().is_some_and(|value| objects::is_opaque(&self.key, value))
     }
@@ -284,10 +385,15 @@ impl Scope {
         self.namespace_key().or_else(|| self.keys.end.is_empty().then(|| self.keys.key.clone()))
     }
 
+    /// Whether `--only-deleted` and `--namespace` allow a change.
     fn covers(&self, change: &Change, now: Option<&KeyValue>) -> bool {
-        let value = change.value.as_ref().or(now.map(|now| &now.value)).map_or(&[][..], |value| &value[..]);
-        !(self.only_deleted && now.is_some())
-            && self.namespace.as_ref().is_none_or(|name| objects::is_in(name, &change.key, value))
+        if self.only_deleted && now.is_some() {
+            return false;
+        }
+        let Some(namespace) = &self.namespace else { return true };
+
+        let value = change.value.as_deref().or(now.map(|now| &now.value[..])).unwrap_or_default();
+        objects::is_in(namespace, &change.key, value)
     }
 }
 
@@ -303,9 +409,12 @@ struct Namespaces {
 
 impl Namespaces {
     fn add(&mut self, key: &[u8], then: Option<&KeyValue>, now: Option<&KeyValue>) {
-        let is_namespace = objects::folder(key) == b"namespaces";
-        if is_namespace && (is_terminating(then) || is_terminating(now)) && self.terminating.len() < UNDO_OWNERSHIPS_MAX
-        {
+        if objects::folder(key) != b"namespaces" {
+            return;
+        }
+
+        let has_room = self.terminating.len() < UNDO_OWNERSHIPS_MAX;
+        if has_room && (is_terminating(then) || is_terminating(now)) {
             self.terminating.push(objects::name(key).to_vec());
         }
     }
@@ -336,7 +445,7 @@ fn is_terminating(record: Option<&KeyValue>) -> bool {
 fn is_lost(change: &Change, now: Option<&KeyValue>, old_revision: i64, report: &mut Report) -> bool {
     let Some(present) = now.filter(|_| !is_terminating(now)) else { return change.value.is_some() };
 
-    let is_back = change.is_done(now) || change.object().is_some_and(|object| object.is(now));
+    let is_back = change.is_done(now) || change.is_same_object(now);
     if change.value.is_some() && present.create_revision > old_revision && !is_back {
         report.left(&change.key, Left::CreatedAgain);
     }
@@ -347,8 +456,10 @@ async fn lease_exists(session: &Session, known: &mut HashMap<i64, bool>, id: i64
     if let Some(exists) = known.get(&id) {
         return Ok(*exists);
     }
+
     let lease = retried(session, async || session.client.lease_time_to_live(id, false).await).await;
     let exists = lease.map_err(|error| format!("read lease {id:016x}: {}", session.words(&error)))?.ttl >= 0;
+
     if known.len() == UNDO_LEASES_MAX {
         known.clear();
     }
@@ -361,10 +472,13 @@ pub(super) fn write_record(out: &mut impl Write, record: &impl Message) -> io::R
     out.write_all(&[&(record.encoded_len() as u64).to_le_bytes()[..], &record.encode_to_vec()].concat())
 }
 
+/// Reads a message that [`write_record`] has written.
 pub(super) fn read_record<T: Message + Default>(from: &mut impl Read) -> io::Result<T> {
-    let (mut length, mut bytes) = ([0; 8], Vec::new());
+    let mut length = [0; 8];
     from.read_exact(&mut length)?;
     let length = u64::from_le_bytes(length);
+
+    let mut bytes = Vec::new();
     if from.take(length).read_to_end(&mut bytes)? as u64 != length {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

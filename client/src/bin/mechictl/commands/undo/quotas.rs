@@ -7,65 +7,119 @@ use super::plan::{Change, Plan};
 use crate::commands::inspect::quota::{below, command, pattern};
 use crate::limits::DU_ROWS_MAX;
 use crate::session::Session;
-use mechi_client::proto::mechi::v1::QuotaRule;
+use mechi_client::proto::mechi::v1::{QuotaRule, QuotaStatus};
 use mechi_text::quote::quote;
 use std::collections::BTreeMap;
 
-/// The least effect of the plan on one scope.
+/// The least effect of the plan on one scope of a rule.
 #[derive(Default)]
 struct Growth {
+    /// The position of the scope's rule among the rules.
+    rule_index: usize,
     keys: i64,
-    /// Of the keys and values that it puts.
+    /// The bytes of the keys and values that the plan puts.
     bytes: u64,
     /// A key is replaced or deleted, which frees an unknown number of bytes.
     frees_bytes: bool,
 }
 
+impl Growth {
+    fn add(&mut self, change: &Change) {
+        if let Some(value) = &change.value {
+            self.keys += 1;
+            self.bytes += (change.key.len() + value.len()) as u64;
+        }
+
+        let exists = change.seen != 0;
+        if exists {
+            self.keys -= 1;
+            self.frees_bytes = true;
+        }
+    }
+}
+
 pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), String> {
     let mut statuses = below(&session.client, b"", DU_ROWS_MAX).await?;
     statuses.retain(|status| status.rule.as_ref().is_some_and(|rule| !rule.only_reports));
-    let rules = Vec::from_iter(statuses.iter().filter_map(|status| status.rule.as_ref()));
+    let rules: Vec<&QuotaRule> = statuses.iter().filter_map(|status| status.rule.as_ref()).collect();
     if rules.is_empty() {
         return Ok(());
     }
-    let judge = |(scope, (at, growth)): (Vec<u8>, (usize, Growth))| {
-        let (rule, used) = (rules[at], statuses[at].uses.iter().find(|it| it.prefix == scope));
-        let (keys, before) = used.map_or((0, 0), |it| (it.keys, it.bytes));
-        let keys = keys.saturating_add_signed(growth.keys);
-        let bytes = growth.bytes + if growth.frees_bytes { 0 } else { before };
-        let (needed, limit, unit) = match growth {
-            _ if growth.keys > 0 && rule.keys > 0 && keys > rule.keys => (keys, rule.keys, "keys"),
-            _ if rule.bytes > 0 && bytes > rule.bytes.max(before) => (bytes, rule.bytes, "bytes"),
-            _ => return Ok(()),
-        };
+    let judge = |scope: &[u8], growth: &Growth| {
+        check_scope(rules[growth.rule_index], &statuses[growth.rule_index], scope, growth)
+    };
+
+    // The plan's keys ascend. So a scope is complete at the first key outside of it, and only a few are open at a time.
+    let mut open = BTreeMap::<Vec<u8>, Growth>::new();
+    for change in plan.read()? {
+        let change = change?;
+        if change.is_kept {
+            continue;
+        }
+
+        while let Some(complete) = open.last_entry().filter(|last| !change.key.starts_with(last.key())) {
+            let (scope, growth) = complete.remove_entry();
+            judge(&scope, &growth)?;
+        }
+        for (scope, rule_index) in scopes(&rules, &change.key) {
+            open.entry(scope.to_vec()).or_insert(Growth { rule_index, ..Growth::default() }).add(&change);
+        }
+    }
+
+    for (scope, growth) in &open {
+        judge(scope, growth)?;
+    }
+    Ok(())
+}
+
+/// Fails if `growth` takes a scope beyond its rule.
+fn check_scope(rule: &QuotaRule, status: &QuotaStatus, scope: &[u8], growth: &Growth) -> Result<(), String> {
+    let refuse = |needed: u64, limit: u64, unit: &str| {
         Err(format!(
             "{} would have at least {needed} {unit}, and the quota rule {} allows {limit}. Raise --{unit} in: {}",
-            quote(&scope),
+            quote(scope),
             pattern(rule),
             command(rule)
         ))
     };
-    // Keys ascend, so only the scopes of the last key are open.
-    let mut open = BTreeMap::<Vec<u8>, (usize, Growth)>::new();
-    for change in plan.read()? {
-        let Change { key, seen, value, is_kept: false, .. } = change? else { continue };
-        while let Some(last) = open.last_entry().filter(|last| !key.starts_with(last.key())) {
-            judge(last.remove_entry())?;
-        }
-        // The rules ascend too, so of those for one scope, the last has the longest prefix and counts.
-        let scopes = rules.iter().enumerate().filter_map(|(at, rule)| Some((scope(rule, &key)?, at)));
-        for (scope, at) in BTreeMap::from_iter(scopes) {
-            let (_, growth) = open.entry(scope.to_vec()).or_insert((at, Growth::default()));
-            growth.keys += i64::from(value.is_some()) - i64::from(seen != 0);
-            growth.bytes += value.as_ref().map_or(0, |value| key.len() + value.len()) as u64;
-            growth.frees_bytes |= seen != 0;
-        }
+    let used = status.uses.iter().find(|used| used.prefix == scope);
+
+    let keys = used.map_or(0, |used| used.keys).saturating_add_signed(growth.keys);
+    if rule.keys > 0 && growth.keys > 0 && keys > rule.keys {
+        return refuse(keys, rule.keys, "keys");
     }
-    open.into_iter().try_for_each(judge)
+
+    let bytes_before = used.map_or(0, |used| used.bytes);
+    let bytes = if growth.frees_bytes { growth.bytes } else { bytes_before + growth.bytes };
+    if rule.bytes > 0 && bytes > rule.bytes.max(bytes_before) {
+        return refuse(bytes, rule.bytes, "bytes");
+    }
+    Ok(())
 }
 
+/// The scopes that contain a key, each with the position of its rule.
+fn scopes<'a>(rules: &[&QuotaRule], key: &'a [u8]) -> BTreeMap<&'a [u8], usize> {
+    let mut scopes = BTreeMap::new();
+    for (rule_index, rule) in rules.iter().enumerate() {
+        // The rules ascend. Of those with the same scope, the last has the longest prefix, and counts.
+        if let Some(scope) = scope(rule, key) {
+            scopes.insert(scope, rule_index);
+        }
+    }
+    scopes
+}
+
+/// The folder of `key` that is the rule's depth below its prefix, if there is one.
 fn scope<'a>(rule: &QuotaRule, key: &'a [u8]) -> Option<&'a [u8]> {
-    let folder_end = |from: usize, _| Some(from + 2 + key.get(from + 1..)?.iter().position(|byte| *byte == b'/')?);
-    let end = (0..rule.depth).try_fold(key.starts_with(&rule.prefix).then_some(rule.prefix.len())?, folder_end)?;
+    if !key.starts_with(&rule.prefix) {
+        return None;
+    }
+
+    let mut end = rule.prefix.len();
+    for _ in 0..rule.depth {
+        // A folder's name has at least one byte before its slash.
+        let slash = (end + 1..key.len()).find(|&index| key[index] == b'/')?;
+        end = slash + 1;
+    }
     Some(&key[..end])
 }

@@ -27,27 +27,48 @@ pub(super) enum Left {
 }
 
 impl Left {
-    /// Its name in JSON, and its text.
-    fn words(self) -> (&'static str, &'static str) {
+    /// The reason in JSON.
+    fn name(self) -> &'static str {
         match self {
-            Self::Changed => ("changed", "it was changed meanwhile"),
-            Self::LeaseGone => ("lease_gone", "its lease is gone"),
-            Self::LeaseLive => ("lease_live", "a live lease holds it or has released it, as with a lock"),
-            Self::Terminating => ("terminating", "it was already being deleted"),
-            Self::CreatedAgain => ("created_again", "it was created again after its deletion"),
-            Self::TooLarge => ("too_large", "it exceeds the server's --max-request-bytes"),
-            Self::DeletedAgain => ("deleted_again", "it was deleted or replaced after the undo had written it"),
+            Self::Changed => "changed",
+            Self::LeaseGone => "lease_gone",
+            Self::LeaseLive => "lease_live",
+            Self::Terminating => "terminating",
+            Self::CreatedAgain => "created_again",
+            Self::TooLarge => "too_large",
+            Self::DeletedAgain => "deleted_again",
         }
     }
+
+    fn text(self) -> &'static str {
+        match self {
+            Self::Changed => "it was changed meanwhile",
+            Self::LeaseGone => "its lease is gone",
+            Self::LeaseLive => "a live lease holds it or has released it, as with a lock",
+            Self::Terminating => "it was already being deleted",
+            Self::CreatedAgain => "it was created again after its deletion",
+            Self::TooLarge => "it exceeds the server's --max-request-bytes",
+            Self::DeletedAgain => "it was deleted or replaced after the undo had written it",
+        }
+    }
+}
+
+/// The numbers of planned changes, by what they do.
+#[derive(Clone, Copy, Default)]
+struct Planned {
+    /// Puts of keys that do not exist now.
+    restore: u64,
+    /// Puts of keys that exist.
+    revert: u64,
+    delete: u64,
 }
 
 /// Prints and counts what is planned and done.
 pub(super) struct Report {
     is_json: bool,
     shows_all: bool,
-    /// Keys to restore, revert and delete.
-    planned: [u64; 3],
-    /// Those of them that were not shown.
+    planned: Planned,
+    /// The planned changes that were not shown.
     hidden: u64,
     /// Keys that have got their old state.
     pub(super) written: u64,
@@ -57,18 +78,16 @@ pub(super) struct Report {
     has_terminating: bool,
     /// Whether the plan has only the keys that are gone.
     pub(super) is_about_lost_keys: bool,
-    /// That of the last write.
+    /// The revision of the last write.
     pub(super) revision: i64,
 }
-
-const ACTIONS: [&str; 3] = ["restore", "revert", "delete"];
 
 impl Report {
     pub(super) fn new(is_json: bool, shows_all: bool) -> Self {
         Self {
             is_json,
             shows_all,
-            planned: [0; 3],
+            planned: Planned::default(),
             hidden: 0,
             written: 0,
             left: 0,
@@ -86,14 +105,21 @@ impl Report {
 
     /// The number of planned changes.
     pub(super) fn changes(&self) -> u64 {
-        self.planned.iter().sum()
+        self.planned.restore + self.planned.revert + self.planned.delete
     }
 
     /// Counts a planned change, and returns what it does.
     pub(super) fn count(&mut self, change: &Change) -> &'static str {
-        let action = if change.value.is_none() { 2 } else { usize::from(change.seen != 0) };
-        self.planned[action] += 1;
-        ACTIONS[action]
+        if change.value.is_none() {
+            self.planned.delete += 1;
+            "delete"
+        } else if change.seen == 0 {
+            self.planned.restore += 1;
+            "restore"
+        } else {
+            self.planned.revert += 1;
+            "revert"
+        }
     }
 
     /// Counts the keys that an earlier process has left out of its plan.
@@ -104,21 +130,34 @@ impl Report {
         }
     }
 
-    /// Shows a planned change of a key that is `now` so.
+    /// Counts and shows a planned change. `now` is the key's present state.
     pub(super) fn change(&mut self, change: &Change, now: Option<&KeyValue>) {
-        let (action, key) = (self.count(change), &change.key);
+        let action = self.count(change);
+        let key = &change.key;
+
         if self.is_json {
-            let line = json::Object::new().text("action", action).bytes("key", key).number("mod_revision", change.seen);
-            let line = line.some("value_bytes", change.value.as_ref(), |value| value.len().to_string());
-            say!("{}", line.number("lease", change.lease).end());
-        } else if self.shows_all || self.changes() <= UNDO_SHOWN_CHANGES_MAX {
-            let old = change.value.as_ref().map(|old| (old, change.lease));
-            let states = now.map(|now| (&now.value, now.lease)).into_iter().chain(old);
-            let states: Vec<_> = states.map(|(value, lease)| state(key, value, lease)).collect();
-            say!("{action:7}  {}  {}", shown(key), states.join(" -> "));
-        } else {
-            self.hidden += 1;
+            let line = json::Object::new()
+                .text("action", action)
+                .bytes("key", key)
+                .number("mod_revision", change.seen)
+                .some("value_bytes", change.value.as_ref(), |value| value.len().to_string())
+                .number("lease", change.lease);
+            say!("{}", line.end());
+            return;
         }
+        if !self.shows_all && self.changes() > UNDO_SHOWN_CHANGES_MAX {
+            self.hidden += 1;
+            return;
+        }
+
+        let mut states = Vec::new();
+        if let Some(now) = now {
+            states.push(state(key, &now.value, now.lease));
+        }
+        if let Some(old) = &change.value {
+            states.push(state(key, old, change.lease));
+        }
+        say!("{action:7}  {}  {}", shown(key), states.join(" -> "));
     }
 
     /// Reports a key that does not get its old state.
@@ -127,22 +166,44 @@ impl Report {
         self.has_lost_leases |= why == Left::LeaseGone;
         self.has_live_leases |= why == Left::LeaseLive;
         self.has_terminating |= why == Left::Terminating;
-        let (name, text) = why.words();
+
         if self.is_json {
-            say!("{}", json::Object::new().text("action", "left").bytes("key", key).text("reason", name).end());
+            say!("{}", json::Object::new().text("action", "left").bytes("key", key).text("reason", why.name()).end());
         } else {
-            say!("left     {}  {text}", shown(key));
+            say!("left     {}  {}", shown(key), why.text());
         }
     }
 
-    /// Ends the list of changes.
+    /// Ends the list of changes with their numbers. The plan goes back from the revision `current` to `to`.
     pub(super) fn plan(&self, to: i64, current: i64) {
-        let ([restore, revert, delete], left) = (self.planned, self.left);
+        let Planned { restore, revert, delete } = self.planned;
+        let left = self.left;
+
         if self.is_json {
-            let plan = json::Object::new().raw("to", to).raw("revision", current).raw("restore", restore);
-            let plan = plan.raw("revert", revert).raw("delete", delete).raw("left", left);
-            return say!("{}", json::Object::new().raw("plan", plan.end()).end());
+            let plan = json::Object::new()
+                .raw("to", to)
+                .raw("revision", current)
+                .raw("restore", restore)
+                .raw("revert", revert)
+                .raw("delete", delete)
+                .raw("left", left);
+            say!("{}", json::Object::new().raw("plan", plan.end()).end());
+            return;
         }
+
+        self.advise_flags();
+        if self.changes() + left > 0 {
+            let counts = format!("{restore} keys to restore, {revert} to revert, {delete} to delete, {left} left");
+            say!("Back to revision {to}: {counts}");
+        } else if self.is_about_lost_keys {
+            say!("Nothing to undo: no key of revision {to} is missing");
+        } else {
+            say!("Nothing to undo: the keys are as at revision {to}");
+        }
+    }
+
+    /// Names the flags that would show or write more.
+    fn advise_flags(&self) {
         if self.hidden > 0 {
             say!("and {} more; --dry-run shows all", self.hidden);
         }
@@ -155,21 +216,18 @@ impl Report {
         if self.has_terminating {
             say!("an earlier --to has the objects that were being deleted; --terminating writes them as they were");
         }
-        if self.changes() + left == 0 && self.is_about_lost_keys {
-            return say!("Nothing to undo: no key of revision {to} is missing");
-        }
-        if self.changes() + left == 0 {
-            return say!("Nothing to undo: the keys are as at revision {to}");
-        }
-        say!("Back to revision {to}: {restore} keys to restore, {revert} to revert, {delete} to delete, {left} left");
     }
 
     /// Says what was written.
     pub(super) fn outcome(&self, is_finished: bool) {
         let Self { written, left, revision, .. } = *self;
         if self.is_json {
-            let outcome = json::Object::new().raw("finished", is_finished).raw("undone", written).raw("left", left);
-            say!("{}", json::Object::new().raw("outcome", outcome.number("revision", revision).end()).end());
+            let outcome = json::Object::new()
+                .raw("finished", is_finished)
+                .raw("undone", written)
+                .raw("left", left)
+                .number("revision", revision);
+            say!("{}", json::Object::new().raw("outcome", outcome.end()).end());
         } else {
             say!("{written} keys undone, {left} left");
         }
@@ -187,17 +245,19 @@ fn state(key: &[u8], value: &[u8], lease: i64) -> String {
     if lease == 0 { text } else { format!("{text} with lease {lease:016x}") }
 }
 
-/// Lines on standard error, while work lasts.
-pub(super) struct Progress(Instant);
+/// Prints a line on standard error now and then, while long work lasts.
+pub(super) struct Progress {
+    last_shown: Instant,
+}
 
 impl Progress {
     pub(super) fn new() -> Self {
-        Self(Instant::now())
+        Self { last_shown: Instant::now() }
     }
 
     pub(super) fn show(&mut self, line: impl FnOnce() -> String) {
-        if self.0.elapsed() >= PROGRESS_INTERVAL {
-            self.0 = Instant::now();
+        if self.last_shown.elapsed() >= PROGRESS_INTERVAL {
+            self.last_shown = Instant::now();
             complain(&line());
         }
     }

@@ -50,7 +50,7 @@ pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), Stri
     Ok(())
 }
 
-/// What a plan replaces or deletes frees nothing, since it stays in the history.
+/// The space that a plan takes. What it replaces or deletes frees nothing, since that stays in the history.
 fn needed_bytes(plan: &mut Plan) -> Result<u64, String> {
     let mut bytes = 0;
     let mut puts = 0;

@@ -8,9 +8,13 @@ use mechi_client::pb::RangeRequest;
 use mechi_client::proto::mvccpb::KeyValue;
 use mechi_client::{Code, Error, Keys, Kind};
 use prost::Message;
+use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-/// The old state.
+/// By this factor, the number of keys in a page grows at most, and shrinks after a response that was too large.
+const PAGE_FACTOR: i64 = 8;
+
+/// A state of the keys, which is read in their order.
 pub(super) enum Source {
     Server(Pages),
     File(Box<Snapshot>),
@@ -45,7 +49,7 @@ impl Source {
 pub(super) struct Pages {
     session: Session,
     revision: i64,
-    /// That of the next page; `None` after the last.
+    /// The request for the next page; `None` after the last.
     request: Option<RangeRequest>,
     page: VecDeque<KeyValue>,
 }
@@ -66,39 +70,53 @@ impl Pages {
     /// Skips the keys before `key`, and takes that one if it exists.
     pub(super) async fn find(&mut self, key: &[u8]) -> Result<Option<KeyValue>, String> {
         loop {
-            match self.peek().await? {
-                Some(next) if next.key[..] < *key => drop(self.page.pop_front()),
-                Some(next) if next.key == key => return Ok(self.page.pop_front()),
-                _ => return Ok(None),
+            let Some(next) = self.peek().await? else { return Ok(None) };
+            match next.key[..].cmp(key) {
+                Ordering::Less => {
+                    self.page.pop_front();
+                }
+                Ordering::Equal => return Ok(self.page.pop_front()),
+                Ordering::Greater => return Ok(None),
             }
         }
     }
 
     async fn peek(&mut self) -> Result<Option<&KeyValue>, String> {
-        while let Some(mut request) = self.request.take_if(|_| self.page.is_empty()) {
-            let client = &self.session.client;
-            let page = match retried(&self.session, async || client.get_with(request.clone().into()).await).await {
-                Ok(page) => page,
-                Err(error) if error.kind() == Kind::Compacted => {
-                    let advice = "take the old state from a backup, with --from";
-                    return Err(format!("revision {} is compacted: {advice}", request.revision));
-                }
-                // The response exceeds the client's limit.
-                Err(error) if error.code() == Some(Code::OutOfRange) && request.limit > 1 => {
-                    self.request = Some(RangeRequest { limit: (request.limit / 8).max(1), ..request });
-                    continue;
-                }
-                Err(error) => return Err(format!("read the keys: {}", self.session.words(&error))),
-            };
-            if let Some(last) = page.kvs.last().filter(|_| page.more && !request.range_end.is_empty()) {
-                let fit = request.limit * UNDO_PAGE_BYTES / page.encoded_len() as i64;
-                request.limit = fit.clamp(1, UNDO_PAGE_KEYS_MAX.min(request.limit * 8));
-                request.key = [&last.key[..], b"\0"].concat().into();
-                self.request = Some(request);
-            }
-            self.page = page.kvs.into();
+        while self.page.is_empty() {
+            let Some(request) = self.request.take() else { break };
+            self.fetch(request).await?;
         }
         Ok(self.page.front())
+    }
+
+    /// Reads a page, and prepares the next request. If the page is too large, it only prepares a smaller request.
+    async fn fetch(&mut self, mut request: RangeRequest) -> Result<(), String> {
+        let client = &self.session.client;
+        let response = retried(&self.session, async || client.get_with(request.clone().into()).await).await;
+        let page = match response {
+            Ok(page) => page,
+            Err(error) if error.kind() == Kind::Compacted => {
+                let advice = "take the old state from a backup, with --from";
+                return Err(format!("revision {} is compacted: {advice}", request.revision));
+            }
+            // The response exceeds the client's limit.
+            Err(error) if error.code() == Some(Code::OutOfRange) && request.limit > 1 => {
+                self.request = Some(RangeRequest { limit: (request.limit / PAGE_FACTOR).max(1), ..request });
+                return Ok(());
+            }
+            Err(error) => return Err(format!("read the keys: {}", self.session.words(&error))),
+        };
+
+        let has_more = page.more && !request.range_end.is_empty();
+        if has_more && let Some(last) = page.kvs.last() {
+            let fitting_count = request.limit * UNDO_PAGE_BYTES / page.encoded_len() as i64;
+            request.limit = fitting_count.clamp(1, UNDO_PAGE_KEYS_MAX.min(request.limit * PAGE_FACTOR));
+            request.key = [&last.key[..], b"\0"].concat().into();
+            self.request = Some(request);
+        }
+
+        self.page = page.kvs.into();
+        Ok(())
     }
 }
 

@@ -21,24 +21,36 @@ pub(super) struct Writer<'a> {
     session: &'a Session,
     pub(super) report: &'a mut Report,
     journal: &'a mut Journal,
-    /// What an earlier process has settled: the number of changes, and the hashed keys of the objects that it has left.
-    earlier: (u64, HashSet<u64>),
-    /// The number of changes so far, in the order of their writes, and that number after each pending one.
+    /// The number of changes that an earlier process has settled, in the order of their writes.
+    earlier_settled_count: u64,
+    /// The hashed keys of the objects that an earlier process has left.
+    earlier_left: HashSet<u64>,
+    /// The number of changes so far, in the order of their writes.
     position: u64,
+    /// The position of each pending change, for the journal.
     positions: VecDeque<u64>,
     /// The objects that were left since the journal's last record.
     unnoted: Vec<Bytes>,
     /// Whether the caller counts the changes, and reads their keys again: a guard that fails is then no verdict.
     pub(super) is_amending: bool,
     /// The hashed keys of the objects of Kubernetes that were not written.
-    pub(super) left: HashSet<u64>,
+    left: HashSet<u64>,
     pending: Vec<Change>,
     pending_bytes: usize,
-    /// Both shrink if the server's limits are lower.
+    /// The bounds of a transaction. Both shrink if the server's limits turn out to be lower.
     ops_max: usize,
     bytes_max: usize,
     progress: Progress,
     is_throttled: bool,
+}
+
+/// What became of the changes of one transaction.
+enum Outcome {
+    Written,
+    /// The transaction had one change, which is not written.
+    Left(Left),
+    /// The transaction had several changes, and none is written. They must be tried in parts.
+    Split,
 }
 
 impl<'a> Writer<'a> {
@@ -48,7 +60,8 @@ impl<'a> Writer<'a> {
             session,
             report,
             journal,
-            earlier: (changes, left.iter().map(|key| hash(key)).collect()),
+            earlier_settled_count: changes,
+            earlier_left: left.iter().map(|key| hash(key)).collect(),
             position: 0,
             positions: VecDeque::new(),
             unnoted: Vec::new(),
@@ -73,106 +86,161 @@ impl<'a> Writer<'a> {
         for change in changes {
             let change = change?;
             self.position += 1;
-            if self.position <= self.earlier.0 && !self.earlier.1.contains(&hash(&change.key)) {
+
+            let was_written = self.position <= self.earlier_settled_count && !self.was_left_earlier(&change.key);
+            if was_written {
                 let now = present.find(&change.key).await?;
-                // Controllers go on changing an object.
-                if change.is_done(now.as_ref()) || change.object().is_some_and(|object| object.is(now.as_ref())) {
+                // Controllers go on changing an object, so its uid is enough.
+                if change.is_done(now.as_ref()) || change.is_same_object(now.as_ref()) {
                     self.report.written += 1;
                     continue;
                 }
             }
+
             self.positions.push_back(self.position);
             self.push(change).await?;
         }
         self.flush().await
     }
 
+    fn was_left_earlier(&self, key: &[u8]) -> bool {
+        self.earlier_left.contains(&hash(key))
+    }
+
+    /// Whether this process has given up on the object with this key.
+    pub(super) fn has_left(&self, key: &[u8]) -> bool {
+        self.left.contains(&hash(key))
+    }
+
+    /// Adds a change to the next transaction. Writes the pending ones first if it would not fit.
     pub(super) async fn push(&mut self, change: Change) -> Result<(), String> {
         if self.pending.len() >= self.ops_max || self.pending_bytes + bytes(&change) > self.bytes_max {
             self.flush().await?;
         }
+
         self.pending_bytes += bytes(&change);
         self.pending.push(change);
         Ok(())
     }
 
-    /// Writes the pending changes.
+    /// Writes the pending changes, in their order.
     pub(super) async fn flush(&mut self) -> Result<(), String> {
         let pending = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
+        if pending.is_empty() {
+            return Ok(());
+        }
+
+        // A stack, with the next part on top.
         let mut parts = vec![&pending[..]];
-        while let Some(part) = parts.pop().filter(|part| !part.is_empty()) {
-            let is_settled = self.write(part).await.map_err(|error| self.session.words(&error))?;
-            if !is_settled {
-                let (first, second) = part.split_at(part.len() / 2);
-                parts.extend([second, first]);
-            } else if !self.is_amending {
-                let changes = self.positions.drain(..part.len()).next_back().unwrap_or(0);
-                self.journal.note(&Settled { changes, left: std::mem::take(&mut self.unnoted) })?;
+        while let Some(part) = parts.pop() {
+            let outcome = self.write(part).await.map_err(|error| self.session.words(&error))?;
+            match outcome {
+                Outcome::Written => self.settle(part, None)?,
+                Outcome::Left(why) => self.settle(part, Some(why))?,
+                Outcome::Split => {
+                    let (first, second) = part.split_at(part.len() / 2);
+                    parts.extend([second, first]);
+                }
             }
+
             let report = &self.report;
             self.progress.show(|| format!("undid {} of {} keys", report.written, report.changes()));
         }
         Ok(())
     }
 
+    /// Reports and journals changes that are written, or the one change that is `left`.
+    fn settle(&mut self, changes: &[Change], left: Option<Left>) -> Result<(), String> {
+        if self.is_amending {
+            // The caller has counted the change as written, and reads a changed key again.
+            if let Some(why) = left.filter(|why| *why != Left::Changed) {
+                self.take_back(&changes[0], why);
+            }
+            return Ok(());
+        }
+
+        match left {
+            None => self.report.written += changes.len() as u64,
+            Some(why) => self.leave(&changes[0], why),
+        }
+
+        let settled_count = self.positions.drain(..changes.len()).next_back().unwrap_or(0);
+        self.journal.note(&Settled { changes: settled_count, left: std::mem::take(&mut self.unnoted) })
+    }
+
+    fn leave(&mut self, change: &Change, why: Left) {
+        self.report.left(&change.key, why);
+        if change.object().is_some() {
+            self.left.insert(hash(&change.key));
+            self.unnoted.push(change.key.clone());
+        }
+    }
+
     /// Reports a key as left that was counted as written.
     pub(super) fn take_back(&mut self, change: &Change, why: Left) {
-        self.report.written = self.report.written.saturating_sub(u64::from(!change.is_kept));
+        // A kept key was never counted.
+        if !change.is_kept {
+            self.report.written = self.report.written.saturating_sub(1);
+        }
         self.report.left(&change.key, why);
         self.left.insert(hash(&change.key));
     }
 
-    /// Returns false if the changes must be tried in parts.
-    async fn write(&mut self, changes: &[Change]) -> Result<bool, Error> {
-        let left = match (self.guarded(changes).await, changes) {
-            (Ok(true), _) => None,
-            // An attempt with an unknown outcome may have written it.
-            (Ok(false), [change]) => {
-                (!is_written(change, self.read(change, 0).await?.as_ref())).then_some(Left::Changed)
-            }
-            (Err(error), [_]) if error.kind() == Kind::LeaseNotFound => Some(Left::LeaseGone),
-            (Err(error), [change]) if is_too_large(&error) => self.unguarded(change).await?,
-            (Err(error), [_]) => return Err(error),
-            (Ok(false), _) => return Ok(false),
-            (Err(error), _) => {
-                match error.kind() {
-                    Kind::LeaseNotFound => {}
-                    Kind::TooManyOps => self.ops_max = changes.len() / 2,
-                    _ if is_too_large(&error) => self.bytes_max = changes.iter().map(bytes).sum::<usize>() / 2,
-                    _ => return Err(error),
-                }
-                return Ok(false);
-            }
-        };
-        match left {
-            None | Some(Left::Changed) if self.is_amending => {}
-            Some(why) if self.is_amending => self.take_back(&changes[0], why),
-            None => self.report.written += changes.len() as u64,
-            Some(why) => {
-                self.left.extend(changes[0].object().map(|_| hash(&changes[0].key)));
-                self.report.left(&changes[0].key, why);
-                self.unnoted.extend(changes[0].object().map(|_| changes[0].key.clone()));
-            }
+    async fn write(&mut self, changes: &[Change]) -> Result<Outcome, Error> {
+        match changes {
+            [change] => self.write_one(change).await,
+            several => self.write_several(several).await,
         }
-        Ok(true)
     }
 
-    /// Returns whether the guards held.
+    async fn write_one(&mut self, change: &Change) -> Result<Outcome, Error> {
+        match self.guarded(std::slice::from_ref(change)).await {
+            Ok(true) => Ok(Outcome::Written),
+            Ok(false) => {
+                let now = self.read(change, 0).await?;
+                Ok(after_failed_guard(change, now.as_ref()))
+            }
+            Err(error) if error.kind() == Kind::LeaseNotFound => Ok(Outcome::Left(Left::LeaseGone)),
+            Err(error) if is_too_large(&error) => self.unguarded(change).await,
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn write_several(&mut self, changes: &[Change]) -> Result<Outcome, Error> {
+        let error = match self.guarded(changes).await {
+            Ok(true) => return Ok(Outcome::Written),
+            Ok(false) => return Ok(Outcome::Split),
+            Err(error) => error,
+        };
+
+        match error.kind() {
+            Kind::LeaseNotFound => {}
+            Kind::TooManyOps => self.ops_max = changes.len() / 2,
+            _ if is_too_large(&error) => self.bytes_max = changes.iter().map(bytes).sum::<usize>() / 2,
+            _ => return Err(error),
+        }
+        Ok(Outcome::Split)
+    }
+
+    /// Writes changes in one transaction, if no key has changed. Returns whether the guards held.
     async fn guarded(&mut self, changes: &[Change]) -> Result<bool, Error> {
-        let add = |txn: Txn, Change { key, seen, value, lease, .. }: Change| {
-            let txn = txn.when(Compare::mod_revision(key.clone()).equal(seen));
-            match value {
+        let mut txn = Txn::new();
+        for Change { key, seen, value, lease, .. } in changes.iter().cloned() {
+            txn = txn.when(Compare::mod_revision(key.clone()).equal(seen));
+            txn = match value {
                 Some(value) => txn.and_then(Put::new(key, value).lease(lease)),
                 None => txn.and_then(Delete::key(key)),
-            }
-        };
-        let (txn, session) = (changes.iter().cloned().fold(Txn::new(), add), self.session);
+            };
+        }
+
+        let session = self.session;
         let response = loop {
             match retried(session, async || session.client.txn(txn.clone()).await).await {
                 // The refusal ends by itself, and a signal ends the wait.
                 Err(error) if error.kind() == Kind::WriteRateExceeded => {
-                    if !std::mem::replace(&mut self.is_throttled, true) {
+                    if !self.is_throttled {
+                        self.is_throttled = true;
                         complain(&format!("going on at the rate of a quota rule: {}", session.words(&error)));
                     }
                     tokio::time::sleep(UNDO_RETRY_PAUSE).await;
@@ -180,6 +248,7 @@ impl<'a> Writer<'a> {
                 response => break response?,
             }
         };
+
         if response.succeeded {
             self.report.revision = response.header.unwrap_or_default().revision;
         }
@@ -188,51 +257,64 @@ impl<'a> Writer<'a> {
 
     /// Writes a change that is too large with its guard, but may fit into a request by itself. The history then shows
     /// whether it has overwritten another client's write, which is put back.
-    async fn unguarded(&mut self, change: &Change) -> Result<Option<Left>, Error> {
-        let revision = |record: &Option<KeyValue>| record.as_ref().map_or(0, |record| record.mod_revision);
+    async fn unguarded(&mut self, change: &Change) -> Result<Outcome, Error> {
+        let mod_revision = |record: &Option<KeyValue>| record.as_ref().map_or(0, |record| record.mod_revision);
+
         let now = self.read(change, 0).await?;
-        if revision(&now) != change.seen {
-            return Ok((!is_written(change, now.as_ref())).then_some(Left::Changed));
+        if mod_revision(&now) != change.seen {
+            return Ok(after_failed_guard(change, now.as_ref()));
         }
-        let written = match self.plain(change).await {
-            Err(error) if is_too_large(&error) => return Ok(Some(Left::TooLarge)),
-            Err(error) if error.kind() == Kind::LeaseNotFound => return Ok(Some(Left::LeaseGone)),
-            written => written?,
+
+        let written_at = match self.plain(change).await {
+            Ok(revision) => revision,
+            Err(error) if is_too_large(&error) => return Ok(Outcome::Left(Left::TooLarge)),
+            Err(error) if error.kind() == Kind::LeaseNotFound => return Ok(Outcome::Left(Left::LeaseGone)),
+            Err(error) => return Err(error),
         };
-        let before = self.read(change, written - 1).await?;
-        if revision(&before) == change.seen {
-            return Ok(None);
+
+        let overwritten = self.read(change, written_at - 1).await?;
+        if mod_revision(&overwritten) == change.seen {
+            return Ok(Outcome::Written);
         }
-        let (lease, value) = (before.as_ref().map_or(0, |before| before.lease), before.map(|before| before.value));
-        let back = Change { key: change.key.clone(), seen: written, value, lease, ..Change::default() };
-        match self.guarded(std::slice::from_ref(&back)).await {
-            Err(error) if is_too_large(&error) => drop(self.plain(&back).await?),
-            ended => drop(ended?),
+
+        let lease = overwritten.as_ref().map_or(0, |record| record.lease);
+        let value = overwritten.map(|record| record.value);
+        let put_back = Change { key: change.key.clone(), seen: written_at, value, lease, ..Change::default() };
+        if let Err(error) = self.guarded(std::slice::from_ref(&put_back)).await {
+            if !is_too_large(&error) {
+                return Err(error);
+            }
+            self.plain(&put_back).await?;
         }
-        Ok(Some(Left::Changed))
+        Ok(Outcome::Left(Left::Changed))
     }
 
-    /// Returns the revision of the write, which is never sent twice.
+    /// Writes a change without a guard, and so never sends it twice. Returns the revision of the write.
     async fn plain(&mut self, Change { key, value, lease, .. }: &Change) -> Result<i64, Error> {
         let client = &self.session.client;
         let header = match value {
             Some(value) => client.put_with(Put::new(key.clone(), value.clone()).lease(*lease)).await?.header,
             None => client.delete(key.clone()).await?.header,
         };
+
         self.report.revision = header.unwrap_or_default().revision;
         Ok(self.report.revision)
     }
 
+    /// Reads the change's key at a revision; 0 is the newest.
     async fn read(&self, change: &Change, revision: i64) -> Result<Option<KeyValue>, Error> {
         let get = Get::key(change.key.clone()).revision(revision);
-        Ok(retried(self.session, async || self.session.client.get_with(get.clone()).await).await?.kvs.pop())
+        let mut response = retried(self.session, async || self.session.client.get_with(get.clone()).await).await?;
+        Ok(response.kvs.pop())
     }
 }
 
-/// Whether a key shows that a change was written. Only an undo brings a uid back; controllers may have changed the
-/// rest.
-fn is_written(change: &Change, now: Option<&KeyValue>) -> bool {
-    change.is_done(now) || change.is_returning && change.object().is_some_and(|object| object.is(now))
+/// Judges a change whose key has changed since it was compared. The cause may be an earlier attempt of this very
+/// change, whose outcome was unknown.
+fn after_failed_guard(change: &Change, now: Option<&KeyValue>) -> Outcome {
+    // Only an undo brings a uid back. Controllers may have changed the rest of the object since.
+    let has_returned = change.is_returning && change.is_same_object(now);
+    if has_returned || change.is_done(now) { Outcome::Written } else { Outcome::Left(Left::Changed) }
 }
 
 /// About the bytes of a change in a transaction.
@@ -240,8 +322,9 @@ fn bytes(change: &Change) -> usize {
     change.encoded_len() + change.key.len()
 }
 
-/// Far above its limit, a server refuses a request in the words of gRPC.
+/// Whether the server has refused a request for its size. Far above its limit, it does so in the words of gRPC.
 fn is_too_large(error: &Error) -> bool {
-    let is_grpcs = |text: &str| error.code() == Some(Code::ResourceExhausted) && text.contains("larger than max");
-    error.kind() == Kind::RequestTooLarge || error.server().is_some_and(|refused| is_grpcs(&refused.message))
+    let exceeds_grpc_limit = error.code() == Some(Code::ResourceExhausted)
+        && error.server().is_some_and(|refused| refused.message.contains("larger than max"));
+    error.kind() == Kind::RequestTooLarge || exceeds_grpc_limit
 }

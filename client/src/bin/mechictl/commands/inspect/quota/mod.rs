@@ -16,20 +16,37 @@ use mechi_text::size::{parse_bytes, rounded_bytes, shown_bytes};
 use serde_json::{Value, json};
 
 pub(crate) async fn set(call: &mut Call) -> Result<(), Exit> {
-    let ((prefix, depth), flags) = (read_pattern(call)?, &call.flags);
+    let rule = rule_from_flags(call)?;
+
+    let session = Session::open(call).await?;
+    let old_rules = existing(&session.client).await?;
+    replace(&session.client, &rule, &old_rules).await?;
+    say!("Quota rule {} set", pattern(&rule));
+
+    warn_if_full_or_empty(&session.client, &rule).await;
+    Ok(())
+}
+
+fn rule_from_flags(call: &Call) -> Result<QuotaRule, Exit> {
+    let flags = &call.flags;
     let size = |flag| parse_bytes(flags.text(flag)).map_err(|why| bad_args(format!("--{flag} {why}")));
+
+    let without_limits = read_pattern(call)?;
     let keys = u64::try_from(flags.number("keys")).map_err(|_| bad_args("--keys must not be negative"))?;
-    let (bytes, write_rate, only_reports) = (size("bytes")?, size("write-rate")?, flags.on("report-only"));
-    if keys | bytes | write_rate == 0 {
+    let bytes = size("bytes")?;
+    let write_rate = size("write-rate")?;
+    if keys == 0 && bytes == 0 && write_rate == 0 {
         return Err(bad_args("name a limit with --keys, --bytes or --write-rate; `quota delete` removes a rule"));
     }
-    let rule = QuotaRule { prefix, depth, keys, bytes, write_rate, only_reports };
-    let session = Session::open(call).await?;
-    replace(&session.client, &rule, &existing(&session.client).await?).await?;
-    say!("Quota rule {} set", pattern(&rule));
-    // The rule is set, whether or not its use can be read.
-    let statuses = session.client.quota_list(1).await.map(|list| list.rules).unwrap_or_default();
-    let Some(status) = statuses.iter().find(|status| status.rule.as_ref() == Some(&rule)) else { return Ok(()) };
+
+    Ok(QuotaRule { keys, bytes, write_rate, only_reports: flags.on("report-only"), ..without_limits })
+}
+
+/// Points out a new rule that may be a mistake. The rule is set, whether or not its use can be read.
+async fn warn_if_full_or_empty(client: &Client, rule: &QuotaRule) {
+    let Ok(list) = client.quota_list(1).await else { return };
+    let Some(status) = list.rules.iter().find(|status| status.rule.as_ref() == Some(rule)) else { return };
+
     match status.uses.first() {
         Some(fullest) if fullest.used_ratio >= 1.0 => {
             complain(&format!("{} is at its limit already: see `mechictl quota list`", shown(&fullest.prefix)));
@@ -37,17 +54,20 @@ pub(crate) async fn set(call: &mut Call) -> Result<(), Exit> {
         Some(fullest) if fullest.keys > 0 => {}
         _ => complain("no key is under this rule now: if there should be some, check its spelling"),
     }
-    Ok(())
 }
 
 pub(crate) async fn delete(call: &mut Call) -> Result<(), Exit> {
-    let given = read_pattern(call);
     let client = Session::open(call).await?.client;
-    // `quota list` quotes a prefix that is not plain text.
+
+    // The argument may be a name as `quota list` prints it, which quotes a prefix that is not plain text.
     let listed = existing(&client).await?.into_iter().find(|rule| call.args() == [pattern(rule).into_bytes()]);
-    let (prefix, depth) = listed.map_or(given, |rule| Ok((rule.prefix, rule.depth)))?;
-    client.quota_delete(prefix.clone(), depth).await.map_err(failed)?;
-    say!("Quota rule {} deleted", pattern(&QuotaRule { prefix, depth, ..QuotaRule::default() }));
+    let rule = match listed {
+        Some(rule) => rule,
+        None => read_pattern(call)?,
+    };
+
+    client.quota_delete(rule.prefix.clone(), rule.depth).await.map_err(failed)?;
+    say!("Quota rule {} deleted", pattern(&rule));
     Ok(())
 }
 
@@ -56,12 +76,17 @@ pub(crate) async fn list(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("quota list takes no argument"));
     }
     let limit = number(call, "limit", 1, DU_ROWS_MAX)?;
+
     let session = Session::open(call).await?;
     let is_json = wants_json(call)?;
-    match session.client.quota_list(limit).await.map_err(failed)?.rules {
-        statuses if is_json => say!("{}", json(&statuses)),
-        statuses if statuses.is_empty() => complain("There is no quota rule for the keys that this user may read."),
-        statuses => print(&statuses),
+    let statuses = session.client.quota_list(limit).await.map_err(failed)?.rules;
+
+    if is_json {
+        say!("{}", json(&statuses));
+    } else if statuses.is_empty() {
+        complain("There is no quota rule for the keys that this user may read.");
+    } else {
+        print(&statuses);
     }
     Ok(())
 }
@@ -73,9 +98,10 @@ pub(crate) async fn below(client: &Client, prefix: &[u8], limit: u32) -> Result<
         Err(error) if error.kind() == Kind::Unimplemented => Vec::new(),
         list => list.map_err(|error| why_not("quota rules", &error))?.rules,
     };
+
     statuses.retain(|status| status.rule.as_ref().is_some_and(|rule| overlaps(&rule.prefix)));
     for status in &mut statuses {
-        status.uses.retain(|it| overlaps(&it.prefix));
+        status.uses.retain(|folder| overlaps(&folder.prefix));
         status.uses.truncate(limit as usize);
     }
     Ok(statuses)
@@ -92,15 +118,19 @@ fn failed(error: Error) -> Exit {
     }
 }
 
-/// Splits the one argument into a prefix and the number of `*/` after it.
-fn read_pattern(call: &Call) -> Result<(Bytes, u32), Exit> {
+/// Reads the one argument as a rule without limits: its prefix, and as its depth the number of `*/` after that.
+fn read_pattern(call: &Call) -> Result<QuotaRule, Exit> {
     let [pattern] = call.args() else {
         return Err(bad_args("name one prefix, and quote a * in it, as in '/registry/*/'"));
     };
-    let (mut prefix, mut depth) = (&pattern[..], 0);
+
+    let mut prefix = &pattern[..];
+    let mut depth = 0;
     while let Some(rest) = prefix.strip_suffix(b"*/").filter(|rest| rest.is_empty() || rest.ends_with(b"/")) {
-        (prefix, depth) = (rest, depth + 1);
+        prefix = rest;
+        depth += 1;
     }
+
     if prefix.contains(&b'*') {
         return Err(bad_args(
             "a * stands for a whole folder, and only at the end, as in /registry/*/ or /registry/*/*/",
@@ -113,7 +143,7 @@ fn read_pattern(call: &Call) -> Result<(Bytes, u32), Exit> {
     if pattern.is_empty() {
         return Err(bad_args("the prefix is empty"));
     }
-    Ok((Bytes::copy_from_slice(prefix), depth))
+    Ok(QuotaRule { prefix: Bytes::copy_from_slice(prefix), depth, ..QuotaRule::default() })
 }
 
 /// A rule's name, such as `/registry/*/`.
@@ -124,17 +154,26 @@ pub(crate) fn pattern(rule: &QuotaRule) -> String {
 /// The command that sets a rule, for a shell.
 pub(crate) fn command(rule: &QuotaRule) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/.-_".contains(byte);
-    let name = match rule.prefix.iter().all(is_plain) {
-        true => format!("'{}'", pattern(rule)),
-        false => format!("$'{}{}'", rule.prefix.escape_ascii(), "*/".repeat(rule.depth as usize)),
+    let name = if rule.prefix.iter().all(is_plain) {
+        format!("'{}'", pattern(rule))
+    } else {
+        format!("$'{}{}'", rule.prefix.escape_ascii(), "*/".repeat(rule.depth as usize))
     };
-    let flags = [
-        (rule.keys > 0).then(|| format!(" --keys={}", rule.keys)),
-        (rule.bytes > 0).then(|| format!(" --bytes={}", shown_bytes(rule.bytes))),
-        (rule.write_rate > 0).then(|| format!(" --write-rate={}", shown_bytes(rule.write_rate))),
-        rule.only_reports.then(|| " --report-only".to_owned()),
-    ];
-    format!("mechictl quota set {name}{}", String::from_iter(flags.into_iter().flatten()))
+
+    let mut words = vec![format!("mechictl quota set {name}")];
+    if rule.keys > 0 {
+        words.push(format!("--keys={}", rule.keys));
+    }
+    if rule.bytes > 0 {
+        words.push(format!("--bytes={}", shown_bytes(rule.bytes)));
+    }
+    if rule.write_rate > 0 {
+        words.push(format!("--write-rate={}", shown_bytes(rule.write_rate)));
+    }
+    if rule.only_reports {
+        words.push("--report-only".to_owned());
+    }
+    words.join(" ")
 }
 
 /// The rules that exist.
@@ -145,70 +184,110 @@ async fn existing(client: &Client) -> Result<Vec<QuotaRule>, Exit> {
 /// Sets a rule, and says which of the `existing` ones it replaces.
 async fn replace(client: &Client, rule: &QuotaRule, existing: &[QuotaRule]) -> Result<(), Exit> {
     client.quota_set(rule.clone()).await.map_err(failed)?;
-    for old in existing.iter().filter(|old| *old != rule && rule.prefix.starts_with(&old.prefix)) {
-        let between = &rule.prefix[old.prefix.len()..];
-        let levels = between.iter().filter(|byte| **byte == b'/').count() as u32;
-        if between.is_empty() && old.depth == rule.depth {
+
+    for old in existing.iter().filter(|old| *old != rule) {
+        if old.prefix == rule.prefix && old.depth == rule.depth {
             complain(&format!("this replaces: {}", command(old)));
-        } else if between.ends_with(b"/")
-            && old.depth == levels + rule.depth
-            && (old.only_reports || !rule.only_reports)
-        {
+        } else if overrides(rule, old) {
             complain(&format!("no limit of {} applies to {} any more", pattern(old), pattern(rule)));
         }
     }
     Ok(())
 }
 
+/// Whether `rule` takes some folders over from the more general rule `old`, as `/a/b/` does from `/a/*/`.
+fn overrides(rule: &QuotaRule, old: &QuotaRule) -> bool {
+    let Some(between) = rule.prefix.strip_prefix(&old.prefix[..]) else { return false };
+
+    let levels_between = between.iter().filter(|byte| **byte == b'/').count() as u32;
+    let limits_same_level = between.ends_with(b"/") && old.depth == levels_between + rule.depth;
+    let old_is_stricter = rule.only_reports && !old.only_reports;
+    limits_same_level && !old_is_stricter
+}
+
+/// Prints a line for each rule. A rule with a depth is followed by a line for each of its fullest folders.
 pub(super) fn print(statuses: &[QuotaStatus]) {
-    let line = |cells: [&str; 5], name: &str| {
-        let [used, keys, bytes, rate, refusals] = cells;
-        say!("{used:>5} {keys:>15} {bytes:>19} {rate:>19} {refusals:>8}  {name}");
-    };
-    line(["USED", "KEYS", "BYTES", "BURST OF WRITE RATE", "REFUSED"], "RULE");
+    print_line(["USED", "KEYS", "BYTES", "BURST OF WRITE RATE", "REFUSED"], "RULE");
+
     for status in statuses {
         let rule = status.rule.clone().unwrap_or_default();
-        let row = |it: Option<&QuotaUse>, refusals: &str, name: &str| {
-            let of = |used: Option<String>, limit: u64, shown: String| match (used, limit) {
-                (used, 0) => used.unwrap_or("-".to_owned()),
-                (used, _) => format!("{}/{shown}", used.unwrap_or("-".to_owned())),
-            };
-            let keys = of(it.map(|it| it.keys.to_string()), rule.keys, rule.keys.to_string());
-            let bytes = of(it.map(|it| rounded_bytes(it.bytes)), rule.bytes, rounded_bytes(rule.bytes));
-            let burst = it.filter(|_| rule.write_rate > 0).map(|it| rounded_bytes(it.burst_bytes));
-            let burst = of(burst, status.burst_bytes, rounded_bytes(status.burst_bytes));
-            let used = it.map_or("-".to_owned(), |it| format!("{:.0}%", (100.0 * it.used_ratio).floor()));
-            line([&used, &keys, &bytes, &burst, refusals], name);
-        };
-        let notes = [
-            (rule.write_rate > 0).then(|| format!("{}/s", rounded_bytes(rule.write_rate))),
-            rule.only_reports.then(|| "only reports".to_owned()),
-            status.is_partial.then(|| "too many folders to look at all".to_owned()),
-        ];
-        let notes = Vec::from_iter(notes.into_iter().flatten()).join(", ");
-        let name = if notes.is_empty() { pattern(&rule) } else { format!("{}  ({notes})", pattern(&rule)) };
-        row(status.uses.first().filter(|_| rule.depth == 0), &status.refusals.to_string(), &name);
-        for folder in status.uses.iter().filter(|_| rule.depth > 0) {
-            row(Some(folder), "", &format!("  {}", shown(&folder.prefix)));
+        let refusals = status.refusals.to_string();
+        let name = name_with_notes(&rule, status);
+
+        if rule.depth == 0 {
+            print_use(&rule, status, status.uses.first(), &refusals, &name);
+            continue;
+        }
+        print_use(&rule, status, None, &refusals, &name);
+        for folder in &status.uses {
+            print_use(&rule, status, Some(folder), "", &format!("  {}", shown(&folder.prefix)));
         }
     }
 }
 
+fn name_with_notes(rule: &QuotaRule, status: &QuotaStatus) -> String {
+    let mut notes = Vec::new();
+    if rule.write_rate > 0 {
+        notes.push(format!("{}/s", rounded_bytes(rule.write_rate)));
+    }
+    if rule.only_reports {
+        notes.push("only reports".to_owned());
+    }
+    if status.is_partial {
+        notes.push("too many folders to look at all".to_owned());
+    }
+
+    if notes.is_empty() { pattern(rule) } else { format!("{}  ({})", pattern(rule), notes.join(", ")) }
+}
+
+/// Prints a rule's limits, beside the `usage` of one scope if there is one.
+fn print_use(rule: &QuotaRule, status: &QuotaStatus, usage: Option<&QuotaUse>, refusals: &str, name: &str) {
+    let percent = usage.map_or("-".to_owned(), |usage| format!("{:.0}%", (100.0 * usage.used_ratio).floor()));
+    let keys = fraction(usage.map(|usage| usage.keys), rule.keys, |count| count.to_string());
+    let bytes = fraction(usage.map(|usage| usage.bytes), rule.bytes, rounded_bytes);
+
+    let used_burst = usage.filter(|_| rule.write_rate > 0).map(|usage| usage.burst_bytes);
+    let burst = fraction(used_burst, status.burst_bytes, rounded_bytes);
+
+    print_line([&percent, &keys, &bytes, &burst, refusals], name);
+}
+
+/// `USED/LIMIT`, with a dash for an unknown use, and without a limit of 0.
+fn fraction(used: Option<u64>, limit: u64, show: fn(u64) -> String) -> String {
+    let used = used.map_or("-".to_owned(), show);
+    if limit == 0 { used } else { format!("{used}/{}", show(limit)) }
+}
+
+fn print_line([used, keys, bytes, burst, refusals]: [&str; 5], name: &str) {
+    say!("{used:>5} {keys:>15} {bytes:>19} {burst:>19} {refusals:>8}  {name}");
+}
+
 pub(super) fn json(statuses: &[QuotaStatus]) -> Value {
-    let of_use = |it: &QuotaUse| {
-        let QuotaUse { prefix, keys, bytes, burst_bytes, used_ratio } = it;
-        json!({
-            "name": shown(prefix), "hex": hex(prefix), "keys": keys, "bytes": bytes, "burst_bytes": burst_bytes,
-            "used_ratio": used_ratio,
-        })
-    };
-    let of_status = |status: &QuotaStatus| {
-        let rule = status.rule.clone().unwrap_or_default();
-        json!({
-            "rule": pattern(&rule), "keys": rule.keys, "bytes": rule.bytes, "write_rate": rule.write_rate,
-            "burst_bytes": status.burst_bytes, "only_reports": rule.only_reports, "refusals": status.refusals,
-            "partial": status.is_partial, "uses": status.uses.iter().map(of_use).collect::<Value>(),
-        })
-    };
-    statuses.iter().map(of_status).collect()
+    statuses.iter().map(status_json).collect()
+}
+
+fn status_json(status: &QuotaStatus) -> Value {
+    let rule = status.rule.clone().unwrap_or_default();
+    json!({
+        "rule": pattern(&rule),
+        "keys": rule.keys,
+        "bytes": rule.bytes,
+        "write_rate": rule.write_rate,
+        "burst_bytes": status.burst_bytes,
+        "only_reports": rule.only_reports,
+        "refusals": status.refusals,
+        "partial": status.is_partial,
+        "uses": status.uses.iter().map(use_json).collect::<Value>(),
+    })
+}
+
+fn use_json(usage: &QuotaUse) -> Value {
+    json!({
+        "name": shown(&usage.prefix),
+        "hex": hex(&usage.prefix),
+        "keys": usage.keys,
+        "bytes": usage.bytes,
+        "burst_bytes": usage.burst_bytes,
+        "used_ratio": usage.used_ratio,
+    })
 }

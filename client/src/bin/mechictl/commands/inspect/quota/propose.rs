@@ -2,6 +2,9 @@
 //!
 //! Each folder may grow by one *share* in live bytes, and by one in history. Marking its objects for deletion copies
 //! them once more. With nine shares of free space, two floods at once and their removal leave a third of it.
+//!
+//! Values that claim to be deletions can add a share of live bytes, and the reserve of the write rate. With the default
+//! interval that is less than three shares, so one such flood leaves a third as well.
 
 use super::super::{du, wants_json, why_not};
 use super::{command, existing, pattern, replace};
