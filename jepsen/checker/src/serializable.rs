@@ -78,17 +78,18 @@ fn check_content(id: u64, request: &Request, response: &Response, replay: &Repla
     Some(Finding::new("K7", text, ops))
 }
 
-/// Reads the ranges of a transaction at `revision`. It takes the branch that the `actual` response took, and does not
-/// evaluate the comparisons.
+/// Evaluates the comparisons of a transaction at `revision`, and reads the ranges of the branch that they choose.
 fn read_txn(txn: &pb::TxnRequest, actual: &pb::TxnResponse, model: &Model, revision: i64) -> pb::TxnResponse {
+    let succeeded = model.compares_hold_as_of(txn, revision);
+
     let mut responses = Vec::new();
-    for op in branch(txn, actual.succeeded) {
+    for op in branch(txn, succeeded) {
         if let Some(TxnOp::RequestRange(range)) = &op.request {
             let response = TxnOpResponse::ResponseRange(model.range_as_of(range, revision));
             responses.push(pb::ResponseOp { response: Some(response) });
         }
     }
-    pb::TxnResponse { header: actual.header, succeeded: actual.succeeded, responses }
+    pb::TxnResponse { header: actual.header, succeeded, responses }
 }
 
 /// A member must not respond with a lower revision than it had responded with when the request started.

@@ -1,6 +1,6 @@
 //! Decides whether each lease lived for at least its TTL, and ended soon after.
 //!
-//! The checker first sorts all evidence by lease (`record.rs`): grants, renewals, revokes, signs of life, and signs
+//! The checker first sorts all evidence by lease (`types/record.rs`): grants, renewals, revokes, signs of life, and signs
 //! that the lease is gone. It then applies these rules to each lease:
 //!
 //! | rule | what must hold |

@@ -155,6 +155,11 @@ impl Model {
     pub fn range_as_of(&self, request: &pb::RangeRequest, newest_revision: i64) -> pb::RangeResponse {
         range::read(&self.keys, request, newest_revision)
     }
+
+    /// Whether all comparisons of a transaction held when `revision` was the newest.
+    pub fn compares_hold_as_of(&self, txn: &pb::TxnRequest, revision: i64) -> bool {
+        txn.compare.iter().all(|compare| txn::holds(self, compare, revision))
+    }
 }
 
 /// Changes that bypass the requests, for checkers that know a write only by its effect, or that guess.

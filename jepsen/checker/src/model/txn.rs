@@ -41,7 +41,7 @@ pub(super) fn apply(model: &mut Model, txn: &pb::TxnRequest) -> Result<pb::TxnRe
 }
 
 fn plan<'a>(model: &Model, txn: &'a pb::TxnRequest) -> Plan<'a> {
-    let succeeded = txn.compare.iter().all(|compare| holds(model, compare));
+    let succeeded = txn.compare.iter().all(|compare| holds(model, compare, model.revision));
     let steps = branch(txn, succeeded).iter().map(|op| match &op.request {
         Some(TxnOp::RequestRange(range)) => Step::Range(range),
         Some(TxnOp::RequestPut(put)) => Step::Put(put),
@@ -53,8 +53,8 @@ fn plan<'a>(model: &Model, txn: &'a pb::TxnRequest) -> Plan<'a> {
 }
 
 /// Whether a comparison holds for every key in its range.
-fn holds(model: &Model, compare: &pb::Compare) -> bool {
-    let mut found = model.keys.range(&compare.key, &compare.range_end, model.revision).peekable();
+pub(super) fn holds(model: &Model, compare: &pb::Compare, revision: i64) -> bool {
+    let mut found = model.keys.range(&compare.key, &compare.range_end, revision).peekable();
     if found.peek().is_some() {
         return found.all(|kv| holds_for(kv, compare));
     }
