@@ -2,12 +2,18 @@
 
 use std::net::SocketAddr;
 
-/// Parses `IP:PORT`, `localhost:PORT`, or `:PORT` for all IPv4 addresses. Other names could resolve to any address.
+/// Parses `IP:PORT`, `localhost:PORT`, or `:PORT` for all IPv4 addresses.
+///
+/// # Errors
+///
+/// Refuses any other text, also other host names, which could resolve to any address.
 pub fn parse(text: &str) -> Result<SocketAddr, String> {
-    let address = match text.trim().rsplit_once(':') {
+    let text = text.trim();
+    let address = match text.rsplit_once(':') {
         Some(("", port)) => format!("0.0.0.0:{port}"),
         Some((host, port)) if host.eq_ignore_ascii_case("localhost") => format!("127.0.0.1:{port}"),
-        _ => text.trim().to_owned(),
+        _ => text.to_owned(),
     };
+
     address.parse().map_err(|_| "it must be IP:PORT, localhost:PORT or :PORT".to_owned())
 }

@@ -1,8 +1,12 @@
 //! The command `audit`: runs the auditor over the store's history, from the oldest revision that is not compacted.
+//!
+//! The audit lists the control plane's keys at that revision, and takes that state as given. A watch then replays every
+//! later revision to the auditor. The watch covers all keys, not only the control plane's: each revision changes some
+//! key, so the audit knows when it has seen the last one.
 
 use crate::limits::{AUDIT_SILENCE_MAX, SHOWN_BYTES_MAX};
-use anyhow::{Context as _, Result, bail};
-use mechi_client::FROM_KEY as ALL;
+use anyhow::{Context as _, Result, bail, ensure};
+use mechi_client::FROM_KEY as ALL_KEYS;
 use mechi_model::format;
 use mechi_model::keys::{ROOT, prefix_end};
 use mechi_model::kv::{Batch, Error, KeyValue, Kv, Range, Revision, Watch as _, WatchEvent};
@@ -12,6 +16,9 @@ use std::io::Write;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+/// The revision of a store to which nothing was written yet.
+const EMPTY_REVISION: Revision = 1;
+
 /// The result of an audit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
@@ -19,21 +26,21 @@ pub struct Report {
     pub from: Revision,
     /// The last revision that was checked.
     pub through: Revision,
-    /// Revisions with changes.
+    /// The number of revisions that changed something.
     pub revisions: u64,
-    /// Changes of objects.
+    /// The number of changes of objects.
     pub objects: u64,
-    /// Violations.
+    /// The number of violations.
     pub violations: usize,
 }
 
 /// Checks the history up to now, or with `follow` until `stop`, and prints each violation with the writes of its
 /// revision.
 ///
-/// The watch covers all keys, not only the control plane's: each revision changes some key, so the audit knows when it
-/// has seen the last one.
+/// # Errors
 ///
-/// - Errors: the store does not answer; history is compacted faster than it is read; it is stopped early.
+/// Fails if the store does not answer, if history is compacted faster than it is read, or if `stop` comes before the
+/// end of an audit without `follow`.
 pub async fn run<K: Kv>(
     kv: &K,
     follow: bool,
@@ -41,144 +48,173 @@ pub async fn run<K: Kv>(
     out: &mut impl Write,
 ) -> Result<Report> {
     let range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: 1, revision: 0 };
-    let now = kv.range(range).await.context("query the store's revision")?;
+    let current = kv.range(range).await.context("query the store's revision")?;
+    let last = current.revision;
     format::check(kv).await.context("find the control plane's data")?;
-    let mut audit = begin(kv, now.cluster_id, now.revision).await?;
-    while follow || audit.report.through < now.revision {
-        let next = audit.watch.next();
-        let batch = tokio::select! {
+
+    // A store that is followed may stay idle, so the timeout is then months long.
+    let silence_max = if follow { AUDIT_SILENCE_MAX * 100_000 } else { AUDIT_SILENCE_MAX };
+    let mut audit = Audit::begin(kv, current.cluster_id, last).await?;
+    while follow || audit.through < last {
+        let received = tokio::select! {
             biased;
             _ = stop.changed() => break,
-            batch = timeout(if follow { AUDIT_SILENCE_MAX * 100_000 } else { AUDIT_SILENCE_MAX }, next) => batch,
+            received = timeout(silence_max, audit.watch.next()) => received,
         };
-        let batch = batch.context("the store sends no more of its history")?.context("read the history")?;
-        audit.see(kv, batch, out).await?;
+        let batch = received.context("the store sends no more of its history")?.context("read the history")?;
+        audit.check(kv, batch, out).await?;
     }
-    let (through, last) = (audit.report.through, now.revision);
-    anyhow::ensure!(follow || through >= last, "stopped at revision {through} of {last}: the audit is incomplete");
-    let (revisions, objects) = audit.auditor.looked_at();
-    let violations = audit.auditor.findings().len() + audit.auditor.more();
-    let report = Report { revisions, objects, violations, ..audit.report };
-    writeln!(
-        out,
-        "looked at {revisions} revisions, from {} to {}, with {objects} changes of objects: {}",
-        report.from,
-        report.through,
-        match violations {
-            0 => "no violation".to_owned(),
-            1 => "1 violation".to_owned(),
-            more => format!("{more} violations"),
-        }
-    )?;
+
+    let report = audit.report();
+    let through = report.through;
+    ensure!(follow || through >= last, "stopped at revision {through} of {last}: the audit is incomplete");
+    print_summary(&report, out)?;
     Ok(report)
 }
 
+/// An audit in progress.
 struct Audit<K: Kv> {
     auditor: Auditor,
     watch: K::Watch,
-    report: Report,
+    /// The revision whose state was taken as given.
+    from: Revision,
+    /// The last revision that was checked.
+    through: Revision,
 }
 
-/// Lists the state at the oldest revision, and watches from there.
-async fn begin<K: Kv>(kv: &K, cluster_id: u64, now: Revision) -> Result<Audit<K>> {
-    for _ in 0..TRIES_MAX {
-        let from = oldest(kv, now).await?;
-        let items = match from {
-            1 => Vec::new(),
-            from => match list(kv, from).await {
-                // It was compacted in the meantime.
+impl<K: Kv> Audit<K> {
+    /// Lists the state at the oldest revision, and watches from there.
+    async fn begin(kv: &K, cluster_id: u64, current: Revision) -> Result<Self> {
+        for _ in 0..TRIES_MAX {
+            let from = oldest_revision(kv, current).await?;
+            let items = match list_at(kv, from).await {
+                // That revision was compacted in the meantime.
                 Err(Error::Compacted(_)) => continue,
-                items => items.context("list what is there where history begins")?,
-            },
-        };
-        let watch = kv.watch(ALL, ALL, from + 1).await.context("watch the history")?;
-        let report = Report { from, through: from, ..Report::default() };
-        return Ok(Audit { auditor: Auditor::begin(cluster_id, items, from), watch, report });
+                listed => listed.context("list what is there where history begins")?,
+            };
+
+            let watch = kv.watch(ALL_KEYS, ALL_KEYS, from + 1).await.context("watch the history")?;
+            return Ok(Self { auditor: Auditor::begin(cluster_id, items, from), watch, from, through: from });
+        }
+        bail!("history is compacted faster than it is read")
     }
-    bail!("history is compacted faster than it is read")
+
+    /// Checks a batch one revision at a time, so that each violation is shown with the writes of its revision.
+    async fn check(&mut self, kv: &K, batch: Batch, out: &mut impl Write) -> Result<()> {
+        for events in batch.events.chunk_by(is_same_revision) {
+            let known_count = self.auditor.findings().len();
+            self.auditor.see(Batch { events: events.to_vec(), through: events[0].revision() });
+
+            for finding in &self.auditor.findings()[known_count..] {
+                print_finding(kv, finding, events, out).await?;
+            }
+        }
+
+        self.through = self.through.max(batch.through);
+        Ok(())
+    }
+
+    fn report(&self) -> Report {
+        let (revisions, objects) = self.auditor.looked_at();
+        let violations = self.auditor.findings().len() + self.auditor.more();
+        Report { from: self.from, through: self.through, revisions, objects, violations }
+    }
 }
 
-/// The oldest revision whose state can be read: 1, where the store was empty, or the compact revision.
-async fn oldest<K: Kv>(kv: &K, now: Revision) -> Result<Revision> {
-    if now <= 1 {
-        return Ok(1);
+fn is_same_revision(event: &WatchEvent, next: &WatchEvent) -> bool {
+    event.revision() == next.revision()
+}
+
+/// Finds the oldest revision whose state can be read. If history was compacted, a watch from the start names it.
+async fn oldest_revision<K: Kv>(kv: &K, current: Revision) -> Result<Revision> {
+    if current <= EMPTY_REVISION {
+        return Ok(EMPTY_REVISION);
     }
-    let first = async {
-        let mut watch = kv.watch(ALL, ALL, 1).await?;
+
+    let first_batch = async {
+        let mut watch = kv.watch(ALL_KEYS, ALL_KEYS, EMPTY_REVISION).await?;
         watch.next().await
     };
-    match timeout(AUDIT_SILENCE_MAX, first).await.context("the store sends nothing of its history")? {
-        Ok(_) => Ok(1),
+    match timeout(AUDIT_SILENCE_MAX, first_batch).await.context("the store sends nothing of its history")? {
+        Ok(_) => Ok(EMPTY_REVISION),
         Err(Error::Compacted(compacted)) => Ok(compacted),
         Err(error) => Err(error).context("watch the history"),
     }
 }
 
-async fn list<K: Kv>(kv: &K, revision: Revision) -> Result<Vec<KeyValue>, Error> {
+/// Lists the control plane's keys at a revision.
+async fn list_at<K: Kv>(kv: &K, revision: Revision) -> Result<Vec<KeyValue>, Error> {
+    if revision == EMPTY_REVISION {
+        return Ok(Vec::new());
+    }
+
     let mut range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: LIST_PAGE, revision };
-    let mut all = Vec::new();
+    let mut items = Vec::new();
     loop {
         let page = kv.range(range.clone()).await?;
         if let Some(last) = page.items.last() {
-            range.key = [&last.key[..], &[0]].concat().into();
+            range.key = key_after(&last.key).into();
         }
-        all.extend(page.items);
+
+        items.extend(page.items);
         if !page.more {
-            return Ok(all);
+            return Ok(items);
         }
     }
 }
 
-impl<K: Kv> Audit<K> {
-    /// Checks one revision at a time, so that each violation is shown with the writes of its revision.
-    async fn see(&mut self, kv: &K, batch: Batch, out: &mut impl Write) -> Result<()> {
-        let mut rest = &batch.events[..];
-        while let Some(revision) = rest.first().map(WatchEvent::revision) {
-            let behind = rest.iter().position(|event| event.revision() != revision).unwrap_or(rest.len());
-            let (events, later) = rest.split_at(behind);
-            rest = later;
-            let known = self.auditor.findings().len();
-            self.auditor.see(Batch { events: events.to_vec(), through: revision });
-            for finding in &self.auditor.findings()[known..] {
-                show(kv, finding, events, out).await?;
-            }
-        }
-        self.report.through = self.report.through.max(batch.through);
-        Ok(())
-    }
+/// Returns the smallest key that is larger than `key`.
+fn key_after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
 }
 
 /// Prints a violation, the object's former state, and all writes of the revision.
-async fn show<K: Kv>(kv: &K, finding: &Finding, events: &[WatchEvent], out: &mut impl Write) -> Result<()> {
+async fn print_finding<K: Kv>(kv: &K, finding: &Finding, events: &[WatchEvent], out: &mut impl Write) -> Result<()> {
     writeln!(out, "{finding}")?;
-    let end = [finding.key.as_bytes(), &[0]].concat().into();
+
+    let end = key_after(finding.key.as_bytes()).into();
     let range = Range { key: finding.key.clone().into(), end, limit: 1, revision: finding.revision - 1 };
     let before = match kv.range(range).await {
-        Ok(page) => page.items.first().map_or("absent".to_owned(), text),
+        Ok(page) => page.items.first().map_or("absent".to_owned(), shown_value),
         Err(error) => format!("not to be had any more: {error}"),
     };
     writeln!(out, "  before: {} {before}", finding.key)?;
+
     for event in events {
         let key = String::from_utf8_lossy(event.key());
         match event {
-            WatchEvent::Put(now) => writeln!(
-                out,
-                "  revision {} put {key} (created {}, version {}) {}",
-                now.modified,
-                now.created,
-                now.version,
-                text(now)
-            )?,
+            WatchEvent::Put(item) => {
+                let KeyValue { modified, created, version, .. } = item;
+                let value = shown_value(item);
+                writeln!(out, "  revision {modified} put {key} (created {created}, version {version}) {value}")?;
+            }
             WatchEvent::Delete { revision, .. } => writeln!(out, "  revision {revision} delete {key}")?,
         }
     }
     Ok(())
 }
 
-fn text(KeyValue { key, value, .. }: &KeyValue) -> String {
-    if key.starts_with(format!("{ROOT}secrets/").as_bytes()) {
-        return format!("(a Secret of {} bytes)", value.len());
+/// Formats a stored value. A Secret is hidden, and a long value is cut.
+fn shown_value(item: &KeyValue) -> String {
+    let bytes = item.value.len();
+    if item.key.starts_with(format!("{ROOT}secrets/").as_bytes()) {
+        return format!("(a Secret of {bytes} bytes)");
     }
-    let shown = String::from_utf8_lossy(&value[..value.len().min(SHOWN_BYTES_MAX)]).into_owned();
-    if value.len() > SHOWN_BYTES_MAX { format!("{shown}… ({} bytes)", value.len()) } else { shown }
+
+    let shown = String::from_utf8_lossy(&item.value[..bytes.min(SHOWN_BYTES_MAX)]);
+    if bytes > SHOWN_BYTES_MAX { format!("{shown}… ({bytes} bytes)") } else { shown.into_owned() }
+}
+
+fn print_summary(report: &Report, out: &mut impl Write) -> std::io::Result<()> {
+    let Report { from, through, revisions, objects, violations } = *report;
+    let verdict = match violations {
+        0 => "no violation".to_owned(),
+        1 => "1 violation".to_owned(),
+        count => format!("{count} violations"),
+    };
+
+    writeln!(
+        out,
+        "looked at {revisions} revisions, from {from} to {through}, with {objects} changes of objects: {verdict}"
+    )
 }

@@ -1,17 +1,25 @@
 //! The role `controllers`: all controllers, under one election.
+//!
+//! The dispatcher turns changes of the cache into *tasks*: a controller and a key. Reconciling a task yields a *plan*,
+//! which is a list of transactions. The role sends the transactions of one plan one after the other, and those of up to
+//! `PLANS_MAX` plans side by side.
+//!
+//! A plan ends at its first transaction that is not committed, and its key is then reconciled again from the cache. So
+//! a conflict, a lost response and a change of the leader all have the same remedy.
 
 use crate::events::Events;
 use crate::limits::{KEYS_MAX, PANIC_PAUSE, PLANS_MAX, UNREADABLE_NAMED_MAX};
 use crate::metrics::Metrics;
+use crate::panics;
 use crate::role::{Next, Role, TxnRequest};
 use crate::selection::Selection;
 use mechi_model::cache::{Cache, Change, Changes, Object};
 use mechi_model::keys::{self, Kind};
 use mechi_model::kv::{Error, KeyValue, Outcome, Revision, Txn};
 use mechi_model::queue::Priority;
-use mechi_reconcile::control::dispatch::{Dispatcher, PlanResult, Task};
-use mechi_reconcile::control::reconciler::Reconciler;
-use mechi_reconcile::control::{Event, Now, Plan};
+use mechi_reconcile::controllers::dispatch::{Dispatcher, PlanResult, Task};
+use mechi_reconcile::controllers::reconciler::Reconciler;
+use mechi_reconcile::controllers::{Event, Now, Plan};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,19 +31,23 @@ const COMPONENT: &str = "controllers";
 pub struct Controllers {
     dispatcher: Dispatcher,
     enabled: Vec<Reconciler>,
+    /// The fencing token, while this replica leads.
     token: Option<Revision>,
-    plans: BTreeMap<u64, Written>,
-    next: u64,
-    /// [`KEYS_MAX`] keys in a row needed no write, and there may be more.
-    is_hurried: bool,
+    /// The plans that have a transaction in flight, by the id of their requests.
+    in_flight: BTreeMap<u64, PlanInFlight>,
+    next_id: u64,
+    /// Whether the last planning stopped after [`KEYS_MAX`] keys that needed no write. More keys may be due at once.
+    has_yielded: bool,
     events: Events,
     metrics: Arc<Metrics>,
 }
 
-/// A plan whose transactions are written one after the other.
-struct Written {
-    work: Task,
-    rest: VecDeque<Txn>,
+/// A plan whose transactions are being written.
+struct PlanInFlight {
+    task: Task,
+    /// The transactions after the one in flight.
+    remaining: VecDeque<Txn>,
+    /// The events to report once all transactions are committed.
     events: Vec<Event>,
 }
 
@@ -46,9 +58,9 @@ impl Controllers {
             dispatcher: Dispatcher::new(Reconciler::ALL.to_vec()),
             enabled: Reconciler::ALL.to_vec(),
             token: None,
-            plans: BTreeMap::new(),
-            next: 0,
-            is_hurried: false,
+            in_flight: BTreeMap::new(),
+            next_id: 0,
+            has_yielded: false,
             events: Events::default(),
             metrics,
         }
@@ -56,29 +68,55 @@ impl Controllers {
 
     /// Runs only the selected controllers.
     pub fn only(self, selection: &Selection) -> Self {
-        let enabled: Vec<_> = Reconciler::ALL.iter().copied().filter(|one| selection.has(one.name())).collect();
+        let mut enabled = Reconciler::ALL.to_vec();
+        enabled.retain(|reconciler| selection.has(reconciler.name()));
         Self { dispatcher: Dispatcher::new(enabled.clone()), enabled, ..self }
     }
 
-    /// Reports its events.
+    /// Reports the controllers' events to `events`. Without this call they are dropped.
     pub fn reporting(self, events: Events) -> Self {
         Self { events, ..self }
     }
-}
 
-/// Logs the objects that cannot be parsed: no controller acts on them, and they can only be deleted.
-fn name_unreadable(changes: &Changes) {
-    let unreadable = |change: &Change| match &change.new {
-        Some(Object::Broken { why, .. }) => Some((change.key.clone(), why.clone())),
-        _ => None,
-    };
-    let mut all = changes.objects.iter().filter_map(unreadable);
-    for (object, why) in all.by_ref().take(UNREADABLE_NAMED_MAX) {
-        tracing::warn!(%object, why, "skipped an object that cannot be parsed");
+    /// Reconciles the next task that is due. A task that panics gets an empty plan, and is repeated after a pause.
+    fn reconcile_next(&mut self, cache: &Cache, now: Now) -> Option<(Task, Plan)> {
+        let started = Instant::now();
+        let mut has_panicked = false;
+        let (task, plan) = self.dispatcher.next_with(cache, now, |reconcile| {
+            // A reconciler changes nothing, so after its panic the other objects need not wait.
+            let plan = panics::caught(COMPONENT, reconcile);
+            has_panicked = plan.is_none();
+            plan.unwrap_or(Plan { again_ms: Some(now.ms + PANIC_PAUSE.as_millis() as u64), ..Plan::default() })
+        })?;
+
+        let (reconciler, key) = &task;
+        if has_panicked {
+            tracing::error!(controller = reconciler.name(), object = %key, "this reconcile has panicked");
+        }
+        let labels = [("controller", reconciler.name())];
+        self.metrics.observe("mechi_control_reconcile_duration_seconds", &labels, started.elapsed().as_secs_f64());
+        for event in &plan.notes {
+            tracing::debug!(object = %key, reason = event.reason, text = event.message, "planned");
+        }
+
+        Some((task, plan))
     }
-    let more = all.count();
-    if more > 0 {
-        tracing::warn!(more, "skipped more objects that cannot be parsed");
+
+    /// Ends a task: reports the events of a written plan or counts a failure, and tells the dispatcher.
+    fn finish(&mut self, task: &Task, events: Vec<Event>, result: &PlanResult, now: Now) {
+        let (reconciler, _) = task;
+        match result {
+            PlanResult::Written(_) => self.events.report(reconciler.component(), events),
+            PlanResult::Refused(_) => self.count_error(reconciler.name(), "conflict"),
+            PlanResult::Failed => self.count_error(reconciler.name(), "unanswered"),
+        }
+
+        // After a lost response the key is reconciled again: the guards tell whether the plan was written.
+        self.dispatcher.ended(task, result, now);
+    }
+
+    fn count_error(&self, controller: &str, why: &str) {
+        self.metrics.add("mechi_control_reconcile_errors_total", &[("controller", controller), ("why", why)], 1.0);
     }
 }
 
@@ -92,100 +130,102 @@ impl Role for Controllers {
     }
 
     fn cache_updated(&mut self, cache: &mut Cache, changes: Changes, is_list: bool, _: Now) {
-        // A standby replica does nothing; when it becomes the leader, it reviews every object.
-        if self.token.is_some() {
-            name_unreadable(&changes);
-            let priority = if is_list { Priority::Review } else { Priority::Change };
-            self.dispatcher.changed(cache, &changes, priority);
+        // A standby replica queues nothing. When it becomes the leader, it reviews every object.
+        if self.token.is_none() {
+            return;
         }
+
+        log_unreadable(&changes);
+        let priority = if is_list { Priority::Review } else { Priority::Change };
+        self.dispatcher.changed(cache, &changes, priority);
     }
 
     fn begin(&mut self, cache: &mut Cache, token: Revision) {
         self.token = Some(token);
+
         let mut all = Changes::default();
         for kind in Kind::ALL {
-            let changes =
-                cache.keys(kind).map(|(key, object)| Change { key: key.clone(), old: None, new: Some(object.clone()) });
-            all.objects.extend(changes);
+            for (key, object) in cache.keys(kind) {
+                all.objects.push(Change { key: key.clone(), old: None, new: Some(object.clone()) });
+            }
         }
-        name_unreadable(&all);
+
+        log_unreadable(&all);
         self.dispatcher.changed(cache, &all, Priority::Review);
     }
 
     fn end(&mut self, _: &mut Cache) {
         self.token = None;
         self.dispatcher = Dispatcher::new(self.enabled.clone());
-        self.plans.clear();
+        self.in_flight.clear();
     }
 
     fn plan(&mut self, cache: &mut Cache, now: Now) -> Option<TxnRequest> {
         let token = self.token?;
-        self.is_hurried = false;
-        if self.plans.len() >= PLANS_MAX {
+        self.has_yielded = false;
+        if self.in_flight.len() >= PLANS_MAX {
             return None;
         }
+
         for _ in 0..KEYS_MAX {
-            let begun = Instant::now();
-            let mut has_panicked = false;
-            let (work, plan) = self.dispatcher.next_with(cache, now, |reconcile| {
-                // A reconciler changes nothing, so after its panic the other objects need not wait.
-                let plan = crate::panics::caught(COMPONENT, reconcile);
-                has_panicked = plan.is_none();
-                plan.unwrap_or(Plan { again_ms: Some(now.ms + PANIC_PAUSE.as_millis() as u64), ..Plan::default() })
-            })?;
-            if has_panicked {
-                tracing::error!(controller = work.0.name(), object = %work.1, "this reconcile has panicked");
-            }
-            let labels = [("controller", work.0.name())];
-            self.metrics.observe("mechi_control_reconcile_duration_seconds", &labels, begun.elapsed().as_secs_f64());
-            for note in &plan.notes {
-                tracing::debug!(object = %work.1, reason = note.reason, text = note.message, "planned");
-            }
-            let mut rest: VecDeque<Txn> = plan.txns.into_iter().map(|txn| txn.fenced(COMPONENT, token)).collect();
-            let Some(first) = rest.pop_front() else {
-                self.events.report(work.0.component(), plan.notes);
-                self.dispatcher.ended(&work, &PlanResult::Written(None), now);
+            let (task, plan) = self.reconcile_next(cache, now)?;
+            let mut txns: VecDeque<Txn> = plan.txns.into_iter().map(|txn| txn.fenced(COMPONENT, token)).collect();
+            let Some(first) = txns.pop_front() else {
+                self.finish(&task, plan.notes, &PlanResult::Written(None), now);
                 continue;
             };
-            let id = self.next;
-            self.next += 1;
-            self.plans.insert(id, Written { work, rest, events: plan.notes });
+
+            let id = self.next_id;
+            self.next_id += 1;
+            self.in_flight.insert(id, PlanInFlight { task, remaining: txns, events: plan.notes });
             return Some((id, first));
         }
-        self.is_hurried = true;
+
+        // The replica gets its turn, since it may have to renew its lease.
+        self.has_yielded = true;
         None
     }
 
-    fn answered(&mut self, _: &mut Cache, ask: &TxnRequest, answer: Result<Outcome, Error>, now: Now) -> Next {
-        let Some(plan) = self.plans.get_mut(&ask.0) else { return Next::Nothing };
-        let ended = PlanResult::of(&answer);
-        if let (PlanResult::Written(_), Some(next)) = (&ended, plan.rest.pop_front()) {
-            return Next::Then(next);
+    fn answered(&mut self, _: &mut Cache, request: &TxnRequest, result: Result<Outcome, Error>, now: Now) -> Next {
+        let (id, _) = request;
+        let Some(plan) = self.in_flight.get_mut(id) else { return Next::Nothing };
+
+        let result = PlanResult::of(&result);
+        if matches!(result, PlanResult::Written(_))
+            && let Some(next_txn) = plan.remaining.pop_front()
+        {
+            return Next::Then(next_txn);
         }
-        let Written { work, events, .. } = self.plans.remove(&ask.0).expect("it was just seen");
-        if let PlanResult::Written(_) = ended {
-            self.events.report(work.0.component(), events);
-        }
-        let why = match &ended {
-            PlanResult::Written(_) => None,
-            PlanResult::Refused(_) => Some("conflict"),
-            PlanResult::Failed => Some("unanswered"),
-        };
-        if let Some(why) = why {
-            let labels = [("controller", work.0.name()), ("why", why)];
-            self.metrics.add("mechi_control_reconcile_errors_total", &labels, 1.0);
-        }
-        // After a lost response the key is reconciled again: the guards tell whether the plan was written.
-        self.dispatcher.ended(&work, &ended, now);
-        if matches!(ended, PlanResult::Failed) { Next::Rest } else { Next::Nothing }
+
+        let plan = self.in_flight.remove(id).expect("the plan was found above");
+        self.finish(&plan.task, plan.events, &result, now);
+        if result == PlanResult::Failed { Next::Rest } else { Next::Nothing }
     }
 
     fn due_ms(&self) -> Option<u64> {
-        let due_ms = if self.is_hurried { Some(0) } else { self.dispatcher.next_due_ms() };
-        due_ms.filter(|_| self.plans.len() < PLANS_MAX)
+        if self.in_flight.len() >= PLANS_MAX {
+            return None;
+        }
+        if self.has_yielded { Some(0) } else { self.dispatcher.next_due_ms() }
     }
 
     fn measure(&self, metrics: &Metrics) {
         metrics.set("workqueue_depth", &[("name", COMPONENT)], self.dispatcher.waiting() as f64);
+    }
+}
+
+/// Logs the objects that cannot be parsed: no controller acts on them, and they can only be deleted.
+fn log_unreadable(changes: &Changes) {
+    let mut count = 0;
+    for change in &changes.objects {
+        let Some(Object::Broken { why, .. }) = &change.new else { continue };
+        count += 1;
+        if count <= UNREADABLE_NAMED_MAX {
+            tracing::warn!(object = %change.key, why, "skipped an object that cannot be parsed");
+        }
+    }
+
+    if count > UNREADABLE_NAMED_MAX {
+        tracing::warn!(more = count - UNREADABLE_NAMED_MAX, "skipped more objects that cannot be parsed");
     }
 }

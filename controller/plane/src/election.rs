@@ -7,6 +7,7 @@ use mechi_model::elect::{Elector, TTL_MS};
 /// The default time between two renewals, unless a third of the lease is shorter.
 const RETRY_PERIOD_MS: u64 = 2_000;
 
+// The times of an election. A doc comment here would appear in the help.
 #[derive(clap::Args, Clone, Copy, Debug, Default)]
 pub struct Election {
     /// Time from a leader's last renewal until another replica takes over: 2s to 1h [default: 15s]
@@ -22,17 +23,27 @@ pub struct Election {
 
 impl Election {
     /// Checks that a leader renews before its deadline, and that the deadline comes before the lease's end.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message that names the wrong flag.
     pub fn check(&self) -> Result<(), String> {
-        if let Some(lease) = self.lease_seconds.filter(|lease| !LEASE_SECONDS.contains(lease)) {
+        if let Some(lease) = self.lease_seconds
+            && !LEASE_SECONDS.contains(&lease)
+        {
             let (least, most) = LEASE_SECONDS.into_inner();
             return Err(format!("--leader-elect-lease-duration is {lease}s, and must be from {least}s to {most}s"));
         }
-        let [lease, deadline, period] = [self.lease_ms(), self.deadline_ms(), self.period_ms()];
+
+        let lease = self.lease_ms();
+        let deadline = self.deadline_ms();
         if deadline >= lease {
             return Err(format!(
                 "--leader-elect-renew-deadline is {deadline} ms, and must be shorter than the lease of {lease} ms"
             ));
         }
+
+        let period = self.period_ms();
         if period == 0 || period >= deadline {
             return Err(format!(
                 "--leader-elect-retry-period is {period} ms, and must be above 0 and shorter than the renew deadline \

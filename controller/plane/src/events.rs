@@ -1,55 +1,81 @@
 //! Writes the events that the scheduler and the controllers report.
+//!
+//! Events are only for people to read, so writing them must never delay a role. Roles put them into a bounded queue,
+//! and drop them if it is full. One task takes them from there, and does the I/O for a [`Recorder`].
 
 use crate::clock::Clock;
 use crate::limits::EVENT_REPORTS_MAX;
+use crate::panics;
 use mechi_model::kv::Kv;
-use mechi_reconcile::control::Event;
+use mechi_reconcile::controllers::Event;
 use mechi_reconcile::events::{Recorder, Request};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
 
-/// Takes a role's events. The default one drops them.
+/// Takes a role's events. The default value drops them.
 #[derive(Clone, Default)]
-pub struct Events(Option<mpsc::Sender<(&'static str, Vec<Event>)>>);
+pub struct Events {
+    queue: Option<mpsc::Sender<Report>>,
+}
+
+/// The events of one call of [`Events::report`].
+struct Report {
+    component: &'static str,
+    events: Vec<Event>,
+}
 
 impl Events {
     /// Starts a task that writes events until all clones of the result are dropped.
     pub fn start(kv: impl Kv, instance: &str) -> Self {
-        let ((reports, mut received), instance) = (mpsc::channel(EVENT_REPORTS_MAX), instance.to_owned());
+        let (tx, mut rx) = mpsc::channel(EVENT_REPORTS_MAX);
+        let instance = instance.to_owned();
+
         tokio::spawn(async move {
-            while crate::panics::must_restart("events", write(kv.clone(), Recorder::new(&instance), &mut received))
-                .await
-            {}
+            loop {
+                let writer = write_events(kv.clone(), Recorder::new(&instance), &mut rx);
+                if !panics::must_restart("events", writer).await {
+                    return;
+                }
+            }
         });
-        Self(Some(reports))
+        Self { queue: Some(tx) }
     }
 
+    /// Queues a component's events, or drops them if the queue is full.
     pub fn report(&self, component: &'static str, events: Vec<Event>) {
-        if let Some(reports) = self.0.as_ref().filter(|_| !events.is_empty()) {
-            // Events are dropped rather than delay a role.
-            let _ = reports.try_send((component, events));
+        if let Some(queue) = &self.queue
+            && !events.is_empty()
+        {
+            let _ = queue.try_send(Report { component, events });
         }
     }
 }
 
-async fn write(kv: impl Kv, mut recorder: Recorder, reports: &mut mpsc::Receiver<(&'static str, Vec<Event>)>) {
+/// Sends the recorder's requests, and gives it new reports whenever it has none. Ends when the queue is closed.
+async fn write_events(kv: impl Kv, mut recorder: Recorder, queue: &mut mpsc::Receiver<Report>) {
     let clock = Clock::new();
     loop {
-        let asked_ms = clock.now().ms;
-        match recorder.next_request(asked_ms) {
+        let sent_ms = clock.now().ms;
+        match recorder.next_request(sent_ms) {
             Some(Request::Grant(ttl_ms)) => {
-                let answer = kv.grant(Duration::from_millis(ttl_ms)).await;
-                recorder.granted(answer, asked_ms, clock.now().ms);
+                let result = kv.grant(Duration::from_millis(ttl_ms)).await;
+                recorder.granted(result, sent_ms, clock.now().ms);
             }
-            Some(Request::Write(txn)) => recorder.written(&kv.txn(&txn).await, clock.now().ms),
+            Some(Request::Write(txn)) => {
+                let result = kv.txn(&txn).await;
+                recorder.written(&result, clock.now().ms);
+            }
             None => {
-                let mut batch = Vec::new();
+                let mut reports = Vec::new();
                 tokio::select! {
-                    count = reports.recv_many(&mut batch, EVENT_REPORTS_MAX) => if count == 0 { return },
+                    count = queue.recv_many(&mut reports, EVENT_REPORTS_MAX) => if count == 0 { return },
                     () = sleep_until(clock.at_ms(recorder.due_ms())), if recorder.waiting() > 0 => {}
                 }
-                batch.iter().for_each(|(component, events)| recorder.record(component, events, clock.now()));
+
+                for report in &reports {
+                    recorder.record(report.component, &report.events, clock.now());
+                }
             }
         }
     }

@@ -11,53 +11,67 @@ use hyper_util::rt::TokioIo;
 use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
+/// The delay after a connection could not be accepted.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// Starts the server. Returns its address and task.
 ///
-/// - Errors: the address is not a loopback address, or is in use. The server has neither TLS nor authentication.
+/// # Errors
+///
+/// Fails if the address is in use, or is not a loopback address: the server has neither TLS nor authentication.
 pub async fn serve(address: SocketAddr, metrics: Arc<Metrics>) -> Result<(SocketAddr, JoinHandle<()>)> {
     ensure!(
         address.ip().is_loopback(),
         "--listen-metrics {address}: only loopback addresses can be served, since metrics have neither TLS nor a login"
     );
+
     let listener = TcpListener::bind(address).await.with_context(|| format!("listen on {address} for metrics"))?;
     let bound = listener.local_addr()?;
-    let places = Arc::new(Semaphore::new(SCRAPES_MAX));
-    let task = tokio::spawn(async move {
-        loop {
-            let Ok(place) = places.clone().acquire_owned().await else { return };
-            let Ok((stream, _)) = listener.accept().await else {
-                // For example too many open files, which is temporary.
-                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-                continue;
-            };
-            let metrics = metrics.clone();
-            tokio::spawn(async move {
-                let _ = tokio::time::timeout(SCRAPE_MAX, answer(stream, &metrics)).await;
-                drop(place);
-            });
-        }
-    });
-    Ok((bound, task))
+    Ok((bound, tokio::spawn(accept_connections(listener, metrics))))
 }
 
-async fn answer(stream: TcpStream, metrics: &Metrics) -> hyper::Result<()> {
-    let service = service_fn(|request: Request<Incoming>| {
-        let (status, body) = match (request.method().as_str(), request.uri().path()) {
-            ("GET", "/metrics") => (200, metrics.text()),
-            ("GET", "/healthz") => (200, "ok".to_owned()),
-            ("GET", _) => (404, "there are /metrics and /healthz\n".to_owned()),
-            _ => (405, "only GET\n".to_owned()),
+/// Serves up to [`SCRAPES_MAX`] connections at a time, each for at most [`SCRAPE_MAX`].
+async fn accept_connections(listener: TcpListener, metrics: Arc<Metrics>) {
+    let permits = Arc::new(Semaphore::new(SCRAPES_MAX));
+    loop {
+        let Ok(permit) = permits.clone().acquire_owned().await else { return };
+        let Ok((stream, _)) = listener.accept().await else {
+            // The cause may pass, for example too many open files.
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            continue;
         };
-        let response = Response::builder().status(status);
-        ready(response.header("content-type", "text/plain; version=0.0.4; charset=utf-8").body(body))
-    });
+
+        let metrics = metrics.clone();
+        tokio::spawn(async move {
+            let _ = tokio::time::timeout(SCRAPE_MAX, serve_connection(stream, &metrics)).await;
+            drop(permit);
+        });
+    }
+}
+
+/// Answers one request, and closes the connection.
+async fn serve_connection(stream: TcpStream, metrics: &Metrics) -> hyper::Result<()> {
+    let service = service_fn(|request: Request<Incoming>| ready(respond(&request, metrics)));
+
     let mut http = http1::Builder::new();
     http.keep_alive(false).half_close(true).max_buf_size(REQUEST_BYTES_MAX);
     http.serve_connection(TokioIo::new(stream), service).await
+}
+
+fn respond(request: &Request<Incoming>, metrics: &Metrics) -> hyper::http::Result<Response<String>> {
+    let (status, body) = match (request.method().as_str(), request.uri().path()) {
+        ("GET", "/metrics") => (200, metrics.text()),
+        ("GET", "/healthz") => (200, "ok".to_owned()),
+        ("GET", _) => (404, "there are /metrics and /healthz\n".to_owned()),
+        _ => (405, "only GET\n".to_owned()),
+    };
+
+    Response::builder().status(status).header("content-type", "text/plain; version=0.0.4; charset=utf-8").body(body)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::Path;
 
-/// A file that is appended to.
+/// A journal that is open for appending.
 pub struct Journal {
     file: File,
 }
@@ -14,34 +14,44 @@ pub struct Journal {
 impl Journal {
     /// Opens or creates a journal. If its last line is incomplete, the next one starts on a line of its own.
     ///
-    /// - Errors: the file cannot be opened, read or written.
+    /// # Errors
+    ///
+    /// Fails if the file cannot be opened, read or written.
     pub fn open(path: &Path) -> Result<Self> {
-        let open = || -> std::io::Result<File> {
-            let mut file = File::options().read(true).append(true).create(true).open(path)?;
-            if file.metadata()?.len() > 0 {
-                let mut last = [0];
-                file.seek(SeekFrom::End(-1))?;
-                file.read_exact(&mut last)?;
-                if last != *b"\n" {
-                    file.write_all(b"\n")?;
-                }
-            }
-            Ok(file)
-        };
-        Ok(Self { file: open().with_context(|| format!("open the journal {}", path.display()))? })
+        let file = open_at_new_line(path).with_context(|| format!("open the journal {}", path.display()))?;
+        Ok(Self { file })
     }
 
     /// Appends lines. They survive the end of the process, not that of the machine.
     ///
-    /// - Errors: not all lines were written; the events must not take effect.
+    /// # Errors
+    ///
+    /// Fails if not all lines were written. The events must then not take effect.
     pub(crate) fn append(&mut self, entries: &[Entry]) -> Result<()> {
         let mut lines = Vec::new();
         for entry in entries {
             serde_json::to_writer(&mut lines, entry)?;
             lines.push(b'\n');
         }
+
         self.file.write_all(&lines).context("write the journal")
     }
+}
+
+/// Opens a file for appending, and ends its last line if that is incomplete.
+fn open_at_new_line(path: &Path) -> std::io::Result<File> {
+    let mut file = File::options().read(true).append(true).create(true).open(path)?;
+    if file.metadata()?.len() == 0 {
+        return Ok(file);
+    }
+
+    let mut last_byte = [0];
+    file.seek(SeekFrom::End(-1))?;
+    file.read_exact(&mut last_byte)?;
+    if last_byte != *b"\n" {
+        file.write_all(b"\n")?;
+    }
+    Ok(file)
 }
 
 #[cfg(test)]

@@ -44,7 +44,7 @@ pub(crate) const FAILURE_REST_MS: u64 = 200;
 /// Wait before a part that has panicked starts again, and before such a reconcile is repeated.
 pub(crate) const PANIC_PAUSE: Duration = Duration::from_secs(1);
 
-/// After so many milliseconds behind the newest known revision, a cache is helped: see `replica.rs`.
+/// After so many milliseconds behind the newest known revision, a cache is helped: see `member/replica.rs`.
 pub(crate) const BEHIND_MS_MAX: u64 = 1_000;
 
 /// Interval at which a role updates its gauges, in milliseconds.

@@ -9,25 +9,28 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 /// The variable with the log level: error, warn, info, debug or trace.
-const VARIABLE: &str = "MECHI_CONTROL_LOG";
+const LEVEL_VARIABLE: &str = "MECHI_CONTROL_LOG";
 
 /// Writes to standard error, once the log is installed.
 static WRITER: OnceLock<Writer> = OnceLock::new();
 
-/// Installs the process's log, which panics are written to, too.
+/// Installs the process's log. Panics are written to it, too.
 ///
-/// - Errors: the operating system gives no thread or no file descriptor.
+/// # Errors
+///
+/// Fails if the operating system gives no thread or no file descriptor.
 pub fn install(default: Level) -> io::Result<()> {
-    let level = std::env::var(VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(default);
-    let writer = Writer::start(StandardError(Stream::stderr()?))?;
+    let level = std::env::var(LEVEL_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(default);
+    let writer = Writer::start(StandardError { stream: Stream::stderr()? })?;
     WRITER.get_or_init(|| writer.clone());
-    // It is installed once, by `main`.
-    let _ = tracing::subscriber::set_global_default(Lines { level, writer });
+
+    // This fails only if a subscriber is already installed.
+    let _ = tracing::subscriber::set_global_default(LineSubscriber { level, writer });
     crate::panics::record();
     Ok(())
 }
 
-/// Writes a line without a timestamp and a level: the error with which the program ends.
+/// Writes a line without a timestamp and a level, such as a panic or the error with which the program ends.
 pub fn print(line: &str) {
     match WRITER.get() {
         Some(writer) => writer.push(format!("{line}\n").into_bytes().into()),
@@ -35,17 +38,19 @@ pub fn print(line: &str) {
     }
 }
 
-/// Waits, with a short timeout, until all lines are written. For the end of the process.
+/// Waits, with a short timeout, until all lines are written. The process calls this before it ends.
 pub fn flush() {
     // Lines that are lost now cannot be reported any more.
     let _ = mechi_logging::flush(WRITER.get().map_or(&[], std::slice::from_ref));
 }
 
-struct StandardError(Stream);
+struct StandardError {
+    stream: Stream,
+}
 
 impl Output for StandardError {
     fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        self.0.write(line)
+        self.stream.write(line)
     }
 
     fn report(&self, dropped: u64) -> Vec<u8> {
@@ -55,21 +60,24 @@ impl Output for StandardError {
     }
 }
 
-struct Lines {
+/// Formats each event as a line, and queues it for the writer.
+struct LineSubscriber {
     level: Level,
     writer: Writer,
 }
 
-impl Subscriber for Lines {
+impl Subscriber for LineSubscriber {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        // Of other libraries only warnings and errors are of interest.
-        let most = if metadata.target().starts_with("mechi") { self.level } else { self.level.min(Level::WARN) };
-        metadata.is_event() && *metadata.level() <= most
+        // Other libraries log only their warnings and errors.
+        let is_own = metadata.target().starts_with("mechi");
+        let most_verbose = if is_own { self.level } else { self.level.min(Level::WARN) };
+        metadata.is_event() && *metadata.level() <= most_verbose
     }
 
     fn event(&self, event: &Event<'_>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
+
         let level = event.metadata().level();
         let Fields { message, others } = fields;
         let line = format!("{} {level:<5} {message}{others}\n", crate::clock::now());
@@ -86,6 +94,7 @@ impl Subscriber for Lines {
     fn exit(&self, _: &Id) {}
 }
 
+/// The fields of an event as text: the message, and all others as ` name=value`.
 #[derive(Default)]
 struct Fields {
     message: String,
@@ -98,6 +107,6 @@ impl Visit for Fields {
             "message" => write!(self.message, "{value:?}"),
             name => write!(self.others, " {name}={value:?}"),
         };
-        written.expect("writing to a text does not fail");
+        written.expect("writing to a string does not fail");
     }
 }

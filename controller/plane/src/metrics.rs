@@ -1,4 +1,9 @@
 //! The program's metrics in Prometheus' text format. A metric that Kubernetes has, too, has Kubernetes' name.
+//!
+//! A table defines each metric's name, type and help. A metric is registered at its first use, with the names of the
+//! labels of that use, so a process shows only the metrics of the parts that it runs.
+//!
+//! A name that is not in the table, a use that does not fit the type, and another number of labels are bugs, and panic.
 
 use prometheus::core::Collector;
 use prometheus::{CounterVec, GaugeVec, HistogramOpts, HistogramVec, Opts, Registry, TextEncoder};
@@ -14,11 +19,14 @@ enum Type {
     Histogram(&'static [f64]),
 }
 
+/// Buckets for requests and waits, in seconds.
 const SECONDS: &[f64] = &[0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0];
-const SHORT: &[f64] = &[0.000_01, 0.000_03, 0.000_1, 0.000_3, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0];
+/// Buckets for computations, in seconds.
+const SHORT_SECONDS: &[f64] = &[0.000_01, 0.000_03, 0.000_1, 0.000_3, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0];
+/// Buckets for numbers of items.
 const SIZES: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 96.0, 128.0];
 
-/// All metrics: other names panic.
+/// The name, the type and the help of every metric, sorted by name.
 static FAMILIES: [(&str, Type, &str); 25] = [
     ("leader_election_master_status", Type::Gauge, "1 while this replica leads."),
     ("mechi_control_build_info", Type::Gauge, "1, with the program's version and commit."),
@@ -33,7 +41,7 @@ static FAMILIES: [(&str, Type, &str); 25] = [
     ("mechi_control_nodes", Type::Gauge, "Fake nodes that are registered."),
     ("mechi_control_queue_audits_total", Type::Counter, "Looks at the scheduler's own queues."),
     ("mechi_control_queue_findings_total", Type::Counter, "What was wrong with them."),
-    ("mechi_control_reconcile_duration_seconds", Type::Histogram(SHORT), "Time to work out what a key needs."),
+    ("mechi_control_reconcile_duration_seconds", Type::Histogram(SHORT_SECONDS), "Time to work out what a key needs."),
     ("mechi_control_reconcile_errors_total", Type::Counter, "Plans that were not written, by why."),
     ("mechi_control_relists_total", Type::Counter, "How often everything was listed again, by cause."),
     ("mechi_control_stages_total", Type::Counter, "Stages of fake pods that were written."),
@@ -47,7 +55,11 @@ static FAMILIES: [(&str, Type, &str); 25] = [
     ("scheduler_preemption_attempts_total", Type::Counter, "Pods that preempted others."),
     ("scheduler_preemption_victims", Type::Histogram(SIZES), "Pods that were preempted."),
     ("scheduler_schedule_attempts_total", Type::Counter, "Pods that were tried, by result."),
-    ("scheduler_scheduling_algorithm_duration_seconds", Type::Histogram(SHORT), "Time to place one batch of pods."),
+    (
+        "scheduler_scheduling_algorithm_duration_seconds",
+        Type::Histogram(SHORT_SECONDS),
+        "Time to place one batch of pods.",
+    ),
     ("workqueue_depth", Type::Gauge, "Keys in the work queue."),
 ];
 
@@ -67,51 +79,19 @@ pub struct Metrics {
     families: Mutex<BTreeMap<&'static str, Family>>,
 }
 
-/// The values of labels.
-fn values<'a>(pairs: &[(&str, &'a str)]) -> Vec<&'a str> {
-    pairs.iter().map(|(_, value)| *value).collect()
-}
-
 impl Metrics {
-    /// Finds a metric by its name; the first use registers it with these labels.
-    fn family(&self, name: &str, pairs: &[(&str, &str)]) -> Family {
-        let found = FAMILIES.iter().find(|(known, ..)| *known == name);
-        let (name, r#type, help) = *found.unwrap_or_else(|| panic!("{name} is no metric"));
-        let mut families = self.families.lock().expect("no thread panics while it has the lock");
-        let register = || self.register(name, r#type, help, pairs).expect("the table has valid and unique names");
-        families.entry(name).or_insert_with(register).clone()
-    }
-
-    fn register(&self, name: &str, r#type: Type, help: &str, pairs: &[(&str, &str)]) -> prometheus::Result<Family> {
-        let labels: Vec<&str> = pairs.iter().map(|(label, _)| *label).collect();
-        Ok(match r#type {
-            Type::Counter => Family::Counter(self.registered(CounterVec::new(Opts::new(name, help), &labels))?),
-            Type::Gauge => Family::Gauge(self.registered(GaugeVec::new(Opts::new(name, help), &labels))?),
-            Type::Histogram(bounds) => {
-                let options = HistogramOpts::new(name, help).buckets(bounds.into());
-                Family::Histogram(self.registered(HistogramVec::new(options, &labels))?)
-            }
-        })
-    }
-
-    fn registered<C: Collector + Clone + 'static>(&self, made: prometheus::Result<C>) -> prometheus::Result<C> {
-        let made = made?;
-        self.registry.register(Box::new(made.clone()))?;
-        Ok(made)
-    }
-
     /// Adds to a counter.
-    pub(crate) fn add(&self, name: &str, pairs: &[(&str, &str)], by: f64) {
-        let Family::Counter(counters) = self.family(name, pairs) else { panic!("{name} is no counter") };
-        counters.with_label_values(&values(pairs)).inc_by(by);
+    pub(crate) fn add(&self, name: &str, labels: &[(&str, &str)], by: f64) {
+        let Family::Counter(counters) = self.family(name, labels) else { panic!("{name} is no counter") };
+        counters.with_label_values(&label_values(labels)).inc_by(by);
     }
 
-    /// Sets a gauge, or a counter whose count is kept elsewhere.
-    pub fn set(&self, name: &str, pairs: &[(&str, &str)], to: f64) {
-        match self.family(name, pairs) {
-            Family::Gauge(gauges) => gauges.with_label_values(&values(pairs)).set(to),
+    /// Sets a gauge. Also raises a counter to a count that is kept elsewhere.
+    pub fn set(&self, name: &str, labels: &[(&str, &str)], to: f64) {
+        match self.family(name, labels) {
+            Family::Gauge(gauges) => gauges.with_label_values(&label_values(labels)).set(to),
             Family::Counter(counters) => {
-                let counter = counters.with_label_values(&values(pairs));
+                let counter = counters.with_label_values(&label_values(labels));
                 counter.inc_by((to - counter.get()).max(0.0));
             }
             Family::Histogram(_) => panic!("{name} is a histogram"),
@@ -119,15 +99,49 @@ impl Metrics {
     }
 
     /// Adds an observation to a histogram.
-    pub(crate) fn observe(&self, name: &str, pairs: &[(&str, &str)], observed: f64) {
-        let Family::Histogram(histograms) = self.family(name, pairs) else { panic!("{name} is no histogram") };
-        histograms.with_label_values(&values(pairs)).observe(observed);
+    pub(crate) fn observe(&self, name: &str, labels: &[(&str, &str)], observed: f64) {
+        let Family::Histogram(histograms) = self.family(name, labels) else { panic!("{name} is no histogram") };
+        histograms.with_label_values(&label_values(labels)).observe(observed);
     }
 
     /// All metrics in Prometheus' text format.
     pub(crate) fn text(&self) -> String {
         TextEncoder::new().encode_to_string(&self.registry.gather()).expect("every family has a metric")
     }
+
+    /// Finds a metric by its name. The first use registers it with the names of these labels.
+    fn family(&self, name: &str, labels: &[(&str, &str)]) -> Family {
+        let Some(&(name, r#type, help)) = FAMILIES.iter().find(|(known, ..)| *known == name) else {
+            panic!("{name} is no metric");
+        };
+
+        let mut families = self.families.lock().expect("no thread panics while it has the lock");
+        let create = || self.create(name, r#type, help, labels).expect("the table has valid and unique names");
+        families.entry(name).or_insert_with(create).clone()
+    }
+
+    /// Creates a metric, and registers it.
+    fn create(&self, name: &str, r#type: Type, help: &str, labels: &[(&str, &str)]) -> prometheus::Result<Family> {
+        let label_names: Vec<&str> = labels.iter().map(|(name, _)| *name).collect();
+
+        match r#type {
+            Type::Counter => self.register(CounterVec::new(Opts::new(name, help), &label_names)?).map(Family::Counter),
+            Type::Gauge => self.register(GaugeVec::new(Opts::new(name, help), &label_names)?).map(Family::Gauge),
+            Type::Histogram(bounds) => {
+                let options = HistogramOpts::new(name, help).buckets(bounds.into());
+                self.register(HistogramVec::new(options, &label_names)?).map(Family::Histogram)
+            }
+        }
+    }
+
+    fn register<C: Collector + Clone + 'static>(&self, collector: C) -> prometheus::Result<C> {
+        self.registry.register(Box::new(collector.clone()))?;
+        Ok(collector)
+    }
+}
+
+fn label_values<'a>(labels: &[(&str, &'a str)]) -> Vec<&'a str> {
+    labels.iter().map(|(_, value)| *value).collect()
 }
 
 #[cfg(test)]

@@ -29,80 +29,102 @@ pub struct Migrate {
 impl Migrate {
     /// Migrates the store's data.
     ///
-    /// - Errors: a replica still leads after `MIGRATE_WAIT_MAX`; a newer version wrote the data; the store does not
-    ///   answer.
+    /// # Errors
+    ///
+    /// Fails if a replica still leads after `MIGRATE_WAIT_MAX`, if a newer version wrote the data, or if the store does
+    /// not answer.
     pub async fn run(&self) -> Result<bool> {
-        let mode = match (self.dry_run, self.start_empty) {
-            (true, _) => Mode::DryRun,
-            (_, true) => Mode::StartEmpty,
-            _ => Mode::Move,
-        };
+        let mode = self.mode();
         let kv = self.store.open()?;
-        let report = without_leader(&kv, mode, &mut std::io::stdout()).await?;
+
+        let report = migrate_once_leaderless(&kv, mode, &mut std::io::stdout()).await?;
         print_report(&report, mode, &mut std::io::stdout())?;
         Ok(true)
     }
+
+    fn mode(&self) -> Mode {
+        if self.dry_run {
+            Mode::DryRun
+        } else if self.start_empty {
+            Mode::StartEmpty
+        } else {
+            Mode::Move
+        }
+    }
 }
 
-/// Migrates. Waits for the lease of a leader that was killed shortly before.
-async fn without_leader<K: Kv>(kv: &K, mode: Mode, out: &mut impl Write) -> Result<Report> {
-    let begun = Instant::now();
+/// Migrates as soon as no replica leads. The lease of a leader that was just killed has to expire first.
+async fn migrate_once_leaderless<K: Kv>(kv: &K, mode: Mode, out: &mut impl Write) -> Result<Report> {
+    let started = Instant::now();
+    // The migration goes on if standard output is closed.
+    let mut print_line = |line: String| drop(writeln!(out, "{line}"));
+
     loop {
-        // The migration goes on if standard output is closed.
-        let mut line = |line: String| drop(writeln!(out, "{line}"));
-        match migrate(kv, mode, &mut line).await {
-            Err(Refusal::Leads { .. }) if begun.elapsed() < MIGRATE_WAIT_MAX => sleep(OLD_LEADER_LOOK).await,
-            done => return done.context("migrate the control plane's data"),
+        match migrate(kv, mode, &mut print_line).await {
+            Err(Refusal::Leads { .. }) if started.elapsed() < MIGRATE_WAIT_MAX => sleep(OLD_LEADER_LOOK).await,
+            result => return result.context("migrate the control plane's data"),
         }
     }
 }
 
 fn print_report(report: &Report, mode: Mode, out: &mut impl Write) -> Result<()> {
+    let Report { moved, foreign, left } = report;
     let would = if mode == Mode::DryRun { "would be " } else { "" };
-    for (key, why) in &report.left {
+
+    for (key, why) in left {
         writeln!(out, "{would}left as it is: {key}: {why}")?;
     }
-    let Report { moved, foreign, left } = report;
+
     let left = left.len();
     writeln!(out, "{moved} objects {would}moved, {left} {would}left as they are, {foreign} belong to other programs")?;
     Ok(())
 }
 
-/// Waits for the store and checks the format of its data before anything else is read or written. A replica that may
-/// become the leader (`leads`) also waits until no older version's replica leads, and keeps those from ever leading
-/// again.
+/// Waits for the store and checks the format of its data, before anything else is read or written. Returns early on
+/// `stop`.
 ///
-/// - Errors: an older or a newer version wrote the data.
-pub async fn ready(store: &Store, leads: bool, stop: &mut watch::Receiver<bool>) -> Result<()> {
+/// A replica that `may_lead` also waits until no replica of an older version leads, and keeps such replicas from ever
+/// leading again.
+///
+/// # Errors
+///
+/// Fails if an older or a newer version wrote the data, or if the store refuses the check.
+pub async fn ready(store: &Store, may_lead: bool, stop: &mut watch::Receiver<bool>) -> Result<()> {
     let kv: Etcd = store.open()?;
-    let mut logged = None;
+    let mut logged_reason = None;
+
     while !*stop.borrow() {
-        let checked = if leads { format::claim(&kv).await } else { format::check(&kv).await };
-        let (refusal, wait) = match checked {
-            Ok(()) => return Ok(()),
-            Err(refusal @ Refusal::Leads { .. }) => (refusal, OLD_LEADER_LOOK),
-            Err(refusal @ Refusal::Store(Error::Unavailable(_) | Error::Unknown(_) | Error::Compacted(_))) => {
-                (refusal, READ_RETRY)
-            }
-            Err(Refusal::Store(error)) => {
-                let rights = "; --user or --cert must name a user who may read /registry/, and also write \
-                              /registry/_coord/ and /mechi-control";
-                let is_denied =
-                    ["permission denied", "user name is empty"].iter().any(|text| error.to_string().contains(text));
-                bail!("check the format of the stored data: {error}{}", if is_denied { rights } else { "" });
-            }
-            Err(refusal) => bail!(refusal),
+        let checked = if may_lead { format::claim(&kv).await } else { format::check(&kv).await };
+        let Err(refusal) = checked else { return Ok(()) };
+        let delay = match &refusal {
+            Refusal::Leads { .. } => OLD_LEADER_LOOK,
+            Refusal::Store(Error::Unavailable(_) | Error::Unknown(_) | Error::Compacted(_)) => READ_RETRY,
+            Refusal::Store(error) => bail!("check the format of the stored data: {error}{}", advice_on_rights(error)),
+            _ => bail!(refusal),
         };
+
         let why = refusal.to_string();
-        if logged.as_ref() != Some(&why) {
+        if logged_reason.as_ref() != Some(&why) {
             tracing::warn!(%why, "waiting for the store");
-            logged = Some(why);
+            logged_reason = Some(why);
         }
+
         tokio::select! {
             // An error means that the sender is gone, because the program ends.
             _ = stop.changed() => {}
-            () = sleep(wait) => {}
+            () = sleep(delay) => {}
         }
     }
     Ok(())
+}
+
+/// Returns the end of the message for an error of the store. It is empty unless the user lacks a right.
+fn advice_on_rights(error: &Error) -> &'static str {
+    let message = error.to_string();
+    if message.contains("permission denied") || message.contains("user name is empty") {
+        "; --user or --cert must name a user who may read /registry/, and also write /registry/_coord/ and \
+         /mechi-control"
+    } else {
+        ""
+    }
 }

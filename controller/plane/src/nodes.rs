@@ -1,66 +1,62 @@
-//! The command `nodes`: runs a fleet of simulated nodes on one cache, with batched writes and shared leases for
-//! heartbeats.
+//! The command `nodes`: runs a fleet of simulated nodes on one cache.
+//!
+//! The [`Fleet`] decides what its nodes write, and batches those writes. This module does the I/O for it.
+//! Heartbeats are keys with a lease. A *group* of nodes shares one lease, which a task of its own keeps alive.
+//!
+//! Invariant: the journal has a line for each event before the transaction that makes the event visible is sent.
 
 use crate::clock::Clock;
 use crate::journal::Journal;
 use crate::limits::{HEARTBEAT_ANSWER_MAX, MEASURE_MS, NODE_LABELS_MAX};
 use crate::metrics::Metrics;
+use crate::panics;
 use crate::watcher::Watcher;
 use mechi_apiserver::faults::Outage;
-use mechi_model::api::validate;
 use mechi_model::cache::Cache;
+use mechi_model::client::validate;
 use mechi_model::kv::{Error, Kv, LeaseId};
 use mechi_model::types::meta::ObjectMeta;
 use mechi_model::types::selector::Labels;
-use mechi_reconcile::fake::{Fleet, HEARTBEAT_TTL_MS, HOSTNAME, SIMULATED};
+use mechi_reconcile::simulated_nodes::{Fleet, HEARTBEAT_TTL_MS, HOSTNAME, SIMULATED};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout};
 
-/// Interval of a heartbeat's renewals: three in a row may be lost.
-const RENEW: Duration = Duration::from_millis(HEARTBEAT_TTL_MS * 3 / 10);
+/// The interval between the renewals of a lease. Three of them fit into its TTL.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_TTL_MS * 3 / 10);
 
-/// Wait before another attempt to get or renew a lease.
-const RETRY: Duration = Duration::from_millis(500);
+/// The delay before another attempt to get or renew a lease.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Granted leases that the fleet has not received yet.
-const LEASES_QUEUE: usize = 64;
+/// The shortest sleep of the loop. Work that is due but cannot be done yet must not cause a busy loop.
+const SLEEP_MS_MIN: u64 = 2;
 
-/// Parses the flag `--node-labels`.
-pub(crate) fn labels(text: &str) -> Result<Labels, String> {
-    let mut meta = ObjectMeta { name: "node".to_owned(), ..ObjectMeta::default() };
-    for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-        let (name, value) = part.split_once('=').ok_or_else(|| format!("{part:?} is not NAME=VALUE"))?;
-        if [HOSTNAME, SIMULATED].contains(&name) {
-            return Err(format!("each node sets {name} itself"));
-        }
-        if meta.labels.insert(name.to_owned(), value.to_owned()).is_some() {
-            return Err(format!("{name:?} is given twice"));
-        }
-        if meta.labels.len() > NODE_LABELS_MAX {
-            return Err(format!("there are more than {NODE_LABELS_MAX} labels"));
-        }
-    }
-    let mut errors = Vec::new();
-    validate::metadata(&meta, false, &mut errors);
-    errors.first().map_or(Ok(meta.labels), |error| Err(error.to_string()))
+/// How many granted leases may wait for the fleet to receive them.
+const GRANTS_CAPACITY: usize = 64;
+
+/// A new lease for the heartbeats of a group.
+struct Grant {
+    group: usize,
+    lease: LeaseId,
 }
 
-/// Runs a fleet until `stop`, or until its journal cannot be written. The objects stay in the store, and the heartbeats
-/// expire. The nodes that come from `killed` die. After a panic it starts again with a new `fleet`.
+/// Runs a fleet until `stop`, or until its journal cannot be written. The objects then stay in the store, and the
+/// heartbeats expire.
+///
+/// `outages` names nodes that are to die. After a panic the run starts again with a new `fleet`.
 pub async fn run<K: Kv>(
     kv: K,
     mut fleet: impl FnMut() -> Fleet,
     mut journal: Option<Journal>,
-    mut killed: Option<mpsc::Receiver<Outage>>,
+    mut outages: Option<mpsc::Receiver<Outage>>,
     metrics: Arc<Metrics>,
     stop: watch::Receiver<bool>,
 ) {
     loop {
-        let once = run_once(kv.clone(), fleet(), &mut journal, &mut killed, metrics.clone(), stop.clone());
-        if !crate::panics::must_restart("nodes", once).await {
+        let once = run_once(kv.clone(), fleet(), &mut journal, &mut outages, metrics.clone(), stop.clone());
+        if !panics::must_restart("nodes", once).await {
             return;
         }
     }
@@ -70,29 +66,26 @@ async fn run_once<K: Kv>(
     kv: K,
     mut fleet: Fleet,
     journal: &mut Option<Journal>,
-    killed: &mut Option<mpsc::Receiver<Outage>>,
+    outages: &mut Option<mpsc::Receiver<Outage>>,
     metrics: Arc<Metrics>,
     mut stop: watch::Receiver<bool>,
 ) {
     let clock = Clock::new();
     let mut watcher: Watcher<K, Cache> = Watcher::new(kv.clone(), "nodes", metrics.clone());
-    let (tell, mut leases) = mpsc::channel(LEASES_QUEUE);
-    let mut keepers = JoinSet::new();
-    for group in 0..fleet.groups() {
-        // Staggered, so that the leases are not all renewed at once.
-        let offset = RENEW.mul_f64(group as f64 / fleet.groups() as f64);
-        keepers.spawn(keep(kv.clone(), group, offset, tell.clone()));
-    }
-    let mut jobs = JoinSet::new();
+    let (grants_tx, mut grants_rx) = mpsc::channel(GRANTS_CAPACITY);
+    let _lease_tasks = spawn_lease_tasks(&kv, fleet.groups(), &grants_tx);
+    let mut in_flight = JoinSet::new();
     let mut measured_ms = 0;
+
     while !*stop.borrow() {
         let now = clock.now();
         let mut planned = Vec::new();
         while watcher.is_watching()
-            && let Some(next) = fleet.plan(&watcher.cache, now)
+            && let Some(request) = fleet.plan(&watcher.cache, now)
         {
-            planned.push(next);
+            planned.push(request);
         }
+
         if let Some(journal) = journal
             && let Err(error) = journal.append(&fleet.take_journal())
         {
@@ -101,45 +94,55 @@ async fn run_once<K: Kv>(
         }
         for (id, txn) in planned {
             let kv = kv.clone();
-            jobs.spawn(async move { (id, kv.txn(&txn).await) });
+            in_flight.spawn(async move { (id, kv.txn(&txn).await) });
         }
+
         if now.ms >= measured_ms + MEASURE_MS {
             measured_ms = now.ms;
             measure(&fleet, &metrics);
         }
-        let due_ms = fleet.due_ms().unwrap_or(u64::MAX).max(now.ms + 2);
+
+        let due_ms = fleet.due_ms().unwrap_or(u64::MAX).max(now.ms + SLEEP_MS_MIN);
+        let deadline = clock.at_ms(due_ms.min(measured_ms + MEASURE_MS));
         tokio::select! {
             biased;
-            ended = stop.changed() => if ended.is_err() { break },
+            // An error means that the sender is gone, because the program ends.
+            changed = stop.changed() => if changed.is_err() { break },
             update = watcher.next() => {
                 fleet.changed(&watcher.cache, &update.changes);
-                let mut taken = 0;
-                while let Some(changes) = watcher.more(taken) {
-                    fleet.changed(&watcher.cache, &changes);
-                    taken += 1;
-                }
+                watcher.apply_arrived(|cache, update| fleet.changed(cache, &update.changes));
             }
-            Some((group, lease)) = leases.recv() => fleet.leased(group, lease),
-            Some(Outage { node, duration }) = async { killed.as_mut()?.recv().await } => {
-                let txn = match duration {
-                    Some(duration) => fleet.kill_until(&node, clock.now().ms + duration.as_millis() as u64),
-                    None => fleet.kill(&node),
-                };
-                if let Some(txn) = txn
-                    && let Err(error) = kv.txn(&txn).await
-                {
-                    tracing::warn!(node, %error, "a killed node keeps its heartbeat");
-                }
-            }
-            Some(done) = jobs.join_next() => {
-                let (id, answer) = done.expect("the task neither panics nor is aborted");
-                if let Err(error) = &answer {
+            Some(Grant { group, lease }) = grants_rx.recv() => fleet.leased(group, lease),
+            Some(outage) = next_outage(outages) => kill_node(&kv, &mut fleet, outage, clock.now().ms).await,
+            Some(joined) = in_flight.join_next() => {
+                let (id, result) = joined.expect("the task neither panics nor is aborted");
+                if let Err(error) = &result {
                     tracing::debug!(%error, "a transaction failed");
                 }
-                fleet.answered(id, &answer, clock.now());
+                fleet.answered(id, &result, clock.now());
             }
-            () = sleep_until(clock.at_ms(due_ms.min(measured_ms + MEASURE_MS))) => {}
+            () = sleep_until(deadline) => {}
         }
+    }
+}
+
+/// Waits for the next outage; `None` at once if no more can come.
+async fn next_outage(outages: &mut Option<mpsc::Receiver<Outage>>) -> Option<Outage> {
+    outages.as_mut()?.recv().await
+}
+
+/// Stops a node, for good or for the outage's duration, and deletes its heartbeat.
+async fn kill_node<K: Kv>(kv: &K, fleet: &mut Fleet, outage: Outage, now_ms: u64) {
+    let Outage { node, duration } = outage;
+    let deletion = match duration {
+        Some(duration) => fleet.kill_until(&node, now_ms + duration.as_millis() as u64),
+        None => fleet.kill(&node),
+    };
+
+    if let Some(txn) = deletion
+        && let Err(error) = kv.txn(&txn).await
+    {
+        tracing::warn!(node, %error, "a killed node keeps its heartbeat");
     }
 }
 
@@ -147,45 +150,93 @@ fn measure(fleet: &Fleet, metrics: &Metrics) {
     let counters = fleet.counters();
     metrics.set("mechi_control_nodes", &[], counters.registered as f64);
     metrics.set("mechi_control_stages_total", &[], counters.stages as f64);
-    for (result, count) in
-        [("committed", counters.committed), ("refused", counters.refused), ("failed", counters.failed)]
-    {
+
+    let results = [("committed", counters.committed), ("refused", counters.refused), ("failed", counters.failed)];
+    for (result, count) in results {
         metrics.set("mechi_control_txns_total", &[("component", "nodes"), ("result", result)], count as f64);
     }
 }
 
-/// Keeps a group of nodes' lease alive, and gets a new one when it was lost.
-async fn keep<K: Kv>(kv: K, group: usize, offset: Duration, tell: mpsc::Sender<(usize, LeaseId)>) {
-    let late = |_| Error::Unavailable("timed out".to_owned());
-    let mut wait = RENEW.saturating_sub(offset);
+/// Starts a task for the lease of each group. The tasks end when the set is dropped.
+fn spawn_lease_tasks<K: Kv>(kv: &K, group_count: usize, grants: &mpsc::Sender<Grant>) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    for group in 0..group_count {
+        // The first renewals are staggered, so that the leases are not all renewed at once.
+        let offset = RENEWAL_INTERVAL.mul_f64(group as f64 / group_count as f64);
+        tasks.spawn(hold_lease(kv.clone(), group, RENEWAL_INTERVAL.saturating_sub(offset), grants.clone()));
+    }
+    tasks
+}
+
+/// Gets a lease for a group and keeps it alive. Gets a new one whenever it is lost.
+async fn hold_lease<K: Kv>(kv: K, group: usize, mut first_delay: Duration, grants: mpsc::Sender<Grant>) {
     loop {
-        let granted = timeout(HEARTBEAT_ANSWER_MAX, kv.grant(Duration::from_millis(HEARTBEAT_TTL_MS))).await;
-        let lease = match granted.map_err(late).and_then(|answer| answer) {
-            Ok(lease) => lease,
-            Err(error) => {
-                tracing::debug!(group, %error, "got no lease for heartbeats");
-                sleep(RETRY).await;
-                continue;
-            }
-        };
-        if tell.send((group, lease)).await.is_err() {
+        let lease = grant_lease(&kv, group).await;
+        if grants.send(Grant { group, lease }).await.is_err() {
             return;
         }
-        loop {
-            sleep(std::mem::replace(&mut wait, RENEW)).await;
-            let answer = timeout(HEARTBEAT_ANSWER_MAX, kv.keep_alive(lease)).await;
-            match answer.map_err(late).and_then(|answer| answer) {
-                Ok(()) => {}
-                Err(Error::LeaseNotFound) => {
-                    tracing::warn!(group, "the lease of a group's heartbeats was lost");
-                    break;
-                }
-                Err(error) => {
-                    tracing::debug!(group, %error, "a lease of heartbeats was not renewed");
-                    wait = RETRY;
-                }
-            }
+
+        renew_until_lost(&kv, group, lease, first_delay).await;
+        tracing::warn!(group, "the lease of a group's heartbeats was lost");
+        first_delay = RENEWAL_INTERVAL;
+    }
+}
+
+/// Asks for a lease until the store grants one.
+async fn grant_lease<K: Kv>(kv: &K, group: usize) -> LeaseId {
+    loop {
+        match with_timeout(kv.grant(Duration::from_millis(HEARTBEAT_TTL_MS))).await {
+            Ok(lease) => return lease,
+            Err(error) => tracing::debug!(group, %error, "got no lease for heartbeats"),
         }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+async fn renew_until_lost<K: Kv>(kv: &K, group: usize, lease: LeaseId, first_delay: Duration) {
+    let mut delay = first_delay;
+    loop {
+        sleep(delay).await;
+
+        delay = match with_timeout(kv.keep_alive(lease)).await {
+            Ok(()) => RENEWAL_INTERVAL,
+            Err(Error::LeaseNotFound) => return,
+            Err(error) => {
+                tracing::debug!(group, %error, "a lease of heartbeats was not renewed");
+                RETRY_DELAY
+            }
+        };
+    }
+}
+
+async fn with_timeout<T>(request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    timeout(HEARTBEAT_ANSWER_MAX, request).await.unwrap_or_else(|_| Err(Error::Unavailable("timed out".to_owned())))
+}
+
+/// Parses the flag `--node-labels`.
+pub(crate) fn labels(text: &str) -> Result<Labels, String> {
+    let mut labels = Labels::default();
+    for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').ok_or_else(|| format!("{pair:?} is not NAME=VALUE"))?;
+        if [HOSTNAME, SIMULATED].contains(&name) {
+            return Err(format!("each node sets {name} itself"));
+        }
+        if labels.insert(name.to_owned(), value.to_owned()).is_some() {
+            return Err(format!("{name:?} is given twice"));
+        }
+        if labels.len() > NODE_LABELS_MAX {
+            return Err(format!("there are more than {NODE_LABELS_MAX} labels"));
+        }
+    }
+
+    // The labels must be valid in the metadata of a node.
+    let metadata = ObjectMeta { name: "node".to_owned(), labels, ..ObjectMeta::default() };
+    let is_one_word = false;
+    let mut errors = Vec::new();
+    validate::metadata(&metadata, is_one_word, &mut errors);
+    match errors.first() {
+        Some(error) => Err(error.to_string()),
+        None => Ok(metadata.labels),
     }
 }
 

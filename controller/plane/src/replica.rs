@@ -1,7 +1,14 @@
 //! A replica of a component: keeps a cache, takes part in the component's election, and acts while it is the leader.
 //!
+//! A [`Role`] and the elector only decide, and do no I/O. The replica runs both in one loop. Each round asks them for
+//! their next requests, sends each request in a task of its own, and waits for a response, an update of the cache or a
+//! timer.
+//!
 //! Safety does not depend on this code, since every transaction carries the leader's fence and its own guards. This
 //! code provides progress: it retries after broken connections, lost responses and lost leases.
+//!
+//! Invariants: the role plans only while the lease is fresh, and only on a cache that was listed after the election. It
+//! receives no response to a request of an earlier term.
 
 use crate::clock::Clock;
 use crate::election::Election;
@@ -11,69 +18,24 @@ use crate::limits::{
 use crate::metrics::Metrics;
 use crate::panics;
 use crate::role::{Next, Role, TxnRequest};
-use crate::watcher::Watcher;
-use mechi_model::cache::ReflectorCache as _;
+use crate::watcher::{Update, Watcher};
+use mechi_model::cache::ReflectorCache;
 use mechi_model::elect::{self, Elector};
 use mechi_model::keys::{self, ObjectKey};
 use mechi_model::kv::{Error, Guard, KeyValue, Kv, LeaseId, Outcome, Range, Revision, Txn};
-use mechi_reconcile::control::Now;
+use mechi_reconcile::controllers::Now;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, sleep_until, timeout};
 
-/// A finished request and its response.
-enum Done {
-    Granted(Result<LeaseId, Error>, u64),
-    KeptAlive(Result<(), Error>, u64),
-    Campaigned(Result<Outcome, Error>),
-    Wrote {
-        term: u64,
-        ask: TxnRequest,
-        answer: Result<Outcome, Error>,
-    },
-    /// Objects that the role asked for.
-    Read {
-        term: u64,
-        items: Vec<KeyValue>,
-    },
-    /// The write that helps a cache to catch up.
-    Helped,
-}
+/// The shortest sleep of the loop. Work that is due but cannot be done yet must not cause a busy loop.
+const SLEEP_MS_MIN: u64 = 2;
 
-struct Replica<K: Kv, R: Role> {
-    kv: K,
-    role: R,
-    identity: String,
-    metrics: Arc<Metrics>,
-    clock: Clock,
-    watcher: Watcher<K, R::Cache>,
-    elector: Elector,
-    /// Timeout of a request of the election: a third of the lease.
-    patience: Duration,
-    jobs: JoinSet<Done>,
-    /// A request of the election is in flight.
-    is_electing: bool,
-    /// Objects that the role asked for are being read.
-    is_reading: bool,
-    /// The token under which it acts, or prepares to.
-    token: Option<Revision>,
-    has_begun: bool,
-    /// Counts gains and losses of the leadership, so that responses to requests of an earlier term are dropped.
-    term: u64,
-    rest_until_ms: u64,
-    /// Transactions without a response in a row.
-    unknown: u32,
-    /// The newest revision in any response.
-    newest: Revision,
-    /// Since when the cache is behind that revision.
-    behind_since_ms: Option<u64>,
-    helped_at_ms: u64,
-}
-
-/// Runs a replica until `stop`; then gives up the leadership, so that another replica takes over at once. After a
-/// panic it starts again with a new `role`, as after a crash.
+/// Runs a replica until `stop`, and then gives up the leadership, so that another replica takes over at once.
+///
+/// After a panic the replica starts again with a new `role`, as after a crash.
 pub async fn run<K: Kv, R: Role>(
     kv: K,
     mut role: impl FnMut() -> R,
@@ -82,8 +44,12 @@ pub async fn run<K: Kv, R: Role>(
     metrics: Arc<Metrics>,
     stop: watch::Receiver<bool>,
 ) {
-    let mut start = move || run_once(kv.clone(), role(), identity.clone(), election, metrics.clone(), stop.clone());
-    while panics::must_restart(R::COMPONENT, start()).await {}
+    loop {
+        let replica = run_once(kv.clone(), role(), identity.clone(), election, metrics.clone(), stop.clone());
+        if !panics::must_restart(R::COMPONENT, replica).await {
+            return;
+        }
+    }
 }
 
 async fn run_once<K: Kv, R: Role>(
@@ -94,215 +60,335 @@ async fn run_once<K: Kv, R: Role>(
     metrics: Arc<Metrics>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let mut replica = Replica {
-        watcher: Watcher::new(kv.clone(), R::COMPONENT, metrics.clone()),
-        elector: election.elector(R::COMPONENT, &identity),
-        patience: Duration::from_millis(election.lease_ms() / 3),
-        kv,
-        role,
-        identity,
-        metrics,
-        clock: Clock::new(),
-        jobs: JoinSet::new(),
-        is_electing: false,
-        is_reading: false,
-        token: None,
-        has_begun: false,
-        term: 0,
-        rest_until_ms: 0,
-        unknown: 0,
-        newest: 0,
-        behind_since_ms: None,
-        helped_at_ms: 0,
-    };
+    let mut replica = Replica::new(kv, role, identity, election, metrics);
     let mut measured_ms = 0;
+
     while !*stop.borrow() {
         let now = replica.clock.now();
-        replica.elect(now);
-        replica.act(now);
-        replica.help(now);
+        replica.send_election_request(now);
+        replica.follow_leadership();
+        replica.run_role(now);
+        replica.advance_lagging_cache(now);
+
         if now.ms >= measured_ms + MEASURE_MS || measured_ms == 0 {
             measured_ms = now.ms;
             replica.measure(now);
         }
+
         let due_ms = replica.due_ms(now).min(measured_ms + MEASURE_MS);
-        let until = replica.clock.at_ms(due_ms);
+        let deadline = replica.clock.at_ms(due_ms);
         tokio::select! {
             biased;
-            // The sender is gone, because the program ends.
-            ended = stop.changed() => if ended.is_err() { break },
-            update = replica.watcher.next() => {
-                let now = replica.clock.now();
-                replica.role.cache_updated(&mut replica.watcher.cache, update.changes, update.is_list, now);
-                let mut taken = 0;
-                while let Some(changes) = replica.watcher.more(taken) {
-                    replica.role.cache_updated(&mut replica.watcher.cache, changes, false, now);
-                    taken += 1;
-                }
-            }
-            Some(done) = replica.jobs.join_next() => replica.done(done),
-            () = sleep_until(until) => {}
+            // An error means that the sender is gone, because the program ends.
+            changed = stop.changed() => if changed.is_err() { break },
+            update = replica.watcher.next() => replica.on_cache_update(update),
+            Some(joined) = replica.requests.join_next() => replica.on_response(joined),
+            () = sleep_until(deadline) => {}
         }
-        while let Some(done) = replica.jobs.try_join_next() {
-            replica.done(done);
+
+        while let Some(joined) = replica.requests.try_join_next() {
+            replica.on_response(joined);
         }
     }
+
     replica.give_up_leadership().await;
 }
 
+struct Replica<K: Kv, R: Role> {
+    kv: K,
+    role: R,
+    identity: String,
+    metrics: Arc<Metrics>,
+    clock: Clock,
+    watcher: Watcher<K, R::Cache>,
+    elector: Elector,
+    /// The timeout of an election's request: a third of the lease.
+    election_timeout: Duration,
+    /// The requests in flight.
+    requests: JoinSet<Response>,
+    /// Whether a request of the election is in flight.
+    is_electing: bool,
+    /// Whether a read of objects for the role is in flight.
+    is_reading: bool,
+
+    /// The fencing token, while this replica is the leader.
+    token: Option<Revision>,
+    /// Whether [`Role::begin`] was called in this term.
+    has_begun: bool,
+    /// Counts gains and losses of the leadership, so that responses to requests of an earlier term are dropped.
+    term: u64,
+    /// The role plans nothing before this time, because a transaction has failed.
+    paused_until_ms: u64,
+    /// How many transactions in a row have ended with an error.
+    failure_count: u32,
+
+    /// The newest revision that a response has named.
+    newest_revision: Revision,
+    /// Since when the cache is behind `newest_revision`.
+    behind_since_ms: Option<u64>,
+    /// When the election's key was last rewritten to advance the cache.
+    touched_ms: u64,
+}
+
+/// The response to a request of the replica.
+enum Response {
+    /// The store's response to a request of the elector, which was sent at `sent_ms`.
+    Election { response: ElectionResponse, sent_ms: u64 },
+    /// The outcome of a transaction of the role.
+    Written { term: u64, request: TxnRequest, result: Result<Outcome, Error> },
+    /// The objects that the role asked for.
+    Read { term: u64, items: Vec<KeyValue> },
+    /// The write of [`Replica::advance_lagging_cache`] has ended.
+    Touched,
+}
+
+enum ElectionResponse {
+    Granted(Result<LeaseId, Error>),
+    KeptAlive(Result<(), Error>),
+    Campaigned(Result<Outcome, Error>),
+}
+
 impl<K: Kv, R: Role> Replica<K, R> {
-    /// Sends the election's next request, and reacts to a gained or lost leadership.
-    fn elect(&mut self, now: Now) {
-        let cache = &self.watcher.cache;
-        let ask = self.elector.next_request(R::election(cache), cache.at(), now.ms);
-        if let Some(ask) = ask {
-            self.is_electing = true;
-            let (kv, asked_ms, patience) = (self.kv.clone(), now.ms, self.patience);
-            let late = |_| Error::Unknown("timed out".to_owned());
-            self.jobs.spawn(async move {
-                match ask {
-                    elect::Request::Grant(ttl_ms) => {
-                        let answer = timeout(patience, kv.grant(Duration::from_millis(ttl_ms))).await;
-                        Done::Granted(answer.map_err(late).and_then(|answer| answer), asked_ms)
-                    }
-                    elect::Request::KeepAlive(lease) => {
-                        let answer = timeout(patience, kv.keep_alive(lease)).await;
-                        Done::KeptAlive(answer.map_err(late).and_then(|answer| answer), asked_ms)
-                    }
-                    elect::Request::Campaign(txn) => {
-                        let answer = timeout(patience, kv.txn(&txn)).await;
-                        Done::Campaigned(answer.map_err(late).and_then(|answer| answer))
-                    }
-                }
-            });
+    fn new(kv: K, role: R, identity: String, election: Election, metrics: Arc<Metrics>) -> Self {
+        Self {
+            watcher: Watcher::new(kv.clone(), R::COMPONENT, metrics.clone()),
+            elector: election.elector(R::COMPONENT, &identity),
+            election_timeout: Duration::from_millis(election.lease_ms() / 3),
+            kv,
+            role,
+            identity,
+            metrics,
+            clock: Clock::new(),
+            requests: JoinSet::new(),
+            is_electing: false,
+            is_reading: false,
+            token: None,
+            has_begun: false,
+            term: 0,
+            paused_until_ms: 0,
+            failure_count: 0,
+            newest_revision: 0,
+            behind_since_ms: None,
+            touched_ms: 0,
         }
+    }
+
+    /// Sends the elector's next request, if it has one.
+    fn send_election_request(&mut self, now: Now) {
+        let cache = &self.watcher.cache;
+        let Some(request) = self.elector.next_request(R::election(cache), cache.at(), now.ms) else { return };
+
+        self.is_electing = true;
+        let kv = self.kv.clone();
+        let limit = self.election_timeout;
+        self.requests.spawn(async move {
+            let response = match request {
+                elect::Request::Grant(ttl_ms) => {
+                    ElectionResponse::Granted(within(limit, kv.grant(Duration::from_millis(ttl_ms))).await)
+                }
+                elect::Request::KeepAlive(lease) => {
+                    ElectionResponse::KeptAlive(within(limit, kv.keep_alive(lease)).await)
+                }
+                elect::Request::Campaign(txn) => ElectionResponse::Campaigned(within(limit, kv.txn(&txn)).await),
+            };
+            Response::Election { response, sent_ms: now.ms }
+        });
+    }
+
+    /// Starts a new term if the leadership was gained or lost.
+    fn follow_leadership(&mut self) {
         let token = self.elector.token();
         if token == self.token {
             return;
         }
+
         if let Some(lost) = self.token {
             tracing::warn!(component = R::COMPONENT, token = lost, "lost the leadership");
         }
-        (self.token, self.has_begun) = (token, false);
+        self.token = token;
+        self.has_begun = false;
         self.term += 1;
         self.role.end(&mut self.watcher.cache);
+
         if let Some(won) = token {
             tracing::info!(component = R::COMPONENT, token = won, identity = self.identity, "became the leader");
-            // All writes of the former leader are older than the token, and so in this list.
+            // All writes of the former leader are older than the token, so a new list shows them.
             self.watcher.relist("election");
         }
     }
 
-    /// Lets the role plan, and sends its transactions.
-    fn act(&mut self, now: Now) {
-        let Some(token) = self.elector.active(now.ms).filter(|token| self.token == Some(*token)) else { return };
-        if !self.watcher.is_watching() || self.watcher.cache.at() < token {
+    /// Lets the role plan if it may, and sends its requests.
+    fn run_role(&mut self, now: Now) {
+        let Some(token) = self.elector.active(now.ms) else { return };
+        let is_cache_ready = self.watcher.is_watching() && self.watcher.cache.at() >= token;
+        if self.token != Some(token) || !is_cache_ready {
             return;
         }
+
         if !self.has_begun {
             self.has_begun = true;
             self.role.begin(&mut self.watcher.cache, token);
         }
-        if now.ms < self.rest_until_ms {
+        if now.ms < self.paused_until_ms {
             return;
         }
-        while let Some(ask) = self.role.plan(&mut self.watcher.cache, now) {
-            self.send(ask, Duration::ZERO);
+
+        while let Some(request) = self.role.plan(&mut self.watcher.cache, now) {
+            self.send_txn(request, Duration::ZERO);
         }
         if !self.is_reading
             && let Some(keys) = self.role.wants()
         {
-            self.is_reading = true;
-            let (kv, term) = (self.kv.clone(), self.term);
-            self.jobs.spawn(async move {
-                // After a failure the role asks again.
-                let items = timeout(READ_MAX, read(&kv, &keys)).await.ok().and_then(Result::ok).unwrap_or_default();
-                Done::Read { term, items }
-            });
+            self.send_read(keys);
         }
     }
 
-    fn send(&mut self, ask: TxnRequest, wait: Duration) {
-        let (kv, term, metrics) = (self.kv.clone(), self.term, self.metrics.clone());
-        let component = &[("component", R::COMPONENT)][..];
-        metrics.observe("mechi_control_txn_guards", component, ask.1.guards().len() as f64);
-        metrics.observe("mechi_control_txn_writes", component, ask.1.writes().len() as f64);
-        self.jobs.spawn(async move {
-            sleep(wait).await;
-            let begun = Instant::now();
-            let answer = kv.txn(&ask.1).await;
-            let component = [("component", R::COMPONENT)];
-            metrics.observe("mechi_control_txn_duration_seconds", &component, begun.elapsed().as_secs_f64());
-            Done::Wrote { term, ask, answer }
+    /// Sends a transaction of the role after a delay.
+    fn send_txn(&mut self, request: TxnRequest, delay: Duration) {
+        let (id, txn) = request;
+        let labels = [("component", R::COMPONENT)];
+        self.metrics.observe("mechi_control_txn_guards", &labels, txn.guards().len() as f64);
+        self.metrics.observe("mechi_control_txn_writes", &labels, txn.writes().len() as f64);
+
+        let kv = self.kv.clone();
+        let metrics = self.metrics.clone();
+        let term = self.term;
+        self.requests.spawn(async move {
+            sleep(delay).await;
+
+            let sent = Instant::now();
+            let result = kv.txn(&txn).await;
+            metrics.observe("mechi_control_txn_duration_seconds", &labels, sent.elapsed().as_secs_f64());
+            Response::Written { term, request: (id, txn), result }
         });
     }
 
-    fn done(&mut self, done: Result<Done, tokio::task::JoinError>) {
+    fn send_read(&mut self, keys: Vec<ObjectKey>) {
+        self.is_reading = true;
+
+        let kv = self.kv.clone();
+        let term = self.term;
+        self.requests.spawn(async move {
+            // After a failure the role gets no objects, and asks again.
+            let items = within(READ_MAX, read_objects(&kv, &keys)).await.unwrap_or_default();
+            Response::Read { term, items }
+        });
+    }
+
+    /// Brings the cache to a revision that a response has named, if it has been behind for too long.
+    ///
+    /// If that revision changed a key outside the watch, the watch would report it only after minutes. So the leader
+    /// rewrites its election's key, which every cache watches.
+    fn advance_lagging_cache(&mut self, now: Now) {
+        if self.watcher.cache.at() >= self.newest_revision {
+            self.behind_since_ms = None;
+            return;
+        }
+        self.behind_since_ms.get_or_insert(now.ms);
+
+        let Some(token) = self.elector.active(now.ms) else { return };
+        let Some(lease) = self.elector.lease() else { return };
+        if self.touch_due_ms().is_some_and(|due_ms| now.ms < due_ms) {
+            return;
+        }
+
+        self.touched_ms = now.ms;
+        let key = keys::election(R::COMPONENT);
+        let txn = Txn::new().fenced(R::COMPONENT, token).put_leased(key, self.identity.clone(), lease);
+        let kv = self.kv.clone();
+        self.requests.spawn(async move {
+            // The outcome does not matter: the write is repeated while the cache is behind.
+            let _ = kv.txn(&txn).await;
+            Response::Touched
+        });
+    }
+
+    /// When to rewrite the election's key; `None` if the cache is not behind.
+    fn touch_due_ms(&self) -> Option<u64> {
+        self.behind_since_ms.map(|since_ms| since_ms.max(self.touched_ms) + BEHIND_MS_MAX)
+    }
+
+    /// Passes an update to the role, and then those that have arrived meanwhile.
+    fn on_cache_update(&mut self, update: Update<<R::Cache as ReflectorCache>::Changes>) {
         let now = self.clock.now();
-        let done = match done {
-            Ok(done) => done,
-            Err(ended) if ended.is_panic() => std::panic::resume_unwind(ended.into_panic()),
+        self.role.cache_updated(&mut self.watcher.cache, update.changes, update.is_list, now);
+
+        self.watcher.apply_arrived(|cache, update| self.role.cache_updated(cache, update.changes, update.is_list, now));
+    }
+
+    /// Passes a response to the elector or the role. If the request's task has panicked, so does the replica.
+    fn on_response(&mut self, joined: Result<Response, JoinError>) {
+        let now = self.clock.now();
+        let response = match joined {
+            Ok(response) => response,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => return,
         };
-        match done {
-            Done::Granted(answer, asked_ms) => {
-                self.is_electing = false;
-                self.elector.granted(answer, asked_ms, now.ms);
+
+        match response {
+            Response::Election { response, sent_ms } => self.on_election_response(response, sent_ms, now),
+            Response::Written { term, request, result } => {
+                let (_, txn) = &request;
+                self.count_txn(txn, &result);
+                if term == self.term {
+                    self.on_txn_result(request, result, now);
+                }
             }
-            Done::KeptAlive(answer, asked_ms) => {
-                self.is_electing = false;
-                if let Err(error) = &answer {
+            Response::Read { term, items } => {
+                self.is_reading = false;
+                if term == self.term
+                    && let Some(request) = self.role.read(&mut self.watcher.cache, items, now)
+                {
+                    self.send_txn(request, Duration::ZERO);
+                }
+            }
+            Response::Touched => {}
+        }
+    }
+
+    fn on_election_response(&mut self, response: ElectionResponse, sent_ms: u64, now: Now) {
+        debug_assert!(self.is_electing, "the elector has one request in flight at a time");
+        self.is_electing = false;
+
+        match response {
+            ElectionResponse::Granted(result) => self.elector.granted(result, sent_ms, now.ms),
+            ElectionResponse::KeptAlive(result) => {
+                if let Err(error) = &result {
                     tracing::warn!(component = R::COMPONENT, %error, "the lease was not renewed");
                 }
-                self.elector.kept_alive(answer, asked_ms, now.ms);
+                self.elector.kept_alive(result, sent_ms, now.ms);
             }
-            Done::Campaigned(answer) => {
-                self.is_electing = false;
-                self.elector.campaigned(answer, now.ms);
-            }
-            Done::Read { term, items } => {
-                self.is_reading = false;
-                let ask = (term == self.term).then(|| self.role.read(&mut self.watcher.cache, items, now)).flatten();
-                if let Some(ask) = ask {
-                    self.send(ask, Duration::ZERO);
-                }
-            }
-            Done::Helped => {}
-            Done::Wrote { term, ask, answer } => {
-                self.count(&ask.1, &answer);
-                if term == self.term {
-                    self.wrote(ask, answer, now);
-                }
-            }
+            ElectionResponse::Campaigned(result) => self.elector.campaigned(result, now.ms),
         }
     }
 
-    fn wrote(&mut self, ask: TxnRequest, answer: Result<Outcome, Error>, now: Now) {
-        let answer = answer.map(|outcome| with_newest_conflict(&ask.1, outcome));
-        if let Ok(Outcome::Committed(revision) | Outcome::Refused { revision, .. }) = &answer {
-            self.newest = self.newest.max(*revision);
-            self.unknown = 0;
+    fn on_txn_result(&mut self, request: TxnRequest, result: Result<Outcome, Error>, now: Now) {
+        let (id, txn) = &request;
+        let result = result.map(|outcome| with_newest_conflict(txn, outcome));
+        if let Ok(Outcome::Committed(revision) | Outcome::Refused { revision, .. }) = &result {
+            self.newest_revision = self.newest_revision.max(*revision);
+            self.failure_count = 0;
         } else {
-            self.unknown = self.unknown.saturating_add(1);
+            self.failure_count = self.failure_count.saturating_add(1);
         }
-        match self.role.answered(&mut self.watcher.cache, &ask, answer, now) {
+
+        match self.role.answered(&mut self.watcher.cache, &request, result, now) {
             Next::Nothing => {}
-            Next::Then(txn) => self.send((ask.0, txn), Duration::ZERO),
-            Next::Again => self.send(ask, (UNKNOWN_RETRY_MIN * (1 << self.unknown.min(10))).min(UNKNOWN_RETRY_MAX)),
-            Next::Rest => self.rest_until_ms = now.ms + FAILURE_REST_MS,
+            Next::Then(next_txn) => self.send_txn((*id, next_txn), Duration::ZERO),
+            Next::Again => self.send_txn(request, retry_delay(self.failure_count)),
+            Next::Rest => self.paused_until_ms = now.ms + FAILURE_REST_MS,
         }
     }
 
-    fn count(&self, txn: &Txn, answer: &Result<Outcome, Error>) {
-        let metrics = &self.metrics;
-        let result = match answer {
+    /// Counts a transaction by its result, and logs an error.
+    fn count_txn(&self, txn: &Txn, result: &Result<Outcome, Error>) {
+        let component = ("component", R::COMPONENT);
+        let result_label = match result {
             Ok(Outcome::Committed(_)) => "committed",
             Ok(Outcome::Refused { seen, .. }) => {
-                for (guard, _) in txn.guards().iter().zip(seen).filter(|(guard, seen)| !guard.holds(seen)) {
-                    let labels = [("component", R::COMPONENT), ("guard", guard.name())];
-                    metrics.add("mechi_control_txn_conflicts_total", &labels, 1.0);
-                    if matches!(guard, Guard::Fence { .. }) {
-                        metrics.add("mechi_control_fence_rejections_total", &labels[..1], 1.0);
+                for (guard, state) in txn.guards().iter().zip(seen) {
+                    if !guard.holds(state) {
+                        self.count_conflict(guard);
                     }
                 }
                 "refused"
@@ -316,58 +402,50 @@ impl<K: Kv, R: Role> Replica<K, R> {
                 "failed"
             }
         };
-        metrics.add("mechi_control_txns_total", &[("component", R::COMPONENT), ("result", result)], 1.0);
+
+        self.metrics.add("mechi_control_txns_total", &[component, ("result", result_label)], 1.0);
     }
 
-    /// Helps a cache to reach a revision that a response named. If that revision changed a key outside the watch, the
-    /// watch would report it only after minutes; so the leader rewrites its election's key, which every cache watches.
-    fn help(&mut self, now: Now) {
-        if self.watcher.cache.at() >= self.newest {
-            self.behind_since_ms = None;
-            return;
-        }
-        let since = *self.behind_since_ms.get_or_insert(now.ms);
-        let (Some(token), Some(lease)) = (self.elector.active(now.ms), self.elector.lease()) else { return };
-        if now.ms >= since.max(self.helped_at_ms) + BEHIND_MS_MAX {
-            self.helped_at_ms = now.ms;
-            let key = keys::election(R::COMPONENT);
-            let txn = Txn::new().fenced(R::COMPONENT, token).put_leased(key, self.identity.clone(), lease);
-            let kv = self.kv.clone();
-            self.jobs.spawn(async move {
-                // It is repeated while the cache is behind.
-                let _ = kv.txn(&txn).await;
-                Done::Helped
-            });
+    fn count_conflict(&self, guard: &Guard) {
+        let component = ("component", R::COMPONENT);
+        self.metrics.add("mechi_control_txn_conflicts_total", &[component, ("guard", guard.name())], 1.0);
+        if matches!(guard, Guard::Fence { .. }) {
+            self.metrics.add("mechi_control_fence_rejections_total", &[component], 1.0);
         }
     }
 
-    /// When to act again, if nothing happens before.
+    /// When the next round is due, if nothing happens before.
     fn due_ms(&self, now: Now) -> u64 {
-        let election = (!self.is_electing).then(|| self.elector.due_ms());
-        let acts = self.has_begun && self.watcher.is_watching() && self.elector.active(now.ms).is_some();
-        let role = self.role.due_ms().filter(|_| acts).map(|due_ms| due_ms.max(self.rest_until_ms));
-        let rest = Some(self.rest_until_ms).filter(|until_ms| *until_ms > now.ms);
-        let behind = self.behind_since_ms.map(|since| since.max(self.helped_at_ms) + BEHIND_MS_MAX);
-        let due = [election, role, rest, behind].into_iter().flatten().min().unwrap_or(u64::MAX);
-        // Work that is due but cannot be done now must not cause a busy loop.
-        due.max(now.ms + 2)
+        let is_acting = self.has_begun && self.watcher.is_watching() && self.elector.active(now.ms).is_some();
+
+        let election_ms = if self.is_electing { None } else { Some(self.elector.due_ms()) };
+        let role_ms = self.role.due_ms().filter(|_| is_acting).map(|due_ms| due_ms.max(self.paused_until_ms));
+        let pause_end_ms = (self.paused_until_ms > now.ms).then_some(self.paused_until_ms);
+
+        let earliest_ms = [election_ms, role_ms, pause_end_ms, self.touch_due_ms()].into_iter().flatten().min();
+        earliest_ms.unwrap_or(u64::MAX).max(now.ms + SLEEP_MS_MIN)
     }
 
+    /// Updates the gauges of the replica and of its role.
     fn measure(&self, now: Now) {
-        let component = &[("component", R::COMPONENT)][..];
-        let leads = self.elector.active(now.ms).is_some();
-        self.metrics.set("leader_election_master_status", &[("name", R::COMPONENT)], f64::from(leads));
-        let cache = &self.watcher.cache;
-        self.metrics.set("mechi_control_cache_revision", component, cache.at() as f64);
-        self.metrics.set("mechi_control_cache_lag_revisions", component, (self.newest - cache.at()).max(0) as f64);
-        let behind_ms = self.behind_since_ms.map_or(0, |since| now.ms - since);
-        self.metrics.set("mechi_control_cache_lag_seconds", component, behind_ms as f64 / 1_000.0);
+        let is_leader = self.elector.active(now.ms).is_some();
+        self.metrics.set("leader_election_master_status", &[("name", R::COMPONENT)], f64::from(is_leader));
+
+        let labels = [("component", R::COMPONENT)];
+        let cache_revision = self.watcher.cache.at();
+        let lag_revisions = (self.newest_revision - cache_revision).max(0);
+        let lag_ms = self.behind_since_ms.map_or(0, |since_ms| now.ms - since_ms);
+        self.metrics.set("mechi_control_cache_revision", &labels, cache_revision as f64);
+        self.metrics.set("mechi_control_cache_lag_revisions", &labels, lag_revisions as f64);
+        self.metrics.set("mechi_control_cache_lag_seconds", &labels, lag_ms as f64 / 1_000.0);
+
         self.role.measure(&self.metrics);
     }
 
     /// Revokes the lease, so that another replica takes over at once. Transactions in flight are refused from then on.
     async fn give_up_leadership(self) {
         let Some(lease) = self.elector.lease() else { return };
+
         match timeout(REVOKE_MAX, self.kv.revoke(lease)).await {
             Ok(Ok(())) if self.token.is_some() => {
                 tracing::info!(component = R::COMPONENT, "gave up the leadership")
@@ -381,26 +459,49 @@ impl<K: Kv, R: Role> Replica<K, R> {
     }
 }
 
-/// Reads the current state of objects, except those that do not exist.
+/// Waits for the response to a request. After `limit`, the outcome is unknown.
+async fn within<T>(limit: Duration, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    timeout(limit, request).await.unwrap_or_else(|_| Err(Error::Unknown("timed out".to_owned())))
+}
+
+/// The delay before a transaction is sent again. It doubles with each failure in a row.
+fn retry_delay(failure_count: u32) -> Duration {
+    let factor = 1_u32 << failure_count.min(10);
+    (UNKNOWN_RETRY_MIN * factor).min(UNKNOWN_RETRY_MAX)
+}
+
+/// Reads the current state of those objects that exist.
 ///
-/// - Errors: the first error of [`Kv::range`].
-async fn read<K: Kv>(kv: &K, keys: &[ObjectKey]) -> Result<Vec<KeyValue>, Error> {
+/// # Errors
+///
+/// Returns the first error of [`Kv::range`].
+async fn read_objects<K: Kv>(kv: &K, keys: &[ObjectKey]) -> Result<Vec<KeyValue>, Error> {
     let mut items = Vec::with_capacity(keys.len());
     for key in keys {
         let key = key.to_string();
-        // The smallest larger key.
-        let end = format!("{key}\0").into();
-        items.extend(kv.range(Range { key: key.into(), end, limit: 1, revision: 0 }).await?.items);
+        let next_key = format!("{key}\0");
+
+        let page = kv.range(Range { key: key.into(), end: next_key.into(), limit: 1, revision: 0 }).await?;
+        items.extend(page.items);
     }
     Ok(items)
 }
 
-/// Lowers the revision of a refusal to the newest change that a failed guard found: once the cache has reached it, a
-/// retry makes sense. The store's own revision may be that of a key outside the watch, which the cache never learns of.
+/// Lowers the revision of a refusal to the newest change that a failed guard has found.
+///
+/// A retry makes sense once the cache has reached that change. The store's own revision may be that of a key outside
+/// the watch, which the cache never learns of.
 fn with_newest_conflict(txn: &Txn, outcome: Outcome) -> Outcome {
-    let Outcome::Refused { revision, seen } = outcome else { return outcome };
-    let met = txn.guards().iter().zip(&seen).filter(|(guard, seen)| !guard.holds(seen)).map(|(_, seen)| seen.modified);
-    // When a key was deleted is unknown.
-    let newest = met.clone().max().filter(|_| met.clone().all(|modified| modified > 0));
-    Outcome::Refused { revision: newest.unwrap_or(revision), seen }
+    let Outcome::Refused { revision: store_revision, seen } = outcome else { return outcome };
+
+    let failed_guards = txn.guards().iter().zip(&seen).filter(|(guard, state)| !guard.holds(state));
+    let conflicts = failed_guards.map(|(_, state)| state.modified);
+
+    // A missing key has no revision, so when it was deleted is unknown.
+    let are_all_known = conflicts.clone().all(|modified| modified > 0);
+    let revision = match conflicts.max() {
+        Some(newest) if are_all_known => newest,
+        _ => store_revision,
+    };
+    Outcome::Refused { revision, seen }
 }

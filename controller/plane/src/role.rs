@@ -1,38 +1,41 @@
 //! The interface of a component that one of several replicas runs.
+//!
+//! A role does no I/O. [`crate::replica`] keeps its cache up to date, tells it when it leads, asks it for transactions,
+//! and gives it their results.
 
 use crate::metrics::Metrics;
 use mechi_model::cache::ReflectorCache;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Error, KeyValue, Outcome, Revision, Txn};
-use mechi_reconcile::control::Now;
+use mechi_reconcile::controllers::Now;
 
 /// A transaction and its id, under which the role receives the response.
 pub type TxnRequest = (u64, Txn);
 
-/// What to do after a response.
+/// What the replica does after the role has received the result of a transaction.
 pub enum Next {
-    /// Nothing.
+    /// Nothing more is sent under this id.
     Nothing,
-    /// Write this transaction next, under the same id.
+    /// Sends this transaction next, under the same id.
     Then(Txn),
-    /// Its outcome is unknown: write it again after a wait.
+    /// Sends the same transaction again after a delay, because its outcome is unknown.
     Again,
-    /// Plan nothing for `FAILURE_REST_MS`.
+    /// Lets the role plan nothing for `FAILURE_REST_MS`.
     Rest,
 }
 
 /// What a component does while it leads.
 pub trait Role: Send + 'static {
-    /// Its cache.
+    /// The part of the store that the role reads.
     type Cache: ReflectorCache<Staged: Send, Changes: Send> + Default + Send;
 
     /// The name of its election.
     const COMPONENT: &'static str;
 
-    /// The election's key in the cache.
+    /// Returns the election's key from the cache.
     fn election(cache: &Self::Cache) -> Option<&KeyValue>;
 
-    /// The cache was updated.
+    /// Receives an update of the cache, also while another replica leads. `is_list` is false if it comes from a watch.
     fn cache_updated(
         &mut self,
         cache: &mut Self::Cache,
@@ -41,33 +44,38 @@ pub trait Role: Send + 'static {
         now: Now,
     );
 
-    /// The replica became the leader under this token. The cache is at least as new as the token.
+    /// Begins to lead under this fencing token. The cache is at least as new as the token.
     fn begin(&mut self, cache: &mut Self::Cache, token: Revision);
 
-    /// The replica is not the leader any more. It receives no responses to its transactions in flight.
+    /// Ends a term: the replica has lost or gained the leadership. The transactions in flight get no responses.
     fn end(&mut self, cache: &mut Self::Cache);
 
-    /// The next transaction, if there is one.
+    /// Returns the next transaction, if there is one.
     fn plan(&mut self, cache: &mut Self::Cache, now: Now) -> Option<TxnRequest>;
 
-    /// Objects that it needs from the store before it can plan on.
+    /// Names the objects that the role must read from the store before it can plan further.
     fn wants(&self) -> Option<Vec<ObjectKey>> {
         None
     }
 
-    /// Receives these objects, except those that do not exist; none if the store did not answer. Returns the next
+    /// Receives those objects of [`Role::wants`] that exist, or none if the store did not answer. Returns the next
     /// transaction.
     fn read(&mut self, _: &mut Self::Cache, _: Vec<KeyValue>, _: Now) -> Option<TxnRequest> {
         None
     }
 
     /// Receives the response to a transaction.
-    fn answered(&mut self, cache: &mut Self::Cache, ask: &TxnRequest, answer: Result<Outcome, Error>, now: Now)
-    -> Next;
+    fn answered(
+        &mut self,
+        cache: &mut Self::Cache,
+        request: &TxnRequest,
+        result: Result<Outcome, Error>,
+        now: Now,
+    ) -> Next;
 
     /// When to plan again, if nothing changes before.
     fn due_ms(&self) -> Option<u64>;
 
-    /// Updates its gauges.
+    /// Updates the role's gauges.
     fn measure(&self, metrics: &Metrics);
 }

@@ -1,16 +1,19 @@
-//! The role `scheduler`.
+//! The role `scheduler`: binds pending pods to nodes.
+//!
+//! All decisions are made by the scheduler of `mechi_reconcile`, here called the *core*. This role passes the replica's
+//! calls on to it, and adds the metrics and the events.
 
 use crate::events::Events;
 use crate::limits::MEASURE_MS;
 use crate::metrics::Metrics;
 use crate::role::{Next, Role, TxnRequest};
-use mechi_model::api::defaults::SCHEDULER;
+use mechi_model::client::defaults::SCHEDULER;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Error, KeyValue, Outcome, Revision};
 use mechi_reconcile::audit::queues;
-use mechi_reconcile::control::Now;
-use mechi_reconcile::sched::cache::{CacheEvent, SchedulerCache};
-use mechi_reconcile::sched::{COMPONENT, Scheduler as Core};
+use mechi_reconcile::controllers::Now;
+use mechi_reconcile::scheduler::cache::{CacheEvent, SchedulerCache};
+use mechi_reconcile::scheduler::{COMPONENT, Scheduler as Core};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,44 +21,92 @@ use std::time::Instant;
 /// Runs the scheduler and measures it.
 pub struct Scheduler {
     core: Core,
+    /// The fencing token, while this replica leads.
     token: Option<Revision>,
-    /// The creation of each pending pod, and since when it is known.
-    waits: BTreeMap<ObjectKey, (Revision, u64)>,
-    /// Whether it audits its own queues, and when it last did.
+    /// The pending pods, for the metric of their time until a bind.
+    pending: BTreeMap<ObjectKey, PendingPod>,
+    /// Whether the role checks the core's queues.
     audits: bool,
+    /// When it last did.
     audited_ms: Option<u64>,
     events: Events,
     metrics: Arc<Metrics>,
 }
 
+#[derive(Clone, Copy)]
+struct PendingPod {
+    /// The revision of its creation, which tells it from an earlier pod of the same name.
+    created: Revision,
+    /// When this replica first saw it pending.
+    since_ms: u64,
+}
+
 impl Scheduler {
     /// Starts with empty queues.
     pub fn new(metrics: Arc<Metrics>) -> Self {
-        let (core, waits) = (Core::default(), BTreeMap::new());
-        Self { core, token: None, waits, audits: false, audited_ms: None, events: Events::default(), metrics }
+        Self {
+            core: Core::default(),
+            token: None,
+            pending: BTreeMap::new(),
+            audits: false,
+            audited_ms: None,
+            events: Events::default(),
+            metrics,
+        }
     }
 
-    /// Reports its events.
+    /// Reports the scheduler's events to `events`. Without this call they are dropped.
     pub fn reporting(self, events: Events) -> Self {
         Self { events, ..self }
     }
 
-    /// Audits its own queues every `MEASURE_MS`.
-    pub fn auditing(mut self, audits: bool) -> Self {
-        self.audits = audits;
-        self
+    /// Sets whether the role checks the core's queues, at most once in `MEASURE_MS`.
+    pub fn auditing(self, audits: bool) -> Self {
+        Self { audits, ..self }
     }
 
-    /// Checks S11, which is about this process's memory and so cannot be checked from the store.
-    fn audit(&mut self, cache: &SchedulerCache, now: Now) {
-        if !self.audits || self.audited_ms.is_some_and(|last| now.ms < last + MEASURE_MS) {
+    /// Checks that every pending pod is in a queue, which is the auditor's rule S11. The queues are in this process's
+    /// memory, so the store's history cannot show a violation.
+    fn audit_queues(&mut self, cache: &SchedulerCache, now: Now) {
+        let is_due = self.audited_ms.is_none_or(|last_ms| now.ms >= last_ms + MEASURE_MS);
+        if !self.audits || !is_due {
             return;
         }
+
         self.audited_ms = Some(now.ms);
         self.metrics.add("mechi_control_queue_audits_total", &[], 1.0);
         for finding in queues::waiting(cache, &self.core) {
             self.metrics.add("mechi_control_queue_findings_total", &[], 1.0);
             tracing::error!(%finding, "a queue violates its invariant");
+        }
+    }
+
+    /// Records since when each pod is pending.
+    fn track_pending(&mut self, events: &[CacheEvent], now: Now) {
+        for event in events {
+            match event {
+                CacheEvent::Waits { key, created, .. } => {
+                    let new = PendingPod { created: *created, since_ms: now.ms };
+                    let known = self.pending.entry(key.clone()).or_insert(new);
+                    if known.created != new.created {
+                        *known = new;
+                    }
+                }
+                CacheEvent::Waited(key) => {
+                    self.pending.remove(key);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Measures how long the pods were pending that the committed transaction `id` has bound.
+    fn observe_binds(&self, id: u64, now: Now) {
+        for key in self.core.binds(id) {
+            if let Some(pod) = self.pending.get(key) {
+                let seconds = now.ms.saturating_sub(pod.since_ms) as f64 / 1_000.0;
+                self.metrics.observe("scheduler_pod_scheduling_sli_duration_seconds", &[], seconds);
+            }
         }
     }
 }
@@ -70,22 +121,9 @@ impl Role for Scheduler {
     }
 
     fn cache_updated(&mut self, cache: &mut SchedulerCache, events: Vec<CacheEvent>, _: bool, now: Now) {
-        for event in &events {
-            match event {
-                CacheEvent::Waits { key, created, .. } => {
-                    let waits = self.waits.entry(key.clone()).or_insert((*created, now.ms));
-                    if waits.0 != *created {
-                        *waits = (*created, now.ms);
-                    }
-                }
-                CacheEvent::Waited(key) => {
-                    self.waits.remove(key);
-                }
-                _ => {}
-            }
-        }
+        self.track_pending(&events, now);
         self.core.cache_changed(cache, &events, now);
-        self.audit(cache, now);
+        self.audit_queues(cache, now);
     }
 
     fn begin(&mut self, _: &mut SchedulerCache, token: Revision) {
@@ -98,12 +136,16 @@ impl Role for Scheduler {
     }
 
     fn plan(&mut self, cache: &mut SchedulerCache, now: Now) -> Option<TxnRequest> {
-        let begun = Instant::now();
-        let bind = self.core.plan(cache, self.token?, now);
+        let token = self.token?;
+        let started = Instant::now();
+        let request = self.core.plan(cache, token, now);
         self.events.report(SCHEDULER, self.core.take_events());
-        let bind = bind?;
-        self.metrics.observe("scheduler_scheduling_algorithm_duration_seconds", &[], begun.elapsed().as_secs_f64());
-        Some(bind)
+
+        if request.is_some() {
+            let seconds = started.elapsed().as_secs_f64();
+            self.metrics.observe("scheduler_scheduling_algorithm_duration_seconds", &[], seconds);
+        }
+        request
     }
 
     fn wants(&self) -> Option<Vec<ObjectKey>> {
@@ -117,30 +159,27 @@ impl Role for Scheduler {
     fn answered(
         &mut self,
         cache: &mut SchedulerCache,
-        ask: &TxnRequest,
-        answer: Result<Outcome, Error>,
+        request: &TxnRequest,
+        result: Result<Outcome, Error>,
         now: Now,
     ) -> Next {
-        let is_done = !matches!(answer, Err(Error::Unknown(_)));
-        let is_failed = answer.is_err();
-        if matches!(answer, Ok(Outcome::Committed(_))) {
-            for key in self.core.binds(ask.0) {
-                if let Some((_, since_ms)) = self.waits.get(key) {
-                    let seconds = now.ms.saturating_sub(*since_ms) as f64 / 1_000.0;
-                    self.metrics.observe("scheduler_pod_scheduling_sli_duration_seconds", &[], seconds);
-                }
-            }
+        let (id, _) = request;
+        let was_not_executed = result.as_ref().is_err_and(|error| !matches!(error, Error::Unknown(_)));
+        if matches!(result, Ok(Outcome::Committed(_))) {
+            self.observe_binds(*id, now);
         }
+
         let before = self.core.counters();
-        let again = self.core.answered(cache, ask.0, answer, now);
+        let retry = self.core.answered(cache, *id, result, now);
         let after = self.core.counters();
         if after.preempting > before.preempting {
-            let victims = after.preempted - before.preempted;
-            self.metrics.observe("scheduler_preemption_victims", &[], victims as f64);
+            let victim_count = after.preempted - before.preempted;
+            self.metrics.observe("scheduler_preemption_victims", &[], victim_count as f64);
         }
-        match again {
+
+        match retry {
             Some(_) => Next::Again,
-            None if is_done && is_failed => Next::Rest,
+            None if was_not_executed => Next::Rest,
             None => Next::Nothing,
         }
     }
@@ -151,12 +190,13 @@ impl Role for Scheduler {
 
     fn measure(&self, metrics: &Metrics) {
         let counters = self.core.counters();
-        for (result, count) in
-            [("scheduled", counters.bound), ("unschedulable", counters.unschedulable), ("error", counters.failed)]
-        {
+        let attempts =
+            [("scheduled", counters.bound), ("unschedulable", counters.unschedulable), ("error", counters.failed)];
+        for (result, count) in attempts {
             metrics.set("scheduler_schedule_attempts_total", &[("result", result)], count as f64);
         }
         metrics.set("scheduler_preemption_attempts_total", &[], counters.preempting as f64);
+
         let queues = ["active", "backoff", "unschedulable", "in_flight"];
         for (queue, count) in queues.into_iter().zip(self.core.queues().lengths()) {
             metrics.set("scheduler_pending_pods", &[("queue", queue)], count as f64);

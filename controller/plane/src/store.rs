@@ -1,6 +1,6 @@
 //! Connects to the store, with etcdctl's flags and variables.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use mechi_client::{Client, Config, Tls};
 use mechi_model::keys::{FORMAT, prefix_end};
@@ -10,7 +10,7 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-const ENDPOINT: &str = "127.0.0.1:2379";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// Options for the connection to the store. After [`Store::complete`], those that are not on the command line have the
 /// values of etcdctl's variables.
@@ -30,10 +30,12 @@ pub struct Store {
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
     /// With =false, addresses without http:// or https:// use TLS, as they do with a certificate
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool)]
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     insecure_transport: Option<bool>,
     /// Accepts any server certificate, for tests only
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool)]
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     insecure_skip_tls_verify: Option<bool>,
     /// User of the store
     #[arg(long, value_name = "NAME[:PASSWORD]")]
@@ -76,34 +78,56 @@ impl Store {
     /// Sets options that are not on the command line from the environment. As with etcdctl, an empty variable counts as
     /// absent.
     ///
-    /// - Errors: an option lacks another one, or a variable is malformed.
+    /// # Errors
+    ///
+    /// Fails if a variable is malformed, or if an option needs another one that is missing.
     pub fn complete(&mut self, variable: impl Fn(&str) -> Option<String>) -> Result<(), String> {
-        let variable = |name: &str| variable(&format!("ETCDCTL_{name}")).filter(|value| !value.is_empty());
+        self.read_variables(|name| variable(&format!("ETCDCTL_{name}")).filter(|value| !value.is_empty()))?;
+        self.check_credentials()
+    }
+
+    /// Sets the missing options. `variable` looks a name up without its prefix.
+    fn read_variables(&mut self, variable: impl Fn(&str) -> Option<String>) -> Result<(), String> {
         if self.endpoints.is_empty() {
-            let endpoints = variable("ENDPOINTS").unwrap_or_else(|| ENDPOINT.to_owned());
+            let endpoints = variable("ENDPOINTS").unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
             self.endpoints = mechi_text::list(&endpoints).map(str::to_owned).collect();
         }
+
         for (file, name) in [(&mut self.cacert, "CACERT"), (&mut self.cert, "CERT"), (&mut self.key, "KEY")] {
-            *file = file.take().or_else(|| variable(name).map(PathBuf::from));
+            if file.is_none() {
+                *file = variable(name).map(PathBuf::from);
+            }
         }
+
         let switches = [
             (&mut self.insecure_transport, "INSECURE_TRANSPORT"),
             (&mut self.insecure_skip_tls_verify, "INSECURE_SKIP_TLS_VERIFY"),
         ];
         for (switch, name) in switches {
-            if let (None, Some(value)) = (&switch, variable(name)) {
+            if switch.is_none()
+                && let Some(value) = variable(name)
+            {
                 *switch = Some(parse_bool(&value).map_err(|_| format!("ETCDCTL_{name} must be true or false"))?);
             }
         }
-        self.user = self.user.take().or_else(|| variable("USER").map(Hidden)).filter(|user| !user.0.is_empty());
-        if self.password_file.is_none() {
-            self.password = self.password.take().or_else(|| variable("PASSWORD").map(Hidden));
+
+        // An empty `--user` overrides the variable, and means no user.
+        let user = self.user.take().or_else(|| variable("USER").map(Hidden));
+        self.user = user.filter(|Hidden(name)| !name.is_empty());
+        if self.password.is_none() && self.password_file.is_none() {
+            self.password = variable("PASSWORD").map(Hidden);
         }
+        Ok(())
+    }
+
+    /// Checks that a certificate comes with its key, and a user with a password.
+    fn check_credentials(&self) -> Result<(), String> {
         match (&self.cert, &self.key) {
             (Some(_), None) => return Err("--cert needs --key".to_owned()),
             (None, Some(_)) => return Err("--key needs --cert".to_owned()),
             _ => {}
         }
+
         let has_password = self.password.is_some() || self.password_file.is_some();
         match &self.user {
             None if has_password => Err("a password needs --user".to_owned()),
@@ -114,6 +138,7 @@ impl Store {
         }
     }
 
+    /// Whether any address of a store is set.
     pub fn has_endpoints(&self) -> bool {
         !self.endpoints.is_empty()
     }
@@ -125,70 +150,94 @@ impl Store {
 
     /// Warns if another user could read the control plane's keys, by trying that without credentials.
     pub(crate) async fn warn_if_open(self) {
-        let anonymous = Self { cert: None, key: None, user: None, ..self.clone() };
-        // The certificate may have been what asks for TLS.
-        let anonymous = Self { insecure_transport: self.cert.map(|_| false).or(self.insecure_transport), ..anonymous };
-        for endpoint in self.endpoints.into_iter().filter(|endpoint| !is_private_socket(endpoint)) {
-            let Ok(kv) = Self { endpoints: vec![endpoint.clone()], ..anonymous.clone() }.open() else { continue };
+        for endpoint in &self.endpoints {
+            if is_private_socket(endpoint) {
+                continue;
+            }
+            let Ok(kv) = self.anonymous_at(endpoint).open() else { continue };
+
             let range = Range { key: FORMAT.into(), end: prefix_end(FORMAT).into(), limit: 1, revision: 0 };
             if kv.range(range).await.is_ok() {
-                return tracing::warn!(
+                tracing::warn!(
                     endpoint,
                     "the store is open: whoever reaches it can read all Secrets, change all objects, and become root \
                      on real nodes. Give it client certificates or users, or use --data-dir"
                 );
+                return;
             }
         }
+    }
+
+    /// Returns the options for one endpoint, without a certificate and without a user.
+    fn anonymous_at(&self, endpoint: &str) -> Self {
+        // A certificate implies TLS, so without it TLS has to be asked for.
+        let insecure_transport = if self.cert.is_some() { Some(false) } else { self.insecure_transport };
+        let endpoints = vec![endpoint.to_owned()];
+        Self { endpoints, insecure_transport, cert: None, key: None, user: None, ..self.clone() }
     }
 
     /// Creates a client with a connection of its own, which connects when it is first used, and reconnects when
     /// necessary.
     ///
-    /// - Errors: an endpoint is invalid, or a file cannot be read.
+    /// # Errors
+    ///
+    /// Fails if an endpoint is invalid, or if a file cannot be read.
     pub fn open(&self) -> Result<Etcd> {
         Ok(Etcd::new(Client::lazy(self.config()?)?))
     }
 
     fn config(&self) -> Result<Config> {
-        // etcdctl's rule.
-        let is_secure = self.insecure_transport == Some(false) || self.cacert.is_some() || self.cert.is_some();
-        let address = |endpoint: &String| match is_secure && !endpoint.contains("://") {
-            true => format!("https://{endpoint}"),
-            false => endpoint.clone(),
-        };
+        let endpoints = self.endpoints.iter().filter(|endpoint| !endpoint.trim().is_empty());
+        let config = Config::new(endpoints.map(|endpoint| self.url(endpoint))).require_leader().tls(self.tls());
+        let Some(Hidden(user)) = &self.user else { return Ok(config) };
+
+        if let Some(password) = self.separate_password()? {
+            return Ok(config.credentials(user, password));
+        }
+        let (name, password) = user.split_once(':').expect("a user without a password was refused");
+        Ok(config.credentials(name, password))
+    }
+
+    /// Gives an endpoint without a scheme the scheme `https`, under the same conditions as etcdctl.
+    fn url(&self, endpoint: &str) -> String {
+        let uses_tls = self.insecure_transport == Some(false) || self.cacert.is_some() || self.cert.is_some();
+        if uses_tls && !endpoint.contains("://") { format!("https://{endpoint}") } else { endpoint.to_owned() }
+    }
+
+    fn tls(&self) -> Tls {
         let mut tls = Tls::default();
         tls.ca_file = self.cacert.clone();
         if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
             tls = tls.identity_files(cert, key);
         }
         tls.insecure_skip_verify = self.skips_verification();
-        let mut config = Config::new(self.endpoints.iter().filter(|endpoint| !endpoint.trim().is_empty()).map(address))
-            .require_leader()
-            .tls(tls);
-        if let Some(Hidden(user)) = &self.user {
-            let from_file = self.password_file.as_ref().map(|path| {
-                let bytes = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
-                let password = mechi_text::encoding::decode(&bytes);
-                let password = password.map_err(|flaw| anyhow::anyhow!("{} has {}", path.display(), flaw.reason))?;
-                anyhow::Ok(password.trim_end_matches(['\r', '\n']).to_owned())
-            });
-            let password = from_file.transpose()?.or_else(|| self.password.clone().map(|password| password.0));
-            config = match (password, user.split_once(':')) {
-                (Some(password), _) => config.credentials(user, password),
-                (None, Some((user, password))) => config.credentials(user, password),
-                (None, None) => unreachable!("a user without a password was refused"),
-            };
-        }
-        Ok(config)
+        tls
+    }
+
+    /// Returns the password of `--password-file` or `--password`.
+    fn separate_password(&self) -> Result<Option<String>> {
+        let Some(path) = &self.password_file else {
+            return Ok(self.password.clone().map(|Hidden(password)| password));
+        };
+
+        let bytes = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
+        let decoded = mechi_text::encoding::decode(&bytes);
+        let text = decoded.map_err(|flaw| anyhow!("{} has {}", path.display(), flaw.reason))?;
+        Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned()))
     }
 }
 
 /// Whether an endpoint is a Unix socket that only its owner, or the owner of a folder above it, can reach.
 fn is_private_socket(endpoint: &str) -> bool {
+    // The permission bits of the group and of all other users.
+    const OTHERS_WRITE: u32 = 0o022;
+    const OTHERS_SEARCH: u32 = 0o011;
+
     let Some(("unix" | "unixs", path)) = endpoint.split_once(':') else { return false };
-    let Ok(path) = std::fs::canonicalize(path.strip_prefix("//").unwrap_or(path)) else { return false };
+    let Ok(socket) = std::fs::canonicalize(path.strip_prefix("//").unwrap_or(path)) else { return false };
+
     let denies = |path: &Path, bits: u32| path.metadata().is_ok_and(|file| file.mode() & bits == 0);
-    denies(&path, 0o022) || path.ancestors().skip(1).any(|folder| denies(folder, 0o011))
+    denies(&socket, OTHERS_WRITE) || socket.ancestors().skip(1).any(|folder| denies(folder, OTHERS_SEARCH))
 }
 
 #[cfg(test)]
@@ -220,7 +269,7 @@ mod tests {
 
     #[test]
     fn addresses_without_a_scheme_use_tls_under_etcdctls_conditions() {
-        assert_eq!(endpoints("", &[]), [ENDPOINT]);
+        assert_eq!(endpoints("", &[]), [DEFAULT_ENDPOINT]);
         assert_eq!(endpoints("--endpoints a:1,http://b:2 --cacert=ca", &[]), ["https://a:1", "http://b:2"]);
         assert_eq!(endpoints("--endpoints a:1 --insecure-transport=false", &[]), ["https://a:1"]);
         assert_eq!(endpoints("--endpoints a:1 --insecure-transport", &[]), ["a:1"]);

@@ -12,25 +12,29 @@ use crate::store::Store;
 use crate::watcher::Watcher;
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
-use mechi_model::api::{Api, read};
 use mechi_model::cache::Cache;
+use mechi_model::client::{Api, read};
 use mechi_model::keys::ROOT;
 use mechi_model::kv::{Etcd, Kv as _, Range};
 use mechi_model::types::node::Namespace;
 use mechi_model::types::workload::Deployment;
 use process::{Folder, Process, free_ports};
+use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use view::{Counts, View};
+use view::{Progress, View};
 
 const NAMESPACE: &str = "default";
 const NAME: &str = "web";
 
-/// Interval at which the processes are checked.
-const LOOK: Duration = Duration::from_millis(200);
+/// An unknown field in a manifest of this file is a mistake, and is refused.
+const IS_STRICT: bool = true;
+
+/// The longest time between two checks that the processes still run.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The command's options.
 #[derive(Args, Clone, Debug)]
@@ -51,146 +55,165 @@ pub struct Demo {
 
 /// Runs the demonstration. Returns whether all pods became available and the auditor found no violation.
 pub async fn run(demo: &Demo, mut stop: watch::Receiver<bool>) -> Result<bool> {
-    let mut ended = stop.clone();
+    let mut interruption = stop.clone();
     tokio::select! {
         biased;
-        _ = ended.wait_for(|stop| *stop) => bail!("interrupted"),
-        done = play(demo, &mut stop) => done,
+        _ = interruption.wait_for(|is_stopped| *is_stopped) => bail!("interrupted"),
+        result = demonstrate(demo, &mut stop) => result,
     }
 }
 
-async fn play(demo: &Demo, stop: &mut watch::Receiver<bool>) -> Result<bool> {
-    let own = std::env::current_exe().context("find this program")?;
-    let server = server(demo, &own)?;
+async fn demonstrate(demo: &Demo, stop: &mut watch::Receiver<bool>) -> Result<bool> {
+    let own_program = std::env::current_exe().context("find this program")?;
+    let store_program = store_program(demo, &own_program)?;
     let mut view = View::new(demo.pods as usize);
     let folder = Folder::new()?;
-    let [client, peer] = free_ports()?;
-    view.print(&format!("starting {} on 127.0.0.1:{client}", server.display()));
-    let mut store = Process::start("store", folder.path(), &server, &store_args(folder.path(), client, peer))?;
-    let kv = Store::local(client).open()?;
-    serves(&kv, &mut store).await?;
 
-    let endpoints = format!("--endpoints=127.0.0.1:{client}");
-    let words =
-        |words: &[&str]| words.iter().map(|word| (*word).to_owned()).chain([endpoints.clone()]).collect::<Vec<_>>();
-    let mut others = Vec::new();
-    for name in ["one", "two"] {
-        let args = words(&["run", "--with-parent", "--identity", name]);
-        others.push(Process::start(&format!("replica-{name}"), folder.path(), &own, &args)?);
-    }
-    view.print("two replicas of the scheduler and the controllers: one and two");
-    others.push(Process::start(
-        "nodes",
-        folder.path(),
-        &own,
-        &words(&["nodes", "--with-parent", "--count", &demo.nodes.to_string()]),
-    )?);
-    view.print(&format!("{} fake nodes; Deployment {NAMESPACE}/{NAME} of {} pods", demo.nodes, demo.pods));
+    let [client_port, peer_port] = free_ports()?;
+    view.print(&format!("starting {} on 127.0.0.1:{client_port}", store_program.display()));
+    let args = store_args(folder.path(), client_port, peer_port);
+    let mut store = Process::start("store", folder.path(), &store_program, &args)?;
+    let kv = Store::local(client_port).open()?;
+    wait_for_store(&kv, &mut store).await?;
+
+    let mut clients = start_clients(demo, &own_program, folder.path(), client_port, &mut view)?;
 
     let limit = Duration::from_secs(demo.timeout);
-    let shown = timeout(limit, show(demo, &kv, &mut view, &mut store, &mut others)).await;
-    let took = shown.with_context(|| format!("not all pods became available within {limit:?}"))??;
-    let per_second = f64::from(demo.pods) / took.as_secs_f64();
+    let rollout = timeout(limit, roll_out(demo, &kv, &mut view, &mut store, &mut clients)).await;
+    let duration = rollout.with_context(|| format!("not all pods became available within {limit:?}"))??;
+    let seconds = duration.as_secs_f64();
+    let per_second = f64::from(demo.pods) / seconds;
     view.print(&format!(
-        "{} pods available {:.2} s after the Deployment was made: {per_second:.0} a second",
-        demo.pods,
-        took.as_secs_f64()
+        "{} pods available {seconds:.2} s after the Deployment was made: {per_second:.0} a second",
+        demo.pods
     ));
 
-    others.iter_mut().rev().for_each(Process::stop);
-    let report = audit::run(&kv, false, stop, &mut std::io::stdout()).await?;
+    for client in clients.iter_mut().rev() {
+        client.stop();
+    }
+    let follow = false;
+    let report = audit::run(&kv, follow, stop, &mut std::io::stdout()).await?;
     // The audit was the store's last use.
     drop(store);
     Ok(report.violations == 0)
 }
 
-fn server(demo: &Demo, own: &Path) -> Result<PathBuf> {
+/// Returns the program of `--server`, or else `mechi` beside this program.
+fn store_program(demo: &Demo, own_program: &Path) -> Result<PathBuf> {
     if let Some(server) = &demo.server {
         return Ok(server.clone());
     }
-    let beside = own.with_file_name("mechi");
-    if beside.exists() {
-        return Ok(beside);
+
+    let beside = own_program.with_file_name("mechi");
+    if !beside.exists() {
+        bail!(
+            "there is no {}: build it with `cargo build -p mechi-server`, or name a store with --server PATH",
+            beside.display()
+        );
     }
-    bail!(
-        "there is no {}: build it with `cargo build -p mechi-server`, or name a store with --server PATH",
-        beside.display()
-    )
+    Ok(beside)
 }
 
-/// Flags that mechi and etcd have in common.
-fn store_args(folder: &Path, client: u16, peer: u16) -> Vec<String> {
-    let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+/// Returns the store's flags. They are those that mechi and etcd have in common.
+fn store_args(folder: &Path, client_port: u16, peer_port: u16) -> Vec<String> {
+    let client_url = format!("http://127.0.0.1:{client_port}");
+    let peer_url = format!("http://127.0.0.1:{peer_port}");
+
     vec![
         "--name=demo".to_owned(),
         format!("--data-dir={}", folder.join("data").display()),
-        format!("--listen-client-urls={client}"),
-        format!("--advertise-client-urls={client}"),
-        format!("--listen-peer-urls={peer}"),
-        format!("--initial-advertise-peer-urls={peer}"),
-        format!("--initial-cluster=demo={peer}"),
+        format!("--listen-client-urls={client_url}"),
+        format!("--advertise-client-urls={client_url}"),
+        format!("--listen-peer-urls={peer_url}"),
+        format!("--initial-advertise-peer-urls={peer_url}"),
+        format!("--initial-cluster=demo={peer_url}"),
     ]
 }
 
 /// Waits until the store answers reads.
-async fn serves(kv: &Etcd, store: &mut Process) -> Result<()> {
+async fn wait_for_store(kv: &Etcd, store: &mut Process) -> Result<()> {
     let deadline = Instant::now() + STORE_START_MAX;
     loop {
         let range = Range { key: ROOT.into(), limit: 1, ..Range::default() };
-        match timeout(Duration::from_secs(1), kv.range(range)).await {
+        let response = timeout(Duration::from_secs(1), kv.range(range)).await;
+        let is_late = Instant::now() > deadline;
+        match response {
             Ok(Ok(_)) => return Ok(()),
-            Ok(Err(error)) if Instant::now() > deadline => return Err(error).context("the store does not serve"),
-            Err(_) if Instant::now() > deadline => bail!("the store does not serve"),
+            Ok(Err(error)) if is_late => return Err(error).context("the store does not serve"),
+            Err(_) if is_late => bail!("the store does not serve"),
             _ => {}
         }
-        if let Some(why) = store.has_ended() {
-            bail!(why);
-        }
+
+        store.check_running()?;
         sleep(Duration::from_millis(20)).await;
     }
 }
 
+/// Starts the store's clients: two replicas of the control plane, and the simulated nodes.
+fn start_clients(demo: &Demo, program: &Path, folder: &Path, store_port: u16, view: &mut View) -> Result<Vec<Process>> {
+    let start = |name: &str, words: &[&str]| {
+        let mut args: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
+        args.push(format!("--endpoints=127.0.0.1:{store_port}"));
+        Process::start(name, folder, program, &args)
+    };
+
+    let mut clients = Vec::new();
+    for identity in ["one", "two"] {
+        clients.push(start(&format!("replica-{identity}"), &["run", "--with-parent", "--identity", identity])?);
+    }
+    view.print("two replicas of the scheduler and the controllers: one and two");
+
+    clients.push(start("nodes", &["nodes", "--with-parent", "--count", &demo.nodes.to_string()])?);
+    view.print(&format!("{} fake nodes; Deployment {NAMESPACE}/{NAME} of {} pods", demo.nodes, demo.pods));
+    Ok(clients)
+}
+
 /// Creates the Deployment and shows its progress. Returns the time until all pods were available.
-async fn show(
+async fn roll_out(
     demo: &Demo,
     kv: &Etcd,
     view: &mut View,
     store: &mut Process,
-    others: &mut [Process],
+    clients: &mut [Process],
 ) -> Result<Duration> {
     let mut watcher: Watcher<Etcd, Cache> = Watcher::new(kv.clone(), "demo", Arc::new(Metrics::default()));
     let api = Api::new(kv.clone());
-    let namespace = serde_json::json!({"metadata": {"name": NAMESPACE}}).to_string();
-    api.create(read::<Namespace>(namespace.as_bytes(), true)?, clock::now()).await?;
-    let mut made: Option<Instant> = None;
+    api.create(namespace()?, clock::now()).await?;
+
+    let mut created_at: Option<Instant> = None;
     loop {
-        // Only once nodes and leaders are there, so that the time does not include the start of the processes.
-        let counts = Counts::of(&watcher.cache, NAMESPACE, NAME);
-        let is_led = counts.scheduler != "nobody" && counts.controllers != "nobody";
-        if made.is_none() && counts.nodes_ready == demo.nodes as usize && is_led {
+        // The Deployment waits for the nodes and the leaders, so that its time does not include their start.
+        let progress = Progress::read(&watcher.cache, NAMESPACE, NAME);
+        let is_cluster_ready = progress.nodes_ready == demo.nodes as usize && progress.has_leaders();
+        if created_at.is_none() && is_cluster_ready {
             api.create(deployment(demo)?, clock::now()).await?;
-            made = Some(Instant::now());
+            created_at = Some(Instant::now());
         }
-        let desired = demo.pods as usize;
-        let is_done = counts.available == desired && counts.ready == desired && counts.created == desired;
-        view.show(&watcher.cache, &counts, is_done);
-        if let Some(made) = made.filter(|_| is_done) {
-            return Ok(made.elapsed());
+
+        view.show(&watcher.cache, &progress);
+        if let Some(created_at) = created_at
+            && progress.is_complete(demo.pods as usize)
+        {
+            return Ok(created_at.elapsed());
         }
-        if timeout(LOOK, watcher.next()).await.is_ok() {
-            let mut taken = 0;
-            while watcher.more(taken).is_some() {
-                taken += 1;
-            }
+
+        if timeout(CHECK_INTERVAL, watcher.next()).await.is_ok() {
+            watcher.apply_arrived(|_, _| {});
         }
-        if let Some(why) = others.iter_mut().chain([&mut *store]).find_map(Process::has_ended) {
-            bail!(why);
+        for client in clients.iter_mut() {
+            client.check_running()?;
         }
+        store.check_running()?;
     }
 }
 
+fn namespace() -> Result<Namespace> {
+    let manifest = json!({"metadata": {"name": NAMESPACE}});
+    Ok(read(manifest.to_string().as_bytes(), IS_STRICT)?)
+}
+
 fn deployment(demo: &Demo) -> Result<Deployment> {
-    let text = serde_json::json!({
+    let manifest = json!({
         "metadata": {"name": NAME, "namespace": NAMESPACE},
         "spec": {
             "replicas": demo.pods,
@@ -205,5 +228,5 @@ fn deployment(demo: &Demo) -> Result<Deployment> {
             },
         },
     });
-    Ok(read(text.to_string().as_bytes(), true)?)
+    Ok(read(manifest.to_string().as_bytes(), IS_STRICT)?)
 }

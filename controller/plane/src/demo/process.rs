@@ -1,9 +1,10 @@
-//! The demonstration's processes, each with a log file; all end with this process.
+//! The demonstration's processes, each with a log file, and their folder. None outlives the demonstration.
 
 use crate::limits::STOP_MAX;
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use std::fs::File;
 use std::net::TcpListener;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,9 +12,10 @@ use std::time::{Duration, Instant};
 /// Lines of the log that an error message shows.
 const LOG_LINES_SHOWN: usize = 20;
 
-/// A process; killed when it is dropped.
+/// A child process. It is killed when it is dropped.
 pub(super) struct Process {
     name: String,
+    /// `None` after [`Process::stop`] has seen it end.
     child: Option<Child>,
     log: PathBuf,
 }
@@ -23,6 +25,7 @@ impl Process {
     pub(super) fn start(name: &str, folder: &Path, program: &Path, args: &[String]) -> Result<Self> {
         let log = folder.join(format!("{name}.log"));
         let file = File::create(&log).with_context(|| format!("create {}", log.display()))?;
+
         let child = Command::new(program)
             .args(args)
             // The replicas and nodes stop when their standard input ends, even if this process is killed.
@@ -34,13 +37,19 @@ impl Process {
         Ok(Self { name: name.to_owned(), child: Some(child), log })
     }
 
-    /// If the process has ended by itself: its exit status and the end of its log.
-    pub(super) fn has_ended(&mut self) -> Option<String> {
-        let status = self.child.as_mut()?.try_wait().ok().flatten()?;
+    /// Checks that the process has not ended by itself.
+    ///
+    /// # Errors
+    ///
+    /// The error has the exit status and the end of the log.
+    pub(super) fn check_running(&mut self) -> Result<()> {
+        let Some(child) = &mut self.child else { return Ok(()) };
+        let Ok(Some(status)) = child.try_wait() else { return Ok(()) };
+
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        let last = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
-        Some(format!("{} ended with {status}; its last lines:\n{last}", self.name))
+        let last_lines = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+        bail!("{} ended with {status}; its last lines:\n{last_lines}", self.name)
     }
 
     /// Closes the process's standard input, which asks it to stop, and waits. A process that does not stop in time is
@@ -48,9 +57,11 @@ impl Process {
     pub(super) fn stop(&mut self) {
         let Some(child) = &mut self.child else { return };
         drop(child.stdin.take());
+
         let deadline = Instant::now() + STOP_MAX;
         while Instant::now() < deadline {
-            if !matches!(child.try_wait(), Ok(None)) {
+            let is_running = matches!(child.try_wait(), Ok(None));
+            if !is_running {
                 self.child = None;
                 return;
             }
@@ -76,15 +87,14 @@ pub(super) struct Folder {
 impl Folder {
     /// Creates a folder that only this user can read.
     pub(super) fn new() -> Result<Self> {
-        use std::os::unix::fs::DirBuilderExt as _;
         let name = format!("mechi-demo-{}", std::process::id());
         let path = std::env::temp_dir().join(name);
-        // An existing folder of this name is another process's or another user's: creation fails.
+
+        // An existing folder of this name may belong to another process or user, so it is not reused.
         std::fs::DirBuilder::new().mode(0o700).create(&path).with_context(|| format!("create {}", path.display()))?;
         Ok(Self { path })
     }
 
-    /// The folder's path.
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
@@ -98,15 +108,15 @@ impl Drop for Folder {
     }
 }
 
-/// Different ports of loopback that are free now.
+/// Finds different ports of loopback that are free now.
 pub(super) fn free_ports<const N: usize>() -> Result<[u16; N]> {
-    let listeners: Vec<TcpListener> = (0..N)
-        .map(|_| TcpListener::bind(("127.0.0.1", 0)))
-        .collect::<std::io::Result<_>>()
-        .context("find a free port")?;
+    // All listeners stay open until the end, so that no port is given twice.
+    let mut listeners = Vec::new();
     let mut ports = [0; N];
-    for (port, listener) in ports.iter_mut().zip(&listeners) {
+    for port in &mut ports {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).context("find a free port")?;
         *port = listener.local_addr()?.port();
+        listeners.push(listener);
     }
     Ok(ports)
 }

@@ -9,116 +9,167 @@ use mechi_model::types::workload::Deployment;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-/// Width of a bar in characters.
-const BAR: usize = 40;
+/// The width of a bar in characters.
+const BAR_WIDTH: usize = 40;
 
-/// The shortest time between two updates.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The shortest time between two updates on a terminal.
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The shortest time between two lines that are not on a terminal.
-const LINE_PAUSE: Duration = Duration::from_millis(250);
+/// The shortest time between two lines elsewhere.
+const LINE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The numbers that are shown.
+/// What is shown in place of the leader of an election that has none.
+const NO_LEADER: &str = "nobody";
+
+/// How far the demonstration has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
+pub(super) struct Progress {
     pub(super) nodes_ready: usize,
-    pub(super) nodes: usize,
-    pub(super) created: usize,
-    pub(super) bound: usize,
-    pub(super) running: usize,
-    pub(super) ready: usize,
-    /// From the Deployment's status.
-    pub(super) available: usize,
-    pub(super) scheduler: String,
-    pub(super) controllers: String,
+    nodes: usize,
+
+    // The pods that have reached each stage.
+    created: usize,
+    bound: usize,
+    running: usize,
+    ready: usize,
+    /// The number in the Deployment's status.
+    available: usize,
+
+    scheduler_leader: String,
+    controllers_leader: String,
 }
 
-impl Counts {
-    pub(super) fn of(cache: &Cache, namespace: &str, name: &str) -> Self {
-        let mut counts = Self::default();
+impl Progress {
+    /// Counts the nodes, and the pods in the namespace of a Deployment.
+    pub(super) fn read(cache: &Cache, namespace: &str, name: &str) -> Self {
+        let mut progress = Self {
+            scheduler_leader: leader(cache, "scheduler"),
+            controllers_leader: leader(cache, "controllers"),
+            ..Self::default()
+        };
+
         for node in cache.all::<Node>() {
-            counts.nodes += 1;
-            counts.nodes_ready += usize::from(node.is_ready());
+            progress.nodes += 1;
+            progress.nodes_ready += usize::from(node.is_ready());
         }
         for pod in cache.in_namespace::<Pod>(namespace).filter(|pod| pod.is_active()) {
-            counts.created += 1;
-            counts.bound += usize::from(!pod.spec.node_name.is_empty());
-            counts.running += usize::from(pod.status.phase == "Running");
-            counts.ready += usize::from(pod.is_ready());
+            progress.created += 1;
+            progress.bound += usize::from(!pod.spec.node_name.is_empty());
+            progress.running += usize::from(pod.status.phase == "Running");
+            progress.ready += usize::from(pod.is_ready());
         }
-        let deployment = cache.get::<Deployment>(namespace, name);
-        counts.available = deployment.map_or(0, |deployment| deployment.status.available_replicas.max(0) as usize);
-        let leader = |component: &str| {
-            let held = cache.coord(&keys::election(component));
-            held.map_or_else(|| "nobody".to_owned(), |held| String::from_utf8_lossy(&held.value).into_owned())
-        };
-        (counts.scheduler, counts.controllers) = (leader("scheduler"), leader("controllers"));
-        counts
+        if let Some(deployment) = cache.get::<Deployment>(namespace, name) {
+            progress.available = deployment.status.available_replicas.max(0) as usize;
+        }
+        progress
+    }
+
+    pub(super) fn has_leaders(&self) -> bool {
+        self.scheduler_leader != NO_LEADER && self.controllers_leader != NO_LEADER
+    }
+
+    /// Whether exactly the desired pods exist, and all are ready and available.
+    pub(super) fn is_complete(&self, desired: usize) -> bool {
+        self.created == desired && self.ready == desired && self.available == desired
     }
 }
 
-/// Prints the progress to standard output.
+fn leader(cache: &Cache, component: &str) -> String {
+    match cache.coord(&keys::election(component)) {
+        Some(election) => String::from_utf8_lossy(&election.value).into_owned(),
+        None => NO_LEADER.to_owned(),
+    }
+}
+
+/// Prints the progress to standard output. The demonstration goes on if that is closed.
 pub(super) struct View {
-    begun: Instant,
+    started: Instant,
     is_terminal: bool,
+    /// The number of pods that the Deployment asks for.
     desired: usize,
-    shown: Option<(Instant, Counts)>,
-    lines: usize,
+    last_shown: Option<Shown>,
+    /// How many lines the next update on a terminal overwrites.
+    line_count: usize,
+}
+
+struct Shown {
+    at: Instant,
+    progress: Progress,
 }
 
 impl View {
     pub(super) fn new(desired: usize) -> Self {
         let is_terminal = std::io::stdout().is_terminal();
-        Self { begun: Instant::now(), is_terminal, desired, shown: None, lines: 0 }
+        Self { started: Instant::now(), is_terminal, desired, last_shown: None, line_count: 0 }
     }
 
     /// Prints a line that stays.
     pub(super) fn print(&mut self, text: &str) {
-        // The demonstration goes on if standard output is closed.
         let _ = writeln!(std::io::stdout(), "{text}");
-        self.lines = 0;
+        self.line_count = 0;
     }
 
-    /// Shows the numbers if they changed and the last update is long enough ago; `always` ignores the time.
-    pub(super) fn show(&mut self, cache: &Cache, counts: &Counts, always: bool) {
-        let pause = if self.is_terminal { PAUSE } else { LINE_PAUSE };
-        let is_shown = |(at, shown): &(Instant, Counts)| shown == counts || at.elapsed() < pause && !always;
-        if self.shown.as_ref().is_some_and(is_shown) {
+    /// Shows the progress, if an update is due.
+    pub(super) fn show(&mut self, cache: &Cache, progress: &Progress) {
+        if !self.is_due(progress) {
             return;
         }
-        self.shown = Some((Instant::now(), counts.clone()));
-        let seconds = self.begun.elapsed().as_secs_f64();
-        if !self.is_terminal {
-            let Counts { nodes_ready, nodes, created, bound, running, ready, available, .. } = counts;
-            let text = format!(
-                "{seconds:6.1} s  nodes {nodes_ready}/{nodes}  pods: created {created}  bound {bound}  running {running}  ready {ready}  available {available}/{}",
-                self.desired
-            );
-            return self.print(&text);
+        self.last_shown = Some(Shown { at: Instant::now(), progress: progress.clone() });
+
+        let seconds = self.started.elapsed().as_secs_f64();
+        if self.is_terminal {
+            self.redraw(&self.panel(seconds, cache, progress));
+        } else {
+            self.print(&self.line(seconds, progress));
         }
-        let bars = [
-            ("created", counts.created),
-            ("bound", counts.bound),
-            ("running", counts.running),
-            ("ready", counts.ready),
-            ("available", counts.available),
+    }
+
+    /// Whether the progress has changed, and the last update is old enough. The final state is shown at once.
+    fn is_due(&self, progress: &Progress) -> bool {
+        let Some(last) = &self.last_shown else { return true };
+
+        let interval = if self.is_terminal { TERMINAL_INTERVAL } else { LINE_INTERVAL };
+        let may_update = last.at.elapsed() >= interval || progress.is_complete(self.desired);
+        may_update && last.progress != *progress
+    }
+
+    fn line(&self, seconds: f64, progress: &Progress) -> String {
+        let Progress { nodes_ready, nodes, created, bound, running, ready, available, .. } = progress;
+        format!(
+            "{seconds:6.1} s  nodes {nodes_ready}/{nodes}  pods: created {created}  bound {bound}  running {running}  \
+             ready {ready}  available {available}/{}",
+            self.desired
+        )
+    }
+
+    /// Formats the lines for a terminal, with a bar for each stage.
+    fn panel(&self, seconds: f64, cache: &Cache, progress: &Progress) -> String {
+        let mut text = format!("{seconds:.1} s, revision {}\n", cache.at());
+        text += &format!("scheduler   {} leads\n", progress.scheduler_leader);
+        text += &format!("controllers {} leads\n", progress.controllers_leader);
+        text += &format!("nodes       {} of {} ready\n", progress.nodes_ready, progress.nodes);
+
+        let stages = [
+            ("created", progress.created),
+            ("bound", progress.bound),
+            ("running", progress.running),
+            ("ready", progress.ready),
+            ("available", progress.available),
         ];
-        let mut text = format!(
-            "{seconds:.1} s, revision {}\nscheduler   {} leads\ncontrollers {} leads\nnodes       {} of {} ready\n",
-            cache.at(),
-            counts.scheduler,
-            counts.controllers,
-            counts.nodes_ready,
-            counts.nodes
-        );
-        for (name, count) in bars {
-            let full = (count * BAR).checked_div(self.desired).unwrap_or(BAR).min(BAR);
-            text.push_str(&format!("{name:<11} {}{} {count}\n", "█".repeat(full), "░".repeat(BAR - full)));
+        for (stage, count) in stages {
+            let filled = (count * BAR_WIDTH).checked_div(self.desired).unwrap_or(BAR_WIDTH).min(BAR_WIDTH);
+            text += &format!("{stage:<11} {}{} {count}\n", "█".repeat(filled), "░".repeat(BAR_WIDTH - filled));
         }
-        let up = if self.lines > 0 { format!("\x1b[{}A", self.lines) } else { String::new() };
-        self.lines = text.lines().count();
-        let text = text.replace('\n', "\x1b[K\n");
+        text
+    }
+
+    /// Moves the cursor up to the last panel and overwrites it, erasing the rest of each line.
+    fn redraw(&mut self, panel: &str) {
+        let cursor_up = if self.line_count > 0 { format!("\x1b[{}A", self.line_count) } else { String::new() };
+        let erasing_panel = panel.replace('\n', "\x1b[K\n");
+        self.line_count = panel.lines().count();
+
         let mut stdout = std::io::stdout();
-        let _ = write!(stdout, "{up}{text}").and_then(|()| stdout.flush());
+        let _ = write!(stdout, "{cursor_up}{erasing_panel}").and_then(|()| stdout.flush());
     }
 }
