@@ -16,7 +16,7 @@ pub(crate) trait Backend: Send + Sync {
     fn lease(&self, ttl: Duration) -> Reply<'_, LeaseId>;
 }
 
-/// A [`Watch`].
+/// Any [`Watch`] behind one type.
 pub(crate) trait Changes: Send {
     fn batch(&mut self) -> Reply<'_, Batch>;
 }

@@ -2,11 +2,12 @@
 
 use super::auth::User;
 use crate::limits::WARNINGS_MAX;
-use mechi_model::objects::resources::Resource;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::resources::Resource;
+use mechi_model::rules::status::{Result, Status};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
+/// What a request asks of one resource, and who asks.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) resource: Arc<Resource>,
@@ -21,12 +22,12 @@ pub(crate) struct Call {
     pub(crate) agent: String,
     /// The fields that the body has twice, in words.
     pub(crate) duplicates: Vec<String>,
-    /// For the headers of the response.
+    /// The warnings for the headers of the response. Clones of a call share them.
     pub(crate) warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Call {
-    /// A call of the server itself.
+    /// Makes a call of the server itself, which has an administrator's rights.
     pub(crate) fn own(resource: Arc<Resource>, namespace: &str, name: &str) -> Self {
         Self {
             resource,
@@ -49,12 +50,14 @@ impl Call {
         !self.query.get("dryRun").is_empty()
     }
 
-    /// The owner of the fields that this call writes.
+    /// Returns the owner of the fields that this call writes: its `fieldManager`, or else the client's program.
     pub(crate) fn manager(&self) -> String {
-        let names = [self.query.get("fieldManager"), self.agent.split('/').next().unwrap_or_default()];
-        names.into_iter().find(|name| !name.is_empty()).unwrap_or("unknown").to_owned()
+        let program = self.agent.split('/').next().unwrap_or_default();
+        let candidates = [self.query.get("fieldManager"), program];
+        candidates.into_iter().find(|name| !name.is_empty()).unwrap_or("unknown").to_owned()
     }
 
+    /// Adds a warning to the response, unless that has it already, or has [`WARNINGS_MAX`].
     pub(crate) fn warn(&self, text: String) {
         let mut warnings = self.warnings.lock().expect("no thread panics while it has the lock");
         if warnings.len() < WARNINGS_MAX && !warnings.contains(&text) {
@@ -69,9 +72,12 @@ pub(crate) struct Query(HashMap<String, String>);
 
 impl Query {
     pub(crate) fn parse(text: &str) -> Self {
-        // Of repeated parameters the first counts, as in Kubernetes.
-        let pairs: Vec<_> = form_urlencoded::parse(text.as_bytes()).into_owned().collect();
-        Self(pairs.into_iter().rev().collect())
+        let mut parameters = HashMap::new();
+        for (name, value) in form_urlencoded::parse(text.as_bytes()).into_owned() {
+            // Of repeated parameters the first counts, as in Kubernetes.
+            parameters.entry(name).or_insert(value);
+        }
+        Self(parameters)
     }
 
     /// A parameter; empty if it is missing.
@@ -83,6 +89,7 @@ impl Query {
         self.0.insert(name.to_owned(), value.to_owned());
     }
 
+    /// Whether a flag is set. Any value but `0` and `false` sets it.
     pub(crate) fn is(&self, name: &str) -> bool {
         !matches!(&*self.get(name).to_lowercase(), "" | "0" | "false")
     }
@@ -90,8 +97,13 @@ impl Query {
     /// A number; 0 if it is missing.
     pub(crate) fn number(&self, name: &str) -> Result<i64> {
         let text = self.get(name);
-        let number =
-            if text.is_empty() { Some(0) } else { text.parse().ok().filter(|number| (0..1 << 62).contains(number)) };
-        number.ok_or_else(|| Status::bad_request(format!("{name} is {text:?}, and must be a number from 0 to 2^62")))
+        if text.is_empty() {
+            return Ok(0);
+        }
+
+        match text.parse::<i64>() {
+            Ok(number) if (0..1 << 62).contains(&number) => Ok(number),
+            _ => Err(Status::bad_request(format!("{name} is {text:?}, and must be a number from 0 to 2^62"))),
+        }
     }
 }

@@ -19,7 +19,9 @@ pub(super) async fn run(kv: Arc<dyn Backend>) {
 }
 
 async fn follow(kv: &dyn Backend) {
-    let (mut reflector, mut cache) = (Reflector::default(), Cache::default());
+    let mut reflector = Reflector::default();
+    let mut cache = Cache::default();
+
     loop {
         if let Err(error) = step(kv, &mut reflector, &mut cache).await {
             tracing::debug!(%error, "the cleanup of CRDs waits for the store");
@@ -28,15 +30,16 @@ async fn follow(kv: &dyn Backend) {
     }
 }
 
-/// Reads a page, or follows the store until an error.
+/// Reads one page into the cache. Once the cache is complete, it follows the store and empties CRDs until an error.
 async fn step(kv: &dyn Backend, reflector: &mut Reflector<Cache>, cache: &mut Cache) -> Result<(), Error> {
     let from = match reflector.next_request(cache) {
         Request::List(range) => return reflector.listed(cache, kv.read(range).await).map(drop),
         Request::Watch(from) => from,
     };
+
     let mut changes = kv.follow(ROOT.into(), prefix_end(ROOT).into(), from).await?;
     loop {
-        // Whether a step is committed or refused, a change follows.
+        // A committed write causes a change, and a refused one was overtaken by one. So the wait below ends either way.
         for txn in empty_crds(cache, Clock::new().now()) {
             kv.write(&txn).await?;
         }

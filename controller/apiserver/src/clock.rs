@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// By how many seconds the clock was moved.
-static AHEAD: AtomicU64 = AtomicU64::new(0);
+static AHEAD_SECONDS: AtomicU64 = AtomicU64::new(0);
 
 /// The time, which the library receives as an argument.
 #[derive(Clone, Copy, Debug)]
@@ -28,18 +28,24 @@ impl Clock {
 
     /// The monotonic and the wall clock's time.
     pub fn now(&self) -> Now {
-        Now { ms: self.begun.elapsed().as_millis() as u64 + AHEAD.load(Relaxed) * 1_000, time: now() }
+        let elapsed_ms = self.begun.elapsed().as_millis() as u64;
+        Now { ms: elapsed_ms + ahead_ms(), time: now() }
     }
 
-    /// Converts milliseconds of this clock.
+    /// Returns the instant at which this clock will show `ms`, unless it is moved before.
     pub fn at_ms(&self, ms: u64) -> tokio::time::Instant {
-        (self.begun + Duration::from_millis(ms.saturating_sub(AHEAD.load(Relaxed) * 1_000))).into()
+        let elapsed_ms = ms.saturating_sub(ahead_ms());
+        (self.begun + Duration::from_millis(elapsed_ms)).into()
     }
+}
+
+fn ahead_ms() -> u64 {
+    AHEAD_SECONDS.load(Relaxed) * 1_000
 }
 
 /// The wall clock's time.
 pub fn now() -> Time {
-    Time(of_machine().0.saturating_add_unsigned(AHEAD.load(Relaxed)))
+    Time(of_machine().0.saturating_add_unsigned(AHEAD_SECONDS.load(Relaxed)))
 }
 
 /// The wall clock's time without [`advance`]: the time by which TLS judges certificates.
@@ -50,11 +56,11 @@ pub(super) fn of_machine() -> Time {
 
 /// Moves all clocks of this process forward. The roles notice it within a second; the store's leases do not.
 pub fn advance(seconds: u64) -> Time {
-    AHEAD.fetch_add(seconds, Relaxed);
+    AHEAD_SECONDS.fetch_add(seconds, Relaxed);
     now()
 }
 
 /// Returns to the machine's time. No [`Clock`] may be in use.
 pub fn reset() {
-    AHEAD.store(0, Relaxed);
+    AHEAD_SECONDS.store(0, Relaxed);
 }

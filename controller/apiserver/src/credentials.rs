@@ -20,7 +20,7 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
-/// Outside the prefix that caches and the auditor read.
+/// The store's key for the [`SharedKeys`]. It is outside the prefix that caches and the auditor read.
 const KEY: &str = "/mechi-control-credentials";
 
 /// The user as which the API calls kubelets. The default roles bind it to `system:kubelet-api-admin`.
@@ -30,26 +30,28 @@ const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
 const SERVER_NAMES: [&str; 5] =
     ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"];
 
-/// What the first API server of a store draws, and all later ones read.
+/// The secrets that the first API server of a store generates, and all later ones read.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct SharedKeys {
     /// Signs tokens.
     pub(super) token_key: String,
-    /// In PEM, like the certificate.
+    /// The CA's private key, in PEM.
     ca_key: String,
+    /// The CA's certificate, in PEM.
     pub(super) ca_certificate: String,
 }
 
 impl SharedKeys {
+    /// Reads the store's keys, or stores new ones. Of servers that start together, the first to write wins.
     pub(super) async fn load_or_create(kv: &dyn Backend) -> Result<Self> {
         for _ in 0..WRITE_TRIES_MAX {
-            let range = Range { key: KEY.into(), end: format!("{KEY}\0").into(), limit: 1, revision: 0 };
-            if let Some(item) = kv.read(range).await?.items.first() {
+            if let Some(item) = kv.read(range_of_key()).await?.items.first() {
                 // The parser's message could quote a key.
                 return serde_json::from_slice(&item.value).map_err(|_| anyhow!("the key {KEY} holds no credentials"));
             }
-            let keys = Self::draw()?;
+
+            let keys = Self::generate()?;
             let txn = Txn::new().guard(Guard::Absent { key: KEY.into() }).put(KEY, serde_json::to_vec(&keys)?);
             if let Outcome::Committed(_) = kv.write(&txn).await? {
                 return Ok(keys);
@@ -58,22 +60,22 @@ impl SharedKeys {
         bail!("another program keeps deleting the key {KEY}")
     }
 
-    /// Whether the store is known to hold other keys, or none.
+    /// Whether the store is known to hold other keys, or none. A store that does not answer proves neither.
     pub(super) async fn are_replaced(&self, kv: &dyn Backend) -> bool {
-        let Ok(page) = kv.read(Range { key: KEY.into(), end: format!("{KEY}\0").into(), limit: 1, revision: 0 }).await
-        else {
-            return false;
-        };
+        let Ok(page) = kv.read(range_of_key()).await else { return false };
+
         let stored = page.items.first().and_then(|item| serde_json::from_slice::<Self>(&item.value).ok());
         stored.is_none_or(|stored| stored.token_key != self.token_key)
     }
 
-    fn draw() -> Result<Self> {
-        let secret = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new());
-        let secret = secret.map_err(|_| anyhow!("the system gives no random numbers"))?.expose();
-        let key = KeyPair::generate()?;
-        let ca_certificate = authority().self_signed(&key)?.pem();
-        Ok(Self { token_key: BASE64_STANDARD.encode(secret), ca_key: key.serialize_pem(), ca_certificate })
+    fn generate() -> Result<Self> {
+        let token_key = ring::rand::generate::<[u8; 32]>(&ring::rand::SystemRandom::new())
+            .map_err(|_| anyhow!("the system gives no random numbers"))?
+            .expose();
+
+        let ca_key = KeyPair::generate()?;
+        let ca_certificate = ca_parameters().self_signed(&ca_key)?.pem();
+        Ok(Self { token_key: BASE64_STANDARD.encode(token_key), ca_key: ca_key.serialize_pem(), ca_certificate })
     }
 
     pub(super) fn ca_key(&self) -> Result<KeyPair> {
@@ -85,6 +87,7 @@ impl SharedKeys {
         let addresses = BTreeSet::from([reachable(address).ip(), Ipv4Addr::LOCALHOST.into(), service.into()]);
         let names = addresses.iter().map(ToString::to_string).chain(SERVER_NAMES.map(str::to_owned));
         let presented = self.own_certificate("mechi-control", names.collect(), ExtendedKeyUsagePurpose::ServerAuth)?;
+
         let authority = self.ca_certificate.clone();
         Ok(Credentials { presented, clients: Roots::default(), address: Some(address), authority })
     }
@@ -101,29 +104,37 @@ impl SharedKeys {
         names: Vec<String>,
         usage: ExtendedKeyUsagePurpose,
     ) -> Result<Arc<SingleCertAndKey>> {
-        let (mut own, key) = (CertificateParams::new(names)?, KeyPair::generate()?);
-        own.distinguished_name.push(DnType::CommonName, common_name);
-        (own.extended_key_usages, own.use_authority_key_identifier_extension) = (vec![usage], true);
-        let certificate = own.signed_by(&key, &Issuer::new(authority(), self.ca_key()?))?;
-        presented(certificate.pem().as_bytes(), key.serialize_pem().as_bytes())
+        let mut parameters = CertificateParams::new(names)?;
+        parameters.distinguished_name.push(DnType::CommonName, common_name);
+        parameters.extended_key_usages = vec![usage];
+        parameters.use_authority_key_identifier_extension = true;
+
+        let key = KeyPair::generate()?;
+        let certificate = parameters.signed_by(&key, &Issuer::new(ca_parameters(), self.ca_key()?))?;
+        parse_chain_and_key(certificate.pem().as_bytes(), key.serialize_pem().as_bytes())
     }
 }
 
+fn range_of_key() -> Range {
+    Range { key: KEY.into(), end: format!("{KEY}\0").into(), limit: 1, revision: 0 }
+}
+
 /// Reads a chain and its key from PEM texts.
-fn presented(chain: &[u8], key: &[u8]) -> Result<Arc<SingleCertAndKey>> {
+fn parse_chain_and_key(chain: &[u8], key: &[u8]) -> Result<Arc<SingleCertAndKey>> {
     let chain = file::certificates(chain).map_err(Error::msg).context("read the certificate")?;
     let key = file::private_key(key).map_err(Error::msg).context("read the certificate's key")?;
+
     let presented = mechi_pki::certified_key(&chain, key).context("the key does not belong to the certificate")?;
     Ok(Arc::new(presented.into()))
 }
 
-/// The name is part of the stored data: later certificates name their issuer by it.
-fn authority() -> CertificateParams {
-    let mut authority = CertificateParams::default();
-    authority.distinguished_name.push(DnType::CommonName, "mechi-control CA");
-    (authority.is_ca, authority.key_usages) =
-        (IsCa::Ca(BasicConstraints::Constrained(0)), vec![KeyUsagePurpose::KeyCertSign]);
-    authority
+/// Describes the shared CA. Its name must never change: new certificates name the stored CA as their issuer by it.
+fn ca_parameters() -> CertificateParams {
+    let mut parameters = CertificateParams::default();
+    parameters.distinguished_name.push(DnType::CommonName, "mechi-control CA");
+    parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    parameters
 }
 
 /// The address at which a client on this machine reaches a listener.
@@ -149,22 +160,31 @@ pub struct Credentials {
 impl Credentials {
     /// Reads PEM files. Clients trust the certificates in `chain`, so it should end with the CA's.
     ///
-    /// - Errors: a file cannot be read, or the key is not the certificate's.
+    /// # Errors
+    ///
+    /// Fails if a file cannot be read, or if the key is not the certificate's.
     pub fn read(chain: &Path, key: &Path, client_ca: Option<&Path>) -> Result<Self> {
         let read = |path: &Path| std::fs::read(path).with_context(|| format!("read {}", path.display()));
-        let (pem, client_ca) = (read(chain)?, client_ca.map(read).transpose()?);
-        let clients = client_ca.as_deref().map(https::roots).transpose().context("read the clients' CA")?;
-        let presented = presented(&pem, &read(key)?);
-        let presented = presented.with_context(|| format!("{} with {}", chain.display(), key.display()))?;
+
+        let chain_pem = read(chain)?;
+        let clients = match client_ca {
+            Some(path) => https::roots(&read(path)?).context("read the clients' CA")?,
+            None => Roots::default(),
+        };
+        let presented = parse_chain_and_key(&chain_pem, &read(key)?)
+            .with_context(|| format!("{} with {}", chain.display(), key.display()))?;
+
         // The file may also hold the key, which no client must get.
-        let certificates = file::blocks(&pem).into_iter().filter(|block| block.label == file::CERTIFICATE);
+        let certificates = file::blocks(&chain_pem).into_iter().filter(|block| block.label == file::CERTIFICATE);
         let authority = certificates.map(|block| certificate_pem(&block.der)).collect();
-        Ok(Self { presented, clients: clients.unwrap_or_default(), address: None, authority })
+        Ok(Self { presented, clients, address: None, authority })
     }
 
     /// A kubeconfig as JSON, which is YAML, too.
     pub fn kubeconfig(&self, address: SocketAddr, user: &str, token: &str) -> String {
-        let (server, authority) = (format!("https://{}", reachable(address)), BASE64_STANDARD.encode(&self.authority));
+        let server = format!("https://{}", reachable(address));
+        let authority = BASE64_STANDARD.encode(&self.authority);
+
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "mechi",
             "clusters": [{"name": "mechi", "cluster": {"server": server, "certificate-authority-data": authority}}],
@@ -176,6 +196,7 @@ impl Credentials {
 }
 
 pub(super) fn certificate_pem(der: &[u8]) -> String {
+    // 48 bytes become PEM's line of 64 characters.
     let lines: Vec<String> = der.chunks(48).map(|line| BASE64_STANDARD.encode(line)).collect();
     format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }

@@ -1,35 +1,46 @@
-//! Finds the fields that a body has twice. The decoders keep the last value, and say nothing.
+//! Finds the fields that a body has twice. The decoders silently keep the last value, so this is a pass of its own.
 
 use crate::limits::{BODY_BYTES_MAX, JSON_DEPTH_MAX, WARNINGS_MAX};
-use mechi_model::objects::schema::Path;
+use mechi_model::rules::schema::Path;
 use mechi_text::{encoding, yaml};
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use std::collections::HashSet;
 
-/// Describes the first duplicates in a body of JSON or YAML. Those behind an error of syntax are missing.
+/// Describes the first [`WARNINGS_MAX`] duplicates in a body of JSON or YAML. A syntax error ends the search.
 pub(crate) fn find(media_type: &str, body: &[u8]) -> Vec<String> {
     let mut found = Vec::new();
     let walk = Walk { path: &Path::Root(""), found: &mut found };
     let is_json = walk.deserialize(&mut serde_json::Deserializer::from_slice(body)).is_ok();
+
     if !is_json && media_type.ends_with("yaml") {
-        let bounds =
-            yaml::Bounds { depth: JSON_DEPTH_MAX, values: usize::MAX, copied_bytes: BODY_BYTES_MAX, other_tags: true };
         found.clear();
-        if let Ok(Some(root)) = encoding::decode(body).and_then(|text| Ok(yaml::parse(&text, bounds)?.root)) {
+        if let Some(root) = parse_yaml(body) {
             find_in_yaml(&root, &mut found);
         }
     }
     found
 }
 
+fn parse_yaml(body: &[u8]) -> Option<yaml::Node> {
+    let bounds =
+        yaml::Bounds { depth: JSON_DEPTH_MAX, values: usize::MAX, copied_bytes: BODY_BYTES_MAX, other_tags: true };
+    let text = encoding::decode(body).ok()?;
+    yaml::parse(&text, bounds).ok()?.root
+}
+
 fn find_in_yaml(node: &yaml::Node, found: &mut Vec<String>) {
     match &node.value {
         yaml::Value::Scalar { .. } => {}
-        yaml::Value::List(items) => items.iter().for_each(|item| find_in_yaml(item, found)),
+        yaml::Value::List(items) => {
+            for item in items.iter() {
+                find_in_yaml(item, found);
+            }
+        }
         yaml::Value::Mapping(entries) => {
             let mut seen = HashSet::new();
             for entry in entries.iter().filter(|entry| !entry.merged) {
-                if !seen.insert(&entry.key) && found.len() < WARNINGS_MAX {
+                let is_duplicate = !seen.insert(&entry.key);
+                if is_duplicate && found.len() < WARNINGS_MAX {
                     found.push(format!("line {}: key {:?} already set in map", entry.line, entry.key));
                 }
                 find_in_yaml(&entry.node, found);
@@ -38,7 +49,7 @@ fn find_in_yaml(node: &yaml::Node, found: &mut Vec<String>) {
     }
 }
 
-/// Visits a value of JSON.
+/// Visits a value of JSON without building it, and adds its duplicates to `found`.
 struct Walk<'a> {
     path: &'a Path<'a>,
     found: &'a mut Vec<String>,
@@ -70,9 +81,9 @@ impl<'de> Visitor<'de> for Walk<'_> {
     skip_scalars! { visit_unit() visit_bool(bool) visit_i64(i64) visit_u64(u64) visit_f64(f64) visit_str(&str) }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
-        let mut n = 0;
-        while items.next_element_seed(Walk { path: &Path::Item(self.path, n), found: self.found })?.is_some() {
-            n += 1;
+        let mut index = 0;
+        while items.next_element_seed(Walk { path: &Path::Item(self.path, index), found: self.found })?.is_some() {
+            index += 1;
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ use tokio_rustls::rustls::client::WantsClientCert;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, Error};
 
+/// The status of a response, and its body if that is JSON.
 type Response = (StatusCode, Option<Value>);
 
 /// A server, and how to trust it.
@@ -60,67 +61,93 @@ pub(crate) async fn connect(
     tls: Arc<ClientConfig>,
     timeout: Duration,
 ) -> Result<TlsStream<TcpStream>> {
-    let connected = tokio::time::timeout(timeout, async {
+    let connecting = tokio::time::timeout(timeout, async {
         let stream = Connector::new(timeout).connect(host, port).await?;
         Ok(TlsConnector::from(tls).connect(mechi_pki::server_name(name)?, stream).await?)
     });
-    connected.await.with_context(|| format!("no connection within {timeout:?}"))?
+    connecting.await.with_context(|| format!("no connection within {timeout:?}"))?
 }
 
 impl Target<'_> {
-    /// Posts the body, or without one gets the URL. Any status but 200 is an error.
+    /// Posts the body, or without one gets the URL.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no response arrives in time, if its status is not 200, or if its body is not JSON.
     pub async fn send(&self, body: Option<&Value>) -> Result<Value> {
         self.send_to(&[], body).await
     }
 
     /// Like [`Target::send`], to the first of these hosts and ports that accepts a connection for the URL's host.
     pub(crate) async fn send_to(&self, addresses: &[(String, u16)], body: Option<&Value>) -> Result<Value> {
-        let (status, body) = self.in_time("GET", addresses, body).await?;
-        let message = body.as_ref().and_then(|body| body["message"].as_str()).unwrap_or_default();
+        let (status, response) = self.exchange_in_time("GET", addresses, body).await?;
+
         if status != 200 {
+            let message = response.as_ref().and_then(|response| response["message"].as_str()).unwrap_or_default();
             return Err(anyhow!("{status} {message}").context(self.url.to_owned()));
         }
-        body.context("the response is not JSON").with_context(|| self.url.to_owned())
+        response.context("the response is not JSON").with_context(|| self.url.to_owned())
     }
 
     /// Sends a request of any method; a PATCH is a merge patch. Returns the status, and the body if it is JSON.
     pub async fn call(&self, method: &str, body: Option<&Value>) -> Result<Response> {
-        self.in_time(method, &[], body).await
+        self.exchange_in_time(method, &[], body).await
     }
 
-    async fn in_time(&self, method: &str, addresses: &[(String, u16)], body: Option<&Value>) -> Result<Response> {
-        let answer = tokio::time::timeout(self.timeout, self.exchange(method, addresses, body)).await;
-        answer
-            .with_context(|| format!("no response within {:?}", self.timeout))
-            .and_then(|answer| answer)
-            .with_context(|| self.url.to_owned())
+    async fn exchange_in_time(
+        &self,
+        method: &str,
+        addresses: &[(String, u16)],
+        body: Option<&Value>,
+    ) -> Result<Response> {
+        let response = match tokio::time::timeout(self.timeout, self.exchange(method, addresses, body)).await {
+            Ok(response) => response,
+            Err(elapsed) => Err(elapsed).context(format!("no response within {:?}", self.timeout)),
+        };
+        response.with_context(|| self.url.to_owned())
     }
 
     async fn exchange(&self, method: &str, addresses: &[(String, u16)], body: Option<&Value>) -> Result<Response> {
         let url: Uri = self.url.parse()?;
-        let authority =
-            url.authority().filter(|_| url.scheme_str() == Some("https")).context("the URL is not https://HOST")?;
-        let name = authority.host().trim_matches(['[', ']']);
-        let tls = Arc::new(tls(Arc::new(roots(&BASE64_STANDARD.decode(self.authority)?)?)).with_no_client_auth());
-        let own = (name.to_owned(), authority.port_u16().unwrap_or(443));
-        let (first, others) = addresses.split_first().unwrap_or((&own, &[]));
-        let share = self.timeout / (others.len() as u32 + 1);
-        let mut stream = connect((&first.0, first.1), name, tls.clone(), share).await;
-        for (host, port) in others {
-            if stream.is_err() {
-                stream = connect((host, *port), name, tls.clone(), share).await;
-            }
-        }
-        let stream = stream?;
+        let is_https = url.scheme_str() == Some("https");
+        let authority = url.authority().filter(|_| is_https).context("the URL is not https://HOST")?;
+
+        let host = authority.host().trim_matches(['[', ']']);
+        let stream = self.connect_to_any(host, authority.port_u16().unwrap_or(443), addresses).await?;
+
         // envtest's URLs begin their path with two slashes, which Go's client joins.
         let path = url.path_and_query().map_or("/", |path| path.as_str()).replace("//", "/");
-        let form = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
-        let mut request = http::request(authority.as_str(), &path).method(method).header("content-type", form);
+        let media_type = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+        let mut request = http::request(authority.as_str(), &path).method(method).header("content-type", media_type);
         if let Some(token) = self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
+
         let response = http::send(stream, request, body.map(Value::to_string).unwrap_or_default(), ANSWER_BYTES_MAX);
         let (status, body) = response.await.map_err(anyhow::Error::from_boxed)?;
         Ok((StatusCode::from_u16(status)?, serde_json::from_slice(&body).ok()))
+    }
+
+    /// Tries the addresses in turn, each with an equal share of the timeout. Without any, it tries the URL's.
+    async fn connect_to_any(
+        &self,
+        url_host: &str,
+        url_port: u16,
+        addresses: &[(String, u16)],
+    ) -> Result<TlsStream<TcpStream>> {
+        let roots = roots(&BASE64_STANDARD.decode(self.authority)?)?;
+        let tls = Arc::new(tls(Arc::new(roots)).with_no_client_auth());
+
+        let Some(((last_host, last_port), earlier)) = addresses.split_last() else {
+            return connect((url_host, url_port), url_host, tls, self.timeout).await;
+        };
+
+        let share = self.timeout / addresses.len() as u32;
+        for (host, port) in earlier {
+            if let Ok(stream) = connect((host, *port), url_host, tls.clone(), share).await {
+                return Ok(stream);
+            }
+        }
+        connect((last_host, *last_port), url_host, tls, share).await
     }
 }

@@ -7,23 +7,32 @@ use tokio::time::timeout;
 
 /// Counts the requests of a connection whose responses have not ended.
 #[derive(Clone, Default)]
-pub(super) struct Activity(watch::Sender<usize>);
+pub(super) struct Activity {
+    open_requests: watch::Sender<usize>,
+}
 
 /// Counts as one request until it is dropped.
-pub(super) struct Busy(Activity);
+pub(super) struct Busy {
+    activity: Activity,
+}
 
 impl Activity {
     pub(super) fn begin(&self) -> Busy {
-        self.0.send_modify(|count| *count += 1);
-        Busy(self.clone())
+        self.open_requests.send_modify(|count| *count += 1);
+        Busy { activity: self.clone() }
     }
 
-    /// Waits until there was no request for so long, or until a client has not read a watch that is long over.
-    pub(super) async fn idle(&self, wait: Duration) {
-        let mut count = self.0.subscribe();
+    /// Waits until the connection has had no request for `idle_timeout`.
+    ///
+    /// An open request extends the wait only by the longest duration of a watch. Otherwise a client that stops reading
+    /// a response would keep its connection for ever.
+    pub(super) async fn idle(&self, idle_timeout: Duration) {
+        let mut open_requests = self.open_requests.subscribe();
         loop {
-            let busy_seconds = if *count.borrow_and_update() == 0 { 0 } else { WATCH_SECONDS_MAX };
-            if timeout(wait.saturating_add(Duration::from_secs(busy_seconds)), count.changed()).await.is_err() {
+            let is_busy = *open_requests.borrow_and_update() > 0;
+            let extension = if is_busy { Duration::from_secs(WATCH_SECONDS_MAX) } else { Duration::ZERO };
+
+            if timeout(idle_timeout.saturating_add(extension), open_requests.changed()).await.is_err() {
                 return;
             }
         }
@@ -32,6 +41,6 @@ impl Activity {
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.0.0.send_modify(|count| *count -= 1);
+        self.activity.open_requests.send_modify(|count| *count -= 1);
     }
 }

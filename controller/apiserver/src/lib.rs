@@ -19,10 +19,22 @@
 //! # anyhow::Ok(())
 //! ```
 //!
-//! The way of a request: `listener` (TLS), `route` (the path), `auth`, `served` (which kind), `call`, `verbs`; then
-//! `list`, `watch`, `write` or `delete`, which use `patch`, `custom`, `kinds`, `webhooks` and the rules of the module
-//! `objects`; and `storage`. Logs and commands in pods go to `kubelet`. Beside requests: `chores` with `presence`
-//! (heartbeats), `cleanup` (of deleted CRDs), `faults` (for tests), `failing` (what is not as desired).
+//! A request passes these modules:
+//!
+//! | step | modules |
+//! | --- | --- |
+//! | accept the connection | `listener`, `idle`, `credentials` |
+//! | parse the path, and check the user's permission | `route`, `auth` |
+//! | find the resource | `served`, `call` |
+//! | decode the body | `verbs`, `duplicates` |
+//! | perform the verb | `list`, `watch`, `write`, `delete`, with `selector`, `scale` and `patch` |
+//! | admit and validate an object | `custom`, `kinds`, `certificates`, `webhooks`, and `mechi_model::rules` |
+//! | read and write the store | `storage`, `backend` |
+//! | format the response | `print` |
+//!
+//! `kubelet` serves logs and commands in pods, `discovery` and `openapi` describe the API, and `failing` lists the
+//! objects that are not as desired. In the background, `chores` and `presence` track heartbeats, and `cleanup` empties
+//! deleted CRDs. `faults` injects failures for tests.
 
 mod limits;
 #[doc(hidden)]
@@ -68,9 +80,9 @@ pub use credentials::Credentials;
 pub use kubelet::ExecScript;
 #[doc(hidden)]
 pub use mechi_kubernetes::yaml;
-pub use mechi_model::objects::fixed::SERVICE_NETWORK;
+pub use mechi_model::rules::fixed::SERVICE_NETWORK;
 #[doc(hidden)]
-pub use mechi_model::objects::fixed::{POD_NETWORK, RELAY};
+pub use mechi_model::rules::fixed::{POD_NETWORK, RELAY};
 #[doc(hidden)]
 pub use print::duration as shown_duration;
 
@@ -83,12 +95,13 @@ use call::Call;
 use credentials::SharedKeys;
 use faults::{Faults, Outage};
 use limits::{IDLE_MAX, REQUESTS_MAX, STREAMS_MAX, WATCHES_MAX};
-use mechi_model::kv::{Kv, LeaseId, Revision};
-use mechi_model::objects::defaults::PRIORITY_CLASSES;
-use mechi_model::objects::resources::{self, Resource};
-use mechi_model::objects::status;
+use mechi_model::kv::{Kv, LeaseId};
+use mechi_model::rules::defaults::PRIORITY_CLASSES;
+use mechi_model::rules::resources;
+use mechi_model::rules::status;
 use mechi_pki::{Roots, jwt};
 use serde_json::{Value, json};
+use served::ParsedCrd;
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::AtomicBool;
@@ -98,9 +111,6 @@ use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio_rustls::rustls::ClientConfig;
-
-/// The versions of a custom resource, with the revision of their CRD.
-type Defined = (Revision, Vec<Arc<Resource>>);
 
 /// The settings of an [`ApiServer`].
 #[non_exhaustive]
@@ -128,9 +138,8 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        let service_network = SERVICE_NETWORK.to_owned();
         Self {
-            service_network,
+            service_network: SERVICE_NETWORK.to_owned(),
             has_controllers: false,
             admits_service_accounts: false,
             is_durable: false,
@@ -145,44 +154,54 @@ impl Default for Options {
 /// Serves Kubernetes' API. It keeps no object in memory, so any number of them can serve one store.
 pub struct ApiServer {
     kv: Arc<dyn Backend>,
+
+    // These fields come from the `Options`.
     has_controllers: bool,
     admits_service_accounts: bool,
     is_durable: bool,
     idle_timeout: Duration,
+    service_addresses: kinds::services::Addresses,
+    nodes: Option<mpsc::Sender<Outage>>,
+    exec: Option<ExecScript>,
+    #[doc(hidden)]
+    pub faults: Faults,
+
     shared_keys: SharedKeys,
+    token_keys: jwt::Keys,
     /// The shared CA.
     roots: Arc<Roots>,
     /// Made when the first kubelet is called.
     kubelet_tls: OnceLock<Arc<ClientConfig>>,
-    /// The open logs and tunnels to kubelets.
+
+    /// Bounds the requests in progress.
+    requests: Semaphore,
+    /// Bounds the open watches.
+    watches: Arc<Semaphore>,
+    /// Bounds the open logs and tunnels to kubelets.
     streams: Arc<Semaphore>,
+
+    /// The parsed CRDs by key.
+    definitions: Mutex<HashMap<Bytes, ParsedCrd>>,
+    binding_hints: auth::rbac::Hints,
+    /// The lease of new events, and when it was requested.
+    event_lease: tokio::sync::Mutex<Option<(LeaseId, Instant)>>,
+
     /// Held by the listener that does the chores.
     chores: tokio::sync::Mutex<()>,
     /// Whether the store has failed a write of a node or a Lease since the chores last asked.
     has_refused_heartbeat: AtomicBool,
-    service_addresses: kinds::services::Addresses,
-    token_keys: jwt::Keys,
-    /// The parsed CRDs by key.
-    definitions: Mutex<HashMap<Bytes, Defined>>,
-    requests: Semaphore,
-    binding_hints: auth::rbac::Hints,
-    watches: Arc<Semaphore>,
-    /// The lease of new events, and when it was requested.
-    event_lease: tokio::sync::Mutex<Option<(LeaseId, Instant)>>,
-    /// They end with the server.
-    _tasks: JoinSet<()>,
-    #[doc(hidden)]
-    pub faults: Faults,
     /// A change closes the connections of the tested user.
     restarts: tokio::sync::watch::Sender<()>,
-    nodes: Option<mpsc::Sender<Outage>>,
-    exec: Option<ExecScript>,
+    /// The background tasks, which end when the server is dropped.
+    _tasks: JoinSet<()>,
 }
 
 impl ApiServer {
     /// Makes a server, and creates the objects that every cluster has unless they exist.
     ///
-    /// - Errors: an option is invalid; the store does not answer.
+    /// # Errors
+    ///
+    /// Fails if an option is invalid, or if the store does not answer.
     pub async fn start(kv: impl Kv, options: Options) -> anyhow::Result<Arc<Self>> {
         Self::start_on(Arc::new(kv), options).await
     }
@@ -190,9 +209,12 @@ impl ApiServer {
     /// Issues a certificate for an address and for the Service `kubernetes`, from the CA that all servers of this store
     /// share. Unless the address is loopback, it becomes an endpoint of that Service while the credentials are served.
     ///
-    /// - Errors: the stored CA is invalid.
+    /// # Errors
+    ///
+    /// Fails if the stored CA is invalid.
     pub fn credentials(&self, address: SocketAddr) -> anyhow::Result<Credentials> {
-        self.shared_keys.issue(address, Ipv4Addr::from_bits(*self.service_addresses.start()))
+        let service_address = Ipv4Addr::from_bits(*self.service_addresses.start());
+        self.shared_keys.issue(address, service_address)
     }
 
     /// The certificate of the CA that all servers of this store share, in PEM.
@@ -203,10 +225,15 @@ impl ApiServer {
     /// Serves HTTPS until the future is dropped. Clients may show a certificate of the shared CA instead of a token.
     pub async fn serve(self: Arc<Self>, socket: TcpListener, credentials: Credentials) {
         let address = credentials.address.or(socket.local_addr().ok());
-        let tls = listener::tls(credentials.presented, Roots([credentials.clients.0, self.roots.0.clone()].concat()));
-        // Pods verify this server, and kubelets its client certificate.
-        let own = Some(&*credentials.authority).filter(|own| *own != self.authority()).unwrap_or_default();
-        let trusted = [own, self.authority()].concat();
+        let client_roots = Roots([credentials.clients.0, self.roots.0.clone()].concat());
+        let tls = listener::tls(credentials.presented, client_roots);
+
+        // The published bundle needs both CAs: pods verify this server, and kubelets its client certificate.
+        let mut trusted = credentials.authority;
+        if trusted != self.authority() {
+            trusted.push_str(self.authority());
+        }
+
         tokio::join!(self.do_chores(address, &trusted), listener::serve(self.clone(), socket, tls));
     }
 
@@ -222,50 +249,61 @@ impl ApiServer {
     }
 
     async fn start_on(kv: Arc<dyn Backend>, options: Options) -> anyhow::Result<Arc<Self>> {
-        let admits_service_accounts = options.admits_service_accounts || options.has_controllers;
-        let Options { service_network, has_controllers, is_durable, idle_timeout, nodes, faults, exec, .. } = options;
-        let service_addresses = kinds::services::addresses(&service_network)
+        let service_network = &options.service_network;
+        let service_addresses = kinds::services::addresses(service_network)
             .with_context(|| format!("the network of services, {service_network}, is no IPv4 network of /8 to /30"))?;
+
         let shared_keys = SharedKeys::load_or_create(&*kv).await.context("read the shared credentials")?;
+        let token_keys =
+            jwt::Keys::new("HS256", Some(shared_keys.token_key.as_bytes()), None).map_err(anyhow::Error::msg)?;
+        let roots = https::roots(shared_keys.ca_certificate.as_bytes()).context("read the shared CA")?;
+
         let mut tasks = JoinSet::new();
-        if !has_controllers {
+        if !options.has_controllers {
             tasks.spawn(cleanup::run(kv.clone()));
         }
+
         let api = Self {
             kv,
-            has_controllers,
-            admits_service_accounts,
-            is_durable,
-            idle_timeout,
+            has_controllers: options.has_controllers,
+            admits_service_accounts: options.admits_service_accounts || options.has_controllers,
+            is_durable: options.is_durable,
+            idle_timeout: options.idle_timeout,
             service_addresses,
-            token_keys: jwt::Keys::new("HS256", Some(shared_keys.token_key.as_bytes()), None)
-                .map_err(anyhow::Error::msg)?,
-            roots: Arc::new(https::roots(shared_keys.ca_certificate.as_bytes()).context("read the shared CA")?),
+            nodes: options.nodes,
+            exec: options.exec,
+            faults: options.faults,
             shared_keys,
+            token_keys,
+            roots: Arc::new(roots),
             kubelet_tls: OnceLock::new(),
-            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
-            chores: Default::default(),
-            has_refused_heartbeat: AtomicBool::new(false),
             requests: Semaphore::new(REQUESTS_MAX),
-            event_lease: Default::default(),
-            _tasks: tasks,
+            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
+            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
             definitions: Mutex::default(),
             binding_hints: Default::default(),
-            watches: Arc::new(Semaphore::new(WATCHES_MAX)),
-            faults,
+            event_lease: Default::default(),
+            chores: Default::default(),
+            has_refused_heartbeat: AtomicBool::new(false),
             restarts: Default::default(),
-            nodes,
-            exec,
+            _tasks: tasks,
         };
+        api.ensure_builtin_objects().await?;
+        Ok(Arc::new(api))
+    }
+
+    /// Creates the objects that every cluster has, unless they exist.
+    async fn ensure_builtin_objects(&self) -> anyhow::Result<()> {
         for name in ["default", "kube-node-lease", "kube-public", "kube-system"] {
-            api.ensure("namespaces", "", name, json!({})).await?;
+            self.ensure("namespaces", "", name, json!({})).await?;
         }
         for (name, value) in PRIORITY_CLASSES {
-            api.ensure("priorityclasses.scheduling.k8s.io", "", name, json!({"value": value})).await?;
+            self.ensure("priorityclasses.scheduling.k8s.io", "", name, json!({"value": value})).await?;
         }
-        api.ensure_default_roles().await?;
-        api.ensure_own_service().await?;
-        Ok(Arc::new(api))
+
+        self.ensure_default_roles().await?;
+        self.ensure_own_service().await?;
+        Ok(())
     }
 
     async fn ensure_own_service(&self) -> status::Result<()> {
@@ -273,30 +311,36 @@ impl ApiServer {
         self.ensure("services", "default", "kubernetes", service).await
     }
 
-    /// How this server and a kubelet know each other: both by a certificate of the shared CA.
-    fn kubelet_tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
-        if let Some(tls) = self.kubelet_tls.get() {
-            return Ok(tls.clone());
-        }
-        let tls = https::tls(self.roots.clone()).with_client_cert_resolver(self.shared_keys.kubelet_client()?);
-        Ok(self.kubelet_tls.get_or_init(|| Arc::new(tls)).clone())
-    }
-
     /// Creates a built-in object unless it exists.
     async fn ensure(&self, resource: &str, namespace: &str, name: &str, object: Value) -> status::Result<()> {
         let call = Call::own(resources::named(resource), namespace, name);
-        // A webhook that is down must not keep the server from starting.
+
+        // A creation calls webhooks, and one that is down must not keep the server from starting again.
         if self.read_key(&call.key(), 0).await?.is_some() {
             return Ok(());
         }
+
         match self.create(&call, object).await {
             Err(status) if status.reason != "AlreadyExists" => Err(status),
             _ => Ok(()),
         }
     }
 
+    /// Returns the TLS configuration for calls to kubelets. Both sides show a certificate of the shared CA.
+    fn kubelet_tls(&self) -> anyhow::Result<Arc<ClientConfig>> {
+        if let Some(tls) = self.kubelet_tls.get() {
+            return Ok(tls.clone());
+        }
+
+        let tls = https::tls(self.roots.clone()).with_client_cert_resolver(self.shared_keys.kubelet_client()?);
+        Ok(self.kubelet_tls.get_or_init(|| Arc::new(tls)).clone())
+    }
+
+    /// Orders a simulated node to die, for good unless there is a `duration`.
     fn kill_node(&self, name: &str, duration: Option<Duration>) {
-        if self.nodes.as_ref().is_none_or(|nodes| nodes.try_send(Outage { node: name.to_owned(), duration }).is_err()) {
+        let outage = Outage { node: name.to_owned(), duration };
+        let is_sent = self.nodes.as_ref().is_some_and(|nodes| nodes.try_send(outage).is_ok());
+        if !is_sent {
             tracing::warn!(node = name, "the simulated nodes did not take the order to die");
         }
     }

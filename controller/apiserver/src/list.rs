@@ -1,4 +1,10 @@
-//! Lists objects in pages. All pages of a list are of one revision.
+//! Lists objects in pages.
+//!
+//! All pages of a list are read at one revision. The server keeps no state between them: the `continue` token holds
+//! that revision and the key at which the next page begins.
+//!
+//! The store cannot evaluate a selector, so the server reads batches of keys and filters them until the page is full.
+//! A selector that fixes the namespace or the name narrows the keys that are read.
 
 use super::ApiServer;
 use super::call::Call;
@@ -8,8 +14,9 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use mechi_model::json::Json;
 use mechi_model::keys::prefix_end;
-use mechi_model::kv::{Page, Range, Revision};
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::kv::{KeyValue, Page, Range, Revision};
+use mechi_model::rules::schema;
+use mechi_model::rules::status::{Result, Status};
 use serde_json::{Value, json};
 
 /// A page of a list.
@@ -18,17 +25,32 @@ pub(crate) struct List {
     pub(crate) revision: Revision,
     /// The key at which the next page begins.
     pub(crate) next: Option<Vec<u8>>,
-    /// The objects of the further pages; `None` if there are none, or if a selector makes them unknown.
+    /// The number of objects on further pages. `None` if there are none, or if a selector makes it unknown.
     remaining: Option<usize>,
 }
 
 impl List {
     pub(crate) fn metadata(&self) -> Value {
         let mut metadata = json!({"resourceVersion": self.revision.to_string()});
-        let token = |next: &Vec<u8>| BASE64_URL_SAFE_NO_PAD.encode([&self.revision.to_be_bytes(), &next[..]].concat());
-        metadata.set("continue", self.next.as_ref().map(token));
+        if let Some(next) = &self.next {
+            metadata.set("continue", encode_token(self.revision, next));
+        }
         metadata.set("remainingItemCount", self.remaining);
         metadata
+    }
+}
+
+/// The keys that one step of a list has read.
+struct Batch {
+    items: Vec<KeyValue>,
+    revision: Revision,
+    /// The key at which the next batch begins.
+    next: Option<Vec<u8>>,
+}
+
+impl Batch {
+    fn new(page: Page, next: Option<Vec<u8>>) -> Self {
+        Self { items: page.items, revision: page.revision, next }
     }
 }
 
@@ -37,18 +59,22 @@ impl ApiServer {
     pub(crate) async fn list(&self, call: &Call) -> Result<List> {
         let is_exact = call.query.get("resourceVersionMatch") == "Exact";
         let (revision, from) = match call.query.get("continue") {
-            "" => (if is_exact { call.query.number("resourceVersion")? } else { 0 }, None),
+            "" if is_exact => (call.query.number("resourceVersion")?, None),
+            "" => (0, None),
             token => {
-                let token = BASE64_URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
-                let (revision, from) = token.split_first_chunk().ok_or_else(invalid_token)?;
-                (Revision::from_be_bytes(*revision), Some(from.to_vec()))
+                let (revision, from) = decode_token(token)?;
+                (revision, Some(from))
             }
         };
-        let limit = Some(call.query.number("limit")? as usize).filter(|limit| *limit > 0);
-        self.page(call, revision, from, limit.unwrap_or(usize::MAX)).await
+
+        let limit = match call.query.number("limit")? as usize {
+            0 => usize::MAX,
+            limit => limit,
+        };
+        self.page(call, revision, from, limit).await
     }
 
-    /// Reads up to `limit` selected objects, from the key `from` on.
+    /// Reads up to `limit` selected objects, from the key `from` on. The revision 0 stands for the newest.
     pub(crate) async fn page(
         &self,
         call: &Call,
@@ -57,85 +83,124 @@ impl ApiServer {
         limit: usize,
     ) -> Result<List> {
         let selector = Selector::of(call)?;
-        let selected = selector.required("metadata.namespace").filter(|name| !name.contains('/'));
-        let namespace = Some(&*call.namespace).filter(|name| !name.is_empty()).or(selected).unwrap_or_default();
-        let prefix = call.resource.prefix(namespace);
+        let namespace = listed_namespace(call, &selector);
         let is_across_namespaces = call.resource.is_namespaced && namespace.is_empty();
-        let from = from.unwrap_or_else(|| prefix.clone().into_bytes());
+        let prefix = call.resource.prefix(namespace);
+
         // A client must not reach other resources or namespaces with a token that it made up.
+        let from = from.unwrap_or_else(|| prefix.clone().into_bytes());
         if !from.starts_with(prefix.as_bytes()) {
             return Err(invalid_token());
         }
-        let (mut list, mut bytes) = (List { objects: Vec::new(), revision, next: Some(from), remaining: None }, 0);
+
+        let mut list = List { objects: Vec::new(), revision, next: Some(from), remaining: None };
+        let mut bytes = 0;
         while let Some(from) = list.next.take() {
-            let (mut page, next) = match selector.required("metadata.name") {
+            let mut batch = match selector.required("metadata.name") {
                 Some(name) if is_across_namespaces => self.next_named(&prefix, from, name, list.revision).await?,
-                Some(name) => (self.read_one(format!("{prefix}{name}").as_bytes(), list.revision).await?, None),
-                None => {
-                    let page = self.read_page(&prefix, from, list.revision).await?;
-                    let next = page.items.last().filter(|_| page.more).map(|last| after(&last.key));
-                    (page, next)
-                }
+                Some(name) => self.only_named(&prefix, name, list.revision).await?,
+                None => self.next_batch(&prefix, from, list.revision).await?,
             };
-            list.revision = page.revision;
-            page.items.retain(|item| selector.may_match(item));
-            for (item, object) in page.items.iter().zip(self.decode_all(&call.resource, &page.items).await?) {
+            list.revision = batch.revision;
+
+            batch.items.retain(|item| selector.may_match(item));
+            let objects = self.decode_all(&call.resource, &batch.items).await?;
+            for (item, object) in batch.items.iter().zip(objects) {
                 if !selector.matches(&object) {
                     continue;
                 }
                 if list.objects.len() == limit {
                     list.next = Some(item.key.to_vec());
                     if selector.is_empty() {
-                        let (key, end) = (item.key.clone(), prefix_end(&prefix).into());
-                        let rest = Range { key, end, limit: 0, revision: list.revision };
-                        list.remaining = Some(self.kv.count_keys(rest).await?);
+                        list.remaining = Some(self.count_from(&prefix, item, list.revision).await?);
                     }
                     return Ok(list);
                 }
-                bytes += mechi_model::objects::schema::size(&object);
+                bytes += schema::size(&object);
                 list.objects.push(object);
             }
             check_list_size(&call.resource.plural, bytes)?;
-            list.next = next;
-            // A store in memory never makes the task wait.
+            list.next = batch.next;
+
+            // A store in memory never makes the task wait, so a long list would keep other tasks from running.
             tokio::task::yield_now().await;
         }
         Ok(list)
     }
 
-    /// Reads the object of this name in the next namespace that has objects from the key `from` on. Also returns where
-    /// the namespaces behind that one begin.
-    async fn next_named(
-        &self,
-        prefix: &str,
-        from: Vec<u8>,
-        name: &str,
-        revision: Revision,
-    ) -> Result<(Page, Option<Vec<u8>>)> {
-        let first =
-            self.read_range(Range { key: from.into(), end: prefix_end(prefix).into(), limit: 1, revision }).await?;
-        let Some(item) = first.items.first() else { return Ok((first, None)) };
-        let Some(length) = item.key[prefix.len()..].iter().position(|at| *at == b'/') else {
-            return Ok((Page { items: Vec::new(), ..first }, Some(after(&item.key))));
-        };
-        let namespace = &item.key[..prefix.len() + length];
-        let page = self.read_one(&[namespace, b"/", name.as_bytes()].concat(), first.revision).await?;
-        // The digit follows the slash.
-        Ok((page, Some([namespace, b"0"].concat())))
+    /// Reads the next keys of a prefix.
+    async fn next_batch(&self, prefix: &str, from: Vec<u8>, revision: Revision) -> Result<Batch> {
+        let page = self.read_page(prefix, from, revision).await?;
+        let next = if page.more { page.items.last().map(|last| after(&last.key)) } else { None };
+        Ok(Batch::new(page, next))
     }
 
-    /// Deletes the selected objects one at a time, and returns them.
+    /// Reads the one key of a prefix that can hold an object of this name.
+    async fn only_named(&self, prefix: &str, name: &str, revision: Revision) -> Result<Batch> {
+        let page = self.read_one(format!("{prefix}{name}").as_bytes(), revision).await?;
+        Ok(Batch::new(page, None))
+    }
+
+    /// Reads the object of this name in the next namespace that has objects from the key `from` on. The next batch
+    /// begins behind that namespace.
+    async fn next_named(&self, prefix: &str, from: Vec<u8>, name: &str, revision: Revision) -> Result<Batch> {
+        let range = Range { key: from.into(), end: prefix_end(prefix).into(), limit: 1, revision };
+        let first = self.read_range(range).await?;
+        let Some(item) = first.items.first() else { return Ok(Batch::new(first, None)) };
+
+        let Some(namespace_length) = item.key[prefix.len()..].iter().position(|byte| *byte == b'/') else {
+            // This key is in no namespace, so the list skips it.
+            return Ok(Batch { items: Vec::new(), revision: first.revision, next: Some(after(&item.key)) });
+        };
+        let namespace_key = &item.key[..prefix.len() + namespace_length];
+        let page = self.read_one(&[namespace_key, b"/", name.as_bytes()].concat(), first.revision).await?;
+
+        // `0` follows `/` in ASCII, so this is the first key behind all keys of the namespace.
+        let next = [namespace_key, b"0"].concat();
+        Ok(Batch::new(page, Some(next)))
+    }
+
+    /// Counts the keys of a prefix from `first` on.
+    async fn count_from(&self, prefix: &str, first: &KeyValue, revision: Revision) -> Result<usize> {
+        let range = Range { key: first.key.clone(), end: prefix_end(prefix).into(), limit: 0, revision };
+        Ok(self.kv.count_keys(range).await?)
+    }
+
+    /// Deletes the selected objects one at a time, and returns them. An object that is gone meanwhile is no error.
     pub(crate) async fn delete_collection(&self, call: &Call, options: &Value) -> Result<List> {
         let list = self.page(call, 0, None, usize::MAX).await?;
+
         for object in &list.objects {
-            let one = Call { namespace: object.namespace().to_owned(), name: object.name().to_owned(), ..call.clone() };
-            match self.delete(&one, options).await {
-                Err(status) if status.code != 404 => return Err(status),
-                _ => {}
+            let deletion =
+                Call { namespace: object.namespace().to_owned(), name: object.name().to_owned(), ..call.clone() };
+            if let Err(status) = self.delete(&deletion, options).await
+                && status.code != 404
+            {
+                return Err(status);
             }
         }
         Ok(list)
     }
+}
+
+/// Returns the only namespace that a list has to read: that of the URL, or else that of the selector. It is empty if
+/// the list has to read all.
+fn listed_namespace<'a>(call: &'a Call, selector: &'a Selector) -> &'a str {
+    if !call.namespace.is_empty() {
+        return &call.namespace;
+    }
+    selector.required("metadata.namespace").filter(|name| !name.contains('/')).unwrap_or_default()
+}
+
+fn encode_token(revision: Revision, next_key: &[u8]) -> String {
+    BASE64_URL_SAFE_NO_PAD.encode([&revision.to_be_bytes()[..], next_key].concat())
+}
+
+/// Returns the revision and the next key in a `continue` token.
+fn decode_token(token: &str) -> Result<(Revision, Vec<u8>)> {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(token).unwrap_or_default();
+    let (revision, next_key) = bytes.split_first_chunk().ok_or_else(invalid_token)?;
+    Ok((Revision::from_be_bytes(*revision), next_key.to_vec()))
 }
 
 fn invalid_token() -> Status {

@@ -2,7 +2,7 @@
 
 use super::auth::User;
 use super::faults::Peer;
-use super::idle::Activity;
+use super::idle::{Activity, Busy};
 use super::kubelet::Tunnels;
 use super::{ApiServer, route};
 use crate::limits::{CLOSE_MAX, CONNECTIONS_MAX, HANDSHAKE_MAX, READ_RETRY};
@@ -28,6 +28,7 @@ pub(crate) fn tls(presented: Arc<SingleCertAndKey>, clients: Roots) -> TlsAccept
     let verifier = Verifier::new(Arc::new(clients.clone())).naming(&clients).optional();
     let mut config =
         ServerConfig::builder().with_client_cert_verifier(Arc::new(verifier)).with_cert_resolver(presented);
+
     // A resumed session would skip the check of a certificate that has expired since.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -41,7 +42,9 @@ pub(crate) async fn serve(api: Arc<ApiServer>, listener: TcpListener, tls: TlsAc
         tokio::select! {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(connection(api.clone(), stream, tls.clone()))),
+                Ok((stream, _)) => {
+                    connections.spawn(serve_connection(api.clone(), stream, tls.clone()));
+                }
                 Err(error) => {
                     tracing::warn!(%error, "no connection can be accepted");
                     tokio::time::sleep(READ_RETRY).await;
@@ -51,38 +54,47 @@ pub(crate) async fn serve(api: Arc<ApiServer>, listener: TcpListener, tls: TlsAc
     }
 }
 
-async fn connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
-    // Without it, answers only take longer.
+/// Serves one connection until the client closes it, it is idle, or a test restarts the API.
+async fn serve_connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
+    // If this fails, responses only take longer.
     let _ = stream.set_nodelay(true);
+
     let stream = match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return tracing::debug!(%error, "a TLS handshake failed"),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "a TLS handshake failed");
+            return;
+        }
         Err(_) => return,
     };
     let certified = stream.get_ref().1.peer_certificates().and_then(|chain| User::of_certificate(chain.first()?));
+
     let peer = Arc::new(Peer::default());
     let restart = api.restart_of(peer.clone());
     let activity = Activity::default();
-    let (tunnels, mut tunnel) = mpsc::channel(1);
+    let (tunnel_tx, mut tunnel_rx) = mpsc::channel(1);
     let service = service_fn(|mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(peer.clone());
-        request.extensions_mut().insert(Tunnels(tunnels.clone()));
-        let (api, certified, busy) = (api.clone(), certified.clone(), activity.begin());
+        request.extensions_mut().insert(Tunnels(tunnel_tx.clone()));
+
+        let api = api.clone();
+        let certified = certified.clone();
+        let busy = activity.begin();
         async move {
             let response = route::answer(&api, request.map(Body::new), certified).await;
-            Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
-                Some(_) => body,
-                // A watch or a log keeps its connection busy.
-                None => Body::from_stream(body.into_data_stream().inspect(move |_| _ = &busy)),
-            }))
+            Ok::<_, Infallible>(response.map(|body| busy_while_streaming(body, busy)))
         }
     });
+
     let http = auto::Builder::new(TokioExecutor::new());
     let mut serving = std::pin::pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
     tokio::select! {
-        _ = serving.as_mut() => if let Ok(tunnel) = tunnel.try_recv() {
-            tunnel.await;
-        },
+        _ = serving.as_mut() => {
+            // HTTP also ends when a request upgrades the connection. Its tunnel then goes on in this task.
+            if let Ok(tunnel) = tunnel_rx.try_recv() {
+                tunnel.await;
+            }
+        }
         () = activity.idle(api.idle_timeout) => {
             serving.as_mut().graceful_shutdown();
             // The connection is dropped whether or not the client takes part.
@@ -90,4 +102,16 @@ async fn connection(api: Arc<ApiServer>, stream: TcpStream, tls: TlsAcceptor) {
         }
         () = restart => {}
     }
+}
+
+/// Keeps a connection busy until a body of unknown length, such as a watch or a log, has ended.
+fn busy_while_streaming(body: Body, busy: Busy) -> Body {
+    if body.size_hint().exact().is_some() {
+        return body;
+    }
+
+    // The closure does nothing but own `busy`, which is thus dropped with the stream.
+    Body::from_stream(body.into_data_stream().inspect(move |_| {
+        let _owned = &busy;
+    }))
 }

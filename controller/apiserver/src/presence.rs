@@ -10,8 +10,8 @@ use super::limits::{RETURN_SECONDS_MIN, SILENCE_SECONDS, SILENCE_SECONDS_MAX};
 use bytes::Bytes;
 use mechi_model::keys;
 use mechi_model::kv::{KeyValue, Revision, Txn};
-use mechi_model::objects::status::Result;
-use mechi_model::objects::write::unchanged;
+use mechi_model::rules::status::Result;
+use mechi_model::rules::write::unchanged;
 use std::collections::HashMap;
 use std::net::SocketAddrV4;
 
@@ -23,19 +23,28 @@ const SERVERS: &str = "/mechi-control/_coord/presence/servers/";
 const OF_KUBELET: &str = "kubelet";
 
 impl ApiServer {
-    /// The writes that record a kubelet's sign of life. `seconds` is the silence that its Lease allows; `None` for a
-    /// write of its node's status.
-    pub(super) async fn heartbeat(&self, node: &str, seconds: Option<i64>) -> Result<Txn> {
-        let (key, heartbeat) = (format!("{NODES}{node}"), keys::heartbeat(node));
-        let held = self.read_key(&heartbeat, 0).await?;
-        // A kubelet may take over the name of a simulated node, whose heartbeat would go on without it.
-        let is_kept = held.as_ref().is_some_and(|held| held.value == OF_KUBELET || seconds.is_none());
-        let seconds = match seconds {
+    /// Returns the writes that record a kubelet's sign of life.
+    ///
+    /// `lease_seconds` is the silence that its Lease allows, or `None` for a write of its node's status.
+    pub(super) async fn heartbeat(&self, node: &str, lease_seconds: Option<i64>) -> Result<Txn> {
+        let presence_key = format!("{NODES}{node}");
+        let heartbeat_key = keys::heartbeat(node);
+        let heartbeat = self.read_key(&heartbeat_key, 0).await?;
+
+        let seconds = match lease_seconds {
             Some(seconds) => seconds.clamp(1, SILENCE_SECONDS_MAX),
-            None => self.read_key(&key, 0).await?.as_ref().map_or(SILENCE_SECONDS, allowed_silence),
+            None => self.read_key(&presence_key, 0).await?.as_ref().map_or(SILENCE_SECONDS, allowed_silence),
         };
-        let txn = unchanged(heartbeat.clone(), held.map_or(0, |held| held.modified)).put(key, seconds.to_string());
-        Ok(if is_kept { txn } else { txn.put(heartbeat, OF_KUBELET) })
+        let modified = heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.modified);
+        let txn = unchanged(heartbeat_key.clone(), modified).put(presence_key, seconds.to_string());
+
+        // A kubelet may take over the name of a simulated node, whose heartbeat would go on without it. So the renewal
+        // of a Lease replaces a heartbeat that an agent wrote.
+        let writes_heartbeat = match heartbeat {
+            Some(heartbeat) => heartbeat.value != OF_KUBELET && lease_seconds.is_some(),
+            None => true,
+        };
+        Ok(if writes_heartbeat { txn.put(heartbeat_key, OF_KUBELET) } else { txn })
     }
 
     /// Records that this server answers at an address.
@@ -48,11 +57,14 @@ impl ApiServer {
     pub(super) async fn forget(&self, item: &KeyValue) -> Result<()> {
         let key = String::from_utf8_lossy(&item.key).into_owned();
         let mut txn = unchanged(key.clone(), item.modified).delete(item.key.clone());
-        if let Some(heartbeat) = key.strip_prefix(NODES).map(keys::heartbeat)
-            && let Some(held) = self.read_key(&heartbeat, 0).await?.filter(|held| held.value == OF_KUBELET)
+
+        if let Some(heartbeat_key) = key.strip_prefix(NODES).map(keys::heartbeat)
+            && let Some(heartbeat) = self.read_key(&heartbeat_key, 0).await?
+            && heartbeat.value == OF_KUBELET
         {
-            txn = txn.and(unchanged(heartbeat, held.modified)).delete(held.key);
+            txn = txn.and(unchanged(heartbeat_key, heartbeat.modified)).delete(heartbeat.key);
         }
+
         self.kv.write(&txn).await?;
         Ok(())
     }
@@ -60,37 +72,57 @@ impl ApiServer {
 
 /// The addresses of the servers among the keys of [`PREFIX`].
 pub(super) fn servers(items: &[KeyValue]) -> Vec<SocketAddrV4> {
-    items.iter().filter_map(|item| str::from_utf8(&item.key).ok()?.strip_prefix(SERVERS)?.parse().ok()).collect()
+    items.iter().filter_map(server_address).collect()
+}
+
+fn server_address(item: &KeyValue) -> Option<SocketAddrV4> {
+    let key = str::from_utf8(&item.key).ok()?;
+    key.strip_prefix(SERVERS)?.parse().ok()
 }
 
 fn allowed_silence(item: &KeyValue) -> i64 {
     str::from_utf8(&item.value).ok().and_then(|text| text.parse().ok()).unwrap_or(SILENCE_SECONDS)
 }
 
-/// Counts the silence of each key. It counts looks and reads no clock, so a paused process counts nothing. After an
-/// outage a new one is needed.
+/// Counts down the silence that each key is allowed.
+///
+/// It counts ticks and reads no clock, so a paused process counts nothing. After an outage, the caller starts over with
+/// a new value, which gives every key at least [`RETURN_SECONDS_MIN`].
 #[derive(Default)]
 pub(super) struct Silences {
-    /// The revision of the first look.
-    since: Option<Revision>,
-    /// The last change of each key, and the seconds that it has left.
-    left: HashMap<Bytes, (Revision, i64)>,
+    /// The store's revision at the first tick.
+    first_revision: Option<Revision>,
+    countdowns: HashMap<Bytes, Countdown>,
+}
+
+struct Countdown {
+    /// The revision of the key's last sign of life.
+    modified: Revision,
+    seconds_left: i64,
 }
 
 impl Silences {
-    /// Takes the keys of [`PREFIX`], at least a second after the last look. Returns those that were silent too long.
-    pub(super) fn look<'a>(&mut self, items: &'a [KeyValue], revision: Revision) -> Vec<&'a KeyValue> {
-        let (since, before) = (*self.since.get_or_insert(revision), std::mem::take(&mut self.left));
-        let is_over = |item: &&KeyValue| {
-            let left = match before.get(&item.key) {
-                Some(&(modified, left)) if modified == item.modified => left.saturating_sub(1),
-                _ if item.modified <= since => allowed_silence(item).max(RETURN_SECONDS_MIN),
+    /// Counts one second, and returns the keys that were silent for too long.
+    ///
+    /// `items` are all keys of [`PREFIX`] at `revision`. Calls must be at least a second apart.
+    pub(super) fn tick<'a>(&mut self, items: &'a [KeyValue], revision: Revision) -> Vec<&'a KeyValue> {
+        let first_revision = *self.first_revision.get_or_insert(revision);
+        let previous = std::mem::take(&mut self.countdowns);
+
+        let mut expired = Vec::new();
+        for item in items {
+            let seconds_left = match previous.get(&item.key) {
+                Some(countdown) if countdown.modified == item.modified => countdown.seconds_left.saturating_sub(1),
+                _ if item.modified <= first_revision => allowed_silence(item).max(RETURN_SECONDS_MIN),
                 _ => allowed_silence(item),
             };
-            self.left.insert(item.key.clone(), (item.modified, left));
-            left <= 0
-        };
-        items.iter().filter(is_over).collect()
+
+            self.countdowns.insert(item.key.clone(), Countdown { modified: item.modified, seconds_left });
+            if seconds_left <= 0 {
+                expired.push(item);
+            }
+        }
+        expired
     }
 }
 
@@ -103,14 +135,14 @@ mod tests {
     }
 
     fn seconds_until_over(silences: &mut Silences, modified: Revision) -> Option<i64> {
-        (0..100).find(|_| !silences.look(&key(modified), modified).is_empty())
+        (0..100).find(|_| !silences.tick(&key(modified), modified).is_empty())
     }
 
     #[test]
     fn a_key_is_over_after_its_seconds_and_each_write_begins_them_anew() {
         let mut silences = Silences::default();
         for modified in [5, 6, 6, 6, 7, 7, 7] {
-            assert!(silences.look(&key(modified), modified).is_empty());
+            assert!(silences.tick(&key(modified), modified).is_empty());
         }
         assert_eq!(seconds_until_over(&mut silences, 8), Some(3));
     }

@@ -3,26 +3,47 @@
 use super::call::Call;
 use mechi_model::json::{self, Json};
 use mechi_model::kv::KeyValue;
-use mechi_model::objects::resources::Resource;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::resources::Resource;
+use mechi_model::rules::status::{Result, Status};
 use mechi_model::types::selector::{LabelSelector, Labels, Requirement};
+use regex::Regex;
 use serde::Deserialize;
 use serde_json::Value;
+use std::sync::LazyLock;
 
 /// One requirement of a label selector, with the comma after it.
-const REQUIREMENT: &str = r"(?x) ^\ *
-    (?: !\ *([-./0-9A-Z_a-z]+)
-      | ([-./0-9A-Z_a-z]+) (?: \ *(==|=|!=|<|>)\ *([-.0-9A-Z_a-z]*) | \ +(in|notin)\ *\(([-.,\ 0-9A-Z_a-z]*)\) )?
-    ) \ *(?:,|$)";
+static REQUIREMENT: LazyLock<Regex> = LazyLock::new(|| {
+    let pattern = r"(?x) ^\ *
+        (?: !\ * (?<absent_key>[-./0-9A-Z_a-z]+)
+          | (?<key>[-./0-9A-Z_a-z]+)
+            (?: \ * (?<operator>==|=|!=|<|>) \ * (?<value>[-.0-9A-Z_a-z]*)
+              | \ + (?<set_operator>in|notin) \ * \( (?<values>[-.,\ 0-9A-Z_a-z]*) \)
+            )?
+        ) \ *(?:,|$)";
+    Regex::new(pattern).expect("the pattern is valid")
+});
+
+/// The fields of built-in kinds that have no default. A stored object that has a value there has it in its text, too.
+const FIELDS_WITHOUT_DEFAULT: [&str; 3] = ["spec.nodeName", "involvedObject.name", "involvedObject.uid"];
 
 /// Selects objects.
+///
+/// Decoding an object costs much more than searching its text. So [`Selector::may_match`] first rules out most stored
+/// objects, and [`Selector::matches`] decides about the others once they are decoded.
 pub(crate) struct Selector {
     labels: LabelSelector,
-    /// A path, a value, and whether the two must be equal.
-    fields: Vec<(String, String, bool)>,
+    fields: Vec<FieldRequirement>,
     is_custom: bool,
     /// Whether an object's labels are those in the store: a webhook may change them, and a namespace gets one.
     has_stored_labels: bool,
+}
+
+/// One term of a field selector.
+struct FieldRequirement {
+    path: String,
+    value: String,
+    /// Whether the field must have the value. Otherwise it must not have it.
+    is_equal: bool,
 }
 
 /// The part of a stored object that a label selector reads.
@@ -38,106 +59,126 @@ struct OnlyLabels {
 }
 
 impl Selector {
+    /// Parses the selectors in a call's query. The name in its URL counts as one more requirement.
     pub(crate) fn of(call: &Call) -> Result<Self> {
-        let match_expressions = requirements(call.query.get("labelSelector"))?;
-        let terms = call.query.get("fieldSelector").split(',').filter(|term| !term.is_empty());
-        let mut fields = terms.map(|term| field(&call.resource, term)).collect::<Result<Vec<_>>>()?;
-        if !call.name.is_empty() {
-            fields.push(("metadata.name".to_owned(), call.name.clone(), true));
+        let match_expressions = parse_label_selector(call.query.get("labelSelector"))?;
+        let labels = LabelSelector { match_expressions, ..Default::default() };
+
+        let mut fields = Vec::new();
+        for term in call.query.get("fieldSelector").split(',').filter(|term| !term.is_empty()) {
+            fields.push(FieldRequirement::parse(&call.resource, term)?);
         }
+        if !call.name.is_empty() {
+            let path = "metadata.name".to_owned();
+            fields.push(FieldRequirement { path, value: call.name.clone(), is_equal: true });
+        }
+
         let crd = call.resource.custom.as_ref().map(|custom| &*custom.definition);
         let is_converted = crd.is_some_and(|crd| crd.text("spec.conversion.strategy") == "Webhook");
         let has_stored_labels = !is_converted && call.resource.builtin_kind() != "Namespace";
-        let labels = LabelSelector { match_expressions, ..Default::default() };
         Ok(Self { labels, fields, is_custom: crd.is_some(), has_stored_labels })
-    }
-
-    /// The value that a field must have.
-    pub(crate) fn required(&self, path: &str) -> Option<&str> {
-        self.fields.iter().find(|(field, _, is_equal)| field == path && *is_equal).map(|(_, value, _)| &**value)
-    }
-
-    /// False only if the object at this key is not selected.
-    pub(crate) fn may_match_key(&self, key: &[u8]) -> bool {
-        self.required("metadata.name").is_none_or(|name| key.rsplit(|at| *at == b'/').next() == Some(name.as_bytes()))
-    }
-
-    /// False only if a stored object is not selected. This costs a fraction of decoding it.
-    pub(crate) fn may_match(&self, item: &KeyValue) -> bool {
-        if self.is_empty() {
-            return true;
-        }
-        let Ok(text) = std::str::from_utf8(&item.value) else { return true };
-        // These fields have no default, and their valid values need no escapes in JSON.
-        let is_plain = |value: &&str| value.bytes().all(|at| at.is_ascii_alphanumeric() || b"-.".contains(&at));
-        let mut literal = ["spec.nodeName", "involvedObject.name", "involvedObject.uid"]
-            .into_iter()
-            .filter(|_| !self.is_custom)
-            .filter_map(|path| self.required(path).filter(is_plain));
-        let has_labels = || match serde_json::from_str::<Labelled>(text) {
-            Ok(object) => self.labels.matches(&object.metadata.labels),
-            Err(_) => true,
-        };
-        self.may_match_key(&item.key)
-            && literal.all(|value| text.contains(value))
-            && (self.labels.is_empty() || !self.has_stored_labels || has_labels())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.labels.is_empty() && self.fields.is_empty()
     }
 
+    /// Returns the value that a field must have, if the selector names one.
+    pub(crate) fn required(&self, path: &str) -> Option<&str> {
+        self.fields.iter().find(|field| field.path == path && field.is_equal).map(|field| field.value.as_str())
+    }
+
+    /// Whether a decoded object is selected.
     pub(crate) fn matches(&self, object: &Value) -> bool {
-        let holds = |(path, wanted, is_equal): &(String, String, bool)| {
-            // Go leaves out false and 0.
-            let is_omitted = !object.has(path) && matches!(&**wanted, "false" | "0");
-            (json::shown(object.at(path)) == *wanted || is_omitted) == *is_equal
-        };
-        self.fields.iter().all(holds) && (self.labels.is_empty() || self.labels.matches(&labels(object)))
+        self.fields.iter().all(|field| field.matches(object))
+            && (self.labels.is_empty() || self.labels.matches(&labels(object)))
+    }
+
+    /// Returns false only if a stored object is not selected.
+    pub(crate) fn may_match(&self, item: &KeyValue) -> bool {
+        if self.is_empty() {
+            return true;
+        }
+
+        let Ok(text) = std::str::from_utf8(&item.value) else { return true };
+        self.may_match_key(&item.key) && self.may_match_fields(text) && self.may_match_labels(text)
+    }
+
+    /// Returns false only if the object at this key is not selected.
+    pub(crate) fn may_match_key(&self, key: &[u8]) -> bool {
+        let Some(name) = self.required("metadata.name") else { return true };
+        key.rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
+    }
+
+    /// Returns false only if an object's JSON lacks a value that it would have to contain literally.
+    fn may_match_fields(&self, text: &str) -> bool {
+        if self.is_custom {
+            return true;
+        }
+
+        FIELDS_WITHOUT_DEFAULT
+            .into_iter()
+            .filter_map(|path| self.required(path))
+            .filter(|value| needs_no_escapes(value))
+            .all(|value| text.contains(value))
+    }
+
+    /// Returns false only if the labels in an object's JSON are not selected.
+    fn may_match_labels(&self, text: &str) -> bool {
+        if self.labels.is_empty() || !self.has_stored_labels {
+            return true;
+        }
+
+        match serde_json::from_str::<Labelled>(text) {
+            Ok(object) => self.labels.matches(&object.metadata.labels),
+            Err(_) => true,
+        }
     }
 }
 
-fn labels(object: &Value) -> Labels {
-    Labels::deserialize(object.at("metadata.labels")).unwrap_or_default()
+/// Whether a value has only the characters of a valid name, which JSON does not escape.
+fn needs_no_escapes(value: &str) -> bool {
+    value.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte))
 }
 
-/// Whether an object's labels match a selector within another object. An empty or missing selector matches all.
-pub(crate) fn selects(selector: &Value, object: &Value) -> bool {
-    LabelSelector::deserialize(selector).unwrap_or_default().matches(&labels(object))
-}
-
-fn requirements(selector: &str) -> Result<Vec<Requirement>> {
-    let (mut all, mut rest) = (Vec::new(), selector.trim());
-    while !rest.is_empty() {
-        let malformed = || Status::bad_request(format!("unable to parse requirement: {rest:?} of the label selector"));
-        static PATTERN: std::sync::LazyLock<regex::Regex> =
-            std::sync::LazyLock::new(|| regex::Regex::new(REQUIREMENT).expect("the pattern is valid"));
-        let found = PATTERN.captures(rest).ok_or_else(malformed)?;
-        let part = |one, other| found.get(one).or(found.get(other)).map_or("", |part| part.as_str());
-        let operator = match part(3, 5) {
-            "" if found.get(1).is_some() => "DoesNotExist",
-            "" => "Exists",
-            "!=" | "notin" => "NotIn",
-            "<" => "Lt",
-            ">" => "Gt",
-            _ => "In",
+impl FieldRequirement {
+    /// Parses `name=value`, `name==value` or `name!=value`.
+    fn parse(resource: &Resource, term: &str) -> Result<Self> {
+        let Some((name, value)) = term.split_once('=') else {
+            return Err(Status::bad_request(format!("invalid selector: {term:?} has no operator")));
         };
-        let values = part(4, 6).split(',').map(|value| value.trim().to_owned()).collect();
-        all.push(Requirement {
-            key: part(1, 2).to_owned(),
-            operator: operator.to_owned(),
-            values,
-            ..Default::default()
-        });
-        rest = &rest[found[0].len()..];
+        let is_equal = !name.ends_with('!');
+        let name = name.trim_end_matches('!');
+        let value = value.strip_prefix('=').unwrap_or(value);
+
+        if !is_selectable(resource, name) {
+            return Err(Status::bad_request(format!("field label not supported: {name}")));
+        }
+
+        let path = if name == "source" { "source.component" } else { name };
+        Ok(Self { path: path.to_owned(), value: value.to_owned(), is_equal })
     }
-    Ok(all)
+
+    fn matches(&self, object: &Value) -> bool {
+        // Go leaves out false and 0.
+        let is_omitted = !object.has(&self.path) && matches!(self.value.as_str(), "false" | "0");
+        let has_value = is_omitted || json::shown(object.at(&self.path)) == self.value;
+        has_value == self.is_equal
+    }
 }
 
-fn field(resource: &Resource, term: &str) -> Result<(String, String, bool)> {
-    let malformed = || Status::bad_request(format!("invalid selector: {term:?} has no operator"));
-    let (name, value) = term.split_once('=').ok_or_else(malformed)?;
-    let (is_equal, name) = (!name.ends_with('!'), name.trim_end_matches('!'));
+/// Whether a field selector may name this field.
+fn is_selectable(resource: &Resource, name: &str) -> bool {
+    if matches!(name, "metadata.name" | "metadata.namespace") {
+        return true;
+    }
+
+    if let Some(custom) = &resource.custom {
+        let fields = custom.version.items("selectableFields");
+        return fields.iter().any(|field| field.text("jsonPath").trim_start_matches('.') == name);
+    }
+
+    // A name that ends with a dot stands for all fields below it.
     let selectable = match resource.builtin_kind() {
         "Pod" => {
             "spec.nodeName spec.restartPolicy spec.schedulerName spec.serviceAccountName spec.hostNetwork status.phase \
@@ -153,28 +194,63 @@ fn field(resource: &Resource, term: &str) -> Result<(String, String, bool)> {
         "CertificateSigningRequest" => "spec.signerName",
         _ => "",
     };
-    let mut custom = resource.custom.iter().flat_map(|custom| custom.version.items("selectableFields"));
-    let is_known = matches!(name, "metadata.name" | "metadata.namespace")
-        || selectable.split_whitespace().any(|known| known == name || known.ends_with('.') && name.starts_with(known))
-        || custom.any(|field| field.text("jsonPath").trim_start_matches('.') == name);
-    if !is_known {
-        return Err(Status::bad_request(format!("field label not supported: {name}")));
-    }
-    let path = if name == "source" { "source.component" } else { name };
-    Ok((path.to_owned(), value.strip_prefix('=').unwrap_or(value).to_owned(), is_equal))
+    selectable.split_whitespace().any(|known| known == name || (known.ends_with('.') && name.starts_with(known)))
 }
 
-/// A selector within an object as text. It is a `LabelSelector`, or just labels.
+fn parse_label_selector(selector: &str) -> Result<Vec<Requirement>> {
+    let mut requirements = Vec::new();
+    let mut rest = selector.trim();
+    while !rest.is_empty() {
+        let Some(found) = REQUIREMENT.captures(rest) else {
+            return Err(Status::bad_request(format!("unable to parse requirement: {rest:?} of the label selector")));
+        };
+        let either = |first: &str, second: &str| found.name(first).or(found.name(second)).map_or("", |m| m.as_str());
+
+        let operator = match either("operator", "set_operator") {
+            "" if found.name("absent_key").is_some() => "DoesNotExist",
+            "" => "Exists",
+            "!=" | "notin" => "NotIn",
+            "<" => "Lt",
+            ">" => "Gt",
+            _ => "In",
+        };
+        requirements.push(Requirement {
+            key: either("absent_key", "key").to_owned(),
+            operator: operator.to_owned(),
+            values: either("value", "values").split(',').map(|value| value.trim().to_owned()).collect(),
+            ..Default::default()
+        });
+
+        rest = &rest[found[0].len()..];
+    }
+    Ok(requirements)
+}
+
+fn labels(object: &Value) -> Labels {
+    Labels::deserialize(object.at("metadata.labels")).unwrap_or_default()
+}
+
+/// Whether an object's labels match a selector within another object. An empty or missing selector matches all.
+pub(crate) fn selects(selector: &Value, object: &Value) -> bool {
+    LabelSelector::deserialize(selector).unwrap_or_default().matches(&labels(object))
+}
+
+/// Formats a selector within an object, which is a `LabelSelector` or just labels.
 pub(crate) fn shown(selector: &Value) -> String {
-    let labels = selector.entries("matchLabels").chain(selector.entries("").filter(|(_, value)| value.is_string()));
-    let expression = |expression: &Value| {
-        let (key, values) = (expression.text("key"), expression.texts("values").join(","));
-        match expression.text("operator") {
+    let mut terms = Vec::new();
+
+    let plain_labels = selector.entries("").filter(|(_, value)| value.is_string());
+    for (name, value) in selector.entries("matchLabels").chain(plain_labels) {
+        terms.push(format!("{name}={}", json::shown(value)));
+    }
+
+    for expression in selector.items("matchExpressions") {
+        let key = expression.text("key");
+        terms.push(match expression.text("operator") {
             "Exists" => key.to_owned(),
             "DoesNotExist" => format!("!{key}"),
-            operator => format!("{key} {} ({values})", operator.to_lowercase()),
-        }
-    };
-    let labels = labels.map(|(name, value)| format!("{name}={}", json::shown(value)));
-    labels.chain(selector.items("matchExpressions").iter().map(expression)).collect::<Vec<_>>().join(",")
+            operator => format!("{key} {} ({})", operator.to_lowercase(), expression.texts("values").join(",")),
+        });
+    }
+    terms.join(",")
 }

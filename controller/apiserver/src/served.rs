@@ -1,46 +1,69 @@
 //! Finds the served resources: the built-in ones, and those of the CRDs in the store.
+//!
+//! Every lookup reads the CRD from the store, so a change of a CRD takes effect on all servers at once. Only the
+//! parsing is cached, by the revision of the CRD's last change.
 
 use super::ApiServer;
 use super::limits::DEFINITIONS_CACHED_MAX;
 use mechi_model::json::Json;
-use mechi_model::kv::KeyValue;
-use mechi_model::objects::resources::{BUILTIN, DEFINITIONS, Resource, find_builtin, named};
-use mechi_model::objects::status::Result;
+use mechi_model::kv::{KeyValue, Revision};
+use mechi_model::rules::resources::{BUILTIN, DEFINITIONS, Resource, find_builtin, named};
+use mechi_model::rules::status::Result;
 use serde_json::Value;
 use std::sync::Arc;
 
+/// The versions of a custom resource, as one revision of its CRD defines them.
+#[derive(Default)]
+pub(crate) struct ParsedCrd {
+    modified: Revision,
+    versions: Vec<Arc<Resource>>,
+}
+
+impl ParsedCrd {
+    fn parse(crd: &KeyValue) -> Self {
+        let definition: Arc<Value> = Arc::new(serde_json::from_slice(&crd.value).unwrap_or_default());
+        let versions = definition
+            .items("spec.versions")
+            .iter()
+            .map(|version| Arc::new(Resource::of_definition(&definition, crd.modified, version)))
+            .collect();
+
+        Self { modified: crd.modified, versions }
+    }
+}
+
 impl ApiServer {
-    /// All versions of a resource, also those that are not served; none if there is no such resource.
+    /// Returns all versions of a resource, also those that are not served. An unknown resource has none.
     pub(crate) async fn versions(&self, qualified: &str) -> Result<Vec<Arc<Resource>>> {
-        if let Some(first) = find_builtin(qualified) {
-            return Ok(BUILTIN
-                .iter()
-                .filter(|one| one.plural == first.plural && one.group == first.group)
-                .cloned()
-                .collect());
+        if let Some(builtin) = find_builtin(qualified) {
+            let versions =
+                BUILTIN.iter().filter(|other| other.plural == builtin.plural && other.group == builtin.group);
+            return Ok(versions.cloned().collect());
         }
-        let definition = self.read_key(&named(DEFINITIONS).key("", qualified), 0).await?;
-        Ok(definition.map(|definition| self.defined_by(&definition)).unwrap_or_default())
+
+        let crd = self.read_key(&named(DEFINITIONS).key("", qualified), 0).await?;
+        Ok(crd.map(|crd| self.defined_by(&crd)).unwrap_or_default())
     }
 
-    /// All served versions of all resources.
+    /// Returns all served versions of all resources.
     pub(crate) async fn resources(&self) -> Result<Vec<Arc<Resource>>> {
-        let definitions = self.read_prefix(&named(DEFINITIONS).prefix("")).await?;
-        let custom = definitions.iter().flat_map(|definition| self.defined_by(definition));
+        let crds = self.read_prefix(&named(DEFINITIONS).prefix("")).await?;
+        let custom = crds.iter().flat_map(|crd| self.defined_by(crd));
+
         Ok(BUILTIN.iter().cloned().chain(custom).filter(|resource| resource.is_served()).collect())
     }
 
-    fn defined_by(&self, item: &KeyValue) -> Vec<Arc<Resource>> {
-        let mut cached = self.definitions.lock().expect("no thread panics while it has the lock");
-        if cached.len() >= DEFINITIONS_CACHED_MAX {
-            cached.clear();
+    /// Returns the versions that a stored CRD defines, and parses it only if it has changed.
+    fn defined_by(&self, crd: &KeyValue) -> Vec<Arc<Resource>> {
+        let mut cache = self.definitions.lock().expect("no thread panics while it has the lock");
+        if cache.len() >= DEFINITIONS_CACHED_MAX {
+            cache.clear();
         }
-        let (modified, versions) = cached.entry(item.key.clone()).or_default();
-        if *modified != item.modified {
-            let definition: Arc<Value> = Arc::new(serde_json::from_slice(&item.value).unwrap_or_default());
-            let resource = |version| Arc::new(Resource::of_definition(&definition, item.modified, version));
-            (*modified, *versions) = (item.modified, definition.items("spec.versions").iter().map(resource).collect());
+
+        let parsed = cache.entry(crd.key.clone()).or_default();
+        if parsed.modified != crd.modified {
+            *parsed = ParsedCrd::parse(crd);
         }
-        versions.clone()
+        parsed.versions.clone()
     }
 }

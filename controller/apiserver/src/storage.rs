@@ -8,19 +8,27 @@ use mechi_model::json::Json;
 use mechi_model::keys::{BY_USER, prefix_end};
 use mechi_model::kv::{KeyValue, Outcome, Page, Range, Revision, Txn};
 use mechi_model::limits::API_PAGE;
-use mechi_model::objects::resources::Resource;
-use mechi_model::objects::schema::{Schema, decode, growth};
-use mechi_model::objects::status::{Result, Status};
-use mechi_model::objects::write::{Change, Stored};
+use mechi_model::rules::complete_stored;
+use mechi_model::rules::resources::Resource;
+use mechi_model::rules::schema::{Schema, decode, growth};
+use mechi_model::rules::status::{Result, Status};
+use mechi_model::rules::write::{Change, Stored};
 use serde_json::Value;
 use std::sync::atomic::Ordering::Relaxed;
 
+/// The kinds of which a write through the API also rewrites the key [`BY_USER`], for the auditor.
+const AUDITED_KINDS: [&str; 6] =
+    ["Pod", "ReplicaSet", "Job", "PersistentVolumeClaim", "Namespace", "CustomResourceDefinition"];
+
 impl ApiServer {
-    /// Reads a range. The page has the revision that was read.
+    /// Reads a range. The page has the revision that was read, and not the store's newest.
     pub(crate) async fn read_range(&self, range: Range) -> Result<Page> {
-        let revision = range.revision;
-        let page = self.kv.read(range).await?;
-        Ok(Page { revision: if revision == 0 { page.revision } else { revision }, ..page })
+        let requested = range.revision;
+        let mut page = self.kv.read(range).await?;
+        if requested != 0 {
+            page.revision = requested;
+        }
+        Ok(page)
     }
 
     /// Reads a key as a page, at a revision; 0 is the newest.
@@ -32,7 +40,7 @@ impl ApiServer {
         Ok(self.read_one(key.as_bytes(), revision).await?.items.pop())
     }
 
-    /// The store's revision.
+    /// Reads the store's newest revision. Any key would do for that.
     pub(crate) async fn revision(&self) -> Result<Revision> {
         Ok(self.read_one(BY_USER.as_bytes(), 0).await?.revision)
     }
@@ -45,8 +53,11 @@ impl ApiServer {
     /// Reads all keys of a prefix at one revision, and returns that revision, too.
     pub(crate) async fn read_prefix_at(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision)> {
         let mut all = self.read_page(prefix, prefix.into(), 0).await?;
-        while let Some(last) = all.items.last().filter(|_| all.more) {
+        while all.more
+            && let Some(last) = all.items.last()
+        {
             check_list_size(prefix, all.items.iter().map(|item| item.value.len()).sum())?;
+
             let page = self.read_page(prefix, after(&last.key), all.revision).await?;
             all.more = page.more;
             all.items.extend(page.items);
@@ -55,17 +66,23 @@ impl ApiServer {
     }
 
     pub(crate) async fn read_prefix(&self, prefix: &str) -> Result<Vec<KeyValue>> {
-        Ok(self.read_prefix_at(prefix).await?.0)
+        let (items, _) = self.read_prefix_at(prefix).await?;
+        Ok(items)
     }
 
+    /// Reads an object, if it exists.
     pub(crate) async fn read(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Stored>> {
         let Some(item) = self.read_key(&resource.key(namespace, name), 0).await? else { return Ok(None) };
-        Ok(Some(Stored { object: self.decode(resource, &item).await?, modified: item.modified, lease: item.lease }))
+
+        let object = self.decode(resource, &item).await?;
+        Ok(Some(Stored { object, modified: item.modified, lease: item.lease }))
     }
 
     /// Reads the object of a call.
     ///
-    /// - Errors: it does not exist.
+    /// # Errors
+    ///
+    /// Fails with 404 if the object does not exist.
     pub(crate) async fn get(&self, call: &Call) -> Result<Stored> {
         let found = self.read(&call.resource, &call.namespace, &call.name).await?;
         found.ok_or_else(|| Status::not_found(&call.resource, &call.name))
@@ -73,7 +90,8 @@ impl ApiServer {
 
     /// Reads all objects of a resource in a namespace, or in all if `namespace` is empty.
     pub(crate) async fn read_all(&self, resource: &Resource, namespace: &str) -> Result<Vec<Value>> {
-        self.decode_all(resource, &self.read_prefix(&resource.prefix(namespace)).await?).await
+        let items = self.read_prefix(&resource.prefix(namespace)).await?;
+        self.decode_all(resource, &items).await
     }
 
     pub(crate) async fn decode(&self, resource: &Resource, item: &KeyValue) -> Result<Value> {
@@ -82,12 +100,9 @@ impl ApiServer {
 
     /// Turns stored values into objects of the resource's version, with defaults and a resource version.
     pub(crate) async fn decode_all(&self, resource: &Resource, items: &[KeyValue]) -> Result<Vec<Value>> {
-        let parse = |item: &KeyValue| {
-            let object = serde_json::from_slice(&item.value).ok().filter(Value::is_object);
-            object.ok_or_else(|| Status::internal(format!("{} holds no object", String::from_utf8_lossy(&item.key))))
-        };
-        let mut objects = items.iter().map(parse).collect::<Result<Vec<Value>>>()?;
+        let mut objects = items.iter().map(parse_object).collect::<Result<Vec<Value>>>()?;
         self.convert_stored(resource, &mut objects).await?;
+
         for (object, item) in objects.iter_mut().zip(items) {
             object.set("metadata.resourceVersion", item.modified.to_string());
             // The built-in controllers store events without a uid.
@@ -100,72 +115,99 @@ impl ApiServer {
 
     /// Gives stored objects the defaults of their version, converts them to the resource's, and completes them.
     async fn convert_stored(&self, resource: &Resource, objects: &mut [Value]) -> Result<()> {
-        let (api_version, mut added) = (resource.api_version(), 0);
-        // The schema of a custom resource may have changed since it was stored.
-        let mut fit = |schema: Schema<'_>, object: &mut Value| {
+        let api_version = resource.api_version();
+
+        // The schema of a custom resource may have changed since an object was stored. So each object is pruned again,
+        // and the bytes that the schema's defaults add are bounded.
+        let mut added_bytes = 0;
+        let mut fit_to_schema = |schema: Schema<'_>, object: &mut Value| {
             decode::prune_custom(schema, object).map_err(Status::internal)?;
-            added += growth::check(schema, object).map_err(Status::too_large)?;
-            check_list_size(&resource.plural, added)
+            added_bytes += growth::check(schema, object).map_err(Status::too_large)?;
+            check_list_size(&resource.plural, added_bytes)
         };
-        for object in objects.iter_mut().filter(|object| object["apiVersion"] != api_version) {
-            if let Some(schema) = resource.custom_schema(object.text("apiVersion")) {
-                fit(schema, object)?;
+
+        for object in objects.iter_mut() {
+            if object["apiVersion"] != api_version
+                && let Some(schema) = resource.custom_schema(object.text("apiVersion"))
+            {
+                fit_to_schema(schema, object)?;
                 decode::complete(schema, object);
             }
         }
+
         self.convert(resource, objects, &api_version).await?;
+
         for object in objects {
             if resource.custom.is_some() {
-                fit(resource.schema(), object)?;
+                fit_to_schema(resource.schema(), object)?;
             }
-            mechi_model::objects::complete_stored(resource, object);
+            complete_stored(resource, object);
         }
         Ok(())
     }
 
-    /// An object that was written, as a read would return it.
-    pub(crate) async fn as_read(&self, resource: &Resource, object: Value) -> Result<Value> {
-        let (mut objects, stored_version) = ([object], resource.stored_version());
+    /// Returns a written object as a read would return it: converted to the stored version, and back.
+    pub(crate) async fn as_read(&self, resource: &Resource, mut object: Value) -> Result<Value> {
+        let stored_version = resource.stored_version();
         if stored_version != resource.api_version() {
-            self.convert(resource, &mut objects, &stored_version).await?;
-            self.convert_stored(resource, &mut objects).await?;
+            self.convert(resource, std::slice::from_mut(&mut object), &stored_version).await?;
+            self.convert_stored(resource, std::slice::from_mut(&mut object)).await?;
         }
-        let [object] = objects;
         Ok(object)
     }
 
-    /// Commits a change together with `more`, except in a dry run, and gives the object its new resource version.
-    /// Returns whether the guards held.
+    /// Commits a change together with its side effects, and gives the object its new resource version. Returns whether
+    /// the guards held. A dry run makes the same checks, and writes nothing.
     ///
-    /// - Errors: the object is too large; the outcome is unknown.
-    pub(crate) async fn commit(&self, call: &Call, change: Change, more: Txn, object: &mut Value) -> Result<bool> {
-        let (resource, mut stored) = (&call.resource, [object.clone()]);
+    /// # Errors
+    ///
+    /// Fails if the object is too large. After an error of the store, the outcome is unknown.
+    pub(crate) async fn commit(
+        &self,
+        call: &Call,
+        change: Change,
+        side_effects: Txn,
+        object: &mut Value,
+    ) -> Result<bool> {
+        let resource = &call.resource;
+        let kind = resource.builtin_kind();
+
+        let mut stored = object.clone();
         if !change.removes {
-            self.convert(resource, &mut stored, &resource.stored_version()).await?;
+            self.convert(resource, std::slice::from_mut(&mut stored), &resource.stored_version()).await?;
         }
-        let [stored] = stored;
-        let expires = resource.builtin_kind() == "Event" && !change.removes && !call.is_dry_run();
+
+        let expires = kind == "Event" && !change.removes && !call.is_dry_run();
         let change = if expires { change.leased(self.event_lease().await?) } else { change };
-        let mut txn = change.txn(resource, stored)?.and(more);
-        let audited = ["Pod", "ReplicaSet", "Job", "PersistentVolumeClaim", "Namespace", "CustomResourceDefinition"];
-        if audited.contains(&resource.builtin_kind()) {
+        let mut txn = change.txn(resource, stored)?.and(side_effects);
+        if AUDITED_KINDS.contains(&kind) {
             txn = txn.put(BY_USER, "");
         }
         if call.is_dry_run() {
             return Ok(true);
         }
+
         let outcome = self.kv.write(&txn).await;
         // A store that serves reads and fails writes, as a full one does, must not make kubelets look silent.
-        if outcome.is_err() && matches!(resource.builtin_kind(), "Node" | "Lease") {
+        if outcome.is_err() && matches!(kind, "Node" | "Lease") {
             self.has_refused_heartbeat.store(true, Relaxed);
         }
+
         let Outcome::Committed(revision) = outcome? else { return Ok(false) };
         object.set("metadata.resourceVersion", revision.to_string());
         Ok(true)
     }
 }
 
-/// The smallest larger key.
+/// Parses a stored object, without the defaults and the conversion that a client's read needs.
+pub(crate) fn parse_object(item: &KeyValue) -> Result<Value> {
+    match serde_json::from_slice::<Value>(&item.value) {
+        Ok(object) if object.is_object() => Ok(object),
+        _ => Err(Status::internal(format!("{} holds no object", String::from_utf8_lossy(&item.key)))),
+    }
+}
+
+/// Returns the smallest key that is larger than `key`.
 pub(crate) fn after(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }

@@ -1,5 +1,6 @@
-//! Decodes a call's body, performs its verb, and encodes the answer. Bodies may be JSON, YAML or protobuf; answers are
-//! always JSON, which every client also reads.
+//! Decodes a call's body, performs its verb, and encodes the response.
+//!
+//! Bodies may be JSON, YAML or protobuf. Responses are always JSON, which every client also reads.
 
 use super::call::Call;
 use super::patch::Patch;
@@ -9,11 +10,13 @@ use super::{ApiServer, duplicates, scale, watch};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use mechi_model::json::Json;
-use mechi_model::objects::status::{self, Result, Status};
+use mechi_model::rules::status::{self, Result, Status};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-const FORMATS: [&str; 3] = ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
+const JSON: &str = "application/json";
+const YAML: &str = "application/yaml";
+const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
 /// A write, with its body.
 pub(crate) enum Write {
@@ -30,45 +33,51 @@ pub(super) async fn perform(
     body: &[u8],
 ) -> Result<Response> {
     check_subresource(call, verb)?;
-    if let Some(custom) = call.resource.custom.as_ref().filter(|custom| custom.version.is("deprecated")) {
-        let default = format!("{} {} is deprecated", call.resource.api_version(), call.resource.kind);
-        call.warn(custom.version["deprecationWarning"].as_str().map_or(default, str::to_owned));
-    }
-    let form = Form::of(header(headers, "accept"));
+    warn_if_deprecated(call);
+
+    let accept = header(headers, "accept");
+    let form = Form::of(accept);
     let media_type = header(headers, "content-type").split(';').next().unwrap_or_default().trim();
-    let write = match verb {
-        "create" if call.resource.is_review && form != Form::Whole && !header(headers, "accept").contains(',') => {
+
+    if call.resource.is_review {
+        if verb != "create" {
+            return Err(Status::not_allowed());
+        }
+        let accepts_one_form = !accept.contains(',');
+        if form != Form::Whole && accepts_one_form {
             return Err(Status::new(406, "NotAcceptable", "a review can be shown neither as a table nor as metadata"));
         }
-        "create" if call.resource.is_review => {
-            return Ok(respond(201, &api.review(call, decode(media_type, body)?).await?));
+        let review = api.review(call, decode(media_type, body)?).await?;
+        return Ok(respond(201, &review));
+    }
+
+    match verb {
+        "get" => {
+            let stored = api.get(call).await?;
+            Ok(respond(200, &form.object(call, view(call, stored.object))))
         }
-        _ if call.resource.is_review => return Err(Status::not_allowed()),
-        "get" => return Ok(respond(200, &form.object(call, view(call, api.get(call).await?.object)))),
-        "list" => return Ok(respond(200, &form.list(call, api.list(call).await?))),
+        "list" => {
+            let list = api.list(call).await?;
+            Ok(respond(200, &form.list(call, list)))
+        }
         "watch" => {
-            return Ok(([("content-type", FORMATS[0])], watch::start(api, call.clone(), form).await?).into_response());
+            let events = watch::start(api, call.clone(), form).await?;
+            Ok(([("content-type", JSON)], events).into_response())
         }
         "deletecollection" if call.resource.builtin_kind() != "Namespace" => {
             let options = delete_options(call, media_type, body)?;
-            return Ok(respond(200, &form.list(call, api.delete_collection(call, &options).await?)));
+            let deleted = api.delete_collection(call, &options).await?;
+            Ok(respond(200, &form.list(call, deleted)))
         }
-        "create" if call.name.is_empty() == call.subresource.is_empty() => Write::Create(decode(media_type, body)?),
-        "update" if !call.name.is_empty() => Write::Update(Patch::Replace(decode(media_type, body)?)),
-        "patch" if !call.name.is_empty() => Write::Update(Patch::parse(&call.resource, media_type, body)?),
-        "delete" => Write::Delete(delete_options(call, media_type, body)?),
-        _ => return Err(Status::not_allowed()),
-    };
-    if call.query.get("fieldValidation") != "Ignore" {
-        call.duplicates = duplicates::find(media_type, body);
+        _ => {
+            let write = decode_write(call, verb, media_type, body)?;
+            let (code, object) = execute_with_faults(api, call, verb, write).await?;
+            Ok(respond(code, &form.object(call, view(call, object))))
+        }
     }
-    let begun = api.before_write(call, verb, &write).await?;
-    let done = execute(api, call, write).await;
-    api.after_write(begun, &done).await?;
-    let (code, object) = done?;
-    Ok(respond(code, &form.object(call, view(call, object))))
 }
 
+/// Checks that the resource has the call's subresource, and that the subresource takes the verb.
 fn check_subresource(call: &Call, verb: &str) -> Result<()> {
     match &*call.subresource {
         "" => Ok(()),
@@ -79,36 +88,81 @@ fn check_subresource(call: &Call, verb: &str) -> Result<()> {
     }
 }
 
-/// What a subresource shows of an object.
+fn warn_if_deprecated(call: &Call) {
+    let Some(custom) = &call.resource.custom else { return };
+    if !custom.version.is("deprecated") {
+        return;
+    }
+
+    let warning = match custom.version["deprecationWarning"].as_str() {
+        Some(warning) => warning.to_owned(),
+        None => format!("{} {} is deprecated", call.resource.api_version(), call.resource.kind),
+    };
+    call.warn(warning);
+}
+
+/// Returns what the call's subresource shows of an object.
 fn view(call: &Call, object: Value) -> Value {
     if call.subresource == "scale" { scale::of(&call.resource, &object) } else { object }
 }
 
+/// Decodes the body of a write to one object, and notes its duplicate fields in the call.
+fn decode_write(call: &mut Call, verb: &str, media_type: &str, body: &[u8]) -> Result<Write> {
+    let has_name = !call.name.is_empty();
+    let has_subresource = !call.subresource.is_empty();
+
+    let write = match verb {
+        // A client posts either to a collection, or to a subresource of a named object.
+        "create" if has_name == has_subresource => Write::Create(decode(media_type, body)?),
+        "update" if has_name => Write::Update(Patch::Replace(decode(media_type, body)?)),
+        "patch" if has_name => Write::Update(Patch::parse(&call.resource, media_type, body)?),
+        "delete" => Write::Delete(delete_options(call, media_type, body)?),
+        _ => return Err(Status::not_allowed()),
+    };
+
+    if call.query.get("fieldValidation") != "Ignore" {
+        call.duplicates = duplicates::find(media_type, body);
+    }
+    Ok(write)
+}
+
 fn decode(media_type: &str, body: &[u8]) -> Result<Value> {
-    let decoded = match FORMATS.iter().position(|format| *format == media_type) {
-        None if !media_type.is_empty() => return Err(Status::unknown_format(&FORMATS)),
-        None | Some(0) => serde_json::from_slice(body).map_err(|error| error.to_string()),
-        Some(1) => crate::yaml::to_json(body),
-        Some(_) => mechi_kubernetes::decode(body.strip_prefix(mechi_kubernetes::MAGIC).unwrap_or_default()),
+    let decoded = match media_type {
+        "" | JSON => serde_json::from_slice(body).map_err(|error| error.to_string()),
+        YAML => crate::yaml::to_json(body),
+        PROTOBUF => mechi_kubernetes::decode(body.strip_prefix(mechi_kubernetes::MAGIC).unwrap_or_default()),
+        _ => return Err(Status::unknown_format(&[JSON, YAML, PROTOBUF])),
     };
     decoded.map_err(|why| Status::bad_request(format!("the body cannot be decoded: {why}")))
 }
 
-/// The `DeleteOptions` of a body and of the query.
+/// Reads the `DeleteOptions` from the body, and fills their gaps from the query.
 fn delete_options(call: &mut Call, media_type: &str, body: &[u8]) -> Result<Value> {
     let mut options = if body.is_empty() { json!({}) } else { decode(media_type, body)? };
+
     if !call.query.get("gracePeriodSeconds").is_empty() {
         options.fill("gracePeriodSeconds", call.query.number("gracePeriodSeconds")?);
     }
     options.fill("propagationPolicy", call.query.get("propagationPolicy"));
+
+    // `Call::is_dry_run` looks only at the query.
     if !options.items("dryRun").is_empty() {
         call.query.set("dryRun", "All");
     }
     Ok(options)
 }
 
+/// Like [`execute`], with the faults that a test injects before and after the write.
+async fn execute_with_faults(api: &ApiServer, call: &Call, verb: &str, write: Write) -> Result<(u16, Value)> {
+    let begun = api.before_write(call, verb, &write).await?;
+    let outcome = execute(api, call, write).await;
+    api.after_write(begun, &outcome).await?;
+    outcome
+}
+
+/// Performs a write, and returns the status code and the body of its response.
 async fn execute(api: &ApiServer, call: &Call, write: Write) -> Result<(u16, Value)> {
-    Ok(match write {
+    match write {
         Write::Create(body) => {
             let created = match &*call.subresource {
                 "binding" => api.bind(call, &body).await.map(|()| status::success()),
@@ -116,12 +170,13 @@ async fn execute(api: &ApiServer, call: &Call, write: Write) -> Result<(u16, Val
                 "token" => api.request_token(call, body).await,
                 _ => api.create(call, body).await,
             };
-            (201, created?)
+            Ok((201, created?))
         }
         Write::Update(patch) => {
-            let (object, is_created) = api.update(call, &patch).await?;
-            (if is_created { 201 } else { 200 }, object)
+            let updated = api.update(call, &patch).await?;
+            let code = if updated.is_created { 201 } else { 200 };
+            Ok((code, updated.object))
         }
-        Write::Delete(options) => (200, api.delete(call, &options).await?),
-    })
+        Write::Delete(options) => Ok((200, api.delete(call, &options).await?)),
+    }
 }

@@ -5,6 +5,7 @@ mod fixture;
 mod access;
 mod custom;
 mod validation;
+mod pod_security;
 mod faults;
 mod serving;
 mod clients;

@@ -3,15 +3,16 @@
 //! Authorization computes these rules itself. The stored ones are only for clients to read, so no leader has to keep
 //! them current: any server corrects them when a request touches ClusterRoles.
 
-use super::{Mentions, parse, rbac, undecided};
+use super::{Mentions, rbac, undecided};
 use crate::ApiServer;
 use crate::call::Call;
 use crate::limits::{AGGREGATION_STEPS_MAX, WRITE_TRIES_MAX};
 use crate::selector::selects;
+use crate::storage::parse_object;
 use mechi_model::json::Json;
 use mechi_model::kv::{Guard, KeyValue, Txn};
 use mechi_model::limits::STORED_BYTES_MAX;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::status::{Result, Status};
 use serde_json::Value;
 use std::cell::{Cell, OnceCell};
 use std::collections::HashSet;
@@ -22,15 +23,16 @@ impl ApiServer {
         Ok(self.cluster_roles().await?.rules_of(role)?.into_iter().cloned().collect())
     }
 
-    /// Corrects the stored rules of aggregated roles if a call is for ClusterRoles. That is due after a write, and
-    /// before a read: the garbage collector deletes roles without it, and a server may stop between write and
-    /// correction. A failure is not the call's.
+    /// Corrects the stored rules of aggregated roles, if that is due and the call is for ClusterRoles.
+    ///
+    /// It is due after a write. It is also due before a read, because the garbage collector deletes roles without a
+    /// correction, and a server may stop between a write and its correction. A failure does not fail the call.
     pub(crate) async fn aggregate_if(&self, is_due: bool, call: &Call) {
-        if is_due
-            && call.resource.builtin_kind() == "ClusterRole"
-            && !call.is_dry_run()
-            && let Err(error) = self.aggregate().await
-        {
+        if !is_due || call.resource.builtin_kind() != "ClusterRole" || call.is_dry_run() {
+            return;
+        }
+
+        if let Err(error) = self.aggregate().await {
             tracing::warn!(%error, "the stored rules of aggregated roles may be out of date");
         }
     }
@@ -59,67 +61,96 @@ impl ApiServer {
 struct ClusterRoles {
     items: Vec<KeyValue>,
     parsed: Vec<OnceCell<Result<Value>>>,
+    /// How often a role's text was searched. [`AGGREGATION_STEPS_MAX`] bounds it.
     steps: Cell<usize>,
 }
 
 impl ClusterRoles {
-    /// A write for each aggregated role whose stored rules are wrong.
+    /// Returns a write for each aggregated role whose stored rules are wrong.
     fn corrections(&self) -> Result<Vec<Txn>> {
         let mut corrections = Vec::new();
         for index in self.mentioning(&Mentions::of(["aggregationRule"]))? {
-            let (role, KeyValue { key, modified, lease, .. }) = (self.role(index)?, &self.items[index]);
-            if !role.has("aggregationRule") {
-                continue;
+            if let Some(correction) = self.correction(index)? {
+                corrections.push(correction);
             }
-            let rules = self.rules_of(role)?;
-            if rules.iter().copied().eq(role.items("rules")) {
-                continue;
-            }
-            let mut role = role.clone();
-            role.set("rules", (!rules.is_empty()).then(|| rules.into_iter().cloned().collect::<Value>()));
-            let value = role.to_string();
-            if value.len() > STORED_BYTES_MAX {
-                tracing::warn!(role = role.name(), bytes_max = STORED_BYTES_MAX, "too many aggregated rules to store");
-                continue;
-            }
-            let unchanged = Txn::new().guard(Guard::Seen { key: key.clone(), modified: *modified });
-            corrections.push(unchanged.put_leased(key.clone(), value, *lease));
         }
         Ok(corrections)
     }
 
-    /// The distinct rules of all plain roles that an aggregated one reaches, in Kubernetes' order. The stored rules of
-    /// aggregated roles do not count: roles that select each other would keep a removed rule for ever.
+    fn correction(&self, index: usize) -> Result<Option<Txn>> {
+        let role = self.role(index)?;
+        if !role.has("aggregationRule") {
+            return Ok(None);
+        }
+
+        let rules = self.rules_of(role)?;
+        if rules.iter().copied().eq(role.items("rules")) {
+            return Ok(None);
+        }
+
+        let mut corrected = role.clone();
+        let rules: Value = if rules.is_empty() { Value::Null } else { rules.into_iter().cloned().collect() };
+        corrected.set("rules", rules);
+        let value = corrected.to_string();
+        if value.len() > STORED_BYTES_MAX {
+            tracing::warn!(role = role.name(), bytes_max = STORED_BYTES_MAX, "too many aggregated rules to store");
+            return Ok(None);
+        }
+
+        let item = &self.items[index];
+        let unchanged = Txn::new().guard(Guard::Seen { key: item.key.clone(), modified: item.modified });
+        Ok(Some(unchanged.put_leased(item.key.clone(), value, item.lease)))
+    }
+
+    /// Returns the distinct rules of all plain roles that an aggregated one reaches, in Kubernetes' order.
+    ///
+    /// The stored rules of aggregated roles do not count: roles that select each other would keep a removed rule for
+    /// ever.
     fn rules_of<'a>(&'a self, root: &'a Value) -> Result<Vec<&'a Value>> {
-        let (mut rules, mut known) = (Vec::new(), HashSet::new());
-        let (mut open, mut visited) = (vec![root], HashSet::new());
-        while let Some(role) = open.pop() {
-            if !visited.insert(role.name()) {
+        let mut rules = Vec::new();
+        let mut seen_rules = HashSet::new();
+        let mut seen_roles = HashSet::new();
+
+        let mut stack = vec![root];
+        while let Some(role) = stack.pop() {
+            if !seen_roles.insert(role.name()) {
                 continue;
             }
+
             if !role.has("aggregationRule") {
-                rules.extend(role.items("rules").iter().filter(|rule| known.insert(*rule)));
+                for rule in role.items("rules") {
+                    if seen_rules.insert(rule) {
+                        rules.push(rule);
+                    }
+                }
             }
+
+            // The selected roles are pushed in reverse, so that they are popped in order.
             for selector in role.items("aggregationRule.clusterRoleSelectors").iter().rev() {
-                let labels = Mentions::of(selector.entries("matchLabels").map(|(key, _)| &**key));
-                for index in self.mentioning(&labels)?.into_iter().rev() {
-                    open.extend(Some(self.role(index)?).filter(|other| selects(selector, other)));
+                let label_keys = Mentions::of(selector.entries("matchLabels").map(|(key, _)| &**key));
+                for index in self.mentioning(&label_keys)?.into_iter().rev() {
+                    let candidate = self.role(index)?;
+                    if selects(selector, candidate) {
+                        stack.push(candidate);
+                    }
                 }
             }
         }
         Ok(rules)
     }
 
+    /// Returns the indexes of the roles whose text has these strings.
     fn mentioning(&self, mentions: &Mentions) -> Result<Vec<usize>> {
         self.steps.set(self.steps.get() + self.items.len());
         if self.steps.get() > AGGREGATION_STEPS_MAX {
             let why = format!("the aggregation compares selectors with roles more than {AGGREGATION_STEPS_MAX} times");
             return Err(Status::internal(why));
         }
+
         Ok((0..self.items.len()).filter(|index| mentions.are_in(&self.items[*index])).collect())
     }
 
     fn role(&self, index: usize) -> Result<&Value> {
-        self.parsed[index].get_or_init(|| parse(&self.items[index])).as_ref().map_err(Status::clone)
+        self.parsed[index].get_or_init(|| parse_object(&self.items[index])).as_ref().map_err(Status::clone)
     }
 }

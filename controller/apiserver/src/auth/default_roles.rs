@@ -3,81 +3,108 @@
 //! They are formatted as text and written in few transactions: the path of a client's write would take several times
 //! as long as the rest of the start.
 
-use super::{parse, rbac, rules};
+use super::{rbac, rules};
 use crate::limits::WRITE_TRIES_MAX;
+use crate::storage::parse_object;
 use crate::{ApiServer, clock};
 use bytes::Bytes;
 use mechi_model::identity;
 use mechi_model::json::Json;
 use mechi_model::kv::{Guard, KeyValue, Outcome, Txn};
-use mechi_model::objects::resources::RBAC;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::resources::{RBAC, Resource};
+use mechi_model::rules::status::{Result, Status};
 use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 /// With the value `false`, this annotation keeps an object as its administrator left it.
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// The keys and values of the default objects, by the prefix of their resource and namespace.
-type Objects = BTreeMap<String, Vec<(Bytes, Bytes)>>;
+/// The default objects, by the key prefix of their resource and namespace.
+type Objects = BTreeMap<String, Vec<DefaultObject>>;
+
+struct DefaultObject {
+    key: Bytes,
+    value: Bytes,
+}
 
 impl ApiServer {
     pub(crate) async fn ensure_default_roles(&self) -> Result<()> {
         // Most of the table is for the parts of kube-controller-manager, and would slow the start of every test.
-        let objects = objects(self.is_durable || !self.has_controllers);
+        let with_controller_roles = self.is_durable || !self.has_controllers;
+        let objects = default_objects(with_controller_roles);
+
         for _ in 0..WRITE_TRIES_MAX {
-            let mut is_done = true;
-            for txn in self.missing_defaults(&objects).await? {
-                is_done &= txn.is_empty() || matches!(self.kv.write(&txn).await?, Outcome::Committed(_));
+            let mut is_overtaken = false;
+            for txn in self.writes_of_missing_defaults(&objects).await? {
+                if !txn.is_empty() {
+                    let outcome = self.kv.write(&txn).await?;
+                    is_overtaken |= !matches!(outcome, Outcome::Committed(_));
+                }
             }
-            if is_done {
+            if !is_overtaken {
                 return Ok(());
             }
         }
         Err(Status::internal(format!("the default roles changed {WRITE_TRIES_MAX} times while they were written")))
     }
 
-    async fn missing_defaults(&self, objects: &Objects) -> Result<Vec<Txn>> {
-        let (mut full, mut txn) = (Vec::new(), Txn::new());
+    /// Returns the guarded writes that create or restore default objects, packed into few transactions.
+    async fn writes_of_missing_defaults(&self, objects: &Objects) -> Result<Vec<Txn>> {
+        let mut txns = Vec::new();
+        let mut open_txn = Txn::new();
         for (prefix, defaults) in objects {
             let stored = self.read_prefix(prefix).await?;
             let stored: HashMap<&Bytes, &KeyValue> = stored.iter().map(|item| (&item.key, item)).collect();
-            for (key, default) in defaults {
-                let (value, modified) = match stored.get(key) {
-                    None => (Some(default.clone()), 0),
-                    Some(item) => (restored(item, default), item.modified),
-                };
-                let Some(value) = value else { continue };
-                let write = Txn::new().guard(Guard::Seen { key: key.clone(), modified }).put(key.clone(), value);
-                if !txn.fits_with(&write) {
-                    full.push(std::mem::take(&mut txn));
+
+            for default in defaults {
+                let Some(write) = write_of(default, stored.get(&default.key).copied()) else { continue };
+                if !open_txn.fits_with(&write) {
+                    txns.push(std::mem::take(&mut open_txn));
                 }
-                txn = txn.and(write);
+                open_txn = open_txn.and(write);
             }
         }
-        full.push(txn);
-        Ok(full)
+
+        txns.push(open_txn);
+        Ok(txns)
     }
 }
 
-/// A stored object with all that its default has; `None` if it is to stay as it is.
+/// Returns the write that creates or restores one object, or `None` if the stored one is to stay as it is.
+fn write_of(default: &DefaultObject, stored: Option<&KeyValue>) -> Option<Txn> {
+    let value = match stored {
+        Some(stored) => restored(stored, &default.value)?,
+        None => default.value.clone(),
+    };
+
+    let modified = stored.map_or(0, |stored| stored.modified);
+    Some(Txn::new().guard(Guard::Seen { key: default.key.clone(), modified }).put(default.key.clone(), value))
+}
+
+/// Returns a stored object with all that its default has, or `None` if it is to stay as it is.
 fn restored(item: &KeyValue, default: &[u8]) -> Option<Bytes> {
-    let old = parse(item).inspect_err(|error| tracing::warn!(%error, "a default role is not restored")).ok()?;
+    let old = parse_object(item).inspect_err(|error| tracing::warn!(%error, "a default role is not restored")).ok()?;
     if old["metadata"]["annotations"][AUTOUPDATE] == "false" {
         return None;
     }
+
+    // A binding to another role is replaced whole, because its subjects must not get the default role.
     let default: Value = serde_json::from_slice(default).expect("the table's words need no escapes");
-    // The subjects of a binding to another role must not get this one.
     let mut new = if old["roleRef"] == default["roleRef"] { old.clone() } else { default.clone() };
+
+    // Where both have a label or an annotation, the stored value wins.
     for path in ["metadata.labels", "metadata.annotations"] {
         let entries = default.entries(path).chain(new.entries(path));
         let entries: Value = entries.map(|(name, value)| (name.clone(), value.clone())).collect();
         new.set(path, entries);
     }
+
     for path in ["rules", "subjects", "aggregationRule.clusterRoleSelectors"] {
         for wanted in default.items(path) {
-            let is_covered = |held| rules::missing(held, std::slice::from_ref(wanted)).is_ok_and(|all| all.is_empty());
-            if !(new.items(path).contains(wanted) || path == "rules" && is_covered(new.items(path))) {
+            let present = new.items(path);
+            let is_present = present.contains(wanted) || (path == "rules" && rules_cover(present, wanted));
+            if !is_present {
                 new.push(path, wanted.clone());
             }
         }
@@ -85,108 +112,189 @@ fn restored(item: &KeyValue, default: &[u8]) -> Option<Bytes> {
     if !default.has("aggregationRule") {
         new.set("aggregationRule", Value::Null);
     }
-    (new != old).then(|| new.to_string().into())
+
+    if new == old { None } else { Some(new.to_string().into()) }
+}
+
+fn rules_cover(held: &[Value], wanted: &Value) -> bool {
+    rules::missing(held, std::slice::from_ref(wanted)).is_ok_and(|missing| missing.is_empty())
+}
+
+/// A role in `default_roles.txt`, whose head describes the format.
+struct TableRole {
+    /// It is empty for a ClusterRole.
+    namespace: &'static str,
+    name: &'static str,
+    /// The words of each entry.
+    entries: Vec<Vec<&'static str>>,
+}
+
+impl TableRole {
+    fn kind(&self) -> &'static str {
+        if self.namespace.is_empty() { "ClusterRole" } else { "Role" }
+    }
 }
 
 /// Reads the table, with or without its end: the roles of single controllers.
-fn objects(has_controller_roles: bool) -> Objects {
-    let mut roles: Vec<(&str, Vec<Vec<&str>>)> = Vec::new();
-    for line in include_str!("default_roles.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        if !has_controller_roles && line.starts_with("system:controller:") {
+fn read_table(with_controller_roles: bool) -> Vec<TableRole> {
+    let lines = include_str!("default_roles.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+
+    let mut roles: Vec<TableRole> = Vec::new();
+    for line in lines {
+        if !with_controller_roles && line.starts_with("system:controller:") {
             break;
         }
-        let (Some(entry), Some((_, entries))) = (line.strip_prefix("  "), roles.last_mut()) else {
-            roles.push((line, Vec::new()));
+
+        let Some(entry) = line.strip_prefix("  ") else {
+            let (namespace, name) = line.split_once('/').unwrap_or(("", line));
+            roles.push(TableRole { namespace, name, entries: Vec::new() });
             continue;
         };
-        match entries.last_mut().filter(|_| entry.starts_with(' ')) {
-            Some(words) => words.extend(entry.split_ascii_whitespace()),
-            None => entries.push(entry.split_ascii_whitespace().collect()),
+
+        let entries = &mut roles.last_mut().expect("the table begins with a role").entries;
+        let is_continuation = entry.starts_with(' ');
+        match entries.last_mut() {
+            Some(words) if is_continuation => words.extend(entry.split_ascii_whitespace()),
+            _ => entries.push(entry.split_ascii_whitespace().collect()),
         }
     }
-    let resources = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"].map(rbac::resource);
-    let (mut objects, now) = (Objects::new(), clock::now().to_string());
-    let mut add = |kind: &str, namespace: &str, name: &str, labels: &str, fields: String| {
-        let resource = resources.iter().find(|one| one.kind == kind).expect("it is a role or a binding");
-        let (prefix, uid) = (resource.prefix(namespace), identity::random_uid());
-        let place = if namespace.is_empty() { String::new() } else { format!(r#","namespace":"{namespace}""#) };
-        let labels = format!(r#""labels":{{"kubernetes.io/bootstrapping":"rbac-defaults"{labels}}}"#);
-        let marks = format!(r#""annotations":{{"{AUTOUPDATE}":"true"}},{labels}"#);
-        let metadata = format!(r#"{{"name":"{name}"{place},"uid":"{uid}","creationTimestamp":"{now}",{marks}}}"#);
-        let value = format!(r#"{{"apiVersion":"{RBAC}/v1","kind":"{kind}","metadata":{metadata}{fields}}}"#);
-        let key = format!("{prefix}{name}");
-        objects.entry(prefix).or_default().push((key.into(), value.into()));
+    roles
+}
+
+fn default_objects(with_controller_roles: bool) -> Objects {
+    let mut formatter = Formatter {
+        resources: ["clusterroles", "roles", "clusterrolebindings", "rolebindings"].map(rbac::resource),
+        now: clock::now().to_string(),
+        objects: Objects::new(),
     };
-    for (name, entries) in roles {
-        let (namespace, name) = name.split_once('/').unwrap_or(("", name));
-        let kind = if namespace.is_empty() { "ClusterRole" } else { "Role" };
-        let mut bind = |binding: &str, subjects: &[&str]| {
-            let role = format!(r#","roleRef":{{"apiGroup":"{RBAC}","kind":"{kind}","name":"{name}"}}"#);
-            let subjects = list("subjects", &subjects.iter().map(|one| subject(one)).collect::<Vec<_>>());
-            add(&format!("{kind}Binding"), namespace, binding, "", role + &subjects);
-        };
-        let (mut labels, mut fields, mut rules) = (String::new(), String::new(), Vec::new());
-        for words in &entries {
+
+    for role in read_table(with_controller_roles) {
+        formatter.add_role(&role);
+    }
+    formatter.objects
+}
+
+/// Formats the roles of the table and their bindings as JSON.
+///
+/// Each optional piece of JSON begins with its comma, so that an empty string leaves it out.
+struct Formatter {
+    resources: [Arc<Resource>; 4],
+    now: String,
+    objects: Objects,
+}
+
+impl Formatter {
+    /// Adds a role, and its bindings.
+    fn add_role(&mut self, role: &TableRole) {
+        let name = role.name;
+        let mut labels = String::new();
+        let mut aggregation = String::new();
+        let mut rules = Vec::new();
+
+        for words in &role.entries {
             match &words[..] {
                 ["aggregated"] => {
                     let selector = format!(r#"{{"matchLabels":{{"{RBAC}/aggregate-to-{name}":"true"}}}}"#);
-                    fields = format!(r#","aggregationRule":{{"clusterRoleSelectors":[{selector}]}}"#);
+                    aggregation = format!(r#","aggregationRule":{{"clusterRoleSelectors":[{selector}]}}"#);
                 }
                 ["part-of", whole] => labels = format!(r#","{RBAC}/aggregate-to-{whole}":"true""#),
-                ["binding", "-", subjects @ ..] => bind(name, subjects),
-                ["binding", binding, subjects @ ..] => bind(binding, subjects),
-                ["controller"] => bind(name, &[&name.replace("system:controller:", "ServiceAccount=")]),
-                [verbs, groups, targets @ ..] => rules.push(rule(verbs, groups, targets)),
+                ["binding", "-", subjects @ ..] => self.add_binding(role, name, subjects),
+                ["binding", binding, subjects @ ..] => self.add_binding(role, binding, subjects),
+                ["controller"] => {
+                    let account = name.replace("system:controller:", "ServiceAccount=");
+                    self.add_binding(role, name, &[account.as_str()]);
+                }
+                [verbs, groups, targets @ ..] => rules.push(format_rule(verbs, groups, targets)),
                 _ => unreachable!("the table has no entry {words:?}"),
             }
         }
-        add(kind, namespace, name, &labels, fields + &list("rules", &rules));
+
+        let fields = aggregation + &format_list("rules", &rules);
+        self.add(role.kind(), role.namespace, name, &labels, &fields);
     }
-    objects
+
+    fn add_binding(&mut self, role: &TableRole, name: &str, subjects: &[&str]) {
+        let kind = role.kind();
+        let role_ref = format!(r#","roleRef":{{"apiGroup":"{RBAC}","kind":"{kind}","name":"{}"}}"#, role.name);
+        let subjects: Vec<String> = subjects.iter().copied().map(format_subject).collect();
+
+        let fields = role_ref + &format_list("subjects", &subjects);
+        self.add(&format!("{kind}Binding"), role.namespace, name, "", &fields);
+    }
+
+    /// Adds an object with the metadata that all default objects have.
+    fn add(&mut self, kind: &str, namespace: &str, name: &str, more_labels: &str, fields: &str) {
+        let uid = identity::random_uid();
+        let now = &self.now;
+        let place = if namespace.is_empty() { String::new() } else { format!(r#","namespace":"{namespace}""#) };
+        let identity = format!(r#""name":"{name}"{place},"uid":"{uid}","creationTimestamp":"{now}""#);
+        let annotations = format!(r#""annotations":{{"{AUTOUPDATE}":"true"}}"#);
+        let labels = format!(r#""labels":{{"kubernetes.io/bootstrapping":"rbac-defaults"{more_labels}}}"#);
+        let metadata = format!("{{{identity},{annotations},{labels}}}");
+        let value = format!(r#"{{"apiVersion":"{RBAC}/v1","kind":"{kind}","metadata":{metadata}{fields}}}"#);
+
+        let resource = self.resources.iter().find(|resource| resource.kind == kind).expect("it is a role or a binding");
+        let prefix = resource.prefix(namespace);
+        let key = format!("{prefix}{name}");
+        self.objects.entry(prefix).or_default().push(DefaultObject { key: key.into(), value: value.into() });
+    }
 }
 
-fn rule(verbs: &str, groups: &str, targets: &[&str]) -> String {
-    let mut all = Vec::new();
-    for verb in verbs.split(',') {
-        match verb {
-            "read" => all.extend(["get", "list", "watch"]),
-            "write" => all.extend(["create", "delete", "deletecollection", "patch", "update"]),
-            _ => all.push(verb),
-        }
-    }
-    all.sort_unstable();
+fn format_rule(verbs: &str, groups: &str, targets: &[&str]) -> String {
     let mut text = String::from("{");
-    let mut add = |field: &str, words: &[&str]| {
-        let mut separator = r#"":[""#;
-        text.push_str(if text.len() == 1 { "\"" } else { ",\"" });
-        text.push_str(field);
-        for word in words {
-            text.push_str(separator);
-            text.push_str(if *word == "core" { "" } else { word });
-            separator = r#"",""#;
-        }
-        text.push_str("\"]");
-    };
-    add("verbs", &all);
+    push_words(&mut text, "verbs", &expand_verbs(verbs));
+
     if groups == "paths" {
-        add("nonResourceURLs", targets);
+        push_words(&mut text, "nonResourceURLs", targets);
     } else {
-        add("apiGroups", &groups.split(',').collect::<Vec<_>>());
+        push_words(&mut text, "apiGroups", &groups.split(',').collect::<Vec<_>>());
+
+        // The resources come first. Names may follow them, after a `=`.
         for (field, words) in ["resources", "resourceNames"].into_iter().zip(targets.split(|word| *word == "=")) {
-            add(field, words);
+            push_words(&mut text, field, words);
         }
     }
     text + "}"
 }
 
-fn subject(word: &str) -> String {
+/// Returns the sorted verbs of a rule, with `read` and `write` spelled out.
+fn expand_verbs(verbs: &str) -> Vec<&str> {
+    let mut expanded = Vec::new();
+    for verb in verbs.split(',') {
+        match verb {
+            "read" => expanded.extend(["get", "list", "watch"]),
+            "write" => expanded.extend(["create", "delete", "deletecollection", "patch", "update"]),
+            _ => expanded.push(verb),
+        }
+    }
+
+    expanded.sort_unstable();
+    expanded
+}
+
+/// Appends a field with a list of strings to an open object of JSON. The word `core` becomes the empty string.
+fn push_words(object: &mut String, field: &str, words: &[&str]) {
+    if !object.ends_with('{') {
+        object.push(',');
+    }
+    object.extend(["\"", field, "\":["]);
+
+    for (index, &word) in words.iter().enumerate() {
+        let separator = if index == 0 { "" } else { "," };
+        let word = if word == "core" { "" } else { word };
+        object.extend([separator, "\"", word, "\""]);
+    }
+    object.push(']');
+}
+
+fn format_subject(word: &str) -> String {
     match word.split_once('=').expect("a subject of the table has a kind") {
         ("ServiceAccount", name) => format!(r#"{{"kind":"ServiceAccount","name":"{name}","namespace":"kube-system"}}"#),
         (kind, name) => format!(r#"{{"apiGroup":"{RBAC}","kind":"{kind}","name":"{name}"}}"#),
     }
 }
 
-/// A field with a list of objects, after a comma; nothing if the list is empty.
-fn list(field: &str, objects: &[String]) -> String {
+/// Formats a field with a list of objects, after a comma. An empty list is left out.
+fn format_list(field: &str, objects: &[String]) -> String {
     if objects.is_empty() { String::new() } else { format!(r#","{field}":[{}]"#, objects.join(",")) }
 }

@@ -1,9 +1,18 @@
-//! Who sends a request: the owner of a token or of a client certificate, or the user whom that owner impersonates.
+//! Authentication and authorization.
 //!
-//! In reading order: users here, `tokens`, `rules` (what a rule allows), `rbac` (which rules a user has),
-//! `aggregation`, `default_roles`, `escalation` (who may grant what), `nodes` and `restriction` (what a kubelet may
-//! do) with `references`, `signers` (who may approve and sign certificates), `reviews` (questions about users and
-//! permissions).
+//! This file finds the user of a request: the owner of a token or of a client certificate, or the user whom that owner
+//! impersonates. The other modules, in reading order:
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `tokens` | makes and verifies tokens |
+//! | `rules` | what a rule allows |
+//! | `rbac` | which rules a user has |
+//! | `aggregation`, `default_roles` | roles that select other roles; the roles that every cluster has |
+//! | `escalation` | who may grant what |
+//! | `nodes`, `restriction`, `references` | what a kubelet may read and write |
+//! | `signers` | who may approve and sign certificates |
+//! | `reviews` | answers questions about users and permissions |
 
 mod tokens;
 pub(crate) mod rules;
@@ -19,15 +28,17 @@ mod reviews;
 
 use super::ApiServer;
 use super::limits::IMPERSONATION_HEADERS_MAX;
+use crate::storage::parse_object;
 use axum::http::HeaderMap;
 use mechi_model::json::Json;
 use mechi_model::kv::KeyValue;
-use mechi_model::objects::names;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::names;
+use mechi_model::rules::status::{Result, Status};
 use percent_encoding::percent_decode_str;
 use rules::Access;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use tokens::Verdict;
 
 /// The group that may do everything, whatever the roles say.
 const MASTERS: &str = "system:masters";
@@ -35,6 +46,8 @@ const MASTERS: &str = "system:masters";
 const AUTHENTICATED: &str = "system:authenticated";
 const UNAUTHENTICATED: &str = "system:unauthenticated";
 const ANONYMOUS: &str = "system:anonymous";
+
+/// The prefix of a service account's user name. `NAMESPACE:NAME` follows it.
 const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
 
 #[derive(Clone, Debug, Default)]
@@ -75,7 +88,10 @@ impl User {
 
     /// The user of a verified certificate: its common name, in the groups that are its organizations.
     pub(crate) fn of_certificate(der: &[u8]) -> Option<Self> {
-        let certificate = mechi_pki::Certificate::parse(der).ok().filter(|one| !one.common_name.is_empty())?;
+        let certificate = mechi_pki::Certificate::parse(der).ok()?;
+        if certificate.common_name.is_empty() {
+            return None;
+        }
         Some(Self::new(&certificate.common_name, &certificate.organizations))
     }
 
@@ -91,15 +107,20 @@ impl User {
     /// The user as Kubernetes' `UserInfo`.
     pub(crate) fn to_json(&self) -> Value {
         let mut user = json!({"username": self.name, "groups": self.groups});
-        user.set("uid", Some(&*self.uid).filter(|uid| !uid.is_empty()));
-        user.set("extra", (!self.extra.is_empty()).then(|| json!(self.extra)));
+        if !self.uid.is_empty() {
+            user.set("uid", &*self.uid);
+        }
+        if !self.extra.is_empty() {
+            user.set("extra", json!(self.extra));
+        }
         user
     }
 }
 
-/// The namespace and the name of a service account's user.
+/// Returns the namespace and the name in a service account's user name, if both are valid.
 fn service_account(user: &str) -> Option<(&str, &str)> {
     let (namespace, name) = user.strip_prefix(SERVICE_ACCOUNT)?.split_once(':')?;
+
     let mut errors = Vec::new();
     names::label("", namespace, &mut errors);
     names::subdomain("", name, &mut errors);
@@ -107,97 +128,127 @@ fn service_account(user: &str) -> Option<(&str, &str)> {
 }
 
 impl ApiServer {
-    /// The user of a request. `certified` is the user of the connection's client certificate.
+    /// Finds the user of a request. `certified`, the user of the connection's client certificate, goes before a token.
     pub(crate) async fn authenticate(&self, headers: &HeaderMap, certified: Option<User>) -> Result<User> {
-        let credentials = headers.get("authorization").and_then(|value| value.to_str().ok()?.split_once(' '));
-        let user = match (certified, credentials) {
-            (None, Some((scheme, token))) if scheme.eq_ignore_ascii_case("bearer") => {
-                self.verify(token, &[]).await?.ok().map(|verified| verified.user)
-            }
-            (certified, _) => certified,
+        let unauthorized = || Status::new(401, "Unauthorized", "Unauthorized");
+        let user = match (certified, bearer_token(headers)) {
+            (Some(user), _) => user,
+            (None, Some(token)) => match self.verify(token, &[]).await? {
+                Verdict::Valid { user, .. } => user,
+                Verdict::Invalid { .. } => return Err(unauthorized()),
+            },
+            (None, None) => return Err(unauthorized()),
         };
-        let user = user.ok_or_else(|| Status::new(401, "Unauthorized", "Unauthorized"))?;
-        let Some(wanted) = impersonated(headers)? else { return Ok(user) };
-        self.impersonate(user, wanted).await
+
+        match impersonated(headers)? {
+            Some(wanted) => self.impersonate(user, wanted).await,
+            None => Ok(user),
+        }
     }
 
     /// Checks that a user may take each attribute of another, and gives that one its implied groups.
     async fn impersonate(&self, user: User, wanted: User) -> Result<User> {
-        let of = |group, resource, name| Access { verb: "impersonate", group, resource, name, ..Default::default() };
-        let account = service_account(&wanted.name);
-        let mut needed = vec![match account {
-            Some((namespace, name)) => Access { namespace, ..of("", "serviceaccounts", name) },
-            None => of("", "users", &wanted.name),
-        }];
-        needed.extend(wanted.groups.iter().map(|group| of("", "groups", group)));
-        for (subresource, values) in &wanted.extra {
-            let extra = Access { subresource, ..of("authentication.k8s.io", "userextras", "") };
-            needed.extend(values.iter().map(|name| Access { name, ..extra }));
+        for access in needed_to_impersonate(&wanted) {
+            self.authorize(&user, &access).await?;
         }
-        needed.extend((!wanted.uid.is_empty()).then(|| of("authentication.k8s.io", "uids", &wanted.uid)));
-        for access in &needed {
-            self.authorize(&user, access).await?;
-        }
-        let User { groups, .. } = match account {
-            Some((namespace, name)) if wanted.groups.is_empty() => User::of_service_account(namespace, name),
-            _ => User::new(&wanted.name, &wanted.groups),
+
+        let groups = match service_account(&wanted.name) {
+            Some((namespace, name)) if wanted.groups.is_empty() => User::of_service_account(namespace, name).groups,
+            _ => User::new(&wanted.name, &wanted.groups).groups,
         };
         Ok(User { groups, login: user.login, ..wanted })
     }
 
     /// Reads an object on which a decision depends, as it is stored.
-    async fn evidence(&self, key: &str) -> Result<Option<Value>> {
-        self.read_key(key, 0).await.map_err(undecided)?.as_ref().map(parse).transpose()
+    async fn read_for_decision(&self, key: &str) -> Result<Option<Value>> {
+        let item = self.read_key(key, 0).await.map_err(undecided)?;
+        item.as_ref().map(parse_object).transpose()
     }
+}
+
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = headers.get("authorization")?.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token)
+}
+
+/// Returns the permissions that an impersonation needs: one for the name, and one for each other attribute.
+fn needed_to_impersonate(wanted: &User) -> Vec<Access<'_>> {
+    let in_core = Access { verb: "impersonate", ..Default::default() };
+    let in_authentication = Access { group: "authentication.k8s.io", ..in_core };
+
+    let mut needed = vec![match service_account(&wanted.name) {
+        Some((namespace, name)) => Access { resource: "serviceaccounts", namespace, name, ..in_core },
+        None => Access { resource: "users", name: &wanted.name, ..in_core },
+    }];
+    for group in &wanted.groups {
+        needed.push(Access { resource: "groups", name: group, ..in_core });
+    }
+    for (key, values) in &wanted.extra {
+        for value in values {
+            needed.push(Access { resource: "userextras", subresource: key, name: value, ..in_authentication });
+        }
+    }
+    if !wanted.uid.is_empty() {
+        needed.push(Access { resource: "uids", name: &wanted.uid, ..in_authentication });
+    }
+    needed
 }
 
 /// The user in the headers of an impersonation, if there are any.
 fn impersonated(headers: &HeaderMap) -> Result<Option<User>> {
     let mut user = User::default();
-    let all = headers.iter().filter_map(|(name, value)| Some((name.as_str().strip_prefix("impersonate-")?, value)));
-    for (count, (name, value)) in all.enumerate() {
+    let attributes =
+        headers.iter().filter_map(|(name, value)| Some((name.as_str().strip_prefix("impersonate-")?, value)));
+
+    for (count, (name, value)) in attributes.enumerate() {
         if count == IMPERSONATION_HEADERS_MAX {
             return Err(Status::bad_request(format!("an impersonation may have {count} headers at most")));
         }
-        let unreadable = |_| Status::bad_request(format!("the header impersonate-{name} is not UTF-8"));
-        let value = String::from_utf8(value.as_bytes().to_vec()).map_err(unreadable)?;
-        match (name, name.strip_prefix("extra-")) {
-            ("user", _) if user.name.is_empty() => user.name = value,
-            ("uid", _) if user.uid.is_empty() => user.uid = value,
-            ("group", _) => user.groups.push(value),
-            (_, Some(key)) => {
-                user.extra.entry(percent_decode_str(key).decode_utf8_lossy().into_owned()).or_default().push(value);
-            }
+        let Ok(value) = String::from_utf8(value.as_bytes().to_vec()) else {
+            return Err(Status::bad_request(format!("the header impersonate-{name} is not UTF-8")));
+        };
+
+        if let Some(key) = name.strip_prefix("extra-") {
+            let key = percent_decode_str(key).decode_utf8_lossy().into_owned();
+            user.extra.entry(key).or_default().push(value);
+            continue;
+        }
+        match name {
+            "user" if user.name.is_empty() => user.name = value,
+            "uid" if user.uid.is_empty() => user.uid = value,
+            "group" => user.groups.push(value),
             _ => {}
         }
     }
-    match user.name.is_empty() {
-        false => Ok(Some(user)),
-        true if user.groups.is_empty() && user.uid.is_empty() && user.extra.is_empty() => Ok(None),
-        true => Err(Status::bad_request("requested groups, a uid or extras without impersonating a user")),
+
+    if !user.name.is_empty() {
+        return Ok(Some(user));
     }
+    let has_attributes = !user.groups.is_empty() || !user.uid.is_empty() || !user.extra.is_empty();
+    if has_attributes {
+        return Err(Status::bad_request("requested groups, a uid or extras without impersonating a user"));
+    }
+    Ok(None)
 }
 
-/// A failed read of the store. It is never the client's fault, and says nothing about its credentials or rights.
+/// Makes a failed read of the store an error of the server. It says nothing about the client's credentials or rights.
 fn undecided(status: Status) -> Status {
     if status.code >= 500 { status } else { Status::new(503, "ServiceUnavailable", status.message) }
 }
 
-/// Parses a stored object, without the defaults and the conversion that a client's read needs.
-fn parse(item: &KeyValue) -> Result<Value> {
-    let object = serde_json::from_slice(&item.value).ok().filter(Value::is_object);
-    object.ok_or_else(|| Status::internal(format!("{} holds no object", String::from_utf8_lossy(&item.key))))
-}
-
 /// Strings that an object must contain. The search for them costs much less than parsing the object.
-struct Mentions(Vec<String>);
+struct Mentions {
+    /// Each string as JSON writes it, with its quotes.
+    literals: Vec<String>,
+}
 
 impl Mentions {
     fn of<'a>(texts: impl IntoIterator<Item = &'a str>) -> Self {
-        Self(texts.into_iter().map(|text| json!(text).to_string()).collect())
+        Self { literals: texts.into_iter().map(|text| json!(text).to_string()).collect() }
     }
 
     fn are_in(&self, item: &KeyValue) -> bool {
-        str::from_utf8(&item.value).is_ok_and(|stored| self.0.iter().all(|text| stored.contains(text.as_str())))
+        let Ok(stored) = str::from_utf8(&item.value) else { return false };
+        self.literals.iter().all(|literal| stored.contains(literal.as_str()))
     }
 }

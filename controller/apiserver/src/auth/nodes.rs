@@ -3,13 +3,15 @@
 //! It allows most writes whatever their object, since a path does not name the object of a creation. `restriction`
 //! then refuses those of other nodes.
 
+use super::rbac::Decision;
 use super::rules::Access;
-use super::{Mentions, parse, references, undecided};
+use super::{Mentions, references, undecided};
 use crate::ApiServer;
 use crate::kinds::nodes::LEASES;
+use crate::storage::parse_object;
 use mechi_model::json::Json;
-use mechi_model::objects::resources;
-use mechi_model::objects::status::Result;
+use mechi_model::rules::resources;
+use mechi_model::rules::status::Result;
 use serde_json::Value;
 
 /// Which objects of a resource a node may use.
@@ -24,7 +26,7 @@ enum Scope {
     Used,
 }
 
-/// A resource with its group, perhaps with a subresource; verbs; and their scope.
+/// What a node may do. Each row has a resource with its group and perhaps a subresource, the verbs, and their scope.
 const RULES: [(&str, &str, Scope); 31] = [
     ("nodes", "get list watch", Scope::Own),
     ("nodes", "create update patch", Scope::All),
@@ -60,49 +62,51 @@ const RULES: [(&str, &str, Scope); 31] = [
 ];
 
 impl ApiServer {
-    /// Whether a node may do something. The inner error says why not; it is empty for what no node may do.
-    pub(super) async fn decide_for_node(
-        &self,
-        node: &str,
-        access: &Access<'_>,
-    ) -> Result<std::result::Result<(), String>> {
-        let Access { verb, group, resource, subresource, namespace, name, .. } = *access;
+    /// Decides whether a node may do something. The refusal of what no node may do has no reason.
+    pub(super) async fn decide_for_node(&self, node: &str, access: &Access<'_>) -> Result<Decision> {
+        let Access { verb, group, resource, namespace, name, .. } = *access;
         let qualified = if group.is_empty() { resource.to_owned() } else { format!("{resource}.{group}") };
-        let is_it = |(target, verbs, _): &&(&str, &str, Scope)| {
-            target.split_once('/').unwrap_or((target, "")) == (&qualified, subresource)
-                && verbs.split(' ').any(|known| known == verb)
-        };
-        // A dot in the path's resource must not stand for a group.
-        let Some((.., scope)) = RULES.iter().find(is_it).filter(|_| !resource.contains('.')) else {
-            return Ok(Err(String::new()));
-        };
+        let Some(scope) = scope_of(&qualified, access) else { return Ok(Decision::refused(String::new())) };
+
         let is_allowed = match scope {
             Scope::All => true,
-            Scope::Own => (name == node || verb == "create") && (resource != "leases" || namespace == LEASES),
+            Scope::Own => {
+                let may_be_own = name == node || verb == "create";
+                let is_foreign_lease = resource == "leases" && namespace != LEASES;
+                may_be_own && !is_foreign_lease
+            }
             Scope::Bound if access.node == node => true,
             Scope::Bound | Scope::Used if name.is_empty() => false,
             Scope::Bound => {
-                let found = self.evidence(&resources::named(&qualified).key(namespace, name)).await?;
-                found.is_some_and(|found| found.text("spec.nodeName") == node)
+                let key = resources::named(&qualified).key(namespace, name);
+                let object = self.read_for_decision(&key).await?;
+                object.is_some_and(|object| object.text("spec.nodeName") == node)
             }
             Scope::Used => self.is_used(node, resource, namespace, name).await?,
         };
-        Ok(match scope {
-            _ if is_allowed => Ok(()),
-            Scope::Bound if name.is_empty() => Err(format!("can only {verb} {resource} with spec.nodeName={node}")),
-            _ => Err(format!("no relationship found between node '{node}' and this object")),
-        })
+        if is_allowed {
+            return Ok(Decision::allowed(String::new()));
+        }
+
+        let reason = match scope {
+            Scope::Bound if name.is_empty() => format!("can only {verb} {resource} with spec.nodeName={node}"),
+            _ => format!("no relationship found between node '{node}' and this object"),
+        };
+        Ok(Decision::refused(reason))
     }
 
+    /// Whether a pod of the node uses an object, directly or through a PersistentVolume.
     async fn is_used(&self, node: &str, resource: &str, namespace: &str, name: &str) -> Result<bool> {
         let volumes = resources::named("persistentvolumes");
         if resource == volumes.plural {
-            let Some(volume) = self.evidence(&volumes.key("", name)).await? else { return Ok(false) };
+            let Some(volume) = self.read_for_decision(&volumes.key("", name)).await? else { return Ok(false) };
             return self.is_mounted(node, &volume).await;
         }
+
         if self.is_used_by_pod(node, resource, namespace, name).await? {
             return Ok(true);
         }
+
         if resource == "secrets" {
             for volume in self.mentioning(&volumes.prefix(""), name).await? {
                 if references::volume_needs(&volume, namespace, name) && self.is_mounted(node, &volume).await? {
@@ -113,6 +117,7 @@ impl ApiServer {
         Ok(false)
     }
 
+    /// Whether a pod of the node uses the claim of a PersistentVolume.
     async fn is_mounted(&self, node: &str, volume: &Value) -> Result<bool> {
         let claim = volume.at("spec.claimRef");
         self.is_used_by_pod(node, "persistentvolumeclaims", claim.text("namespace"), claim.text("name")).await
@@ -122,14 +127,33 @@ impl ApiServer {
         if namespace.is_empty() {
             return Ok(false);
         }
+
         let pods = self.mentioning(&resources::named("pods").prefix(namespace), node).await?;
-        let mut own = pods.iter().filter(|pod| pod.text("spec.nodeName") == node);
-        Ok(own.any(|pod| references::of_pod(pod, resource).iter().any(|used| used == name)))
+        let mut on_node = pods.iter().filter(|pod| pod.text("spec.nodeName") == node);
+        Ok(on_node.any(|pod| references::of_pod(pod, resource).iter().any(|used| used == name)))
     }
 
-    /// The stored objects of a prefix that contain a string.
+    /// Returns the stored objects of a prefix that contain a string.
     async fn mentioning(&self, prefix: &str, text: &str) -> Result<Vec<Value>> {
-        let (items, text) = (self.read_prefix(prefix).await.map_err(undecided)?, Mentions::of([text]));
-        items.iter().filter(|item| text.are_in(item)).map(parse).collect()
+        let items = self.read_prefix(prefix).await.map_err(undecided)?;
+        let mentions = Mentions::of([text]);
+        items.iter().filter(|item| mentions.are_in(item)).map(parse_object).collect()
     }
+}
+
+/// Looks an access up in [`RULES`]. `qualified` is its resource with the group.
+fn scope_of(qualified: &str, access: &Access<'_>) -> Option<Scope> {
+    // A dot in the path's resource must not stand for a group.
+    if access.resource.contains('.') {
+        return None;
+    }
+
+    for (target, verbs, scope) in RULES {
+        let (resource, subresource) = target.split_once('/').unwrap_or((target, ""));
+        let is_target = resource == qualified && subresource == access.subresource;
+        if is_target && verbs.split(' ').any(|verb| verb == access.verb) {
+            return Some(scope);
+        }
+    }
+    None
 }

@@ -5,13 +5,14 @@
 //! its user.
 
 use super::rules::Access;
-use super::{MASTERS, Mentions, SERVICE_ACCOUNT, User, parse, undecided};
+use super::{MASTERS, Mentions, SERVICE_ACCOUNT, User, undecided};
 use crate::ApiServer;
 use crate::call::Call;
 use crate::limits::BINDING_HINTS_MAX;
+use crate::storage::parse_object;
 use mechi_model::json::Json;
-use mechi_model::objects::resources::{self, RBAC, Resource};
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::resources::{self, RBAC, Resource};
+use mechi_model::rules::status::{Result, Status};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
@@ -50,8 +51,18 @@ impl Hints {
 /// Whether a user may do something.
 pub(crate) struct Decision {
     pub(crate) is_allowed: bool,
-    /// The binding that allows it, or the bound roles that do not exist; it may be empty.
+    /// The binding that allows it, or why it is refused. It may be empty.
     pub(super) reason: String,
+}
+
+impl Decision {
+    pub(super) fn allowed(reason: String) -> Self {
+        Self { is_allowed: true, reason }
+    }
+
+    pub(super) fn refused(reason: String) -> Self {
+        Self { is_allowed: false, reason }
+    }
 }
 
 /// All that a user may do in a namespace.
@@ -63,51 +74,72 @@ pub(super) struct Held {
 }
 
 impl ApiServer {
+    /// Fails with 403 unless the user has the permission.
     pub(crate) async fn authorize(&self, user: &User, access: &Access<'_>) -> Result<()> {
         let decision = self.decide(user, access).await?;
         if decision.is_allowed { Ok(()) } else { Err(refusal(user, access, &decision.reason)) }
     }
 
-    /// An apply that creates its object needs this permission, too.
+    /// Checks the permission `create`, which a server-side apply needs if its object is missing.
     pub(crate) async fn authorize_creation(&self, call: &Call) -> Result<()> {
         self.authorize(&call.user, &access_of(call, "create")).await
     }
 
+    /// Decides by the group [`MASTERS`], then by the Node authorizer, and then by the user's bindings.
     pub(crate) async fn decide(&self, user: &User, access: &Access<'_>) -> Result<Decision> {
-        let verdict = match user.node() {
-            _ if user.is_in(MASTERS) => Ok(()),
-            Some(node) => self.decide_for_node(node, access).await?,
-            None => Err(String::new()),
-        };
-        let Err(why) = verdict else { return Ok(Decision { is_allowed: true, reason: String::new() }) };
-        for scope in scopes(access.namespace) {
-            if let Some(name) = self.binding_hints.get(self.binding_hints.key(user, access, scope))
-                && let Some(binding) = self.evidence(&bindings(scope).key(scope, &name)).await?
-                && subject(user, &binding).is_some()
-                && self.bound_rules(&binding).await?.is_some_and(|rules| access.is_allowed_by(&rules))
-            {
-                return Ok(allowed_by(user, &binding));
-            }
+        if user.is_in(MASTERS) {
+            return Ok(Decision::allowed(String::new()));
         }
-        let mut errors = Vec::new();
+
+        let as_node = match user.node() {
+            Some(node) => self.decide_for_node(node, access).await?,
+            None => Decision::refused(String::new()),
+        };
+        if as_node.is_allowed {
+            return Ok(as_node);
+        }
+
+        if let Some(binding) = self.hinted_binding(user, access).await? {
+            return Ok(allowed_by(user, &binding));
+        }
+
+        let mut missing_roles = Vec::new();
         for scope in scopes(access.namespace) {
             for binding in self.bindings_of(user, scope).await? {
-                match self.bound_rules(&binding).await? {
-                    Some(rules) if access.is_allowed_by(&rules) => {
-                        self.binding_hints.set(self.binding_hints.key(user, access, scope), binding.name());
-                        return Ok(allowed_by(user, &binding));
-                    }
-                    Some(_) => {}
-                    None => errors.push(no_role(&binding)),
+                let Some(rules) = self.bound_rules(&binding).await? else {
+                    missing_roles.push(no_role(&binding));
+                    continue;
+                };
+                if access.is_allowed_by(&rules) {
+                    self.binding_hints.set(self.binding_hints.key(user, access, scope), binding.name());
+                    return Ok(allowed_by(user, &binding));
                 }
             }
         }
-        let reason = match &errors[..] {
-            [] => why,
-            [error] => format!("RBAC: {error}"),
-            _ => format!("RBAC: [{}]", errors.join(", ")),
-        };
-        Ok(Decision { is_allowed: false, reason })
+
+        Ok(match &missing_roles[..] {
+            [] => as_node,
+            [only] => Decision::refused(format!("RBAC: {only}")),
+            several => Decision::refused(format!("RBAC: [{}]", several.join(", "))),
+        })
+    }
+
+    /// Returns the binding that allowed the last request of this sort, if it also allows this one.
+    async fn hinted_binding(&self, user: &User, access: &Access<'_>) -> Result<Option<Value>> {
+        for scope in scopes(access.namespace) {
+            let Some(name) = self.binding_hints.get(self.binding_hints.key(user, access, scope)) else { continue };
+            let key = bindings(scope).key(scope, &name);
+            let Some(binding) = self.read_for_decision(&key).await? else { continue };
+            if subject(user, &binding).is_none() {
+                continue;
+            }
+
+            let rules = self.bound_rules(&binding).await?;
+            if rules.is_some_and(|rules| access.is_allowed_by(&rules)) {
+                return Ok(Some(binding));
+            }
+        }
+        Ok(None)
     }
 
     /// The rules that hold for a user in a namespace; with an empty one, those that hold everywhere.
@@ -126,32 +158,51 @@ impl ApiServer {
 
     /// The bindings of a user in a scope, one for each role.
     async fn bindings_of(&self, user: &User, scope: &str) -> Result<Vec<Value>> {
-        let mut names: Vec<_> = user.groups.iter().chain([&user.name]).map(|name| Mentions::of([&**name])).collect();
-        let account = user.name.strip_prefix(SERVICE_ACCOUNT).and_then(|account| account.split_once(':'));
-        names.extend(account.map(|(namespace, name)| Mentions::of([name, namespace])));
-        let (mut found, mut roles) = (Vec::new(), HashSet::new());
-        for item in self.read_prefix(&bindings(scope).prefix(scope)).await.map_err(undecided)? {
-            if names.iter().any(|name| name.are_in(&item)) {
-                let binding = parse(&item)?;
-                if subject(user, &binding).is_some() && roles.insert(binding["roleRef"].to_string()) {
-                    found.push(binding);
-                }
+        let spellings = spellings_as_subject(user);
+        let items = self.read_prefix(&bindings(scope).prefix(scope)).await.map_err(undecided)?;
+
+        let mut found = Vec::new();
+        let mut seen_roles = HashSet::new();
+        for item in items {
+            if !spellings.iter().any(|spelling| spelling.are_in(&item)) {
+                continue;
+            }
+
+            let binding = parse_object(&item)?;
+            if subject(user, &binding).is_some() && seen_roles.insert(binding["roleRef"].to_string()) {
+                found.push(binding);
             }
         }
         Ok(found)
     }
 
-    /// The rules of a binding's role; `None` if there is no such role.
+    /// Returns the rules of a binding's role, or `None` if there is no such role.
     pub(super) async fn bound_rules(&self, binding: &Value) -> Result<Option<Vec<Value>>> {
         let Some(roles) = bound_resource(binding) else { return Ok(None) };
         let key = roles.key(binding.namespace(), binding.text("roleRef.name"));
-        let Some(mut role) = self.evidence(&key).await? else { return Ok(None) };
-        Ok(Some(match role["rules"].take() {
-            _ if role.has("aggregationRule") => self.aggregated_rules(&role).await?,
-            Value::Array(rules) => rules,
-            _ => Vec::new(),
-        }))
+        let Some(mut role) = self.read_for_decision(&key).await? else { return Ok(None) };
+
+        if role.has("aggregationRule") {
+            return Ok(Some(self.aggregated_rules(&role).await?));
+        }
+        match role["rules"].take() {
+            Value::Array(rules) => Ok(Some(rules)),
+            _ => Ok(Some(Vec::new())),
+        }
     }
+}
+
+/// Returns the ways in which a binding can name a user: by a group, by its name, or as a service account.
+fn spellings_as_subject(user: &User) -> Vec<Mentions> {
+    let mut spellings: Vec<Mentions> = user.groups.iter().map(|group| Mentions::of([group.as_str()])).collect();
+    spellings.push(Mentions::of([user.name.as_str()]));
+
+    if let Some(account) = user.name.strip_prefix(SERVICE_ACCOUNT)
+        && let Some((namespace, name)) = account.split_once(':')
+    {
+        spellings.push(Mentions::of([name, namespace]));
+    }
+    spellings
 }
 
 /// A resource of the group of roles and bindings.
@@ -168,17 +219,19 @@ pub(super) fn bound_resource(binding: &Value) -> Option<Arc<Resource>> {
     }
 }
 
-/// Another verb on the object of a call.
+/// Returns the access that another verb on the object of a call would need.
 pub(crate) fn access_of<'a>(call: &'a Call, verb: &'a str) -> Access<'a> {
     let Call { resource, namespace, name, .. } = call;
     Access { verb, group: &resource.group, resource: &resource.plural, namespace, name, ..Default::default() }
 }
 
-/// Where the bindings for a namespace are: in the cluster, whose scope is empty, and in the namespace.
+/// Returns the scopes whose bindings apply to a namespace: the cluster's, which is empty, and the namespace itself.
 fn scopes(namespace: &str) -> impl Iterator<Item = &str> {
-    ["", namespace].into_iter().take(if namespace.is_empty() { 1 } else { 2 })
+    let count = if namespace.is_empty() { 1 } else { 2 };
+    ["", namespace].into_iter().take(count)
 }
 
+/// Returns the resource of the bindings in a scope.
 fn bindings(scope: &str) -> Arc<Resource> {
     resource(if scope.is_empty() { "clusterrolebindings" } else { "rolebindings" })
 }
@@ -196,28 +249,32 @@ fn subject<'a>(user: &User, binding: &'a Value) -> Option<&'a Value> {
     })
 }
 
+/// Returns the namespace of a subject that is a service account. Without one of its own, it has the binding's.
 fn account_namespace<'a>(subject: &'a Value, binding: &'a Value) -> &'a str {
-    Some(subject.text("namespace")).filter(|own| !own.is_empty()).unwrap_or(binding.namespace())
+    match subject.text("namespace") {
+        "" => binding.namespace(),
+        namespace => namespace,
+    }
 }
 
 fn allowed_by(user: &User, binding: &Value) -> Decision {
     let subject = subject(user, binding).unwrap_or(&Value::Null);
-    let named = |kind: &str, name: &str, namespace: &str| match namespace {
-        "" => format!("{kind} {name:?}"),
-        _ => format!("{kind} {:?}", format!("{name}/{namespace}")),
-    };
-    let is_account = subject["kind"] == "ServiceAccount";
-    let reason = format!(
+    let subject_namespace = if subject["kind"] == "ServiceAccount" { account_namespace(subject, binding) } else { "" };
+
+    Decision::allowed(format!(
         "RBAC: allowed by {} of {} to {}",
-        named(binding.text("kind"), binding.name(), binding.namespace()),
-        named(binding.text("roleRef.kind"), binding.text("roleRef.name"), ""),
-        named(
-            subject.text("kind"),
-            subject.text("name"),
-            if is_account { account_namespace(subject, binding) } else { "" }
-        ),
-    );
-    Decision { is_allowed: true, reason }
+        describe(binding.text("kind"), binding.name(), binding.namespace()),
+        describe(binding.text("roleRef.kind"), binding.text("roleRef.name"), ""),
+        describe(subject.text("kind"), subject.text("name"), subject_namespace),
+    ))
+}
+
+fn describe(kind: &str, name: &str, namespace: &str) -> String {
+    if namespace.is_empty() {
+        return format!("{kind} {name:?}");
+    }
+    let qualified = format!("{name}/{namespace}");
+    format!("{kind} {qualified:?}")
 }
 
 fn no_role(binding: &Value) -> String {
@@ -228,19 +285,22 @@ fn refusal(user: &User, access: &Access<'_>, reason: &str) -> Status {
     let Access { verb, group, name, namespace, .. } = access;
     let cannot = format!("User {:?} cannot {verb}", user.name);
     let reason = if reason.is_empty() { String::new() } else { format!(": {reason}") };
+
     if let Some(path) = access.path {
         return Status::new(403, "Forbidden", format!("forbidden: {cannot} path {path:?}{reason}"));
     }
+
     let qualified = format!("{}.{group}", access.resource);
-    let object = if name.is_empty() { String::new() } else { format!(" {name:?}") };
+    let qualified = qualified.trim_end_matches('.');
+    let object = if name.is_empty() { qualified.to_owned() } else { format!("{qualified} {name:?}") };
+    let resource = access.full_resource();
     let place = if namespace.is_empty() {
         "at the cluster scope".to_owned()
     } else {
         format!("in the namespace {namespace:?}")
     };
-    let (qualified, resource) = (qualified.trim_end_matches('.'), access.full_resource());
-    let message = format!(
-        "{qualified}{object} is forbidden: {cannot} resource {resource:?} in API group {group:?} {place}{reason}"
-    );
+
+    let message =
+        format!("{object} is forbidden: {cannot} resource {resource:?} in API group {group:?} {place}{reason}");
     Status::new(403, "Forbidden", message).about(group, access.resource, name)
 }

@@ -1,5 +1,7 @@
 //! NodeRestriction: a kubelet writes only the objects of its own node, and nothing that would draw pods to that node or
 //! give it their credentials.
+//!
+//! Each check returns why it refuses a write, as the end of a sentence that begins with the node's name.
 
 use super::references;
 use crate::ApiServer;
@@ -7,8 +9,8 @@ use crate::call::Call;
 use crate::certificates::Request;
 use crate::kinds::nodes::LEASES;
 use mechi_model::json::Json;
-use mechi_model::objects::account::{MIRROR, is_mirror};
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::account::{MIRROR, is_mirror};
+use mechi_model::rules::status::{Result, Status};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -20,13 +22,8 @@ const KUBELET_LABELS: &str = "kubernetes.io/hostname kubernetes.io/arch kubernet
 const KUBELET_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
 /// The parts of a claim that a kubelet writes while it resizes the volume.
-const RESIZING: [&str; 5] = [
-    "status.capacity",
-    "status.conditions",
-    "status.allocatedResources",
-    "status.allocatedResourceStatuses",
-    "metadata.managedFields",
-];
+const RESIZING: [&str; 4] =
+    ["status.capacity", "status.conditions", "status.allocatedResources", "status.allocatedResourceStatuses"];
 
 impl ApiServer {
     /// Refuses a kubelet's write to what is not its own. `old` is null for a creation, and `new` for a deletion.
@@ -34,110 +31,165 @@ impl ApiServer {
         let Some(node) = call.user.node() else { return Ok(()) };
         let object = if old.is_null() { new } else { old };
         let is_own = object.name() == node;
-        let why = match call.resource.builtin_kind() {
-            "Pod" if old.is_null() => mirror_pod(node, new, &self.node(node).await?.unwrap_or_default()),
-            "Pod" => pod(node, &call.subresource, new, old),
+
+        let refusal = match call.resource.builtin_kind() {
+            "Pod" if old.is_null() => {
+                let node_object = self.node(node).await?.unwrap_or_default();
+                check_mirror_pod(node, new, &node_object)
+            }
+            "Pod" => check_pod(node, &call.subresource, new, old),
             "Node" if !is_own => Some(format!("is not allowed to modify node {:?}", object.name())),
-            "Node" => own_node(new, old),
+            "Node" => check_own_node(new, old),
             "Lease" if !is_own || object.namespace() != LEASES => Some(format!("can only write its Lease in {LEASES}")),
             "CSINode" if !is_own => Some("can only write the CSINode with its own name".to_owned()),
-            "ResourceSlice" if [new, old].iter().any(|one| !one.is_null() && one.text("spec.nodeName") != node) => {
+            "ResourceSlice" if is_of_other_node(new, node) || is_of_other_node(old, node) => {
                 Some("can only write ResourceSlices with spec.nodeName set to itself".to_owned())
             }
-            "PersistentVolumeClaim" if without(new, &RESIZING) != without(old, &RESIZING) => {
-                Some(format!("is not allowed to update fields other than {}", RESIZING[..4].join(", ")))
+            "PersistentVolumeClaim" if without_resizing(new) != without_resizing(old) => {
+                Some(format!("is not allowed to update fields other than {}", RESIZING.join(", ")))
             }
             "Event" if !is_own_event(node, new, old) => Some("can only write its own events".to_owned()),
-            "CertificateSigningRequest" if old.is_null() => {
-                let is_for_kubelets = new.text("spec.signerName").contains("kubelet");
-                let is_other = is_for_kubelets && !Request::of(new).is_ok_and(|request| request.user == call.user.name);
-                is_other.then(|| format!("can only create a node CSR with CN={}", call.user.name))
-            }
+            "CertificateSigningRequest" if old.is_null() => check_signing_request(&call.user.name, new),
             _ => None,
         };
-        why.map_or(Ok(()), |why| Err(Status::forbidden(&call.resource, object.name(), &format!("node {node:?} {why}"))))
+
+        match refusal {
+            Some(why) => Err(Status::forbidden(&call.resource, object.name(), &format!("node {node:?} {why}"))),
+            None => Ok(()),
+        }
     }
 }
 
-/// A kubelet gets only tokens that end with one of its pods. `private` has the claims of the token.
+/// Gives a kubelet only tokens that are bound to one of its pods. `private` has the claims of the token.
 pub(super) fn restrict_token(call: &Call, request: &Value, private: &Value) -> Result<()> {
     let Some(node) = call.user.node() else { return Ok(()) };
-    let why = if !private.has("pod") || request.text("spec.boundObjectRef.uid").is_empty() {
-        "node requested token not bound to a pod with a uid"
-    } else if private.text("node.name") != node {
-        "node requested token bound to a pod scheduled on a different node"
-    } else {
-        return Ok(());
-    };
-    Err(Status::forbidden(&call.resource, &call.name, why))
-}
+    let forbidden = |why: &str| Status::forbidden(&call.resource, &call.name, why);
 
-/// `owner` is the node's object.
-fn mirror_pod(node: &str, pod: &Value, owner: &Value) -> Option<String> {
-    let is_owned = matches!(pod.items("metadata.ownerReferences"), [only] if only["apiVersion"] == "v1"
-        && only["kind"] == "Node" && only["name"] == node && only["uid"] == *owner.at("metadata.uid")
-        && only.is("controller") && !only.is("blockOwnerDeletion"));
-    if !is_mirror(pod) {
-        Some(format!("can only create mirror pods, which have the annotation {MIRROR:?}"))
-    } else if pod.text("spec.nodeName") != node {
-        Some("can only create pods with spec.nodeName set to itself".to_owned())
-    } else if !is_owned {
-        Some("can only create pods with a single controller owner reference set to itself".to_owned())
-    } else {
-        references::first_of_pod(pod).map(|resource| format!("can not create pods that reference {resource}"))
+    if !private.has("pod") || request.text("spec.boundObjectRef.uid").is_empty() {
+        return Err(forbidden("node requested token not bound to a pod with a uid"));
     }
+    if private.text("node.name") != node {
+        return Err(forbidden("node requested token bound to a pod scheduled on a different node"));
+    }
+    Ok(())
 }
 
-fn pod(node: &str, subresource: &str, new: &Value, old: &Value) -> Option<String> {
+/// Checks a pod that a kubelet creates.
+fn check_mirror_pod(node: &str, pod: &Value, node_object: &Value) -> Option<String> {
+    if !is_mirror(pod) {
+        return Some(format!("can only create mirror pods, which have the annotation {MIRROR:?}"));
+    }
+    if pod.text("spec.nodeName") != node {
+        return Some("can only create pods with spec.nodeName set to itself".to_owned());
+    }
+    if !is_owned_only_by(pod, node, node_object) {
+        return Some("can only create pods with a single controller owner reference set to itself".to_owned());
+    }
+
+    // A kubelet may read what its pods use. With such a reference, it could give itself any Secret.
+    let resource = references::first_resource_of_pod(pod)?;
+    Some(format!("can not create pods that reference {resource}"))
+}
+
+fn is_owned_only_by(pod: &Value, node: &str, node_object: &Value) -> bool {
+    let [owner] = pod.items("metadata.ownerReferences") else { return false };
+
+    let is_node = owner["apiVersion"] == "v1" && owner["kind"] == "Node";
+    let is_this_node = owner["name"] == node && owner["uid"] == *node_object.at("metadata.uid");
+    is_node && is_this_node && owner.is("controller") && !owner.is("blockOwnerDeletion")
+}
+
+/// Checks the update or the deletion of a pod.
+fn check_pod(node: &str, subresource: &str, new: &Value, old: &Value) -> Option<String> {
     if old.text("spec.nodeName") != node {
         return Some("can only write pods with spec.nodeName set to itself".to_owned());
     }
-    match subresource {
-        _ if new.is_null() => None,
-        "status" => changed(new, old, &["metadata.labels", "status.resourceClaimStatuses"]),
-        _ => Some("can only update the status of a pod".to_owned()),
-    }
-}
-
-fn own_node(new: &Value, old: &Value) -> Option<String> {
     if new.is_null() {
         return None;
     }
-    let labels = [new, old].map(|node| node.at("metadata.labels"));
-    let names = labels.iter().flat_map(|labels| labels.entries("")).map(|(name, _)| &**name);
-    let reserved: BTreeSet<_> = names.filter(|name| labels[0][name] != labels[1][name] && is_reserved(name)).collect();
-    if !reserved.is_empty() {
-        return Some(format!("is not allowed to modify labels: {}", Vec::from_iter(reserved).join(", ")));
+    if subresource != "status" {
+        return Some("can only update the status of a pod".to_owned());
     }
-    let fixed = ["spec.configSource", "spec.taints", "metadata.ownerReferences", "spec.podCIDR", "spec.podCIDRs"];
-    // A kubelet may register with taints.
-    changed(new, old, if old.is_null() { &fixed[..1] } else { &fixed })
+    check_unchanged(new, old, &["metadata.labels", "status.resourceClaimStatuses"])
+}
+
+fn check_own_node(new: &Value, old: &Value) -> Option<String> {
+    if new.is_null() {
+        return None;
+    }
+
+    let reserved = changed_reserved_labels(new.at("metadata.labels"), old.at("metadata.labels"));
+    if !reserved.is_empty() {
+        return Some(format!("is not allowed to modify labels: {}", reserved.join(", ")));
+    }
+
+    // A kubelet may register with taints, owners and networks, and may not change them later.
+    let fixed: &[&str] = if old.is_null() {
+        &["spec.configSource"]
+    } else {
+        &["spec.configSource", "spec.taints", "metadata.ownerReferences", "spec.podCIDR", "spec.podCIDRs"]
+    };
+    check_unchanged(new, old, fixed)
+}
+
+/// Returns the sorted names of the reserved labels that were added, changed or removed.
+fn changed_reserved_labels<'a>(new_labels: &'a Value, old_labels: &'a Value) -> Vec<&'a str> {
+    let mut names = BTreeSet::new();
+    for (name, _) in new_labels.entries("").chain(old_labels.entries("")) {
+        if new_labels[name] != old_labels[name] && is_reserved(name) {
+            names.insert(name.as_str());
+        }
+    }
+    names.into_iter().collect()
 }
 
 /// Whether a label is in Kubernetes' domains, and not one of a kubelet's. Workloads trust these to select nodes.
 fn is_reserved(label: &str) -> bool {
-    let domain = format!(".{}", label.split_once('/').map_or("", |(domain, _)| domain));
-    let is_in = |domains: [&str; 2]| domains.iter().any(|known| domain.ends_with(&format!(".{known}")));
-    is_in(["kubernetes.io", "k8s.io"])
-        && !is_in(KUBELET_DOMAINS)
-        && !KUBELET_LABELS.split_ascii_whitespace().any(|known| known == label)
+    let domain = label.split_once('/').map_or("", |(domain, _)| domain);
+    let is_within = |parent: &str| domain == parent || domain.ends_with(&format!(".{parent}"));
+
+    let is_of_kubernetes = is_within("kubernetes.io") || is_within("k8s.io");
+    let is_of_kubelet = KUBELET_DOMAINS.into_iter().any(is_within)
+        || KUBELET_LABELS.split_ascii_whitespace().any(|known| known == label);
+    is_of_kubernetes && !is_of_kubelet
 }
 
+fn is_of_other_node(object: &Value, node: &str) -> bool {
+    !object.is_null() && object.text("spec.nodeName") != node
+}
+
+/// Whether a write names this node or no host as the event's source, and replaces no event of another source.
 fn is_own_event(node: &str, new: &Value, old: &Value) -> bool {
-    let hosts = |event: &Value| {
-        let all = ["source.host", "deprecatedSource.host", "reportingInstance"].map(|path| event.text(path));
-        (all.contains(&node), all.iter().all(|host| host.is_empty()))
-    };
-    let ((is_own, is_unsigned), (was_own, _)) = (hosts(new), hosts(old));
-    (is_own || is_unsigned) && (was_own || old.is_null())
+    let new_hosts = hosts(new);
+    let is_own = new_hosts.contains(&node) || new_hosts.iter().all(|host| host.is_empty());
+    let was_own = old.is_null() || hosts(old).contains(&node);
+    is_own && was_own
 }
 
-fn changed(new: &Value, old: &Value, paths: &[&str]) -> Option<String> {
-    paths.iter().find(|path| new.at(path) != old.at(path)).map(|path| format!("is not allowed to modify {path}"))
+/// Returns the fields in which an event can name its host.
+fn hosts(event: &Value) -> [&str; 3] {
+    ["source.host", "deprecatedSource.host", "reportingInstance"].map(|path| event.text(path))
 }
 
-fn without(object: &Value, paths: &[&str]) -> Value {
-    let mut rest = object.clone();
-    paths.iter().chain(&["metadata.resourceVersion"]).for_each(|path| rest.set(path, Value::Null));
+/// Checks that a kubelet asks the kubelets' signers only for a certificate with its own name.
+fn check_signing_request(user: &str, new: &Value) -> Option<String> {
+    let is_for_kubelets = new.text("spec.signerName").contains("kubelet");
+    if !is_for_kubelets || Request::of(new).is_ok_and(|request| request.user == user) {
+        return None;
+    }
+    Some(format!("can only create a node CSR with CN={user}"))
+}
+
+fn check_unchanged(new: &Value, old: &Value, paths: &[&str]) -> Option<String> {
+    let changed = paths.iter().find(|path| new.at(path) != old.at(path))?;
+    Some(format!("is not allowed to modify {changed}"))
+}
+
+/// Returns a claim without the fields that a kubelet's write may change.
+fn without_resizing(claim: &Value) -> Value {
+    let mut rest = claim.clone();
+    for path in RESIZING.into_iter().chain(["metadata.managedFields", "metadata.resourceVersion"]) {
+        rest.set(path, Value::Null);
+    }
     rest
 }

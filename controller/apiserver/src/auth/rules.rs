@@ -1,9 +1,12 @@
-//! What the rules of a role allow: a request, or all that other rules allow.
+//! Decides what the rules of a role allow: one request, or all that other rules allow.
+//!
+//! A rule has lists of groups, resources, names and verbs, or of paths and verbs. It grants every combination of one
+//! [`Part`] from each list. A request is one such combination.
 
 use crate::call::Query;
 use crate::limits::{MISSING_PERMISSIONS_MAX, RULE_COMPARISONS_MAX};
 use mechi_model::json::Json;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::status::{Result, Status};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -59,11 +62,20 @@ impl<'a> Access<'a> {
 /// The only value of a field that a field selector can match; empty if there is none.
 fn selected<'a>(query: &'a Query, field: &str) -> &'a str {
     let selector = query.get("fieldSelector");
+
     // After an escaped comma, what looks like a term is the rest of a value.
-    let terms = selector.split(',').filter(|_| !selector.contains('\\'));
-    let values = terms.filter_map(|term| term.strip_prefix(field)?.strip_prefix('='));
-    let names = values.map(|value| value.strip_prefix('=').unwrap_or(value));
-    names.min().filter(|name| !name.contains(['/', '%'])).unwrap_or_default()
+    if selector.contains('\\') {
+        return "";
+    }
+
+    // Of several values any would do, because an object has to match them all.
+    selector
+        .split(',')
+        .filter_map(|term| term.strip_prefix(field)?.strip_prefix('='))
+        .map(|value| value.strip_prefix('=').unwrap_or(value))
+        .min()
+        .filter(|value| !value.contains(['/', '%']))
+        .unwrap_or_default()
 }
 
 /// A part of a permission. A rule allows a permission if it has all of its parts.
@@ -90,49 +102,63 @@ impl Part<'_> {
     }
 
     fn is_in(self, rule: &Value) -> bool {
-        let matches = |listed: &str| match self {
+        let list = self.list(rule);
+
+        // A rule without names holds for all names.
+        if list.is_empty() {
+            return matches!(self, Self::Name(_));
+        }
+        list.iter().filter_map(Value::as_str).any(|listed| self.is_covered_by(listed))
+    }
+
+    /// Whether an entry of a rule's list, which may have a wildcard, stands for this part.
+    fn is_covered_by(self, listed: &str) -> bool {
+        match self {
             Self::Name(name) => name == Some(listed),
             Self::Group(text) | Self::Verb(text) => listed == "*" || listed == text,
             Self::Resource(resource) => {
-                let is_of_all = |(_, subresource)| listed.strip_prefix("*/") == Some(subresource);
-                listed == "*" || listed == resource || resource.split_once('/').is_some_and(is_of_all)
+                // `*/status` stands for that subresource of every resource.
+                let covers_subresource = match resource.split_once('/') {
+                    Some((_, subresource)) => listed.strip_prefix("*/") == Some(subresource),
+                    None => false,
+                };
+                listed == "*" || listed == resource || covers_subresource
             }
             Self::Path(path) => {
-                listed == path || listed.ends_with('*') && path.starts_with(listed.trim_end_matches('*'))
+                let covers_prefix = listed.ends_with('*') && path.starts_with(listed.trim_end_matches('*'));
+                listed == path || covers_prefix
             }
-        };
-        let list = self.list(rule);
-        list.is_empty() && matches!(self, Self::Name(_)) || list.iter().filter_map(Value::as_str).any(matches)
+        }
     }
 }
 
 /// Describes the permissions of `wanted` that `held` lacks, in sorted lines.
 ///
-/// - Errors: the comparison is too expensive.
+/// # Errors
+///
+/// Fails if that takes more than [`RULE_COMPARISONS_MAX`] comparisons.
 pub(super) fn missing(held: &[Value], wanted: &[Value]) -> Result<Vec<String>> {
-    let (held, mut search) = (held.iter().collect::<Vec<_>>(), Search::default());
+    let held: Vec<&Value> = held.iter().collect();
+
+    let mut search = Search::default();
     for rule in wanted {
-        let parts = |field, part: fn(_) -> _| rule.texts(field).into_iter().map(part).collect::<Vec<_>>();
-        let mut names = parts("resourceNames", |name| Part::Name(Some(name)));
+        let groups = parts(rule, "apiGroups", Part::Group);
+        let resources = parts(rule, "resources", Part::Resource);
+        let paths = parts(rule, "nonResourceURLs", Part::Path);
+        let verbs = parts(rule, "verbs", Part::Verb);
+        let mut names = parts(rule, "resourceNames", |name| Part::Name(Some(name)));
         if names.is_empty() {
             names.push(Part::Name(None));
         }
-        let verbs = parts("verbs", Part::Verb);
-        search
-            .visit(&held, &[&parts("apiGroups", Part::Group), &parts("resources", Part::Resource), &names, &verbs])?;
-        search.visit(&held, &[&parts("nonResourceURLs", Part::Path), &verbs])?;
+
+        search.visit(&held, &[&groups, &resources, &names, &verbs])?;
+        search.visit(&held, &[&paths, &verbs])?;
     }
-    let (mut lines, mut verbs) = (Vec::new(), BTreeMap::<_, Vec<&str>>::new());
-    for permission in &search.missing {
-        match &permission[..] {
-            [path @ Part::Path(_), Part::Verb(verb)] => lines.push(describe(&[*path], &[verb])),
-            [target @ .., Part::Verb(verb)] => verbs.entry(target).or_default().push(verb),
-            _ => unreachable!("the last list has the verbs"),
-        }
-    }
-    lines.extend(verbs.iter().map(|(target, verbs)| describe(target, verbs)));
-    lines.sort();
-    Ok(lines)
+    Ok(describe_all(&search.missing))
+}
+
+fn parts<'a>(rule: &'a Value, field: &str, to_part: impl Fn(&'a str) -> Part<'a>) -> Vec<Part<'a>> {
+    rule.texts(field).into_iter().map(to_part).collect()
 }
 
 /// A search through all combinations of a rule's parts. They can be far more than the rule has bytes.
@@ -144,29 +170,59 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Chooses one part of each list. `held` are the rules that have all parts chosen so far.
+    /// Chooses one part of each list in every way, and notes the combinations that no rule has.
+    ///
+    /// `held` are the rules that have all parts chosen so far.
     fn visit(&mut self, held: &[&Value], lists: &[&[Part<'a>]]) -> Result<()> {
-        let Some((list, rest)) = lists.split_first() else {
+        let Some((list, later_lists)) = lists.split_first() else {
             if held.is_empty() {
                 self.missing.push(self.chosen.clone());
             }
             return Ok(());
         };
+
         for part in *list {
             if self.missing.len() == MISSING_PERMISSIONS_MAX {
                 break;
             }
-            self.comparisons += 1 + held.iter().map(|rule| 1 + part.list(rule).len()).sum::<usize>();
-            if self.comparisons > RULE_COMPARISONS_MAX {
-                let limit = format!("more than {RULE_COMPARISONS_MAX} comparisons with the user's own");
-                return Err(Status::too_large(format!("the role's rules need {limit}: split the role")));
-            }
+            self.count_comparisons(*part, held)?;
+
+            let still_held: Vec<&Value> = held.iter().copied().filter(|rule| part.is_in(rule)).collect();
             self.chosen.push(*part);
-            self.visit(&held.iter().copied().filter(|rule| part.is_in(rule)).collect::<Vec<_>>(), rest)?;
+            self.visit(&still_held, later_lists)?;
             self.chosen.pop();
         }
         Ok(())
     }
+
+    /// Counts the work of looking for a part in rules, and fails at the bound.
+    fn count_comparisons(&mut self, part: Part<'_>, rules: &[&Value]) -> Result<()> {
+        self.comparisons += 1 + rules.iter().map(|rule| 1 + part.list(rule).len()).sum::<usize>();
+        if self.comparisons > RULE_COMPARISONS_MAX {
+            let limit = format!("more than {RULE_COMPARISONS_MAX} comparisons with the user's own");
+            return Err(Status::too_large(format!("the role's rules need {limit}: split the role")));
+        }
+        Ok(())
+    }
+}
+
+/// Describes permissions in sorted lines. Those for one resource share a line, and each for a path has its own.
+fn describe_all(permissions: &[Vec<Part<'_>>]) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut verbs_by_target = BTreeMap::<_, Vec<&str>>::new();
+    for permission in permissions {
+        match &permission[..] {
+            [path @ Part::Path(_), Part::Verb(verb)] => lines.push(describe(&[*path], &[verb])),
+            [target @ .., Part::Verb(verb)] => verbs_by_target.entry(target).or_default().push(verb),
+            _ => unreachable!("the last list has the verbs"),
+        }
+    }
+
+    for (target, verbs) in &verbs_by_target {
+        lines.push(describe(target, verbs));
+    }
+    lines.sort();
+    lines
 }
 
 fn describe(target: &[Part<'_>], verbs: &[&str]) -> String {
@@ -177,10 +233,13 @@ fn describe(target: &[Part<'_>], verbs: &[&str]) -> String {
         Part::Path(path) => format!("NonResourceURLs:[{path:?}], "),
         Part::Name(None) | Part::Verb(_) => String::new(),
     };
-    format!("{{{}Verbs:{}}}", target.iter().map(field).collect::<String>(), quoted(verbs))
+
+    let fields: String = target.iter().map(field).collect();
+    format!("{{{fields}Verbs:{}}}", quoted(verbs))
 }
 
-/// A list of strings as Go prints it.
+/// Formats a list of strings as Go prints it.
 pub(super) fn quoted(texts: &[impl AsRef<str>]) -> String {
-    format!("[{}]", texts.iter().map(|text| format!("{:?}", text.as_ref())).collect::<Vec<_>>().join(" "))
+    let items: Vec<String> = texts.iter().map(|text| format!("{:?}", text.as_ref())).collect();
+    format!("[{}]", items.join(" "))
 }

@@ -1,14 +1,20 @@
 //! Makes and verifies tokens: those of administrators, and those of service accounts, which have Kubernetes' claims.
+//!
+//! A token is a JWT, signed with the secret that all servers of a store share. No token is stored. A service account's
+//! token names the uids of its account and of its bound object, and every verification reads those objects. So deleting
+//! one of them revokes the token.
 
+use super::restriction::restrict_token;
+use super::rules::quoted;
 use super::{MASTERS, User, undecided};
 use crate::call::Call;
 use crate::limits::{TOKEN_LEEWAY_SECONDS, TOKEN_SECONDS_MAX, TOKEN_SECONDS_MIN};
 use crate::{ApiServer, clock, write};
 use mechi_model::identity;
 use mechi_model::json::Json;
-use mechi_model::objects::resources::{self, Resource};
-use mechi_model::objects::status::{Result, Status};
-use mechi_model::objects::{self, FieldError};
+use mechi_model::rules::resources::{self, Resource};
+use mechi_model::rules::status::{Result, Status};
+use mechi_model::rules::{self, FieldError};
 use mechi_model::types::time::Time;
 use serde_json::{Value, json};
 use std::collections::HashSet;
@@ -25,11 +31,26 @@ const TOKEN_SECONDS: i64 = 3_600;
 
 const INVALID: &str = "invalid bearer token";
 
-/// A valid token.
-pub(super) struct Verified {
-    pub(super) user: User,
-    /// Those of the wanted audiences for which it is valid.
-    pub(super) audiences: Vec<String>,
+/// The result of verifying a token.
+pub(super) enum Verdict {
+    Valid {
+        user: User,
+        /// Those of the wanted audiences for which the token is valid.
+        audiences: Vec<String>,
+    },
+    Invalid {
+        reason: String,
+    },
+}
+
+impl Verdict {
+    fn invalid() -> Self {
+        Self::Invalid { reason: INVALID.to_owned() }
+    }
+
+    fn invalid_because(why: &str) -> Self {
+        Self::Invalid { reason: format!("[{INVALID}, {why}]") }
+    }
 }
 
 impl ApiServer {
@@ -42,55 +63,76 @@ impl ApiServer {
         self.token_keys.sign(claims).expect("a shared secret signs")
     }
 
-    /// Verifies a token for one of some audiences; without any, for the API. The inner error says why it is invalid.
+    /// Verifies a token for any of the wanted audiences. Without any, the audience is the API itself.
     ///
-    /// - Errors: the store does not answer.
-    pub(super) async fn verify(&self, token: &str, wanted: &[&str]) -> Result<std::result::Result<Verified, String>> {
-        let claims = self.token_keys.verify(token).and_then(|claims| serde_json::from_slice::<Value>(&claims).ok());
-        let Some(claims) = claims else { return Ok(Err(INVALID.to_owned())) };
+    /// # Errors
+    ///
+    /// Fails if the store does not answer. An invalid token is no error.
+    pub(super) async fn verify(&self, token: &str, wanted: &[&str]) -> Result<Verdict> {
+        let Some(claims) = self.signed_claims(token) else { return Ok(Verdict::invalid()) };
         let wanted = if wanted.is_empty() { &[ISSUER] } else { wanted };
-        if claims[PRIVATE].is_null() {
-            let user = User::new(claims.text("sub"), &claims.texts("groups"));
-            let verified = wanted.contains(&ISSUER).then(|| Verified { user, audiences: vec![ISSUER.to_owned()] });
-            return Ok(verified.ok_or_else(|| INVALID.to_owned()));
+
+        if !claims[PRIVATE].is_null() {
+            return self.verify_service_account(&claims, wanted).await;
         }
-        let own = claims.texts("aud");
-        let known: HashSet<&str> = own.iter().copied().collect();
-        let audiences: Vec<_> = wanted.iter().filter(|one| known.contains(**one)).map(|&one| one.to_owned()).collect();
-        let now = clock::now().0;
-        let why = if audiences.is_empty() {
-            let [own, wanted] = [&own[..], wanted].map(super::rules::quoted);
-            format!("token audiences {own} is invalid for the target audiences {wanted}")
-        } else if claims.int("exp") <= now {
-            "service account token has expired".to_owned()
-        } else if claims.int("nbf") > now + TOKEN_LEEWAY_SECONDS {
-            "service account token is not valid yet".to_owned()
-        } else if let Some(why) = self.revocation(&claims[PRIVATE], now).await? {
-            why
-        } else {
-            return Ok(Ok(Verified { user: user_of(&claims), audiences }));
-        };
-        Ok(Err(format!("[{INVALID}, {why}]")))
+
+        // An administrator's token is valid for the API alone.
+        if !wanted.contains(&ISSUER) {
+            return Ok(Verdict::invalid());
+        }
+        let user = User::new(claims.text("sub"), &claims.texts("groups"));
+        Ok(Verdict::Valid { user, audiences: vec![ISSUER.to_owned()] })
     }
 
-    /// Why a token has ended early: its account or its bound object was deleted or replaced.
+    /// Returns the claims of a token whose signature is valid.
+    fn signed_claims(&self, token: &str) -> Option<Value> {
+        let payload = self.token_keys.verify(token)?;
+        serde_json::from_slice(&payload).ok()
+    }
+
+    async fn verify_service_account(&self, claims: &Value, wanted: &[&str]) -> Result<Verdict> {
+        let claimed = claims.texts("aud");
+        let audiences = common_audiences(&claimed, wanted);
+        if audiences.is_empty() {
+            let why =
+                format!("token audiences {} is invalid for the target audiences {}", quoted(&claimed), quoted(wanted));
+            return Ok(Verdict::invalid_because(&why));
+        }
+
+        let now = clock::now().0;
+        if claims.int("exp") <= now {
+            return Ok(Verdict::invalid_because("service account token has expired"));
+        }
+        if claims.int("nbf") > now + TOKEN_LEEWAY_SECONDS {
+            return Ok(Verdict::invalid_because("service account token is not valid yet"));
+        }
+
+        if let Some(why) = self.revocation(&claims[PRIVATE], now).await? {
+            return Ok(Verdict::invalid_because(&why));
+        }
+        Ok(Verdict::Valid { user: user_of(claims), audiences })
+    }
+
+    /// Returns why a token has ended early, if it has: its account or its bound object was deleted or replaced.
     async fn revocation(&self, private: &Value, now: i64) -> Result<Option<String>> {
-        // A pod's token names its node, and is not bound to it.
+        // Only the first of these claims binds the token. A pod's token names its node, and is not bound to it.
         let bound = ["pod", "secret", "node"].into_iter().find(|claim| private.has(claim));
+
         for claim in ["serviceaccount"].into_iter().chain(bound) {
-            let (resource, claimed) = (resources::named(&format!("{claim}s")), &private[claim]);
-            let found =
+            let resource = resources::named(&format!("{claim}s"));
+            let claimed = &private[claim];
+            let stored =
                 self.read(&resource, private.text("namespace"), claimed.text("name")).await.map_err(undecided)?;
-            let is_over = |object: &Value| {
-                let deleted = object.text("metadata.deletionTimestamp").parse::<Time>();
-                deleted.is_ok_and(|deleted| deleted.0 < now - TOKEN_LEEWAY_SECONDS)
+            let object = match stored {
+                Some(stored) if !is_deleted(&stored.object, now) => stored.object,
+                _ => return Ok(Some("service account token has been invalidated".to_owned())),
             };
-            let Some(object) = found.map(|found| found.object).filter(|object| !is_over(object)) else {
-                return Ok(Some("service account token has been invalidated".to_owned()));
-            };
-            let (uid, claimed) = (object.text("metadata.uid"), claimed.text("uid"));
-            if uid != claimed {
-                let why = format!("{claim} UID ({uid}) does not match service account {claim} ref claim ({claimed})");
+
+            let uid = object.text("metadata.uid");
+            let claimed_uid = claimed.text("uid");
+            if uid != claimed_uid {
+                let why =
+                    format!("{claim} UID ({uid}) does not match service account {claim} ref claim ({claimed_uid})");
                 return Ok(Some(why));
             }
         }
@@ -102,98 +144,163 @@ impl ApiServer {
         let resource = Resource::of_line("authentication.k8s.io/v1 tokenrequests TokenRequest namespaced - - -");
         let resource = Arc::new(resource.expect("the line has seven words"));
         write::accept(&Call { resource: resource.clone(), name: String::new(), ..call.clone() }, &mut request)?;
+
         let account = self.get(call).await?.object;
         request.fill("spec.expirationSeconds", TOKEN_SECONDS);
         check_request(&resource, &request, &account)?;
         if request.items("spec.audiences").is_empty() {
             request.set("spec.audiences", [ISSUER]);
         }
+
         let mut private = json!({"namespace": call.namespace, "serviceaccount": reference(&account)});
         if request.has("spec.boundObjectRef") {
             self.bind_token(call, request.at("spec.boundObjectRef"), &mut private).await?;
         }
-        super::restriction::restrict_token(call, &request, &private)?;
-        let (now, id) = (clock::now(), identity::random_uid());
+        restrict_token(call, &request, &private)?;
+
+        let now = clock::now();
         let expires = Time(now.0 + request.int("spec.expirationSeconds"));
         let token = self.sign(&json!({
-            "iss": ISSUER, "sub": User::of_service_account(&call.namespace, &call.name).name, "jti": id,
-            "aud": request.at("spec.audiences"), "iat": now.0, "nbf": now.0, "exp": expires.0, PRIVATE: private,
+            "iss": ISSUER,
+            "sub": User::of_service_account(&call.namespace, &call.name).name,
+            "jti": identity::random_uid(),
+            "aud": request.at("spec.audiences"),
+            "iat": now.0,
+            "nbf": now.0,
+            "exp": expires.0,
+            PRIVATE: private,
         }));
-        ["metadata.name", "metadata.uid"].iter().for_each(|path| request.copy(path, &account));
+
+        request.copy("metadata.name", &account);
+        request.copy("metadata.uid", &account);
         request.set("metadata.creationTimestamp", now.to_string());
         request.set("status", json!({"token": token, "expirationTimestamp": expires.to_string()}));
-        objects::complete(&resource, &mut request);
+        rules::complete(&resource, &mut request);
         Ok(request)
     }
 
-    /// Adds the claims of a bound object.
+    /// Adds the claims for the object to which a token is to be bound. `wanted` is the request's `boundObjectRef`.
     async fn bind_token(&self, call: &Call, wanted: &Value, private: &mut Value) -> Result<()> {
-        let [api_version, kind, name, uid] = ["apiVersion", "kind", "name", "uid"].map(|field| wanted.text(field));
-        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        if !group.is_empty() || !matches!(kind, "Pod" | "Secret" | "Node") {
-            return Err(Status::bad_request(format!(
-                "cannot bind token to object of type {group}/{version}, Kind={kind}"
-            )));
-        }
-        if name.is_empty() || name.contains(['/', '%', '\0']) {
-            return Err(Status::bad_request(format!("spec.boundObjectRef.name is {name:?}, which is no valid name")));
-        }
-        let claim = kind.to_lowercase();
-        let object = self.get(&Call::own(resources::named(&format!("{claim}s")), &call.namespace, name)).await?.object;
-        if kind == "Pod" && object.at("spec.serviceAccountName").as_str().unwrap_or("default") != call.name {
-            let account = format!("serviceaccount {:?}", call.name);
-            let message = format!("cannot bind token for {account} to pod running with different serviceaccount name.");
-            return Err(Status::bad_request(message));
-        }
-        if !uid.is_empty() && uid != object.text("metadata.uid") {
-            let message = format!(
-                "Operation cannot be fulfilled on {kind} {name:?}: the UID in the bound object reference ({uid}) does \
-                 not match the UID in record. The object might have been deleted and then recreated"
-            );
-            return Err(Status::new(409, "Conflict", message).about("", kind, name));
-        }
+        check_bound_reference(wanted)?;
+
+        let claim = wanted.text("kind").to_lowercase();
+        let lookup = Call::own(resources::named(&format!("{claim}s")), &call.namespace, wanted.text("name"));
+        let object = self.get(&lookup).await?.object;
+        check_bound_object(wanted, &object, &call.name)?;
         private.set(&claim, reference(&object));
+
         if let Some(node) = object.at("spec.nodeName").as_str() {
-            let found = self.read(&resources::named("nodes"), "", node).await?;
-            private.set("node", found.map_or_else(|| json!({"name": node}), |found| reference(&found.object)));
+            let node_claim = match self.read(&resources::named("nodes"), "", node).await? {
+                Some(stored) => reference(&stored.object),
+                None => json!({"name": node}),
+            };
+            private.set("node", node_claim);
         }
         Ok(())
     }
 }
 
-fn check_request(resource: &Resource, request: &Value, account: &Value) -> Result<()> {
-    const SECONDS: &str = "spec.expirationSeconds";
-    let (seconds, uid, own_uid) = (request.int(SECONDS), request.text("metadata.uid"), account.text("metadata.uid"));
-    let error = if !["", account.name()].contains(&request.name()) {
-        let detail = "must match the service account name if specified";
-        FieldError::invalid("metadata.name", request.at("metadata.name"), detail)
-    } else if seconds < TOKEN_SECONDS_MIN {
-        FieldError::invalid(SECONDS, seconds, "may not specify a duration less than 10 minutes")
-    } else if seconds > TOKEN_SECONDS_MAX {
-        FieldError::invalid(SECONDS, seconds, "may not specify a duration larger than 2^32 seconds")
-    } else if !["", own_uid].contains(&uid) {
-        let why =
-            format!("the UID in the token request ({uid}) does not match the UID of the service account ({own_uid})");
-        return Err(Status::conflict(resource, account.name(), &why));
-    } else {
-        return Ok(());
-    };
-    Err(Status::invalid(resource, request.name(), &[error]))
+/// Returns the wanted audiences that a token claims.
+fn common_audiences(claimed: &[&str], wanted: &[&str]) -> Vec<String> {
+    let claimed: HashSet<&str> = claimed.iter().copied().collect();
+    wanted.iter().copied().filter(|audience| claimed.contains(*audience)).map(str::to_owned).collect()
 }
 
+/// Whether an object's deletion timestamp has passed, by more than the leeway.
+fn is_deleted(object: &Value, now: i64) -> bool {
+    let deleted = object.text("metadata.deletionTimestamp").parse::<Time>();
+    deleted.is_ok_and(|deleted| deleted.0 < now - TOKEN_LEEWAY_SECONDS)
+}
+
+fn check_request(resource: &Resource, request: &Value, account: &Value) -> Result<()> {
+    const SECONDS: &str = "spec.expirationSeconds";
+    let invalid = |error: FieldError| Status::invalid(resource, request.name(), &[error]);
+
+    if !request.name().is_empty() && request.name() != account.name() {
+        let detail = "must match the service account name if specified";
+        return Err(invalid(FieldError::invalid("metadata.name", request.at("metadata.name"), detail)));
+    }
+
+    let seconds = request.int(SECONDS);
+    if seconds < TOKEN_SECONDS_MIN {
+        return Err(invalid(FieldError::invalid(SECONDS, seconds, "may not specify a duration less than 10 minutes")));
+    }
+    if seconds > TOKEN_SECONDS_MAX {
+        let detail = "may not specify a duration larger than 2^32 seconds";
+        return Err(invalid(FieldError::invalid(SECONDS, seconds, detail)));
+    }
+
+    let uid = request.text("metadata.uid");
+    let account_uid = account.text("metadata.uid");
+    if !uid.is_empty() && uid != account_uid {
+        let why = format!(
+            "the UID in the token request ({uid}) does not match the UID of the service account ({account_uid})"
+        );
+        return Err(Status::conflict(resource, account.name(), &why));
+    }
+    Ok(())
+}
+
+/// Checks that a `boundObjectRef` has a kind to which a token can be bound, and a valid name.
+fn check_bound_reference(wanted: &Value) -> Result<()> {
+    let api_version = wanted.text("apiVersion");
+    let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+    let kind = wanted.text("kind");
+    if !group.is_empty() || !matches!(kind, "Pod" | "Secret" | "Node") {
+        return Err(Status::bad_request(format!("cannot bind token to object of type {group}/{version}, Kind={kind}")));
+    }
+
+    let name = wanted.text("name");
+    if name.is_empty() || name.contains(['/', '%', '\0']) {
+        return Err(Status::bad_request(format!("spec.boundObjectRef.name is {name:?}, which is no valid name")));
+    }
+    Ok(())
+}
+
+/// Checks that an object is the one that a `boundObjectRef` means, and that a pod runs as the account.
+fn check_bound_object(wanted: &Value, object: &Value, account: &str) -> Result<()> {
+    let kind = wanted.text("kind");
+    if kind == "Pod" && object.at("spec.serviceAccountName").as_str().unwrap_or("default") != account {
+        return Err(Status::bad_request(format!(
+            "cannot bind token for serviceaccount {account:?} to pod running with different serviceaccount name."
+        )));
+    }
+
+    let name = wanted.text("name");
+    let uid = wanted.text("uid");
+    if !uid.is_empty() && uid != object.text("metadata.uid") {
+        let message = format!(
+            "Operation cannot be fulfilled on {kind} {name:?}: the UID in the bound object reference ({uid}) does \
+             not match the UID in record. The object might have been deleted and then recreated"
+        );
+        return Err(Status::new(409, "Conflict", message).about("", kind, name));
+    }
+    Ok(())
+}
+
+/// Returns the claim that names an object.
 fn reference(object: &Value) -> Value {
     json!({"name": object.name(), "uid": object.at("metadata.uid")})
 }
 
-/// The user of a service account's token.
+/// Returns the user of a service account's token.
 fn user_of(claims: &Value) -> User {
     let private = &claims[PRIVATE];
     let mut user = User::of_service_account(private.text("namespace"), private.text("serviceaccount.name"));
     user.uid = private.text("serviceaccount.uid").to_owned();
-    let bound = ["pod.name", "pod.uid", "node.name", "node.uid"];
-    let bound = bound.map(|path| (path.replace('.', "-"), private.text(path).to_owned()));
-    let extra = bound.into_iter().chain([("credential-id".to_owned(), format!("JTI={}", claims.text("jti")))]);
-    let extra = extra.filter(|(_, value)| !value.is_empty());
-    user.extra = extra.map(|(key, value)| (format!("authentication.kubernetes.io/{key}"), vec![value])).collect();
+
+    let credential_id = format!("JTI={}", claims.text("jti"));
+    let extras = [
+        ("pod-name", private.text("pod.name")),
+        ("pod-uid", private.text("pod.uid")),
+        ("node-name", private.text("node.name")),
+        ("node-uid", private.text("node.uid")),
+        ("credential-id", credential_id.as_str()),
+    ];
+    for (key, value) in extras {
+        if !value.is_empty() {
+            user.extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value.to_owned()]);
+        }
+    }
     user
 }

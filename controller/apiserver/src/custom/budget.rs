@@ -22,16 +22,25 @@ impl Budget {
         Self { limit, ..Self::default() }
     }
 
-    /// Runs a check with a limit. An expensive one starts again once this thread's other tasks have moved away.
+    /// Runs a check with a limit.
+    ///
+    /// Most checks are cheap, so the first attempt runs in place under [`INLINE_COST_MAX`]. A check that exceeds that
+    /// starts again, once this thread's other tasks have moved away.
     pub(super) fn run<T>(limit: u64, check: impl Fn(&mut Self) -> T) -> T {
-        let mut small = Self::new(INLINE_COST_MAX);
-        let result = check(&mut small);
-        if small.is_spent() { blocking(|| check(&mut Self::new(limit))) } else { result }
+        let mut inline_budget = Self::new(INLINE_COST_MAX);
+        let result = check(&mut inline_budget);
+        if !inline_budget.is_spent() {
+            return result;
+        }
+
+        blocking(|| check(&mut Self::new(limit)))
     }
 
     /// Pays for work before it is done.
     ///
-    /// - Errors: the limit is exceeded, by this call or an earlier one.
+    /// # Errors
+    ///
+    /// Fails if the limit is exceeded, by this call or by an earlier one.
     pub(super) fn spend(&mut self, cost: u64) -> Result<(), String> {
         self.used = self.used.saturating_add(cost);
         if self.is_spent() { Err("cost limit exceeded".to_owned()) } else { Ok(()) }
@@ -52,16 +61,20 @@ impl Budget {
 
     /// Runs a part of the check under a limit of its own; `None` if it exceeds that one or the whole check's.
     pub(super) fn within<T>(&mut self, limit: u64, part: impl FnOnce(&mut Self) -> T) -> Option<T> {
-        let whole = self.limit;
-        self.limit = whole.min(self.used.saturating_add(limit));
-        let result = Some(part(self)).filter(|_| !self.is_spent());
-        // The step that was refused has cost nothing.
-        (self.used, self.limit) = (self.used.min(self.limit + 1), whole);
-        result
+        let outer_limit = self.limit;
+        self.limit = outer_limit.min(self.used.saturating_add(limit));
+
+        let result = part(self);
+        let is_exceeded = self.is_spent();
+
+        // A step that was refused has done no work, so it counts only as far as it takes to exceed the limit.
+        self.used = self.used.min(self.limit + 1);
+        self.limit = outer_limit;
+        if is_exceeded { None } else { Some(result) }
     }
 }
 
-/// A runtime with one thread has no other to take over its tasks.
+/// Runs slow work, and lets other threads take over this one's tasks meanwhile, if the runtime has others.
 fn blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -83,21 +96,29 @@ pub(super) fn cached<T: Send + Sync>(
     compile: impl FnOnce() -> Compiled<T> + Send,
 ) -> Compiled<T> {
     let lock = || cache.lock().expect("no thread panics while it has the lock");
-    if let Some(found) = lock().0.get(text) {
-        return found.clone();
+    {
+        let (by_text, _) = &*lock();
+        if let Some(found) = by_text.get(text) {
+            return found.clone();
+        }
     }
+
     let thread = std::thread::Builder::new().name("compiler".to_owned()).stack_size(COMPILER_STACK_BYTES);
-    let compiled =
-        match blocking(|| std::thread::scope(|scope| thread.spawn_scoped(scope, compile).map(|it| it.join()))) {
-            Ok(Ok(compiled)) => compiled,
-            Ok(Err(_)) => return (Err("the compiler panicked".to_owned()), INLINE_COST_MAX),
-            Err(error) => return (Err(format!("start a thread for the compiler: {error}")), INLINE_COST_MAX),
-        };
-    let (all, cost) = &mut *lock();
-    if *cost > COMPILED_CACHED_MAX {
-        (*all, *cost) = Default::default();
+    let joined =
+        blocking(|| std::thread::scope(|scope| thread.spawn_scoped(scope, compile).map(|handle| handle.join())));
+    let (result, cost) = match joined {
+        Ok(Ok(compiled)) => compiled,
+        Ok(Err(_)) => return (Err("the compiler panicked".to_owned()), INLINE_COST_MAX),
+        Err(error) => return (Err(format!("start a thread for the compiler: {error}")), INLINE_COST_MAX),
+    };
+
+    // A full cache starts over.
+    let (by_text, total_cost) = &mut *lock();
+    if *total_cost > COMPILED_CACHED_MAX {
+        *by_text = HashMap::new();
+        *total_cost = 0;
     }
-    *cost += compiled.1;
-    all.insert(text.to_owned(), compiled.clone());
-    compiled
+    *total_cost += cost;
+    by_text.insert(text.to_owned(), (result.clone(), cost));
+    (result, cost)
 }

@@ -4,40 +4,53 @@
 use crate::call::Call;
 use crate::{ApiServer, clock};
 use mechi_model::json::Json;
-use mechi_model::objects::conditions;
-use mechi_model::objects::resources::Resource;
-use mechi_model::objects::status::Result;
+use mechi_model::rules::conditions;
+use mechi_model::rules::resources::Resource;
+use mechi_model::rules::status::Result;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// The names of a CRD, each with the reason of its conflict and whether it names a kind or a resource.
-const NAMES: [(&str, &str, bool); 5] = [
-    ("plural", "PluralConflict", false),
-    ("singular", "SingularConflict", false),
-    ("shortNames", "ShortNamesConflict", false),
-    ("kind", "KindConflict", true),
-    ("listKind", "ListKindConflict", true),
+/// Names conflict only within one of these two sorts.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum NameOf {
+    Resource,
+    Kind,
+}
+
+/// The fields of a CRD's names, each with the reason of its conflict.
+const NAMES: [(&str, &str, NameOf); 5] = [
+    ("plural", "PluralConflict", NameOf::Resource),
+    ("singular", "SingularConflict", NameOf::Resource),
+    ("shortNames", "ShortNamesConflict", NameOf::Resource),
+    ("kind", "KindConflict", NameOf::Kind),
+    ("listKind", "ListKindConflict", NameOf::Kind),
 ];
+
+/// A name that another CRD of the group has.
+struct Conflict {
+    reason: &'static str,
+    message: String,
+}
 
 impl ApiServer {
     /// Writes the status. As in Kubernetes, a CRD with another's name is stored, and says so in its conditions.
     pub(crate) async fn establish(&self, call: &Call, definition: &mut Value) -> Result<()> {
-        let stored = definition.items("spec.versions").iter().find(|version| version.is("storage"));
-        let stored = stored.map(|version| version["name"].clone());
-        if let Some(name) = stored.filter(|name| !definition.items("status.storedVersions").contains(name)) {
-            definition.push("status.storedVersions", name);
-        }
+        record_stored_version(definition);
+
         let is_accepted = definition.condition("NamesAccepted")["status"] == "True";
         if is_accepted && definition.at("spec.names") == definition.at("status.acceptedNames") {
             return Ok(());
         }
-        let Some((reason, message)) = accept_names(definition, &self.resources().await?) else {
+
+        let served = self.resources().await?;
+        let Some(Conflict { reason, message }) = accept_names(definition, &served) else {
             set_condition(definition, "NamesAccepted", "True", "NoConflicts", "no conflicts found");
             let message = "the initial names have been accepted";
             set_condition(definition, "Established", "True", "InitialNamesAccepted", message);
             return Ok(());
         };
+
         call.warn(format!("the names are not accepted: {message}; once that name is free, change this CRD in any way"));
         set_condition(definition, "NamesAccepted", "False", reason, &message);
         if definition.condition("Established")["status"] != "True" {
@@ -47,26 +60,51 @@ impl ApiServer {
     }
 }
 
-/// Accepts the names that are free. Returns the reason and the message of the last conflict.
-fn accept_names(definition: &mut Value, served: &[Arc<Resource>]) -> Option<(&'static str, String)> {
-    let (mut taken, mut conflict) = (HashSet::new(), None);
-    let in_group = served.iter().filter(|other| other.custom.is_some() && other.group == definition.text("spec.group"));
-    for other in in_group.filter(|other| other.qualified() != definition.name()) {
-        let names = other.short_names.iter().chain([&other.plural, &other.singular]);
-        taken.extend(
-            names.map(|name| (name.clone(), false)).chain([(other.kind.clone(), true), (other.list_kind(), true)]),
-        );
+/// Adds the version in which objects are stored from now on to `status.storedVersions`.
+fn record_stored_version(definition: &mut Value) {
+    let Some(version) = definition.items("spec.versions").iter().find(|version| version.is("storage")) else { return };
+
+    let name = version["name"].clone();
+    if !definition.items("status.storedVersions").contains(&name) {
+        definition.push("status.storedVersions", name);
     }
+}
+
+/// Accepts the names that are free, and returns the last conflict.
+fn accept_names(definition: &mut Value, served: &[Arc<Resource>]) -> Option<Conflict> {
+    let taken = names_of_others(definition, served);
     definition.set("status.acceptedNames.categories", definition.at("spec.names.categories").clone());
-    for (field, reason, is_kind) in NAMES {
+
+    let mut conflict = None;
+    for (field, reason, sort) in NAMES {
+        // A field has either one name, or a list of them.
         let wanted = definition.at("spec.names")[field].clone();
         let mut names = wanted.as_str().into_iter().chain(wanted.texts(""));
-        match names.find(|name| taken.contains(&((*name).to_owned(), is_kind))).map(str::to_owned) {
-            Some(name) => conflict = Some((reason, format!("{name:?} is already in use"))),
+
+        match names.find(|name| taken.contains(&((*name).to_owned(), sort))) {
+            Some(name) => conflict = Some(Conflict { reason, message: format!("{name:?} is already in use") }),
             None => definition.set(&format!("status.acceptedNames.{field}"), wanted.clone()),
         }
     }
     conflict
+}
+
+/// Returns the names of the other CRDs in a CRD's group.
+fn names_of_others(definition: &Value, served: &[Arc<Resource>]) -> HashSet<(String, NameOf)> {
+    let mut names = HashSet::new();
+    for other in served {
+        let is_in_group = other.custom.is_some() && other.group == definition.text("spec.group");
+        if !is_in_group || other.qualified() == definition.name() {
+            continue;
+        }
+
+        for name in other.short_names.iter().chain([&other.plural, &other.singular]) {
+            names.insert((name.clone(), NameOf::Resource));
+        }
+        names.insert((other.kind.clone(), NameOf::Kind));
+        names.insert((other.list_kind(), NameOf::Kind));
+    }
+    names
 }
 
 fn set_condition(definition: &mut Value, r#type: &str, status: &str, reason: &str, message: &str) {

@@ -2,7 +2,7 @@
 
 use super::url::Url;
 use chrono::NaiveDate;
-use mechi_model::objects::{FieldError, names};
+use mechi_model::rules::{FieldError, names};
 use regex::Regex;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
@@ -32,8 +32,13 @@ const SECOND: i64 = 1_000_000_000;
 
 /// Whether a text has a format.
 pub(super) fn fits(format: &str, text: &str) -> bool {
+    // The UUID's 13th digit is its version, and its 17th begins with its variant.
     let is_uuid = || is_like!(text, "(?i-u)[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}");
-    let uuid_has = |at, known: &str| text.chars().filter(|at| *at != '-').nth(at).is_some_and(|at| known.contains(at));
+    let uuid_has = |position: usize, allowed: &str| {
+        let mut digits = text.chars().filter(|character| *character != '-');
+        digits.nth(position).is_some_and(|digit| allowed.contains(digit))
+    };
+
     match &*format.replace('-', "") {
         "bsonobjectid" => is_like!(text, "[0-9a-fA-F]{24}"),
         "byte" => !text.is_empty() && text.len().is_multiple_of(4) && is_like!(text, "[A-Za-z0-9+/]*={0,2}"),
@@ -74,13 +79,17 @@ fn passes(check: fn(&str, &str, &mut Vec<FieldError>), text: &str) -> bool {
 pub(super) fn dns1035_label(path: &str, text: &str, errors: &mut Vec<FieldError>) {
     const DETAIL: &str = "a DNS-1035 label must consist of at most 63 lower case alphanumeric characters or '-', start \
                           with an alphabetic character, and end with an alphanumeric character";
-    if !(text.starts_with(|at: char| at.is_ascii_lowercase()) && passes(names::label, text)) {
+    let begins_with_letter = text.starts_with(|first: char| first.is_ascii_lowercase());
+    if !begins_with_letter || !passes(names::label, text) {
         errors.push(FieldError::invalid(path, format!("{text:?}"), DETAIL));
     }
 }
 
 pub(super) fn date(text: &str) -> Option<NaiveDate> {
-    is_like!(text, "[0-9]{4}-[0-9]{2}-[0-9]{2}").then(|| text.parse().ok())?
+    if !is_like!(text, "[0-9]{4}-[0-9]{2}-[0-9]{2}") {
+        return None;
+    }
+    text.parse().ok()
 }
 
 fn is_date_time(text: &str) -> bool {
@@ -94,28 +103,49 @@ pub(super) fn duration(text: &str) -> Option<i64> {
     if let Ok(nanos) = mechi_text::duration::parse(text) {
         return Some(nanos);
     }
-    let (mut rest, mut sum) = (text, None::<i64>);
-    while let Some(start) = rest.find(|at: char| at.is_ascii_digit()) {
-        let after = rest[start..].trim_start_matches(|at: char| at.is_ascii_digit());
-        let (count, word) = (&rest[start..rest.len() - after.len()], after.trim_ascii_start());
-        rest = word.trim_start_matches(|at: char| at.is_ascii_alphabetic() || at == 'µ');
-        let word = word[..word.len() - rest.len()].to_ascii_lowercase();
-        if let Some((nanos, ..)) =
-            UNITS.iter().find(|(_, short, long)| short.contains(&&*word) || word.starts_with(long))
-        {
-            sum = Some(sum.unwrap_or(0).saturating_add(nanos.saturating_mul(count.parse().ok()?)));
+
+    let mut rest = text;
+    let mut sum = None::<i64>;
+    while let Some(start) = rest.find(|character: char| character.is_ascii_digit()) {
+        let (count, after_count) = split_run(&rest[start..], |character| character.is_ascii_digit());
+        let (word, after_word) =
+            split_run(after_count.trim_ascii_start(), |character| character.is_ascii_alphabetic() || character == 'µ');
+        rest = after_word;
+
+        if let Some(unit_nanos) = unit_nanos(&word.to_ascii_lowercase()) {
+            let nanos = unit_nanos.saturating_mul(count.parse().ok()?);
+            sum = Some(sum.unwrap_or(0).saturating_add(nanos));
         }
     }
     sum
 }
 
+/// Splits a text behind the characters at its start that pass a test.
+fn split_run(text: &str, is_in_run: fn(char) -> bool) -> (&str, &str) {
+    let rest = text.trim_start_matches(is_in_run);
+    text.split_at(text.len() - rest.len())
+}
+
+fn unit_nanos(word: &str) -> Option<i64> {
+    for (nanos, abbreviations, name_start) in UNITS {
+        if abbreviations.contains(&word) || word.starts_with(name_start) {
+            return Some(nanos);
+        }
+    }
+    None
+}
+
 /// An address whose numbers may have leading zeros.
 fn padded_ip(text: &str) -> Option<IpAddr> {
-    let (groups, last) = text.split_at(text.rfind(':').map_or(0, |at| at + 1));
+    // An IPv6 address may end with an IPv4 address, and only that part needs repair.
+    let last_start = text.rfind(':').map_or(0, |colon| colon + 1);
+    let (groups, last) = text.split_at(last_start);
     if !last.contains('.') {
         return text.parse().ok();
     }
-    let octets: [u8; 4] = last.split('.').map(decimal).collect::<Option<Vec<u8>>>()?.try_into().ok()?;
+
+    let octets: Vec<u8> = last.split('.').map(decimal).collect::<Option<_>>()?;
+    let octets: [u8; 4] = octets.try_into().ok()?;
     format!("{groups}{}", Ipv4Addr::from(octets)).parse().ok()
 }
 
@@ -130,12 +160,13 @@ fn is_cidr(text: &str) -> bool {
 
 fn is_mac(text: &str) -> bool {
     [(':', 2), ('-', 2), ('.', 4)].into_iter().any(|(separator, digits)| {
-        let is_group = |group: &str| group.len() == digits && group.bytes().all(|at| at.is_ascii_hexdigit());
-        text.split(separator).all(is_group) && matches!(text.split(separator).count() * digits / 2, 6 | 8 | 20)
+        let is_group = |group: &str| group.len() == digits && group.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let byte_count = text.split(separator).count() * digits / 2;
+        text.split(separator).all(is_group) && matches!(byte_count, 6 | 8 | 20)
     })
 }
 
-/// One label has at most one dash, after its first letter; the last of several has only letters.
+/// A name of one label may have a dash only after its first character. Of several labels, the last has only letters.
 fn is_hostname(text: &str) -> bool {
     let is_label = |label: &str| {
         let is_framed = !label.starts_with('-') && !label.ends_with('-');
@@ -151,8 +182,11 @@ fn is_hostname(text: &str) -> bool {
 /// An address of RFC 5322, perhaps with a name or a comment.
 fn is_email(text: &str) -> bool {
     static EMAIL: LazyLock<Regex> = LazyLock::new(|| {
-        let (atom, quoted) = (r#"[^\x00-\x20\x7f()<>\[\]:;@\\,".]+"#, r#""([^\x00-\x08\x0a-\x1f\x7f"\\]|\\.)+""#);
-        let (dotted, comment) = (format!(r"{atom}(\.{atom})*"), r"\([^()]*\)");
+        let atom = r#"[^\x00-\x20\x7f()<>\[\]:;@\\,".]+"#;
+        let quoted = r#""([^\x00-\x08\x0a-\x1f\x7f"\\]|\\.)+""#;
+        let dotted = format!(r"{atom}(\.{atom})*");
+        let comment = r"\([^()]*\)";
+
         let address = format!(r"[ \t]*({dotted}|{quoted})@[ \t]*({dotted}|\[[0-9a-fA-F:.]+\])");
         let name = format!(r#"({atom}|{quoted}|""|[. \t])*({comment}[ \t]*)*"#);
         Regex::new(&format!(r"^({address}|{name}<{address}>)([ \t]|{comment})*$")).expect("the pattern is valid")
@@ -168,26 +202,29 @@ fn is_rgb_color(text: &str) -> bool {
 
 /// The sum of a number's digits, each changed by its position. An `X` counts 10.
 fn checksum(digits: impl Iterator<Item = char>, weigh: fn(u32, u32) -> u32) -> u32 {
-    (0..).zip(digits).map(|(at, digit)| weigh(at, digit.to_digit(10).unwrap_or(10))).sum()
+    (0..).zip(digits).map(|(position, digit)| weigh(position, digit.to_digit(10).unwrap_or(10))).sum()
 }
 
 fn without_separators(text: &str) -> String {
-    text.replace(|at: char| at == '-' || at.is_ascii_whitespace(), "")
+    text.replace(|character: char| character == '-' || character.is_ascii_whitespace(), "")
 }
 
 fn is_isbn10(text: &str) -> bool {
     let digits = without_separators(text);
-    is_like!(&digits, "[0-9]{9}[0-9X]") && checksum(digits.chars(), |at, digit| (at + 1) * digit).is_multiple_of(11)
+    is_like!(&digits, "[0-9]{9}[0-9X]")
+        && checksum(digits.chars(), |position, digit| (position + 1) * digit).is_multiple_of(11)
 }
 
 fn is_isbn13(text: &str) -> bool {
     let digits = without_separators(text);
-    is_like!(&digits, "[0-9]{13}") && checksum(digits.chars(), |at, digit| (1 + at % 2 * 2) * digit).is_multiple_of(10)
+    is_like!(&digits, "[0-9]{13}")
+        && checksum(digits.chars(), |position, digit| if position % 2 == 1 { 3 * digit } else { digit })
+            .is_multiple_of(10)
 }
 
 /// The number of a known issuer, with Luhn's checksum.
 fn is_credit_card(text: &str) -> bool {
-    let digits = text.replace(|at: char| !at.is_ascii_digit(), "");
+    let digits = text.replace(|character: char| !character.is_ascii_digit(), "");
     let has_issuer = match digits.len() {
         13 => digits.starts_with('4'),
         14 => is_like!(&digits, "3(0[0-5]|[68]).*"),
@@ -195,6 +232,8 @@ fn is_credit_card(text: &str) -> bool {
         16 => is_like!(&digits, "(4|5[1-5]|6011|65|35).*"),
         _ => false,
     };
-    let luhn = |at, digit| if at % 2 == 0 { digit } else { digit * 2 % 10 + digit / 5 };
+
+    // Every second digit from the right is doubled, and the two digits of that product are added.
+    let luhn = |position, digit| if position % 2 == 0 { digit } else { digit * 2 % 10 + digit / 5 };
     has_issuer && checksum(digits.chars().rev(), luhn).is_multiple_of(10)
 }

@@ -8,8 +8,8 @@ use super::validate::{Node, against_rules, against_schema, quoted};
 use crate::limits::SCHEMA_ESTIMATE_MAX;
 use mechi_model::json::Json;
 use mechi_model::limits::FIELD_ERRORS_MAX;
-use mechi_model::objects::FieldError;
-use mechi_model::objects::schema::{PRESERVE, Path, Schema, decode, size};
+use mechi_model::rules::FieldError;
+use mechi_model::rules::schema::{PRESERVE, Path, Schema, decode, size};
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
@@ -43,12 +43,15 @@ const DESCRIBING: [&str; 13] = [
 
 /// Validates the schema of one version.
 pub(super) fn validate(schema: &Value, path: &str, errors: &mut Vec<FieldError>, budget: &mut Budget) {
-    let (mut root, path) = (schema.clone(), &Path::Root(path));
+    let path = &Path::Root(path);
     let mut check = Check { errors, budget, estimate: 0, is_in_map: false };
     check.root(schema, path);
+
     // Rules at the root see a kind and metadata, whether or not the schema says so.
+    let mut root = schema.clone();
     root.set(EMBEDDED, true);
     check.declared(&Place { schema: &root, path, count: Some(1), is_correlated: true }, Level::Root);
+
     if check.estimate > SCHEMA_ESTIMATE_MAX {
         let detail = format!(
             "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema exceeds budget of \
@@ -58,6 +61,7 @@ pub(super) fn validate(schema: &Value, path: &str, errors: &mut Vec<FieldError>,
     }
 }
 
+/// What a schema describes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
     Root,
@@ -65,6 +69,7 @@ enum Level {
     Item,
 }
 
+/// A walk through a schema. Most methods are named after the part of a schema that they check.
 struct Check<'a> {
     errors: &'a mut Vec<FieldError>,
     budget: &'a mut Budget,
@@ -75,6 +80,7 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
+    /// Pays for one more schema, and returns whether the walk has to stop.
     fn is_done(&mut self) -> bool {
         self.errors.len() >= FIELD_ERRORS_MAX || self.budget.spend(10).is_err()
     }
@@ -107,14 +113,23 @@ impl Check<'_> {
         if schema.is("nullable") {
             self.forbid(path, "nullable", "nullable cannot be true at the root");
         }
-        let (metadata, properties) = (schema.at("properties.metadata"), &Path::Field(path, "properties"));
-        let is_name = |(name, _): (&String, _)| matches!(&**name, "name" | "generateName");
-        let is_allowed = |(keyword, _): (&String, _)| matches!(&**keyword, "type" | "properties" | "default");
-        if !metadata.entries("").all(is_allowed) || !metadata.entries("properties").all(is_name) {
+
+        self.root_fields(schema, &Path::Field(path, "properties"));
+    }
+
+    /// Checks what the root says about the fields that every object has.
+    fn root_fields(&mut self, schema: &Value, properties: &Path<'_>) {
+        let metadata = schema.at("properties.metadata");
+        let has_other_keyword =
+            metadata.entries("").any(|(keyword, _)| !matches!(keyword.as_str(), "type" | "properties" | "default"));
+        let has_other_field =
+            metadata.entries("properties").any(|(name, _)| !matches!(name.as_str(), "name" | "generateName"));
+        if has_other_keyword || has_other_field {
             let detail =
                 "must not specify anything other than name and generateName, but metadata is implicitly specified";
             self.errors.push(FieldError::forbidden(Path::Key(properties, "metadata").to_string(), detail));
         }
+
         for name in ["apiVersion", "kind", "metadata"] {
             let field = &schema["properties"][name];
             if field.has("default") || field.entries("properties").any(|(_, inner)| inner.has("default")) {
@@ -125,46 +140,67 @@ impl Check<'_> {
 
     /// Checks a schema outside of any alternative, and those within it.
     fn declared(&mut self, place: &Place<'_>, level: Level) {
-        let (&Place { schema, path, count, is_correlated }, known_errors) = (place, self.errors.len());
         if self.is_done() {
             return;
         }
+
+        let &Place { schema, path, .. } = place;
+        let earlier_errors = self.errors.len();
         self.keywords(schema, path);
         self.kind(schema, path, level);
         self.topology(schema, path);
         self.alternatives(schema, schema, path, level);
-        for (name, schema) in schema.entries("properties") {
-            let properties = Path::Field(path, "properties");
-            let path = &Path::Key(&properties, name);
-            self.declared(&Place { schema, path, count, is_correlated }, Level::Field);
-        }
-        for (keyword, bound, level) in
-            [("items", "maxItems", Level::Item), ("additionalProperties", "maxProperties", Level::Field)]
-        {
-            if schema[keyword].is_object() {
-                let count = count.zip(schema[bound].as_u64()).map(|(count, bound)| count.saturating_mul(bound));
-                let is_correlated = is_correlated && (level == Level::Field || schema[LIST_TYPE] == "map");
-                let path = &Path::Field(path, keyword);
-                let was_in_map = self.is_in_map;
-                self.is_in_map |= level == Level::Field;
-                self.declared(&Place { schema: &schema[keyword], path, count, is_correlated }, level);
-                self.is_in_map = was_in_map;
-            }
-        }
+        self.parts(place);
+
         // Rules and defaults mean something only under a valid schema.
-        if self.errors.len() == known_errors {
+        if self.errors.len() == earlier_errors {
             self.estimate = self.estimate.saturating_add(rules::validate(place, self.errors, self.budget));
         }
-        if self.errors.len() == known_errors && schema.has("default") && !self.is_in_map {
+        if self.errors.len() == earlier_errors && schema.has("default") && !self.is_in_map {
             self.default(schema, &Path::Field(path, "default"));
         }
     }
 
-    /// What holds for every schema, also in an alternative.
+    /// Checks the schemas of an object's fields, of a list's items, and of a map's values.
+    fn parts(&mut self, place: &Place<'_>) {
+        let &Place { schema, path, count, is_correlated } = place;
+        let count_times = |bound: &str| Some(count?.saturating_mul(schema[bound].as_u64()?));
+
+        let properties = Path::Field(path, "properties");
+        for (name, field) in schema.entries("properties") {
+            let path = &Path::Key(&properties, name);
+            self.declared(&Place { schema: field, path, count, is_correlated }, Level::Field);
+        }
+
+        if schema["items"].is_object() {
+            let items = Place {
+                schema: &schema["items"],
+                path: &Path::Field(path, "items"),
+                count: count_times("maxItems"),
+                is_correlated: is_correlated && schema[LIST_TYPE] == "map",
+            };
+            self.declared(&items, Level::Item);
+        }
+
+        if schema["additionalProperties"].is_object() {
+            let values = Place {
+                schema: &schema["additionalProperties"],
+                path: &Path::Field(path, "additionalProperties"),
+                count: count_times("maxProperties"),
+                is_correlated,
+            };
+            let was_in_map = std::mem::replace(&mut self.is_in_map, true);
+            self.declared(&values, Level::Field);
+            self.is_in_map = was_in_map;
+        }
+    }
+
+    /// Checks what must hold for every schema, also in an alternative.
     fn keywords(&mut self, schema: &Value, path: &Path<'_>) {
         for keyword in UNSUPPORTED.into_iter().filter(|keyword| schema.has(keyword)) {
             self.forbid(path, keyword, &format!("{keyword} is not supported"));
         }
+
         if schema.is("uniqueItems") {
             let detail = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
             self.forbid(path, "uniqueItems", detail);
@@ -178,7 +214,10 @@ impl Check<'_> {
         if schema[PRESERVE] == false {
             self.refuse(schema, path, PRESERVE, "must be true or undefined");
         }
-        if let Some(Err(why)) = schema["pattern"].as_str().map(|text| pattern::check(text, self.budget)) {
+
+        if let Some(text) = schema["pattern"].as_str()
+            && let Err(why) = pattern::check(text, self.budget)
+        {
             self.refuse(schema, path, "pattern", &format!("must be a valid regular expression, but isn't: {why}"));
         }
     }
@@ -186,6 +225,7 @@ impl Check<'_> {
     /// Checks the type, and the keywords that depend on it.
     fn kind(&mut self, schema: &Value, path: &Path<'_>, level: Level) {
         self.one_of(schema, path, "type", &TYPES);
+
         let is_embedded = schema.is(EMBEDDED) && level != Level::Root;
         match schema.text("type") {
             other if is_embedded && other != "object" => {
@@ -202,6 +242,7 @@ impl Check<'_> {
             "array" if !schema.has("items") => self.refuse(schema, path, "items", "must be specified"),
             _ => {}
         }
+
         if schema.is(INT_OR_STRING) && schema.is(PRESERVE) {
             self.refuse(schema, path, PRESERVE, "must be false if x-kubernetes-int-or-string is true");
         }
@@ -213,6 +254,7 @@ impl Check<'_> {
                           x-kubernetes-preserve-unknown-fields";
             self.refuse(schema, path, "properties", detail);
         }
+
         for (name, wanted) in [("apiVersion", "string"), ("kind", "string"), ("metadata", "object")] {
             let field = &schema["properties"][name];
             if schema.is(EMBEDDED) && field.is_object() && field["type"] != wanted {
@@ -232,13 +274,17 @@ impl Check<'_> {
                 self.refuse(schema, path, "type", &format!("must be {wanted} if {keyword} is specified"));
             }
         }
-        let (list_type, items, items_path) = (schema.text(LIST_TYPE), &schema["items"], &Path::Field(path, "items"));
+
+        let list_type = schema.text(LIST_TYPE);
+        let items = &schema["items"];
+        let items_path = &Path::Field(path, "items");
         if schema.has(MAP_KEYS) && list_type != "map" {
             self.refuse(schema, path, LIST_TYPE, "must be map if x-kubernetes-list-map-keys is non-empty");
         }
         if matches!(list_type, "set" | "map") && items.is("nullable") {
             self.forbid(items_path, "nullable", &format!("cannot be nullable when {LIST_TYPE} is {list_type}"));
         }
+
         let atomic = "must be atomic as item of a list with x-kubernetes-list-type=set";
         match (list_type, items.text("type")) {
             ("set", "object") if items[MAP_TYPE] != "atomic" => self.refuse(items, items_path, MAP_TYPE, atomic),
@@ -247,20 +293,17 @@ impl Check<'_> {
             }
             ("map", "object") => self.map_keys(schema, path),
             ("map", _) => {
-                self.refuse(
-                    items,
-                    items_path,
-                    "type",
-                    "must be object if parent array's x-kubernetes-list-type is map",
-                );
+                let detail = "must be object if parent array's x-kubernetes-list-type is map";
+                self.refuse(items, items_path, "type", detail);
             }
             _ => {}
         }
     }
 
+    /// Checks the keys of a list of the type `map`, and the fields that they name.
     fn map_keys(&mut self, schema: &Value, path: &Path<'_>) {
-        let (keys, fields) = (schema.texts(MAP_KEYS), schema.at("items.properties"));
-        let required: HashSet<&str> = schema.texts("items.required").into_iter().collect();
+        let keys = schema.texts(MAP_KEYS);
+        let fields = schema.at("items.properties");
         if keys.is_empty() {
             self.refuse(schema, path, MAP_KEYS, "must not be empty if x-kubernetes-list-type is map");
         } else if keys.iter().any(|key| fields.get(key).is_none()) {
@@ -268,29 +311,27 @@ impl Check<'_> {
         } else if keys.iter().collect::<HashSet<_>>().len() < keys.len() {
             self.refuse(schema, path, MAP_KEYS, "must not contain duplicate entries");
         }
-        for (key, field) in keys.into_iter().filter_map(|key| Some((key, fields.get(key)?))) {
-            let properties = Path::Field(path, "items.properties");
-            let path = &Path::Key(&properties, key);
-            let because = "this property is in x-kubernetes-list-map-keys, so it";
+
+        let required: HashSet<&str> = schema.texts("items.required").into_iter().collect();
+        let properties = Path::Field(path, "items.properties");
+        for key in keys {
+            let Some(field) = fields.get(key) else { continue };
             if self.is_done() {
                 return;
-            } else if matches!(field.text("type"), "array" | "object") {
-                self.refuse(
-                    field,
-                    path,
-                    "type",
-                    "must be a scalar type if parent array's x-kubernetes-list-type is map",
-                );
-            } else if !required.contains(key) && !field.has("default") {
-                self.refuse(
-                    field,
-                    path,
-                    "default",
-                    &format!("{because} must have a default or be a required property"),
-                );
-            } else if field.is("nullable") {
-                self.forbid(path, "nullable", &format!("{because} cannot be nullable"));
             }
+            self.key_field(field, &Path::Key(&properties, key), required.contains(key));
+        }
+    }
+
+    /// Checks that a key of a list's items is a scalar that every item has.
+    fn key_field(&mut self, field: &Value, path: &Path<'_>, is_required: bool) {
+        let because = "this property is in x-kubernetes-list-map-keys, so it";
+        if matches!(field.text("type"), "array" | "object") {
+            self.refuse(field, path, "type", "must be a scalar type if parent array's x-kubernetes-list-type is map");
+        } else if !is_required && !field.has("default") {
+            self.refuse(field, path, "default", &format!("{because} must have a default or be a required property"));
+        } else if field.is("nullable") {
+            self.forbid(path, "nullable", &format!("{because} cannot be nullable"));
         }
     }
 
@@ -301,24 +342,27 @@ impl Check<'_> {
             if keyword == "anyOf" && schema[keyword] == json!([{"type": "integer"}, {"type": "string"}]) {
                 continue;
             }
-            for (n, one) in schema.items(keyword).iter().enumerate() {
-                self.alternative(one, declared, &Path::Item(&Path::Field(path, keyword), n), level);
+            for (index, alternative) in schema.items(keyword).iter().enumerate() {
+                self.alternative(alternative, declared, &Path::Item(&Path::Field(path, keyword), index), level);
             }
         }
+
         if schema["not"].is_object() {
             self.alternative(&schema["not"], declared, &Path::Field(path, "not"), level);
         }
     }
 
-    /// `level` is that of the schema whose alternative this is, or is part of.
+    /// Checks an alternative, or a part of one. `level` is that of the schema whose alternative it is.
     fn alternative(&mut self, schema: &Value, declared: &Value, path: &Path<'_>, level: Level) {
         if self.is_done() {
             return;
         }
         if declared.is_null() && level == Level::Root {
             let detail = "must also be specified outside of allOf, anyOf, oneOf and not";
-            return self.errors.push(FieldError::required(path.to_string(), detail));
+            self.errors.push(FieldError::required(path.to_string(), detail));
+            return;
         }
+
         self.keywords(schema, path);
         for keyword in DESCRIBING.into_iter().filter(|keyword| schema.has(keyword) && schema[keyword] != false) {
             self.forbid(path, keyword, "must be empty to be structural");
@@ -326,6 +370,7 @@ impl Check<'_> {
         if schema.has("properties.metadata") && level == Level::Root && declared.is(EMBEDDED) {
             self.forbid(path, "properties[metadata]", "must not be specified in a nested context");
         }
+
         self.alternatives(schema, declared, path, level);
         for (name, field) in schema.entries("properties") {
             let properties = Path::Field(path, "properties");
@@ -337,22 +382,27 @@ impl Check<'_> {
         }
     }
 
-    /// A default must be a value that its schema accepts, and would not prune.
-    fn default(&mut self, own: &Value, path: &Path<'_>) {
-        let (schema, value) = (Schema::new(own), &own["default"]);
+    /// Checks that a default is a value that its schema accepts, and would not prune.
+    fn default(&mut self, keywords: &Value, path: &Path<'_>) {
+        let schema = Schema::new(keywords);
+        let value = &keywords["default"];
         if self.budget.spend_bytes(size(value)).is_err() {
             return;
         }
+
         let detail = match decode::prune(schema, &mut value.clone()) {
             Ok(unknown) => unknown.first().map(|field| format!("must not have unknown fields, and has {field:?}")),
             Err(why) => Some(why),
         };
         if let Some(detail) = detail {
-            return self.errors.push(FieldError::invalid(path.to_string(), quoted(value), &detail));
+            self.errors.push(FieldError::invalid(path.to_string(), quoted(value), &detail));
+            return;
         }
+
         let node = Node { schema, value, old: None, path };
         let (mut errors, has_rules) = against_schema(&node, self.budget);
         errors.retain(|error| error.reason() != "FieldValueDuplicate");
+
         // A default is the value of a new object, and may be both values of an update.
         for old in [None, Some(value)] {
             if errors.is_empty() && has_rules {

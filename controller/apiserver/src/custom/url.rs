@@ -18,29 +18,42 @@ pub(super) struct Url<'a> {
 impl<'a> Url<'a> {
     /// Parses the target of a request, in which `#` is a letter like others.
     pub(super) fn of_request(text: &'a str) -> Option<Self> {
-        if text.contains(|at: char| at.is_ascii_control()) {
+        if text.contains(|character: char| character.is_ascii_control()) {
             return None;
         }
+
         let (scheme, rest) = text.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or(("", text));
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let has_scheme = !scheme.is_empty();
         let mut url = Self { scheme: scheme.to_ascii_lowercase(), path, query, ..Self::default() };
+
+        // A URL such as `mailto:name` has no path. Without a scheme, such a text is a relative path, which is invalid.
         if !path.starts_with('/') && text != "*" {
-            return (!scheme.is_empty()).then_some(Self { path: "", ..url });
+            url.path = "";
+            return has_scheme.then_some(url);
         }
-        if let Some(rest) = path.strip_prefix("//").filter(|_| !scheme.is_empty()) {
-            let authority;
-            (authority, url.path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            (url.user, url.host) =
-                authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
+
+        if has_scheme && let Some(after_slashes) = path.strip_prefix("//") {
+            let (authority, own_path) = after_slashes.split_at(after_slashes.find('/').unwrap_or(after_slashes.len()));
+            url.path = own_path;
+            url.host = authority;
+            if let Some((user, host)) = authority.rsplit_once('@') {
+                url.user = Some(user);
+                url.host = host;
+            }
         }
-        let is_user = |user: &str| has_only(user, "-._:~!$&'()*+,;=%@") && has_valid_escapes(user);
-        (url.user.is_none_or(is_user) && is_host(url.host) && has_valid_escapes(url.path)).then_some(url)
+
+        let is_valid = url.user.is_none_or(is_user) && is_host(url.host) && has_valid_escapes(url.path);
+        is_valid.then_some(url)
     }
 
-    /// Parses a URL, and drops its fragment.
+    /// Parses a URL, and drops its fragment. The URL must be valid both with it and without it.
     pub(super) fn parse(text: &'a str) -> Option<Self> {
-        let (rest, fragment) = text.split_once('#').unwrap_or((text, ""));
-        Self::of_request(text).filter(|_| has_valid_escapes(fragment)).and(Self::of_request(rest))
+        let (without_fragment, fragment) = text.split_once('#').unwrap_or((text, ""));
+        if Self::of_request(text).is_none() || !has_valid_escapes(fragment) {
+            return None;
+        }
+        Self::of_request(without_fragment)
     }
 
     pub(super) fn hostname_and_port(&self) -> (&'a str, &'a str) {
@@ -53,6 +66,7 @@ impl<'a> Url<'a> {
         const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
         const DELIMITERS: &AsciiSet = &UNRESERVED.remove(b'$').remove(b'&').remove(b'+').remove(b',').remove(b'/');
         const ESCAPED: &AsciiSet = &DELIMITERS.remove(b':').remove(b';').remove(b'=').remove(b'@');
+
         if has_only(self.path, "-_.~$&+,/:;=@!'()*[]%") {
             return self.path.to_owned();
         }
@@ -66,35 +80,53 @@ impl<'a> Url<'a> {
     }
 }
 
+/// Whether a text has only ASCII letters, digits and this punctuation.
 fn has_only(text: &str, punctuation: &str) -> bool {
-    text.chars().all(|at| at.is_ascii_alphanumeric() || punctuation.contains(at))
+    text.chars().all(|character| character.is_ascii_alphanumeric() || punctuation.contains(character))
 }
 
+/// Whether two hexadecimal digits follow every `%`.
 fn has_valid_escapes(text: &str) -> bool {
-    text.split('%')
-        .skip(1)
-        .all(|rest| rest.as_bytes().get(..2).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit)))
+    text.split('%').skip(1).all(|after_percent| match after_percent.as_bytes() {
+        [first, second, ..] => first.is_ascii_hexdigit() && second.is_ascii_hexdigit(),
+        _ => false,
+    })
 }
 
 fn is_scheme(text: &str) -> bool {
-    text.starts_with(|at: char| at.is_ascii_alphabetic()) && has_only(text, "+-.")
+    text.starts_with(|character: char| character.is_ascii_alphabetic()) && has_only(text, "+-.")
+}
+
+fn is_user(text: &str) -> bool {
+    has_only(text, "-._:~!$&'()*+,;=%@") && has_valid_escapes(text)
 }
 
 fn split_port(host: &str) -> (&str, &str) {
-    host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|at| at.is_ascii_digit())).unwrap_or((host, ""))
+    match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => (name, port),
+        _ => (host, ""),
+    }
 }
 
 fn is_host(host: &str) -> bool {
     let (name, _) = split_port(host);
-    if let Some(inner) = name.strip_prefix('[') {
-        let address = inner.strip_suffix(']').and_then(|inner| inner.split("%25").next());
+    if let Some(bracketed) = name.strip_prefix('[') {
+        // A zone may follow the address, after an escaped `%`.
+        let address = bracketed.strip_suffix(']').and_then(|inner| inner.split("%25").next());
         return address.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok());
     }
-    // Only bytes beyond ASCII may be escaped.
-    let is_escape = |rest: &str| rest.starts_with("25") || !rest.starts_with(|at: char| at.is_digit(8));
-    let is_letter = |at: char| !at.is_ascii() || at.is_ascii_alphanumeric() || "-_.~!$&'()*+,;=:]<>\"%".contains(at);
-    (name.len() < host.len() || !host.contains(':'))
-        && name.chars().all(is_letter)
-        && has_valid_escapes(name)
-        && name.split('%').skip(1).all(is_escape)
+
+    let has_invalid_port = host.contains(':') && name.len() == host.len();
+    if has_invalid_port || !name.chars().all(is_host_character) || !has_valid_escapes(name) {
+        return false;
+    }
+
+    // Only `%` itself and bytes beyond ASCII may be escaped. The escape of an ASCII byte begins with 0 to 7.
+    name.split('%')
+        .skip(1)
+        .all(|escape| escape.starts_with("25") || !escape.starts_with(|first: char| first.is_digit(8)))
+}
+
+fn is_host_character(character: char) -> bool {
+    !character.is_ascii() || character.is_ascii_alphanumeric() || "-_.~!$&'()*+,;=:]<>\"%".contains(character)
 }

@@ -1,12 +1,16 @@
 //! Validates a custom resource against its schema, with Kubernetes' messages.
+//!
+//! Two passes walk the object: the first checks the schema's keywords, and the second its CEL rules. Each pass has a
+//! [`Budget`], because a CRD's author can make either arbitrarily expensive. The walk pairs each value with its old
+//! one, so that a value that an update leaves as it is stays valid under a stricter schema.
 
 use super::budget::Budget;
 use super::{formats, pattern, rules};
 use crate::limits::{OBJECT_COST_MAX, QUOTED_BYTES_MAX};
 use mechi_model::json::{Json, shown};
 use mechi_model::limits::FIELD_ERRORS_MAX;
-use mechi_model::objects::FieldError;
-use mechi_model::objects::schema::{Path, Schema, cut, size, type_of};
+use mechi_model::rules::FieldError;
+use mechi_model::rules::schema::{Path, Schema, cut, size, type_of};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -18,12 +22,16 @@ const VALUE_COST: u64 = 10;
 pub(crate) fn validate(schema: Schema<'_>, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let root = Node { schema, value: object, old, path: &Path::Root("") };
     let (mut errors, has_rules) = Budget::run(OBJECT_COST_MAX, |budget| against_schema(&root, budget));
+    if !has_rules {
+        return errors;
+    }
+
     let stops_rules = |error: &FieldError| !matches!(error.reason(), "FieldValueInvalid" | "FieldValueDuplicate");
-    if has_rules && errors.iter().any(stops_rules) {
+    if errors.iter().any(stops_rules) {
         let detail = "some validation rules were not checked because the object was invalid; correct the existing \
                       errors to complete validation";
         errors.push(FieldError::invalid("<nil>", "null", detail));
-    } else if has_rules {
+    } else {
         errors.extend(Budget::run(OBJECT_COST_MAX, |budget| against_rules(&root, budget)));
     }
     errors
@@ -31,13 +39,14 @@ pub(crate) fn validate(schema: Schema<'_>, object: &Value, old: Option<&Value>) 
 
 /// Returns the errors, and whether a value has rules.
 pub(super) fn against_schema(root: &Node<'_>, budget: &mut Budget) -> (Vec<FieldError>, bool) {
-    let (mut errors, mut has_rules) = (Vec::new(), false);
+    let mut errors = Vec::new();
+    let mut has_rules = false;
+
     let _ = walk(root, &mut |node| {
         has_rules |= node.schema.get(rules::KEYWORD).is_array();
-        // A value that an update leaves as it is stays valid under a stricter schema.
-        if node.old != Some(node.value)
-            && let Err(why) = check(node, &mut errors, budget)
-        {
+
+        let is_changed = node.old != Some(node.value);
+        if is_changed && let Err(why) = check(node, &mut errors, budget) {
             let spent = format!("checking the object against its schema costs more than {OBJECT_COST_MAX}");
             errors.push(FieldError::forbidden(node.shown_path(), if budget.is_spent() { &spent } else { &why }));
         }
@@ -74,7 +83,8 @@ pub(super) struct Node<'a> {
 
 impl Node<'_> {
     pub(super) fn shown_path(&self) -> String {
-        Some(self.path.to_string()).filter(|path| !path.is_empty()).unwrap_or_else(|| "<nil>".to_owned())
+        let path = self.path.to_string();
+        if path.is_empty() { "<nil>".to_owned() } else { path }
     }
 }
 
@@ -85,70 +95,120 @@ pub(super) fn quoted(value: &Value) -> String {
 
 /// Visits each value that the schema describes, outer ones first.
 fn walk(node: &Node<'_>, visit: &mut dyn FnMut(&Node<'_>) -> ControlFlow<()>) -> ControlFlow<()> {
-    let &Node { schema, value, old, path } = node;
-    if value.is_null() && schema.get("nullable") == true {
+    if node.value.is_null() && node.schema.get("nullable") == true {
         return ControlFlow::Continue(());
     }
+
     visit(node)?;
-    for (name, value) in value.as_object().into_iter().flatten() {
+    match node.value {
+        Value::Object(_) => walk_fields(node, visit),
+        Value::Array(items) if node.schema.get("items").is_object() => walk_items(node, items, visit),
+        _ => ControlFlow::Continue(()),
+    }
+}
+
+fn walk_fields(node: &Node<'_>, visit: &mut dyn FnMut(&Node<'_>) -> ControlFlow<()>) -> ControlFlow<()> {
+    let schema = node.schema;
+    for (name, value) in node.value.entries("") {
         let field = schema.get("properties").get(name).unwrap_or_else(|| schema.get("additionalProperties"));
         if field.is_object() {
-            let (old, path) = (old.and_then(|old| old.get(name)), &Path::Field(path, name));
-            walk(&Node { schema: Schema::new(field), value, old, path }, visit)?;
+            let old = node.old.and_then(|old| old.get(name));
+            walk(&Node { schema: Schema::new(field), value, old, path: &Path::Field(node.path, name) }, visit)?;
         }
     }
-    let Some(items) = value.as_array().filter(|_| schema.get("items").is_object()) else {
-        return ControlFlow::Continue(());
-    };
-    let (old_items, is_unchanged) = (old.map_or(&[][..], |old| old.items("")), old == Some(value));
-    let old_items: HashMap<_, _> = old_items.iter().filter_map(|item| Some((schema.identity(item)?, item))).collect();
-    for (n, value) in items.iter().enumerate() {
-        let same = || schema.identity(value).and_then(|identity| old_items.get(&identity).copied());
-        let old = is_unchanged.then_some(value).or_else(|| old.and_then(|_| same()));
-        walk(&Node { schema: schema.item(), value, old, path: &Path::Item(path, n) }, visit)?;
+    ControlFlow::Continue(())
+}
+
+/// Walks the items of a list. In a list that has changed, only its keys can pair an item with its old one.
+fn walk_items(
+    node: &Node<'_>,
+    items: &[Value],
+    visit: &mut dyn FnMut(&Node<'_>) -> ControlFlow<()>,
+) -> ControlFlow<()> {
+    let schema = node.schema;
+    let is_unchanged = node.old == Some(node.value);
+    let old_items = node.old.map_or(&[][..], |old| old.items(""));
+    let old_by_identity: HashMap<_, _> =
+        old_items.iter().filter_map(|item| Some((schema.identity(item)?, item))).collect();
+
+    for (index, value) in items.iter().enumerate() {
+        let old = if is_unchanged {
+            Some(value)
+        } else if old_by_identity.is_empty() {
+            None
+        } else {
+            schema.identity(value).and_then(|identity| old_by_identity.get(&identity).copied())
+        };
+        walk(&Node { schema: schema.item(), value, old, path: &Path::Item(node.path, index) }, visit)?;
     }
     ControlFlow::Continue(())
 }
 
 /// Checks one value, without the values in it.
 ///
-/// - Errors: the budget is spent; the schema's pattern is invalid.
+/// Most broken keywords share one form of error. The checks by type return those as texts, and add the errors of other
+/// forms themselves.
+///
+/// # Errors
+///
+/// Fails if the budget is spent, or if the schema's pattern is invalid.
 fn check(node: &Node<'_>, errors: &mut Vec<FieldError>, budget: &mut Budget) -> Result<(), String> {
     budget.spend(VALUE_COST)?;
-    let (&Node { schema, value, path, .. }, known_errors) = (node, errors.len());
-    let is_int_or_string = schema.get("x-kubernetes-int-or-string") == true;
-    let (expected, found) = (if is_int_or_string { "integer,string" } else { schema.text("type") }, type_of(value));
-    if !expected.is_empty() && !expected.contains(found) && (expected, found) != ("number", "integer") {
-        errors.push(wrong_type(path, expected, found));
+    if let Some(error) = type_error(node) {
+        errors.push(error);
         return Ok(());
     }
-    if let Some(known) = schema.get("enum").as_array() {
-        budget.spend((known.len() * (1 + size(value) / 64) / 4) as u64)?;
-        // 1 and 1.0 are the same number.
-        if !known.iter().any(|known| known == value || known.is_f64() != value.is_f64() && same_number(known, value)) {
-            budget.spend_bytes(size(schema.get("enum")) + size(value))?;
-            let known: Vec<String> = known.iter().map(shown).collect();
-            let known: Vec<&str> = known.iter().map(String::as_str).collect();
-            errors.push(FieldError::unsupported(path.to_string(), &cut(&shown(value), QUOTED_BYTES_MAX), &known));
-        }
-    }
+
+    let earlier_errors = errors.len();
+    check_enum(node, errors, budget)?;
+
     let mut broken = alternatives(node, budget)?;
-    match value {
-        Value::Number(number) => broken.extend(number_bounds(schema, number.as_f64().unwrap_or_default())),
+    match node.value {
+        Value::Number(number) => broken.extend(number_bounds(node.schema, number.as_f64().unwrap_or_default())),
         Value::String(text) => broken.extend(check_text(node, text, errors, budget)?),
         Value::Array(items) => broken.extend(check_list(node, items, errors, budget)?),
         Value::Object(_) => broken.extend(check_object(node, errors, budget)?),
         Value::Null | Value::Bool(_) => {}
     }
     for rule in broken {
-        budget.spend_bytes(size(value))?;
-        errors.push(FieldError::invalid(node.shown_path(), quoted(value), &format!("{path} in body {rule}")));
+        budget.spend_bytes(size(node.value))?;
+        let detail = format!("{} in body {rule}", node.path);
+        errors.push(FieldError::invalid(node.shown_path(), quoted(node.value), &detail));
     }
-    budget.spend(errors[known_errors..].iter().map(|error| VALUE_COST + error.path.len() as u64 / 4).sum())
+
+    let errors_cost = errors[earlier_errors..].iter().map(|error| VALUE_COST + error.path.len() as u64 / 4).sum();
+    budget.spend(errors_cost)
 }
 
-fn same_number(one: &Value, other: &Value) -> bool {
-    one.is_number() && one.as_f64() == other.as_f64()
+fn type_error(node: &Node<'_>) -> Option<FieldError> {
+    let is_int_or_string = node.schema.get("x-kubernetes-int-or-string") == true;
+    let expected = if is_int_or_string { "integer,string" } else { node.schema.text("type") };
+    let found = type_of(node.value);
+
+    let fits = expected.is_empty() || expected.contains(found) || (expected == "number" && found == "integer");
+    if fits { None } else { Some(wrong_type(node.path, expected, found)) }
+}
+
+fn check_enum(node: &Node<'_>, errors: &mut Vec<FieldError>, budget: &mut Budget) -> Result<(), String> {
+    let &Node { schema, value, path, .. } = node;
+    let Some(allowed) = schema.get("enum").as_array() else { return Ok(()) };
+
+    budget.spend((allowed.len() * (1 + size(value) / 64) / 4) as u64)?;
+    if allowed.iter().any(|candidate| is_same_value(candidate, value)) {
+        return Ok(());
+    }
+
+    budget.spend_bytes(size(schema.get("enum")) + size(value))?;
+    let allowed: Vec<String> = allowed.iter().map(shown).collect();
+    let allowed: Vec<&str> = allowed.iter().map(String::as_str).collect();
+    errors.push(FieldError::unsupported(path.to_string(), &cut(&shown(value), QUOTED_BYTES_MAX), &allowed));
+    Ok(())
+}
+
+/// Compares two values. 1 and 1.0 are the same.
+fn is_same_value(first: &Value, second: &Value) -> bool {
+    let mixes_float_and_integer = first.is_number() && first.is_f64() != second.is_f64();
+    first == second || (mixes_float_and_integer && first.as_f64() == second.as_f64())
 }
 
 fn wrong_type(path: &Path<'_>, expected: &str, found: &str) -> FieldError {
@@ -157,18 +217,25 @@ fn wrong_type(path: &Path<'_>, expected: &str, found: &str) -> FieldError {
     FieldError::other(path.to_string(), "FieldValueTypeInvalid", message)
 }
 
-/// Like the two below, it returns the rules that are broken, and adds the errors that have another form.
 fn check_text(
     &Node { schema, path, .. }: &Node<'_>,
     text: &str,
     errors: &mut Vec<FieldError>,
     budget: &mut Budget,
 ) -> Result<Vec<String>, String> {
-    let (pattern, format, mut broken) = (schema.text("pattern"), schema.text("format"), Vec::new());
+    let pattern = schema.text("pattern");
+    let format = schema.text("format");
     budget.spend_bytes(if format.is_empty() { text.len() } else { 10 * text.len() + format.len() })?;
+
+    let mut broken = Vec::new();
     let length = text.chars().count();
-    broken.extend(below(schema, "minLength", length).map(|min| format!("should be at least {min} chars long")));
-    errors.extend(above(schema, "maxLength", length).map(|max| FieldError::too_long(path.to_string(), max)));
+    if let Some(min) = missed_minimum(schema, "minLength", length) {
+        broken.push(format!("should be at least {min} chars long"));
+    }
+    if let Some(max) = exceeded_maximum(schema, "maxLength", length) {
+        errors.push(FieldError::too_long(path.to_string(), max));
+    }
+
     if !pattern.is_empty() && !pattern::is_match(pattern, text, budget)? {
         broken.push(format!("should match '{pattern}'"));
     }
@@ -185,16 +252,22 @@ fn check_list(
     budget: &mut Budget,
 ) -> Result<Option<String>, String> {
     budget.spend_bytes(items.len())?;
-    errors.extend(above(schema, "maxItems", items.len()).map(|max| too_many(path, items.len(), max)));
+    if let Some(max) = exceeded_maximum(schema, "maxItems", items.len()) {
+        errors.push(too_many(path, items.len(), max));
+    }
+
     let mut seen = HashSet::new();
-    for (n, identity) in items.iter().map_while(|item| schema.identity(item)).enumerate() {
+    for (index, identity) in items.iter().map_while(|item| schema.identity(item)).enumerate() {
         budget.spend_bytes(size(&identity))?;
-        if let Some(identity) = seen.replace(identity).filter(|_| errors.len() < FIELD_ERRORS_MAX) {
-            let message = format!("Duplicate value: {}", quoted(&identity));
-            errors.push(FieldError::other(Path::Item(path, n).to_string(), "FieldValueDuplicate", message));
+        if let Some(duplicate) = seen.replace(identity)
+            && errors.len() < FIELD_ERRORS_MAX
+        {
+            let message = format!("Duplicate value: {}", quoted(&duplicate));
+            errors.push(FieldError::other(Path::Item(path, index).to_string(), "FieldValueDuplicate", message));
         }
     }
-    Ok(below(schema, "minItems", items.len()).map(|min| format!("should have at least {min} items")))
+
+    Ok(missed_minimum(schema, "minItems", items.len()).map(|min| format!("should have at least {min} items")))
 }
 
 fn check_object(
@@ -204,75 +277,116 @@ fn check_object(
 ) -> Result<Option<String>, String> {
     let count = value.entries("").count();
     budget.spend(count as u64 + size(schema.get("required")) as u64 / 5)?;
-    errors.extend(above(schema, "maxProperties", count).map(|max| too_many(path, count, max)));
+    if let Some(max) = exceeded_maximum(schema, "maxProperties", count) {
+        errors.push(too_many(path, count, max));
+    }
+
     let missing = schema.get("required").texts("").into_iter().filter(|name| value.get(name).is_none());
-    errors.extend(missing.take(FIELD_ERRORS_MAX).map(|name| FieldError::required(path.join(name), "")));
+    for name in missing.take(FIELD_ERRORS_MAX) {
+        errors.push(FieldError::required(path.join(name), ""));
+    }
+
     if schema.allows_no_fields() {
-        let names = value.entries("").take(FIELD_ERRORS_MAX).map(|(name, _)| path.join(name));
-        errors.extend(names.map(|path| FieldError::forbidden(path, "is a forbidden property")));
+        for (name, _) in value.entries("").take(FIELD_ERRORS_MAX) {
+            errors.push(FieldError::forbidden(path.join(name), "is a forbidden property"));
+        }
     }
+
     if schema.get("x-kubernetes-embedded-resource") == true {
-        let missing = ["apiVersion", "kind"].into_iter().filter(|name| value.text(name).is_empty());
-        errors.extend(missing.map(|name| FieldError::required(path.join(name), "must not be empty")));
+        for name in ["apiVersion", "kind"] {
+            if value.text(name).is_empty() {
+                errors.push(FieldError::required(path.join(name), "must not be empty"));
+            }
+        }
     }
-    Ok(below(schema, "minProperties", count).map(|min| format!("should have at least {min} properties")))
+
+    Ok(missed_minimum(schema, "minProperties", count).map(|min| format!("should have at least {min} properties")))
 }
 
-fn below(schema: Schema<'_>, keyword: &str, count: usize) -> Option<usize> {
+/// Returns the bound under a keyword if the count is below it.
+fn missed_minimum(schema: Schema<'_>, keyword: &str, count: usize) -> Option<usize> {
     schema.get(keyword).as_u64().map(|min| min as usize).filter(|min| count < *min)
 }
 
-fn above(schema: Schema<'_>, keyword: &str, count: usize) -> Option<usize> {
+/// Returns the bound under a keyword if the count is above it.
+fn exceeded_maximum(schema: Schema<'_>, keyword: &str, count: usize) -> Option<usize> {
     schema.get(keyword).as_u64().map(|max| max as usize).filter(|max| count > *max)
 }
 
 fn too_many(path: &Path<'_>, count: usize, max: usize) -> FieldError {
     let noun = if max == 1 { "item" } else { "items" };
-    FieldError::other(
-        path.to_string(),
-        "FieldValueTooMany",
-        format!("Too many: {count}: must have at most {max} {noun}"),
-    )
+    let message = format!("Too many: {count}: must have at most {max} {noun}");
+    FieldError::other(path.to_string(), "FieldValueTooMany", message)
 }
 
 fn number_bounds(schema: Schema<'_>, number: f64) -> Vec<String> {
     let mut broken = Vec::new();
-    for (keyword, exclusive, side, sign) in
-        [("minimum", "exclusiveMinimum", "greater", 1.0), ("maximum", "exclusiveMaximum", "less", -1.0)]
-    {
-        let Some(bound) = schema.get(keyword).as_f64() else { continue };
-        match schema.get(exclusive) == true {
-            true if number * sign <= bound * sign => broken.push(format!("should be {side} than {bound}")),
-            false if number * sign < bound * sign => broken.push(format!("should be {side} than or equal to {bound}")),
-            _ => {}
+
+    if let Some(minimum) = schema.get("minimum").as_f64() {
+        let is_exclusive = schema.get("exclusiveMinimum") == true;
+        if is_exclusive && number <= minimum {
+            broken.push(format!("should be greater than {minimum}"));
+        } else if number < minimum {
+            broken.push(format!("should be greater than or equal to {minimum}"));
         }
     }
-    let is_missed = |step: &f64| ((number / step).round() * step - number).abs() > 1e-9 * step;
-    let step = schema.get("multipleOf").as_f64().filter(is_missed);
-    broken.extend(step.map(|step| format!("should be a multiple of {step}")));
-    let is_too_large = schema.text("type") == "integer" && number.abs() > i64::MAX as f64;
-    broken.extend(is_too_large.then(|| "must be of type integer with at most 64 bits".to_owned()));
+    if let Some(maximum) = schema.get("maximum").as_f64() {
+        let is_exclusive = schema.get("exclusiveMaximum") == true;
+        if is_exclusive && number >= maximum {
+            broken.push(format!("should be less than {maximum}"));
+        } else if number > maximum {
+            broken.push(format!("should be less than or equal to {maximum}"));
+        }
+    }
+
+    if let Some(step) = schema.get("multipleOf").as_f64() {
+        let nearest_multiple = (number / step).round() * step;
+        if (nearest_multiple - number).abs() > 1e-9 * step {
+            broken.push(format!("should be a multiple of {step}"));
+        }
+    }
+    if schema.text("type") == "integer" && number.abs() > i64::MAX as f64 {
+        broken.push("must be of type integer with at most 64 bits".to_owned());
+    }
     broken
 }
 
 /// Checks `allOf`, `anyOf`, `oneOf` and `not`.
 fn alternatives(node: &Node<'_>, budget: &mut Budget) -> Result<Vec<String>, String> {
-    let mut holds = |schema: &Value| {
-        let (errors, _) = against_schema(&Node { schema: Schema::new(schema), old: None, ..*node }, budget);
-        budget.spend(1).map(|()| usize::from(errors.is_empty()))
-    };
     let mut broken = Vec::new();
-    for (keyword, rule) in
-        [("allOf", "all the schemas"), ("anyOf", "at least one schema"), ("oneOf", "one and only one schema")]
-    {
+    for keyword in ["allOf", "anyOf", "oneOf"] {
         let Some(schemas) = node.schema.get(keyword).as_array() else { continue };
-        let count: usize = schemas.iter().map(&mut holds).sum::<Result<_, _>>()?;
-        if count == 0 || keyword == "allOf" && count < schemas.len() || keyword == "oneOf" && count > 1 {
-            broken.push(format!("must validate {rule} ({keyword})"));
+
+        let mut satisfied = 0;
+        for schema in schemas {
+            if satisfies(node, schema, budget)? {
+                satisfied += 1;
+            }
+        }
+
+        let (holds, wanted) = match keyword {
+            "allOf" => (satisfied > 0 && satisfied == schemas.len(), "all the schemas"),
+            "anyOf" => (satisfied > 0, "at least one schema"),
+            _ => (satisfied == 1, "one and only one schema"),
+        };
+        if !holds {
+            broken.push(format!("must validate {wanted} ({keyword})"));
         }
     }
-    if node.schema.get("not").is_object() && holds(node.schema.get("not"))? == 1 {
+
+    let negated = node.schema.get("not");
+    if negated.is_object() && satisfies(node, negated, budget)? {
         broken.push("must not validate the schema (not)".to_owned());
     }
     Ok(broken)
+}
+
+/// Whether a node's value is valid under another schema.
+fn satisfies(node: &Node<'_>, schema: &Value, budget: &mut Budget) -> Result<bool, String> {
+    let alternative = Node { schema: Schema::new(schema), value: node.value, old: None, path: node.path };
+    let (errors, _) = against_schema(&alternative, budget);
+
+    // This fails if the budget has cut the check short.
+    budget.spend(1)?;
+    Ok(errors.is_empty())
 }

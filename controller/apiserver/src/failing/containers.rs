@@ -1,6 +1,6 @@
 //! Explains a pod by what its kubelet reports: the states of its containers, its events, and the end of a log.
 
-use super::Problem;
+use super::{DESCRIBE, Problem};
 use crate::ApiServer;
 use crate::limits::{FAILING_CHARACTERS_MAX, FAILING_LINES_MAX, FAILING_LOG_WAIT_MAX};
 use crate::limits::{KUBELET_MESSAGE_BYTES_MAX, LOOP_RESTARTS_MIN, LOOP_SECONDS_MAX};
@@ -19,110 +19,191 @@ pub(super) struct Log {
     is_previous: bool,
 }
 
-/// What is wrong with a pod on a node that is not simulated; `None` if its kubelet reports nothing.
+/// The lists of a pod's containers, by their names in its `spec` and in its `status`.
+const CONTAINER_LISTS: [(&str, &str); 2] =
+    [("initContainers", "initContainerStatuses"), ("containers", "containerStatuses")];
+
+/// Returns what is wrong with a pod on a node that is not simulated, or `None` if its kubelet reports nothing.
 ///
-/// - Shape: `warnings` are the pod's events of the type Warning, the newest first.
+/// `warnings` are the pod's events of the type Warning, the newest first.
 pub(super) fn explain(pod: &Value, warnings: &[&Value]) -> Option<Problem> {
-    let lists = [("initContainers", "initContainerStatuses"), ("containers", "containerStatuses")];
-    let mut all = lists.into_iter().flat_map(|(specs, statuses)| {
-        let status = move |spec: &Value| pod["status"].items(statuses).iter().find(|one| one["name"] == spec["name"]);
-        pod["spec"].items(specs).iter().filter_map(move |spec| Some((specs, spec, status(spec)?)))
-    });
-    let of_container = all.find_map(|(list, spec, status)| {
-        let path = format!("spec.{list}{{{}}}", spec.text("name"));
-        let is_probe =
-            |event: &&&Value| event["reason"] == "Unhealthy" && event.text("involvedObject.fieldPath") == path;
-        container(
-            spec,
-            status,
-            &warnings.iter().filter(is_probe).map(|event| event.text("message")).collect::<Vec<_>>(),
-        )
-    });
-    let mut problem = of_container.or_else(|| {
-        // A volume or the network keeps all containers from being created.
-        let event = warnings.iter().find(|event| event["reason"] != "FailedScheduling");
-        let mut statuses = lists.iter().flat_map(|(_, statuses)| pod["status"].items(statuses));
-        let has_begun = pod.text("status.phase") != "Pending" || statuses.any(|one| one.has("state.running"));
-        let event = event.filter(|_| !has_begun)?;
-        let reason = format!("{}: {}", shown(event.text("reason")), shown(event.text("message")));
-        Some(Problem::new(reason, &Value::Null, super::DESCRIBE))
-    })?;
+    let mut problem = first_container_problem(pod, warnings).or_else(|| setup_problem(pod, warnings))?;
     problem.since = pod.condition("Ready")["lastTransitionTime"].clone();
     Some(problem)
 }
 
-/// `probes` are the messages of the container's failed probes, the newest first.
-fn container(spec: &Value, status: &Value, probes: &[&str]) -> Option<Problem> {
-    let (name, waits) = (spec.text("name"), status.text("state.waiting.reason"));
-    let problem = |reason, next: &str| Some(Problem::new(reason, &Value::Null, next));
-    let message = shown(status.text("state.waiting.message"));
-    if PULL_FAILURES.contains(&waits) {
-        let reason = format!("{waits}: container {name} lacks its image {}: {message}", shown(spec.text("image")));
-        return problem(reason, "check the image's name, its registry, and the pod's imagePullSecrets");
+fn first_container_problem(pod: &Value, warnings: &[&Value]) -> Option<Problem> {
+    for (spec_list, status_list) in CONTAINER_LISTS {
+        for spec in pod["spec"].items(spec_list) {
+            let statuses = pod["status"].items(status_list);
+            let Some(status) = statuses.iter().find(|status| status["name"] == spec["name"]) else { continue };
+
+            let field_path = format!("spec.{spec_list}{{{}}}", spec.text("name"));
+            let failed_probes = warnings
+                .iter()
+                .filter(|event| event["reason"] == "Unhealthy" && event.text("involvedObject.fieldPath") == field_path)
+                .map(|event| event.text("message"))
+                .collect();
+
+            let container = Container { spec, status, failed_probes };
+            if let Some(problem) = container.problem() {
+                return Some(problem);
+            }
+        }
     }
-    if !["", "ContainerCreating", "PodInitializing", "CrashLoopBackOff"].contains(&waits) {
-        return problem(format!("{}: container {name}: {message}", shown(waits)), super::DESCRIBE);
+    None
+}
+
+/// Explains a pod in which no container has begun. A volume or the network can keep all of them from being created.
+fn setup_problem(pod: &Value, warnings: &[&Value]) -> Option<Problem> {
+    let mut statuses = CONTAINER_LISTS.into_iter().flat_map(|(_, status_list)| pod["status"].items(status_list));
+    let has_begun = pod.text("status.phase") != "Pending" || statuses.any(|status| status.has("state.running"));
+    if has_begun {
+        return None;
     }
-    let probe = |kinds: &[&str]| probes.iter().find(|text| kinds.iter().any(|kind| text.starts_with(kind))).copied();
-    let (restarts, is_running) = (status.int("restartCount"), status.has("state.running"));
-    let end = status.at(if status.has("state.terminated") { "state.terminated" } else { "lastState.terminated" });
-    let is_recent = seconds_since(&end["finishedAt"]).is_some_and(|seconds| seconds <= LOOP_SECONDS_MAX);
-    let has_crashed = match is_running {
-        // Between its crashes a container may be ready.
-        true => is_recent && (restarts >= LOOP_RESTARTS_MIN || !status.is("ready") && end["reason"] == "OOMKilled"),
-        false => !end.is_null() && (end.int("exitCode") != 0 || waits == "CrashLoopBackOff"),
-    };
-    if !has_crashed {
-        let text = probe(&["Readiness", "Startup", "Liveness"]).filter(|_| is_running && !status.is("ready"))?;
+
+    let event = warnings.iter().find(|event| event["reason"] != "FailedScheduling")?;
+    let reason = format!("{}: {}", shown(event.text("reason")), shown(event.text("message")));
+    Some(Problem::new(reason, DESCRIBE))
+}
+
+struct Container<'a> {
+    spec: &'a Value,
+    status: &'a Value,
+    /// The messages of the container's failed probes, the newest first.
+    failed_probes: Vec<&'a str>,
+}
+
+impl Container<'_> {
+    fn problem(&self) -> Option<Problem> {
+        if let Some(problem) = self.start_problem() {
+            return Some(problem);
+        }
+        if self.has_crashed() { Some(self.crash_problem()) } else { self.readiness_problem() }
+    }
+
+    fn name(&self) -> &str {
+        self.spec.text("name")
+    }
+
+    fn waiting_reason(&self) -> &str {
+        self.status.text("state.waiting.reason")
+    }
+
+    /// Returns how the container's last run has ended, or null if none has.
+    fn last_end(&self) -> &Value {
+        let path = if self.status.has("state.terminated") { "state.terminated" } else { "lastState.terminated" };
+        self.status.at(path)
+    }
+
+    /// Returns the message of the newest failed probe of these kinds.
+    fn failed_probe(&self, kinds: &[&str]) -> Option<&str> {
+        self.failed_probes.iter().copied().find(|message| kinds.iter().any(|kind| message.starts_with(kind)))
+    }
+
+    /// Explains a container that the kubelet cannot start.
+    fn start_problem(&self) -> Option<Problem> {
+        let waiting = self.waiting_reason();
+        if matches!(waiting, "" | "ContainerCreating" | "PodInitializing" | "CrashLoopBackOff") {
+            return None;
+        }
+
+        let name = self.name();
+        let message = shown(self.status.text("state.waiting.message"));
+        if PULL_FAILURES.contains(&waiting) {
+            let image = shown(self.spec.text("image"));
+            let reason = format!("{waiting}: container {name} lacks its image {image}: {message}");
+            return Some(Problem::new(reason, "check the image's name, its registry, and the pod's imagePullSecrets"));
+        }
+        Some(Problem::new(format!("{}: container {name}: {message}", shown(waiting)), DESCRIBE))
+    }
+
+    fn has_crashed(&self) -> bool {
+        let end = self.last_end();
+        if !self.status.has("state.running") {
+            return !end.is_null() && (end.int("exitCode") != 0 || self.waiting_reason() == "CrashLoopBackOff");
+        }
+
+        // Between its crashes a container runs, and may even be ready.
+        let has_ended_recently = seconds_since(&end["finishedAt"]).is_some_and(|seconds| seconds <= LOOP_SECONDS_MAX);
+        let is_looping = self.status.int("restartCount") >= LOOP_RESTARTS_MIN;
+        let is_recovering_from_oom = end["reason"] == "OOMKilled" && !self.status.is("ready");
+        has_ended_recently && (is_looping || is_recovering_from_oom)
+    }
+
+    fn readiness_problem(&self) -> Option<Problem> {
+        if !self.status.has("state.running") || self.status.is("ready") {
+            return None;
+        }
+
+        let name = self.name();
+        let probe = self.failed_probe(&["Readiness", "Startup", "Liveness"])?;
         let next = format!("compare the probe with the log: kubectl logs OBJECT -c {name}");
-        return problem(format!("container {name} is not ready: {}", shown(text)), &next);
+        Some(Problem::new(format!("container {name} is not ready: {}", shown(probe)), &next))
     }
-    // For a container that waits, the kubelet gives the log of its last run either way.
-    let is_previous = !status.has("state.terminated");
-    let mut next = format!("kubectl logs OBJECT -c {name}{}", if is_previous { " --previous" } else { "" });
-    let mut how = format!("exited with code {}", end.int("exitCode"));
-    if end["reason"] == "OOMKilled" {
-        how = match spec.at("resources.limits.memory").as_str() {
-            Some(limit) => format!("was killed for memory (OOMKilled) at its limit of {limit}"),
-            None => "was killed for memory (OOMKilled), and has no limit".to_owned(),
+
+    fn crash_problem(&self) -> Problem {
+        let name = self.name();
+        let end = self.last_end();
+        let states = [self.waiting_reason(), end.text("reason")];
+        let state = states.into_iter().find(|state| !state.is_empty()).unwrap_or("Error");
+        let restarts = self.status.int("restartCount");
+        let reason = format!("{}, {restarts} restarts: container {name} {}", shown(state), self.describe_end());
+
+        // For a container that waits, the kubelet gives the log of its last run either way.
+        let is_previous = !self.status.has("state.terminated");
+        let next = if end["reason"] == "OOMKilled" {
+            format!("give container {name} more memory (resources.limits.memory), or make it use less")
+        } else {
+            format!("kubectl logs OBJECT -c {name}{}", if is_previous { " --previous" } else { "" })
         };
-        next = format!("give container {name} more memory (resources.limits.memory), or make it use less");
-    } else if let Some(text) = probe(&["Liveness", "Startup"]) {
-        how = format!("{how}; {}", shown(text));
-    } else if !end.text("message").is_empty() {
-        how = format!("{how}: {}", shown(end.text("message")));
+
+        let log = Log { container: name.to_owned(), is_previous };
+        Problem { log: Some(log), ..Problem::new(reason, &next) }
     }
-    let state = [waits, end.text("reason"), "Error"].into_iter().find(|state| !state.is_empty()).unwrap_or_default();
-    let reason = format!("{}, {restarts} restarts: container {name} {how}", shown(state));
-    let log = Some(Log { container: name.to_owned(), is_previous });
-    Some(Problem { log, ..Problem::new(reason, &Value::Null, &next) })
+
+    fn describe_end(&self) -> String {
+        let end = self.last_end();
+        if end["reason"] == "OOMKilled" {
+            return match self.spec.at("resources.limits.memory").as_str() {
+                Some(limit) => format!("was killed for memory (OOMKilled) at its limit of {limit}"),
+                None => "was killed for memory (OOMKilled), and has no limit".to_owned(),
+            };
+        }
+
+        let exit = format!("exited with code {}", end.int("exitCode"));
+        match (self.failed_probe(&["Liveness", "Startup"]), end.text("message")) {
+            (Some(probe), _) => format!("{exit}; {}", shown(probe)),
+            (None, "") => exit,
+            (None, message) => format!("{exit}: {}", shown(message)),
+        }
+    }
 }
 
 impl ApiServer {
-    /// The last lines of a log, or one line that says why there are none.
+    /// Returns the last lines of a log, or one line that says why there are none.
     pub(super) async fn last_lines(&self, node: &Value, pod: &Value, log: &Log) -> Vec<String> {
-        let (previous, bytes) = (log.is_previous, KUBELET_MESSAGE_BYTES_MAX);
-        let parameters = format!("previous={previous}&tailLines={FAILING_LINES_MAX}&limitBytes={bytes}");
-        let why =
-            match tokio::time::timeout(FAILING_LOG_WAIT_MAX, self.read_log(node, pod, &log.container, &parameters))
-                .await
-            {
-                Ok(Ok(bytes)) => {
-                    let text = String::from_utf8_lossy(&bytes);
-                    let lines: Vec<&str> = text.lines().collect();
-                    return lines[lines.len().saturating_sub(FAILING_LINES_MAX)..]
-                        .iter()
-                        .map(|line| shown(line))
-                        .collect();
-                }
-                Ok(Err(status)) => status.message,
-                Err(_) => format!("no response within {FAILING_LOG_WAIT_MAX:?}"),
-            };
+        let parameters = format!(
+            "previous={}&tailLines={FAILING_LINES_MAX}&limitBytes={KUBELET_MESSAGE_BYTES_MAX}",
+            log.is_previous
+        );
+        let reading = self.read_log(node, pod, &log.container, &parameters);
+
+        let why = match tokio::time::timeout(FAILING_LOG_WAIT_MAX, reading).await {
+            Ok(Ok(bytes)) => return tail(&String::from_utf8_lossy(&bytes)),
+            Ok(Err(status)) => status.message,
+            Err(_) => format!("no response within {FAILING_LOG_WAIT_MAX:?}"),
+        };
         vec![format!("(the log cannot be read: {})", shown(&why))]
     }
 }
 
-/// The beginning of a text, in which no character steers a terminal.
+fn tail(log: &str) -> Vec<String> {
+    let skipped = log.lines().count().saturating_sub(FAILING_LINES_MAX);
+    log.lines().skip(skipped).map(shown).collect()
+}
+
+/// Returns the beginning of a text, with the characters escaped that could steer a terminal.
 pub(super) fn shown(text: &str) -> String {
     let mut characters = text.trim_end().chars();
     let mut shown = String::new();
@@ -133,5 +214,10 @@ pub(super) fn shown(text: &str) -> String {
             _ => shown.extend(character.escape_debug()),
         }
     }
-    shown + if characters.next().is_some() { "…" } else { "" }
+
+    let is_cut = characters.next().is_some();
+    if is_cut {
+        shown.push('…');
+    }
+    shown
 }

@@ -10,17 +10,17 @@ use super::auth::User;
 use super::auth::rules::Access;
 use super::kinds::nodes::is_simulated;
 use super::limits::FAILING_LOGS_MAX;
-use super::print::columns::pod_status;
-use super::print::seconds_since;
+use super::print::{pod_status, seconds_since};
 use futures_util::future::join_all;
 use mechi_model::json::Json;
-use mechi_model::objects::resources::{self, Resource};
-use mechi_model::objects::status::Result;
-use mechi_model::objects::{FINALIZERS, GRACE};
+use mechi_model::rules::resources::{self, Resource};
+use mechi_model::rules::status::Result;
+use mechi_model::rules::{FINALIZERS, GRACE};
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
+/// Why an object is not in its desired state.
 struct Problem {
     reason: String,
     /// A timestamp; null for the object's creation.
@@ -31,8 +31,13 @@ struct Problem {
 }
 
 impl Problem {
-    fn new(reason: String, since: &Value, next: &str) -> Self {
-        Self { reason, since: since.clone(), next: next.to_owned(), log: None }
+    /// Makes a problem that has lasted since the object's creation.
+    fn new(reason: String, next: &str) -> Self {
+        Self { reason, since: Value::Null, next: next.to_owned(), log: None }
+    }
+
+    fn since(self, timestamp: &Value) -> Self {
+        Self { since: timestamp.clone(), ..self }
     }
 }
 
@@ -46,59 +51,97 @@ struct Evidence<'a> {
     /// The events of the type Warning by the uid of their object, the newest first.
     warnings: HashMap<&'a str, Vec<&'a Value>>,
     /// The uids of the Jobs that have succeeded.
-    complete: HashSet<&'a str>,
+    complete_jobs: HashSet<&'a str>,
 }
 
 impl ApiServer {
+    /// Returns an item for each object that is not in its desired state. Some get the end of a log, if the user may
+    /// read that.
     pub(super) async fn failing(&self, user: &User) -> Result<Vec<Value>> {
-        let all = |name| async move { self.read_all(&resources::named(name), "").await };
-        let (nodes, jobs, mut events) = (all("nodes").await?, all("jobs.batch").await?, all("events").await?);
+        let nodes = self.read_all(&resources::named("nodes"), "").await?;
+        let jobs = self.read_all(&resources::named(resources::JOBS), "").await?;
+        let mut events = self.read_all(&resources::named("events"), "").await?;
+        let classes = self.read_all(&resources::named(resources::STORAGE_CLASSES), "").await?;
+
         events.sort_by_cached_key(|event| Reverse(event.text("lastTimestamp").max(event.text("eventTime")).to_owned()));
-        let complete = jobs.iter().filter(|job| job.condition("Complete")["status"] == "True");
-        let mut evidence = Evidence {
+        let evidence = Evidence {
             has_controllers: self.has_controllers,
             nodes: nodes.iter().map(|node| (node.name(), node)).collect(),
-            classes: &all("storageclasses.storage.k8s.io").await?,
-            warnings: HashMap::new(),
-            complete: complete.map(|job| job.text("metadata.uid")).collect(),
+            classes: &classes,
+            warnings: warnings_by_uid(&events),
+            complete_jobs: uids_of_complete(&jobs),
         };
-        for event in events.iter().filter(|event| event["type"] == "Warning") {
-            evidence.warnings.entry(event.text("involvedObject.uid")).or_default().push(event);
-        }
-        let (mut found, mut logs) = (Vec::new(), Vec::new());
-        for resource in self.resources().await?.iter().filter(|one| one.api_version() == one.stored_version()) {
+
+        // Each resource is read in one version only.
+        let mut served = self.resources().await?;
+        served.retain(|resource| resource.api_version() == resource.stored_version());
+
+        let mut items = Vec::new();
+        let mut log_reads = Vec::new();
+        for resource in &served {
             for object in self.read_all(resource, "").await? {
                 let Some(problem) = evidence.problem(resource, &object) else { continue };
-                found.push(item(resource, &object, &problem));
-                if let (Some(log), Some(&node)) = (problem.log, evidence.nodes.get(object.text("spec.nodeName")))
-                    && logs.len() < FAILING_LOGS_MAX
+                let index = items.len();
+                items.push(item(resource, &object, &problem));
+
+                if let Some(log) = problem.log
+                    && let Some(&node) = evidence.nodes.get(object.text("spec.nodeName"))
+                    && log_reads.len() < FAILING_LOGS_MAX
                     && self.may_read_log(user, &object).await?
                 {
-                    let index = found.len() - 1;
-                    logs.push(async move { (index, self.last_lines(node, &object, &log).await) });
+                    log_reads.push(async move { (index, self.last_lines(node, &object, &log).await) });
                 }
             }
         }
-        for (index, lines) in join_all(logs).await {
-            found[index].set("log", lines);
+
+        for (index, lines) in join_all(log_reads).await {
+            items[index].set("log", lines);
         }
-        Ok(found)
+        Ok(items)
     }
 
     async fn may_read_log(&self, user: &User, pod: &Value) -> Result<bool> {
-        let (namespace, name) = (pod.namespace(), pod.name());
-        let access = Access { verb: "get", resource: "pods", subresource: "log", namespace, name, ..Access::default() };
+        let access = Access {
+            verb: "get",
+            resource: "pods",
+            subresource: "log",
+            namespace: pod.namespace(),
+            name: pod.name(),
+            ..Access::default()
+        };
         Ok(self.decide(user, &access).await?.is_allowed)
     }
 }
 
+fn warnings_by_uid(events: &[Value]) -> HashMap<&str, Vec<&Value>> {
+    let mut warnings: HashMap<&str, Vec<&Value>> = HashMap::new();
+    for event in events.iter().filter(|event| event["type"] == "Warning") {
+        warnings.entry(event.text("involvedObject.uid")).or_default().push(event);
+    }
+    warnings
+}
+
+fn uids_of_complete(jobs: &[Value]) -> HashSet<&str> {
+    jobs.iter().filter(|job| holds(job, "Complete")).map(|job| job.text("metadata.uid")).collect()
+}
+
+/// Whether an object's condition of this type is true.
+fn holds(object: &Value, condition: &str) -> bool {
+    object.condition(condition)["status"] == "True"
+}
+
 fn item(resource: &Resource, object: &Value, problem: &Problem) -> Value {
     let name = format!("{}/{}", resource.singular, object.name());
-    let place = if resource.is_namespaced { format!(" -n {}", object.namespace()) } else { String::new() };
+    let for_kubectl = if resource.is_namespaced { format!("{name} -n {}", object.namespace()) } else { name.clone() };
     let since = if problem.since.is_null() { object.at("metadata.creationTimestamp") } else { &problem.since };
+
     json!({
-        "namespace": object.namespace(), "object": name, "reason": problem.reason, "since": since,
-        "seconds": seconds_since(since), "next": problem.next.replace("OBJECT", &(name.clone() + &place)),
+        "namespace": object.namespace(),
+        "object": name,
+        "reason": problem.reason,
+        "since": since,
+        "seconds": seconds_since(since),
+        "next": problem.next.replace("OBJECT", &for_kubectl),
     })
 }
 
@@ -107,21 +150,20 @@ impl Evidence<'_> {
         if object.is_terminating() {
             return Some(self.terminating(object));
         }
+
+        let kind = resource.builtin_kind();
+        let has_no_status = !object.has("status.observedGeneration") && !object.has("status.conditions");
+        if has_no_status && self.lacks_controller(kind) {
+            let next = "write its status from the test, or use a Deployment";
+            return Some(Problem::new(format!("no controller for a {kind} runs here"), next));
+        }
+
         let warnings = self.warnings.get(object.text("metadata.uid")).map_or(&[][..], Vec::as_slice);
-        let is_untouched = !object.has("status.observedGeneration") && !object.has("status.conditions");
-        match resource.builtin_kind() {
+        match kind {
             "Pod" => self.pod(object, warnings),
             "Deployment" => workloads::replicas(object),
             "ReplicaSet" if object.items("metadata.ownerReferences").is_empty() => workloads::replicas(object),
-            "Node" if object.condition("Ready")["status"] != "True" => {
-                Some(of_condition("NotReady", object.condition("Ready"), DESCRIBE))
-            }
-            kind @ ("DaemonSet" | "StatefulSet" | "Job" | "CronJob" | "ReplicationController")
-                if is_untouched && (!self.has_controllers || kind == "ReplicationController") =>
-            {
-                let next = "write its status from the test, or use a Deployment";
-                Some(Problem::new(format!("no controller for a {kind} runs here"), &Value::Null, next))
-            }
+            "Node" if !holds(object, "Ready") => Some(of_condition("NotReady", object.condition("Ready"), DESCRIBE)),
             "DaemonSet" | "StatefulSet" => workloads::set(object, warnings),
             "Job" => workloads::job(object, warnings),
             "CronJob" => workloads::cron_job(object),
@@ -134,12 +176,17 @@ impl Evidence<'_> {
         }
     }
 
+    fn lacks_controller(&self, kind: &str) -> bool {
+        match kind {
+            "DaemonSet" | "StatefulSet" | "Job" | "CronJob" => !self.has_controllers,
+            "ReplicationController" => true,
+            _ => false,
+        }
+    }
+
+    /// Explains what keeps a terminating object from going.
     fn terminating(&self, object: &Value) -> Problem {
-        let (since, finalizers) = (object.at("metadata.deletionTimestamp"), object.texts(FINALIZERS));
-        let remaining = ["NamespaceContentRemaining", "NamespaceFinalizersRemaining"].map(|name| {
-            object.condition(name)["message"].as_str().filter(|_| object.condition(name)["status"] == "True")
-        });
-        let node = object.text("spec.nodeName");
+        let finalizers = object.texts(FINALIZERS);
         let (why, next) = if self.has_controllers && finalizers.contains(&"kubernetes.io/pvc-protection") {
             ("a pod still uses it".to_owned(), "it goes once no pod uses it; see Used By: kubectl describe OBJECT")
         } else if self.has_controllers && finalizers.contains(&"kubernetes.io/pv-protection") {
@@ -147,43 +194,71 @@ impl Evidence<'_> {
             let why = format!("it is bound to the claim {}/{}", claim.text("namespace"), claim.text("name"));
             (why, "it goes, with its data, once that claim is deleted")
         } else if object["kind"] == "Pod" && object.int(GRACE) > 0 {
-            let is_ready = self.nodes.get(node).is_some_and(|node| node.condition("Ready")["status"] == "True");
-            let next = match is_ready {
-                true => "wait for its grace period; its node is ready",
-                false => "only if that machine is switched off: kubectl delete --force OBJECT",
-            };
-            (format!("node {node} has not stopped it"), next)
+            let node = object.text("spec.nodeName");
+            (format!("node {node} has not stopped it"), self.advice_for_unstopped_pod(node))
         } else if self.has_controllers && finalizers == ["foregroundDeletion"] {
             ("it waits for the deletion of its dependents".to_owned(), "see the terminating objects in this list")
         } else if !finalizers.is_empty() {
             let why = format!("held by the finalizers {}", finalizers.join(", "));
             (why, "run their controller, or remove them: kubectl edit OBJECT")
         } else {
-            (remaining.into_iter().flatten().collect::<Vec<_>>().join("; "), DESCRIBE)
+            (remaining_content(object), DESCRIBE)
         };
-        Problem::new(format!("Terminating: {why}"), since, next)
+
+        Problem::new(format!("Terminating: {why}"), next).since(object.at("metadata.deletionTimestamp"))
     }
 
-    fn pod(&self, object: &Value, warnings: &[&Value]) -> Option<Problem> {
+    fn advice_for_unstopped_pod(&self, node: &str) -> &'static str {
+        if self.nodes.get(node).is_some_and(|node| holds(node, "Ready")) {
+            "wait for its grace period; its node is ready"
+        } else {
+            "only if that machine is switched off: kubectl delete --force OBJECT"
+        }
+    }
+
+    fn pod(&self, pod: &Value, warnings: &[&Value]) -> Option<Problem> {
         // A Job that has succeeded keeps the pods of its failed attempts.
-        let is_done = |owner: &Value| self.complete.contains(owner.text("uid"));
-        if object.text("status.phase") == "Succeeded" || object.items("metadata.ownerReferences").iter().any(is_done) {
+        let owners = pod.items("metadata.ownerReferences");
+        let is_of_complete_job = owners.iter().any(|owner| self.complete_jobs.contains(owner.text("uid")));
+        if is_of_complete_job || pod.text("status.phase") == "Succeeded" {
             return None;
         }
-        let is_real = self.nodes.get(object.text("spec.nodeName")).is_some_and(|node| !is_simulated(node));
+
         // A pod that was evicted or has passed its deadline has a reason of its own.
-        let explained = (is_real && !object.has("status.reason")).then(|| containers::explain(object, warnings));
-        explained.flatten().or_else(|| pod(object))
+        let is_on_real_node = self.nodes.get(pod.text("spec.nodeName")).is_some_and(|node| !is_simulated(node));
+        if is_on_real_node
+            && !pod.has("status.reason")
+            && let Some(problem) = containers::explain(pod, warnings)
+        {
+            return Some(problem);
+        }
+        pod_by_phase(pod)
     }
 }
 
-fn of_condition(state: &str, condition: &Value, next: &str) -> Problem {
-    let why = [condition.text("message"), condition.text("reason")].into_iter().find(|why| !why.is_empty());
-    Problem::new(why.map_or(state.to_owned(), |why| format!("{state}: {why}")), &condition["lastTransitionTime"], next)
+/// Returns what the conditions of a terminating namespace say about the objects that remain in it.
+fn remaining_content(namespace: &Value) -> String {
+    let messages: Vec<&str> = ["NamespaceContentRemaining", "NamespaceFinalizersRemaining"]
+        .into_iter()
+        .filter(|condition| holds(namespace, condition))
+        .filter_map(|condition| namespace.condition(condition)["message"].as_str())
+        .collect();
+    messages.join("; ")
 }
 
-/// The next step for a pod that the scheduler cannot place, by a part of its message.
+/// Makes a problem that a condition explains, and that has lasted since the condition's last transition.
+fn of_condition(state: &str, condition: &Value, next: &str) -> Problem {
+    let reason = match (condition.text("message"), condition.text("reason")) {
+        ("", "") => state.to_owned(),
+        ("", reason) => format!("{state}: {reason}"),
+        (message, _) => format!("{state}: {message}"),
+    };
+    Problem::new(reason, next).since(&condition["lastTransitionTime"])
+}
+
+/// The next step for a pod that the scheduler cannot place, by a part of its message. The first row that fits counts.
 const UNPLACED: [(&str, &str); 6] = [
+    // This fits both `claim` and `Claim`.
     ("laim", "see its claims in this list, or create them: kubectl get pvc,pv,sc"),
     ("RuntimeClass", "correct runtimeClassName in the pod or its template"),
     ("does not implement", "remove that from the pod or its template"),
@@ -192,46 +267,71 @@ const UNPLACED: [(&str, &str); 6] = [
     ("", "compare its requests, selectors and tolerations with: kubectl describe nodes"),
 ];
 
-fn pod(pod: &Value) -> Option<Problem> {
-    let (ready, scheduled, state) = (pod.condition("Ready"), pod.condition("PodScheduled"), pod_status(pod));
-    let restarts: i64 = pod.items("status.containerStatuses").iter().map(|one| one.int("restartCount")).sum();
-    let owner = pod.items("metadata.ownerReferences").iter().find(|owner| owner.is("controller"));
-    let (reason, next) = match pod.text("status.phase") {
-        "Failed" if owner.is_some_and(|owner| owner["kind"] == "Job") => (
-            format!("{state}: {}", pod.text("status.message")),
-            "find the cause, then correct its Job: kubectl logs OBJECT",
-        ),
-        "Failed" => (format!("{state}: {}", pod.text("status.message")), "kubectl delete OBJECT"),
-        _ if state == "SchedulingGated" => (state, "remove spec.schedulingGates: kubectl edit OBJECT"),
-        _ if !pod.has("spec.nodeName") && scheduled.is_null() => {
-            let reason = format!("Pending: the scheduler {} has not looked at it", pod.text("spec.schedulerName"));
-            (reason, "if that stays so, start that scheduler or correct spec.schedulerName")
-        }
-        _ if !pod.has("spec.nodeName") => {
-            let next = UNPLACED.iter().find(|(part, _)| scheduled.text("message").contains(part))?.1;
-            return Some(of_condition("Pending", scheduled, next));
-        }
-        _ if ready["status"] == "True" => return None,
-        _ if restarts > 0 => (format!("{state}, {restarts} restarts"), DESCRIBE),
-        _ => (format!("{state}, not ready on node {}", pod.text("spec.nodeName")), DESCRIBE),
+/// Judges a pod by its phase and its conditions.
+fn pod_by_phase(pod: &Value) -> Option<Problem> {
+    let state = pod_status(pod);
+    let problem = if pod.text("status.phase") == "Failed" {
+        failed_pod(pod, &state)
+    } else if state == "SchedulingGated" {
+        Problem::new(state, "remove spec.schedulingGates: kubectl edit OBJECT")
+    } else if !pod.has("spec.nodeName") {
+        return Some(unscheduled_pod(pod));
+    } else if holds(pod, "Ready") {
+        return None;
+    } else {
+        unready_pod(pod, &state)
     };
-    Some(Problem::new(reason, &ready["lastTransitionTime"], next))
+
+    Some(problem.since(&pod.condition("Ready")["lastTransitionTime"]))
+}
+
+fn failed_pod(pod: &Value, state: &str) -> Problem {
+    let controller = pod.items("metadata.ownerReferences").iter().find(|owner| owner.is("controller"));
+    let next = if controller.is_some_and(|controller| controller["kind"] == "Job") {
+        "find the cause, then correct its Job: kubectl logs OBJECT"
+    } else {
+        "kubectl delete OBJECT"
+    };
+    Problem::new(format!("{state}: {}", pod.text("status.message")), next)
+}
+
+fn unscheduled_pod(pod: &Value) -> Problem {
+    let scheduled = pod.condition("PodScheduled");
+    if scheduled.is_null() {
+        let reason = format!("Pending: the scheduler {} has not looked at it", pod.text("spec.schedulerName"));
+        let next = "if that stays so, start that scheduler or correct spec.schedulerName";
+        return Problem::new(reason, next).since(&pod.condition("Ready")["lastTransitionTime"]);
+    }
+
+    let message = scheduled.text("message");
+    let (_, next) = UNPLACED.into_iter().find(|(part, _)| message.contains(*part)).expect("the last row fits all");
+    of_condition("Pending", scheduled, next)
+}
+
+fn unready_pod(pod: &Value, state: &str) -> Problem {
+    let restarts: i64 = pod.items("status.containerStatuses").iter().map(|status| status.int("restartCount")).sum();
+    let reason = if restarts > 0 {
+        format!("{state}, {restarts} restarts")
+    } else {
+        format!("{state}, not ready on node {}", pod.text("spec.nodeName"))
+    };
+    Problem::new(reason, DESCRIBE)
 }
 
 /// Judges a custom resource by the conventions for its status.
 fn custom(object: &Value) -> Option<Problem> {
     const NEXT: &str = "read the log of its controller";
+
     let generation = object.int("metadata.generation");
     if object.at("status.observedGeneration").as_i64().is_some_and(|observed| observed < generation) {
-        return Some(Problem::new(
-            format!("its controller has not observed generation {generation}"),
-            &Value::Null,
-            NEXT,
-        ));
+        return Some(Problem::new(format!("its controller has not observed generation {generation}"), NEXT));
     }
-    let is_false = |name: &&str| object.condition(name).get("status").is_some_and(|status| status != "True");
-    ["Ready", "Available"]
-        .into_iter()
-        .find(is_false)
-        .map(|name| of_condition(&format!("Not{name}"), object.condition(name), NEXT))
+
+    for name in ["Ready", "Available"] {
+        let condition = object.condition(name);
+        if condition.get("status").is_some_and(|status| status != "True") {
+            return Some(of_condition(&format!("Not{name}"), condition, NEXT));
+        }
+    }
+    None
 }

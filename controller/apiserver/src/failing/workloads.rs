@@ -1,122 +1,174 @@
 //! Judges workloads and claims by the status that their controllers write.
+//!
+//! A parameter `warnings` has the object's events of the type Warning, the newest first.
 
 use super::containers::shown;
-use super::{DESCRIBE, Problem, of_condition};
+use super::{DESCRIBE, Problem, holds, of_condition};
 use mechi_model::json::Json;
 use serde_json::Value;
 
 const SEE_PODS: &str = "see its pods in this list";
 
-/// For a Deployment or a ReplicaSet.
+/// Judges a Deployment or a ReplicaSet.
 pub(super) fn replicas(object: &Value) -> Option<Problem> {
-    let outdated = match object["kind"] == "Deployment" {
-        true => object.int("status.replicas") - object.int("status.updatedReplicas"),
-        false => 0,
-    };
-    let state = shortage(object.int("status.availableReplicas"), object.int("spec.replicas"), outdated)?;
-    Some(match (object.condition("ReplicaFailure"), object.condition("Progressing")) {
-        (failure, _) if failure["status"] == "True" => of_condition(&state, failure, DESCRIBE),
-        (_, progress) if progress["status"] == "False" => of_condition(&state, progress, "kubectl rollout undo OBJECT"),
-        _ if object.is("spec.paused") && outdated > 0 => {
-            Problem::new(format!("{state}, and the rollout is paused"), &Value::Null, "kubectl rollout resume OBJECT")
-        }
-        _ if outdated <= 0 && object.int("status.readyReplicas") >= object.int("spec.replicas") => {
-            let reason = format!("{state}: minReadySeconds is {}", object.int("spec.minReadySeconds"));
-            Problem::new(reason, &Value::Null, "wait, or lower it: kubectl edit OBJECT")
-        }
-        _ => Problem::new(state, &object.condition("Available")["lastTransitionTime"], SEE_PODS),
-    })
+    let desired = object.int("spec.replicas");
+    let is_deployment = object["kind"] == "Deployment";
+    let outdated = if is_deployment { object.int("status.replicas") - object.int("status.updatedReplicas") } else { 0 };
+    let state = shortage(object.int("status.availableReplicas"), desired, outdated)?;
+
+    if holds(object, "ReplicaFailure") {
+        return Some(of_condition(&state, object.condition("ReplicaFailure"), DESCRIBE));
+    }
+    let progressing = object.condition("Progressing");
+    if progressing["status"] == "False" {
+        return Some(of_condition(&state, progressing, "kubectl rollout undo OBJECT"));
+    }
+
+    if outdated > 0 && object.is("spec.paused") {
+        return Some(Problem::new(format!("{state}, and the rollout is paused"), "kubectl rollout resume OBJECT"));
+    }
+    if outdated <= 0 && object.int("status.readyReplicas") >= desired {
+        let reason = format!("{state}: minReadySeconds is {}", object.int("spec.minReadySeconds"));
+        return Some(Problem::new(reason, "wait, or lower it: kubectl edit OBJECT"));
+    }
+
+    Some(Problem::new(state, SEE_PODS).since(&object.condition("Available")["lastTransitionTime"]))
 }
 
+/// Describes the pods of a workload, unless enough are available and none is outdated.
 fn shortage(available: i64, desired: i64, outdated: i64) -> Option<String> {
-    match outdated {
-        ..=0 if available >= desired => None,
-        ..=0 => Some(format!("{available} of {desired} pods are available")),
-        _ => Some(format!("{available} of {desired} pods are available, {outdated} are outdated")),
+    if outdated > 0 {
+        Some(format!("{available} of {desired} pods are available, {outdated} are outdated"))
+    } else if available < desired {
+        Some(format!("{available} of {desired} pods are available"))
+    } else {
+        None
     }
 }
 
-/// For a StatefulSet or a DaemonSet. `warnings` are its events of that type, the newest first.
+/// The numbers of pods in the status of a StatefulSet or a DaemonSet.
+struct PodCounts {
+    available: i64,
+    desired: i64,
+    current: i64,
+    updated: i64,
+}
+
+impl PodCounts {
+    fn of(set: &Value) -> Self {
+        let status = &set["status"];
+        if set["kind"] == "DaemonSet" {
+            return Self {
+                available: status.int("numberAvailable"),
+                desired: status.int("desiredNumberScheduled"),
+                current: status.int("currentNumberScheduled"),
+                updated: status.int("updatedNumberScheduled"),
+            };
+        }
+
+        Self {
+            available: status.int("availableReplicas"),
+            desired: set.at("spec.replicas").as_i64().unwrap_or(status.int("replicas")),
+            current: status.int("replicas"),
+            updated: status.int("updatedReplicas"),
+        }
+    }
+}
+
+/// Judges a StatefulSet or a DaemonSet.
 pub(super) fn set(set: &Value, warnings: &[&Value]) -> Option<Problem> {
     let generation = set.int("metadata.generation");
     if set.int("status.observedGeneration") < generation {
-        return Some(Problem::new(
-            format!("no controller has observed generation {generation}"),
-            &Value::Null,
-            DESCRIBE,
-        ));
+        return Some(Problem::new(format!("no controller has observed generation {generation}"), DESCRIBE));
     }
-    let paths = match set["kind"] == "DaemonSet" {
-        true => ["numberAvailable", "desiredNumberScheduled", "currentNumberScheduled", "updatedNumberScheduled"],
-        false => ["availableReplicas", "replicas", "replicas", "updatedReplicas"],
-    };
-    let [available, desired, current, updated] = paths.map(|path| set["status"].int(path));
-    let desired = set.at("spec.replicas").as_i64().unwrap_or(desired);
-    // These pods are meant to keep their template.
+
+    // Pods that are meant to keep their template do not count as outdated.
+    let PodCounts { available, desired, current, updated } = PodCounts::of(set);
     let kept = match set.text("spec.updateStrategy.type") {
         "OnDelete" => current,
         _ => set.int("spec.updateStrategy.rollingUpdate.partition"),
     };
-    let state = shortage(available, desired, current - updated - kept)?;
-    let warning = warnings.first().filter(|_| current < desired);
+    let outdated = current - updated - kept;
+    let state = shortage(available, desired, outdated)?;
+
+    if current < desired && !warnings.is_empty() {
+        return Some(with_newest_warning(state, warnings, DESCRIBE));
+    }
+
     let is_ordered = set.text("spec.podManagementPolicy") == "OrderedReady";
-    let next = match warning {
-        Some(_) => DESCRIBE,
-        None if is_ordered && available < current && updated + kept < current => {
-            "see its pods in this list; it replaces no pod while one is not ready, so delete one whose template was wrong"
-        }
-        None => SEE_PODS,
+    let is_rollout_stuck = is_ordered && available < current && outdated > 0;
+    let next = if is_rollout_stuck {
+        "see its pods in this list; it replaces no pod while one is not ready, so delete one whose template was wrong"
+    } else {
+        SEE_PODS
     };
-    Some(with_warning(state, warning, next))
+    Some(Problem::new(state, next))
 }
 
 pub(super) fn job(job: &Value, warnings: &[&Value]) -> Option<Problem> {
-    let holds = |name| Some(job.condition(name)).filter(|condition| condition["status"] == "True");
-    if let Some(failed) = holds("Failed").or(holds("FailureTarget")) {
-        return Some(of_condition(
-            "Failed",
-            failed,
-            "see its pods in this list if any are left, or: kubectl describe OBJECT",
-        ));
+    for failure in ["Failed", "FailureTarget"] {
+        if holds(job, failure) {
+            let next = "see its pods in this list if any are left, or: kubectl describe OBJECT";
+            return Some(of_condition("Failed", job.condition(failure), next));
+        }
     }
-    if holds("Complete").or(holds("SuccessCriteriaMet")).is_some() || job.is("spec.suspend") {
+    if holds(job, "Complete") || holds(job, "SuccessCriteriaMet") || job.is("spec.suspend") {
         return None;
     }
-    let (state, next) = match ["failed", "active", "succeeded"].map(|count| job["status"].int(count)) {
-        [0, 0, 0] if job.int("spec.parallelism") > 0 => ("it has no pods".to_owned(), DESCRIBE),
-        [0, ..] => return None,
-        [failed, ..] => (format!("{failed} of its pods have failed, and it tries again"), SEE_PODS),
-    };
-    Some(with_warning(state, warnings.first(), next))
+
+    let failed = job.int("status.failed");
+    if failed != 0 {
+        let state = format!("{failed} of its pods have failed, and it tries again");
+        return Some(with_newest_warning(state, warnings, SEE_PODS));
+    }
+
+    let has_no_pods = job.int("status.active") == 0 && job.int("status.succeeded") == 0;
+    if has_no_pods && job.int("spec.parallelism") > 0 {
+        return Some(with_newest_warning("it has no pods".to_owned(), warnings, DESCRIBE));
+    }
+    None
 }
 
 pub(super) fn cron_job(cron_job: &Value) -> Option<Problem> {
-    let (scheduled, succeeded) = (cron_job.at("status.lastScheduleTime"), cron_job.text("status.lastSuccessfulTime"));
-    let is_resting = cron_job.items("status.active").is_empty() && !cron_job.is("spec.suspend");
+    if !cron_job.items("status.active").is_empty() || cron_job.is("spec.suspend") {
+        return None;
+    }
+
     // Timestamps sort like their texts.
-    (is_resting && scheduled.text("") > succeeded)
-        .then(|| Problem::new("its last Job has not succeeded".to_owned(), scheduled, "see its Jobs in this list"))
+    let scheduled = cron_job.at("status.lastScheduleTime");
+    if scheduled.text("") <= cron_job.text("status.lastSuccessfulTime") {
+        return None;
+    }
+    Some(Problem::new("its last Job has not succeeded".to_owned(), "see its Jobs in this list").since(scheduled))
 }
 
-/// `classes` are all StorageClasses.
+/// Judges a PersistentVolumeClaim. `classes` are all StorageClasses.
 pub(super) fn claim(claim: &Value, classes: &[Value], warnings: &[&Value]) -> Option<Problem> {
-    let (name, volume) = (claim.text("spec.storageClassName"), claim.text("spec.volumeName"));
+    let volume = claim.text("spec.volumeName");
+    let class_name = claim.text("spec.storageClassName");
+    let class = classes.iter().find(|class| class.name() == class_name);
     let has_node = claim.at("metadata.annotations").get("volume.kubernetes.io/selected-node").is_some();
-    let (state, next) = match (claim.text("status.phase"), classes.iter().find(|class| class.name() == name)) {
+
+    let (state, next) = match (claim.text("status.phase"), class) {
         ("Bound", _) => return None,
         ("Lost", _) => (format!("Lost: its volume {volume} is gone"), DESCRIBE),
         _ if !volume.is_empty() => (format!("Pending: it is not bound to its volume {volume}"), "kubectl get pv"),
-        _ if name.is_empty() => {
+        _ if class_name.is_empty() => {
             ("Pending: it has no storage class, and no volume fits".to_owned(), "kubectl get pv,sc")
         }
-        (_, None) => (format!("Pending: there is no StorageClass {name}, and no volume fits"), "kubectl get pv,sc"),
+        (_, None) => {
+            (format!("Pending: there is no StorageClass {class_name}, and no volume fits"), "kubectl get pv,sc")
+        }
         (_, Some(class)) if class["volumeBindingMode"] == "WaitForFirstConsumer" && !has_node => return None,
         (_, Some(class)) => (format!("Pending: {} has made no volume for it", class.text("provisioner")), DESCRIBE),
     };
-    Some(with_warning(state, warnings.first(), next))
+    Some(with_newest_warning(state, warnings, next))
 }
 
-fn with_warning(state: String, warning: Option<&&Value>, next: &str) -> Problem {
-    let why = warning.map(|event| format!(": {}", shown(event.text("message"))));
-    Problem::new(state + &why.unwrap_or_default(), &Value::Null, next)
+fn with_newest_warning(state: String, warnings: &[&Value], next: &str) -> Problem {
+    let reason = match warnings.first() {
+        Some(event) => format!("{state}: {}", shown(event.text("message"))),
+        None => state,
+    };
+    Problem::new(reason, next)
 }

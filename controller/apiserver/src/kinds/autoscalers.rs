@@ -4,18 +4,55 @@
 //! loses nothing.
 
 use mechi_model::json::Json;
-use mechi_model::objects::resources::{AUTOSCALERS, named};
-use mechi_model::objects::schema::{builtin, decode};
-use mechi_model::objects::{self, FieldError, validate};
-use serde_json::Value;
+use mechi_model::rules::resources::{AUTOSCALERS, named};
+use mechi_model::rules::schema::{builtin, decode};
+use mechi_model::rules::{self, FieldError, validate};
+use serde_json::{Value, json};
 
-/// The fields that version 1 has as annotations: their path, their annotation, and the message of their values.
-const ANNOTATED: [(&str, &str, &str); 4] = [
-    ("spec.metrics", "metrics", "MetricSpec"),
-    ("spec.behavior", "behavior", "HorizontalPodAutoscalerBehavior"),
-    ("status.currentMetrics", "current-metrics", "MetricStatus"),
-    ("status.conditions", "conditions", "HorizontalPodAutoscalerCondition"),
+/// A field of version 2 that version 1 keeps in an annotation, as JSON.
+struct Annotated {
+    path: &'static str,
+    /// The end of the annotation's name.
+    name: &'static str,
+    /// The protobuf message of the value, or of its items.
+    message: &'static str,
+    content: Content,
+}
+
+#[derive(Clone, Copy)]
+enum Content {
+    Metrics,
+    Behavior,
+    Conditions,
+}
+
+const ANNOTATED: [Annotated; 4] = [
+    Annotated { path: "spec.metrics", name: "metrics", message: "MetricSpec", content: Content::Metrics },
+    Annotated {
+        path: "spec.behavior",
+        name: "behavior",
+        message: "HorizontalPodAutoscalerBehavior",
+        content: Content::Behavior,
+    },
+    Annotated {
+        path: "status.currentMetrics",
+        name: "current-metrics",
+        message: "MetricStatus",
+        content: Content::Metrics,
+    },
+    Annotated {
+        path: "status.conditions",
+        name: "conditions",
+        message: "HorizontalPodAutoscalerCondition",
+        content: Content::Conditions,
+    },
 ];
+
+#[derive(Clone, Copy)]
+enum Version {
+    V1,
+    V2,
+}
 
 /// The fields of a metric's source, in version 2 and in version 1.
 const SOURCE_FIELDS: [(&str, &str); 9] = [
@@ -45,15 +82,183 @@ pub(super) fn validate_v1(new: &Value, old: Option<&Value>) -> Vec<FieldError> {
         to_v2(&mut object);
         object
     };
+
     let mut errors = validate::validate(&named(AUTOSCALERS), "", &converted(new), old.map(converted).as_ref());
     errors.retain(|error| !error.path.starts_with("metadata"));
     errors
+}
+
+fn to_v1(object: &mut Value) {
+    rules::complete(&named(AUTOSCALERS), object);
+
+    let target = object.items("spec.metrics").iter().find_map(|metric| cpu_utilization(metric, "target"));
+    let current = object.items("status.currentMetrics").iter().find_map(|metric| cpu_utilization(metric, "current"));
+    object.set(TARGET_CPU, target);
+    object.set(CURRENT_CPU, current);
+
+    for field in &ANNOTATED {
+        let mut value = take(object, field.path);
+        match (field.content, &mut value) {
+            (Content::Metrics, Value::Array(metrics)) => {
+                // The target for the CPU has its own field in version 1.
+                metrics.retain(|metric| cpu_utilization(metric, "target").is_none());
+                for metric in metrics {
+                    convert_metric(metric, Version::V1);
+                }
+            }
+            (Content::Behavior, behavior) => recase(behavior, str::make_ascii_uppercase),
+            _ => {}
+        }
+
+        take_annotation(object, field.name);
+        let is_empty = value.is_null() || value == json!([]);
+        if !is_empty {
+            object["metadata"]["annotations"][annotation(field.name)] = value.to_string().into();
+        }
+    }
+}
+
+fn to_v2(object: &mut Value) {
+    let target = take(object, TARGET_CPU);
+    let current = take(object, CURRENT_CPU);
+
+    // As in Kubernetes, an annotation that cannot be read is dropped.
+    for field in &ANNOTATED {
+        let value = take_annotation(object, field.name).and_then(|text| field.decode(&text));
+        object.set(field.path, value);
+    }
+
+    if !target.is_null() {
+        object.push("spec.metrics", cpu_metric("targetAverageUtilization", &target));
+    }
+    if !current.is_null() && !object.has("status.currentMetrics") {
+        object.push("status.currentMetrics", cpu_metric("currentAverageUtilization", &current));
+    }
+
+    object.set("apiVersion", "autoscaling/v2");
+    rules::complete(&named(AUTOSCALERS), object);
+}
+
+impl Annotated {
+    /// Returns the value of version 2 for the text of an annotation, or `None` if any part of it is invalid.
+    fn decode(&self, text: &Value) -> Option<Value> {
+        let parsed: Value = serde_json::from_str(text.as_str()?).ok()?;
+        match (self.content, parsed) {
+            (Content::Behavior, behavior) => self.decode_message(behavior),
+            (_, Value::Array(items)) => items.into_iter().map(|item| self.decode_message(item)).collect(),
+            _ => None,
+        }
+    }
+
+    fn decode_message(&self, mut value: Value) -> Option<Value> {
+        match self.content {
+            Content::Metrics => convert_metric(&mut value, Version::V2),
+            Content::Behavior => recase(&mut value, str::make_ascii_lowercase),
+            Content::Conditions => {}
+        }
+
+        decode::prune(builtin::schema(&format!("autoscaling/v2.{}", self.message)), &mut value).ok()?;
+        Some(value)
+    }
+}
+
+/// Returns the percentage in the `target` or the `current` part of a metric for the CPU.
+fn cpu_utilization(metric: &Value, part: &str) -> Option<i64> {
+    if metric.text("resource.name") != "cpu" {
+        return None;
+    }
+    metric["resource"][part]["averageUtilization"].as_i64()
+}
+
+/// Returns a metric of version 2 for the CPU. `v1_field` names the percentage as a metric of version 1 does.
+fn cpu_metric(v1_field: &str, percent: &Value) -> Value {
+    let mut metric = json!({"type": "Resource", "resource": {"name": "cpu", v1_field: percent}});
+    convert_metric(&mut metric, Version::V2);
+    metric
+}
+
+/// Converts a metric of the other version. Its source is the field that holds an object, such as `resource` or `pods`.
+fn convert_metric(metric: &mut Value, to: Version) {
+    let Some(fields) = metric.as_object_mut() else { return };
+    for (kind, source) in fields {
+        if source.is_object() {
+            *source = converted_source(kind, source, to);
+        }
+    }
+}
+
+fn converted_source(kind: &str, old: &Value, to: Version) -> Value {
+    let mut source = json!({});
+    source.copy("name", old);
+    source.copy("container", old);
+
+    for (v2_path, usual_v1_path) in SOURCE_FIELDS {
+        let v1_path = match (kind, usual_v1_path) {
+            ("external", "selector") => "metricSelector",
+            ("object", "targetAverageValue") if old.has("target.type") || old.has("targetValue") => "averageValue",
+            ("object", "currentAverageValue") if old.has("current") || old.has("currentValue") => "averageValue",
+            _ => usual_v1_path,
+        };
+        match to {
+            Version::V1 => source.fill(v1_path, old.at(v2_path).clone()),
+            Version::V2 => source.fill(v2_path, old.at(v1_path).clone()),
+        }
+    }
+
+    match to {
+        // Version 1 always has the value of an object's metric, which is how its two kinds of averages are told apart.
+        Version::V1 if kind == "object" => {
+            let value_path = if old.has("current") { "currentValue" } else { "targetValue" };
+            source.fill(value_path, "0");
+        }
+        Version::V2 if source.has("target") => set_target_type(&mut source),
+        _ => {}
+    }
+    source
+}
+
+/// Derives the type of a source's target, which version 1 does not have, from the values in it.
+fn set_target_type(source: &mut Value) {
+    if source.text("target.value") == "0" && source.has("target.averageValue") {
+        source.set("target.value", Value::Null);
+    }
+
+    let target_type = if source.has("target.averageUtilization") {
+        "Utilization"
+    } else if source.has("target.averageValue") {
+        "AverageValue"
+    } else {
+        "Value"
+    };
+    source.set("target.type", target_type);
+}
+
+/// Changes the case of the first letter of each field: the annotation of the behavior has Go's names.
+fn recase(value: &mut Value, change: fn(&mut str)) {
+    match value {
+        Value::Array(items) => {
+            for item in items {
+                recase(item, change);
+            }
+        }
+        Value::Object(fields) => {
+            for (mut name, mut field) in std::mem::take(fields) {
+                if let Some(first_letter) = name.get_mut(..1) {
+                    change(first_letter);
+                }
+                recase(&mut field, change);
+                fields.insert(name, field);
+            }
+        }
+        _ => {}
+    }
 }
 
 fn annotation(name: &str) -> String {
     format!("autoscaling.alpha.kubernetes.io/{name}")
 }
 
+/// Removes the value at a path, and returns it.
 fn take(object: &mut Value, path: &str) -> Value {
     let value = object.at_mut(path).map(Value::take).unwrap_or_default();
     object.set(path, Value::Null);
@@ -62,105 +267,4 @@ fn take(object: &mut Value, path: &str) -> Value {
 
 fn take_annotation(object: &mut Value, name: &str) -> Option<Value> {
     object.at_mut("metadata.annotations")?.as_object_mut()?.remove(&annotation(name))
-}
-
-fn to_v1(object: &mut Value) {
-    objects::complete(&named(AUTOSCALERS), object);
-    let cpu = |metric: &Value, part: &str| {
-        metric["resource"][part]["averageUtilization"].as_i64().filter(|_| metric.text("resource.name") == "cpu")
-    };
-    object.set(TARGET_CPU, object.items("spec.metrics").iter().find_map(|metric| cpu(metric, "target")));
-    object.set(CURRENT_CPU, object.items("status.currentMetrics").iter().find_map(|metric| cpu(metric, "current")));
-    for (path, name, message) in ANNOTATED {
-        let mut value = take(object, path);
-        take_annotation(object, name);
-        if let Some(metrics) = value.as_array_mut().filter(|_| message.starts_with("Metric")) {
-            metrics.retain(|metric| cpu(metric, "target").is_none());
-            metrics.iter_mut().for_each(|metric| rename_source(metric, true));
-        } else if name == "behavior" {
-            recase(&mut value, str::make_ascii_uppercase);
-        }
-        if !value.is_null() && value != Value::Array(Vec::new()) {
-            object["metadata"]["annotations"][annotation(name)] = value.to_string().into();
-        }
-    }
-}
-
-/// As in Kubernetes, an annotation that cannot be read is dropped.
-fn to_v2(object: &mut Value) {
-    let (target, current) = (take(object, TARGET_CPU), take(object, CURRENT_CPU));
-    let of_cpu = |part: &str, percent: Value| {
-        let mut metric = serde_json::json!({"type": "Resource", "resource": {"name": "cpu", part: percent}});
-        rename_source(&mut metric, false);
-        metric
-    };
-    for (path, name, message) in ANNOTATED {
-        let parsed = take_annotation(object, name).and_then(|text| serde_json::from_str(text.as_str()?).ok());
-        let read = |mut value: Value| {
-            match name {
-                "behavior" => recase(&mut value, str::make_ascii_lowercase),
-                "conditions" => {}
-                _ => rename_source(&mut value, false),
-            }
-            decode::prune(builtin::schema(&format!("autoscaling/v2.{message}")), &mut value).ok().map(|_| value)
-        };
-        let value = match parsed {
-            Some(Value::Array(items)) if name != "behavior" => items.into_iter().map(read).collect(),
-            Some(behavior) if name == "behavior" => read(behavior),
-            _ => None,
-        };
-        object.set(path, value);
-    }
-    if !target.is_null() {
-        object.push("spec.metrics", of_cpu("targetAverageUtilization", target));
-    }
-    if !current.is_null() && !object.has("status.currentMetrics") {
-        object.push("status.currentMetrics", of_cpu("currentAverageUtilization", current));
-    }
-    object.set("apiVersion", "autoscaling/v2");
-    objects::complete(&named(AUTOSCALERS), object);
-}
-
-/// Gives the source of a metric the fields of version 1, or those of version 2.
-fn rename_source(metric: &mut Value, is_for_v1: bool) {
-    for (kind, source) in metric.as_object_mut().into_iter().flatten().filter(|(_, source)| source.is_object()) {
-        let old = std::mem::replace(source, serde_json::json!({}));
-        ["name", "container"].iter().for_each(|field| source.copy(field, &old));
-        for (newer, older) in SOURCE_FIELDS {
-            let older = match (&**kind, older) {
-                ("external", "selector") => "metricSelector",
-                ("object", "targetAverageValue") if old.has("target.type") || old.has("targetValue") => "averageValue",
-                ("object", "currentAverageValue") if old.has("current") || old.has("currentValue") => "averageValue",
-                _ => older,
-            };
-            let (from, to) = if is_for_v1 { (newer, older) } else { (older, newer) };
-            source.fill(to, old.at(from).clone());
-        }
-        // Version 1 always has the value of an object's metric, which is how its two kinds of averages are told apart.
-        if kind == "object" && is_for_v1 {
-            source.fill(if old.has("current") { "currentValue" } else { "targetValue" }, "0");
-        } else if source.has("target") && !is_for_v1 {
-            if source.text("target.value") == "0" && source.has("target.averageValue") {
-                source.set("target.value", Value::Null);
-            }
-            let types = [("target.averageUtilization", "Utilization"), ("target.averageValue", "AverageValue")];
-            let found = types.into_iter().find(|(path, _)| source.has(path));
-            source.set("target.type", found.map_or("Value", |(_, name)| name));
-        }
-    }
-}
-
-/// Changes the case of the first letter of each field: the annotation of the behavior has Go's names.
-fn recase(value: &mut Value, change: fn(&mut str)) {
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| recase(item, change)),
-        Value::Object(fields) => {
-            for (mut name, mut value) in std::mem::take(fields) {
-                name.get_mut(..1).into_iter().for_each(change);
-                recase(&mut value, change);
-                fields.insert(name, value);
-            }
-        }
-        _ => {}
-    }
 }

@@ -4,13 +4,12 @@ use crate::ApiServer;
 use crate::call::Call;
 use crate::patch::Patch;
 use mechi_model::json::Json;
-use mechi_model::objects::fixed::RELAY;
-use mechi_model::objects::resources;
-use mechi_model::objects::status::Result;
+use mechi_model::rules::fixed::RELAY;
+use mechi_model::rules::resources::{self, SLICES};
+use mechi_model::rules::status::Result;
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 
-const SLICES: &str = "endpointslices.discovery.k8s.io";
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
 /// A ready endpoint of a Service.
@@ -22,32 +21,46 @@ pub(crate) struct Endpoint {
     pub(crate) pod: String,
 }
 
+impl Endpoint {
+    /// Reads an endpoint of an EndpointSlice. Returns `None` if it is not ready, or if it has no IP address.
+    fn if_ready(endpoint: &Value, port: u16) -> Option<Self> {
+        // An endpoint without the condition counts as ready.
+        if *endpoint.at("conditions.ready") == false {
+            return None;
+        }
+
+        let ip: IpAddr = endpoint["addresses"][0].as_str()?.parse().ok()?;
+        Some(Self {
+            address: SocketAddr::new(ip, port),
+            node: endpoint.text("nodeName").to_owned(),
+            pod: endpoint.text("targetRef.name").to_owned(),
+        })
+    }
+}
+
 impl ApiServer {
-    /// The Service that a `ServiceReference` names.
+    /// Reads the Service that a `ServiceReference` names.
     pub(crate) async fn service(&self, reference: &Value) -> Result<Option<Value>> {
-        let found = self.read(&resources::named("services"), reference.text("namespace"), reference.text("name")).await;
-        Ok(found?.map(|found| found.object))
+        let services = resources::named("services");
+        let stored = self.read(&services, reference.text("namespace"), reference.text("name")).await?;
+        Ok(stored.map(|stored| stored.object))
     }
 
-    /// The ready endpoints behind a port of a Service; `None` if it has no such port.
+    /// Returns the ready endpoints behind a TCP port of a Service, or `None` if it has no such port.
     pub(crate) async fn ready_endpoints(&self, service: &Value, port: i64) -> Result<Option<Vec<Endpoint>>> {
-        let is_wanted = |one: &&Value| one.int("port") == port && one["protocol"] == "TCP";
-        let Some(port) = service.items("spec.ports").iter().find(is_wanted) else { return Ok(None) };
-        let mut found = Vec::new();
+        let is_wanted = |candidate: &&Value| candidate.int("port") == port && candidate["protocol"] == "TCP";
+        let Some(service_port) = service.items("spec.ports").iter().find(is_wanted) else { return Ok(None) };
+
+        let mut ready = Vec::new();
         for slice in self.read_all(&resources::named(SLICES), service.namespace()).await? {
-            let target = slice.items("ports").iter().find(|one| one.text("name") == port.text("name"));
-            let target = target.and_then(|target| u16::try_from(target["port"].as_i64()?).ok());
-            let Some(target) = target.filter(|_| slice.at("metadata.labels")[SERVICE_LABEL] == service.name()) else {
+            if slice.at("metadata.labels")[SERVICE_LABEL] != service.name() {
                 continue;
-            };
-            let ready = slice.items("endpoints").iter().filter(|one| *one.at("conditions.ready") != false);
-            found.extend(ready.filter_map(|one| {
-                let address: IpAddr = one["addresses"][0].as_str()?.parse().ok()?;
-                let [node, pod] = ["nodeName", "targetRef.name"].map(|path| one.text(path).to_owned());
-                Some(Endpoint { address: (address, target).into(), node, pod })
-            }));
+            }
+            let Some(target) = target_port(&slice, service_port.text("name")) else { continue };
+
+            ready.extend(slice.items("endpoints").iter().filter_map(|endpoint| Endpoint::if_ready(endpoint, target)));
         }
-        Ok(Some(found))
+        Ok(Some(ready))
     }
 
     /// Points the Service `kubernetes` to the API servers that pods can reach, and without any to the nodes' relay.
@@ -56,28 +69,48 @@ impl ApiServer {
             [] if self.has_controllers => &[RELAY],
             _ => servers,
         };
+
         // An EndpointSlice has one port for all its addresses.
         let Some(port) = servers.first().map(SocketAddrV4::port) else { return Ok(()) };
-        let addresses = servers.iter().filter(|server| server.port() == port).map(|server| server.ip().to_string());
+        let ips: Vec<String> =
+            servers.iter().filter(|server| server.port() == port).map(|server| server.ip().to_string()).collect();
         let ports = json!([{"name": "https", "port": port, "protocol": "TCP"}]);
-        let endpoint = |address| json!({"addresses": [address], "conditions": {"ready": true}});
+
+        let endpoints: Value = ips.iter().map(|ip| json!({"addresses": [ip], "conditions": {"ready": true}})).collect();
         let slice = json!({
-            "metadata": {"labels": {SERVICE_LABEL: "kubernetes"}}, "addressType": "IPv4", "ports": ports,
-            "endpoints": addresses.clone().map(endpoint).collect::<Value>(),
+            "metadata": {"labels": {SERVICE_LABEL: "kubernetes"}},
+            "addressType": "IPv4",
+            "ports": ports,
+            "endpoints": endpoints,
         });
-        let endpoints = json!({
+        self.publish_own(SLICES, slice).await?;
+
+        let addresses: Value = ips.iter().map(|ip| json!({"ip": ip})).collect();
+        let legacy_endpoints = json!({
             "metadata": {"labels": {"endpointslice.kubernetes.io/skip-mirror": "true"}},
-            "subsets": [{"addresses": addresses.map(|ip| json!({"ip": ip})).collect::<Value>(), "ports": ports}],
+            "subsets": [{"addresses": addresses, "ports": ports}],
         });
-        for (resource, object) in [(SLICES, slice), ("endpoints", endpoints)] {
-            let call = Call::own(resources::named(resource), "default", "kubernetes");
-            let differs = |old: &Value| object.entries("").any(|(name, new)| name != "metadata" && old[name] != *new);
-            match self.read(&call.resource, &call.namespace, &call.name).await? {
-                None => drop(self.create(&call, object).await?),
-                Some(old) if differs(&old.object) => drop(self.update(&call, &Patch::Merge(object)).await?),
-                Some(_) => {}
-            }
+        self.publish_own("endpoints", legacy_endpoints).await
+    }
+
+    /// Creates the object `default/kubernetes` of a resource, or updates it if a field beside its metadata differs.
+    async fn publish_own(&self, resource: &str, object: Value) -> Result<()> {
+        let call = Call::own(resources::named(resource), "default", "kubernetes");
+        let Some(old) = self.read(&call.resource, &call.namespace, &call.name).await? else {
+            self.create(&call, object).await?;
+            return Ok(());
+        };
+
+        let differs = object.entries("").any(|(name, new)| name != "metadata" && old.object[name] != *new);
+        if differs {
+            self.update(&call, &Patch::Merge(object)).await?;
         }
         Ok(())
     }
+}
+
+/// Returns the port to which an EndpointSlice maps the Service's port of this name.
+fn target_port(slice: &Value, name: &str) -> Option<u16> {
+    let port = slice.items("ports").iter().find(|port| port.text("name") == name)?;
+    u16::try_from(port["port"].as_i64()?).ok()
 }

@@ -1,14 +1,15 @@
-//! What the server does for single kinds beyond the rules in `objects`, mostly because it needs the store for it.
+//! What the server does for single kinds beyond `mechi_model::rules`, mostly because it needs the store for it.
 //!
-//! In reading order: the two steps here, `events`, `pods`, `eviction`, `nodes`, `services`, `endpoints`,
-//! `api_services`, `autoscalers`.
+//! Every creation and update calls [`ApiServer::prepare`] and [`ApiServer::more_rules`], which dispatch by kind to the
+//! modules here.
 
 mod events;
 mod pods;
+mod security;
 mod eviction;
 pub(crate) mod nodes;
 pub(crate) mod services;
-mod endpoints;
+pub(crate) mod endpoints;
 mod api_services;
 pub(crate) mod autoscalers;
 
@@ -16,9 +17,9 @@ use super::call::Call;
 use super::{ApiServer, certificates, custom};
 use mechi_model::json::Json;
 use mechi_model::kv::Txn;
-use mechi_model::objects::FieldError;
-use mechi_model::objects::resources::Resource;
-use mechi_model::objects::status::Result;
+use mechi_model::rules::FieldError;
+use mechi_model::rules::resources::Resource;
+use mechi_model::rules::status::Result;
 use serde_json::Value;
 
 /// The kinds that kube-apiserver enforces, and this server does not.
@@ -49,18 +50,22 @@ const WITHOUT_CONTROLLER: [&str; 7] = [
 impl ApiServer {
     /// Adds to an object what depends on other objects. Returns the guards and writes that go with it.
     pub(crate) async fn prepare(&self, call: &Call, new: &mut Value, old: Option<&Value>) -> Result<Txn> {
-        let before = old.unwrap_or(&Value::Null);
-        self.restrict_node(call, new, before).await?;
+        let old_or_null = old.unwrap_or(&Value::Null);
+        self.restrict_node(call, new, old_or_null).await?;
+        self.warn_of_pod_security(call, new, old).await?;
+
         match call.resource.builtin_kind() {
-            "Node" => return self.prepare_node(call, new, before).await,
-            "Lease" => return self.prepare_lease(new, before).await,
+            // These kinds also write other keys.
+            "Node" => return self.prepare_node(call, new, old_or_null).await,
+            "Lease" => return self.prepare_lease(new, old_or_null).await,
+            "Service" => return self.prepare_service(call, new, old).await,
+
             "APIService" if old.is_none() => self.prepare_api_service(call, new).await?,
             "Pod" => self.prepare_pod(call, new, old).await?,
             "Role" | "ClusterRole" | "RoleBinding" | "ClusterRoleBinding" => {
-                self.prevent_escalation(call, new, old).await?
+                self.prevent_escalation(call, new, old).await?;
             }
             "CertificateSigningRequest" => self.prepare_signing_request(call, new, old).await?,
-            "Service" => return self.prepare_service(call, new, old).await,
             "CustomResourceDefinition" => self.establish(call, new).await?,
             kind if call.subresource.is_empty() && self.is_inert(kind) => {
                 call.warn(format!("mechi-control stores this {kind}, and does not enforce it"));
@@ -72,12 +77,13 @@ impl ApiServer {
 
     /// Whether the objects of a kind lack the effect that they would have in Kubernetes.
     fn is_inert(&self, kind: &str) -> bool {
-        INERT.contains(&kind) || self.has_controllers && WITHOUT_CONTROLLER.contains(&kind)
+        INERT.contains(&kind) || (self.has_controllers && WITHOUT_CONTROLLER.contains(&kind))
     }
 
-    /// Validates what `objects` does not: custom resources, CRDs, and what the built-in controllers cannot do.
+    /// Validates what the model's rules do not: custom resources, CRDs, and what the built-in controllers cannot do.
     pub(crate) fn more_rules(&self, resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
         const NODE: &str = "spec.template.spec.nodeName";
+
         let mut errors = Vec::new();
         match resource.builtin_kind() {
             "" => return custom::validate::validate(resource.schema(), new, old),

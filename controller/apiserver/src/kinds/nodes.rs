@@ -4,10 +4,10 @@ use crate::ApiServer;
 use crate::call::Call;
 use mechi_model::json::Json;
 use mechi_model::kv::Txn;
-use mechi_model::objects::fixed::POD_NETWORK;
-use mechi_model::objects::resources;
-use mechi_model::objects::status::{Result, Status};
-use mechi_model::objects::write::unchanged;
+use mechi_model::rules::fixed::POD_NETWORK;
+use mechi_model::rules::resources;
+use mechi_model::rules::status::{Result, Status};
+use mechi_model::rules::write::unchanged;
 use serde_json::Value;
 use std::net::Ipv4Addr;
 
@@ -17,7 +17,11 @@ pub(crate) const LEASES: &str = "kube-node-lease";
 /// Every write of a `podCIDR` compares and rewrites this key, so a node never gets the network of another.
 const ALLOCATION: &str = "/mechi-control/_coord/pod-networks";
 
+/// The prefix length of a node's network.
 const NODE_BITS: u32 = 24;
+
+/// The number of addresses in a node's network.
+const NODE_ADDRESSES: u32 = 1 << (32 - NODE_BITS);
 
 /// Whether a node runs no containers. Nothing listens at its addresses, or at those of its pods.
 pub(crate) fn is_simulated(node: &Value) -> bool {
@@ -35,54 +39,74 @@ impl ApiServer {
         Ok(self.read(&resources::named("nodes"), "", name).await?.map(|found| found.object))
     }
 
+    /// Returns the writes that go with a node: the allocation of its network, and a heartbeat if its kubelet reports.
     pub(super) async fn prepare_node(&self, call: &Call, node: &mut Value, old: &Value) -> Result<Txn> {
-        let txn = self.allocate_network(call, node, old).await?;
-        let (ready, before) = (node.condition("Ready"), &old.condition("Ready")["lastHeartbeatTime"]);
-        let is_news = ready.has("lastHeartbeatTime") && ready["lastHeartbeatTime"] != *before;
-        if !is_news || ready["status"] == "Unknown" || is_simulated(node) {
-            return Ok(txn);
+        const HEARTBEAT: &str = "lastHeartbeatTime";
+        let allocation = self.allocate_network(call, node, old).await?;
+
+        let ready = node.condition("Ready");
+        let has_new_heartbeat = ready.has(HEARTBEAT) && ready[HEARTBEAT] != old.condition("Ready")[HEARTBEAT];
+        if !has_new_heartbeat || ready["status"] == "Unknown" || is_simulated(node) {
+            return Ok(allocation);
         }
-        Ok(txn.and(self.heartbeat(node.name(), None).await?))
+        Ok(allocation.and(self.heartbeat(node.name(), None).await?))
     }
 
+    /// Returns the writes of a heartbeat if a real node's Lease is renewed.
     pub(super) async fn prepare_lease(&self, lease: &Value, old: &Value) -> Result<Txn> {
         const RENEWED: &str = "spec.renewTime";
         let is_renewal = lease.namespace() == LEASES && lease.has(RENEWED) && lease.at(RENEWED) != old.at(RENEWED);
-        if !is_renewal || self.node(lease.name()).await?.is_none_or(|node| is_simulated(&node)) {
+        if !is_renewal {
+            return Ok(Txn::new());
+        }
+
+        let is_of_real_node = self.node(lease.name()).await?.is_some_and(|node| !is_simulated(&node));
+        if !is_of_real_node {
             return Ok(Txn::new());
         }
         self.heartbeat(lease.name(), lease.at("spec.leaseDurationSeconds").as_i64()).await
     }
 
     /// Gives the node that a kubelet writes the lowest free network, unless it has one.
+    ///
+    /// A network that another client chooses is taken as it is. Its write also rewrites [`ALLOCATION`].
     async fn allocate_network(&self, call: &Call, node: &mut Value, old: &Value) -> Result<Txn> {
-        let is_needed = self.has_controllers && call.user.node().is_some();
-        if old.has("spec.podCIDR") || !is_needed && !node.has("spec.podCIDR") {
+        let allocates = self.has_controllers && call.user.node().is_some();
+        let gets_network = !old.has("spec.podCIDR") && (allocates || node.has("spec.podCIDR"));
+        if !gets_network {
             return Ok(Txn::new());
         }
-        let allocation = self.read_key(ALLOCATION, 0).await?.map_or(0, |item| item.modified);
-        if is_needed {
-            let others = self.read_all(&call.resource, "").await?;
-            let taken: Vec<_> = others.iter().flat_map(|other| other.texts("spec.podCIDRs")).filter_map(span).collect();
-            let (first, last) = span(POD_NETWORK).expect("the constant is a network");
-            let size = 1 << (32 - NODE_BITS);
-            let is_free = |start: &u32| taken.iter().all(|(first, last)| last < start || start + size <= *first);
-            let Some(free) = (first..=last).step_by(size as usize).skip(1).find(is_free) else {
+
+        // The key is read before the nodes, so its guard fails if a network was taken after they were read.
+        let last_allocation = self.read_key(ALLOCATION, 0).await?.map_or(0, |item| item.modified);
+        if allocates {
+            let nodes = self.read_all(&call.resource, "").await?;
+            let Some(network) = lowest_free_network(&nodes) else {
                 let why = format!("every /{NODE_BITS} of {POD_NETWORK} belongs to a node; delete one that is gone");
                 return Err(Status::forbidden(&call.resource, node.name(), &why));
             };
-            let network = format!("{}/{NODE_BITS}", Ipv4Addr::from_bits(free));
             node.set("spec.podCIDRs", [&*network]);
             node.set("spec.podCIDR", network);
         }
-        Ok(unchanged(ALLOCATION.to_owned(), allocation).put(ALLOCATION, ""))
+        Ok(unchanged(ALLOCATION.to_owned(), last_allocation).put(ALLOCATION, ""))
     }
 }
 
-/// The first and the last address of an IPv4 network.
+/// Returns the lowest network in [`POD_NETWORK`] that overlaps none of a node. The very first one is never given out.
+fn lowest_free_network(nodes: &[Value]) -> Option<String> {
+    let taken: Vec<_> = nodes.iter().flat_map(|node| node.texts("spec.podCIDRs")).filter_map(span).collect();
+    let is_free = |start: &u32| taken.iter().all(|(first, last)| last < start || start + NODE_ADDRESSES <= *first);
+
+    let (first, last) = span(POD_NETWORK).expect("the constant is a network");
+    let start = (first..=last).step_by(NODE_ADDRESSES as usize).skip(1).find(is_free)?;
+    Some(format!("{}/{NODE_BITS}", Ipv4Addr::from_bits(start)))
+}
+
+/// Returns the first and the last address of an IPv4 network.
 pub(crate) fn span(network: &str) -> Option<(u32, u32)> {
-    let (address, bits) = network.split_once('/')?;
-    let (address, hosts) = (address.parse::<Ipv4Addr>().ok()?.to_bits(), u32::MAX.checked_shr(bits.parse().ok()?));
-    let hosts = hosts.unwrap_or(0);
-    Some((address & !hosts, address | hosts))
+    let (address, prefix_length) = network.split_once('/')?;
+    let address = address.parse::<Ipv4Addr>().ok()?.to_bits();
+
+    let host_mask = u32::MAX.checked_shr(prefix_length.parse().ok()?).unwrap_or(0);
+    Some((address & !host_mask, address | host_mask))
 }

@@ -7,6 +7,7 @@ use super::{Answer, PORT, exchange, streamed, tunnel, unavailable};
 use crate::call::Call;
 use crate::kinds::nodes::{is_simulated, span};
 use crate::limits::{KUBELET_CONNECT_MAX, PROXY_ENDPOINTS_MAX};
+use crate::route::header;
 use crate::{ApiServer, https};
 use axum::body::Body;
 use axum::http::request::Parts;
@@ -14,125 +15,170 @@ use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use mechi_model::json::{Json, shown};
-use mechi_model::objects::resources;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::resources;
+use mechi_model::rules::status::{Result, Status};
 use mechi_net::Connector;
 use serde_json::{Value, json};
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
+use tokio::sync::OwnedSemaphorePermit;
 
 /// Whether a call is passed on.
 pub(crate) fn is_proxied(call: &Call) -> bool {
     call.subresource == "proxy" && matches!(call.resource.builtin_kind(), "Pod" | "Service" | "Node")
 }
 
-impl ApiServer {
-    /// Answers a call for which [`is_proxied`] holds. Its name is `NAME`, `NAME:PORT` or `SCHEME:NAME:PORT`.
-    ///
-    /// - Shape: the first `own_parts` of the request's path end with `proxy`.
-    pub(crate) async fn proxy(&self, call: &Call, head: &mut Parts, own_parts: usize, body: Bytes) -> Result<Response> {
-        let (scheme, name, port) = match call.name.split(':').collect::<Vec<_>>()[..] {
-            [name] => ("", name, ""),
-            [name, port] => ("", name, port),
-            [scheme @ ("" | "http" | "https"), name, port] => (scheme, name, port),
-            _ => return Err(Status::bad_request(format!("{:?} is not [SCHEME:]NAME[:PORT]", call.name))),
-        };
-        let (uri, kind, is_upgrade) = (head.uri.clone(), &*call.resource.kind, head.headers.contains_key("upgrade"));
-        let (own, path) = split_path(uri.path(), own_parts);
-        if is_upgrade && kind == "Node" {
-            self.require_create(call).await?;
-        }
-        let call = Call { name: name.to_owned(), ..call.clone() };
-        let options = json!({"apiVersion": "v1", "kind": format!("{kind}ProxyOptions"), "path": path});
-        self.admit_connection(&call, options).await?;
-        let object = self.get(&call).await?.object;
+/// The name in a proxy's URL: `NAME`, `NAME:PORT` or `SCHEME:NAME:PORT`. A missing part is empty.
+#[derive(Clone, Copy)]
+struct Destination<'a> {
+    scheme: &'a str,
+    name: &'a str,
+    port: &'a str,
+}
 
-        let target = uri.query().map_or(path.to_owned(), |query| format!("{path}?{query}"));
-        let request = Request::builder().method(&head.method).uri(target).body(Body::from(body));
-        let mut request = request.map_err(|why| Status::bad_request(why.to_string()))?;
-        *request.headers_mut() = passed_on(&head.headers);
-        if is_upgrade {
-            request.headers_mut().extend(tunnel::handshake(&head.headers));
+impl<'a> Destination<'a> {
+    fn parse(text: &'a str) -> Result<Self> {
+        let parts: Vec<&str> = text.split(':').collect();
+        match parts[..] {
+            [name] => Ok(Self { scheme: "", name, port: "" }),
+            [name, port] => Ok(Self { scheme: "", name, port }),
+            [scheme @ ("" | "http" | "https"), name, port] => Ok(Self { scheme, name, port }),
+            _ => Err(Status::bad_request(format!("{text:?} is not [SCHEME:]NAME[:PORT]"))),
         }
-        let permit = self.stream_permit()?;
-        let (response, connection) = match kind {
-            "Node" => self.send_to_kubelet(reachable_node(&object, scheme, port)?, request).await?,
-            "Pod" => send(self.address_of_pod(&object, scheme, port).await?, scheme, request).await?,
-            _ => send(self.address_of_service(&object, port).await?, scheme, request).await?,
-        };
-        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return tunnel::Client::of(head)?.connect((response, connection), permit).await;
-        }
-        let (from, body) = response.into_parts();
-        let mut response = Response::new(streamed(body, (connection, permit)));
-        (*response.status_mut(), *response.headers_mut()) = (from.status, passed_on(&from.headers));
-        let location = from.headers.get("location").and_then(|location| location.to_str().ok());
-        if let Some(path) = location.filter(|path| path.starts_with('/') && !path.starts_with("//")) {
-            let location = HeaderValue::try_from(format!("{own}{path}")).map_err(Status::internal)?;
-            response.headers_mut().insert("location", location);
-        }
-        Ok(response)
-    }
-
-    async fn address_of_pod(&self, pod: &Value, scheme: &str, port: &str) -> Result<SocketAddr> {
-        let mut ports = pod.items("spec.containers").iter().flat_map(|container| container.items("ports"));
-        let number = match port {
-            "" => ports.next().map_or(if scheme == "https" { "443" } else { "80" }.to_owned(), |first| {
-                shown(&first["containerPort"])
-            }),
-            _ => port.to_owned(),
-        };
-        let port = number.parse().map_err(|_| Status::bad_request(format!("{number:?} is no number of a port")))?;
-        Ok((self.trusted_address(pod).await?.map_err(Status::bad_request)?, port).into())
-    }
-
-    /// A ready endpoint that is a pod of the Service's namespace.
-    async fn address_of_service(&self, service: &Value, port: &str) -> Result<SocketAddr> {
-        let is_wanted = |one: &&Value| one.text("name") == port || shown(&one["port"]) == port;
-        let number = service.items("spec.ports").iter().find(is_wanted).map_or(0, |one| one.int("port"));
-        let no_port = || unavailable(format!("no service port {port:?} found for service {:?}", service.name()));
-        let (mut ready, shuffle) =
-            (self.ready_endpoints(service, number).await?.ok_or_else(no_port)?, RandomState::new());
-        ready.sort_by_cached_key(|endpoint| shuffle.hash_one(endpoint.address));
-        let mut refusal = String::new();
-        for endpoint in ready.iter().take(PROXY_ENDPOINTS_MAX) {
-            let address = match self.read(&resources::named("pods"), service.namespace(), &endpoint.pod).await? {
-                Some(pod) => self.trusted_address(&pod.object).await?,
-                None => Err(format!("the endpoint {} is no pod", endpoint.address)),
-            };
-            match address {
-                Ok(address) if address == endpoint.address.ip() => return Ok(endpoint.address),
-                Ok(_) => refusal = format!(": pod {} does not have the address {}", endpoint.pod, endpoint.address),
-                Err(why) => refusal = format!(": {why}"),
-            }
-        }
-        Err(unavailable(format!("no endpoints available for service {:?}{refusal}", service.name())))
-    }
-
-    /// A pod's address. The inner error says why the server does not connect to it.
-    async fn trusted_address(&self, pod: &Value) -> Result<std::result::Result<IpAddr, String>> {
-        let (name, text) = (pod.name(), pod.text("status.podIP"));
-        let (Ok(address), Some(node)) = (text.parse::<IpAddr>(), self.node(pod.text("spec.nodeName")).await?) else {
-            return Ok(Err(format!("pod {name} has no address or no node")));
-        };
-        let is_in_network = |network: &str| match (address, span(network)) {
-            (IpAddr::V4(address), Some((first, last))) => (first..=last).contains(&address.to_bits()),
-            _ => false,
-        };
-        let is_of_node = node.items("status.addresses").iter().any(|own| own["address"] == text);
-        let is_trusted = node.texts("spec.podCIDRs").into_iter().any(is_in_network)
-            || pod.is("spec.hostNetwork") && is_of_node && is_routed(address);
-        Ok(match is_trusted {
-            _ if is_simulated(&node) => Err(format!("pod {name} is on a simulated node, which runs no containers")),
-            true => Ok(address),
-            false => {
-                Err(format!("the address {address} of pod {name} is not allowed: it is not in its node's network"))
-            }
-        })
     }
 }
 
-/// A kubelet reports its node's addresses, and must not direct the server to the server's own machine or link.
+/// Whether the server may connect to a pod.
+enum PodAddress {
+    Trusted(IpAddr),
+    Refused { why: String },
+}
+
+impl ApiServer {
+    /// Answers a call for which [`is_proxied`] holds.
+    ///
+    /// The first `own_segments` of the request's path end with `proxy`, and the others are passed on.
+    pub(crate) async fn proxy(
+        &self,
+        call: &Call,
+        head: &mut Parts,
+        own_segments: usize,
+        body: Bytes,
+    ) -> Result<Response> {
+        let Destination { scheme, name, port } = Destination::parse(&call.name)?;
+        let kind = &*call.resource.kind;
+        let uri = head.uri.clone();
+        let (own_path, passed_path) = split_path(uri.path(), own_segments);
+
+        if kind == "Node" && head.headers.contains_key("upgrade") {
+            self.require_create(call).await?;
+        }
+        let call = Call { name: name.to_owned(), ..call.clone() };
+        let options = json!({"apiVersion": "v1", "kind": format!("{kind}ProxyOptions"), "path": passed_path});
+        self.admit_connection(&call, options).await?;
+        let object = self.get(&call).await?.object;
+
+        let request = passed_request(head, passed_path, body)?;
+        let permit = self.stream_permit()?;
+        let answer = match kind {
+            "Node" => {
+                check_node(&object, scheme, port)?;
+                self.send_to_kubelet(&object, request).await?
+            }
+            "Pod" => send(self.address_of_pod(&object, scheme, port).await?, scheme, request).await?,
+            _ => send(self.address_of_service(&object, port).await?, scheme, request).await?,
+        };
+
+        if answer.response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return tunnel::Client::of(head)?.connect(answer, permit).await;
+        }
+        passed_response(answer, permit, own_path)
+    }
+
+    async fn address_of_pod(&self, pod: &Value, scheme: &str, port: &str) -> Result<SocketAddr> {
+        let port = if port.is_empty() { default_port(pod, scheme) } else { port.to_owned() };
+        let Ok(port) = port.parse::<u16>() else {
+            return Err(Status::bad_request(format!("{port:?} is no number of a port")));
+        };
+
+        match self.check_address(pod).await? {
+            PodAddress::Trusted(ip) => Ok(SocketAddr::new(ip, port)),
+            PodAddress::Refused { why } => Err(Status::bad_request(why)),
+        }
+    }
+
+    /// Chooses a ready endpoint at random, of those that are pods of the Service's namespace with a trusted address.
+    async fn address_of_service(&self, service: &Value, port: &str) -> Result<SocketAddr> {
+        let is_wanted = |candidate: &&Value| candidate.text("name") == port || shown(&candidate["port"]) == port;
+        let number = service.items("spec.ports").iter().find(is_wanted).map_or(0, |found| found.int("port"));
+        let Some(mut ready) = self.ready_endpoints(service, number).await? else {
+            return Err(unavailable(format!("no service port {port:?} found for service {:?}", service.name())));
+        };
+
+        let random = RandomState::new();
+        ready.sort_by_cached_key(|endpoint| random.hash_one(endpoint.address));
+
+        let mut last_refusal = String::new();
+        for endpoint in ready.iter().take(PROXY_ENDPOINTS_MAX) {
+            let address = match self.read(&resources::named("pods"), service.namespace(), &endpoint.pod).await? {
+                Some(pod) => self.check_address(&pod.object).await?,
+                None => PodAddress::Refused { why: format!("the endpoint {} is no pod", endpoint.address) },
+            };
+
+            last_refusal = match address {
+                PodAddress::Trusted(ip) if ip == endpoint.address.ip() => return Ok(endpoint.address),
+                PodAddress::Trusted(_) => {
+                    format!(": pod {} does not have the address {}", endpoint.pod, endpoint.address)
+                }
+                PodAddress::Refused { why } => format!(": {why}"),
+            };
+        }
+        Err(unavailable(format!("no endpoints available for service {:?}{last_refusal}", service.name())))
+    }
+
+    /// Checks that a pod's address belongs to its real node: it is in the node's network, or is the node's own.
+    async fn check_address(&self, pod: &Value) -> Result<PodAddress> {
+        let name = pod.name();
+        let pod_ip = pod.text("status.podIP");
+        let node = self.node(pod.text("spec.nodeName")).await?;
+        let (Ok(ip), Some(node)) = (pod_ip.parse::<IpAddr>(), node) else {
+            return Ok(PodAddress::Refused { why: format!("pod {name} has no address or no node") });
+        };
+        if is_simulated(&node) {
+            let why = format!("pod {name} is on a simulated node, which runs no containers");
+            return Ok(PodAddress::Refused { why });
+        }
+
+        let is_in_node_network = node.texts("spec.podCIDRs").into_iter().any(|network| is_in_network(ip, network));
+        let is_node_address = node.items("status.addresses").iter().any(|address| address["address"] == pod_ip);
+        let shares_node_address = pod.is("spec.hostNetwork") && is_node_address && is_routed(ip);
+        if is_in_node_network || shares_node_address {
+            return Ok(PodAddress::Trusted(ip));
+        }
+
+        let why = format!("the address {ip} of pod {name} is not allowed: it is not in its node's network");
+        Ok(PodAddress::Refused { why })
+    }
+}
+
+/// Returns the first port of a pod's containers, or else that of the scheme.
+fn default_port(pod: &Value, scheme: &str) -> String {
+    let mut ports = pod.items("spec.containers").iter().flat_map(|container| container.items("ports"));
+    match ports.next() {
+        Some(first) => shown(&first["containerPort"]),
+        None if scheme == "https" => "443".to_owned(),
+        None => "80".to_owned(),
+    }
+}
+
+fn is_in_network(ip: IpAddr, network: &str) -> bool {
+    match (ip, span(network)) {
+        (IpAddr::V4(ip), Some((first, last))) => (first..=last).contains(&ip.to_bits()),
+        _ => false,
+    }
+}
+
+/// Whether an address leads away from the server's own machine and link, to which no kubelet must direct the server.
 fn is_routed(address: IpAddr) -> bool {
     let is_local = match address.to_canonical() {
         IpAddr::V4(address) => address.is_loopback() || address.is_link_local() || address.octets()[0] == 0,
@@ -141,47 +187,95 @@ fn is_routed(address: IpAddr) -> bool {
     !is_local && !address.is_multicast()
 }
 
-fn reachable_node<'a>(node: &'a Value, scheme: &str, port: &str) -> Result<&'a Value> {
+/// Checks that a request to a node's proxy is for a real kubelet.
+fn check_node(node: &Value, scheme: &str, port: &str) -> Result<()> {
     if is_simulated(node) {
-        Err(Status::bad_request(format!("node {} is simulated, and has no kubelet", node.name())))
-    } else if scheme == "http" || !port.is_empty() && port != shown(node.at(PORT)) {
-        Err(Status::bad_request("the proxy of a node reaches only the kubelet's port, over https"))
-    } else {
-        Ok(node)
+        return Err(Status::bad_request(format!("node {} is simulated, and has no kubelet", node.name())));
+    }
+
+    let is_kubelet_port = port.is_empty() || port == shown(node.at(PORT));
+    if scheme == "http" || !is_kubelet_port {
+        return Err(Status::bad_request("the proxy of a node reaches only the kubelet's port, over https"));
+    }
+    Ok(())
+}
+
+/// Splits a path behind so many segments that are not empty. If nothing follows them, the second part is `/`.
+fn split_path(path: &str, segments: usize) -> (&str, &str) {
+    let ends_segment = |slash: &usize| *slash > 0 && !path[..*slash].ends_with('/');
+    let mut segment_ends = path.match_indices('/').map(|(slash, _)| slash).filter(ends_segment);
+
+    match segment_ends.nth(segments - 1) {
+        Some(end) => path.split_at(end),
+        None => (path, "/"),
     }
 }
 
-/// Splits a path behind so many parts that are not empty.
-fn split_path(path: &str, parts: usize) -> (&str, &str) {
-    let mut ends = path.match_indices('/').map(|(at, _)| at).filter(|at| *at > 0 && !path[..*at].ends_with('/'));
-    ends.nth(parts - 1).map_or((path, "/"), |at| path.split_at(at))
+/// Returns the client's request as the destination gets it.
+fn passed_request(head: &Parts, path: &str, body: Bytes) -> Result<Request<Body>> {
+    let target = match head.uri.query() {
+        Some(query) => format!("{path}?{query}"),
+        None => path.to_owned(),
+    };
+    let mut request = Request::builder()
+        .method(&head.method)
+        .uri(target)
+        .body(Body::from(body))
+        .map_err(|why| Status::bad_request(why.to_string()))?;
+
+    *request.headers_mut() = passed_headers(&head.headers);
+    if head.headers.contains_key("upgrade") {
+        request.headers_mut().extend(tunnel::handshake(&head.headers));
+    }
+    Ok(request)
 }
 
-/// The headers without credentials for this server, and without those of a single connection.
-fn passed_on(headers: &HeaderMap) -> HeaderMap {
+/// Returns the destination's response as the client gets it.
+fn passed_response(answer: Answer, permit: OwnedSemaphorePermit, own_path: &str) -> Result<Response> {
+    let (head, body) = answer.response.into_parts();
+    let mut response = Response::new(streamed(body, answer.connection, permit));
+    *response.status_mut() = head.status;
+    *response.headers_mut() = passed_headers(&head.headers);
+
+    // A redirect to a path of the destination has to lead through the proxy again.
+    let location = header(&head.headers, "location");
+    if location.starts_with('/') && !location.starts_with("//") {
+        let location = HeaderValue::try_from(format!("{own_path}{location}")).map_err(Status::internal)?;
+        response.headers_mut().insert("location", location);
+    }
+    Ok(response)
+}
+
+/// Returns the headers without credentials for this server, and without those of a single connection.
+fn passed_headers(headers: &HeaderMap) -> HeaderMap {
     const NAMES: &str = "authorization connection content-length expect host keep-alive te trailer transfer-encoding \
                          upgrade x-stream-protocol-version";
     const PREFIXES: [&str; 4] = ["impersonate-", "proxy-", "sec-websocket-", "x-remote-"];
-    let is_own =
-        |name: &str| NAMES.split(' ').any(|own| own == name) || PREFIXES.iter().any(|own| name.starts_with(own));
+    let is_withheld = |name: &str| {
+        NAMES.split(' ').any(|withheld| withheld == name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    };
+
     headers
         .iter()
-        .filter(|(name, _)| !is_own(name.as_str()))
+        .filter(|(name, _)| !is_withheld(name.as_str()))
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect()
 }
 
 /// Sends a request to a pod. As in Kubernetes its certificate is not verified, and it gets none of this server.
 async fn send(address: SocketAddr, scheme: &str, request: Request<Body>) -> Result<Answer> {
-    let (host, authority) = (address.ip().to_string(), address.to_string());
-    let sent = async {
+    let host = address.ip().to_string();
+    let authority = address.to_string();
+
+    let sending = async {
         if scheme == "https" {
-            let stream = https::connect((&host, address.port()), &host, https::unverified(), KUBELET_CONNECT_MAX);
-            exchange(stream.await?, &authority, request).await
+            let tls = https::unverified();
+            let stream = https::connect((&host, address.port()), &host, tls, KUBELET_CONNECT_MAX).await?;
+            exchange(stream, &authority, request).await
         } else {
-            exchange(Connector::new(KUBELET_CONNECT_MAX).connect(&host, address.port()).await?, &authority, request)
-                .await
+            let stream = Connector::new(KUBELET_CONNECT_MAX).connect(&host, address.port()).await?;
+            exchange(stream, &authority, request).await
         }
     };
-    sent.await.map_err(|why| unavailable(format!("error trying to reach {address}: {why:#}")))
+    sending.await.map_err(|why| unavailable(format!("error trying to reach {address}: {why:#}")))
 }

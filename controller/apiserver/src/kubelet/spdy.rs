@@ -5,9 +5,13 @@
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+// A frame begins with two words. The first is one of these two for a control frame, and a stream's id for data.
 const SYN_STREAM: u32 = 0x8003_0001;
 const SYN_REPLY: u32 = 0x8003_0002;
+
+// The second word has the flags and the length.
 const FIN: u32 = 1 << 24;
+const LENGTH_MASK: u32 = 0x00ff_ffff;
 
 /// The header blocks of a connection are one zlib stream, which begins with this.
 const ZLIB_HEADER: [u8; 2] = [0x78, 0x01];
@@ -17,29 +21,43 @@ const NO_HEADERS: [u8; 14] = [0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0x
 
 /// Accepts a stream for each of `contents`, sends them, and reads until the client closes. Each is below 16 MiB.
 pub(super) async fn send(mut client: impl AsyncRead + AsyncWrite + Unpin, contents: &[Vec<u8>]) -> io::Result<()> {
-    let mut streams = Vec::new();
-    while streams.len() < contents.len() {
-        let (kind, length) = (client.read_u32().await?, client.read_u32().await? % FIN);
-        let mut frame = (&mut client).take(length.into());
-        let opened = if kind == SYN_STREAM { Some(frame.read_u32().await?) } else { None };
-        tokio::io::copy(&mut frame, &mut tokio::io::sink()).await?;
-        if let Some(id) = opened {
-            let start = if streams.is_empty() { &ZLIB_HEADER[..] } else { &[] };
-            write_frame(&mut client, SYN_REPLY, 0, &[&id.to_be_bytes()[..], start, &NO_HEADERS].concat()).await?;
-            streams.push(id);
-        }
+    let mut stream_ids = Vec::new();
+    while stream_ids.len() < contents.len() {
+        let Some(id) = read_opened_stream(&mut client).await? else { continue };
+
+        let zlib_start = if stream_ids.is_empty() { &ZLIB_HEADER[..] } else { &[] };
+        let reply = [&id.to_be_bytes()[..], zlib_start, &NO_HEADERS].concat();
+        write_frame(&mut client, SYN_REPLY, 0, &reply).await?;
+        stream_ids.push(id);
     }
+
     // The first stream has the exit code, which a client expects last.
-    for (id, content) in streams.into_iter().zip(contents).rev() {
+    for (id, content) in stream_ids.into_iter().zip(contents).rev() {
         if !content.is_empty() {
             write_frame(&mut client, id, 0, content).await?;
         }
         write_frame(&mut client, id, FIN, &[]).await?;
     }
-    tokio::io::copy(&mut client, &mut tokio::io::sink()).await.map(drop)
+
+    tokio::io::copy(&mut client, &mut tokio::io::sink()).await?;
+    Ok(())
+}
+
+/// Reads one frame, and returns the id of the stream that it opens, if it opens one.
+async fn read_opened_stream(client: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<u32>> {
+    let kind = client.read_u32().await?;
+    let length = client.read_u32().await? & LENGTH_MASK;
+
+    let mut body = client.take(length.into());
+    let opened = if kind == SYN_STREAM { Some(body.read_u32().await?) } else { None };
+    tokio::io::copy(&mut body, &mut tokio::io::sink()).await?;
+    Ok(opened)
 }
 
 async fn write_frame(client: &mut (impl AsyncWrite + Unpin), kind: u32, flags: u32, body: &[u8]) -> io::Result<()> {
-    client.write_all(&[&kind.to_be_bytes()[..], &(flags | body.len() as u32).to_be_bytes(), body].concat()).await?;
+    let flags_and_length = flags | body.len() as u32;
+    let frame = [&kind.to_be_bytes()[..], &flags_and_length.to_be_bytes(), body].concat();
+
+    client.write_all(&frame).await?;
     client.flush().await
 }

@@ -3,12 +3,12 @@
 use super::Answer;
 use crate::limits::CLOSE_MAX;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::future::{BoxFuture, Either, select};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::status::{Result, Status};
 use std::pin::pin;
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -26,21 +26,20 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn of(head: &mut Parts) -> Result<Self> {
-        match (head.extensions.remove(), head.extensions.remove()) {
+        match (head.extensions.remove::<OnUpgrade>(), head.extensions.remove::<Tunnels>()) {
             (Some(upgrade), Some(tunnels)) => Ok(Self { upgrade, tunnels }),
             _ => Err(Status::bad_request("Upgrade request required")),
         }
     }
 
-    /// Returns the response that upgrades the client's connection.
-    pub(super) async fn connect(
-        self,
-        (response, _connection): Answer,
-        permit: OwnedSemaphorePermit,
-    ) -> Result<Response> {
+    /// Returns the response that upgrades the client's connection, and joins that with the kubelet's.
+    pub(super) async fn connect(self, answer: Answer, permit: OwnedSemaphorePermit) -> Result<Response> {
+        // The connection's task has to run until it has handed over the upgraded connection.
+        let Answer { response, connection: _connection } = answer;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(Status::internal("the kubelet did not upgrade the connection"));
         }
+
         let headers = handshake(response.headers());
         let kubelet = hyper::upgrade::on(response).await.map_err(Status::internal)?;
         self.switch(headers, permit, |client| join(client, kubelet))
@@ -60,6 +59,7 @@ impl Client {
             }
             drop(permit);
         };
+
         tunnels.0.try_send(Box::pin(tunnel)).map_err(|_| Status::bad_request("the connection is upgraded already"))?;
         Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
     }
@@ -67,25 +67,36 @@ impl Client {
 
 /// The headers that negotiate an upgrade. No others are passed on, least of all the client's credentials.
 pub(super) fn handshake(headers: &HeaderMap) -> HeaderMap {
-    let is_needed = |name: &str| {
-        matches!(name, "connection" | "upgrade" | "x-stream-protocol-version") || name.starts_with("sec-websocket-")
-    };
-    let needed = headers.iter().filter(|(name, _)| is_needed(name.as_str()));
-    let copies = needed.filter_map(|(name, value)| {
-        // A browser can send a token only as a subprotocol.
-        let parts = value.to_str().ok()?.split(',').filter(|part| !part.trim().starts_with("base64url.bearer."));
-        Some((name.clone(), parts.collect::<Vec<_>>().join(",").trim().parse().ok()?))
-    });
-    copies.collect()
+    let mut passed = HeaderMap::new();
+    for (name, value) in headers {
+        let negotiates_upgrade = matches!(name.as_str(), "connection" | "upgrade" | "x-stream-protocol-version")
+            || name.as_str().starts_with("sec-websocket-");
+        if negotiates_upgrade && let Some(value) = without_token(value) {
+            passed.append(name.clone(), value);
+        }
+    }
+    passed
+}
+
+/// Removes a bearer token from a list of subprotocols, which is the only place in which a browser can send one.
+fn without_token(value: &HeaderValue) -> Option<HeaderValue> {
+    let items = value.to_str().ok()?.split(',');
+    let kept: Vec<&str> = items.filter(|item| !item.trim().starts_with("base64url.bearer.")).collect();
+    kept.join(",").trim().parse().ok()
 }
 
 /// Copies in both directions until one ends. The other then has a moment to deliver its rest.
 async fn join(client: Upgraded, kubelet: Upgraded) {
-    let ((from_client, to_client), (from_kubelet, to_kubelet)) =
-        (tokio::io::split(TokioIo::new(client)), tokio::io::split(TokioIo::new(kubelet)));
-    let (up, down) = (pin!(copy(from_client, to_kubelet)), pin!(copy(from_kubelet, to_client)));
-    let (Either::Left(((), rest)) | Either::Right(((), rest))) = select(up, down).await;
-    // Both connections are dropped whether or not it has.
+    let (from_client, to_client) = tokio::io::split(TokioIo::new(client));
+    let (from_kubelet, to_kubelet) = tokio::io::split(TokioIo::new(kubelet));
+    let upstream = pin!(copy(from_client, to_kubelet));
+    let downstream = pin!(copy(from_kubelet, to_client));
+
+    let rest = match select(upstream, downstream).await {
+        Either::Left(((), downstream)) => downstream,
+        Either::Right(((), upstream)) => upstream,
+    };
+    // Both connections are dropped whether or not the other direction ends in time.
     let _ = tokio::time::timeout(CLOSE_MAX, rest).await;
 }
 

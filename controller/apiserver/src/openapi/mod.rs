@@ -9,8 +9,8 @@ mod protobuf;
 use super::discovery::Version;
 use super::patch;
 use mechi_model::json::Json;
-use mechi_model::objects::resources::Resource;
-use mechi_model::objects::schema::builtin::{self, GO_TYPE, GO_ZERO};
+use mechi_model::rules::resources::Resource;
+use mechi_model::rules::schema::builtin::{self, GO_TYPE, GO_ZERO};
 use serde_json::{Map, Value, json};
 
 const KIND: &str = "x-kubernetes-group-version-kind";
@@ -19,10 +19,12 @@ const EMBEDDED: &str = "x-kubernetes-embedded-resource";
 /// The parameters of a write, by which clients tell what the server can do.
 const PARAMETERS: [&str; 3] = ["dryRun", "fieldManager", "fieldValidation"];
 
+/// Returns the path of a resource's group and version, such as `apis/apps/v1`.
 fn path_of(resource: &Resource) -> String {
     format!("{}/{}", if resource.group.is_empty() { "api" } else { "apis" }, resource.api_version())
 }
 
+/// Returns the template for the path of a resource's collection.
 fn collection(resource: &Resource) -> String {
     let place = if resource.is_namespaced { "/namespaces/{namespace}" } else { "" };
     format!("/{}{place}/{}", path_of(resource), resource.plural)
@@ -36,25 +38,46 @@ fn info() -> Value {
     json!({"title": "Kubernetes", "version": "v1.37"})
 }
 
-/// The index, or the document of the version at this path; `None` if there is no such version.
+/// Returns the index, or the document of the version at this path. Returns `None` if there is no such version.
 pub(crate) fn answer(versions: &[Version<'_>], path: &[&str]) -> Option<Value> {
     if path.is_empty() {
-        let link = |path: String| (path.clone(), json!({"serverRelativeURL": format!("/openapi/v3/{path}")}));
-        return Some(json!({"paths": versions.iter().map(|version| link(path_of(&version[0]))).collect::<Value>()}));
+        return Some(index(versions));
     }
-    let (mut paths, mut schemas) = (Map::new(), Map::new());
-    for resource in *versions.iter().find(|version| path_of(&version[0]) == path.join("/"))? {
+
+    let path = path.join("/");
+    let version = versions.iter().find(|version| path_of(&version[0]) == path)?;
+    Some(document(version))
+}
+
+fn index(versions: &[Version<'_>]) -> Value {
+    let mut paths = Map::new();
+    for version in versions {
+        let path = path_of(&version[0]);
+        let link = json!({"serverRelativeURL": format!("/openapi/v3/{path}")});
+        paths.insert(path, link);
+    }
+    json!({"paths": paths})
+}
+
+fn document(version: Version<'_>) -> Value {
+    let parameters = PARAMETERS.map(|name| json!({"name": name, "in": "query", "schema": {"type": "string"}}));
+
+    let mut paths = Map::new();
+    let mut schemas = Map::new();
+    for resource in version {
         add_schemas(resource, &mut schemas);
-        let (kind, collection) = (kind_of(resource), collection(resource));
+
+        let kind = kind_of(resource);
+        let collection = collection(resource);
         let bodies: Value = patch::media_types(resource).iter().map(|name| (*name, json!({}))).collect();
-        let parameters = PARAMETERS.map(|name| json!({"name": name, "in": "query", "schema": {"type": "string"}}));
         paths.insert(
             format!("{collection}/{{name}}"),
             json!({"patch": {KIND: kind, "parameters": parameters, "requestBody": {"content": bodies}}}),
         );
         paths.insert(collection, json!({"post": {KIND: kind, "parameters": parameters}}));
     }
-    Some(json!({"openapi": "3.0.0", "info": info(), "paths": paths, "components": {"schemas": schemas}}))
+
+    json!({"openapi": "3.0.0", "info": info(), "paths": paths, "components": {"schemas": schemas}})
 }
 
 /// Adds the schema of a resource, and those to which it refers.
@@ -70,9 +93,11 @@ fn add_schemas(resource: &Resource, schemas: &mut Map<String, Value>) {
             (format!("{domain}.{version}.{kind}"), custom.version.at("schema.openAPIV3Schema").clone())
         }
     };
+
     publish(&mut schema, schemas);
     schema.set(EMBEDDED, Value::Null);
     schema.set(KIND, json!([kind_of(resource)]));
+
     // A CRD must not replace the schema of a built-in kind.
     if resource.custom.is_none() || !schemas.contains_key(&name) {
         schemas.insert(name, schema);
@@ -101,33 +126,54 @@ fn publish(schema: &mut Value, schemas: &mut Map<String, Value>) {
         let description = "CreationTimestamp is a timestamp that the server sets when it first stores the object.";
         schema.set("properties.creationTimestamp.description", description);
     }
-    [GO_TYPE, GO_ZERO].iter().for_each(|keyword| schema.set(keyword, Value::Null));
+    schema.set(GO_TYPE, Value::Null);
+    schema.set(GO_ZERO, Value::Null);
+
     if schema.is(EMBEDDED) {
-        let text = |description| json!({"type": "string", "description": description});
-        let metadata = "Standard object's metadata: its name, labels, owners and more.";
-        schema.set("properties.apiVersion", text("APIVersion defines which group and version this object is of."));
-        schema.set("properties.kind", text("Kind names the type of this object."));
-        schema.set("properties.metadata", json!({"$ref": "meta.k8s.io/v1.ObjectMeta", "description": metadata}));
+        add_common_fields(schema);
     }
-    if let Some(Value::String(name)) = schema.as_object_mut().and_then(|keywords| keywords.remove("$ref")) {
-        let published = published_name(&name);
-        schema.set("allOf", json!([{"$ref": format!("#/components/schemas/{published}")}]));
-        if !schemas.contains_key(&published) {
-            // A schema may refer to itself.
-            schemas.insert(published.clone(), Value::Null);
-            let mut target = builtin::message(&name).cloned().unwrap_or_default();
-            publish(&mut target, schemas);
-            schemas.insert(published, target);
-        }
-    }
+    publish_reference(schema, schemas);
     for_each_part(schema, |part| publish(part, schemas));
+}
+
+/// Adds the fields that every object has to its schema.
+fn add_common_fields(schema: &mut Value) {
+    let text = |description: &str| json!({"type": "string", "description": description});
+    schema.set("properties.apiVersion", text("APIVersion defines which group and version this object is of."));
+    schema.set("properties.kind", text("Kind names the type of this object."));
+
+    let description = "Standard object's metadata: its name, labels, owners and more.";
+    schema.set("properties.metadata", json!({"$ref": "meta.k8s.io/v1.ObjectMeta", "description": description}));
+}
+
+/// Gives a schema's `$ref`, if it has one, the published form, and adds the schema to which it refers.
+fn publish_reference(schema: &mut Value, schemas: &mut Map<String, Value>) {
+    let Some(keywords) = schema.as_object_mut() else { return };
+    let Some(Value::String(name)) = keywords.remove("$ref") else { return };
+
+    let published = published_name(&name);
+    schema.set("allOf", json!([{"$ref": format!("#/components/schemas/{published}")}]));
+    if schemas.contains_key(&published) {
+        return;
+    }
+
+    // A schema may refer to itself. The placeholder ends that recursion.
+    schemas.insert(published.clone(), Value::Null);
+    let mut target = builtin::message(&name).cloned().unwrap_or_default();
+    publish(&mut target, schemas);
+    schemas.insert(published, target);
 }
 
 /// Visits the schemas of a schema's fields and items.
 fn for_each_part(schema: &mut Value, mut visit: impl FnMut(&mut Value)) {
-    for (keyword, value) in schema.as_object_mut().into_iter().flatten() {
-        match (&**keyword, value) {
-            ("properties", Value::Object(fields)) => fields.values_mut().for_each(&mut visit),
+    let Some(keywords) = schema.as_object_mut() else { return };
+    for (keyword, value) in keywords {
+        match (keyword.as_str(), value) {
+            ("properties", Value::Object(fields)) => {
+                for field in fields.values_mut() {
+                    visit(field);
+                }
+            }
             ("items" | "additionalProperties", part) => visit(part),
             _ => {}
         }

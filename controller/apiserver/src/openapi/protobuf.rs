@@ -17,27 +17,34 @@ const COUNTS: [(u32, &str); 6] = [
     (18, "minProperties"),
 ];
 
+/// A message that is being encoded. Each method appends a field with the given number.
 #[derive(Default)]
-struct Message(Vec<u8>);
+struct Message {
+    bytes: Vec<u8>,
+}
 
 impl Message {
     fn text(&mut self, number: u32, text: &str) {
-        encoding::string::encode(number, &text.to_owned(), &mut self.0);
+        encoding::string::encode(number, &text.to_owned(), &mut self.bytes);
     }
 
-    /// Adds the fields that an object has, of those with these names.
+    /// Adds the fields that an object has, of those with these numbers and names.
     fn texts(&mut self, object: &Value, fields: &[(u32, &str)]) {
-        fields.iter().filter(|(_, name)| object.has(name)).for_each(|(at, name)| self.text(*at, object.text(name)));
+        for &(number, name) in fields {
+            if object.has(name) {
+                self.text(number, object.text(name));
+            }
+        }
     }
 
     fn flag(&mut self, number: u32, flag: bool) {
-        encoding::bool::encode(number, &flag, &mut self.0);
+        encoding::bool::encode(number, &flag, &mut self.bytes);
     }
 
     fn nested(&mut self, number: u32, fill: impl FnOnce(&mut Self)) {
         let mut inner = Self::default();
         fill(&mut inner);
-        encoding::bytes::encode(number, &inner.0, &mut self.0);
+        encoding::bytes::encode(number, &inner.bytes, &mut self.bytes);
     }
 
     /// Adds a map, which is a list of names with their values.
@@ -66,64 +73,102 @@ pub(super) fn document(document: &Value) -> Vec<u8> {
     out.nested(2, |info| info.texts(&document["info"], &[(1, "title"), (2, "version")]));
     out.nested(8, |paths| paths.map(2, document.entries("paths"), path));
     out.nested(9, |definitions| definitions.map(1, document.entries("definitions"), schema));
-    out.0
+    out.bytes
 }
 
-/// Any value is a text of YAML, of which JSON is a part.
+/// Encodes any value. The message holds it as YAML, of which JSON is a part.
 fn any(out: &mut Message, value: &Value) {
     out.text(2, &value.to_string());
 }
 
 fn path(out: &mut Message, path: &Value) {
-    for (number, method) in [(4, "post"), (8, "patch")].into_iter().filter(|(_, method)| path.has(method)) {
-        out.nested(number, |out| operation(out, &path[method]));
+    for (number, method) in [(4, "post"), (8, "patch")] {
+        if path.has(method) {
+            out.nested(number, |out| operation(out, &path[method]));
+        }
     }
     parameters(out, 9, path);
 }
 
 fn operation(out: &mut Message, operation: &Value) {
-    operation.texts("consumes").into_iter().for_each(|media_type| out.text(7, media_type));
+    for media_type in operation.texts("consumes") {
+        out.text(7, media_type);
+    }
     parameters(out, 8, operation);
-    let response = |out: &mut Message, response: &Value| out.nested(1, |out| out.text(1, response.text("description")));
     out.nested(9, |responses| responses.map(1, operation.entries("responses"), response));
     out.extensions(13, operation);
 }
 
+fn response(out: &mut Message, response: &Value) {
+    out.nested(1, |out| out.text(1, response.text("description")));
+}
+
+/// Encodes the parameters of a path or of an operation.
 fn parameters(out: &mut Message, number: u32, owner: &Value) {
     for parameter in owner.items("parameters") {
-        let (place, type_number) = if parameter["in"] == "query" { (3, 6) } else { (4, 5) };
-        let fill = |out: &mut Message| {
-            out.flag(1, parameter.is("required"));
-            out.texts(parameter, &[(2, "in"), (4, "name"), (type_number, "type")]);
-        };
-        out.nested(number, |item| item.nested(1, |any| any.nested(2, |without_body| without_body.nested(place, fill))));
+        // Two messages of alternatives wrap each one: a parameter and no reference, and one without a body.
+        out.nested(number, |item| {
+            item.nested(1, |wrapper| wrapper.nested(2, |out| parameter_without_body(out, parameter)));
+        });
     }
 }
 
-fn schema(out: &mut Message, own: &Value) {
-    out.texts(own, &TEXTS);
-    for (number, value) in DOUBLES.into_iter().filter_map(|(number, name)| Some((number, own[name].as_f64()?))) {
-        encoding::double::encode(number, &value, &mut out.0);
+fn parameter_without_body(out: &mut Message, parameter: &Value) {
+    let is_in_query = parameter["in"] == "query";
+    let place_number = if is_in_query { 3 } else { 4 };
+    let type_number = if is_in_query { 6 } else { 5 };
+
+    out.nested(place_number, |out| {
+        out.flag(1, parameter.is("required"));
+        out.texts(parameter, &[(2, "in"), (4, "name"), (type_number, "type")]);
+    });
+}
+
+fn schema(out: &mut Message, keywords: &Value) {
+    plain_keywords(out, keywords);
+
+    for name in keywords.texts("required") {
+        out.text(19, name);
     }
-    for (number, value) in COUNTS.into_iter().filter_map(|(number, name)| Some((number, own[name].as_i64()?))) {
-        encoding::int64::encode(number, &value, &mut out.0);
+    for value in keywords.items("enum") {
+        out.nested(20, |out| any(out, value));
     }
-    FLAGS.into_iter().filter(|(_, name)| own.is(name)).for_each(|(number, _)| out.flag(number, true));
-    own.texts("required").into_iter().for_each(|name| out.text(19, name));
-    own.items("enum").iter().for_each(|value| out.nested(20, |out| any(out, value)));
-    match &own["additionalProperties"] {
+
+    match &keywords["additionalProperties"] {
         Value::Null => {}
         Value::Bool(are_allowed) => out.nested(21, |out| out.flag(2, *are_allowed)),
         values => out.nested(21, |out| out.nested(1, |out| schema(out, values))),
     }
-    if own.has("type") {
-        out.nested(22, |out| out.text(1, own.text("type")));
+    if keywords.has("type") {
+        out.nested(22, |out| out.text(1, keywords.text("type")));
     }
-    if own.has("items") {
-        out.nested(23, |out| out.nested(1, |out| schema(out, &own["items"])));
+    if keywords.has("items") {
+        out.nested(23, |out| out.nested(1, |out| schema(out, &keywords["items"])));
     }
-    if own.has("properties") {
-        out.nested(25, |out| out.map(1, own.entries("properties"), schema));
+    if keywords.has("properties") {
+        out.nested(25, |out| out.map(1, keywords.entries("properties"), schema));
     }
-    out.extensions(31, own);
+
+    out.extensions(31, keywords);
+}
+
+/// Encodes the keywords of a schema that have one plain value.
+fn plain_keywords(out: &mut Message, keywords: &Value) {
+    out.texts(keywords, &TEXTS);
+
+    for (number, name) in DOUBLES {
+        if let Some(value) = keywords[name].as_f64() {
+            encoding::double::encode(number, &value, &mut out.bytes);
+        }
+    }
+    for (number, name) in COUNTS {
+        if let Some(value) = keywords[name].as_i64() {
+            encoding::int64::encode(number, &value, &mut out.bytes);
+        }
+    }
+    for (number, name) in FLAGS {
+        if keywords.is(name) {
+            out.flag(number, true);
+        }
+    }
 }

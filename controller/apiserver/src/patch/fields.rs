@@ -1,11 +1,14 @@
 //! Sets of an object's fields, as `metadata.managedFields` stores them.
+//!
+//! A field is named by its [`Path`], and a set of fields is a sorted set of paths. In that order, the parts of a field
+//! directly follow it. Several functions rely on this to find them.
 
 use mechi_model::json::Json;
-use mechi_model::objects::schema::Schema;
+use mechi_model::rules::schema::Schema;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// The way to a field: `f:NAME` for a field, `k:{KEYS}` for an item of a list with keys, `v:VALUE` for one of a set.
+/// The steps to a field: `f:NAME` for a field, `k:{KEYS}` for an item of a list with keys, `v:VALUE` for one of a set.
 pub(super) type Path = Vec<String>;
 
 pub(super) type Fields = BTreeSet<Path>;
@@ -13,46 +16,66 @@ pub(super) type Fields = BTreeSet<Path>;
 /// The fields of an object. Those that are owned as a whole have their value; those with parts have none.
 pub(super) type Values<'a> = BTreeMap<Path, Option<&'a Value>>;
 
+/// Returns the fields of an object that managers can own.
+pub(super) fn values<'a>(schema: Schema<'_>, object: &'a Value) -> Values<'a> {
+    let mut values = Values::new();
+    collect_values(schema, object, &mut Path::new(), &mut values);
+
+    values.retain(|path, _| !path.is_empty() && path[..] != ["f:metadata"]);
+    values
+}
+
+/// Adds the field at `path`, and all its parts.
+fn collect_values<'a>(schema: Schema<'_>, value: &'a Value, path: &mut Path, values: &mut Values<'a>) {
+    let is_item_of_set = path.last().is_some_and(|step| step.starts_with('v'));
+    if is_item_of_set || !has_parts(schema, value) {
+        values.insert(path.clone(), Some(value));
+        return;
+    }
+    values.insert(path.clone(), None);
+
+    let fields = value.entries("").map(|(name, part)| (field_step(name), schema.field_or_any(name), part));
+    let items = value.items("").iter().map(|item| (item_step(schema, item), schema.item(), item));
+    for (step, part_schema, part) in fields.chain(items) {
+        path.push(step);
+        if !part.is_null() && !belongs_to_server(path) {
+            collect_values(part_schema, part, path, values);
+        }
+        path.pop();
+    }
+}
+
 /// Whether managers can own the parts of a value separately.
 fn has_parts(schema: Schema<'_>, value: &Value) -> bool {
-    value.is_object() && schema.text("x-kubernetes-map-type") != "atomic"
-        || value.is_array() && matches!(schema.text("x-kubernetes-list-type"), "map" | "set")
-}
-
-fn step(list: Schema<'_>, item: &Value) -> String {
-    let prefix = if list.text("x-kubernetes-list-type") == "set" { 'v' } else { 'k' };
-    format!("{prefix}:{}", list.identity(item).unwrap_or_default())
-}
-
-/// The fields of an object that managers can own.
-pub(super) fn values<'a>(schema: Schema<'_>, object: &'a Value) -> Values<'a> {
-    fn collect<'a>(schema: Schema<'_>, value: &'a Value, path: &mut Path, all: &mut Values<'a>) {
-        let is_whole = !has_parts(schema, value) || path.last().is_some_and(|step| step.starts_with('v'));
-        all.insert(path.clone(), is_whole.then_some(value));
-        let fields = value.entries("").map(|(name, part)| (format!("f:{name}"), schema.field_or_any(name), part));
-        let items = value.items("").iter().map(|item| (step(schema, item), schema.item(), item));
-        for (step, schema, part) in fields.chain(items).take_while(|_| !is_whole) {
-            path.push(step);
-            if !part.is_null() && !is_servers(path) {
-                collect(schema, part, path, all);
-            }
-            path.pop();
-        }
+    match value {
+        Value::Object(_) => schema.text("x-kubernetes-map-type") != "atomic",
+        Value::Array(_) => matches!(schema.text("x-kubernetes-list-type"), "map" | "set"),
+        _ => false,
     }
-    let mut all = Values::new();
-    collect(schema, object, &mut Path::new(), &mut all);
-    all.retain(|path, _| !path.is_empty() && path[..] != ["f:metadata"]);
-    all
 }
 
 /// Whether a field identifies the object, or is written by the server.
-fn is_servers(path: &[String]) -> bool {
+fn belongs_to_server(path: &[String]) -> bool {
     const OF_USERS: [&str; 5] = ["f:labels", "f:annotations", "f:finalizers", "f:ownerReferences", "f:generateName"];
     match path {
         [top] => top == "f:apiVersion" || top == "f:kind",
         [top, name] => top == "f:metadata" && !OF_USERS.contains(&name.as_str()),
         _ => false,
     }
+}
+
+fn field_step(name: &str) -> String {
+    format!("f:{name}")
+}
+
+fn item_step(list: Schema<'_>, item: &Value) -> String {
+    let prefix = if list.text("x-kubernetes-list-type") == "set" { 'v' } else { 'k' };
+    format!("{prefix}:{}", list.identity(item).unwrap_or_default())
+}
+
+/// Whether a path leads to an item of a list with keys.
+pub(super) fn is_keyed_item(path: &[String]) -> bool {
+    path.last().is_some_and(|step| step.starts_with('k'))
 }
 
 /// Whether the set has this field, or one within it.
@@ -64,8 +87,9 @@ pub(super) fn reaches(fields: &Fields, path: &[String]) -> bool {
 pub(super) fn merge(schema: Schema<'_>, value: &mut Value, applied: &Value) {
     match (value, applied) {
         (Value::Object(fields), Value::Object(applied_fields)) if has_parts(schema, applied) => {
-            for (name, applied) in applied_fields {
-                merge(schema.field_or_any(name), fields.entry(name).or_insert(Value::Null), applied);
+            for (name, applied_field) in applied_fields {
+                let field = fields.entry(name).or_insert(Value::Null);
+                merge(schema.field_or_any(name), field, applied_field);
             }
         }
         (Value::Array(items), Value::Array(applied_items)) if has_parts(schema, applied) => {
@@ -75,82 +99,126 @@ pub(super) fn merge(schema: Schema<'_>, value: &mut Value, applied: &Value) {
     }
 }
 
-/// Items that both lists have take the configuration's order, and the others keep their places.
-fn merge_items(list: Schema<'_>, items: &mut Vec<Value>, applied: &[Value]) {
-    let known: HashMap<String, usize> = items.iter().map(|item| step(list, item)).zip(0..).collect();
-    let mut places: Vec<Option<Value>> = items.drain(..).map(Some).collect();
-    let shared: Vec<Option<Value>> = applied.iter().map(|item| places[*known.get(&step(list, item))?].take()).collect();
-    let mut merged = applied.iter().zip(shared).map(|(applied, shared)| {
-        let (is_shared, mut item) = (shared.is_some(), shared.unwrap_or_default());
-        merge(list.item(), &mut item, applied);
-        (is_shared, item)
-    });
-    // The place of a shared item takes the configuration's items up to its next shared one.
-    for place in places {
-        let mut is_filled = place.is_some();
-        items.extend(place);
-        while !is_filled && let Some((is_shared, item)) = merged.next() {
-            items.push(item);
-            is_filled = is_shared;
-        }
-    }
-    items.extend(merged.map(|(_, item)| item));
+/// An item of a configuration, merged into the live item with its key if there is one.
+struct MergedItem {
+    value: Value,
+    was_live: bool,
 }
 
-/// Removes fields from a value. The items that stay keep their keys.
-pub(super) fn remove(schema: Schema<'_>, value: &mut Value, removed: &Fields, path: &mut Path, keys: &[&str]) {
-    let mut stays = |step: String, schema: Schema<'_>, part: &mut Value, keys: &[&str]| {
+/// Merges lists. Items that both have take the configuration's order, and the other live items keep their places.
+fn merge_items(list: Schema<'_>, items: &mut Vec<Value>, applied: &[Value]) {
+    let positions: HashMap<String, usize> =
+        items.iter().enumerate().map(|(position, item)| (item_step(list, item), position)).collect();
+
+    // Each item of the configuration takes its live counterpart out of the list, and leaves a gap there.
+    let mut places: Vec<Option<Value>> = items.drain(..).map(Some).collect();
+    let mut merged = Vec::with_capacity(applied.len());
+    for applied_item in applied {
+        let live = positions.get(&item_step(list, applied_item)).and_then(|position| places[*position].take());
+        let was_live = live.is_some();
+
+        let mut value = live.unwrap_or_default();
+        merge(list.item(), &mut value, applied_item);
+        merged.push(MergedItem { value, was_live });
+    }
+
+    // Each gap takes the configuration's items up to the next one that was live.
+    let mut merged = merged.into_iter();
+    for place in places {
+        if let Some(untouched) = place {
+            items.push(untouched);
+            continue;
+        }
+        for item in merged.by_ref() {
+            items.push(item.value);
+            if item.was_live {
+                break;
+            }
+        }
+    }
+    items.extend(merged.map(|item| item.value));
+}
+
+/// Removes fields from an object. The items of lists that stay keep their keys.
+pub(super) fn remove(schema: Schema<'_>, object: &mut Value, removed: &Fields) {
+    remove_within(schema, object, removed, &mut Path::new(), &[]);
+}
+
+/// Removes parts of the value at `path`. If that is an item of a list, `keys` are the fields that identify it.
+fn remove_within(schema: Schema<'_>, value: &mut Value, removed: &Fields, path: &mut Path, keys: &[&str]) {
+    // Prunes one part, and returns whether that part itself stays.
+    let mut prune = |step: String, part_schema: Schema<'_>, part: &mut Value, part_keys: &[&str]| {
         path.push(step);
         let stays = !removed.contains(path);
         if stays && reaches(removed, path) {
-            remove(schema, part, removed, path, keys);
+            remove_within(part_schema, part, removed, path, part_keys);
         }
         path.pop();
         stays
     };
+
     match value {
-        Value::Object(fields) => fields.retain(|name, part| {
-            keys.contains(&name.as_str()) || stays(format!("f:{name}"), schema.field_or_any(name), part, &[])
+        Value::Object(fields) => fields.retain(|name, field| {
+            keys.contains(&name.as_str()) || prune(field_step(name), schema.field_or_any(name), field, &[])
         }),
         Value::Array(items) => {
-            let keys = schema.get("x-kubernetes-list-map-keys").texts("");
-            items.retain_mut(|item| stays(step(schema, item), schema.item(), item, &keys));
+            let item_keys = schema.get("x-kubernetes-list-map-keys").texts("");
+            items.retain_mut(|item| prune(item_step(schema, item), schema.item(), item, &item_keys));
         }
         _ => {}
     }
 }
 
-/// The form `FieldsV1`: a tree, in which `.` marks a field that is in the set together with parts of it.
+/// Encodes a set as `FieldsV1`: a tree, in which `.` marks a field that is in the set together with parts of it.
 pub(super) fn to_tree(fields: &Fields) -> Value {
-    let (mut tree, mut paths) = (json!({}), fields.iter().peekable());
+    let mut tree = json!({});
+    let mut paths = fields.iter().peekable();
     while let Some(path) = paths.next() {
+        let mut node = &mut tree;
+        for step in path {
+            node = &mut node[step];
+        }
+
         let has_parts = paths.peek().is_some_and(|next| next.starts_with(path));
-        let node = path.iter().fold(&mut tree, |node, step| &mut node[step]);
         *node = if has_parts { json!({".": {}}) } else { json!({}) };
     }
     tree
 }
 
-pub(super) fn from_tree(tree: &Value, path: &mut Path, fields: &mut Fields) {
-    if !path.is_empty() && (tree.get(".").is_some() || tree.entries("").next().is_none()) {
+/// Decodes the form of [`to_tree`].
+pub(super) fn from_tree(tree: &Value) -> Fields {
+    let mut fields = Fields::new();
+    collect_paths(tree, &mut Path::new(), &mut fields);
+    fields
+}
+
+fn collect_paths(node: &Value, path: &mut Path, fields: &mut Fields) {
+    let is_leaf = node.entries("").next().is_none();
+    let is_member = is_leaf || node.get(".").is_some();
+    if is_member && !path.is_empty() {
         fields.insert(path.clone());
     }
-    for (step, part) in tree.entries("").filter(|(step, _)| *step != ".") {
+
+    for (step, child) in node.entries("").filter(|(step, _)| *step != ".") {
         path.push(step.clone());
-        from_tree(part, path, fields);
+        collect_paths(child, path, fields);
         path.pop();
     }
 }
 
-/// A path as in messages: `.spec.containers[name="web"].image`.
+/// Formats a path for a message: `.spec.containers[name="web"].image`.
 pub(super) fn shown(path: &[String]) -> String {
-    let step = |step: &String| match step.split_once(':') {
-        Some(("f", name)) => format!(".{name}"),
-        Some(("k", keys)) => {
+    path.iter().map(|step| shown_step(step)).collect()
+}
+
+fn shown_step(step: &str) -> String {
+    match step.split_once(':').unwrap_or_default() {
+        ("f", name) => format!(".{name}"),
+        ("k", keys) => {
             let keys: Value = serde_json::from_str(keys).unwrap_or_default();
-            format!("[{}]", keys.entries("").map(|(name, key)| format!("{name}={key}")).collect::<Vec<_>>().join(","))
+            let keys: Vec<String> = keys.entries("").map(|(name, key)| format!("{name}={key}")).collect();
+            format!("[{}]", keys.join(","))
         }
-        other => format!("[={}]", other.unwrap_or_default().1),
-    };
-    path.iter().map(step).collect()
+        (_, value) => format!("[={value}]"),
+    }
 }

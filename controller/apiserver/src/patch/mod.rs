@@ -9,9 +9,9 @@ pub(crate) mod ownership;
 
 use crate::limits::{BODY_BYTES_MAX, JSON_DEPTH_MAX, PATCH_OPERATIONS_MAX};
 use json_patch::PatchOperation;
-use mechi_model::json::depth;
-use mechi_model::objects::resources::Resource;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::json::{Json as _, depth};
+use mechi_model::rules::resources::Resource;
+use mechi_model::rules::status::{Result, Status};
 use serde_json::Value;
 
 const JSON: &str = "application/json-patch+json";
@@ -23,9 +23,13 @@ const STRATEGIC: &str = "application/strategic-merge-patch+json";
 pub(crate) enum Patch {
     /// The whole object, as in a PUT.
     Replace(Value),
+    /// A list of operations (RFC 6902).
     Json(json_patch::Patch),
+    /// A merge patch (RFC 7386).
     Merge(Value),
+    /// A merge patch that also merges lists, by the schema of a built-in kind.
     Strategic(Value),
+    /// The configuration of a server-side apply.
     Apply(Value),
 }
 
@@ -39,23 +43,28 @@ impl Patch {
         if !media_types(resource).contains(&media_type) {
             return Err(Status::unknown_format(media_types(resource)));
         }
+
         let malformed = |why: String| Status::bad_request(format!("error decoding patch: {why}"));
         if media_type == JSON {
             return serde_json::from_slice(body).map(Self::Json).map_err(|error| malformed(error.to_string()));
         }
-        let patch = match media_type {
+
+        let patch: Value = match media_type {
             APPLY => crate::yaml::to_json(body).map_err(malformed)?,
             _ => serde_json::from_slice(body).map_err(|_| Status::bad_request("invalid JSON patch"))?,
         };
-        match media_type {
-            _ if !patch.is_object() => Err(malformed("it is not an object".to_owned())),
-            APPLY => Ok(Self::Apply(patch)),
-            MERGE => Ok(Self::Merge(patch)),
-            _ => Ok(Self::Strategic(patch)),
+        if !patch.is_object() {
+            return Err(malformed("it is not an object".to_owned()));
         }
+
+        Ok(match media_type {
+            APPLY => Self::Apply(patch),
+            MERGE => Self::Merge(patch),
+            _ => Self::Strategic(patch),
+        })
     }
 
-    /// The patched object. Server-side apply needs [`ownership::apply`]; here it only merges.
+    /// Returns the patched object. A configuration is only merged here: server-side apply needs [`ownership::apply`].
     pub(crate) fn applied_to(&self, resource: &Resource, mut object: Value) -> Result<Value> {
         match self {
             Self::Replace(new) => return Ok(new.clone()),
@@ -72,7 +81,7 @@ impl Patch {
     pub(crate) fn resource_version(&self) -> &str {
         match self {
             Self::Replace(new) | Self::Merge(new) | Self::Strategic(new) | Self::Apply(new) => {
-                new["metadata"]["resourceVersion"].as_str().unwrap_or_default()
+                new.text("metadata.resourceVersion")
             }
             Self::Json(_) => "",
         }
@@ -85,27 +94,39 @@ fn apply_operations(object: &mut Value, patch: &json_patch::Patch) -> Result<()>
         let message = format!("the patch has {} operations, and may have {PATCH_OPERATIONS_MAX} at most", patch.len());
         return Err(Status::too_large(message));
     }
+
     let mut written_bytes = 0;
     for operation in patch.iter() {
-        let value = match operation {
-            PatchOperation::Add(add) => Some(&add.value),
-            PatchOperation::Replace(replace) => Some(&replace.value),
-            PatchOperation::Copy(copy) => object.pointer(copy.from.as_str()),
-            PatchOperation::Move(moved) => object.pointer(moved.from.as_str()),
-            // In Kubernetes a missing field equals null, and kube-rs relies on that before it adds a finalizer.
-            PatchOperation::Test(test) if test.value.is_null() && object.pointer(test.path.as_str()).is_none() => {
-                continue;
-            }
-            PatchOperation::Remove(_) | PatchOperation::Test(_) => None,
-        };
-        written_bytes += value.map_or(0, |value| value.to_string().len());
-        if written_bytes > BODY_BYTES_MAX || operation.path().count() + value.map_or(0, depth) > JSON_DEPTH_MAX {
+        // In Kubernetes a missing field equals null, and kube-rs relies on that before it adds a finalizer.
+        if let PatchOperation::Test(test) = operation
+            && test.value.is_null()
+            && object.pointer(test.path.as_str()).is_none()
+        {
+            continue;
+        }
+
+        let written = written_value(operation, object);
+        written_bytes += written.map_or(0, |value| value.to_string().len());
+        let written_depth = operation.path().count() + written.map_or(0, depth);
+        if written_bytes > BODY_BYTES_MAX || written_depth > JSON_DEPTH_MAX {
             let message = format!("a patch may write {BODY_BYTES_MAX} bytes at most, {JSON_DEPTH_MAX} levels deep");
             return Err(Status::too_large(message));
         }
+
         json_patch::patch(object, std::slice::from_ref(operation)).map_err(|error| {
             Status::new(422, "Invalid", format!("the patch does not apply at {}: {}", error.path, error.kind))
         })?;
     }
     Ok(())
+}
+
+/// Returns the value that an operation would write into an object.
+fn written_value<'a>(operation: &'a PatchOperation, object: &'a Value) -> Option<&'a Value> {
+    match operation {
+        PatchOperation::Add(add) => Some(&add.value),
+        PatchOperation::Replace(replace) => Some(&replace.value),
+        PatchOperation::Copy(copy) => object.pointer(copy.from.as_str()),
+        PatchOperation::Move(moved) => object.pointer(moved.from.as_str()),
+        PatchOperation::Remove(_) | PatchOperation::Test(_) => None,
+    }
 }

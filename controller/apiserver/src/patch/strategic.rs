@@ -1,58 +1,82 @@
 //! Strategic merge patches: merge patches in which some lists are merged by a key, and fields with `$` are directives.
+//!
+//! | directive | effect |
+//! | --- | --- |
+//! | `$patch: replace`, `$patch: delete` | replaces or deletes the object that has it, instead of merging |
+//! | `$retainKeys` | removes the fields that it does not list |
+//! | `$deleteFromPrimitiveList/NAME` | removes these items from the list `NAME` |
+//! | `$setElementOrder/NAME` | sorts the list `NAME` after the merge |
 
 use mechi_model::json::Json;
-use mechi_model::objects::schema::Schema;
-use serde_json::{Map, Value, json};
+use mechi_model::rules::schema::Schema;
+use serde_json::{Map, Value};
 use std::collections::{HashMap, HashSet};
 
 const DIRECTIVE: &str = "$patch";
 const MERGE_KEY: &str = "x-kubernetes-patch-merge-key";
 
-/// Merges a patch into a value.
+type Object = Map<String, Value>;
+
+/// Merges a patch into a value. A deleted value becomes null.
 ///
-/// - Errors: a directive is unknown; an item of a list lacks its key.
+/// # Errors
+///
+/// Fails if a directive is unknown, or if an item of a list lacks its key.
 pub(super) fn merge(schema: Schema<'_>, value: &mut Value, patch: &Value) -> Result<(), String> {
     match patch {
-        Value::Object(fields) => {
-            let mut merged = match (value.take(), patch.text(DIRECTIVE)) {
+        Value::Object(patch_fields) => {
+            let mut fields = match (value.take(), patch.text(DIRECTIVE)) {
                 (Value::Object(old), "") => old,
                 (_, "" | "replace") => Map::new(),
                 (_, "delete") => return Ok(()),
-                (_, other) => return Err(format!("unknown patch type: {other}")),
+                (_, unknown) => return Err(format!("unknown patch type: {unknown}")),
             };
-            merge_fields(schema, &mut merged, fields)?;
-            *value = merged.into();
+            merge_fields(schema, &mut fields, patch_fields)?;
+            *value = fields.into();
         }
-        Value::Array(items) if schema.text("x-kubernetes-patch-strategy").contains("merge") => {
-            *value = merge_items(schema, value.items(""), items)?.into();
+        Value::Array(patch_items) if schema.text("x-kubernetes-patch-strategy").contains("merge") => {
+            *value = merge_items(schema, value.items(""), patch_items)?.into();
         }
         other => *value = other.clone(),
     }
     Ok(())
 }
 
-fn merge_fields(schema: Schema<'_>, fields: &mut Map<String, Value>, patch: &Map<String, Value>) -> Result<(), String> {
-    if let Some(kept) = patch.get("$retainKeys").map(|kept| kept.texts("").into_iter().collect::<HashSet<_>>()) {
-        fields.retain(|name, _| kept.contains(name.as_str()));
+/// A directive `$setElementOrder`.
+struct Reordering<'a> {
+    name: &'a str,
+    order: &'a [Value],
+    /// The list before the patch.
+    before: Value,
+}
+
+fn merge_fields(schema: Schema<'_>, fields: &mut Object, patch: &Object) -> Result<(), String> {
+    if let Some(retained) = patch.get("$retainKeys") {
+        let retained: HashSet<&str> = retained.texts("").into_iter().collect();
+        fields.retain(|name, _| retained.contains(name.as_str()));
     }
-    let listed = |directive: &'static str| {
-        patch.iter().filter_map(move |(name, items)| Some((name.strip_prefix(directive)?, items.items(""))))
-    };
-    let before: Vec<Value> = listed("$setElementOrder/").map(|(name, _)| json!(fields.get(name))).collect();
-    for (name, removed) in listed("$deleteFromPrimitiveList/") {
+
+    let mut reorderings = Vec::new();
+    for (name, order) in list_directives(patch, "$setElementOrder/") {
+        reorderings.push(Reordering { name, order, before: fields.get(name).cloned().unwrap_or_default() });
+    }
+
+    for (name, removed) in list_directives(patch, "$deleteFromPrimitiveList/") {
         if let Some(Value::Array(items)) = fields.get_mut(name) {
             let removed: HashSet<&Value> = removed.iter().collect();
             items.retain(|item| !removed.contains(item));
         }
     }
-    for (name, patch) in patch.iter().filter(|(name, _)| !name.starts_with('$')) {
+
+    for (name, field_patch) in patch.iter().filter(|(name, _)| !name.starts_with('$')) {
         let mut value = fields.remove(name).unwrap_or_default();
-        merge(schema.field_or_any(name), &mut value, patch)?;
+        merge(schema.field_or_any(name), &mut value, field_patch)?;
         if !value.is_null() {
             fields.insert(name.clone(), value);
         }
     }
-    for ((name, order), before) in listed("$setElementOrder/").zip(before) {
+
+    for Reordering { name, order, before } in reorderings {
         if let Some(Value::Array(items)) = fields.get_mut(name) {
             *items = ordered(schema.field_or_any(name), std::mem::take(items), order, before.items(""));
         }
@@ -60,46 +84,65 @@ fn merge_fields(schema: Schema<'_>, fields: &mut Map<String, Value>, patch: &Map
     Ok(())
 }
 
-/// What identifies an item: its merge key, or in a list of scalars the item itself.
-fn key<'a>(list: Schema<'_>, item: &'a Value) -> &'a Value {
-    list.get(MERGE_KEY).as_str().map_or(item, |name| &item[name])
-}
-
-fn positions<'a>(list: Schema<'_>, items: &'a [Value]) -> HashMap<&'a Value, usize> {
-    items.iter().enumerate().rev().map(|(at, item)| (key(list, item), at)).collect()
+/// Returns the directives with a prefix: the name of the list that each is for, and its items.
+fn list_directives<'a>(patch: &'a Object, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a [Value])> {
+    patch.iter().filter_map(move |(name, items)| Some((name.strip_prefix(prefix)?, items.items(""))))
 }
 
 fn merge_items(list: Schema<'_>, old: &[Value], patch: &[Value]) -> Result<Vec<Value>, String> {
-    let replaces = |item: &Value| item[DIRECTIVE] == "replace" && key(list, item).is_null();
-    let old = if patch.iter().any(replaces) { &[] } else { old };
-    let (mut items, mut known) = (old.to_vec(), positions(list, old));
-    for item in patch.iter().filter(|item| !replaces(item)) {
-        if key(list, item).is_null() {
+    // An item `$patch: replace` without a key replaces the whole list.
+    let replaces_list = |item: &Value| item[DIRECTIVE] == "replace" && key(list, item).is_null();
+    let old = if patch.iter().any(replaces_list) { &[] } else { old };
+
+    let mut items = old.to_vec();
+    let mut known = positions(list, old);
+    for item_patch in patch.iter().filter(|item| !replaces_list(item)) {
+        let item_key = key(list, item_patch);
+        if item_key.is_null() {
             return Err(format!("an item does not contain declared merge key: {}", list.text(MERGE_KEY)));
         }
-        let at = *known.entry(key(list, item)).or_insert_with(|| {
+
+        let position = *known.entry(item_key).or_insert(items.len());
+        if position == items.len() {
             items.push(Value::Null);
-            items.len() - 1
-        });
-        merge(list.item(), &mut items[at], item)?;
+        }
+        merge(list.item(), &mut items[position], item_patch)?;
     }
+
+    // Deleted items have become null.
     items.retain(|item| !item.is_null());
     Ok(ordered(list, items, patch, old))
 }
 
 /// Sorts the items that `order` names as it does. Each other item stays ahead of those that it preceded in `before`.
 fn ordered(list: Schema<'_>, items: Vec<Value>, order: &[Value], before: &[Value]) -> Vec<Value> {
-    let (order, before) = (positions(list, order), positions(list, before));
-    let (mut named, others): (Vec<_>, Vec<_>) = items.into_iter().partition(|item| order.contains_key(key(list, item)));
-    named.sort_by_key(|item| order[key(list, item)]);
-    let (mut all, mut others) = (Vec::new(), others.into_iter().peekable());
+    let wanted_positions = positions(list, order);
+    let old_positions = positions(list, before);
+    let old_position = |item: &Value| old_positions.get(key(list, item)).copied();
+
+    let (mut named, others): (Vec<_>, Vec<_>) =
+        items.into_iter().partition(|item| wanted_positions.contains_key(key(list, item)));
+    named.sort_by_key(|item| wanted_positions[key(list, item)]);
+
+    let mut sorted = Vec::new();
+    let mut others = others.into_iter().peekable();
     for item in named {
-        let position = before.get(key(list, &item)).copied();
-        while let Some(other) = others.next_if(|other| before.get(key(list, other)).copied() < position) {
-            all.push(other);
+        let position = old_position(&item);
+        while let Some(earlier) = others.next_if(|other| old_position(other) < position) {
+            sorted.push(earlier);
         }
-        all.push(item);
+        sorted.push(item);
     }
-    all.extend(others);
-    all
+    sorted.extend(others);
+    sorted
+}
+
+/// Returns what identifies an item: its merge key, or in a list of scalars the item itself.
+fn key<'a>(list: Schema<'_>, item: &'a Value) -> &'a Value {
+    list.get(MERGE_KEY).as_str().map_or(item, |name| &item[name])
+}
+
+/// Returns the position of each key. Of items with the same key, the first counts.
+fn positions<'a>(list: Schema<'_>, items: &'a [Value]) -> HashMap<&'a Value, usize> {
+    items.iter().enumerate().rev().map(|(position, item)| (key(list, item), position)).collect()
 }

@@ -1,220 +1,200 @@
 //! The columns that `kubectl get` shows for built-in kinds.
 
-use super::age;
-use crate::selector;
+use super::cells::{AroundAge, Cells, cells, joined, or, selector_or_none, template};
+use super::{age, autoscaler_columns, more_columns, network_columns, pod_columns, rare_columns};
 use mechi_model::json::{Json, shown};
-use mechi_model::objects::resources::Resource;
+use mechi_model::rules::resources::Resource;
 use serde_json::Value;
 
-/// Ends the title of a column that only `-o wide` shows.
-pub(super) const WIDE: &str = "\u{0}";
-
-pub(super) type Cells = Vec<(&'static str, Value)>;
-
-/// Lists titles and values; `wide` marks the columns of `-o wide`.
-macro_rules! cells {
-    (@title wide $title:literal) => { concat!($title, "\u{0}") };
-    (@title $title:literal) => { $title };
-    ($($($wide:ident)? ($title:literal, $value:expr)),* $(,)?) => { vec![$((cells!(@title $($wide)? $title), Value::from($value))),*] };
-}
-pub(super) use cells;
-
-/// The title and the value of each column. The titles do not depend on the object.
-pub(super) fn of(resource: &Resource, o: &Value) -> Cells {
-    let created = o.at("metadata.creationTimestamp");
-    let ready = format!("{}/{}", o.int("status.readyReplicas"), o.int("spec.replicas"));
-    let entries = o.entries("data").count() + o.entries("binaryData").count();
-    let (before_age, after_age) = match resource.builtin_kind() {
-        "Event" => return event(o),
-        "Pod" => pod(o),
-        "Node" => node(o),
-        "Service" => service(o),
-        "Namespace" => (cells![("Status", o.text("status.phase"))], vec![]),
-        "ConfigMap" => (cells![("Data", entries)], vec![]),
-        "Secret" => (cells![("Type", o.text("type")), ("Data", entries)], vec![]),
-        "Lease" => (cells![("Holder", o.text("spec.holderIdentity"))], vec![]),
-        "Deployment" => {
-            let (updated, available) = (o.int("status.updatedReplicas"), o.int("status.availableReplicas"));
-            (cells![("Ready", ready), ("Up-to-date", updated), ("Available", available)], template(o))
+/// Returns the cells of an object. Their titles do not depend on it.
+pub(super) fn of(resource: &Resource, object: &Value) -> Cells {
+    let created = object.at("metadata.creationTimestamp");
+    let AroundAge { before, after } = match resource.builtin_kind() {
+        // These kinds do not have the usual columns.
+        "Event" => return event(object),
+        "Role" | "ClusterRole" | "LimitRange" => {
+            return cells![("Name", object.name()), ("Created At", shown(created))];
         }
-        "ReplicaSet" | "ReplicationController" => {
-            let [desired, current, ready] =
-                ["spec.replicas", "status.replicas", "status.readyReplicas"].map(|path| o.int(path));
-            (cells![("Desired", desired), ("Current", current), ("Ready", ready)], template(o))
-        }
-        "StatefulSet" => (cells![("Ready", ready)], template(o)),
-        "APIService" => {
-            let service = match o.at("spec.service") {
-                Value::Null => "Local".to_owned(),
-                service => format!("{}/{}", service.text("namespace"), service.text("name")),
-            };
-            let available = match o.condition("Available") {
-                condition if condition["status"] == "False" => format!("False ({})", condition.text("reason")),
-                condition => or(condition.text("status"), "Unknown").to_owned(),
-            };
-            (cells![("Service", service), ("Available", available)], vec![])
-        }
+        "CustomResourceDefinition" => return crd(object),
+        "StorageClass" => return storage_class(object),
+        "IngressClass" => return network_columns::ingress_class(object),
+        "IPAddress" => return network_columns::ip_address(object),
+        "PodTemplate" => return rare_columns::pod_template(object),
+        "ClusterTrustBundle" => return rare_columns::trust_bundle(object),
+        "PodCertificateRequest" => return rare_columns::pod_certificate_request(object),
+        "CSIStorageCapacity" => return rare_columns::storage_capacity(object),
+        "StorageVersionMigration" => return rare_columns::migration(object),
+
+        "Pod" => pod_columns::pod(object),
+        "HorizontalPodAutoscaler" => autoscaler_columns::autoscaler(object),
+        "Ingress" => network_columns::ingress(object),
+        "NetworkPolicy" => network_columns::policy(object),
+        "ServiceCIDR" => network_columns::service_cidr(object),
+        "Node" => node(object),
+        "Service" => service(object),
+        "Namespace" => AroundAge::before(cells![("Status", object.text("status.phase"))]),
+        "ConfigMap" => AroundAge::before(cells![("Data", data_count(object))]),
+        "Secret" => AroundAge::before(cells![("Type", object.text("type")), ("Data", data_count(object))]),
+        "Lease" => AroundAge::before(cells![("Holder", object.text("spec.holderIdentity"))]),
+        "Deployment" => deployment(object),
+        "ReplicaSet" | "ReplicationController" => replica_set(object),
+        "StatefulSet" => AroundAge { before: cells![("Ready", ready_replicas(object))], after: template(object) },
+        "APIService" => api_service(object),
         "RoleBinding" | "ClusterRoleBinding" => {
-            (cells![("Role", format!("{}/{}", o.text("roleRef.kind"), o.text("roleRef.name")))], vec![])
+            let role = format!("{}/{}", object.text("roleRef.kind"), object.text("roleRef.name"));
+            AroundAge::before(cells![("Role", role)])
         }
-        "Role" | "ClusterRole" => return cells![("Name", o.name()), ("Created At", shown(created))],
-        "CustomResourceDefinition" => {
-            let name = |version: &Value| {
-                version.text("name").to_owned() + if version.is("storage") { "(storage)" } else { "" }
-            };
-            let versions = joined(o.items("spec.versions").iter().map(name));
-            return cells![
-                ("Name", o.name()),
-                ("Scope", o.text("spec.scope")),
-                ("Versions", versions),
-                ("Created At", shown(created))
-            ];
-        }
-        "StorageClass" => {
-            let is_default = o.at("metadata.annotations")["storageclass.kubernetes.io/is-default-class"] == "true";
-            return cells![
-                ("Name", format!("{}{}", o.name(), if is_default { " (default)" } else { "" })),
-                ("Provisioner", o.text("provisioner")),
-                ("ReclaimPolicy", o.text("reclaimPolicy")),
-                ("VolumeBindingMode", o.text("volumeBindingMode")),
-                ("AllowVolumeExpansion", o.is("allowVolumeExpansion")),
-                ("Age", age(created)),
-            ];
-        }
-        kind => super::more_columns::of(kind, o),
+        kind => more_columns::of(kind, object).or_else(|| rare_columns::of(kind, object)).unwrap_or_default(),
     };
-    [cells![("Name", o.name())], before_age, cells![("Age", age(created))], after_age].concat()
+
+    [cells![("Name", object.name())], before, cells![("Age", age(created))], after].concat()
 }
 
-pub(super) fn or<'a>(text: &'a str, other: &'a str) -> &'a str {
-    if text.is_empty() { other } else { text }
+fn data_count(object: &Value) -> usize {
+    object.entries("data").count() + object.entries("binaryData").count()
 }
 
-pub(super) fn joined(parts: impl IntoIterator<Item = impl Into<String>>) -> String {
-    or(&parts.into_iter().map(Into::into).collect::<Vec<String>>().join(","), "<none>").to_owned()
+fn ready_replicas(workload: &Value) -> String {
+    format!("{}/{}", workload.int("status.readyReplicas"), workload.int("spec.replicas"))
 }
 
-pub(super) fn template(o: &Value) -> Cells {
-    let all = |field| joined(o.items("spec.template.spec.containers").iter().map(|container| container.text(field)));
+fn deployment(deployment: &Value) -> AroundAge {
+    let before = cells![
+        ("Ready", ready_replicas(deployment)),
+        ("Up-to-date", deployment.int("status.updatedReplicas")),
+        ("Available", deployment.int("status.availableReplicas")),
+    ];
+    AroundAge { before, after: template(deployment) }
+}
+
+fn replica_set(set: &Value) -> AroundAge {
+    let before = cells![
+        ("Desired", set.int("spec.replicas")),
+        ("Current", set.int("status.replicas")),
+        ("Ready", set.int("status.readyReplicas")),
+    ];
+    AroundAge { before, after: template(set) }
+}
+
+fn api_service(api_service: &Value) -> AroundAge {
+    let service = match api_service.at("spec.service") {
+        Value::Null => "Local".to_owned(),
+        service => format!("{}/{}", service.text("namespace"), service.text("name")),
+    };
+
+    let condition = api_service.condition("Available");
+    let available = match condition.text("status") {
+        "False" => format!("False ({})", condition.text("reason")),
+        status => or(status, "Unknown").to_owned(),
+    };
+    AroundAge::before(cells![("Service", service), ("Available", available)])
+}
+
+fn crd(crd: &Value) -> Cells {
+    let versions = crd.items("spec.versions").iter().map(|version| {
+        let mark = if version.is("storage") { "(storage)" } else { "" };
+        format!("{}{mark}", version.text("name"))
+    });
+
     cells![
-        wide("Containers", all("name")),
-        wide("Images", all("image")),
-        wide("Selector", selector::shown(o.at("spec.selector")))
+        ("Name", crd.name()),
+        ("Scope", crd.text("spec.scope")),
+        ("Versions", joined(versions)),
+        ("Created At", shown(crd.at("metadata.creationTimestamp")))
     ]
 }
 
-/// A pod's state in one word.
-pub(crate) fn pod_status(pod: &Value) -> String {
-    let inits = pod.items("status.initContainerStatuses");
-    let is_done = |one: &&Value| {
-        let is_sidecar = |spec: &Value| spec["name"] == one["name"] && spec["restartPolicy"] == "Always";
-        *one.at("state.terminated.exitCode") == 0
-            || one.is("started") && pod.items("spec.initContainers").iter().any(is_sidecar)
-    };
-    let done = inits.iter().take_while(is_done).count();
-    match inits.get(done).filter(|_| pod.condition("Initialized")["status"] != "True" && !pod.is_terminating()) {
-        Some(one) => match or(one.text("state.waiting.reason"), one.text("state.terminated.reason")) {
-            "" | "PodInitializing" => format!("Init:{done}/{}", inits.len()),
-            reason => format!("Init:{reason}"),
-        },
-        None => containers_status(pod).to_owned(),
-    }
+fn storage_class(class: &Value) -> Cells {
+    let is_default = class.at("metadata.annotations")["storageclass.kubernetes.io/is-default-class"] == "true";
+    let mark = if is_default { " (default)" } else { "" };
+
+    cells![
+        ("Name", format!("{}{mark}", class.name())),
+        ("Provisioner", class.text("provisioner")),
+        ("ReclaimPolicy", class.text("reclaimPolicy")),
+        ("VolumeBindingMode", class.text("volumeBindingMode")),
+        ("AllowVolumeExpansion", class.is("allowVolumeExpansion")),
+        ("Age", age(class.at("metadata.creationTimestamp"))),
+    ]
 }
 
-fn containers_status(pod: &Value) -> &str {
-    let containers = pod.items("status.containerStatuses").iter();
-    let mut reasons = containers.map(|one| or(one.text("state.waiting.reason"), one.text("state.terminated.reason")));
-    match pod.text("status.phase") {
-        "Pending" | "Running" if pod.is_terminating() => "Terminating",
-        _ if pod.has("spec.schedulingGates") => "SchedulingGated",
-        phase => reasons.find(|reason| !reason.is_empty()).unwrap_or(or(pod.text("status.reason"), phase)),
-    }
-}
-
-fn pod(o: &Value) -> (Cells, Cells) {
-    let containers = o.items("status.containerStatuses");
-    let ready =
-        format!("{}/{}", containers.iter().filter(|one| one.is("ready")).count(), o.items("spec.containers").len());
-    let restarts: i64 = containers.iter().map(|one| one.int("restartCount")).sum();
-    let restarts =
-        match containers.iter().map(|one| one.at("lastState.terminated.finishedAt")).find(|at| at.is_string()) {
-            Some(at) if restarts > 0 => format!("{restarts} ({} ago)", age(at)),
-            _ => restarts.to_string(),
-        };
-    let text = |path| or(o.text(path), "<none>");
-    let gates = joined(o.items("spec.readinessGates").iter().map(|gate| gate.text("conditionType")));
-    (
-        cells![("Ready", ready), ("Status", pod_status(o)), ("Restarts", restarts)],
-        cells![
-            wide("IP", text("status.podIP")),
-            wide("Node", text("spec.nodeName")),
-            wide("Nominated Node", text("status.nominatedNodeName")),
-            wide("Readiness Gates", gates),
-        ],
-    )
-}
-
-fn node(o: &Value) -> (Cells, Cells) {
-    let ready = match o.condition("Ready").text("status") {
+fn node(node: &Value) -> AroundAge {
+    let ready = match node.condition("Ready").text("status") {
         "" => "Unknown",
         "True" => "Ready",
         _ => "NotReady",
     };
-    let status = joined([ready].into_iter().chain(o.is("spec.unschedulable").then_some("SchedulingDisabled")));
-    let roles =
-        joined(o.entries("metadata.labels").filter_map(|(label, _)| label.strip_prefix("node-role.kubernetes.io/")));
-    let addresses = |kind| {
-        joined(o.items("status.addresses").iter().filter(|one| one.text("type") == kind).map(|one| one.text("address")))
-    };
-    let info = |field| or(o.at("status.nodeInfo").text(field), "<unknown>");
-    (
-        cells![("Status", status), ("Roles", roles)],
-        cells![
-            ("Version", o.text("status.nodeInfo.kubeletVersion")),
-            wide("Internal-IP", addresses("InternalIP")),
-            wide("External-IP", addresses("ExternalIP")),
-            wide("OS-Image", info("osImage")),
-            wide("Kernel-Version", info("kernelVersion")),
-            wide("Container-Runtime", info("containerRuntimeVersion")),
+    let mark = if node.is("spec.unschedulable") { ",SchedulingDisabled" } else { "" };
+    let roles = node.entries("metadata.labels").filter_map(|(label, _)| label.strip_prefix("node-role.kubernetes.io/"));
+    let info = node.at("status.nodeInfo");
+
+    AroundAge {
+        before: cells![("Status", format!("{ready}{mark}")), ("Roles", joined(roles))],
+        after: cells![
+            ("Version", info.text("kubeletVersion")),
+            wide("Internal-IP", node_addresses(node, "InternalIP")),
+            wide("External-IP", node_addresses(node, "ExternalIP")),
+            wide("OS-Image", or(info.text("osImage"), "<unknown>")),
+            wide("Kernel-Version", or(info.text("kernelVersion"), "<unknown>")),
+            wide("Container-Runtime", or(info.text("containerRuntimeVersion"), "<unknown>")),
         ],
-    )
+    }
 }
 
-fn service(o: &Value) -> (Cells, Cells) {
-    let port = |port: &Value| {
-        let on_nodes = port.get("nodePort").map(|number| format!(":{number}")).unwrap_or_default();
-        format!("{}{on_nodes}/{}", port["port"], port.text("protocol"))
-    };
-    let ingress = o.items("status.loadBalancer.ingress").iter().map(|one| or(one.text("ip"), one.text("hostname")));
-    let external = joined(ingress.chain(o.texts("spec.externalIPs")).chain(o.at("spec.externalName").as_str()));
-    let external = if o.text("spec.type") == "LoadBalancer" && external == "<none>" { "<pending>" } else { &external };
-    (
-        cells![
-            ("Type", o.text("spec.type")),
-            ("Cluster-IP", or(o.text("spec.clusterIP"), "<none>")),
-            ("External-IP", external),
-            ("Port(s)", joined(o.items("spec.ports").iter().map(port))),
-        ],
-        cells![wide("Selector", or(&selector::shown(o.at("spec.selector")), "<none>"))],
-    )
+fn node_addresses(node: &Value, r#type: &str) -> String {
+    let of_type = node.items("status.addresses").iter().filter(|address| address.text("type") == r#type);
+    joined(of_type.map(|address| address.text("address")))
 }
 
-/// For the events of both groups.
-fn event(o: &Value) -> Cells {
-    let any =
-        |paths: &[&str]| paths.iter().map(|path| o.at(path)).find(|value| !value.is_null()).unwrap_or(&Value::Null);
-    let (object, first) =
-        (any(&["involvedObject", "regarding"]), any(&["firstTimestamp", "deprecatedFirstTimestamp", "eventTime"]));
+fn service(service: &Value) -> AroundAge {
+    let ports = service.items("spec.ports").iter().map(|port| {
+        let node_port = port.get("nodePort").map(|number| format!(":{number}")).unwrap_or_default();
+        format!("{}{node_port}/{}", port["port"], port.text("protocol"))
+    });
+
+    AroundAge {
+        before: cells![
+            ("Type", service.text("spec.type")),
+            ("Cluster-IP", or(service.text("spec.clusterIP"), "<none>")),
+            ("External-IP", external_addresses(service)),
+            ("Port(s)", joined(ports)),
+        ],
+        after: cells![wide("Selector", selector_or_none(service.at("spec.selector")))],
+    }
+}
+
+fn external_addresses(service: &Value) -> String {
+    let ingresses = service.items("status.loadBalancer.ingress").iter();
+    let addresses = ingresses
+        .map(|ingress| or(ingress.text("ip"), ingress.text("hostname")))
+        .chain(service.texts("spec.externalIPs"))
+        .chain(service.at("spec.externalName").as_str());
+
+    let text = joined(addresses);
+    if service.text("spec.type") == "LoadBalancer" && text == "<none>" { "<pending>".to_owned() } else { text }
+}
+
+/// Returns the cells of an event of either group. The two name most fields differently.
+fn event(event: &Value) -> Cells {
+    let first_of =
+        |paths: &[&str]| paths.iter().map(|path| event.at(path)).find(|value| !value.is_null()).unwrap_or(&Value::Null);
+
+    let object = first_of(&["involvedObject", "regarding"]);
+    let first_seen = first_of(&["firstTimestamp", "deprecatedFirstTimestamp", "eventTime"]);
+    let last_seen = first_of(&["series.lastObservedTime", "lastTimestamp", "deprecatedLastTimestamp", "eventTime"]);
+    let source = first_of(&["source.component", "reportingComponent", "reportingController"]);
+    let count = first_of(&["series.count", "count", "deprecatedCount"]).as_i64().unwrap_or(1);
+
     cells![
-        ("Last Seen", age(any(&["series.lastObservedTime", "lastTimestamp", "deprecatedLastTimestamp", "eventTime"]))),
-        ("Type", o.text("type")),
-        ("Reason", o.text("reason")),
+        ("Last Seen", age(last_seen)),
+        ("Type", event.text("type")),
+        ("Reason", event.text("reason")),
         ("Object", format!("{}/{}", object.text("kind").to_lowercase(), object.text("name"))),
         wide("Subobject", object.text("fieldPath")),
-        wide("Source", shown(any(&["source.component", "reportingComponent", "reportingController"]))),
-        ("Message", shown(any(&["message", "note"]))),
-        wide("First Seen", age(first)),
-        wide("Count", any(&["series.count", "count", "deprecatedCount"]).as_i64().unwrap_or(1)),
-        wide("Name", o.name()),
+        wide("Source", shown(source)),
+        ("Message", shown(first_of(&["message", "note"]))),
+        wide("First Seen", age(first_seen)),
+        wide("Count", count),
+        wide("Name", event.name()),
     ]
 }

@@ -5,27 +5,75 @@
 use mechi_model::json::{Json, shown};
 use serde_json::Value;
 
-/// The first value that a path selects.
+/// What may surround a name or a value in brackets.
+const QUOTES: [char; 3] = ['"', '\'', ' '];
+
+/// Returns the first value that a path selects. A null counts as no value.
 pub(super) fn first<'a>(value: &'a Value, path: &str) -> Option<&'a Value> {
-    if let Some(rest) = path.strip_prefix('.') {
-        let is_end = |&(at, letter): &(usize, char)| matches!(letter, '.' | '[') && !rest[..at].ends_with('\\');
-        let (name, rest) = rest.split_at(rest.char_indices().find(is_end).map_or(rest.len(), |(at, _)| at));
-        return first(value.get(name.replace('\\', ""))?, rest);
+    if path.is_empty() {
+        return if value.is_null() { None } else { Some(value) };
     }
-    let Some((inner, rest)) = path.strip_prefix('[').and_then(|rest| rest.split_once(']')) else {
-        return Some(value).filter(|value| path.is_empty() && !value.is_null());
+
+    if let Some(after_dot) = path.strip_prefix('.') {
+        let (name, rest) = split_name(after_dot);
+        return first(field(value, name)?, rest);
+    }
+
+    let (subscript, rest) = path.strip_prefix('[')?.split_once(']')?;
+    let items = value.items("");
+    if subscript == "*" {
+        return items.iter().find_map(|item| first(item, rest));
+    }
+    if let Some(filter) = Filter::parse(subscript) {
+        return items.iter().filter(|item| filter.matches(item)).find_map(|item| first(item, rest));
+    }
+
+    // A slice such as `[-1:]` counts as its first item.
+    let selected = match subscript.trim_end_matches(':').parse::<isize>() {
+        Ok(index @ 0..) => items.get(index.unsigned_abs())?,
+        Ok(from_end) => items.get(items.len().checked_add_signed(from_end)?)?,
+        Err(_) => field(value, subscript.trim_matches(QUOTES))?,
     };
-    let (items, quotes) = (value.items(""), ['"', '\'', ' ']);
-    if let Some((left, wanted)) = inner.strip_prefix("?(@").and_then(|test| test.strip_suffix(')')?.split_once('=')) {
-        let (field, wanted) = (left.trim_end_matches(['!', ' ']), wanted.trim_start_matches('=').trim_matches(quotes));
-        let holds =
-            |item: &&Value| first(item, field).is_some_and(|found| (shown(found) == wanted) != left.ends_with('!'));
-        return items.iter().filter(holds).find_map(|item| first(item, rest));
+    first(selected, rest)
+}
+
+/// Splits a path before its first `.` or `[` that is not escaped.
+fn split_name(path: &str) -> (&str, &str) {
+    for (position, character) in path.char_indices() {
+        if matches!(character, '.' | '[') && !path[..position].ends_with('\\') {
+            return path.split_at(position);
+        }
     }
-    match inner.trim_end_matches(':').parse::<isize>() {
-        Ok(index @ 0..) => first(items.get(index.unsigned_abs())?, rest),
-        Ok(index) => first(items.get(items.len().checked_add_signed(index)?)?, rest),
-        Err(_) if inner == "*" => items.iter().find_map(|item| first(item, rest)),
-        Err(_) => first(value.get(inner.trim_matches(quotes).replace('\\', ""))?, rest),
+    (path, "")
+}
+
+fn field<'a>(object: &'a Value, escaped_name: &str) -> Option<&'a Value> {
+    object.get(escaped_name.replace('\\', ""))
+}
+
+/// A subscript such as `?(@.type == "Ready")`.
+struct Filter<'a> {
+    path: &'a str,
+    value: &'a str,
+    is_negated: bool,
+}
+
+impl<'a> Filter<'a> {
+    fn parse(subscript: &'a str) -> Option<Self> {
+        let comparison = subscript.strip_prefix("?(@")?.strip_suffix(')')?;
+        let (left, right) = comparison.split_once('=')?;
+
+        Some(Self {
+            path: left.trim_end_matches(['!', ' ']),
+            value: right.trim_start_matches('=').trim_matches(QUOTES),
+            is_negated: left.ends_with('!'),
+        })
+    }
+
+    /// An item without the field matches neither `==` nor `!=`.
+    fn matches(&self, item: &Value) -> bool {
+        let Some(found) = first(item, self.path) else { return false };
+        let is_equal = shown(found) == self.value;
+        is_equal != self.is_negated
     }
 }

@@ -1,18 +1,25 @@
 //! The forms in which a client can ask for objects: whole, only their metadata, or as the table that kubectl prints.
 //!
-//! In reading order: [`Form`] here, `columns` and `more_columns` (of built-in kinds), `json_path` (for the columns of
-//! custom resources).
+//! In reading order: [`Form`] here, `cells` (what a row consists of), `columns` (of built-in kinds) with the other
+//! `*_columns`, `json_path` (for the columns of custom resources).
 
-pub(crate) mod columns;
+mod cells;
+mod columns;
+mod pod_columns;
 mod more_columns;
+mod network_columns;
+mod autoscaler_columns;
+mod rare_columns;
 mod json_path;
+
+pub(crate) use pod_columns::pod_status;
 
 use super::call::Call;
 use super::list::List;
 use crate::clock;
 use mechi_kubernetes::META;
 use mechi_model::json::{self, Json};
-use mechi_model::objects::resources::Resource;
+use mechi_model::rules::resources::Resource;
 use mechi_model::types::time::Time;
 use serde_json::{Value, json};
 
@@ -35,6 +42,7 @@ impl Form {
         }
     }
 
+    /// Returns an object in this form. A `Status` stays whole, and only an object of the call's kind has a table.
     pub(crate) fn object(self, call: &Call, object: Value) -> Value {
         match self {
             Self::Metadata if object["kind"] != "Status" => partial(&object),
@@ -47,19 +55,24 @@ impl Form {
     }
 
     pub(crate) fn list(self, call: &Call, list: List) -> Value {
-        let (metadata, mut items) = (list.metadata(), list.objects);
+        let metadata = list.metadata();
+        let mut items = list.objects;
         let (api_version, kind) = match self {
             Self::Table => return table(call, &items, &metadata),
             Self::Metadata => (META.to_owned(), "PartialObjectMetadataList".to_owned()),
             Self::Whole => (call.resource.api_version(), call.resource.list_kind()),
         };
+
         for item in &mut items {
             if self == Self::Metadata {
                 *item = partial(item);
             } else if call.resource.custom.is_none() {
-                ["apiVersion", "kind"].iter().for_each(|field| item.set(field, Value::Null));
+                // The items of a built-in kind do not repeat the list's type.
+                item.set("apiVersion", Value::Null);
+                item.set("kind", Value::Null);
             }
         }
+
         let mut list = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata});
         list.set("items", items);
         list
@@ -71,60 +84,82 @@ fn partial(object: &Value) -> Value {
 }
 
 fn table(call: &Call, objects: &[Value], metadata: &Value) -> Value {
-    let column = |(title, _): (String, Value)| {
-        let (name, priority) = (title.trim_end_matches(columns::WIDE), u8::from(title.ends_with(columns::WIDE)));
-        let format = if title == "Name" { "name" } else { "" };
-        json!({"name": name, "type": "string", "format": format, "description": "", "priority": priority})
-    };
-    let row = |object: &Value| {
-        let cells: Value = cells(&call.resource, object).into_iter().map(|(_, cell)| cell).collect();
-        json!({"cells": cells, "object": if call.query.get("includeObject") == "Object" { object.clone() } else { partial(object) }})
-    };
-    let (columns, rows): (Value, Value) =
-        (cells(&call.resource, &Value::Null).into_iter().map(column).collect(), objects.iter().map(row).collect());
+    // The titles do not depend on the object, so a null yields them.
+    let header = cells(&call.resource, &Value::Null);
+    let columns: Value = header.iter().map(|(title, _)| column_definition(title)).collect();
+    let rows: Value = objects.iter().map(|object| row(call, object)).collect();
+
     json!({"apiVersion": META, "kind": "Table", "metadata": metadata, "columnDefinitions": columns, "rows": rows})
 }
 
-/// The title and the value of each column.
-fn cells(resource: &Resource, object: &Value) -> Vec<(String, Value)> {
-    let custom = resource.custom.as_ref().map_or(&[][..], |custom| custom.version.items("additionalPrinterColumns"));
-    if custom.is_empty() {
-        return columns::of(resource, object).into_iter().map(|(title, cell)| (title.to_owned(), cell)).collect();
-    }
-    let cell = |column: &Value| {
-        let title = column.text("name").to_owned() + if column.int("priority") > 0 { columns::WIDE } else { "" };
-        match (column.text("type"), json_path::first(object, column.text("jsonPath"))) {
-            (_, None) => (title, Value::Null),
-            ("date", Some(time)) => (title, age(time).into()),
-            ("string", Some(value)) => (title, json::shown(value).into()),
-            (_, Some(value)) => (title, value.clone()),
-        }
-    };
-    [("Name".to_owned(), object.name().into())].into_iter().chain(custom.iter().map(cell)).collect()
+fn column_definition(title: &str) -> Value {
+    let name = title.trim_end_matches(cells::WIDE);
+    let priority = u8::from(title.ends_with(cells::WIDE));
+    let format = if title == "Name" { "name" } else { "" };
+    json!({"name": name, "type": "string", "format": format, "description": "", "priority": priority})
 }
 
-/// The seconds since a timestamp.
+fn row(call: &Call, object: &Value) -> Value {
+    let cells: Value = cells(&call.resource, object).into_iter().map(|(_, cell)| cell).collect();
+    let included = if call.query.get("includeObject") == "Object" { object.clone() } else { partial(object) };
+    json!({"cells": cells, "object": included})
+}
+
+/// Returns the title and the value of each column.
+fn cells(resource: &Resource, object: &Value) -> Vec<(String, Value)> {
+    let custom_columns = match &resource.custom {
+        Some(custom) => custom.version.items("additionalPrinterColumns"),
+        None => &[],
+    };
+    if custom_columns.is_empty() {
+        return columns::of(resource, object).into_iter().map(|(title, cell)| (title.to_owned(), cell)).collect();
+    }
+
+    let mut cells = vec![("Name".to_owned(), Value::from(object.name()))];
+    for column in custom_columns {
+        let mark = if column.int("priority") > 0 { cells::WIDE } else { "" };
+        cells.push((format!("{}{mark}", column.text("name")), custom_cell(column, object)));
+    }
+    cells
+}
+
+/// Returns an object's value for a column that its CRD defines.
+fn custom_cell(column: &Value, object: &Value) -> Value {
+    let Some(value) = json_path::first(object, column.text("jsonPath")) else { return Value::Null };
+    match column.text("type") {
+        "date" => age(value).into(),
+        "string" => json::shown(value).into(),
+        _ => value.clone(),
+    }
+}
+
+/// Returns the seconds since a timestamp, and 0 for one in the future.
 pub(crate) fn seconds_since(time: &Value) -> Option<i64> {
-    time.as_str()?.parse::<Time>().ok().map(|time| (clock::now().0 - time.0).max(0))
+    let time: Time = time.as_str()?.parse().ok()?;
+    Some((clock::now().0 - time.0).max(0))
 }
 
 fn age(time: &Value) -> String {
     seconds_since(time).map_or("<unknown>".to_owned(), duration)
 }
 
-/// A duration as kubectl shows it: one unit, or two while the first is small.
+/// Formats a duration as kubectl does: with one unit, or with two while the first is small.
 pub fn duration(seconds: i64) -> String {
-    let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
-    let two = |large, unit, small, other| {
-        if small == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{small}{other}") }
-    };
+    let minutes = seconds / 60;
+    let hours = seconds / 3_600;
+    let days = seconds / 86_400;
+
     match minutes {
         ..2 => format!("{seconds}s"),
-        2..10 => two(minutes, 'm', seconds % 60, 's'),
+        2..10 => two_units(minutes, 'm', seconds % 60, 's'),
         10..180 => format!("{minutes}m"),
-        _ if hours < 8 => two(hours, 'h', minutes % 60, 'm'),
+        _ if hours < 8 => two_units(hours, 'h', minutes % 60, 'm'),
         _ if hours < 48 => format!("{hours}h"),
-        _ if days < 8 => two(days, 'd', hours % 24, 'h'),
+        _ if days < 8 => two_units(days, 'd', hours % 24, 'h'),
         _ => format!("{days}d"),
     }
+}
+
+fn two_units(large: i64, large_unit: char, small: i64, small_unit: char) -> String {
+    if small == 0 { format!("{large}{large_unit}") } else { format!("{large}{large_unit}{small}{small_unit}") }
 }

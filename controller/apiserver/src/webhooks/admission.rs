@@ -1,5 +1,9 @@
 //! Admission webhooks. They are called one after the other, in the order of their configurations' names.
+//!
+//! A webhook sees a write if its rules, its selectors and its match conditions all apply. It may deny the write, and a
+//! mutating one may patch the object. If it cannot be called, its `failurePolicy` decides.
 
+use super::{ReviewType, Simulated};
 use crate::call::Call;
 use crate::custom::rules;
 use crate::kubelet::{is_for_kubelet, is_proxied};
@@ -9,10 +13,13 @@ use crate::{ApiServer, selector, write};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mechi_model::json::Json;
-use mechi_model::objects::resources;
-use mechi_model::objects::status::{Result, Status};
+use mechi_model::rules::resources::{self, Resource};
+use mechi_model::rules::status::{Result, Status};
 use serde_json::{Value, json};
+use std::sync::Arc;
 use std::time::Duration;
+
+const ADMISSION_REVIEW: ReviewType = ReviewType { api_version: "admission.k8s.io/v1", kind: "AdmissionReview" };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -20,118 +27,179 @@ pub(crate) enum Phase {
     Validating,
 }
 
+impl Phase {
+    /// Returns the resource that configures the webhooks of this phase.
+    fn configurations(self) -> Arc<Resource> {
+        resources::named(match self {
+            Self::Mutating => "mutatingwebhookconfigurations.admissionregistration.k8s.io",
+            Self::Validating => "validatingwebhookconfigurations.admissionregistration.k8s.io",
+        })
+    }
+}
+
 impl ApiServer {
-    /// Lets the webhooks of a phase see a write. `old` is null for a creation, and `new` for a deletion. For a
-    /// connection to a pod, `new` has its options, and for an eviction the `Eviction`.
+    /// Lets the webhooks of a phase see a write.
+    ///
+    /// `old` is null for a creation, and `new` for a deletion. For a connection to a pod, `new` has its options, and
+    /// for an eviction the `Eviction`.
     pub(crate) async fn admit(&self, call: &Call, phase: Phase, new: &mut Value, old: &Value) -> Result<()> {
         // A broken webhook must not prevent its own removal.
         if call.resource.group == "admissionregistration.k8s.io" {
             return Ok(());
         }
-        let name = format!("{phase:?}WebhookConfigurations.admissionregistration.k8s.io").to_lowercase();
-        let configurations = self.read_all(&resources::named(&name), "").await?;
-        let hooks: Vec<&Value> = configurations.iter().flat_map(|one| one.items("webhooks")).collect();
-        let mut to_repeat = Vec::new();
-        for hook in hooks {
-            self.invoke(call, phase, hook, new, old).await?;
-            if hook["reinvocationPolicy"] == "IfNeeded" {
-                to_repeat.push((hook, new.clone()));
+
+        let configurations = self.read_all(&phase.configurations(), "").await?;
+        let mut reinvocable = Vec::new();
+        for configuration in &configurations {
+            for hook in configuration.items("webhooks") {
+                self.invoke(call, phase, hook, new, old).await?;
+                if hook["reinvocationPolicy"] == "IfNeeded" {
+                    reinvocable.push((hook, new.clone()));
+                }
             }
         }
-        for (hook, seen) in to_repeat {
-            if seen != *new {
+
+        // A webhook that asks for it is called once more if a later one has changed the object.
+        for (hook, as_it_left) in reinvocable {
+            if as_it_left != *new {
                 self.invoke(call, phase, hook, new, old).await?;
             }
         }
         Ok(())
     }
 
+    /// Calls one webhook if it applies, and acts on its response.
     async fn invoke(&self, call: &Call, phase: Phase, hook: &Value, new: &mut Value, old: &Value) -> Result<()> {
         let Some(request) = self.request_for(call, hook, new, old).await? else { return Ok(()) };
-        let failed = |why: String| match hook.text("failurePolicy") {
-            "Ignore" => Ok(()),
-            _ => Err(Status::internal(format!("failed calling webhook {}: {why}", hook["name"]))),
-        };
+
         let variables = [("object", &request["object"]), ("oldObject", &request["oldObject"]), ("request", &request)];
         match rules::conditions_hold(hook.items("matchConditions"), &variables) {
             Ok(true) => {}
             Ok(false) => return Ok(()),
-            Err(why) => return failed(why),
+            Err(why) => return apply_failure_policy(hook, &why),
         }
+
         let timeout = Duration::from_secs((hook.int("timeoutSeconds") as u64).min(WEBHOOK_SECONDS_MAX));
-        let review = ("admission.k8s.io/v1", "AdmissionReview");
-        let response = match self.call_webhook(&hook["clientConfig"], timeout, review, &request).await {
+        let response = match self.call_webhook(&hook["clientConfig"], timeout, ADMISSION_REVIEW, &request).await {
             Ok(response) => response,
-            Err(why) if why.is::<super::Simulated>() => {
+            Err(why) if why.is::<Simulated>() => {
                 call.warn(format!("webhook {} is skipped: {why}", hook["name"]));
                 return Ok(());
             }
-            Err(why) => return failed(format!("{why:#}")),
+            Err(why) => return apply_failure_policy(hook, &format!("{why:#}")),
         };
-        response.texts("warnings").into_iter().for_each(|warning| call.warn(warning.to_owned()));
+
+        for warning in response.texts("warnings") {
+            call.warn(warning.to_owned());
+        }
         if !response.is("allowed") {
             return Err(denial(hook, &response["status"]));
         }
-        if phase == Phase::Validating || !response.has("patch") || new.is_null() || has_own_kind(call) {
+
+        let may_patch = phase == Phase::Mutating && !new.is_null() && !has_own_kind(call);
+        if !may_patch || !response.has("patch") {
             return Ok(());
         }
-        let patch =
-            BASE64_STANDARD.decode(response.text("patch")).ok().and_then(|patch| serde_json::from_slice(&patch).ok());
-        let Some(patch) = patch else { return failed("its patch is not a JSON patch in base64".to_owned()) };
-        let mut patched = [Patch::Json(patch).applied_to(&call.resource, request["object"].clone())?];
-        self.convert(&call.resource, &mut patched, &call.resource.api_version()).await?;
-        [*new] = patched;
-        let mut lenient = call.clone();
-        lenient.query.set("fieldValidation", "Ignore");
-        write::accept(&lenient, new)?;
-        mechi_model::objects::complete(&call.resource, new);
+        let Some(patch) = decode_patch(&response) else {
+            return apply_failure_policy(hook, "its patch is not a JSON patch in base64");
+        };
+        *new = self.patched_by_webhook(call, &request["object"], &patch).await?;
         Ok(())
     }
 
-    /// The request for a webhook, in a version that it asks for; `None` if the webhook does not apply.
+    /// Applies a patch to the object that a webhook was sent, and returns that in the call's version, with defaults.
+    async fn patched_by_webhook(&self, call: &Call, sent: &Value, patch: &Patch) -> Result<Value> {
+        let mut object = patch.applied_to(&call.resource, sent.clone())?;
+        self.convert(&call.resource, std::slice::from_mut(&mut object), &call.resource.api_version()).await?;
+
+        // The client's `fieldValidation` is for its own fields, and not for those of a webhook.
+        let mut lenient = call.clone();
+        lenient.query.set("fieldValidation", "Ignore");
+        write::accept(&lenient, &mut object)?;
+
+        mechi_model::rules::complete(&call.resource, &mut object);
+        Ok(object)
+    }
+
+    /// Returns the request for a webhook, in a version that it asks for, or `None` if the webhook does not apply.
     async fn request_for(&self, call: &Call, hook: &Value, new: &Value, old: &Value) -> Result<Option<Value>> {
-        let (resource, object) = (&call.resource, if new.is_null() { old } else { new });
-        let operation = if is_for_kubelet(call) || is_proxied(call) {
-            "CONNECT"
-        } else if old.is_null() {
-            "CREATE"
-        } else if new.is_null() {
-            "DELETE"
-        } else {
-            "UPDATE"
-        };
-        let mut versions = vec![resource.clone()];
-        if hook["matchPolicy"] == "Equivalent" {
-            versions.extend(self.versions(&resource.qualified()).await?);
-        }
-        let is_asked_for =
-            |version: &str| hook.items("rules").iter().any(|rule| covers(rule, call, operation, version));
-        let Some(asked) = versions.iter().find(|version| is_asked_for(&version.version)) else { return Ok(None) };
-        let namespace = match resource.is_namespaced {
-            true => self.read(&resources::named("namespaces"), "", &call.namespace).await?.map(|found| found.object),
-            false => (resource.builtin_kind() == "Namespace").then(|| object.clone()),
-        };
-        let is_selected =
-            [new, old].iter().any(|object| !object.is_null() && selector::selects(&hook["objectSelector"], object));
-        if !is_selected || namespace.is_some_and(|namespace| !selector::selects(&hook["namespaceSelector"], &namespace))
-        {
+        let resource = &call.resource;
+        let operation = operation(call, new, old);
+        let Some(asked) = self.asked_version(call, hook, operation).await? else { return Ok(None) };
+        if !self.selectors_match(call, hook, new, old).await? {
             return Ok(None);
         }
+
         let mut objects = [new.clone(), old.clone()];
         let (group, kind, name) = if has_own_kind(call) {
-            (new.text("apiVersion").split_once('/').map_or("", |(group, _)| group), new.text("kind"), &*call.name)
+            let group = new.text("apiVersion").split_once('/').map_or("", |(group, _)| group);
+            (group, new.text("kind"), &*call.name)
         } else {
             self.convert(resource, &mut objects, &asked.api_version()).await?;
-            (&*resource.group, &*resource.kind, object.name())
+            (&*resource.group, &*resource.kind, new_or_else_old(new, old).name())
         };
-        let kind = |version| json!({"group": group, "version": version, "kind": kind});
-        let plural = |version| json!({"group": resource.group, "version": version, "resource": resource.plural});
+
+        let kind_in = |version: &str| json!({"group": group, "version": version, "kind": kind});
+        let resource_in =
+            |version: &str| json!({"group": resource.group, "version": version, "resource": resource.plural});
         Ok(Some(json!({
-            "kind": kind(&asked.version), "resource": plural(&asked.version), "subResource": call.subresource,
-            "requestKind": kind(&resource.version), "requestResource": plural(&resource.version),
-            "name": name, "namespace": call.namespace, "operation": operation, "userInfo": call.user.to_json(),
-            "object": objects[0], "oldObject": objects[1], "dryRun": call.is_dry_run(),
+            "kind": kind_in(&asked.version),
+            "resource": resource_in(&asked.version),
+            "subResource": call.subresource,
+            "requestKind": kind_in(&resource.version),
+            "requestResource": resource_in(&resource.version),
+            "name": name,
+            "namespace": call.namespace,
+            "operation": operation,
+            "userInfo": call.user.to_json(),
+            "object": objects[0],
+            "oldObject": objects[1],
+            "dryRun": call.is_dry_run(),
         })))
+    }
+
+    /// Returns the version of the call's resource that a webhook's rules cover. The call's own version goes first.
+    async fn asked_version(&self, call: &Call, hook: &Value, operation: &str) -> Result<Option<Arc<Resource>>> {
+        let mut candidates = vec![call.resource.clone()];
+        if hook["matchPolicy"] == "Equivalent" {
+            candidates.extend(self.versions(&call.resource.qualified()).await?);
+        }
+
+        let is_covered = |version: &str| hook.items("rules").iter().any(|rule| covers(rule, call, operation, version));
+        Ok(candidates.into_iter().find(|candidate| is_covered(&candidate.version)))
+    }
+
+    /// Whether a webhook selects the old or the new object, and the object's namespace if it has one.
+    async fn selectors_match(&self, call: &Call, hook: &Value, new: &Value, old: &Value) -> Result<bool> {
+        let namespace = if call.resource.is_namespaced {
+            let stored = self.read(&resources::named("namespaces"), "", &call.namespace).await?;
+            stored.map(|stored| stored.object)
+        } else if call.resource.builtin_kind() == "Namespace" {
+            Some(new_or_else_old(new, old).clone())
+        } else {
+            None
+        };
+
+        let selects_object = |object: &Value| !object.is_null() && selector::selects(&hook["objectSelector"], object);
+        let selects_namespace =
+            namespace.is_none_or(|namespace| selector::selects(&hook["namespaceSelector"], &namespace));
+        Ok((selects_object(new) || selects_object(old)) && selects_namespace)
+    }
+}
+
+fn new_or_else_old<'a>(new: &'a Value, old: &'a Value) -> &'a Value {
+    if new.is_null() { old } else { new }
+}
+
+fn operation(call: &Call, new: &Value, old: &Value) -> &'static str {
+    if is_for_kubelet(call) || is_proxied(call) {
+        "CONNECT"
+    } else if old.is_null() {
+        "CREATE"
+    } else if new.is_null() {
+        "DELETE"
+    } else {
+        "UPDATE"
     }
 }
 
@@ -140,24 +208,46 @@ fn has_own_kind(call: &Call) -> bool {
     is_for_kubelet(call) || is_proxied(call) || call.subresource == "eviction"
 }
 
+/// Whether a rule of a webhook applies to a call, in this version of its resource.
 fn covers(rule: &Value, call: &Call, operation: &str, version: &str) -> bool {
-    let lists = |field, value: &str| rule.items(field).iter().any(|listed| listed == "*" || listed == value);
-    let names_resource = |listed: &&str| {
+    let stands_for = |pattern: &str, value: &str| pattern == "*" || pattern == value;
+    let lists = |field: &str, value: &str| rule.items(field).iter().any(|listed| listed == "*" || listed == value);
+
+    let lists_resource = rule.items("resources").iter().filter_map(Value::as_str).any(|listed| {
         let (resource, subresource) = listed.split_once('/').unwrap_or((listed, ""));
-        ["*", &call.resource.plural].contains(&resource) && ["*", &call.subresource].contains(&subresource)
-    };
+        stands_for(resource, &call.resource.plural) && stands_for(subresource, &call.subresource)
+    });
     let scope = if call.resource.is_namespaced { "Namespaced" } else { "Cluster" };
+
     lists("operations", operation)
         && lists("apiGroups", &call.resource.group)
         && lists("apiVersions", version)
-        && rule.texts("resources").iter().any(names_resource)
-        && ["*", scope].contains(&rule.text("scope"))
+        && lists_resource
+        && stands_for(rule.text("scope"), scope)
 }
 
+/// Fails the write because a webhook has failed, unless the webhook's policy is to ignore that.
+fn apply_failure_policy(hook: &Value, why: &str) -> Result<()> {
+    match hook.text("failurePolicy") {
+        "Ignore" => Ok(()),
+        _ => Err(Status::internal(format!("failed calling webhook {}: {why}", hook["name"]))),
+    }
+}
+
+fn decode_patch(response: &Value) -> Option<Patch> {
+    let json = BASE64_STANDARD.decode(response.text("patch")).ok()?;
+    serde_json::from_slice(&json).ok().map(Patch::Json)
+}
+
+/// Returns the error for a write that a webhook has denied with this `status`.
 fn denial(hook: &Value, status: &Value) -> Status {
-    let why = [status.text("message"), status.text("reason")].into_iter().find(|why| !why.is_empty());
-    let why = why.map_or(" without explanation".to_owned(), |why| format!(": {why}"));
+    let explanation = match (status.text("message"), status.text("reason")) {
+        ("", "") => " without explanation".to_owned(),
+        ("", reason) => format!(": {reason}"),
+        (message, _) => format!(": {message}"),
+    };
+    let message = format!("admission webhook {} denied the request{explanation}", hook["name"]);
+
     let code = u16::try_from(status.int("code")).ok().filter(|code| (400..600).contains(code)).unwrap_or(400);
-    let message = format!("admission webhook {} denied the request{why}", hook["name"]);
     Status { details: status["details"].clone(), ..Status::new(code, status.text("reason"), message) }
 }

@@ -1,40 +1,45 @@
 //! Converts objects between the versions of their resource.
 
+use super::ReviewType;
 use crate::ApiServer;
 use crate::kinds::autoscalers;
 use crate::limits::WEBHOOK_SECONDS_MAX;
+use anyhow::ensure;
 use mechi_model::json::Json;
-use mechi_model::objects::resources::Resource;
-use mechi_model::objects::schema::decode;
-use mechi_model::objects::status::{Result, Status};
-use mechi_model::objects::validate::EVENT_FIELDS;
+use mechi_model::rules::resources::Resource;
+use mechi_model::rules::schema::decode;
+use mechi_model::rules::status::{Result, Status};
+use mechi_model::rules::validate::EVENT_FIELDS;
 use serde_json::{Value, json};
 use std::time::Duration;
+
+const CONVERSION_REVIEW: ReviewType = ReviewType { api_version: "apiextensions.k8s.io/v1", kind: "ConversionReview" };
 
 impl ApiServer {
     /// Converts the objects that have another `apiVersion`. A null stays as it is.
     pub(crate) async fn convert(&self, resource: &Resource, objects: &mut [Value], api_version: &str) -> Result<()> {
-        let mut others: Vec<&mut Value> =
-            objects.iter_mut().filter(|one| one.is_object() && one["apiVersion"] != api_version).collect();
-        let webhook = resource.custom.as_ref().map(|custom| custom.definition.at("spec.conversion"));
-        if let Some(conversion) = webhook.filter(|conversion| conversion["strategy"] == "Webhook" && !others.is_empty())
-        {
-            let failed =
-                |why| Status::internal(format!("conversion webhook for {} failed: {why:#}", resource.qualified()));
-            by_webhook(self, conversion, &mut others, api_version).await.map_err(failed)?;
+        let mut pending: Vec<&mut Value> =
+            objects.iter_mut().filter(|object| object.is_object() && object["apiVersion"] != api_version).collect();
+        if pending.is_empty() {
+            return Ok(());
         }
-        for object in others {
-            if resource.builtin_kind() == "Event" {
-                for (core, newer) in EVENT_FIELDS {
-                    let (from, to) = if api_version == "v1" { (newer, core) } else { (core, newer) };
-                    let value = object[from].take();
-                    object.set(from, Value::Null);
-                    object.set(to, value);
-                }
+
+        if let Some(custom) = &resource.custom
+            && custom.definition.text("spec.conversion.strategy") == "Webhook"
+        {
+            let client = custom.definition.at("spec.conversion.webhook.clientConfig");
+            self.convert_by_webhook(client, &mut pending, api_version).await.map_err(|why| {
+                Status::internal(format!("conversion webhook for {} failed: {why:#}", resource.qualified()))
+            })?;
+        }
+
+        for object in pending {
+            match resource.builtin_kind() {
+                "Event" => convert_event(object, api_version),
+                "HorizontalPodAutoscaler" => autoscalers::convert(object, api_version),
+                _ => {}
             }
-            if resource.builtin_kind() == "HorizontalPodAutoscaler" {
-                autoscalers::convert(object, api_version);
-            }
+
             object.set("apiVersion", api_version);
             if let Some(schema) = resource.custom_schema(api_version) {
                 decode::prune_custom(schema, object).map_err(Status::internal)?;
@@ -42,25 +47,38 @@ impl ApiServer {
         }
         Ok(())
     }
+
+    async fn convert_by_webhook(
+        &self,
+        client: &Value,
+        objects: &mut [&mut Value],
+        api_version: &str,
+    ) -> anyhow::Result<()> {
+        let request = json!({"desiredAPIVersion": api_version, "objects": objects});
+        let timeout = Duration::from_secs(WEBHOOK_SECONDS_MAX);
+        let response = self.call_webhook(client, timeout, CONVERSION_REVIEW, &request).await?;
+
+        let converted = response.items("convertedObjects");
+        ensure!(response.text("result.status") == "Success", "{}", response.text("result.message"));
+        ensure!(converted.len() == objects.len(), "it returned {} objects for {}", converted.len(), objects.len());
+
+        for (object, converted) in objects.iter_mut().zip(converted) {
+            // Of the metadata, a webhook may change only labels and annotations.
+            let before = std::mem::replace(*object, converted.clone());
+            object.copy("metadata", &before);
+            object.copy("metadata.labels", converted);
+            object.copy("metadata.annotations", converted);
+        }
+        Ok(())
+    }
 }
 
-async fn by_webhook(
-    api: &ApiServer,
-    conversion: &Value,
-    objects: &mut [&mut Value],
-    api_version: &str,
-) -> anyhow::Result<()> {
-    let (client, timeout) = (conversion.at("webhook.clientConfig"), Duration::from_secs(WEBHOOK_SECONDS_MAX));
-    let request = json!({"desiredAPIVersion": api_version, "objects": objects});
-    let response = api.call_webhook(client, timeout, ("apiextensions.k8s.io/v1", "ConversionReview"), &request).await?;
-    anyhow::ensure!(response.text("result.status") == "Success", "{}", response.text("result.message"));
-    let converted = response.items("convertedObjects");
-    anyhow::ensure!(converted.len() == objects.len(), "it returned {} objects for {}", converted.len(), objects.len());
-    for (object, converted) in objects.iter_mut().zip(converted) {
-        // Of the metadata, a webhook may change only labels and annotations.
-        let before = std::mem::replace(*object, converted.clone());
-        object.copy("metadata", &before);
-        ["metadata.labels", "metadata.annotations"].iter().for_each(|path| object.copy(path, converted));
+/// Renames the fields that differ between the Events of the core group and those of `events.k8s.io`.
+fn convert_event(event: &mut Value, api_version: &str) {
+    for (core, newer) in EVENT_FIELDS {
+        let (from, to) = if api_version == "v1" { (newer, core) } else { (core, newer) };
+        let value = event[from].take();
+        event.set(from, Value::Null);
+        event.set(to, value);
     }
-    Ok(())
 }

@@ -5,6 +5,7 @@ mod conversion;
 
 use super::ApiServer;
 use super::https::Target;
+use super::kinds::endpoints::Endpoint;
 use super::kinds::nodes::is_simulated;
 use super::limits::WEBHOOK_ENDPOINTS_MAX;
 use super::selector;
@@ -12,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::BoxFuture;
 use mechi_model::identity;
 use mechi_model::json::Json;
-use mechi_model::objects::resources;
+use mechi_model::rules::resources;
 use serde_json::{Value, json};
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
@@ -22,83 +23,114 @@ use std::time::Duration;
 #[error("the pods of service {0} are on simulated nodes, which run no containers")]
 struct Simulated(String);
 
+/// The type of the object that wraps a webhook's request and its response.
+#[derive(Clone, Copy)]
+struct ReviewType {
+    api_version: &'static str,
+    kind: &'static str,
+}
+
+/// A host and a port.
+type Address = (String, u16);
+
 impl ApiServer {
-    /// Sends a request within a review of this kind, and returns the response.
+    /// Sends a request within a review, and returns the response. `client` is the webhook's `clientConfig`.
     async fn call_webhook(
         &self,
         client: &Value,
         timeout: Duration,
-        (api_version, kind): (&str, &str),
+        review_type: ReviewType,
         request: &Value,
     ) -> Result<Value> {
-        let (url, addresses) = match (client["url"].as_str(), &client["service"]) {
-            (Some(url), _) => (url.to_owned(), Vec::new()),
-            (None, service) => {
-                let [name, namespace, path] = ["name", "namespace", "path"].map(|field| service.text(field));
+        let (url, addresses) = match client["url"].as_str() {
+            Some(url) => (url.to_owned(), Vec::new()),
+            None => {
+                let service = &client["service"];
                 let port = service["port"].as_i64().unwrap_or(443);
-                (format!("https://{name}.{namespace}.svc:{port}{path}"), self.resolve_boxed(service, port).await?)
+                (service_url(service, port), self.resolve_boxed(service, port).await?)
             }
         };
-        let mut review = json!({"apiVersion": api_version, "kind": kind, "request": request});
+
+        let mut review = json!({"apiVersion": review_type.api_version, "kind": review_type.kind, "request": request});
         review.set("request.uid", identity::random_uid());
+
         let target = Target { url: &url, authority: client.text("caBundle"), token: None, timeout };
         let mut answer = target.send_to(&addresses, Some(&review)).await?;
         ensure!(answer.at("response.uid") == review.at("request.uid"), "response.uid is not the request's");
         Ok(answer["response"].take())
     }
 
-    /// The future of a read contains that of a conversion webhook, which must not contain that of a read again.
-    fn resolve_boxed<'a>(&'a self, reference: &'a Value, port: i64) -> BoxFuture<'a, Result<Vec<(String, u16)>>> {
+    /// Boxes the future of [`Self::resolve`], whose type would otherwise be recursive: it reads objects, and a read may
+    /// call a conversion webhook.
+    fn resolve_boxed<'a>(&'a self, reference: &'a Value, port: i64) -> BoxFuture<'a, Result<Vec<Address>>> {
         Box::pin(self.resolve(reference, port))
     }
 
-    /// Some hosts and ports at which a Service answers; at least one.
-    async fn resolve(&self, reference: &Value, port: i64) -> Result<Vec<(String, u16)>> {
+    /// Returns at least one address at which a Service answers.
+    async fn resolve(&self, reference: &Value, port: i64) -> Result<Vec<Address>> {
         let name = format!("{}/{}", reference.text("namespace"), reference.text("name"));
         let service = self.service(reference).await?.with_context(|| format!("service {name} not found"))?;
         if service.text("spec.type") == "ExternalName" {
             return Ok(vec![(service.text("spec.externalName").to_owned(), port.try_into()?)]);
         }
-        let ready = self.ready_endpoints(&service, port).await?;
-        let mut ready = ready.with_context(|| format!("service {name} has no port {port}"))?;
-        let shuffle = RandomState::new();
-        ready.sort_by_cached_key(|endpoint| shuffle.hash_one(endpoint.address));
-        let mut found = Vec::new();
-        for endpoint in ready {
+
+        let Some(ready) = self.ready_endpoints(&service, port).await? else {
+            bail!("service {name} has no port {port}");
+        };
+        let addresses = self.choose_addresses(ready).await?;
+        if !addresses.is_empty() {
+            return Ok(addresses);
+        }
+
+        if self.has_only_simulated_pods(&service).await? {
+            bail!(Simulated(name));
+        }
+        bail!("no endpoints available for service {name}")
+    }
+
+    /// Chooses up to [`WEBHOOK_ENDPOINTS_MAX`] endpoints at random, of those that are not simulated.
+    async fn choose_addresses(&self, mut endpoints: Vec<Endpoint>) -> Result<Vec<Address>> {
+        let random = RandomState::new();
+        endpoints.sort_by_cached_key(|endpoint| random.hash_one(endpoint.address));
+
+        let mut addresses = Vec::new();
+        for Endpoint { address, node, .. } in endpoints {
             // The address of a simulated pod may belong to any machine.
-            if endpoint.node.is_empty() || self.node(&endpoint.node).await?.is_some_and(|node| !is_simulated(&node)) {
-                found.push((endpoint.address.ip().to_string(), endpoint.address.port()));
+            let is_real = node.is_empty() || self.node(&node).await?.is_some_and(|node| !is_simulated(&node));
+            if is_real {
+                addresses.push((address.ip().to_string(), address.port()));
             }
-            if found.len() == WEBHOOK_ENDPOINTS_MAX {
+            if addresses.len() == WEBHOOK_ENDPOINTS_MAX {
                 break;
             }
         }
-        if !found.is_empty() {
-            Ok(found)
-        } else if self.has_only_simulated_pods(&service).await? {
-            bail!(Simulated(name))
-        } else {
-            bail!("no endpoints available for service {name}")
-        }
+        Ok(addresses)
     }
 
     /// Whether a Service has pods, and each is on a simulated node or waits for a node while all are simulated.
     async fn has_only_simulated_pods(&self, service: &Value) -> Result<bool> {
-        if service.entries("spec.selector").next().is_none() {
+        let has_selector = service.entries("spec.selector").next().is_some();
+        if !has_selector {
             return Ok(false);
         }
+
         let selector = json!({"matchLabels": service.at("spec.selector")});
         let mut pods = self.read_all(&resources::named("pods"), service.namespace()).await?;
         pods.retain(|pod| selector::selects(&selector, pod));
+
         for pod in &pods {
-            let nodes = match pod.text("spec.nodeName") {
+            let possible_nodes = match pod.text("spec.nodeName") {
                 "" => self.read_all(&resources::named("nodes"), "").await?,
                 name => self.node(name).await?.into_iter().collect(),
             };
-            if nodes.is_empty() || !nodes.iter().all(is_simulated) {
+            if possible_nodes.is_empty() || !possible_nodes.iter().all(is_simulated) {
                 return Ok(false);
             }
         }
         Ok(!pods.is_empty())
     }
+}
+
+fn service_url(reference: &Value, port: i64) -> String {
+    format!("https://{}.{}.svc:{port}{}", reference.text("name"), reference.text("namespace"), reference.text("path"))
 }

@@ -1,10 +1,18 @@
-//! Enforces the Pod Security Standard that a namespace's label names, in its latest version.
+//! Checks pods against the Pod Security Standards that a namespace's labels name, in their latest version.
+//!
+//! The label `enforce` refuses new pods. The label `warn` only warns, and also covers the templates of workloads, whose
+//! pods a controller creates later and out of the user's sight. Pods that exist are never removed: a stricter `enforce`
+//! is answered with warnings that name them.
 
 use crate::json::Json;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
-/// The label of a namespace that names its level.
+/// The label of a namespace that names the level that its new pods must meet.
 pub const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
+
+/// The label of a namespace that names the level below which pods and templates get a warning.
+const WARN: &str = "pod-security.kubernetes.io/warn";
 
 /// The capabilities that the level `baseline` lets a container add.
 const CAPABILITIES: &str =
@@ -26,41 +34,108 @@ const VOLUME_FIELDS: &str =
 const HANDLERS: [&str; 5] =
     ["livenessProbe", "readinessProbe", "startupProbe", "lifecycle.postStart", "lifecycle.preStop"];
 
+/// The standards, from the most permissive to the strictest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Level {
+    Privileged,
+    Baseline,
+    Restricted,
+}
+
+impl Level {
+    /// Reads the value of a label. Without the label everything is allowed, and an unknown level is the strictest.
+    fn from_label(label: Option<&str>) -> Self {
+        match label {
+            None | Some("privileged") => Self::Privileged,
+            Some("baseline") => Self::Baseline,
+            Some(_) => Self::Restricted,
+        }
+    }
+
+    /// The level with its version, as messages name it.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Privileged => "privileged:latest",
+            Self::Baseline => "baseline:latest",
+            Self::Restricted => "restricted:latest",
+        }
+    }
+
+    /// Returns the rules of this level that a pod or a template breaks.
+    fn broken_rules(self, pod: &Value) -> Vec<&'static Rule> {
+        let mut rules: Vec<&'static Rule> = Vec::new();
+        if self >= Self::Baseline {
+            rules.extend(&BASELINE);
+        }
+        if self == Self::Restricted {
+            rules.extend(&RESTRICTED);
+        }
+
+        rules.retain(|rule| (rule.is_broken)(&pod["spec"]));
+        rules
+    }
+
+    /// Names this level and the rules that a pod or a template breaks. Returns `None` if it breaks none.
+    fn describe_violations(self, pod: &Value) -> Option<String> {
+        let violations: Vec<String> = self.broken_rules(pod).into_iter().map(Rule::describe).collect();
+        if violations.is_empty() {
+            return None;
+        }
+        Some(format!("PodSecurity {:?}: {}", self.name(), violations.join(", ")))
+    }
+}
+
 /// A rule of a standard.
 struct Rule {
     /// How the message names a violation.
     violation: &'static str,
     /// Whether a pod's spec breaks the rule.
     is_broken: fn(&Value) -> bool,
+    /// What the rule asks for, if the name of the violation does not tell.
+    hint: Option<&'static str>,
 }
 
-const BASELINE: [Rule; 12] = [
-    Rule { violation: "forbidden AppArmor profile", is_broken: disables_app_armor },
-    Rule { violation: "non-default capabilities", is_broken: adds_capabilities },
-    Rule { violation: "host namespaces", is_broken: shares_host_namespaces },
-    Rule { violation: "hostPath volumes", is_broken: mounts_host_path },
-    Rule { violation: "hostPort", is_broken: opens_host_port },
-    Rule { violation: "probe or lifecycle host", is_broken: probes_other_host },
-    Rule { violation: "privileged", is_broken: is_privileged },
-    Rule { violation: "procMount", is_broken: unmasks_proc_for_host_users },
-    Rule { violation: "seLinuxOptions", is_broken: sets_selinux_label },
-    Rule { violation: "unconfined seccompProfile", is_broken: disables_seccomp },
-    Rule { violation: "forbidden sysctls", is_broken: sets_unsafe_sysctl },
-    Rule { violation: "hostProcess", is_broken: is_host_process },
+impl Rule {
+    const fn new(violation: &'static str, is_broken: fn(&Value) -> bool) -> Self {
+        Self { violation, is_broken, hint: None }
+    }
+
+    const fn with_hint(self, hint: &'static str) -> Self {
+        Self { hint: Some(hint), ..self }
+    }
+
+    fn describe(&self) -> String {
+        match self.hint {
+            Some(hint) => format!("{} ({hint})", self.violation),
+            None => self.violation.to_owned(),
+        }
+    }
+}
+
+static BASELINE: [Rule; 12] = [
+    Rule::new("forbidden AppArmor profile", disables_app_armor),
+    Rule::new("non-default capabilities", adds_capabilities),
+    Rule::new("host namespaces", shares_host_namespaces),
+    Rule::new("hostPath volumes", mounts_host_path),
+    Rule::new("hostPort", opens_host_port),
+    Rule::new("probe or lifecycle host", probes_other_host),
+    Rule::new("privileged", is_privileged),
+    Rule::new("procMount", unmasks_proc_for_host_users),
+    Rule::new("seLinuxOptions", sets_selinux_label),
+    Rule::new("unconfined seccompProfile", disables_seccomp),
+    Rule::new("forbidden sysctls", sets_unsafe_sysctl),
+    Rule::new("hostProcess", is_host_process),
 ];
 
 /// The rules that the level `restricted` adds to [`BASELINE`].
-const RESTRICTED: [Rule; 7] = [
-    Rule { violation: "allowPrivilegeEscalation != false", is_broken: allows_privilege_escalation },
-    Rule { violation: "unrestricted capabilities (each container must drop \"ALL\")", is_broken: keeps_capabilities },
-    Rule { violation: "unmasked procMount", is_broken: unmasks_proc },
-    Rule { violation: "restricted volume types", is_broken: has_restricted_volume },
-    Rule { violation: "runAsNonRoot != true", is_broken: may_run_as_root },
-    Rule { violation: "runAsUser=0", is_broken: runs_as_root },
-    Rule {
-        violation: "seccompProfile (its type must be \"RuntimeDefault\" or \"Localhost\")",
-        is_broken: lacks_seccomp,
-    },
+static RESTRICTED: [Rule; 7] = [
+    Rule::new("allowPrivilegeEscalation != false", allows_privilege_escalation),
+    Rule::new("unrestricted capabilities", keeps_capabilities).with_hint("each container must drop \"ALL\""),
+    Rule::new("unmasked procMount", unmasks_proc),
+    Rule::new("restricted volume types", has_restricted_volume),
+    Rule::new("runAsNonRoot != true", may_run_as_root),
+    Rule::new("runAsUser=0", runs_as_root),
+    Rule::new("seccompProfile", lacks_seccomp).with_hint("its type must be \"RuntimeDefault\" or \"Localhost\""),
 ];
 
 /// Checks a new pod against the level of its namespace.
@@ -69,19 +144,68 @@ const RESTRICTED: [Rule; 7] = [
 ///
 /// Returns a message with all rules that the pod breaks.
 pub fn enforce(level: Option<&str>, pod: &Value) -> Result<(), String> {
-    let (level, further_rules): (&str, &[Rule]) = match level {
-        None | Some("privileged") => return Ok(()),
-        Some("baseline") => ("baseline", &[]),
-        // An unknown level counts as the strictest.
-        Some(_) => ("restricted", &RESTRICTED),
-    };
-
-    let broken = BASELINE.iter().chain(further_rules).filter(|rule| (rule.is_broken)(&pod["spec"]));
-    let violations: Vec<&str> = broken.map(|rule| rule.violation).collect();
-    if violations.is_empty() {
-        return Ok(());
+    match Level::from_label(level).describe_violations(pod) {
+        Some(violations) => Err(format!("violates {violations}")),
+        None => Ok(()),
     }
-    Err(format!("violates PodSecurity \"{level}:latest\": {}", violations.join(", ")))
+}
+
+/// Returns the warning for a pod, or for a template of pods, that is written to a namespace.
+///
+/// As in Kubernetes, a namespace without the label `warn` warns at the level that it enforces.
+pub fn warning(namespace: &Value, pod: &Value) -> Option<String> {
+    let level = Level::from_label(label(namespace, WARN).or(label(namespace, ENFORCE)));
+    let violations = level.describe_violations(pod)?;
+    Some(format!("would violate {violations}"))
+}
+
+/// Whether an update of a namespace raises the level that it enforces.
+pub fn is_tightened(old: &Value, new: &Value) -> bool {
+    Level::from_label(label(new, ENFORCE)) > Level::from_label(label(old, ENFORCE))
+}
+
+/// Returns the warnings about the existing pods that a namespace would now refuse: a heading, and then one warning for
+/// each group of pods that break the same rules.
+pub fn warnings_about_existing(namespace: &Value, pods: &[Value]) -> Vec<String> {
+    let level = Level::from_label(label(namespace, ENFORCE));
+
+    let mut names_by_violations: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for pod in pods {
+        let violations: Vec<&str> = level.broken_rules(pod).iter().map(|rule| rule.violation).collect();
+        if !violations.is_empty() {
+            names_by_violations.entry(violations.join(", ")).or_default().push(pod.name());
+        }
+    }
+    if names_by_violations.is_empty() {
+        return Vec::new();
+    }
+
+    let mut warnings = Vec::new();
+    for (violations, names) in &names_by_violations {
+        warnings.push(format!("{}: {violations}", name_group(names)));
+    }
+    warnings.sort();
+
+    let name = namespace.name();
+    let heading =
+        format!("existing pods in namespace {name:?} violate the new PodSecurity enforce level {:?}", level.name());
+    warnings.insert(0, heading);
+    warnings
+}
+
+/// Names the first of a group of pods, and counts the others.
+fn name_group(names: &[&str]) -> String {
+    let first = names.iter().min().expect("a group begins with a pod");
+    match names.len() - 1 {
+        0 => (*first).to_owned(),
+        1 => format!("{first} (and 1 other pod)"),
+        others => format!("{first} (and {others} other pods)"),
+    }
+}
+
+/// Returns the value of a namespace's label.
+pub fn label<'a>(namespace: &'a Value, name: &str) -> Option<&'a str> {
+    namespace.at("metadata.labels")[name].as_str()
 }
 
 /// Whether a list of words contains a name.

@@ -1,11 +1,14 @@
 //! Checks the names and types of an expression against a schema, and estimates its cost on the largest value.
 //!
-//! Where it cannot tell a type it allows any, and where it cannot tell a size it assumes none. So it refuses less than
-//! Kubernetes does, and never more; the budget of an evaluation stops the rest.
+//! Where the check cannot tell a type it allows any, and where it cannot tell a size it assumes zero. So it refuses
+//! less than Kubernetes does, and never more. The budget of an evaluation stops the rest.
+//!
+//! Two costs appear here. The *estimate* is what an evaluation could cost. The *budget* pays for the check itself.
 
 use super::Result;
 use super::evaluate::{LIST_COST, MAP_COST};
-use super::syntax::{Expression, Loop, LoopKind, Program};
+use super::signatures::{self, Signature};
+use super::syntax::{Element, Entry, Expression, Loop, LoopKind, Program};
 use super::types::{self, Type};
 use super::value::Value;
 use crate::custom::budget::Budget;
@@ -19,232 +22,331 @@ pub(crate) fn check<'a>(
     budget: &'a mut Budget,
 ) -> Result<(Type<'a>, u64)> {
     let step_cost = 1 + schema_bytes as u64 / 2_000;
-    let mut checker = Checker { variables: variables.to_vec(), cost: 0, step_cost, budget };
-    Ok((checker.type_of(&program.root)?, checker.cost))
+    let mut checker = Checker { variables: variables.to_vec(), estimate: 0, step_cost, budget };
+
+    let result_type = checker.type_of(&program.root)?;
+    Ok((result_type, checker.estimate))
 }
 
 struct Checker<'a> {
-    /// Inner ones last.
+    /// The variables in scope. Those of inner loops come last, and hide earlier ones of the same name.
     variables: Vec<(&'a str, Type<'a>)>,
-    /// The estimate so far.
-    cost: u64,
-    /// What this check pays for one step, in which it may read the whole schema.
+    /// The estimated cost of what was checked so far.
+    estimate: u64,
+    /// What the budget pays for one step of the check, which may read the whole schema.
     step_cost: u64,
     budget: &'a mut Budget,
 }
 
 impl<'a> Checker<'a> {
-    fn add(&mut self, cost: u64) {
-        self.cost = self.cost.saturating_add(cost);
+    fn add_estimate(&mut self, cost: u64) {
+        self.estimate = self.estimate.saturating_add(cost);
     }
 
-    /// Only dispatches, since its frame is on the stack once for each level of the expression.
+    /// Checks any expression. This only dispatches, since its frame is on the stack once for each level.
     fn type_of(&mut self, expression: &'a Expression) -> Result<Type<'a>> {
         self.budget.spend(self.step_cost)?;
         match expression {
-            Expression::Literal(value) => Ok(literal(value)),
+            Expression::Literal(value) => Ok(literal_type(value)),
             Expression::Variable(name) => self.variable(name),
-            Expression::Field(of, name) => self.type_of(of).and_then(|of| self.field(&of, name, 1)),
-            Expression::Has(of, name) => {
-                self.type_of(of).and_then(|of| self.field(&of, name, 0)).map(|_| Type::named("bool"))
-            }
+            Expression::Field { operand, name } => self.field(operand, name),
+            Expression::Has { operand, name } => self.has_field(operand, name),
             Expression::List(items) => self.list(items),
             Expression::Map(entries) => self.map(entries),
-            Expression::Call(name, arguments) => self.call(name, arguments),
-            Expression::Loop(each) => self.fold(each),
+            Expression::Call { name, arguments } => self.call(name, arguments),
+            Expression::Loop(each) => self.check_loop(each),
         }
     }
 
     fn variable(&mut self, name: &str) -> Result<Type<'a>> {
-        self.add(1);
-        let found = self.variables.iter().rev().find(|(known, _)| *known == name).map(|(_, found)| found.clone());
-        found.or_else(|| types::name(name).map(|_| Type::named("type"))).ok_or_else(|| undeclared(name))
-    }
+        self.add_estimate(1);
 
-    fn field(&mut self, of: &Type<'a>, name: &str, cost: u64) -> Result<Type<'a>> {
-        let found = match of.name {
-            "dyn" => return Ok(Type::named("dyn")),
-            "optional" => return Ok(Type::around("optional", self.field(&of.inner(), name, 0)?)),
-            "map" => of.inner(),
-            "object" => of.field(name).ok_or_else(|| format!("undefined field '{name}'"))?,
-            other => return Err(format!("type '{other}' does not support field selection")),
-        };
-        self.add(cost);
-        Ok(found)
-    }
-
-    fn list(&mut self, items: &'a [(Expression, bool)]) -> Result<Type<'a>> {
-        self.add(LIST_COST);
-        let mut found = Vec::new();
-        for (item, is_optional) in items {
-            found.push(self.type_of(item).map(|item| if *is_optional { "dyn" } else { item.name })?);
+        if let Some((_, variable_type)) = self.variables.iter().rfind(|(known, _)| *known == name) {
+            return Ok(variable_type.clone());
         }
-        let common = found.first().filter(|first| found.iter().all(|name| name == *first) && **first != "object");
-        let mut list = Type::around("list", Type::named(common.unwrap_or(&"dyn")));
+        types::type_name(name).map(|_| Type::named("type")).ok_or_else(|| undeclared(name))
+    }
+
+    fn field(&mut self, operand: &'a Expression, name: &str) -> Result<Type<'a>> {
+        let operand_type = self.type_of(operand)?;
+        if matches!(operand_type.name, "map" | "object") {
+            self.add_estimate(1);
+        }
+        field_type(&operand_type, name)
+    }
+
+    fn has_field(&mut self, operand: &'a Expression, name: &str) -> Result<Type<'a>> {
+        let operand_type = self.type_of(operand)?;
+        field_type(&operand_type, name)?;
+        Ok(Type::named("bool"))
+    }
+
+    fn list(&mut self, items: &'a [Element]) -> Result<Type<'a>> {
+        self.add_estimate(LIST_COST);
+
+        let mut item_names = Vec::new();
+        for item in items {
+            let item_type = self.type_of(&item.expression)?;
+            item_names.push(if item.is_optional { "dyn" } else { item_type.name });
+        }
+
+        let mut list = Type::around("list", common_type(&item_names));
         list.size = items.len() as u64;
         Ok(list)
     }
 
-    fn map(&mut self, entries: &'a [(Expression, Expression, bool)]) -> Result<Type<'a>> {
-        self.add(MAP_COST);
-        for (key, value, _) in entries {
-            self.type_of(key).and_then(|_| self.type_of(value))?;
+    fn map(&mut self, entries: &'a [Entry]) -> Result<Type<'a>> {
+        self.add_estimate(MAP_COST);
+
+        for entry in entries {
+            self.type_of(&entry.key)?;
+            self.type_of(&entry.value.expression)?;
         }
         Ok(Type::named("map"))
     }
 
     fn call(&mut self, name: &str, arguments: &'a [Expression]) -> Result<Type<'a>> {
-        let (mut found, mut costs) = (Vec::new(), Vec::new());
+        // Each argument is estimated apart, because a conditional evaluates only one of its branches.
+        let outer_estimate = self.estimate;
+        let mut types = Vec::new();
+        let mut estimates = Vec::new();
         for argument in arguments {
-            let before = std::mem::take(&mut self.cost);
-            found.push(self.type_of(argument)?);
-            costs.push(std::mem::replace(&mut self.cost, before));
+            self.estimate = 0;
+            types.push(self.type_of(argument)?);
+            estimates.push(self.estimate);
         }
-        self.apply(name, arguments, &found, &costs)
-    }
+        self.estimate = outer_estimate.saturating_add(call_estimate(name, &types, &estimates));
 
-    /// The result of a call whose arguments have these types and costs.
-    fn apply(&mut self, name: &str, arguments: &[Expression], found: &[Type<'a>], costs: &[u64]) -> Result<Type<'a>> {
-        match (name, costs) {
-            ("_?_:_", &[condition, then, otherwise]) => self.add(condition.saturating_add(then.max(otherwise))),
-            _ => self.add(costs.iter().copied().fold(call_cost(name, found), u64::saturating_add)),
-        }
+        // A second argument that is a literal string can be a pattern, or the name of an optional field.
         let literal = match arguments.get(1) {
-            Some(Expression::Literal(Value::String(text))) => Some(&**text),
+            Some(Expression::Literal(value)) => value.as_str(),
             _ => None,
         };
-        if let ("matches" | ".matches" | ".find" | ".findAll", Some(text)) = (name, literal) {
+        if let Some(text) = literal
+            && matches!(name, "matches" | ".matches" | ".find" | ".findAll")
+        {
             pattern::check(text, self.budget)?;
         }
-        let result = match (name, found) {
-            ("_==_" | "_!=_", [one, other]) => one.may_be(other).then(|| Type::named("bool")),
-            ("@in", [item, list]) if list.name == "list" && !item.may_be(&list.inner()) => None,
-            ("_?_:_", [condition, then, otherwise]) => {
-                let name = if then.name == otherwise.name && then.name != "object" { then.name } else { "dyn" };
-                (condition.may_be(&Type::named("bool")) && then.may_be(otherwise)).then(|| Type::named(name))
-            }
-            ("_?._", [of, _]) => {
-                let of = if of.name == "optional" { of.inner() } else { of.clone() };
-                Some(Type::around("optional", self.field(&of, literal.unwrap_or_default(), 0)?))
-            }
-            ("_[_]" | "_[?_]", [of, key]) => match (of.name, name) {
-                ("list" | "map", _) if !key.may_be(&of.key()) => None,
-                ("optional", _) | ("list" | "map" | "dyn", "_[?_]") => Some(Type::named("optional")),
-                ("list" | "map" | "dyn", _) => return Ok(of.inner()),
-                _ => None,
-            },
-            _ if !types::is_function(name) => return Err(undeclared(name.trim_start_matches('.'))),
-            _ => by_signature(name, found),
-        };
-        result.map(Type::computed).ok_or_else(|| {
-            let names: Vec<&str> = found.iter().map(|found| found.name).collect();
-            let (name, names) = match name.strip_prefix('.').zip(names.split_first()) {
-                Some((name, (target, rest))) => (name, format!("{target}.({})", rest.join(", "))),
-                None => (name, format!("({})", names.join(", "))),
-            };
-            format!("found no matching overload for '{name}' applied to '{names}'")
-        })
+
+        call_type(name, &types, literal)
     }
 
-    fn fold(&mut self, each: &'a Loop) -> Result<Type<'a>> {
+    fn check_loop(&mut self, each: &'a Loop) -> Result<Type<'a>> {
         let range = self.type_of(&each.range)?;
-        let (outer, before) = (self.variables.len(), std::mem::take(&mut self.cost));
-        self.bind(each, &range)?;
+
+        // One step is estimated apart, and then counted for each item that the range can have.
+        let outer_estimate = std::mem::take(&mut self.estimate);
+        let outer_count = self.variables.len();
+        self.bind_variables(each, &range)?;
         let filter = each.filter.as_ref().map(|filter| self.type_of(filter)).transpose()?;
         let body = self.type_of(&each.body)?;
-        self.variables.truncate(outer);
-        // What the fold into which Kubernetes expands the macro adds to each step.
-        self.add(match each.kind {
-            LoopKind::All => 3,
-            LoopKind::Exists => 4,
-            LoopKind::List => 2 + LIST_COST,
-            _ => 2,
-        });
-        self.cost = self.cost.saturating_mul(range.size).saturating_add(before);
-        result_of_loop(each.kind, range, filter, body)
+        self.variables.truncate(outer_count);
+
+        self.add_estimate(step_overhead(each.kind));
+        self.estimate = self.estimate.saturating_mul(range.size).saturating_add(outer_estimate);
+
+        if let Some(filter) = &filter {
+            require_bool(filter)?;
+        }
+        loop_type(each.kind, range, body)
     }
 
-    fn bind(&mut self, each: &'a Loop, range: &Type<'a>) -> Result<()> {
-        let is_optional = matches!(each.kind, LoopKind::OptionalMap | LoopKind::OptionalFlatMap);
-        if !matches!((range.name, is_optional), ("dyn", _) | ("list" | "map", false) | ("optional", true)) {
+    /// Checks that a loop can run over its range, and declares its variables.
+    fn bind_variables(&mut self, each: &'a Loop, range: &Type<'a>) -> Result<()> {
+        let is_valid_range = match range.name {
+            "dyn" => true,
+            "list" | "map" => !each.kind.has_optional_range(),
+            "optional" => each.kind.has_optional_range(),
+            _ => false,
+        };
+        if !is_valid_range {
             return Err(format!("expression of type '{}' cannot be range of a comprehension", range.name));
         }
-        let is_key = each.variables.len() == 2 || range.name == "map";
-        let found = [range.key(), range.inner()].into_iter().skip(usize::from(!is_key));
-        self.variables.extend(each.variables.iter().map(String::as_str).zip(found));
+
+        match each.variables.as_slice() {
+            [key, value] => self.variables.extend([(key.as_str(), range.key()), (value.as_str(), range.inner())]),
+            [key] if range.name == "map" => self.variables.push((key.as_str(), range.key())),
+            [value] => self.variables.push((value.as_str(), range.inner())),
+            _ => unreachable!("a loop has one or two variables"),
+        }
         Ok(())
     }
-}
-
-fn result_of_loop<'a>(kind: LoopKind, range: Type<'a>, filter: Option<Type<'a>>, body: Type<'a>) -> Result<Type<'a>> {
-    let is_test = matches!(kind, LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne);
-    let mut conditions = filter.iter().chain(Some(&body).filter(|_| is_test));
-    if let Some(other) = conditions.find(|condition| !condition.may_be(&Type::named("bool"))) {
-        return Err(format!("expected type 'bool' but found '{}'", other.name));
-    }
-    Ok(match kind {
-        LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne => Type::named("bool"),
-        LoopKind::List => Type::around("list", body).computed(),
-        LoopKind::Map | LoopKind::MapEntries => Type::named("map"),
-        LoopKind::SortBy => range.computed(),
-        LoopKind::OptionalMap | LoopKind::OptionalFlatMap => Type::named("optional"),
-    })
 }
 
 fn undeclared(name: &str) -> String {
     format!("undeclared reference to '{name}' (in container '')")
 }
 
-fn literal<'a>(value: &Value) -> Type<'a> {
-    let mut found = Type::named(value.type_name());
+fn literal_type<'a>(value: &Value) -> Type<'a> {
+    let mut literal = Type::named(value.type_name());
     if let Value::String(text) = value {
-        found.size = text.chars().count() as u64;
+        literal.size = text.chars().count() as u64;
     }
-    found
+    literal
 }
 
-fn by_signature<'a>(name: &str, found: &[Type<'a>]) -> Option<Type<'a>> {
-    let fits =
-        |(allowed, found): (&&'static str, &Type<'a>)| allowed.split(',').any(|it| found.may_be(&Type::named(it)));
-    let mut signatures = types::signatures(name).iter();
-    let mut next =
-        || signatures.find(|(allowed, _)| allowed.len() == found.len() && allowed.iter().zip(found).all(fits));
-    Some(match (next()?.1, next()) {
-        (result, Some((_, other))) if result != *other || result == "first" => Type::named("dyn"),
-        ("first", _) => found[0].clone(),
-        ("item", _) => found[0].inner(),
-        ("strings", _) => Type::around("list", Type::named("string")),
-        (result, _) => Type::named(result),
-    })
+fn field_type<'a>(operand: &Type<'a>, name: &str) -> Result<Type<'a>> {
+    match operand.name {
+        "dyn" => Ok(Type::named("dyn")),
+        "optional" => Ok(Type::around("optional", field_type(&operand.inner(), name)?)),
+        "map" => Ok(operand.inner()),
+        "object" => operand.field(name).ok_or_else(|| format!("undefined field '{name}'")),
+        other => Err(format!("type '{other}' does not support field selection")),
+    }
 }
 
-/// The least that Kubernetes estimates for a call, without its arguments.
-fn call_cost(name: &str, arguments: &[Type<'_>]) -> u64 {
-    let read = |of: &Type<'_>| of.size.div_ceil(10);
+/// Returns the type that all these names share, or else `dyn`. Objects share none, since their fields may differ.
+fn common_type<'a>(names: &[&'static str]) -> Type<'a> {
+    match *names {
+        [first, ..] if first != "object" && names.iter().all(|name| *name == first) => Type::named(first),
+        _ => Type::named("dyn"),
+    }
+}
+
+fn require_bool(condition: &Type<'_>) -> Result<()> {
+    if !condition.may_be_bool() {
+        return Err(format!("expected type 'bool' but found '{}'", condition.name));
+    }
+    Ok(())
+}
+
+fn loop_type<'a>(kind: LoopKind, range: Type<'a>, body: Type<'a>) -> Result<Type<'a>> {
+    match kind {
+        LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne => {
+            require_bool(&body)?;
+            Ok(Type::named("bool"))
+        }
+        LoopKind::List => Ok(Type::around("list", body).computed()),
+        LoopKind::Map | LoopKind::MapEntries => Ok(Type::named("map")),
+        LoopKind::SortBy => Ok(range.computed()),
+        LoopKind::OptionalMap | LoopKind::OptionalFlatMap => Ok(Type::named("optional")),
+    }
+}
+
+/// Returns the type of a call's result. `literal` is its second argument, if that is a literal string.
+fn call_type<'a>(name: &str, arguments: &[Type<'a>], literal: Option<&str>) -> Result<Type<'a>> {
+    let result = match (name, arguments) {
+        ("_==_" | "_!=_", [left, right]) => left.may_be(right).then(|| Type::named("bool")),
+        ("@in", [item, list]) if list.name == "list" && !item.may_be(&list.inner()) => None,
+        ("_?_:_", [condition, then, otherwise]) => {
+            let is_valid = condition.may_be_bool() && then.may_be(otherwise);
+            is_valid.then(|| common_type(&[then.name, otherwise.name]))
+        }
+        ("_?._", [operand, _]) => {
+            let object = if operand.name == "optional" { operand.inner() } else { operand.clone() };
+            Some(Type::around("optional", field_type(&object, literal.unwrap_or_default())?))
+        }
+        ("_[_]" | "_[?_]", [container, key]) => match container.name {
+            "list" | "map" if !key.may_be(&container.key()) => None,
+            // An item keeps the size that its schema gives it, so it is not marked as computed.
+            "list" | "map" | "dyn" if name == "_[_]" => return Ok(container.inner()),
+            "list" | "map" | "dyn" | "optional" => Some(Type::named("optional")),
+            _ => None,
+        },
+        _ if !signatures::is_function(name) => return Err(undeclared(name.trim_start_matches('.'))),
+        _ => type_by_signature(name, arguments),
+    };
+
+    result.map(Type::computed).ok_or_else(|| no_overload(name, arguments))
+}
+
+/// Looks the type of a call's result up in the table of signatures; `None` if no overload fits.
+fn type_by_signature<'a>(name: &str, arguments: &[Type<'a>]) -> Option<Type<'a>> {
+    let mut fitting = signatures::overloads(name).iter().filter(|signature| fits(signature, arguments));
+    let result = fitting.next()?.result;
+
+    // An argument of the type `dyn` can fit several overloads.
+    let is_ambiguous = fitting.next().is_some_and(|second| second.result != result || result == "first");
+    if is_ambiguous {
+        return Some(Type::named("dyn"));
+    }
+
+    match result {
+        "first" => Some(arguments[0].clone()),
+        "item" => Some(arguments[0].inner()),
+        "strings" => Some(Type::around("list", Type::named("string"))),
+        plain => Some(Type::named(plain)),
+    }
+}
+
+fn fits(signature: &Signature, arguments: &[Type<'_>]) -> bool {
+    if signature.parameters.len() != arguments.len() {
+        return false;
+    }
+
+    let mut pairs = signature.parameters.iter().copied().zip(arguments);
+    pairs.all(|(allowed, argument)| allowed.split(',').any(|name| argument.may_be(&Type::named(name))))
+}
+
+fn no_overload(name: &str, arguments: &[Type<'_>]) -> String {
+    let type_names: Vec<&str> = arguments.iter().map(|argument| argument.name).collect();
+
+    if let Some(method) = name.strip_prefix('.')
+        && let Some((target, rest)) = type_names.split_first()
+    {
+        return format!("found no matching overload for '{method}' applied to '{target}.({})'", rest.join(", "));
+    }
+    format!("found no matching overload for '{name}' applied to '({})'", type_names.join(", "))
+}
+
+/// Returns what each step of a loop costs beside its body, in the fold into which Kubernetes expands the macro.
+fn step_overhead(kind: LoopKind) -> u64 {
+    match kind {
+        LoopKind::All => 3,
+        LoopKind::Exists => 4,
+        LoopKind::List => 2 + LIST_COST,
+        _ => 2,
+    }
+}
+
+/// Estimates a call together with its arguments, which have these types and estimates.
+fn call_estimate(name: &str, types: &[Type<'_>], estimates: &[u64]) -> u64 {
+    match (name, estimates) {
+        ("_?_:_", &[condition, then, otherwise]) => condition.saturating_add(then.max(otherwise)),
+        _ => estimates.iter().copied().fold(function_estimate(name, types), u64::saturating_add),
+    }
+}
+
+/// Returns the least that Kubernetes estimates for a function, without its arguments.
+fn function_estimate(name: &str, arguments: &[Type<'_>]) -> u64 {
+    let read_cost = |text: &Type<'_>| text.size.div_ceil(10);
+
     match (name, arguments) {
+        // Operators
         ("_&&_" | "_||_" | ".or" | ".orValue" | "_?._" | "_[?_]", _) => 0,
-        ("_==_" | "_!=_", [one, other]) => read(one).min(read(other)),
-        ("_<_" | "_<=_" | "_>_" | "_>=_", [one, other]) if one.name == "string" => read(one).min(read(other)),
-        ("_+_", [one, other]) if one.name == "string" => one.size.saturating_add(other.size).div_ceil(10),
+        ("_==_" | "_!=_", [left, right]) => read_cost(left).min(read_cost(right)),
+        ("_<_" | "_<=_" | "_>_" | "_>=_", [left, right]) if left.name == "string" => {
+            read_cost(left).min(read_cost(right))
+        }
+        ("_+_", [left, right]) if left.name == "string" => left.size.saturating_add(right.size).div_ceil(10),
+
+        // Lists
         ("@in", [_, list]) | (".isSorted" | ".sum" | ".min" | ".max" | ".indexOf" | ".lastIndexOf", [list, ..])
             if list.name == "list" =>
         {
             list.size
         }
-        ("sets.contains" | "sets.intersects" | "sets.equivalent", [one, other]) => one.size.saturating_mul(other.size),
-        (".contains", [text, part]) => read(text).saturating_mul(read(part)),
-        (".matches" | ".find" | ".findAll", [text, pattern, ..]) => read(text).saturating_mul(pattern.size.div_ceil(4)),
-        (".startsWith" | ".endsWith", [_, text]) => read(text),
+        ("sets.contains" | "sets.intersects" | "sets.equivalent", [left, right]) => {
+            left.size.saturating_mul(right.size)
+        }
+
+        // Strings
+        (".contains", [text, part]) => read_cost(text).saturating_mul(read_cost(part)),
+        (".matches" | ".find" | ".findAll", [text, pattern, ..]) => {
+            read_cost(text).saturating_mul(pattern.size.div_ceil(4))
+        }
+        (".startsWith" | ".endsWith", [_, part]) => read_cost(part),
         (".split" | ".replace", [text, ..]) => text.size / 5,
         (
             ".lowerAscii" | ".upperAscii" | ".substring" | ".trim" | ".indexOf" | ".lastIndexOf" | "url" | "ip"
             | "isIP" | "cidr" | "isCIDR" | "quantity" | "isQuantity" | "semver" | "isSemver",
             [text, ..],
-        ) => read(text),
+        ) => read_cost(text),
         (
             ".join" | ".format" | "strings.quote" | "bytes" | "string" | ".validate" | ".containsIP" | ".containsCIDR",
             _,
         ) => 0,
+
         _ => 1,
     }
 }

@@ -1,12 +1,17 @@
 //! Evaluates an expression, and pays for each step before it is taken.
+//!
+//! In CEL an error need not end the evaluation: `false && error` and `error && false` are both false. So `&&`, `||`,
+//! `all` and `exists` go on after an error, and return it only if no other operand decides the result. That is safe for
+//! the error of a spent budget, too, because every later payment also fails.
 
-use super::syntax::{Expression, Loop, LoopKind, Program};
-use super::value::{Key, Value, field_key};
+use super::field_names::field_key;
+use super::syntax::{Element, Entry, Expression, Loop, LoopKind, Program};
+use super::value::{Key, Value};
 use super::{Result, functions, types};
 use crate::custom::budget::Budget;
 use std::collections::BTreeMap;
 
-/// The cost of making a list, and a map, as in Kubernetes.
+/// The costs of making a list and of making a map, as in Kubernetes.
 pub(super) const LIST_COST: u64 = 10;
 pub(super) const MAP_COST: u64 = 30;
 
@@ -16,70 +21,95 @@ pub(crate) fn evaluate(program: &Program, variables: &[(&str, Value)], budget: &
 }
 
 struct Evaluation<'a> {
-    /// Inner ones last.
+    /// The variables in scope. Those of inner loops come last, and hide earlier ones of the same name.
     variables: Vec<(&'a str, Value)>,
     budget: &'a mut Budget,
 }
 
+/// An item of a loop's range, or what the loop's body has made of it.
+struct Keyed {
+    /// The item's index in a list, or its key in a map. It is null in an optional value.
+    key: Value,
+    value: Value,
+}
+
 impl<'a> Evaluation<'a> {
-    /// Only dispatches, since its frame is on the stack once for each level of the expression.
+    /// Evaluates any expression. This only dispatches, since its frame is on the stack once for each level.
     fn value(&mut self, expression: &'a Expression) -> Result<Value> {
         match expression {
             Expression::Literal(value) => Ok(value.clone()),
             Expression::Variable(name) => self.variable(name),
-            Expression::Field(of, name) => self.field(of, name, false),
-            Expression::Has(of, name) => self.field(of, name, true),
+            Expression::Field { operand, name } => self.field(operand, name),
+            Expression::Has { operand, name } => self.has_field(operand, name),
             Expression::List(items) => self.list(items),
             Expression::Map(entries) => self.map(entries),
-            Expression::Call(name, arguments) => self.call(name, arguments),
-            Expression::Loop(each) => self.fold(each),
+            Expression::Call { name, arguments } => self.call(name, arguments),
+            Expression::Loop(each) => self.run_loop(each),
         }
     }
 
-    fn truth(&mut self, expression: &'a Expression) -> Result<bool> {
+    fn condition(&mut self, expression: &'a Expression) -> Result<bool> {
         match self.value(expression)? {
-            Value::Bool(truth) => Ok(truth),
+            Value::Bool(holds) => Ok(holds),
             other => Err(format!("no such overload: a condition has the type {}", other.type_name())),
         }
     }
 
+    /// Returns the value of a variable, or else the type of this name.
     fn variable(&mut self, name: &str) -> Result<Value> {
         self.budget.spend_bytes(name.len() / 4 + self.variables.len())?;
-        let found = self.variables.iter().rev().find(|(known, _)| *known == name).map(|(_, value)| value.clone());
-        found.or_else(|| types::name(name).map(Value::Type)).ok_or_else(|| format!("undeclared reference to '{name}'"))
+
+        if let Some((_, value)) = self.variables.iter().rfind(|(known, _)| *known == name) {
+            return Ok(value.clone());
+        }
+        types::type_name(name).map(Value::Type).ok_or_else(|| format!("undeclared reference to '{name}'"))
     }
 
-    fn field(&mut self, of: &'a Expression, name: &str, only_tests: bool) -> Result<Value> {
-        let (of, key) = (self.value(of)?, Value::from(field_key(name)));
+    fn field(&mut self, operand: &'a Expression, name: &str) -> Result<Value> {
+        let object = self.value(operand)?;
+        let key = self.key_of_field(name)?;
+        functions::index(&object, &key)
+    }
+
+    fn has_field(&mut self, operand: &'a Expression, name: &str) -> Result<Value> {
+        let object = self.value(operand)?;
+        let key = self.key_of_field(name)?;
+        Ok(Value::Bool(functions::look_up(&object, &key)?.is_some()))
+    }
+
+    /// Returns the key of a field, and pays for looking it up.
+    fn key_of_field(&mut self, name: &str) -> Result<Value> {
         self.budget.spend_bytes(name.len() / 4)?;
-        match only_tests {
-            true => functions::look_up(&of, &key).map(|found| Value::Bool(found.is_some())),
-            false => functions::index(&of, &key),
+        Ok(Value::from(field_key(name)))
+    }
+
+    /// Evaluates an item of a list or a value of a map; `None` if it is optional and absent.
+    fn element(&mut self, element: &'a Element) -> Result<Option<Value>> {
+        match self.value(&element.expression)? {
+            Value::Optional(value) if element.is_optional => Ok(Option::clone(&value)),
+            value => Ok(Some(value)),
         }
     }
 
-    /// The value of an item or an entry; `None` if it is optional and absent.
-    fn part(&mut self, expression: &'a Expression, is_optional: bool) -> Result<Option<Value>> {
-        Ok(match self.value(expression)? {
-            Value::Optional(value) if is_optional => Option::clone(&value),
-            value => Some(value),
-        })
-    }
-
-    fn list(&mut self, items: &'a [(Expression, bool)]) -> Result<Value> {
+    fn list(&mut self, items: &'a [Element]) -> Result<Value> {
         self.budget.spend(LIST_COST + items.len() as u64 / 4)?;
+
         let mut values = Vec::new();
-        for (item, is_optional) in items {
-            values.extend(self.part(item, *is_optional)?);
+        for item in items {
+            if let Some(value) = self.element(item)? {
+                values.push(value);
+            }
         }
         Value::list(values)
     }
 
-    fn map(&mut self, entries: &'a [(Expression, Expression, bool)]) -> Result<Value> {
+    fn map(&mut self, entries: &'a [Entry]) -> Result<Value> {
         self.budget.spend(MAP_COST)?;
+
         let mut values = BTreeMap::new();
-        for (key, value, is_optional) in entries {
-            if let (key, Some(value)) = (self.value(key)?, self.part(value, *is_optional)?) {
+        for entry in entries {
+            let key = self.value(&entry.key)?;
+            if let Some(value) = self.element(&entry.value)? {
                 self.budget.spend_bytes(key.weight())?;
                 values.insert(key.key()?, value);
             }
@@ -87,15 +117,19 @@ impl<'a> Evaluation<'a> {
         Value::map(values)
     }
 
+    /// Evaluates a call. A few operators and methods evaluate only the arguments that they need.
     fn call(&mut self, name: &str, arguments: &'a [Expression]) -> Result<Value> {
         match (name, arguments) {
-            ("_&&_" | "_||_", [left, right]) => self.either(left, right, name == "_||_").map(Value::Bool),
+            ("_&&_" | "_||_", [left, right]) => {
+                let decisive = name == "_||_";
+                self.logical(left, right, decisive).map(Value::Bool)
+            }
             ("_?_:_", [condition, then, otherwise]) => {
                 self.budget.spend(1)?;
-                let chosen = if self.truth(condition)? { then } else { otherwise };
+                let chosen = if self.condition(condition)? { then } else { otherwise };
                 self.value(chosen)
             }
-            (".or" | ".orValue", [optional, otherwise]) => self.or(optional, otherwise, name == ".orValue"),
+            (".or" | ".orValue", [optional, otherwise]) => self.optional_or(name, optional, otherwise),
             _ => {
                 let mut values = Vec::with_capacity(arguments.len());
                 for argument in arguments {
@@ -106,104 +140,165 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// The side that is `decisive` decides, even if the other is an error.
-    fn either(&mut self, left: &'a Expression, right: &'a Expression, decisive: bool) -> Result<bool> {
+    /// Evaluates `&&` or `||`. An operand with the value `decisive` is the result, even if the other is an error.
+    fn logical(&mut self, left: &'a Expression, right: &'a Expression, decisive: bool) -> Result<bool> {
         self.budget.spend(1)?;
-        let left = self.truth(left);
+
+        let left = self.condition(left);
         if left == Ok(decisive) {
             return left;
         }
-        let right = self.truth(right);
+
+        let right = self.condition(right);
         if right == Ok(decisive) { right } else { left.and(right) }
     }
 
-    fn or(&mut self, optional: &'a Expression, otherwise: &'a Expression, unwraps: bool) -> Result<Value> {
+    /// Evaluates `.or`, which returns a present optional as it is, or `.orValue`, which returns the value within.
+    fn optional_or(&mut self, name: &str, optional: &'a Expression, otherwise: &'a Expression) -> Result<Value> {
         self.budget.spend(1)?;
+
         let optional = self.value(optional)?;
         let Value::Optional(inner) = &optional else { return Err("no such overload: or needs an optional".to_owned()) };
         match Option::clone(inner) {
-            Some(value) => Ok(if unwraps { value } else { optional }),
+            Some(value) if name == ".orValue" => Ok(value),
+            Some(_) => Ok(optional),
             None => self.value(otherwise),
         }
     }
 
-    fn fold(&mut self, each: &'a Loop) -> Result<Value> {
+    fn run_loop(&mut self, each: &'a Loop) -> Result<Value> {
         self.budget.spend(1)?;
         let range = self.value(&each.range)?;
-        let decisive = match each.kind {
-            LoopKind::All => Some(false),
-            LoopKind::Exists => Some(true),
-            _ => None,
-        };
-        let (mut results, mut error) = (Vec::new(), None);
-        for (key, item) in steps(each.kind, &range)? {
+
+        if matches!(each.kind, LoopKind::All | LoopKind::Exists) {
+            return self.quantify(each, &range).map(Value::Bool);
+        }
+
+        let mut results = Vec::new();
+        for item in items(each.kind, &range)? {
             self.budget.spend(1)?;
-            let (outer, is_key) = (self.variables.len(), each.variables.len() == 2 || matches!(range, Value::Map(_)));
-            let values = [key.clone(), item].into_iter().skip(usize::from(!is_key));
-            self.variables.extend(each.variables.iter().map(String::as_str).zip(values));
-            let result = self.step(each);
-            self.variables.truncate(outer);
-            match (result, decisive) {
-                (Ok(Some(Value::Bool(truth))), Some(decisive)) if truth == decisive => return Ok(Value::Bool(truth)),
-                (result, Some(_)) => error = error.or(result.err()),
-                (result, None) => results.extend(result?.map(|value| (key, value))),
+            let key = item.key.clone();
+            if let Some(value) = self.step(each, &range, item)? {
+                results.push(Keyed { key, value });
             }
         }
-        error.map_or_else(|| finish(each.kind, &range, results, self.budget), Err)
+        combine(each.kind, &range, results, self.budget)
     }
 
-    /// The value of a loop's body; `None` if the filter skips it.
-    fn step(&mut self, each: &'a Loop) -> Result<Option<Value>> {
+    /// Evaluates `all` or `exists`. The first error is the result only if no item decides it.
+    fn quantify(&mut self, each: &'a Loop, range: &Value) -> Result<bool> {
+        let decisive = each.kind == LoopKind::Exists;
+
+        let mut first_error = None;
+        for item in items(each.kind, range)? {
+            self.budget.spend(1)?;
+            match self.step(each, range, item) {
+                Ok(Some(Value::Bool(holds))) if holds == decisive => return Ok(decisive),
+                Err(error) if first_error.is_none() => first_error = Some(error),
+                _ => {}
+            }
+        }
+
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(!decisive),
+        }
+    }
+
+    /// Evaluates a loop's body with its variables bound to one item; `None` if the filter skips the item.
+    fn step(&mut self, each: &'a Loop, range: &Value, item: Keyed) -> Result<Option<Value>> {
+        let outer_count = self.variables.len();
+        match each.variables.as_slice() {
+            [key, value] => self.variables.extend([(key.as_str(), item.key), (value.as_str(), item.value)]),
+            [key] if matches!(range, Value::Map(_)) => self.variables.push((key.as_str(), item.key)),
+            [value] => self.variables.push((value.as_str(), item.value)),
+            _ => unreachable!("a loop has one or two variables"),
+        }
+
+        let result = self.filtered_body(each);
+        self.variables.truncate(outer_count);
+        result
+    }
+
+    fn filtered_body(&mut self, each: &'a Loop) -> Result<Option<Value>> {
         if let Some(filter) = &each.filter
-            && !self.truth(filter)?
+            && !self.condition(filter)?
         {
             return Ok(None);
         }
-        match each.kind {
-            LoopKind::All | LoopKind::Exists | LoopKind::ExistsOne => self.truth(&each.body).map(Value::Bool).map(Some),
-            _ => self.value(&each.body).map(Some),
-        }
+
+        let value =
+            if each.kind.is_test() { Value::Bool(self.condition(&each.body)?) } else { self.value(&each.body)? };
+        Ok(Some(value))
     }
 }
 
-/// The indexes or keys of a loop's range, with their values.
-fn steps<'a>(kind: LoopKind, range: &'a Value) -> Result<Box<dyn Iterator<Item = (Value, Value)> + 'a>> {
-    Ok(match (range, matches!(kind, LoopKind::OptionalMap | LoopKind::OptionalFlatMap)) {
-        (Value::List(items, _), false) => Box::new((0..).map(Value::Int).zip(items.iter().cloned())),
-        (Value::Map(entries), false) => Box::new(entries.iter().map(|(key, value)| (key.into(), value.clone()))),
-        (Value::Optional(value), true) => Box::new(value.iter().map(|value| (Value::Null, value.clone()))),
-        _ => return Err(format!("no such overload: a loop over a value of the type {}", range.type_name())),
-    })
+/// Returns the items of a loop's range.
+fn items<'a>(kind: LoopKind, range: &'a Value) -> Result<Box<dyn Iterator<Item = Keyed> + 'a>> {
+    match range {
+        Value::List(values, _) if !kind.has_optional_range() => {
+            let indexed = (0..).zip(values.iter());
+            Ok(Box::new(indexed.map(|(index, value)| Keyed { key: Value::Int(index), value: value.clone() })))
+        }
+        Value::Map(entries) if !kind.has_optional_range() => {
+            Ok(Box::new(entries.iter().map(|(key, value)| Keyed { key: key.into(), value: value.clone() })))
+        }
+        Value::Optional(value) if kind.has_optional_range() => {
+            Ok(Box::new(value.iter().map(|value| Keyed { key: Value::Null, value: value.clone() })))
+        }
+        _ => Err(format!("no such overload: a loop over a value of the type {}", range.type_name())),
+    }
 }
 
-/// The value of a loop that no step has decided, from the index or key and the result of each step.
-fn finish(kind: LoopKind, range: &Value, mut results: Vec<(Value, Value)>, budget: &mut Budget) -> Result<Value> {
+/// Makes the value of a loop from the results of its body.
+fn combine(kind: LoopKind, range: &Value, mut results: Vec<Keyed>, budget: &mut Budget) -> Result<Value> {
     match kind {
-        LoopKind::All | LoopKind::Exists => Ok(Value::Bool(kind == LoopKind::All)),
+        LoopKind::All | LoopKind::Exists => unreachable!("a quantifier collects no results"),
         LoopKind::ExistsOne => {
-            Ok(Value::Bool(results.iter().filter(|(_, value)| matches!(value, Value::Bool(true))).count() == 1))
+            let true_count = results.iter().filter(|result| matches!(result.value, Value::Bool(true))).count();
+            Ok(Value::Bool(true_count == 1))
         }
-        LoopKind::List => Value::list(results.into_iter().map(|(_, value)| value).collect()),
-        LoopKind::Map | LoopKind::MapEntries => {
+        LoopKind::List => Value::list(results.into_iter().map(|result| result.value).collect()),
+        LoopKind::Map => {
             let mut entries = BTreeMap::new();
-            let mut insert = |key: Key, value| {
-                budget.spend_bytes(Value::from(&key).weight())?;
-                entries.insert(key, value).map_or(Ok(()), |_| Err("insert failed: key already exists".to_owned()))
-            };
-            for (key, value) in results {
-                match value {
-                    value if kind == LoopKind::Map => insert(key.key()?, value)?,
-                    Value::Map(its) => its.iter().try_for_each(|(key, value)| insert(key.clone(), value.clone()))?,
-                    _ => return Err("no such overload: transformMapEntry needs a map".to_owned()),
-                }
+            for result in results {
+                insert_new(&mut entries, result.key.key()?, result.value, budget)?;
             }
             Value::map(entries)
         }
+        LoopKind::MapEntries => union_of_maps(&results, budget),
         LoopKind::SortBy => {
-            functions::sort(&mut results, |(_, key)| key, budget)?;
-            Value::list(results.iter().map(|(index, _)| functions::index(range, index)).collect::<Result<_>>()?)
+            functions::sort(&mut results, |result| &result.value, budget)?;
+            let sorted = results.iter().map(|result| functions::index(range, &result.key));
+            Value::list(sorted.collect::<Result<_>>()?)
         }
-        LoopKind::OptionalMap => Value::optional(results.pop().map(|(_, value)| value)),
-        LoopKind::OptionalFlatMap => results.pop().map_or_else(|| Value::optional(None), |(_, value)| Ok(value)),
+        LoopKind::OptionalMap => Value::optional(results.pop().map(|result| result.value)),
+        LoopKind::OptionalFlatMap => match results.pop() {
+            Some(result) => Ok(result.value),
+            None => Value::optional(None),
+        },
+    }
+}
+
+fn union_of_maps(results: &[Keyed], budget: &mut Budget) -> Result<Value> {
+    let mut entries = BTreeMap::new();
+    for result in results {
+        let Value::Map(map) = &result.value else {
+            return Err("no such overload: transformMapEntry needs a map".to_owned());
+        };
+        for (key, value) in map.iter() {
+            insert_new(&mut entries, key.clone(), value.clone(), budget)?;
+        }
+    }
+    Value::map(entries)
+}
+
+/// Adds an entry to a map that must not have its key yet.
+fn insert_new(entries: &mut BTreeMap<Key, Value>, key: Key, value: Value, budget: &mut Budget) -> Result<()> {
+    budget.spend_bytes(Value::from(&key).weight())?;
+
+    match entries.insert(key, value) {
+        Some(_) => Err("insert failed: key already exists".to_owned()),
+        None => Ok(()),
     }
 }

@@ -1,11 +1,14 @@
-//! The types that Kubernetes adds to CEL: addresses, networks, quantities, URLs, versions and named formats.
+//! The functions of the types that Kubernetes adds to CEL: addresses, networks, quantities, URLs, versions and named
+//! formats.
+//!
+//! Each function that dispatches on a name returns `None` if it does not know that name with those arguments.
 
 use super::Result;
-use super::value::{Key, Value};
+use super::value::{Cidr, Extension, Key, Value};
 use crate::custom::budget::Budget;
 use crate::custom::formats;
 use crate::custom::url::Url;
-use mechi_model::objects::names;
+use mechi_model::rules::names;
 use mechi_model::types::quantity::Quantity;
 use semver::{BuildMetadata, Version};
 use std::cmp::Ordering;
@@ -30,80 +33,52 @@ pub(super) const FORMATS: [&str; 13] = [
     "uuid",
 ];
 
-const NANOS: i128 = 1_000_000_000;
+/// The billionths in one unit of a quantity.
+const NANOS_PER_UNIT: i128 = 1_000_000_000;
 
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) enum Extension {
-    Ip(IpAddr),
-    /// An address, and the bits of its prefix.
-    Cidr(IpAddr, u8),
-    /// Billionths; saturates.
-    Quantity(i128),
-    /// A valid URL.
-    Url(Arc<str>),
-    /// Without its build metadata.
-    Semver(Arc<Version>),
-    Format(&'static str),
-}
-
-impl Extension {
-    pub(super) fn type_name(&self) -> &'static str {
-        match self {
-            Self::Ip(_) => "net.IP",
-            Self::Cidr(..) => "net.CIDR",
-            Self::Quantity(_) => "kubernetes.Quantity",
-            Self::Url(_) => "kubernetes.URL",
-            Self::Semver(_) => "kubernetes.Semver",
-            Self::Format(_) => "kubernetes.NamedFormat",
-        }
-    }
-
-    /// The bytes of its text, if that may be long.
-    pub(super) fn bytes(&self) -> usize {
-        match self {
-            Self::Url(text) => text.len(),
-            Self::Semver(version) => version.pre.len(),
-            _ => 0,
-        }
-    }
-}
-
-/// Calls a function of these types; `None` if it is none.
+/// Calls a function of these types.
 pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Result<Option<Value>> {
-    let format = |name: &str| FORMATS.iter().find(|it| **it == name).map(|it| Value::Extension(Extension::Format(it)));
     match (name, arguments) {
-        (_, []) => Ok(name.strip_prefix("format.").and_then(format)),
-        ("format.named", [Value::String(name)]) => Value::optional(format(name)).map(Some),
+        (_, []) => Ok(name.strip_prefix("format.").and_then(named_format)),
+        ("format.named", [Value::String(name)]) => Value::optional(named_format(name)).map(Some),
         ("ip.isCanonical", [Value::String(text)]) => {
-            Ok(Some(Value::Bool(ip(text).ok_or_else(|| malformed("ip"))?.to_string() == **text)))
+            let address = parse_ip(text).ok_or_else(|| malformed("ip"))?;
+            Ok(Some(Value::Bool(address.to_string() == **text)))
         }
-        (_, [Value::String(text), rest @ ..]) => {
-            let parsed = match (name, rest) {
-                ("ip" | "isIP", []) => ip(text).map(Extension::Ip),
-                ("cidr" | "isCIDR", []) => cidr(text).map(|(address, bits)| Extension::Cidr(address, bits)),
-                ("quantity" | "isQuantity", []) => quantity(text).map(Extension::Quantity),
-                ("url", []) => Url::parse(text).map(|_| Extension::Url(text.clone())),
-                ("isURL", []) => Url::of_request(text).map(|_| Extension::Url(text.clone())),
-                ("semver" | "isSemver", [] | [Value::Bool(false)]) => semver(text),
-                ("semver" | "isSemver", [Value::Bool(true)]) => semver(&normalized(text)),
-                _ => return Ok(None),
-            };
-            match name.starts_with("is") {
-                true => Ok(Some(Value::Bool(parsed.is_some()))),
-                false => Ok(Some(Value::Extension(parsed.ok_or_else(|| malformed(name))?))),
-            }
-        }
-        (_, [Value::Extension(target), rest @ ..]) => match target {
-            Extension::Ip(address) => Ok(of_ip(name, *address).filter(|_| rest.is_empty())),
-            Extension::Cidr(address, bits) => of_cidr(name, *address, *bits, rest),
-            Extension::Quantity(nanos) => of_quantity(name, *nanos, rest),
-            Extension::Url(text) => of_url(name, &Url::parse(text).unwrap_or_default(), budget),
-            Extension::Semver(version) => Ok(of_semver(name, version, rest)),
-            Extension::Format(format) => match (name, rest) {
-                (".validate", [Value::String(text)]) => validate(format, text).map(Some),
-                _ => Ok(None),
-            },
-        },
+        (_, [Value::String(text), rest @ ..]) => call_parser(name, text, rest),
+        (_, [Value::Extension(target), rest @ ..]) => call_method(name, target, rest, budget),
+        _ => Ok(None),
+    }
+}
+
+/// Calls a function that parses a text, such as `ip`, or one that tells whether it could be parsed, such as `isIP`.
+fn call_parser(name: &str, text: &Arc<str>, options: &[Value]) -> Result<Option<Value>> {
+    let parsed = match (name, options) {
+        ("ip" | "isIP", []) => parse_ip(text).map(Extension::Ip),
+        ("cidr" | "isCIDR", []) => parse_cidr(text).map(Extension::Cidr),
+        ("quantity" | "isQuantity", []) => parse_quantity(text).map(Extension::Quantity),
+        ("url", []) => Url::parse(text).map(|_| Extension::Url(text.clone())),
+        ("isURL", []) => Url::of_request(text).map(|_| Extension::Url(text.clone())),
+        ("semver" | "isSemver", [] | [Value::Bool(false)]) => parse_semver(text),
+        ("semver" | "isSemver", [Value::Bool(true)]) => parse_semver(&normalized_semver(text)),
+        _ => return Ok(None),
+    };
+
+    if name.starts_with("is") {
+        return Ok(Some(Value::Bool(parsed.is_some())));
+    }
+    let value = parsed.ok_or_else(|| malformed(name))?;
+    Ok(Some(Value::Extension(value)))
+}
+
+fn call_method(name: &str, target: &Extension, arguments: &[Value], budget: &mut Budget) -> Result<Option<Value>> {
+    match (target, arguments) {
+        (Extension::Ip(address), []) => Ok(ip_method(name, *address)),
+        (Extension::Cidr(cidr), _) => cidr_method(name, *cidr, arguments),
+        (Extension::Quantity(nanos), _) => quantity_method(name, *nanos, arguments),
+        (Extension::Url(text), _) => url_method(name, &Url::parse(text).unwrap_or_default(), budget),
+        (Extension::Semver(version), _) => Ok(semver_method(name, version, arguments)),
+        (Extension::Format(format), [Value::String(text)]) if name == ".validate" => validate(format, text).map(Some),
         _ => Ok(None),
     }
 }
@@ -112,95 +87,166 @@ fn malformed(function: &str) -> String {
     format!("{function} parse error during conversion from string")
 }
 
-fn ip(text: &str) -> Option<IpAddr> {
+/// Parses an address. An IPv4 address that is written as an IPv6 address is refused.
+fn parse_ip(text: &str) -> Option<IpAddr> {
     text.parse().ok().filter(|address: &IpAddr| address.to_canonical() == *address)
 }
 
-fn of_ip(name: &str, address: IpAddr) -> Option<Value> {
-    let (is_link_local, is_local_multicast) = match address {
-        IpAddr::V4(address) => (address.is_link_local(), address.octets()[..3] == [224, 0, 0]),
-        IpAddr::V6(address) => (address.is_unicast_link_local(), address.segments()[0] & 0xff0f == 0xff02),
-    };
-    let is_special = address.is_unspecified() || address.is_loopback() || address == Ipv4Addr::BROADCAST;
-    Some(match name {
-        "string" => (&*address.to_string()).into(),
+fn ip_method(name: &str, address: IpAddr) -> Option<Value> {
+    let value = match name {
+        "string" => address.to_string().into(),
         ".family" => Value::Int(if address.is_ipv4() { 4 } else { 6 }),
         ".isUnspecified" => Value::Bool(address.is_unspecified()),
         ".isLoopback" => Value::Bool(address.is_loopback()),
-        ".isLinkLocalUnicast" => Value::Bool(is_link_local),
-        ".isLinkLocalMulticast" => Value::Bool(is_local_multicast),
-        ".isGlobalUnicast" => Value::Bool(!(is_special || is_link_local || address.is_multicast())),
+        ".isLinkLocalUnicast" => Value::Bool(is_link_local_unicast(address)),
+        ".isLinkLocalMulticast" => Value::Bool(is_link_local_multicast(address)),
+        ".isGlobalUnicast" => Value::Bool(is_global_unicast(address)),
         _ => return None,
-    })
+    };
+    Some(value)
 }
 
-fn cidr(text: &str) -> Option<(IpAddr, u8)> {
+fn is_link_local_unicast(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    }
+}
+
+/// Whether an address is in 224.0.0.0/24, or in ff02::/16 with any flags.
+fn is_link_local_multicast(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.octets()[..3] == [224, 0, 0],
+        IpAddr::V6(address) => address.segments()[0] & 0xff0f == 0xff02,
+    }
+}
+
+fn is_global_unicast(address: IpAddr) -> bool {
+    let is_local = address.is_loopback() || is_link_local_unicast(address);
+    let has_many_receivers = address.is_multicast() || address == Ipv4Addr::BROADCAST;
+    !address.is_unspecified() && !is_local && !has_many_receivers
+}
+
+fn parse_cidr(text: &str) -> Option<Cidr> {
     let (address, digits) = text.split_once('/')?;
-    let (address, bits) = (ip(address)?, digits.parse::<u8>().ok()?);
-    (bits.to_string() == digits && bits <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, bits))
+    let address = parse_ip(address)?;
+    let prefix_bits: u8 = digits.parse().ok()?;
+
+    // `parse` also accepts a sign and leading zeros.
+    let is_canonical = prefix_bits.to_string() == digits;
+    let address_bits = if address.is_ipv4() { 32 } else { 128 };
+    (is_canonical && prefix_bits <= address_bits).then_some(Cidr { address, prefix_bits })
 }
 
-fn masked(address: IpAddr, bits: u8) -> IpAddr {
-    let mask = !u128::MAX.checked_shr(bits.into()).unwrap_or(0);
+fn cidr_method(name: &str, cidr: Cidr, arguments: &[Value]) -> Result<Option<Value>> {
+    let Cidr { address, prefix_bits } = cidr;
+    let contains_ip = |other: IpAddr| masked(other, prefix_bits) == masked(address, prefix_bits);
+    let contains_cidr = |other: Cidr| prefix_bits <= other.prefix_bits && contains_ip(other.address);
+
+    let value = match (name, arguments) {
+        ("string", []) => format!("{address}/{prefix_bits}").into(),
+        (".ip", []) => Value::Extension(Extension::Ip(address)),
+        (".prefixLength", []) => Value::Int(prefix_bits.into()),
+        (".masked", []) => {
+            Value::Extension(Extension::Cidr(Cidr { address: masked(address, prefix_bits), prefix_bits }))
+        }
+        (".containsIP", [Value::Extension(Extension::Ip(other))]) => Value::Bool(contains_ip(*other)),
+        (".containsIP", [Value::String(text)]) => {
+            Value::Bool(contains_ip(parse_ip(text).ok_or_else(|| malformed("ip"))?))
+        }
+        (".containsCIDR", [Value::Extension(Extension::Cidr(other))]) => Value::Bool(contains_cidr(*other)),
+        (".containsCIDR", [Value::String(text)]) => {
+            Value::Bool(contains_cidr(parse_cidr(text).ok_or_else(|| malformed("cidr"))?))
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(value))
+}
+
+/// Clears the bits of an address after its prefix.
+fn masked(address: IpAddr, prefix_bits: u8) -> IpAddr {
+    let mask = !u128::MAX.checked_shr(prefix_bits.into()).unwrap_or(0);
     match address {
         IpAddr::V4(address) => Ipv4Addr::from_bits(address.to_bits() & (mask >> 96) as u32).into(),
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & mask).into(),
     }
 }
 
-fn of_cidr(name: &str, address: IpAddr, bits: u8, arguments: &[Value]) -> Result<Option<Value>> {
-    let contains = |(other, its_bits)| Value::Bool(bits <= its_bits && masked(other, bits) == masked(address, bits));
-    Ok(Some(match (name, arguments) {
-        ("string", []) => (&*format!("{address}/{bits}")).into(),
-        (".ip", []) => Value::Extension(Extension::Ip(address)),
-        (".prefixLength", []) => Value::Int(bits.into()),
-        (".masked", []) => Value::Extension(Extension::Cidr(masked(address, bits), bits)),
-        (".containsIP", [Value::Extension(Extension::Ip(other))]) => contains((*other, bits)),
-        (".containsIP", [Value::String(text)]) => contains((ip(text).ok_or_else(|| malformed("ip"))?, bits)),
-        (".containsCIDR", [Value::Extension(Extension::Cidr(other, its_bits))]) => contains((*other, *its_bits)),
-        (".containsCIDR", [Value::String(text)]) => contains(cidr(text).ok_or_else(|| malformed("cidr"))?),
-        _ => return Ok(None),
-    }))
-}
-
-/// A quantity in billionths, rounded away from zero. [`Quantity`] itself keeps only thousandths.
-fn quantity(text: &str) -> Option<i128> {
+/// Parses a quantity into billionths, rounded away from zero.
+///
+/// [`Quantity`] keeps only thousandths, so it serves only to check the syntax.
+fn parse_quantity(text: &str) -> Option<i128> {
     text.parse::<Quantity>().ok()?;
+
     let unsigned = text.trim_start_matches(['+', '-']);
     let (number, suffix) = unsigned.split_at(unsigned.find(char::is_alphabetic).unwrap_or(unsigned.len()));
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let (factor, power) = match (suffix.strip_suffix('i'), "num kMGTPE".find(suffix)) {
-        _ if suffix.is_empty() => (1, 0),
-        (Some(binary), _) => (1024_u128.pow("KMGTPE".find(binary)? as u32 + 1), 0),
-        (None, Some(decimal)) => (1, 3 * (decimal as i64 - 3)),
-        (None, None) => (1, suffix[1..].parse().ok()?),
-    };
-    let digits = format!("{whole}{fraction}").parse().unwrap_or(u128::MAX).saturating_mul(factor);
-    let power = power + 9 - fraction.len() as i64;
-    let scale = 10_u128.saturating_pow(u32::try_from(power.unsigned_abs()).unwrap_or(u32::MAX));
-    let nanos = if power < 0 { digits.div_ceil(scale) } else { digits.saturating_mul(scale) };
-    Some(i128::try_from(nanos).unwrap_or(i128::MAX) * if text.starts_with('-') { -1 } else { 1 })
+    let unit = Unit::parse(suffix)?;
+
+    // The amount in billionths is `mantissa` times ten to the power of `exponent`.
+    let mantissa = format!("{whole}{fraction}").parse().unwrap_or(u128::MAX).saturating_mul(unit.factor);
+    let exponent = unit.exponent + 9 - fraction.len() as i64;
+    let scale = 10_u128.saturating_pow(u32::try_from(exponent.unsigned_abs()).unwrap_or(u32::MAX));
+    let magnitude = if exponent < 0 { mantissa.div_ceil(scale) } else { mantissa.saturating_mul(scale) };
+
+    let nanos = i128::try_from(magnitude).unwrap_or(i128::MAX);
+    Some(if text.starts_with('-') { -nanos } else { nanos })
 }
 
-fn of_quantity(name: &str, nanos: i128, arguments: &[Value]) -> Result<Option<Value>> {
-    let whole = i64::try_from(nanos / NANOS).ok().filter(|_| nanos % NANOS == 0);
-    let other = match arguments {
+/// What the suffix of a quantity multiplies it by: `factor` times ten to the power of `exponent`.
+struct Unit {
+    factor: u128,
+    exponent: i64,
+}
+
+impl Unit {
+    /// Parses a suffix of a valid quantity: a binary one such as `Mi`, a decimal one such as `m`, or one such as `e3`.
+    fn parse(suffix: &str) -> Option<Self> {
+        if let Some(letter) = suffix.strip_suffix('i') {
+            let power = "KMGTPE".find(letter)? as u32 + 1;
+            return Some(Self { factor: 1024_u128.pow(power), exponent: 0 });
+        }
+
+        let exponent = match suffix {
+            "n" => -9,
+            "u" => -6,
+            "m" => -3,
+            "" => 0,
+            "k" => 3,
+            "M" => 6,
+            "G" => 9,
+            "T" => 12,
+            "P" => 15,
+            "E" => 18,
+            _ => suffix[1..].parse().ok()?,
+        };
+        Some(Self { factor: 1, exponent })
+    }
+}
+
+fn quantity_method(name: &str, nanos: i128, arguments: &[Value]) -> Result<Option<Value>> {
+    let integer = i64::try_from(nanos / NANOS_PER_UNIT).ok().filter(|_| nanos % NANOS_PER_UNIT == 0);
+    let other_nanos = match arguments {
         [Value::Extension(Extension::Quantity(other))] => Some(*other),
-        [Value::Int(other)] => Some(i128::from(*other) * NANOS),
+        [Value::Int(other)] => Some(i128::from(*other) * NANOS_PER_UNIT),
         _ => None,
     };
-    Ok(Some(match (name, other) {
-        (".isInteger", _) => Value::Bool(whole.is_some()),
-        (".asInteger", _) => Value::Int(whole.ok_or("cannot convert value to integer")?),
-        (".asApproximateFloat", _) => Value::Double(nanos as f64 / NANOS as f64),
+
+    let value = match (name, other_nanos) {
+        (".isInteger", _) => Value::Bool(integer.is_some()),
+        (".asInteger", _) => Value::Int(integer.ok_or("cannot convert value to integer")?),
+        (".asApproximateFloat", _) => Value::Double(nanos as f64 / NANOS_PER_UNIT as f64),
         ("sign" | ".sign", _) => Value::Int(nanos.signum() as i64),
         (".add", Some(other)) => Value::Extension(Extension::Quantity(nanos.saturating_add(other))),
         (".sub", Some(other)) => Value::Extension(Extension::Quantity(nanos.saturating_sub(other))),
-        _ => return Ok(other.and_then(|other| compared(name, nanos.cmp(&other)))),
-    }))
+        (_, Some(other)) => return Ok(comparison_method(name, nanos.cmp(&other))),
+        (_, None) => return Ok(None),
+    };
+    Ok(Some(value))
 }
 
-fn compared(name: &str, order: Ordering) -> Option<Value> {
+/// Returns the result of a method that compares two quantities or two versions, which have this order.
+fn comparison_method(name: &str, order: Ordering) -> Option<Value> {
     match name {
         ".compareTo" => Some(Value::Int(order as i64)),
         ".isLessThan" => Some(Value::Bool(order.is_lt())),
@@ -209,57 +255,93 @@ fn compared(name: &str, order: Ordering) -> Option<Value> {
     }
 }
 
-fn of_url(name: &str, url: &Url<'_>, budget: &mut Budget) -> Result<Option<Value>> {
-    Ok(Some(match name {
-        ".getScheme" => (&*url.scheme).into(),
+fn url_method(name: &str, url: &Url<'_>, budget: &mut Budget) -> Result<Option<Value>> {
+    let value = match name {
+        ".getScheme" => Value::from(&*url.scheme),
         ".getHost" => url.host.into(),
-        ".getHostname" => url.hostname_and_port().0.into(),
-        ".getPort" => url.hostname_and_port().1.into(),
-        ".getEscapedPath" => (&*url.escaped_path()).into(),
-        ".getQuery" => {
-            budget.spend(url.query.len() as u64)?;
-            let mut values = BTreeMap::<Key, Vec<Value>>::new();
-            for (name, value) in url.parameters() {
-                values.entry(Key::String(name.into())).or_default().push((&*value).into());
-            }
-            let entries = values.into_iter().map(|(key, values)| Ok((key, Value::list(values)?)));
-            Value::map(entries.collect::<Result<_>>()?)?
+        ".getHostname" => {
+            let (hostname, _) = url.hostname_and_port();
+            hostname.into()
         }
+        ".getPort" => {
+            let (_, port) = url.hostname_and_port();
+            port.into()
+        }
+        ".getEscapedPath" => Value::from(&*url.escaped_path()),
+        ".getQuery" => query_parameters(url, budget)?,
         _ => return Ok(None),
-    }))
-}
-
-fn semver(text: &str) -> Option<Extension> {
-    Some(Extension::Semver(Arc::new(Version { build: BuildMetadata::EMPTY, ..text.parse().ok()? })))
-}
-
-/// A version without a leading `v` and leading zeros, and with all three numbers.
-fn normalized(text: &str) -> String {
-    let number = |part: &str| match part.trim_start_matches('0') {
-        rest if rest.len() < part.len() && !rest.starts_with(|at: char| at.is_ascii_digit()) => format!("0{rest}"),
-        rest => rest.to_owned(),
     };
-    let mut parts: Vec<String> = text.strip_prefix('v').unwrap_or(text).splitn(3, '.').map(number).collect();
+    Ok(Some(value))
+}
+
+/// Returns a map from the name of each parameter to the list of its values.
+fn query_parameters(url: &Url<'_>, budget: &mut Budget) -> Result<Value> {
+    budget.spend(url.query.len() as u64)?;
+
+    let mut values_by_name: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
+    for (name, value) in url.parameters() {
+        values_by_name.entry(Key::String(name.into())).or_default().push(Value::from(&*value));
+    }
+
+    let mut entries = BTreeMap::new();
+    for (name, values) in values_by_name {
+        entries.insert(name, Value::list(values)?);
+    }
+    Value::map(entries)
+}
+
+fn parse_semver(text: &str) -> Option<Extension> {
+    let version: Version = text.parse().ok()?;
+    Some(Extension::Semver(Arc::new(Version { build: BuildMetadata::EMPTY, ..version })))
+}
+
+/// Removes a leading `v` and leading zeros from a version, and adds the numbers that it lacks.
+fn normalized_semver(text: &str) -> String {
+    let text = text.strip_prefix('v').unwrap_or(text);
+
+    let mut parts: Vec<String> = text.splitn(3, '.').map(without_leading_zeros).collect();
     parts.resize(3, "0".to_owned());
     parts.join(".")
 }
 
-fn of_semver(name: &str, version: &Version, arguments: &[Value]) -> Option<Value> {
+/// Removes the leading zeros from a part of a version, but keeps one if its number is zero, as in `00-beta`.
+fn without_leading_zeros(part: &str) -> String {
+    let rest = part.trim_start_matches('0');
+    let is_zero = part.starts_with('0') && !rest.starts_with(|character: char| character.is_ascii_digit());
+    if is_zero { format!("0{rest}") } else { rest.to_owned() }
+}
+
+fn semver_method(name: &str, version: &Version, arguments: &[Value]) -> Option<Value> {
     match (name, arguments) {
         (".major", []) => Some(Value::Int(version.major as i64)),
         (".minor", []) => Some(Value::Int(version.minor as i64)),
         (".patch", []) => Some(Value::Int(version.patch as i64)),
-        (_, [Value::Extension(Extension::Semver(other))]) => compared(name, version.cmp_precedence(other)),
+        (_, [Value::Extension(Extension::Semver(other))]) => comparison_method(name, version.cmp_precedence(other)),
         _ => None,
     }
 }
 
-/// What is wrong with a text; absent if it has the format.
+fn named_format(name: &str) -> Option<Value> {
+    let format = FORMATS.into_iter().find(|format| *format == name)?;
+    Some(Value::Extension(Extension::Format(format)))
+}
+
+/// Returns an optional list of what is wrong with a text. It is absent if the text has the format.
 fn validate(format: &str, text: &str) -> Result<Value> {
-    // More letters follow a prefix, so it may end with a dash.
-    let completed = text.strip_suffix('-').filter(|rest| !rest.is_empty() && format.ends_with("Prefix"));
-    let (completed, mut errors) = (completed.map(|rest| format!("{rest}a")), Vec::new());
-    let text = completed.as_deref().unwrap_or(text);
+    // More characters will follow a prefix, so it may end with a dash. It is checked with a letter in that place.
+    let problems = match text.strip_suffix('-') {
+        Some(stem) if format.ends_with("Prefix") && !stem.is_empty() => format_problems(format, &format!("{stem}a")),
+        _ => format_problems(format, text),
+    };
+
+    if problems.is_empty() {
+        return Value::optional(None);
+    }
+    Value::optional(Some(Value::list(problems)?))
+}
+
+fn format_problems(format: &str, text: &str) -> Vec<Value> {
+    let mut errors = Vec::new();
     match format.trim_end_matches("Prefix") {
         "dns1123Label" => names::label("", text, &mut errors),
         "dns1123Subdomain" => names::subdomain("", text, &mut errors),
@@ -267,9 +349,10 @@ fn validate(format: &str, text: &str) -> Result<Value> {
         "labelValue" => names::value("", text, &mut errors),
         "dns1035Label" => formats::dns1035_label("", text, &mut errors),
         _ if formats::fits(format, text) => {}
-        _ => return Value::optional(Some(Value::list(vec![(&*format!("invalid {format}")).into()])?)),
+        _ => return vec![format!("invalid {format}").into()],
     }
-    let before = format!(": Invalid value: {text:?}: ");
-    let details: Vec<Value> = errors.iter().map(|error| error.to_string().trim_start_matches(&before).into()).collect();
-    Value::optional(Some(details).filter(|details| !details.is_empty()).map(Value::list).transpose()?)
+
+    // The message of a field's error begins with the value. Only the explanation after it is returned.
+    let beginning = format!(": Invalid value: {text:?}: ");
+    errors.iter().map(|error| error.to_string().trim_start_matches(&beginning).into()).collect()
 }

@@ -1,19 +1,24 @@
 //! Calls the crate `cel` for arithmetic, conversions, times and the plain functions of strings.
+//!
+//! The crate's interpreter cannot be stopped, so it gets only single calls, whose arguments are already evaluated.
 
 use super::value::{Key, Value};
-use super::{Result, types};
+use super::{Result, signatures};
 use crate::custom::budget::Budget;
 use cel::common::ast::{CallExpr, Expr, IdedExpr, LiteralValue};
 use cel::objects::{Key as CelKey, Map};
 use cel::{Context, Env, ExecutionError, Value as Cel};
-use mechi_model::objects::schema::cut;
+use mechi_model::rules::schema::cut;
 use std::sync::{Arc, LazyLock};
 
 /// What a call costs beyond reading its arguments.
 const CALL_COST: u64 = 3;
 
-/// Bytes of an error's message, which may quote an argument.
+/// An error's message may quote an argument, and is cut to so many bytes.
 const MESSAGE_BYTES: usize = 200;
+
+/// The variables in which the crate gets the arguments of a call.
+const ARGUMENT_NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut environment = Env::stdlib();
@@ -21,37 +26,51 @@ static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
     Arc::new(environment)
 });
 
+/// Calls a function of the crate, and pays for the call and for its result.
 pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Result<Value> {
     budget.spend(CALL_COST)?;
-    let no_overload = || {
-        let types: Vec<&str> = arguments.iter().map(Value::type_name).collect();
-        format!("no such overload: {}({})", name.trim_start_matches('.'), types.join(", "))
-    };
-    if !types::is_function(name) {
-        return Err(format!("undeclared reference to '{}'", name.trim_start_matches('.')));
+    let bare_name = name.trim_start_matches('.');
+    if !signatures::is_function(name) {
+        return Err(format!("undeclared reference to '{bare_name}'"));
     }
-    let (mut context, mut variables) = (Context::with_env(ENVIRONMENT.clone()), Vec::new());
-    for (argument, variable) in arguments.iter().zip(["a", "b", "c", "d", "e"]) {
+
+    let mut context = Context::with_env(ENVIRONMENT.clone());
+    let mut variables = Vec::new();
+    for (argument, variable) in arguments.iter().zip(ARGUMENT_NAMES) {
         context.add_variable_from_value(variable, to_library(argument, budget)?);
         variables.push(IdedExpr { id: 0, expr: Expr::Ident(variable.to_owned()) });
     }
-    let target = (name.starts_with('.') && !variables.is_empty()).then(|| Box::new(variables.remove(0)));
-    let call = CallExpr { func_name: name.trim_start_matches('.').to_owned(), target, args: variables };
-    let result = context.resolve(&IdedExpr { id: 0, expr: Expr::Call(call) }).map_err(|error| match error {
+
+    let has_target = name.starts_with('.') && !variables.is_empty();
+    let target = if has_target { Some(Box::new(variables.remove(0))) } else { None };
+    let call = CallExpr { func_name: bare_name.to_owned(), target, args: variables };
+    let resolved = context.resolve(&IdedExpr { id: 0, expr: Expr::Call(call) });
+
+    let result = from_library(&resolved.map_err(|error| error_message(error, bare_name, arguments))?)?;
+    budget.spend(result.weight() as u64 / 10)?;
+    Ok(result)
+}
+
+fn error_message(error: ExecutionError, name: &str, arguments: &[Value]) -> String {
+    match error {
         ExecutionError::DivisionByZero(_) => "division by zero".to_owned(),
         ExecutionError::RemainderByZero(_) => "modulus by zero".to_owned(),
         ExecutionError::Overflow(..) => "integer overflow".to_owned(),
         ExecutionError::FunctionError { function, message } => format!("{function}: {}", cut(&message, MESSAGE_BYTES)),
-        _ => no_overload(),
-    });
-    let result = from_library(&result?)?;
-    budget.spend(result.weight() as u64 / 10).map(|()| result)
+        _ => {
+            let types: Vec<&str> = arguments.iter().map(Value::type_name).collect();
+            format!("no such overload: {name}({})", types.join(", "))
+        }
+    }
 }
 
+/// Converts a literal of the crate's parser.
 pub(super) fn literal(literal: &LiteralValue) -> Result<Value> {
-    from_library(&Cel::try_from(literal.to_val().as_ref()).map_err(|error| error.to_string())?)
+    let value = Cel::try_from(literal.to_val().as_ref()).map_err(|error| error.to_string())?;
+    from_library(&value)
 }
 
+/// Converts an argument. A container costs its whole weight, since the crate copies each part, and may print it.
 fn to_library(value: &Value, budget: &mut Budget) -> Result<Cel> {
     Ok(match value {
         Value::Null => Cel::Null,
@@ -64,7 +83,6 @@ fn to_library(value: &Value, budget: &mut Budget) -> Result<Cel> {
         Value::Bytes(bytes) => Cel::Bytes(Arc::new(bytes.to_vec())),
         Value::Duration(duration) => Cel::Duration(*duration),
         Value::Timestamp(time) => Cel::Timestamp(*time),
-        // The library copies each part, and may print it.
         Value::List(items, _) => {
             budget.spend(value.weight() as u64)?;
             Cel::List(Arc::new(items.iter().map(|item| to_library(item, budget)).collect::<Result<_>>()?))

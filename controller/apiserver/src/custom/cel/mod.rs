@@ -1,18 +1,35 @@
 //! CEL as Kubernetes has it.
 //!
-//! The crate `cel` parses, and has the functions of numbers, strings and times. Its interpreter cannot be stopped and
-//! it checks no types, so the rest is here.
+//! The crate `cel` parses, and has the functions of numbers, strings and times. But its interpreter cannot be stopped,
+//! and it checks no types. So evaluation and checking are done here, and both pay for each step from a budget.
 //!
-//! In reading order: `syntax`, `value`, `evaluate`, `functions`, `kubernetes` (the types that Kubernetes adds),
-//! `library` (calls of the crate), `types` with `signatures.txt`, `check` (of a rule, before any object exists).
+//! In reading order:
+//!
+//! | module | content |
+//! | --- | --- |
+//! | `field_names` | how a rule escapes the name of a field |
+//! | `value` | the values |
+//! | `kubernetes` | the functions of the types that Kubernetes adds |
+//! | `signatures` | the names and types of all functions, from `signatures.txt` |
+//! | `types` | the types of expressions |
+//! | `library` | calls of the crate `cel` |
+//! | `syntax` | the parsed expression |
+//! | `functions` | operators and all other functions |
+//! | `evaluate` | the evaluation of an expression on an object |
+//! | `check` | the check of an expression against a schema, before any object exists |
+//!
+//! Operators have the parser's names, such as `_+_`, `_[_]` and `@in`. The name of a method begins with a dot, and its
+//! target is the first argument.
 
-mod syntax;
+mod field_names;
 mod value;
-mod evaluate;
-mod functions;
 mod kubernetes;
-mod library;
+mod signatures;
 mod types;
+mod library;
+mod syntax;
+mod functions;
+mod evaluate;
 mod check;
 
 pub(super) use check::check;
@@ -21,4 +38,5 @@ pub(super) use syntax::{Program, compile};
 pub(super) use types::{BODY_BYTES, Type, size_min};
 pub(super) use value::Value;
 
+/// An error is the message for the client.
 type Result<T> = std::result::Result<T, String>;

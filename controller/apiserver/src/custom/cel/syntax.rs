@@ -1,10 +1,17 @@
 //! Parses an expression into a tree of bounded depth, in which every macro is one kind of loop.
+//!
+//! The crate `cel` parses the text, and its tree is then *lowered* to an [`Expression`]. The crate expands the standard
+//! macros, such as `all` and `map`, into folds, and leaves the others as calls. Lowering turns both into a [`Loop`].
+//!
+//! Invariant: no expression is nested more than [`RULE_DEPTH_MAX`] levels deep, so functions may recurse over it.
 
 use super::value::Value;
-use super::{Result, library, types};
+use super::{Result, library, signatures, types};
 use crate::custom::budget::{Budget, Cache, cached};
 use crate::limits::{RULE_BYTES_MAX, RULE_DEPTH_MAX};
-use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, LiteralValue};
+use cel::common::ast::{
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedExpr, ListExpr, LiteralValue, MapExpr, SelectExpr,
+};
 use cel::parser::PrattParser;
 use std::sync::{Arc, LazyLock, Mutex};
 
@@ -18,149 +25,273 @@ pub(crate) struct Program {
 pub(super) enum Expression {
     Literal(Value),
     Variable(String),
-    Field(Box<Expression>, String),
-    Has(Box<Expression>, String),
-    /// Items, each with whether it is optional.
-    List(Vec<(Expression, bool)>),
-    Map(Vec<(Expression, Expression, bool)>),
+    /// `operand.name`
+    Field {
+        operand: Box<Expression>,
+        name: String,
+    },
+    /// `has(operand.name)`
+    Has {
+        operand: Box<Expression>,
+        name: String,
+    },
+    List(Vec<Element>),
+    Map(Vec<Entry>),
     /// A function or an operator. The name of a method begins with a dot, and its target is the first argument.
-    Call(String, Vec<Expression>),
+    Call {
+        name: String,
+        arguments: Vec<Expression>,
+    },
     Loop(Box<Loop>),
 }
 
+/// An item of a list, or a value of a map.
+pub(super) struct Element {
+    pub(super) expression: Expression,
+    /// Whether it is marked with `?`. It then yields an optional value, and is left out if that is absent.
+    pub(super) is_optional: bool,
+}
+
+pub(super) struct Entry {
+    pub(super) key: Expression,
+    pub(super) value: Element,
+}
+
+/// A macro, which evaluates its body for each item of its range.
 pub(super) struct Loop {
     pub(super) kind: LoopKind,
     pub(super) range: Expression,
-    /// An item or a key; or an index or a key, and its value.
+    /// One or two names. One is a list's item or a map's key. Two are an index or a key, and its value.
     pub(super) variables: Vec<String>,
+    /// The condition for which items the body is evaluated.
     pub(super) filter: Option<Expression>,
     pub(super) body: Expression,
 }
 
+/// What a loop makes of the values of its body.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LoopKind {
     All,
     Exists,
     ExistsOne,
+    /// A list of them: `map`, `filter` and `transformList`.
     List,
+    /// A map from the range's keys to them: `transformMap`.
     Map,
+    /// The union of them, which are maps: `transformMapEntry`.
     MapEntries,
+    /// The range's items, sorted by them.
     SortBy,
     OptionalMap,
     OptionalFlatMap,
 }
 
-/// The macros that the parser leaves as calls, with the number of their variables and whether they may have a filter.
-const MACROS: [(&str, LoopKind, usize, bool); 10] = [
-    ("all", LoopKind::All, 2, false),
-    ("exists", LoopKind::Exists, 2, false),
-    ("existsOne", LoopKind::ExistsOne, 2, false),
-    ("exists_one", LoopKind::ExistsOne, 2, false),
-    ("transformList", LoopKind::List, 2, true),
-    ("transformMap", LoopKind::Map, 2, true),
-    ("transformMapEntry", LoopKind::MapEntries, 2, true),
-    ("sortBy", LoopKind::SortBy, 1, false),
-    ("optMap", LoopKind::OptionalMap, 1, false),
-    ("optFlatMap", LoopKind::OptionalFlatMap, 1, false),
-];
+impl LoopKind {
+    /// Whether the body is a condition.
+    pub(super) fn is_test(self) -> bool {
+        matches!(self, Self::All | Self::Exists | Self::ExistsOne)
+    }
 
-/// Parses an expression.
+    /// Whether the range is an optional value, and not a list or a map.
+    pub(super) fn has_optional_range(self) -> bool {
+        matches!(self, Self::OptionalMap | Self::OptionalFlatMap)
+    }
+
+    /// Returns the macro of a name that the parser leaves as a call.
+    fn from_method(name: &str) -> Option<Self> {
+        match name {
+            "all" => Some(Self::All),
+            "exists" => Some(Self::Exists),
+            "existsOne" | "exists_one" => Some(Self::ExistsOne),
+            "transformList" => Some(Self::List),
+            "transformMap" => Some(Self::Map),
+            "transformMapEntry" => Some(Self::MapEntries),
+            "sortBy" => Some(Self::SortBy),
+            "optMap" => Some(Self::OptionalMap),
+            "optFlatMap" => Some(Self::OptionalFlatMap),
+            _ => None,
+        }
+    }
+}
+
+/// Parses an expression, or takes it from the process's cache.
+///
+/// A budget pays for the parsing of each text once, also if the cache has it. So the cache changes no result.
 pub(crate) fn compile(text: &str, budget: &mut Budget) -> Result<Arc<Program>> {
     static PROGRAMS: Cache<Program> = LazyLock::new(Mutex::default);
+
     if text.len() > RULE_BYTES_MAX {
         return Err(format!("the expression has {} bytes, and may have {RULE_BYTES_MAX} at most", text.len()));
     }
+
     budget.spend(1 + text.len() as u64 / 100)?;
-    // At each call, the parser copies what stands before it.
-    let cost = || 100 + (text.len() * (16 + text.matches('(').count()) / 16) as u64;
     if !budget.expressions.contains(text) {
-        budget.spend(cost())?;
+        budget.spend(parse_cost(text))?;
         budget.expressions.insert(text.to_owned());
     }
-    cached(&PROGRAMS, text, || (parse(text).map(Arc::new), cost())).0
+
+    let (program, _cost) = cached(&PROGRAMS, text, || (parse(text).map(Arc::new), parse_cost(text)));
+    program
+}
+
+/// The cost of parsing grows with the number of calls, because at each the parser copies what stands before it.
+fn parse_cost(text: &str) -> u64 {
+    let call_count = text.matches('(').count();
+    100 + (text.len() * (16 + call_count) / 16) as u64
 }
 
 fn parse(text: &str) -> Result<Program> {
     let parser = PrattParser::new().enable_optional_syntax(true).max_recursion_depth(RULE_DEPTH_MAX as u16);
     let parsed = parser.error_reporting_limit(1).parse(text).map_err(|errors| errors.to_string())?;
+
     Ok(Program { root: lower(&parsed, 0)?, is_transition: parsed.references().has_variable("oldSelf") })
 }
 
+/// Lowers a node of the crate's tree that has `depth` nodes above it.
 fn lower(parsed: &IdedExpr, depth: usize) -> Result<Expression> {
     if depth > RULE_DEPTH_MAX {
         return Err(format!("expression recursion limit exceeded: {RULE_DEPTH_MAX}"));
     }
-    let inner = |parsed: &IdedExpr| lower(parsed, depth + 1);
-    Ok(match &parsed.expr {
-        Expr::Literal(literal) => Expression::Literal(library::literal(literal)?),
-        Expr::Ident(name) => Expression::Variable(name.trim_start_matches('.').to_owned()),
-        Expr::Select(select) => match (inner(&select.operand)?, select.field.clone()) {
-            (Expression::Variable(prefix), name) if types::is_qualifier(&format!("{prefix}.{name}")) => {
-                Expression::Variable(format!("{prefix}.{name}"))
-            }
-            (of, name) if select.test => Expression::Has(Box::new(of), name),
-            (of, name) => Expression::Field(Box::new(of), name),
-        },
-        Expr::List(list) => {
-            let item = |(n, item)| Ok((inner(item)?, list.optional_indices.contains(&n)));
-            Expression::List(list.elements.iter().enumerate().map(item).collect::<Result<_>>()?)
-        }
-        Expr::Map(map) => {
-            let entries = map.entries.iter().map(|entry| match &entry.expr {
-                EntryExpr::MapEntry(entry) => Ok((inner(&entry.key)?, inner(&entry.value)?, entry.optional)),
-                EntryExpr::StructField(_) => Err("a map has no fields".to_owned()),
-            });
-            Expression::Map(entries.collect::<Result<_>>()?)
-        }
-        Expr::Call(call) => lower_call(call, &inner)?,
-        Expr::Comprehension(expanded) => {
-            let (kind, filter, body) = unexpanded(expanded).ok_or("an unknown macro")?;
-            let (range, variables) = (inner(&expanded.iter_range)?, vec![expanded.iter_var.clone()]);
-            let (filter, body) = (filter.map(inner).transpose()?, inner(body)?);
-            Expression::Loop(Box::new(Loop { kind, range, variables, filter, body }))
-        }
-        Expr::Struct(object) => return Err(format!("undeclared reference to '{}'", object.type_name)),
-        Expr::Unspecified => return Err("an incomplete expression".to_owned()),
-    })
+
+    let child_depth = depth + 1;
+    match &parsed.expr {
+        Expr::Literal(literal) => library::literal(literal).map(Expression::Literal),
+        Expr::Ident(name) => Ok(Expression::Variable(name.trim_start_matches('.').to_owned())),
+        Expr::Select(select) => lower_select(select, child_depth),
+        Expr::List(list) => lower_list(list, child_depth),
+        Expr::Map(map) => lower_map(map, child_depth),
+        Expr::Call(call) => lower_call(call, child_depth),
+        Expr::Comprehension(fold) => lower_fold(fold, child_depth),
+        Expr::Struct(object) => Err(format!("undeclared reference to '{}'", object.type_name)),
+        Expr::Unspecified => Err("an incomplete expression".to_owned()),
+    }
 }
 
-fn lower_call(call: &CallExpr, inner: &dyn Fn(&IdedExpr) -> Result<Expression>) -> Result<Expression> {
-    let (name, mut arguments) = (&call.func_name, call.args.iter().map(inner).collect::<Result<Vec<_>>>()?);
-    let Some(target) = call.target.as_deref().map(inner).transpose()? else {
-        return Ok(Expression::Call(name.trim_start_matches('.').to_owned(), arguments));
-    };
-    if let Expression::Variable(prefix) = &target
-        && types::is_function(&format!("{prefix}.{name}"))
-    {
-        return Ok(Expression::Call(format!("{prefix}.{name}"), arguments));
+fn lower_select(select: &SelectExpr, depth: usize) -> Result<Expression> {
+    let operand = lower(&select.operand, depth)?;
+    let name = select.field.clone();
+
+    // The parser reads the name of a type such as `net.IP` as a field of a variable.
+    if let Expression::Variable(prefix) = &operand {
+        let qualified = format!("{prefix}.{name}");
+        if types::is_qualifier(&qualified) {
+            return Ok(Expression::Variable(qualified));
+        }
     }
-    let Some(&(_, kind, count, may_filter)) = MACROS.iter().find(|(known, ..)| known == name) else {
-        arguments.insert(0, target);
-        return Ok(Expression::Call(format!(".{name}"), arguments));
-    };
-    let malformed = || format!("{name} needs the names of its variables, and then an expression");
-    let body = arguments.pop().ok_or_else(malformed)?;
-    let filter = if may_filter && arguments.len() > count { arguments.pop() } else { None };
-    let variable = |argument| if let Expression::Variable(name) = argument { Some(name) } else { None };
-    let variables: Option<Vec<String>> = arguments.into_iter().map(variable).collect();
-    let variables = variables.filter(|variables| variables.len() == count).ok_or_else(malformed)?;
-    Ok(Expression::Loop(Box::new(Loop { kind, range: target, variables, filter, body })))
+
+    let operand = Box::new(operand);
+    Ok(if select.test { Expression::Has { operand, name } } else { Expression::Field { operand, name } })
 }
 
-/// The macro, its filter and its body, from the fold into which the parser has expanded them.
-fn unexpanded(fold: &ComprehensionExpr) -> Option<(LoopKind, Option<&IdedExpr>, &IdedExpr)> {
-    fn call(parsed: &IdedExpr) -> Option<(&str, &[IdedExpr])> {
-        if let Expr::Call(call) = &parsed.expr { Some((&call.func_name, &call.args)) } else { None }
+fn lower_list(list: &ListExpr, depth: usize) -> Result<Expression> {
+    let mut items = Vec::new();
+    for (index, item) in list.elements.iter().enumerate() {
+        items.push(Element { expression: lower(item, depth)?, is_optional: list.optional_indices.contains(&index) });
     }
-    fn appended(step: &IdedExpr) -> Option<&IdedExpr> {
-        if let Expr::List(list) = &call(step)?.1.get(1)?.expr { list.elements.first() } else { None }
+    Ok(Expression::List(items))
+}
+
+fn lower_map(map: &MapExpr, depth: usize) -> Result<Expression> {
+    let mut entries = Vec::new();
+    for entry in &map.entries {
+        let EntryExpr::MapEntry(entry) = &entry.expr else { return Err("a map has no fields".to_owned()) };
+
+        let key = lower(&entry.key, depth)?;
+        let value = Element { expression: lower(&entry.value, depth)?, is_optional: entry.optional };
+        entries.push(Entry { key, value });
     }
-    let is_count = matches!(fold.accu_init.expr, Expr::Literal(LiteralValue::Int(_)));
-    Some(match call(&fold.loop_step)? {
-        ("_&&_", [_, body]) => (LoopKind::All, None, body),
-        ("_||_", [_, body]) => (LoopKind::Exists, None, body),
-        ("_?_:_", [body, ..]) if is_count => (LoopKind::ExistsOne, None, body),
-        ("_?_:_", [filter, step, _]) => (LoopKind::List, Some(filter), appended(step)?),
-        _ => (LoopKind::List, None, appended(&fold.loop_step)?),
-    })
+    Ok(Expression::Map(entries))
+}
+
+fn lower_call(call: &CallExpr, depth: usize) -> Result<Expression> {
+    let name = &call.func_name;
+    let mut arguments = call.args.iter().map(|argument| lower(argument, depth)).collect::<Result<Vec<_>>>()?;
+    let Some(target) = call.target.as_deref() else {
+        return Ok(Expression::Call { name: name.trim_start_matches('.').to_owned(), arguments });
+    };
+    let target = lower(target, depth)?;
+
+    // The parser reads a function such as `sets.contains` as a method of a variable.
+    if let Expression::Variable(prefix) = &target {
+        let qualified = format!("{prefix}.{name}");
+        if signatures::is_function(&qualified) {
+            return Ok(Expression::Call { name: qualified, arguments });
+        }
+    }
+
+    if let Some(kind) = LoopKind::from_method(name) {
+        let lowered = loop_from_call(kind, target, arguments);
+        return lowered.ok_or_else(|| format!("{name} needs the names of its variables, and then an expression"));
+    }
+
+    arguments.insert(0, target);
+    Ok(Expression::Call { name: format!(".{name}"), arguments })
+}
+
+/// Makes a loop of a macro's arguments: its variables, perhaps a filter, and its body.
+///
+/// Returns `None` if the arguments do not fit. The parser has already expanded the standard macros with one variable,
+/// so an `all` or an `exists` has two here.
+fn loop_from_call(kind: LoopKind, range: Expression, mut arguments: Vec<Expression>) -> Option<Expression> {
+    let variable_count = if kind == LoopKind::SortBy || kind.has_optional_range() { 1 } else { 2 };
+    let may_filter = matches!(kind, LoopKind::List | LoopKind::Map | LoopKind::MapEntries);
+
+    let body = arguments.pop()?;
+    let filter = if may_filter && arguments.len() > variable_count { arguments.pop() } else { None };
+    if arguments.len() != variable_count {
+        return None;
+    }
+
+    let mut variables = Vec::new();
+    for argument in arguments {
+        let Expression::Variable(name) = argument else { return None };
+        variables.push(name);
+    }
+    Some(Expression::Loop(Box::new(Loop { kind, range, variables, filter, body })))
+}
+
+fn lower_fold(fold: &ComprehensionExpr, depth: usize) -> Result<Expression> {
+    let Macro { kind, filter, body } = Macro::recognize(fold).ok_or("an unknown macro")?;
+
+    let range = lower(&fold.iter_range, depth)?;
+    let variables = vec![fold.iter_var.clone()];
+    let filter = filter.map(|filter| lower(filter, depth)).transpose()?;
+    let body = lower(body, depth)?;
+    Ok(Expression::Loop(Box::new(Loop { kind, range, variables, filter, body })))
+}
+
+/// The parts of a standard macro, within the fold into which the parser has expanded it.
+struct Macro<'a> {
+    kind: LoopKind,
+    filter: Option<&'a IdedExpr>,
+    body: &'a IdedExpr,
+}
+
+impl<'a> Macro<'a> {
+    /// Tells the macro by the step that updates the fold's result.
+    fn recognize(fold: &'a ComprehensionExpr) -> Option<Self> {
+        let Expr::Call(step) = &fold.loop_step.expr else { return None };
+        let is_counting = matches!(fold.accu_init.expr, Expr::Literal(LiteralValue::Int(_)));
+
+        let (kind, filter, body) = match (step.func_name.as_str(), step.args.as_slice()) {
+            // result && body
+            ("_&&_", [_, body]) => (LoopKind::All, None, body),
+            // result || body
+            ("_||_", [_, body]) => (LoopKind::Exists, None, body),
+            // body ? result + 1 : result
+            ("_?_:_", [body, ..]) if is_counting => (LoopKind::ExistsOne, None, body),
+            // filter ? result + [body] : result
+            ("_?_:_", [filter, append, _]) => (LoopKind::List, Some(filter), appended_item(append)?),
+            // result + [body]
+            _ => (LoopKind::List, None, appended_item(&fold.loop_step)?),
+        };
+        Some(Self { kind, filter, body })
+    }
+}
+
+/// Returns the `item` of an expression `result + [item]`.
+fn appended_item(append: &IdedExpr) -> Option<&IdedExpr> {
+    let Expr::Call(call) = &append.expr else { return None };
+    let Expr::List(list) = &call.args.get(1)?.expr else { return None };
+    list.elements.first()
 }

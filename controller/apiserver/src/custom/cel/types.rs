@@ -1,17 +1,20 @@
-//! The types of expressions, as far as they can be told without values, and the signatures of functions.
+//! The types of expressions, as far as they can be told without values.
 
-use super::kubernetes::FORMATS;
-use super::value::unescaped;
+use super::field_names::unescaped;
 use crate::limits::BODY_BYTES_MAX;
 use mechi_model::json::Json;
-use mechi_model::objects::schema::Schema;
-use serde_json::Value;
-use std::collections::HashMap;
+use mechi_model::rules::schema::Schema;
 use std::rc::Rc;
-use std::sync::LazyLock;
 
-/// What limits a value whose schema does not.
+/// The size of the largest request. It bounds every value whose schema sets no bound.
 pub(crate) const BODY_BYTES: u64 = BODY_BYTES_MAX as u64;
+
+/// The most bytes between the quotes or brackets of such a value.
+const CONTENT_BYTES: u64 = BODY_BYTES - 2;
+
+/// The bytes that each item adds to a list, and each entry to a map, beside its value.
+const ITEM_OVERHEAD_BYTES: u64 = 1;
+const ENTRY_OVERHEAD_BYTES: u64 = 6;
 
 /// The types that an expression can name.
 const NAMES: [&str; 15] = [
@@ -32,36 +35,14 @@ const NAMES: [&str; 15] = [
     "uint",
 ];
 
-/// The types of a function's arguments, each with its alternatives, and of its result.
-pub(super) type Signature = (Vec<&'static str>, &'static str);
-
-static SIGNATURES: LazyLock<HashMap<String, Vec<Signature>>> = LazyLock::new(|| {
-    let mut all: HashMap<_, _> = FORMATS.map(|name| (format!("format.{name}"), vec![(vec![], "format")])).into();
-    let lines = include_str!("signatures.txt").lines().filter(|line| !line.starts_with('#'));
-    for (call, result) in lines.filter_map(|line| line.split_once(" : ")) {
-        let mut words = call.split(' ');
-        for name in words.next().unwrap_or_default().split(',') {
-            all.entry(name.to_owned()).or_default().push((words.clone().collect(), result));
-        }
-    }
-    all
-});
-
-pub(super) fn signatures(function: &str) -> &'static [Signature] {
-    SIGNATURES.get(function).map_or(&[], Vec::as_slice)
+/// Returns the name of a type, if the identifier is one.
+pub(super) fn type_name(identifier: &str) -> Option<&'static str> {
+    NAMES.into_iter().find(|name| *name == identifier)
 }
 
-pub(super) fn is_function(name: &str) -> bool {
-    SIGNATURES.contains_key(name)
-}
-
-pub(super) fn name(text: &str) -> Option<&'static str> {
-    NAMES.into_iter().find(|name| *name == text)
-}
-
-/// Whether a text with a dot is the name of a type, or its beginning.
+/// Whether identifiers with a dot between them are the name of a type, or its beginning.
 pub(super) fn is_qualifier(text: &str) -> bool {
-    text == "google.protobuf" || name(text).is_some()
+    text == "google.protobuf" || type_name(text).is_some()
 }
 
 /// A type. It is `dyn` wherever the check cannot tell.
@@ -69,41 +50,41 @@ pub(super) fn is_qualifier(text: &str) -> bool {
 pub(crate) struct Type<'a> {
     /// As in `signatures.txt`, or `object`.
     pub(crate) name: &'static str,
-    /// The most items or bytes that its schema allows; 0 if the value is computed.
+    /// The most items or bytes that a value can have; 0 if that is unknown.
     pub(super) size: u64,
-    /// The type of a list's items, a map's values, or an optional's value.
+    /// The type of a list's items, a map's values, or an optional's value, unless `schema` tells it.
     inner: Option<Rc<Type<'a>>>,
     schema: Option<Schema<'a>>,
-    /// Whether it is the result of a call or a part of one, whose size is not estimated.
+    /// Whether the value is the result of a call, or a part of one. The size of such a value is not estimated.
     is_computed: bool,
 }
 
 impl<'a> Type<'a> {
+    /// Returns a type of which only the name is known.
     pub(super) fn named(name: &'static str) -> Self {
         Self { name, size: 0, inner: None, schema: None, is_computed: false }
     }
 
-    /// A container. One within another forgets its content, which bounds the depth of a type.
+    /// Returns the type of a container with this content.
+    ///
+    /// A type remembers at most two levels of content, so that an expression cannot build one of any depth.
     pub(crate) fn around(name: &'static str, mut inner: Self) -> Self {
         inner.inner = inner.inner.filter(|content| content.inner.is_none());
         Self { inner: Some(Rc::new(inner)), ..Self::named(name) }
     }
 
+    /// Returns the type of a schema's values.
     pub(crate) fn of(schema: Schema<'a>) -> Self {
-        let most = |keyword, overhead: u64, part: Schema<'_>| {
-            schema.get(keyword).as_u64().unwrap_or_else(|| (BODY_BYTES - 2) / (size_min(part) + overhead))
-        };
-        let (length, values) = (schema.get("maxLength").as_u64(), schema.get("additionalProperties"));
-        let longest = || schema.get("enum").texts("").iter().map(|text| text.len() as u64).max();
+        let values = schema.get("additionalProperties");
+
         let (name, size) = match (schema.text("type"), schema.text("format")) {
             _ if schema.get("x-kubernetes-int-or-string") == true => ("dyn", 0),
-            ("string", "byte") => ("bytes", length.unwrap_or(BODY_BYTES - 2)),
+            ("string", "byte") => ("bytes", schema.get("maxLength").as_u64().unwrap_or(CONTENT_BYTES)),
             ("string", "duration") => ("duration", 1),
             ("string", "date" | "date-time") => ("timestamp", 1),
-            // A letter has up to four bytes.
-            ("string", _) => ("string", length.map(|n| n.saturating_mul(4)).or_else(longest).unwrap_or(BODY_BYTES - 2)),
-            ("array", _) => ("list", most("maxItems", 1, schema.item())),
-            ("object", _) if values.is_object() => ("map", most("maxProperties", 6, Schema::new(values))),
+            ("string", _) => ("string", string_bytes_max(schema)),
+            ("array", _) => ("list", items_max(schema)),
+            ("object", _) if values.is_object() => ("map", entries_max(schema, Schema::new(values))),
             ("object", _) => ("object", 0),
             ("boolean", _) => ("bool", 0),
             ("integer", _) => ("int", 0),
@@ -113,57 +94,91 @@ impl<'a> Type<'a> {
         Self { name, size, inner: None, schema: Some(schema), is_computed: false }
     }
 
+    /// Marks the type as that of a call's result.
     pub(super) fn computed(self) -> Self {
         Self { size: 0, is_computed: true, ..self }
     }
 
-    fn part(&self, part: Self) -> Self {
+    /// Passes the mark of a computed value on to the type of one of its parts.
+    fn mark_part(&self, part: Self) -> Self {
         if self.is_computed { part.computed() } else { part }
     }
 
+    /// Returns the type of a list's items, a map's values, or an optional's value.
     pub(super) fn inner(&self) -> Self {
-        self.part(match (&self.inner, self.schema, self.name) {
+        let inner = match (&self.inner, self.schema, self.name) {
             (Some(inner), ..) => Self::clone(inner),
             (None, Some(schema), "list") => Self::of(schema.item()),
             (None, Some(schema), "map") => Self::of(Schema::new(schema.get("additionalProperties"))),
             _ => Self::named("dyn"),
-        })
+        };
+        self.mark_part(inner)
     }
 
-    /// The type of a map's keys or a list's indexes.
+    /// Returns the type of a map's keys or a list's indexes.
     pub(super) fn key(&self) -> Self {
-        Self::named(match self.name {
-            "list" => "int",
-            "map" if self.schema.is_some() => "string",
-            _ => "dyn",
-        })
+        match self.name {
+            "list" => Self::named("int"),
+            "map" if self.schema.is_some() => Self::named("string"),
+            _ => Self::named("dyn"),
+        }
     }
 
-    /// The type of an object's field; `None` if it has none of this name.
+    /// Returns the type of an object's field; `None` if it has none of this name.
     pub(super) fn field(&self, name: &str) -> Option<Self> {
+        // The only object without a schema is a resource's metadata. Of that, a rule sees the name and its prefix.
         let Some(schema) = self.schema else {
             return matches!(name, "name" | "generateName").then(|| Self::named("string"));
         };
+
         let declared = schema.get("properties").get(unescaped(name));
-        match (schema.get("x-kubernetes-embedded-resource") == true, name) {
-            (true, "apiVersion" | "kind") => Some(Self::named("string")),
-            // Of the metadata, a rule sees only the name and its prefix, unless the schema declares more.
-            (true, "metadata") if declared.is_some_and(|it| it.entries("properties").count() > 2) => {
-                Some(Self::named("dyn"))
+        let is_resource = schema.get("x-kubernetes-embedded-resource") == true;
+        match name {
+            "apiVersion" | "kind" if is_resource => Some(Self::named("string")),
+            "metadata" if is_resource => {
+                // A schema may declare more of the metadata than those two fields.
+                let declares_more = declared.is_some_and(|metadata| metadata.entries("properties").count() > 2);
+                Some(Self::named(if declares_more { "dyn" } else { "object" }))
             }
-            (true, "metadata") => Some(Self::named("object")),
-            _ => declared.map(|declared| self.part(Self::of(Schema::new(declared)))),
+            _ => declared.map(|field| self.mark_part(Self::of(Schema::new(field)))),
         }
     }
 
     /// Whether a value might have both types.
     pub(super) fn may_be(&self, other: &Self) -> bool {
-        let is_open = |name| matches!(name, "dyn" | "null_type");
-        self.name == other.name || is_open(self.name) || is_open(other.name)
+        self.name == other.name || self.matches_any() || other.matches_any()
+    }
+
+    pub(super) fn may_be_bool(&self) -> bool {
+        self.may_be(&Self::named("bool"))
+    }
+
+    fn matches_any(&self) -> bool {
+        matches!(self.name, "dyn" | "null_type")
     }
 }
 
-/// The bytes of the smallest value of a schema, as Kubernetes counts them.
+fn string_bytes_max(schema: Schema<'_>) -> u64 {
+    if let Some(characters) = schema.get("maxLength").as_u64() {
+        // A character has up to four bytes.
+        return characters.saturating_mul(4);
+    }
+
+    let longest_of_enum = schema.get("enum").texts("").iter().map(|text| text.len() as u64).max();
+    longest_of_enum.unwrap_or(CONTENT_BYTES)
+}
+
+fn items_max(list: Schema<'_>) -> u64 {
+    let declared = list.get("maxItems").as_u64();
+    declared.unwrap_or_else(|| CONTENT_BYTES / (size_min(list.item()) + ITEM_OVERHEAD_BYTES))
+}
+
+fn entries_max(map: Schema<'_>, values: Schema<'_>) -> u64 {
+    let declared = map.get("maxProperties").as_u64();
+    declared.unwrap_or_else(|| CONTENT_BYTES / (size_min(values) + ENTRY_OVERHEAD_BYTES))
+}
+
+/// Returns the bytes of the smallest value of a schema, as Kubernetes counts them.
 pub(crate) fn size_min(schema: Schema<'_>) -> u64 {
     match (schema.text("type"), schema.text("format")) {
         ("boolean", _) => 4,
@@ -171,16 +186,25 @@ pub(crate) fn size_min(schema: Schema<'_>) -> u64 {
         ("string", "date") => 12,
         ("string", "date-time") => 21,
         ("string" | "array", _) => 2,
-        ("object", _) => {
-            let mut required = schema.get("required").texts("");
-            required.sort_unstable();
-            required.dedup();
-            let field = |name: &str| {
-                let field: &Value = schema.get("properties").get(name).filter(|field| !field.has("default"))?;
-                Some(name.len() as u64 + size_min(Schema::new(field)) + 4)
-            };
-            2 + required.into_iter().filter_map(field).sum::<u64>()
-        }
+        ("object", _) => object_size_min(schema),
         _ => 1,
     }
+}
+
+/// The smallest object has its braces, and the required fields that have no default.
+fn object_size_min(schema: Schema<'_>) -> u64 {
+    let mut required = schema.get("required").texts("");
+    required.sort_unstable();
+    required.dedup();
+
+    let mut bytes = 2;
+    for name in required {
+        if let Some(field) = schema.get("properties").get(name)
+            && !field.has("default")
+        {
+            // Each field also has two quotes, a colon and a comma.
+            bytes += name.len() as u64 + size_min(Schema::new(field)) + 4;
+        }
+    }
+    bytes
 }

@@ -1,46 +1,33 @@
-//! Values of CEL. A copy shares its content, and a container knows its weight, so work can be paid for in advance.
+//! The values of CEL.
+//!
+//! A short rule can build a huge value, for example a list that holds another list twice, and so on. Copying such a
+//! value is cheap, because copies share their content, but comparing it is not. So each container records its *weight*:
+//! about its bytes as JSON, with shared parts counted each time. An operation pays by that weight before it starts.
+//!
+//! Invariant: no value is nested more than [`RULE_DEPTH_MAX`] levels deep, so functions may recurse over values.
 
 use super::Result;
-use super::kubernetes::Extension;
+use super::field_names::escaped;
 use crate::custom::budget::Budget;
 use crate::custom::formats;
 use crate::limits::RULE_DEPTH_MAX;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use chrono::{DateTime, FixedOffset, NaiveTime, TimeDelta};
-use mechi_model::objects::schema::Schema;
+use mechi_model::rules::schema::Schema;
+use semver::Version;
 use serde_json::Value as Json;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// Words of CEL that a rule may write as `__word__` to name a field.
-const RESERVED: [&str; 21] = [
-    "as",
-    "break",
-    "const",
-    "continue",
-    "else",
-    "false",
-    "for",
-    "function",
-    "if",
-    "import",
-    "in",
-    "let",
-    "loop",
-    "namespace",
-    "null",
-    "package",
-    "return",
-    "true",
-    "var",
-    "void",
-    "while",
-];
+/// The weight of any value beside its content, like the quotes or brackets of JSON.
+const BASE_WEIGHT: usize = 2;
 
+/// A value. Its clones share their content.
 #[derive(Clone)]
 pub(crate) enum Value {
     Null,
@@ -62,11 +49,15 @@ pub(crate) enum Value {
 /// What identifies an item of a list: its `x-kubernetes-list-type`.
 #[derive(Clone)]
 pub(crate) enum Identity {
+    /// The type `atomic`, and any list that has no type.
     Position,
+    /// The type `set`.
     Itself,
+    /// The type `map`, with the fields that identify an item.
     Keys(Arc<[Key]>),
 }
 
+/// The key of a map.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Key {
     Bool(bool),
@@ -75,11 +66,84 @@ pub(crate) enum Key {
     String(Arc<str>),
 }
 
-/// The content of a container.
-pub(crate) struct Weighed<T> {
-    content: T,
+/// A value of a type that Kubernetes adds to CEL.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Extension {
+    Ip(IpAddr),
+    Cidr(Cidr),
+    /// An amount in billionths. Its arithmetic saturates.
+    Quantity(i128),
+    /// A valid URL.
+    Url(Arc<str>),
+    /// A version without its build metadata.
+    Semver(Arc<Version>),
+    /// The name of a format of strings.
+    Format(&'static str),
+}
+
+/// A network. The address may have bits set after the prefix.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Cidr {
+    pub(super) address: IpAddr,
+    pub(super) prefix_bits: u8,
+}
+
+impl Extension {
+    fn type_name(&self) -> &'static str {
+        match self {
+            Self::Ip(_) => "net.IP",
+            Self::Cidr(_) => "net.CIDR",
+            Self::Quantity(_) => "kubernetes.Quantity",
+            Self::Url(_) => "kubernetes.URL",
+            Self::Semver(_) => "kubernetes.Semver",
+            Self::Format(_) => "kubernetes.NamedFormat",
+        }
+    }
+
+    /// The bytes of its text, if that may be long.
+    fn text_bytes(&self) -> usize {
+        match self {
+            Self::Url(text) => text.len(),
+            Self::Semver(version) => version.pre.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// The weight of a value, and how many levels of containers it has.
+#[derive(Clone, Copy, Default)]
+struct Size {
     weight: usize,
     depth: usize,
+}
+
+impl Size {
+    fn scalar(content_bytes: usize) -> Self {
+        Self { weight: BASE_WEIGHT + content_bytes, depth: 0 }
+    }
+
+    /// The size of two values side by side.
+    fn beside(self, other: Self) -> Self {
+        Self { weight: self.weight.saturating_add(other.weight), depth: self.depth.max(other.depth) }
+    }
+}
+
+/// The content of a container, with its size.
+pub(crate) struct Weighed<T> {
+    content: T,
+    size: Size,
+}
+
+impl<T> Weighed<T> {
+    /// Wraps a content whose parts together have the size `parts`. Fails if it is nested too deeply.
+    fn shared(content: T, parts: Size) -> Result<Arc<Self>> {
+        if parts.depth >= RULE_DEPTH_MAX {
+            return Err(format!("a value has more than {RULE_DEPTH_MAX} levels"));
+        }
+
+        let size = Size { weight: parts.weight.saturating_add(BASE_WEIGHT), depth: parts.depth + 1 };
+        Ok(Arc::new(Self { content, size }))
+    }
 }
 
 impl<T> Deref for Weighed<T> {
@@ -90,105 +154,123 @@ impl<T> Deref for Weighed<T> {
     }
 }
 
-/// `measure` is the weight and the depth of all parts.
-fn weighed<T>((weight, depth): (usize, usize), content: T) -> Result<Arc<Weighed<T>>> {
-    if depth >= RULE_DEPTH_MAX {
-        return Err(format!("a value has more than {RULE_DEPTH_MAX} levels"));
-    }
-    Ok(Arc::new(Weighed { content, weight: weight.saturating_add(2), depth: depth + 1 }))
-}
-
-fn add((weight, depth): (usize, usize), (more, other): (usize, usize)) -> (usize, usize) {
-    (weight.saturating_add(more), depth.max(other))
-}
-
 impl Value {
     pub(super) fn list(items: Vec<Self>) -> Result<Self> {
         Self::list_with(Identity::Position, items)
     }
 
     pub(super) fn list_with(identity: Identity, items: Vec<Self>) -> Result<Self> {
-        Ok(Self::List(weighed(items.iter().map(Self::measure).fold((0, 0), add), items)?, identity))
+        let parts = items.iter().map(Self::size).fold(Size::default(), Size::beside);
+        Ok(Self::List(Weighed::shared(items, parts)?, identity))
     }
 
     pub(super) fn map(entries: BTreeMap<Key, Self>) -> Result<Self> {
-        let parts = entries.iter().map(|(key, value)| add(Self::from(key).measure(), value.measure()));
-        Ok(Self::Map(weighed(parts.fold((0, 0), add), entries)?))
+        let mut parts = Size::default();
+        for (key, value) in &entries {
+            parts = parts.beside(Self::from(key).size()).beside(value.size());
+        }
+        Ok(Self::Map(Weighed::shared(entries, parts)?))
     }
 
     pub(crate) fn optional(value: Option<Self>) -> Result<Self> {
-        Ok(Self::Optional(weighed(value.as_ref().map_or((0, 0), Self::measure), value)?))
+        let parts = value.as_ref().map(Self::size).unwrap_or_default();
+        Ok(Self::Optional(Weighed::shared(value, parts)?))
     }
 
-    /// Gives a value the type that its schema has in CEL.
+    /// Converts JSON to the type that its schema has in CEL.
     pub(crate) fn of(schema: Schema<'_>, json: &Json, budget: &mut Budget) -> Result<Self> {
         budget.spend_bytes(json.as_str().map_or(0, str::len))?;
+
         match json {
             Json::Null => Ok(Self::Null),
             Json::Bool(value) => Ok(Self::Bool(*value)),
-            Json::Number(number) => Ok(match (schema.text("type"), number.as_i64(), number.as_f64().unwrap_or(0.0)) {
-                ("number", _, number) => Self::Double(number),
-                (_, Some(whole), _) => Self::Int(whole),
-                ("integer", None, number) => Self::Int(number as i64),
-                (_, None, number) => Self::Double(number),
-            }),
-            Json::String(text) => Ok(Self::formatted(schema.text("format"), text).unwrap_or_else(|| (&**text).into())),
-            Json::Array(items) => {
-                let keys = schema.get("x-kubernetes-list-map-keys").as_array().map_or(&[][..], Vec::as_slice);
-                budget.spend(keys.iter().filter_map(Json::as_str).map(|key| 1 + key.len() as u64 / 10).sum())?;
-                let key = |name| Key::String(escaped(name).into());
-                let identity = match schema.text("x-kubernetes-list-type") {
-                    "set" => Identity::Itself,
-                    "map" => Identity::Keys(keys.iter().filter_map(Json::as_str).map(key).collect()),
-                    _ => Identity::Position,
-                };
-                let schema = schema.item();
-                Self::list_with(
-                    identity,
-                    items.iter().map(|item| Self::of(schema, item, budget)).collect::<Result<_>>()?,
-                )
+            Json::Number(number) => Ok(Self::from_number(schema.text("type"), number)),
+            Json::String(text) => {
+                Ok(Self::from_formatted(schema.text("format"), text).unwrap_or_else(|| text.as_str().into()))
             }
-            Json::Object(fields) => {
-                let mut entries = BTreeMap::new();
-                for (name, json) in fields {
-                    budget.spend_bytes(name.len())?;
-                    let key = match schema.get("properties").get(name) {
-                        Some(_) if json.is_null() => continue,
-                        Some(_) => escaped(name).into(),
-                        None => (&**name).into(),
-                    };
-                    entries.insert(Key::String(key), Self::of(schema.field_or_any(name), json, budget)?);
-                }
-                Self::map(entries)
-            }
+            Json::Array(items) => Self::from_array(schema, items, budget),
+            Json::Object(fields) => Self::from_object(schema, fields, budget),
         }
     }
 
-    fn formatted(format: &str, text: &str) -> Option<Self> {
-        Some(match format {
+    fn from_number(schema_type: &str, number: &serde_json::Number) -> Self {
+        let double = number.as_f64().unwrap_or(0.0);
+        match (schema_type, number.as_i64()) {
+            ("number", _) => Self::Double(double),
+            (_, Some(whole)) => Self::Int(whole),
+            ("integer", None) => Self::Int(double as i64),
+            (_, None) => Self::Double(double),
+        }
+    }
+
+    /// Parses a string whose format has a type of its own. Returns `None` for other formats, and for a malformed text.
+    fn from_formatted(format: &str, text: &str) -> Option<Self> {
+        let value = match format {
             "byte" => Self::Bytes(BASE64_STANDARD.decode(text).ok()?.into()),
             "date" => Self::Timestamp(formats::date(text)?.and_time(NaiveTime::MIN).and_utc().fixed_offset()),
             "date-time" => Self::Timestamp(DateTime::parse_from_rfc3339(text).ok()?),
             "duration" => Self::Duration(TimeDelta::nanoseconds(formats::duration(text)?)),
             _ => return None,
-        })
+        };
+        Some(value)
     }
 
-    fn measure(&self) -> (usize, usize) {
+    fn from_array(schema: Schema<'_>, items: &[Json], budget: &mut Budget) -> Result<Self> {
+        let map_keys = schema.get("x-kubernetes-list-map-keys").as_array();
+        let key_names = map_keys.into_iter().flatten().filter_map(Json::as_str);
+        budget.spend(key_names.clone().map(|name| 1 + name.len() as u64 / 10).sum())?;
+
+        let identity = match schema.text("x-kubernetes-list-type") {
+            "set" => Identity::Itself,
+            "map" => Identity::Keys(key_names.map(|name| Key::String(escaped(name).into())).collect()),
+            _ => Identity::Position,
+        };
+
+        let item_schema = schema.item();
+        let values = items.iter().map(|item| Self::of(item_schema, item, budget)).collect::<Result<_>>()?;
+        Self::list_with(identity, values)
+    }
+
+    fn from_object(schema: Schema<'_>, fields: &serde_json::Map<String, Json>, budget: &mut Budget) -> Result<Self> {
+        let mut entries = BTreeMap::new();
+        for (name, field) in fields {
+            budget.spend_bytes(name.len())?;
+
+            // A declared field that is null counts as absent. Other names are the keys of a map, and are not escaped.
+            let is_declared = schema.get("properties").get(name).is_some();
+            if is_declared && field.is_null() {
+                continue;
+            }
+            let key: Arc<str> = if is_declared { escaped(name).into() } else { name.as_str().into() };
+
+            entries.insert(Key::String(key), Self::of(schema.field_or_any(name), field, budget)?);
+        }
+        Self::map(entries)
+    }
+
+    fn size(&self) -> Size {
         match self {
-            Self::String(text) => (2 + text.len(), 0),
-            Self::Bytes(bytes) => (2 + bytes.len(), 0),
-            Self::List(items, _) => (items.weight, items.depth),
-            Self::Map(entries) => (entries.weight, entries.depth),
-            Self::Optional(value) => (value.weight, value.depth),
-            Self::Extension(value) => (2 + value.bytes(), 0),
-            _ => (2, 0),
+            Self::String(text) => Size::scalar(text.len()),
+            Self::Bytes(bytes) => Size::scalar(bytes.len()),
+            Self::List(items, _) => items.size,
+            Self::Map(entries) => entries.size,
+            Self::Optional(value) => value.size,
+            Self::Extension(value) => Size::scalar(value.text_bytes()),
+            _ => Size::scalar(0),
         }
     }
 
-    /// About its bytes as JSON, with shared parts counted each time.
+    /// Returns about its bytes as JSON, with shared parts counted each time.
     pub(super) fn weight(&self) -> usize {
-        self.measure().0
+        self.size().weight
+    }
+
+    /// Returns the text of a string, and `None` for any other value.
+    pub(super) fn as_str(&self) -> Option<&str> {
+        match self {
+            Self::String(text) => Some(text),
+            _ => None,
+        }
     }
 
     pub(super) fn type_name(&self) -> &'static str {
@@ -210,6 +292,7 @@ impl Value {
         }
     }
 
+    /// Converts the value to the key of a map. An `int` and a `uint` that are equal become the same key.
     pub(super) fn key(&self) -> Result<Key> {
         Ok(match self {
             Self::Bool(value) => Key::Bool(*value),
@@ -220,23 +303,23 @@ impl Value {
         })
     }
 
-    /// The order of two numbers, or of two other values of one ordered type.
+    /// Orders two numbers, or two other values of one ordered type. Returns `None` for any other pair.
     pub(super) fn compare(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
-            (Self::Int(one), Self::Int(other)) => one.partial_cmp(other),
-            (Self::Uint(one), Self::Uint(other)) => one.partial_cmp(other),
-            (Self::Int(one), Self::Uint(other)) => i128::from(*one).partial_cmp(&i128::from(*other)),
-            (Self::Uint(one), Self::Int(other)) => i128::from(*one).partial_cmp(&i128::from(*other)),
-            (Self::String(one), Self::String(other)) => one.partial_cmp(other),
-            (Self::Bool(one), Self::Bool(other)) => one.partial_cmp(other),
-            (Self::Bytes(one), Self::Bytes(other)) => one.partial_cmp(other),
-            (Self::Duration(one), Self::Duration(other)) => one.partial_cmp(other),
-            (Self::Timestamp(one), Self::Timestamp(other)) => one.partial_cmp(other),
-            _ => self.number()?.partial_cmp(&other.number()?),
+            (Self::Int(left), Self::Int(right)) => left.partial_cmp(right),
+            (Self::Uint(left), Self::Uint(right)) => left.partial_cmp(right),
+            (Self::Int(left), Self::Uint(right)) => i128::from(*left).partial_cmp(&i128::from(*right)),
+            (Self::Uint(left), Self::Int(right)) => i128::from(*left).partial_cmp(&i128::from(*right)),
+            (Self::String(left), Self::String(right)) => left.partial_cmp(right),
+            (Self::Bool(left), Self::Bool(right)) => left.partial_cmp(right),
+            (Self::Bytes(left), Self::Bytes(right)) => left.partial_cmp(right),
+            (Self::Duration(left), Self::Duration(right)) => left.partial_cmp(right),
+            (Self::Timestamp(left), Self::Timestamp(right)) => left.partial_cmp(right),
+            _ => self.as_double()?.partial_cmp(&other.as_double()?),
         }
     }
 
-    fn number(&self) -> Option<f64> {
+    fn as_double(&self) -> Option<f64> {
         match *self {
             Self::Int(number) => Some(number as f64),
             Self::Uint(number) => Some(number as f64),
@@ -251,37 +334,31 @@ impl Value {
         self.equals_paid(other, budget)
     }
 
+    /// Compares two values, after the caller has paid for reading the smaller one.
     fn equals_paid(&self, other: &Self, budget: &mut Budget) -> Result<bool> {
-        let pairs: Vec<(&Self, &Self)> = match (self, other) {
-            (Self::List(one, _), Self::List(other, _)) if one.len() != other.len() => return Ok(false),
-            (Self::List(one, Identity::Position), Self::List(other, _)) => one.iter().zip(other.iter()).collect(),
-            (Self::List(one, _), Self::List(other, _)) => {
-                budget.spend_bytes(one.weight.saturating_add(other.weight))?;
-                let mut both = [one, other].map(|items| items.iter().collect::<Vec<_>>());
-                both.iter_mut().for_each(|items| items.sort_by_cached_key(|item| item.fingerprint()));
-                let [one, other] = both;
-                one.into_iter().zip(other).collect()
+        match (self, other) {
+            (Self::List(left, _), Self::List(right, _)) if left.len() != right.len() => Ok(false),
+            (Self::List(left, Identity::Position), Self::List(right, _)) => {
+                are_all_equal(left.iter().zip(right.iter()), budget)
             }
-            (Self::Map(one), Self::Map(other)) if one.keys().eq(other.keys()) => {
-                one.values().zip(other.values()).collect()
+            (Self::List(left, _), Self::List(right, _)) => {
+                budget.spend_bytes(self.weight().saturating_add(other.weight()))?;
+                are_all_equal(sorted_by_fingerprint(left).into_iter().zip(sorted_by_fingerprint(right)), budget)
             }
-            (Self::Optional(one), Self::Optional(other)) if one.is_some() == other.is_some() => {
-                one.iter().zip(other.iter()).collect()
+            (Self::Map(left), Self::Map(right)) if left.keys().eq(right.keys()) => {
+                are_all_equal(left.values().zip(right.values()), budget)
             }
-            (Self::Null, Self::Null) => return Ok(true),
-            (Self::Type(one), Self::Type(other)) => return Ok(one == other),
-            (Self::Extension(one), Self::Extension(other)) => return Ok(one == other),
-            _ => return Ok(self.compare(other) == Some(Ordering::Equal)),
-        };
-        for (one, other) in pairs {
-            if !one.equals_paid(other, budget)? {
-                return Ok(false);
+            (Self::Optional(left), Self::Optional(right)) if left.is_some() == right.is_some() => {
+                are_all_equal(left.iter().zip(right.iter()), budget)
             }
+            (Self::Null, Self::Null) => Ok(true),
+            (Self::Type(left), Self::Type(right)) => Ok(left == right),
+            (Self::Extension(left), Self::Extension(right)) => Ok(left == right),
+            _ => Ok(self.compare(other) == Some(Ordering::Equal)),
         }
-        Ok(true)
     }
 
-    /// A hash that equal values share.
+    /// Returns a hash that equal values share. That of a list does not depend on the order of its items.
     pub(super) fn fingerprint(&self) -> u64 {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         match self {
@@ -291,13 +368,35 @@ impl Value {
             Self::Duration(duration) => hasher.hash_one(duration),
             Self::Timestamp(time) => hasher.hash_one(time),
             Self::List(items, _) => hasher.hash_one(items.iter().map(Self::fingerprint).fold(0, u64::wrapping_add)),
-            Self::Map(entries) => entries
-                .iter()
-                .map(|(key, value)| hasher.hash_one((key, value.fingerprint())))
-                .fold(0, u64::wrapping_add),
-            // Adding zero makes a negative zero positive.
-            other => hasher.hash_one(other.number().map(|number| (number + 0.0).to_bits())),
+            Self::Map(entries) => {
+                let hashes = entries.iter().map(|(key, value)| hasher.hash_one((key, value.fingerprint())));
+                hashes.fold(0, u64::wrapping_add)
+            }
+            // Numbers of different types can be equal, so all are hashed as doubles. Adding zero turns -0.0 into 0.0.
+            other => hasher.hash_one(other.as_double().map(|number| (number + 0.0).to_bits())),
         }
+    }
+}
+
+fn are_all_equal<'a>(pairs: impl Iterator<Item = (&'a Value, &'a Value)>, budget: &mut Budget) -> Result<bool> {
+    for (left, right) in pairs {
+        if !left.equals_paid(right, budget)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Orders items by their fingerprints, so that the equal items of two unordered lists line up.
+fn sorted_by_fingerprint(items: &[Value]) -> Vec<&Value> {
+    let mut sorted: Vec<&Value> = items.iter().collect();
+    sorted.sort_by_cached_key(|item| item.fingerprint());
+    sorted
+}
+
+impl From<String> for Value {
+    fn from(text: String) -> Self {
+        Self::String(text.into())
     }
 }
 
@@ -316,31 +415,4 @@ impl From<&Key> for Value {
             Key::String(text) => Self::String(text.clone()),
         }
     }
-}
-
-/// The name by which a rule refers to a field.
-fn escaped(name: &str) -> String {
-    if !name.contains(['_', '.', '-', '/']) {
-        return name.to_owned();
-    }
-    name.replace("__", "__underscores__").replace('.', "__dot__").replace('-', "__dash__").replace('/', "__slash__")
-}
-
-/// The key of a field that a rule names: a reserved word may stand with or without its underscores.
-pub(super) fn field_key(name: &str) -> &str {
-    let word = name.strip_prefix("__").and_then(|rest| rest.strip_suffix("__"));
-    word.filter(|word| RESERVED.contains(word)).unwrap_or(name)
-}
-
-/// The name in the schema of a field that a rule names.
-pub(super) fn unescaped(name: &str) -> String {
-    let (mut rest, mut plain) = (field_key(name), String::new());
-    while let Some(letter) = rest.chars().next() {
-        let escapes = [("__underscores__", "__"), ("__dot__", "."), ("__dash__", "-"), ("__slash__", "/")];
-        let same = &rest[..letter.len_utf8()];
-        let (from, to) = escapes.into_iter().find(|(from, _)| rest.starts_with(from)).unwrap_or((same, same));
-        plain.push_str(to);
-        rest = &rest[from.len()..];
-    }
-    plain
 }

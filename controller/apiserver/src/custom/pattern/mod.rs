@@ -2,12 +2,16 @@
 //!
 //! A lazy DFA does the search byte by byte: a known transition is cheap, and a new one costs as much as the pattern is
 //! large. So a long text is affordable for the usual patterns, and no pattern can make a search take long.
+//!
+//! The process caches compiled patterns. The transitions belong to one budget, so the cost of a check does not depend
+//! on earlier checks.
 
 mod syntax;
 
 use super::budget::{Budget, Cache, cached};
 use crate::limits::{OBJECT_COST_MAX, PATTERN_BYTES_MAX, PATTERN_COMPILED_BYTES_MAX};
 use regex_automata::Input;
+use regex_automata::hybrid::LazyStateID;
 use regex_automata::hybrid::dfa::{self, DFA};
 use regex_automata::nfa::thompson::pikevm::PikeVM;
 use regex_automata::nfa::thompson::{Compiler, Config};
@@ -16,6 +20,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 /// The cost of compiling the smallest pattern.
 const COMPILE_COST: u64 = 200;
 
+/// A compiled pattern.
 struct Pattern {
     dfa: DFA,
     /// The cost of a new transition.
@@ -30,98 +35,149 @@ pub(super) struct Matcher {
 
 /// Checks that Go would compile a pattern.
 pub(super) fn check(pattern: &str, budget: &mut Budget) -> Result<(), String> {
-    with(pattern, budget, |_, _| Ok(()))
+    with_matcher(pattern, budget, |_, _| Ok(()))
 }
 
 /// Whether a pattern matches a part of a text.
 pub(super) fn is_match(pattern: &str, text: &str, budget: &mut Budget) -> Result<bool, String> {
-    with(pattern, budget, |matcher, budget| Ok(matcher.end(&Input::new(text).earliest(true), budget)?.is_some()))
+    let input = Input::new(text).earliest(true);
+    with_matcher(pattern, budget, |matcher, budget| Ok(matcher.match_end(&input, budget)?.is_some()))
 }
 
-/// The first matches in a text.
-pub(super) fn find<'a>(pattern: &str, text: &'a str, most: usize, budget: &mut Budget) -> Result<Vec<&'a str>, String> {
-    with(pattern, budget, |matcher, budget| {
-        let nfa = matcher.pattern.dfa.get_nfa();
-        budget.spend_bytes(nfa.states().len())?;
-        let starts = PikeVM::new_from_nfa(nfa.clone()).map_err(|error| error.to_string())?;
-        let (mut threads, mut found, mut from, mut last_end) = (starts.create_cache(), Vec::new(), 0, None);
-        while found.len() < most && from <= text.len() {
-            let Some(end) = matcher.end(&Input::new(text).range(from..), budget)? else { break };
-            budget.spend((end - from + 1) as u64 * matcher.pattern.step_cost / 8)?;
-            let one = starts.find(&mut threads, Input::new(text).range(from..end));
-            // Go ignores an empty match right after another match.
-            found.extend(one.filter(|_| last_end != Some(end)).and_then(|one| text.get(one.range())));
-            (from, last_end) = (end + usize::from(end == from), Some(end));
-        }
-        Ok(found)
-    })
+/// Returns the first matches in a text, up to `limit`.
+pub(super) fn find<'a>(
+    pattern: &str,
+    text: &'a str,
+    limit: usize,
+    budget: &mut Budget,
+) -> Result<Vec<&'a str>, String> {
+    with_matcher(pattern, budget, |matcher, budget| matcher.find(text, limit, budget))
 }
 
-fn with<T>(
-    text: &str,
+/// Runs a search with the budget's matcher for a pattern, and creates that matcher at the first use.
+fn with_matcher<T>(
+    pattern: &str,
     budget: &mut Budget,
     search: impl FnOnce(&mut Matcher, &mut Budget) -> Result<T, String>,
 ) -> Result<T, String> {
-    static PATTERNS: Cache<Pattern> = LazyLock::new(Mutex::default);
-    if text.len() > PATTERN_BYTES_MAX {
-        return Err(format!("the pattern has {} bytes, and may have {PATTERN_BYTES_MAX} at most", text.len()));
+    if pattern.len() > PATTERN_BYTES_MAX {
+        return Err(format!("the pattern has {} bytes, and may have {PATTERN_BYTES_MAX} at most", pattern.len()));
     }
-    budget.spend(1 + text.len() as u64 / 32)?;
-    let (text, mut matcher) = match budget.patterns.remove_entry(text) {
+    budget.spend(1 + pattern.len() as u64 / 32)?;
+
+    // The search borrows both the matcher and the budget, so the matcher is taken out meanwhile.
+    let (key, mut matcher) = match budget.patterns.remove_entry(pattern) {
         Some(known) => known,
-        None => {
-            let (pattern, cost) = cached(&PATTERNS, text, || {
-                let mut own = Budget::new(OBJECT_COST_MAX / 2);
-                (compile(text, &mut own).map(Arc::new), own.used())
-            });
-            budget.spend(cost)?;
-            let pattern = pattern?;
-            (text.to_owned(), Matcher { transitions: Box::new(pattern.dfa.create_cache()), pattern })
-        }
+        None => (pattern.to_owned(), Matcher::new(pattern, budget)?),
     };
-    let found = search(&mut matcher, budget);
-    budget.patterns.insert(text, matcher);
-    found
+    let result = search(&mut matcher, budget);
+    budget.patterns.insert(key, matcher);
+    result
 }
 
 fn compile(text: &str, budget: &mut Budget) -> Result<Pattern, String> {
     budget.spend(COMPILE_COST + 4 * text.len() as u64)?;
     let parsed = syntax::parse(text, budget).map_err(|why| format!("error parsing regexp: {why}"))?;
+
+    // A compilation that fails is paid for as if it had reached the limit.
     let config = Config::new().nfa_size_limit(Some(PATTERN_COMPILED_BYTES_MAX));
     let nfa = Compiler::new().configure(config).build_from_hir(&parsed.tree).ok();
-    budget.spend(nfa.as_ref().map_or(PATTERN_COMPILED_BYTES_MAX, |nfa| nfa.memory_usage()) as u64 / 16)?;
+    let nfa_bytes = nfa.as_ref().map_or(PATTERN_COMPILED_BYTES_MAX, |nfa| nfa.memory_usage());
+    budget.spend(nfa_bytes as u64 / 16)?;
     let nfa = nfa.ok_or_else(|| format!("the compiled pattern has more than {PATTERN_COMPILED_BYTES_MAX} bytes"))?;
+
     let dfa = DFA::builder().configure(DFA::config().skip_cache_capacity_check(true)).build_from_nfa(nfa);
     Ok(Pattern { dfa: dfa.map_err(|error| error.to_string())?, step_cost: 8 + parsed.size / 2 })
 }
 
 impl Matcher {
-    /// Where the first match ends.
-    fn end(&mut self, input: &Input<'_>, budget: &mut Budget) -> Result<Option<usize>, String> {
-        let (Pattern { dfa, step_cost }, transitions) = (&*self.pattern, &mut *self.transitions);
-        let mut state = dfa.start_state_forward(transitions, input).map_err(|error| error.to_string())?;
+    /// Compiles a pattern, or takes it from the process's cache. The budget pays the same in both cases.
+    fn new(text: &str, budget: &mut Budget) -> Result<Self, String> {
+        static PATTERNS: Cache<Pattern> = LazyLock::new(Mutex::default);
+
+        // The result is cached for other checks, so it must not depend on what is left of this check's budget.
+        let (compiled, cost) = cached(&PATTERNS, text, || {
+            let mut own_budget = Budget::new(OBJECT_COST_MAX / 2);
+            let compiled = compile(text, &mut own_budget).map(Arc::new);
+            (compiled, own_budget.used())
+        });
+        budget.spend(cost)?;
+
+        let pattern = compiled?;
+        Ok(Self { transitions: Box::new(pattern.dfa.create_cache()), pattern })
+    }
+
+    /// Returns the first matches in a text, up to `limit`.
+    ///
+    /// The DFA tells only where a match ends. The slower PikeVM then finds its start, in the text up to that end.
+    fn find<'a>(&mut self, text: &'a str, limit: usize, budget: &mut Budget) -> Result<Vec<&'a str>, String> {
+        let nfa = self.pattern.dfa.get_nfa();
+        budget.spend_bytes(nfa.states().len())?;
+        let pike_vm = PikeVM::new_from_nfa(nfa.clone()).map_err(|error| error.to_string())?;
+        let mut pike_cache = pike_vm.create_cache();
+
+        let mut matches = Vec::new();
+        let mut from = 0;
+        let mut previous_end = None;
+        while matches.len() < limit && from <= text.len() {
+            let Some(end) = self.match_end(&Input::new(text).range(from..), budget)? else { break };
+            budget.spend((end - from + 1) as u64 * self.pattern.step_cost / 8)?;
+
+            // Go ignores an empty match right after another match.
+            let is_ignored = previous_end == Some(end);
+            if !is_ignored
+                && let Some(found) = pike_vm.find(&mut pike_cache, Input::new(text).range(from..end))
+                && let Some(matched) = text.get(found.range())
+            {
+                matches.push(matched);
+            }
+
+            // After an empty match at `from`, the search has to move on by itself.
+            from = if end == from { end + 1 } else { end };
+            previous_end = Some(end);
+        }
+        Ok(matches)
+    }
+
+    /// Returns where the first match ends. If the input asks for the earliest match, that is as soon as one is certain.
+    fn match_end(&mut self, input: &Input<'_>, budget: &mut Budget) -> Result<Option<usize>, String> {
+        let start = self.pattern.dfa.start_state_forward(&mut self.transitions, input);
+        let mut state = start.map_err(|error| error.to_string())?;
+
         let mut end = None;
-        for (at, &byte) in input.haystack()[input.start()..].iter().enumerate() {
-            if at % 10 == 0 {
+        for (offset, &byte) in input.haystack()[input.start()..].iter().enumerate() {
+            if offset % 10 == 0 {
                 budget.spend(1)?;
             }
-            let known = (!state.is_tagged()).then(|| dfa.next_state_untagged(transitions, state, byte));
-            state = match known.filter(|next| !next.is_unknown()) {
-                Some(next) => next,
-                None => {
-                    budget.spend(*step_cost)?;
-                    dfa.next_state(transitions, state, byte).map_err(|error| error.to_string())?
-                }
-            };
+            state = self.next_state(state, byte, budget)?;
+
             // The automaton reports a match one byte late.
             if state.is_match() {
-                end = Some(input.start() + at);
+                end = Some(input.start() + offset);
             }
-            if state.is_dead() || state.is_match() && input.get_earliest() {
+            let is_match_enough = state.is_match() && input.get_earliest();
+            if is_match_enough || state.is_dead() {
                 return Ok(end);
             }
         }
-        let state = dfa.next_eoi_state(transitions, state).map_err(|error| error.to_string())?;
-        Ok(if state.is_match() { Some(input.end()) } else { end })
+
+        let last = self.pattern.dfa.next_eoi_state(&mut self.transitions, state).map_err(|error| error.to_string())?;
+        Ok(if last.is_match() { Some(input.end()) } else { end })
+    }
+
+    /// Follows the transition for a byte. Only one that is not known yet, or that leaves a tagged state, is paid for.
+    fn next_state(&mut self, state: LazyStateID, byte: u8, budget: &mut Budget) -> Result<LazyStateID, String> {
+        let Pattern { dfa, step_cost } = &*self.pattern;
+
+        // A tagged state, such as a matching one, does not allow the quick look-up.
+        if !state.is_tagged() {
+            let next = dfa.next_state_untagged(&self.transitions, state, byte);
+            if !next.is_unknown() {
+                return Ok(next);
+            }
+        }
+
+        budget.spend(*step_cost)?;
+        dfa.next_state(&mut self.transitions, state, byte).map_err(|error| error.to_string())
     }
 }

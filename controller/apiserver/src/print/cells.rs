@@ -1,0 +1,77 @@
+//! The cells of a row, and the formats that the columns of several kinds share.
+
+use crate::selector;
+use mechi_model::json::Json;
+use serde_json::Value;
+
+/// How many items of a list a cell names. It counts the others.
+const SHOWN_ITEMS: usize = 3;
+
+/// Ends the title of a column that only `-o wide` shows.
+pub(super) const WIDE: &str = "\u{0}";
+
+/// The title and the value of each column.
+pub(super) type Cells = Vec<(&'static str, Value)>;
+
+/// Lists titles and values; `wide` marks the columns of `-o wide`.
+macro_rules! cells {
+    (@title wide $title:literal) => { concat!($title, "\u{0}") };
+    (@title $title:literal) => { $title };
+    ($($($wide:ident)? ($title:literal, $value:expr)),* $(,)?) => {
+        vec![$((cells!(@title $($wide)? $title), Value::from($value))),*]
+    };
+}
+pub(super) use cells;
+
+/// The cells of a kind that has the usual columns Name and Age. Name comes first.
+#[derive(Default)]
+pub(super) struct AroundAge {
+    pub(super) before: Cells,
+    pub(super) after: Cells,
+}
+
+impl AroundAge {
+    pub(super) fn before(before: Cells) -> Self {
+        Self { before, after: Cells::new() }
+    }
+}
+
+/// Returns a text, or the fallback if it is empty.
+pub(super) fn or<'a>(text: &'a str, fallback: &'a str) -> &'a str {
+    if text.is_empty() { fallback } else { text }
+}
+
+/// Joins texts with commas. Without any text, it returns `<none>`.
+pub(super) fn joined(parts: impl IntoIterator<Item = impl Into<String>>) -> String {
+    let parts: Vec<String> = parts.into_iter().map(Into::into).collect();
+    or(&parts.join(","), "<none>").to_owned()
+}
+
+/// Names the first [`SHOWN_ITEMS`] of `count` items, and counts the others.
+pub(super) fn abridged(items: impl Iterator<Item = String>, count: usize, if_none: &str) -> String {
+    let text = items.take(SHOWN_ITEMS).collect::<Vec<_>>().join(",");
+    match count.saturating_sub(SHOWN_ITEMS) {
+        0 => or(&text, if_none).to_owned(),
+        more => format!("{text} + {more} more..."),
+    }
+}
+
+/// Formats a selector, or a map of labels.
+pub(super) fn selector_or_none(labels: &Value) -> String {
+    or(&selector::shown(labels), "<none>").to_owned()
+}
+
+/// Returns the wide cells of a workload, which describe its pods.
+pub(super) fn template(workload: &Value) -> Cells {
+    let containers = workload.items("spec.template.spec.containers");
+    cells![
+        wide("Containers", joined(containers.iter().map(|container| container.text("name")))),
+        wide("Images", joined(containers.iter().map(|container| container.text("image")))),
+        wide("Selector", selector::shown(workload.at("spec.selector")))
+    ]
+}
+
+/// Appends its API group to a kind or a resource, unless that is the core group.
+pub(super) fn with_group(name: &str, group: &str) -> String {
+    if group.is_empty() { name.to_owned() } else { format!("{name}.{group}") }
+}
