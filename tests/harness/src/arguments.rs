@@ -10,9 +10,12 @@ pub const ROUNDS_MAX: u64 = 10_000;
 
 /// A number from an environment variable, or the default.
 ///
-/// - Panics: the variable is not a number; with the default, the run could be smaller than intended.
+/// # Panics
+///
+/// The variable is not a number; with the default, the run could be smaller than intended.
 pub fn from_env(name: &str, usual: u64) -> u64 {
-    std::env::var(name).map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{name}=N, not {text:?}")))
+    let Ok(text) = std::env::var(name) else { return usual };
+    text.parse().unwrap_or_else(|_| panic!("{name}=N, not {text:?}"))
 }
 
 /// Reads a number of rounds.
@@ -22,7 +25,9 @@ pub fn rounds() -> RangedU64ValueParser<usize> {
 
 /// Reads a number within bounds, with or without a fraction.
 ///
-/// - Errors: a sentence with the bounds.
+/// # Errors
+///
+/// The text is no such number. The message names the bounds.
 pub fn between(bounds: RangeInclusive<f64>) -> impl Fn(&str) -> Result<f64, String> + Clone + Send + Sync + 'static {
     move |text| {
         let number = text.parse().ok().filter(|number| bounds.contains(number));
@@ -30,7 +35,7 @@ pub fn between(bounds: RangeInclusive<f64>) -> impl Fn(&str) -> Result<f64, Stri
     }
 }
 
-/// Reads a time in units of `unit` seconds; the bounds are in that unit.
+/// Reads a time in units of `unit_seconds`; the bounds are in that unit.
 pub fn time(
     unit_seconds: f64,
     bounds: RangeInclusive<f64>,
@@ -39,7 +44,7 @@ pub fn time(
     move |text| Ok(Duration::from_secs_f64(number(text)? * unit_seconds))
 }
 
-/// Reads a range of seeds: from the first to below the second.
+/// A range of seeds that is not empty. It is written `A..B`, and excludes `B`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seeds(pub Range<u64>);
 

@@ -28,7 +28,7 @@ pub struct Wanted<'a> {
     pub name: &'a str,
     /// Its alternative names.
     pub hosts: &'a [&'a str],
-    /// The first and the last year of its validity.
+    /// The years on whose first day its validity begins and ends.
     pub years: (i32, i32),
 }
 
@@ -38,14 +38,18 @@ impl Default for Wanted<'_> {
     }
 }
 
-fn params(Wanted { name, hosts, years }: Wanted<'_>) -> CertificateParams {
+fn params(wanted: Wanted<'_>) -> CertificateParams {
+    let Wanted { name, hosts, years: (first_year, last_year) } = wanted;
     let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
     let mut params = CertificateParams::new(hosts).expect("names of hosts");
+
     params.distinguished_name = DistinguishedName::new();
     if !name.is_empty() {
         params.distinguished_name.push(DnType::CommonName, name);
     }
-    (params.not_before, params.not_after) = (date_time_ymd(years.0, 1, 1), date_time_ymd(years.1, 1, 1));
+
+    params.not_before = date_time_ymd(first_year, 1, 1);
+    params.not_after = date_time_ymd(last_year, 1, 1);
     params
 }
 
@@ -80,10 +84,13 @@ impl Authority {
     /// Issues a certificate with these parameters.
     pub fn issue_with(&self, wanted: Wanted<'_>) -> Made {
         static SERIAL: AtomicU64 = AtomicU64::new(1);
-        let (key, serial) = (KeyPair::generate().expect("a key"), SERIAL.fetch_add(1, Ordering::Relaxed));
+        let serial = SERIAL.fetch_add(1, Ordering::Relaxed);
+
         let mut params = params(wanted);
         params.serial_number = Some(SerialNumber::from(serial));
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+
+        let key = KeyPair::generate().expect("a key");
         let certificate = params.signed_by(&key, &self.0).expect("it signs");
         Made { certificate: certificate.pem(), key: key.serialize_pem(), der: certificate.der().to_vec(), serial }
     }
@@ -109,14 +116,14 @@ impl Authority {
 }
 
 impl Made {
-    /// Writes `NAME.crt` and `NAME.key` into a folder, each whole at once, as tools that renew certificates do.
+    /// Writes `NAME.crt` and `NAME.key` into a folder, each atomically, as tools that renew certificates do.
     pub fn write(&self, folder: &Path, name: &str) {
         replace(&folder.join(format!("{name}.crt")), &self.certificate);
         replace(&folder.join(format!("{name}.key")), &self.key);
     }
 }
 
-/// Puts a new file in the place of an old one.
+/// Writes a file atomically, by renaming a new one into its place.
 pub fn replace(path: &Path, text: &str) {
     let new = path.with_extension("new");
     std::fs::write(&new, text).and_then(|()| std::fs::rename(&new, path)).expect("the folder is writable");

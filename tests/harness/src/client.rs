@@ -38,16 +38,13 @@ impl Client {
 
     /// Connects to a port of 127.0.0.1 with TLS, with the files that `mechi certs add-client` has put into `folder`.
     pub async fn connect_tls(endpoint: &str, folder: &Path) -> Result<Self> {
-        let chain = |name| CertificateDer::pem_file_iter(folder.join(name))?.collect::<Result<Vec<_>, _>>();
-        let (mut roots, key) = (RootCertStore::empty(), PrivateKeyDer::from_pem_file(folder.join("client.key"))?);
-        roots.add_parsable_certificates(chain("members-ca.crt")?);
-        let config = ClientConfig::builder().with_root_certificates(roots);
-        let mut config = config.with_client_auth_cert(chain("client.crt")?, key)?;
-        config.alpn_protocols = vec![b"h2".to_vec()];
+        let connector = TlsConnector::from(std::sync::Arc::new(tls_config(folder)?));
         let stream = TcpStream::connect(endpoint).await?;
         stream.set_nodelay(true)?;
-        let connector = TlsConnector::from(std::sync::Arc::new(config));
-        let mut stream = Some(TokioIo::new(connector.connect(ServerName::try_from("127.0.0.1")?, stream).await?));
+        let stream = connector.connect(ServerName::try_from("127.0.0.1")?, stream).await?;
+
+        // The channel gets this one connection, and cannot make another.
+        let mut stream = Some(TokioIo::new(stream));
         let once = tower::service_fn(move |_| std::future::ready(stream.take().ok_or("the connection has ended")));
         Ok(Self::over(Endpoint::from_shared(format!("https://{endpoint}"))?.connect_with_connector(once).await?))
     }
@@ -90,7 +87,9 @@ impl Client {
 
     /// The value of a key as text, linearizable.
     ///
-    /// - Panics: the read fails.
+    /// # Panics
+    ///
+    /// The read fails.
     pub async fn value(&mut self, key: impl Into<bytes::Bytes>) -> Option<String> {
         let found = self.get(key).await.expect("the server reads").kvs.pop();
         found.map(|found| String::from_utf8_lossy(&found.value).into_owned())
@@ -116,6 +115,19 @@ impl Client {
     pub async fn hash_kv(&mut self, revision: i64) -> Result<pb::HashKvResponse, tonic::Status> {
         Ok(self.maintenance.hash_kv(pb::HashKvRequest { revision }).await?.into_inner())
     }
+}
+
+/// Reads a client's certificate, its key and the members' CA from `folder`.
+fn tls_config(folder: &Path) -> Result<ClientConfig> {
+    let read_chain = |name| CertificateDer::pem_file_iter(folder.join(name))?.collect::<Result<Vec<_>, _>>();
+    let key = PrivateKeyDer::from_pem_file(folder.join("client.key"))?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(read_chain("members-ca.crt")?);
+
+    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let mut config = builder.with_client_auth_cert(read_chain("client.crt")?, key)?;
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(config)
 }
 
 /// The revision of a header; 0 if there is none.

@@ -15,7 +15,7 @@ pub struct Ran {
     pub out: String,
     /// Its standard error.
     pub err: String,
-    /// Both, one after the other.
+    /// Its standard output, followed by its standard error.
     pub said: String,
     command: String,
 }
@@ -43,12 +43,16 @@ impl Ran {
 
 /// Runs a command.
 ///
-/// - Panics: the program does not start.
+/// # Panics
+///
+/// The program does not start.
 pub fn output(command: &mut Command) -> Ran {
     let ended = command.output().unwrap_or_else(|error| panic!("start {command:?}: {error}"));
-    let [out, err] = [ended.stdout, ended.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    let (is_done, code, said) = (ended.status.success(), ended.status.code(), format!("{out}{err}"));
-    Ran { is_done, code, out, err, said, command: format!("{command:?}") }
+
+    let out = String::from_utf8_lossy(&ended.stdout).into_owned();
+    let err = String::from_utf8_lossy(&ended.stderr).into_owned();
+    let said = format!("{out}{err}");
+    Ran { is_done: ended.status.success(), code: ended.status.code(), out, err, said, command: format!("{command:?}") }
 }
 
 /// Runs a program with these arguments.

@@ -1,4 +1,4 @@
-//! A writer for tests that no acknowledged write is lost.
+//! A writer in the background, for tests that check that no acknowledged write is lost.
 
 use crate::client::Client;
 use crate::process::Server;
@@ -14,6 +14,7 @@ use tokio::time::{sleep, timeout};
 /// The time limit of one write; a member that is paused or was removed does not answer.
 const WRITE_MAX: Duration = Duration::from_secs(5);
 
+/// The time between two writes, and before each connection.
 const PAUSE: Duration = Duration::from_millis(2);
 
 /// Puts `PREFIX/N` = N for N = 1, 2 and so on. It repeats a put at the next member until that is acknowledged.
@@ -26,6 +27,7 @@ pub struct Counter {
 struct Shared {
     prefix: String,
     endpoints: Mutex<Vec<String>>,
+    /// The number of acknowledged writes.
     written: AtomicU64,
     stop: AtomicBool,
 }
@@ -54,18 +56,17 @@ impl Counter {
         self.goes_on(1).await;
         self.shared.stop.store(true, Relaxed);
         timeout(SOON, self.task).await.expect("the last write is acknowledged").expect("the writer does not panic");
+
         let (key, range_end) = span(&self.shared.prefix);
         let range = pb::RangeRequest { key, range_end, ..Default::default() };
         for member in members {
-            let found = member.call(async |mut client| client.kv.range(range.clone()).await).await.into_inner().kvs;
+            let response = member.call(async |mut client| client.kv.range(range.clone()).await).await;
+            let found = response.into_inner().kvs;
+
             assert_eq!(found.len() as u64, self.shared.written.load(Relaxed), "writes on {}", member.name);
-            for (kv, n) in found.iter().zip(1..) {
-                assert_eq!(
-                    (&kv.key, &kv.value),
-                    (&self.shared.key(n).into(), &n.to_string().into()),
-                    "{}",
-                    member.name
-                );
+            for (kv, n) in found.iter().zip(1_u64..) {
+                assert_eq!(kv.key, self.shared.key(n), "{}", member.name);
+                assert_eq!(kv.value, n.to_string(), "{}", member.name);
             }
         }
     }
@@ -75,16 +76,21 @@ impl Shared {
     fn key(&self, n: u64) -> String {
         format!("{}{n:08}", self.prefix)
     }
+
+    /// The endpoint for this turn. The members take turns.
+    fn endpoint(&self, turn: usize) -> String {
+        let endpoints = self.endpoints.lock().expect("no panic while locked");
+        endpoints[turn % endpoints.len()].clone()
+    }
 }
 
+/// Writes through one member until a write fails, and then through the next. It stops only after an acknowledgement,
+/// so that no write with an unknown outcome is left.
 async fn write(shared: Arc<Shared>) {
     for turn in 0.. {
         sleep(PAUSE).await;
-        let endpoint = {
-            let endpoints = shared.endpoints.lock().expect("no panic while locked");
-            endpoints[turn % endpoints.len()].clone()
-        };
-        let Ok(mut client) = Client::connect(&endpoint).await else { continue };
+        let Ok(mut client) = Client::connect(&shared.endpoint(turn)).await else { continue };
+
         let mut next = shared.written.load(Relaxed) + 1;
         while let Ok(Ok(_)) = timeout(WRITE_MAX, client.put(shared.key(next), next.to_string())).await {
             shared.written.store(next, Relaxed);

@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 
 /// Describes each file and folder below `root`, by its path from there.
 pub fn walk<T>(root: &Path, describe: impl Fn(&Path, &Metadata) -> T) -> BTreeMap<PathBuf, T> {
-    let (mut found, mut open) = (BTreeMap::new(), named(root, ""));
-    while let Some(path) = open.pop() {
+    let mut found = BTreeMap::new();
+    let mut unvisited = named(root, "");
+    while let Some(path) = unvisited.pop() {
         let metadata = fs::metadata(&path).expect("a listed file exists");
-        found.insert(path.strip_prefix(root).expect("it is below").to_owned(), describe(&path, &metadata));
-        open.extend(named(&path, ""));
+        let relative = path.strip_prefix(root).expect("a listed file is below the root");
+        found.insert(relative.to_owned(), describe(&path, &metadata));
+        unvisited.extend(named(&path, ""));
     }
     found
 }
@@ -24,8 +26,10 @@ pub fn content(path: &Path, metadata: &Metadata) -> Vec<u8> {
 
 /// The entries of a folder whose names end in `suffix`, ascending; none if there is no such folder.
 pub fn named(folder: &Path, suffix: &str) -> Vec<PathBuf> {
-    let all = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut found: Vec<_> = all.filter(|path| name(path).ends_with(suffix)).collect();
+    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+
+    let paths = entries.flatten().map(|entry| entry.path());
+    let mut found: Vec<_> = paths.filter(|path| name(path).ends_with(suffix)).collect();
     found.sort();
     found
 }

@@ -59,15 +59,19 @@ pub async fn three(kind: Kind) -> (Cluster, Client) {
 
 /// Runs a doc test with a client of a new member.
 ///
-/// - Panics: the test fails, or `mechi` is not built.
+/// # Panics
+///
+/// The test fails, or `mechi` is not built.
 pub fn doc_test(test: impl AsyncFnOnce(Client) -> anyhow::Result<()>) {
     // Rustdoc runs its tests from a temporary folder, so `oracle::mechi` cannot find the program beside them.
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let target = root.join(variable("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
+
     let mut server = Server::mechi(&[]);
     server.program = variable("MECHI_BIN").or_else(|| Some(target.join("debug/mechi")));
     server.spawn().expect("the member starts; `cargo build` builds it");
+
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let result = runtime.block_on(async { tokio::time::timeout(SOON, test(client(&server).await)).await });
     result.expect("the doc test ends").expect("the doc test passes");
@@ -86,7 +90,9 @@ pub fn revision(header: &Option<mechi_client::pb::ResponseHeader>) -> i64 {
 
 /// Runs a round for each seed, `at_once` at a time, since each mostly waits for its servers.
 ///
-/// - Panics: as a round does.
+/// # Panics
+///
+/// A round panics.
 pub async fn each_seed<F>(seeds: Range<u64>, at_once: usize, round: impl Fn(u64) -> F) -> Vec<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,

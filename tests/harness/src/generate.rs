@@ -1,4 +1,7 @@
 //! Random histories of KV, Txn, Lease and Compact requests, including unusual and invalid ones.
+//!
+//! The keys, range ends and values come from short lists, so that requests often meet each other's keys. A history is
+//! determined by its seed, so a change of the order of the draws changes every history.
 
 use crate::rng::Rng;
 use bytes::Bytes;
@@ -34,6 +37,7 @@ pub struct Known {
 
 /// Number of leases in a history; their TTLs are too long for them to expire.
 const LEASES: u64 = 8;
+
 const KEYS: [&[u8]; 18] = [
     b"a",
     b"a/",
@@ -159,12 +163,15 @@ fn operation(rng: &mut Rng, known: Known, depth: u32) -> pb::RequestOp {
 }
 
 fn txn(rng: &mut Rng, known: Known, depth: u32) -> pb::TxnRequest {
-    let compares = rng.below(3);
-    let compare = (0..compares).map(|_| compare(rng, known)).collect();
-    let count = rng.below(4);
-    let success = (0..count).map(|_| operation(rng, known, depth)).collect();
-    let count = rng.below(3);
-    let failure = (0..count).map(|_| operation(rng, known, depth)).collect();
+    let compare_count = rng.below(3);
+    let compare = (0..compare_count).map(|_| compare(rng, known)).collect();
+
+    let success_count = rng.below(4);
+    let success = (0..success_count).map(|_| operation(rng, known, depth)).collect();
+
+    let failure_count = rng.below(3);
+    let failure = (0..failure_count).map(|_| operation(rng, known, depth)).collect();
+
     pb::TxnRequest { compare, success, failure }
 }
 
@@ -175,24 +182,27 @@ pub fn stops_etcd(op: &Op) -> bool {
     keeps_after_delete(&txn.success, &mut false) || keeps_after_delete(&txn.failure, &mut false)
 }
 
-fn keeps_after_delete(steps: &[pb::RequestOp], deleted: &mut bool) -> bool {
-    steps.iter().any(|step| match &step.request {
-        Some(Request::RequestPut(put)) => *deleted && (put.ignore_value || put.ignore_lease),
-        Some(Request::RequestDeleteRange(_)) => {
-            *deleted = true;
-            false
+/// Whether a put that keeps its key's value or lease may follow a delete. `has_deleted` says whether a delete may have
+/// run before these steps, and is set if one of them is a delete.
+fn keeps_after_delete(steps: &[pb::RequestOp], has_deleted: &mut bool) -> bool {
+    for step in steps {
+        match &step.request {
+            Some(Request::RequestPut(put)) if *has_deleted && (put.ignore_value || put.ignore_lease) => return true,
+            Some(Request::RequestDeleteRange(_)) => *has_deleted = true,
+            Some(Request::RequestTxn(txn)) => {
+                let mut has_deleted_on_failure = *has_deleted;
+                if keeps_after_delete(&txn.success, has_deleted)
+                    || keeps_after_delete(&txn.failure, &mut has_deleted_on_failure)
+                {
+                    return true;
+                }
+                // Either branch may run, so the deletes of both count for the later steps.
+                *has_deleted |= has_deleted_on_failure;
+            }
+            Some(Request::RequestPut(_) | Request::RequestRange(_)) | None => {}
         }
-        // Either branch may run, so the deletes of both count.
-        Some(Request::RequestTxn(txn)) => {
-            let before = *deleted;
-            let found = keeps_after_delete(&txn.success, deleted);
-            let mut otherwise = before;
-            let found = found || keeps_after_delete(&txn.failure, &mut otherwise);
-            *deleted |= otherwise;
-            found
-        }
-        Some(Request::RequestRange(_)) | None => false,
-    })
+    }
+    false
 }
 
 /// The next operation of a history.
@@ -204,7 +214,7 @@ pub fn op(rng: &mut Rng, known: Known) -> Op {
         550..=669 => Op::DeleteRange(delete(rng)),
         670..=899 => Op::Txn(txn(rng, known, 0)),
         900..=909 => Op::Compact(pb::CompactionRequest { revision: compaction(rng, known), physical: rng.chance(70) }),
-        // Id 0 asks for a random id.
+        // With the id 0, each server would choose another id.
         910..=940 => Op::Grant(pb::LeaseGrantRequest { id: lease.max(1), ttl: 100_000 + rng.below(9) as i64 }),
         941..=959 => Op::Revoke(pb::LeaseRevokeRequest { id: lease }),
         960..=979 => Op::TimeToLive(pb::LeaseTimeToLiveRequest { id: lease, keys: rng.chance(70) }),
@@ -213,6 +223,7 @@ pub fn op(rng: &mut Rng, known: Known) -> Op {
     }
 }
 
+/// Usually a revision that can be compacted, sometimes one at or beyond the ends of that range.
 fn compaction(rng: &mut Rng, known: Known) -> i64 {
     match rng.below(10) {
         0 => known.revision,

@@ -32,13 +32,16 @@ pub struct MemoryGroup {
 impl MemoryGroup {
     /// Creates a group with a limit of `bytes`, named after this process and `name`.
     ///
-    /// - Errors: this machine or its user cannot create one; a test that needs it then prints the reason and ends.
+    /// # Errors
+    ///
+    /// This machine or its user cannot create one; a test that needs it then prints the reason and ends.
     pub fn make(name: &str, bytes: u64) -> Result<Self> {
         let version = VERSIONS.iter().find(|version| Path::new(version.root).join("cgroup.procs").exists());
         let version = version.context("no cgroups are mounted")?;
         let path = Path::new(version.root).join(format!("mechi-test-{}-{name}", std::process::id()));
         std::fs::create_dir(&path).with_context(|| format!("make {}", path.display()))?;
         let group = Self { path, version };
+
         // Without the memory controller the kernel does not create this file.
         std::fs::write(group.path.join(version.limit), bytes.to_string()).context("limit the memory of a group")?;
         Ok(group)
@@ -50,7 +53,8 @@ impl MemoryGroup {
         ["sh", "-c", script, &self.path.display().to_string()].map(str::to_owned).into()
     }
 
-    /// The most memory that the group has used since the last call, in bytes, with the page cache, which the kernel can evict.
+    /// The most memory that the group has used since the last call, in bytes. That includes the page cache, which the
+    /// kernel can evict.
     pub fn peak(&self) -> u64 {
         let path = self.path.join(self.version.peak);
         let peak = std::fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or_default();

@@ -28,7 +28,7 @@ pub fn etcd_3_7(program: &str) -> PathBuf {
     need(&format!("etcd-3.7.4/{program}"))
 }
 
-/// The `mechi` of this build, or etcd 3.7.4, whose behaviour that has.
+/// The `mechi` of this build, or the `etcd` of 3.7.4, whose behaviour Mechi follows.
 pub fn newest(kind: Kind) -> PathBuf {
     if kind == Kind::Etcd { etcd_3_7("etcd") } else { mechi() }
 }
@@ -63,13 +63,16 @@ pub fn released_mechi(commit: &str) -> Option<PathBuf> {
     let path = dir().join(format!("mechi-{commit}"));
     if !path.exists() {
         skip(&format!("no build of {commit}: the repository's history is missing"));
+        return None;
     }
-    path.exists().then_some(path)
+    Some(path)
 }
 
 /// Records that the running test cannot run on this machine, in the file that `MECHI_SKIPS` names.
 ///
-/// - Panics: without that variable, as in CI: nobody would see that the test did not run.
+/// # Panics
+///
+/// That variable is not set, as in CI. The skip would otherwise look like a pass.
 pub fn skip(reason: &str) {
     let path = std::env::var_os("MECHI_SKIPS").unwrap_or_else(|| panic!("this test cannot run: {reason}"));
     let line = format!("{}: {reason}\n", test_name());
@@ -108,6 +111,7 @@ fn own(name: &str, variable: &str, package: &str) -> PathBuf {
     if let Some(path) = std::env::var_os(variable) {
         return path.into();
     }
+
     let exe = std::env::current_exe().expect("a program has a path");
     // target/PROFILE/NAME or target/PROFILE/deps/NAME.
     let found = exe.ancestors().skip(1).take(2).map(|folder| folder.join(name)).find(|path| path.exists());

@@ -20,21 +20,31 @@ pub struct Port {
 impl Port {
     /// Reserves a free port.
     ///
-    /// - Panics: there is none.
+    /// # Panics
+    ///
+    /// No port is free.
     pub fn keep() -> Self {
         Self::bind(0).expect("loopback has a free port")
     }
 
     /// Reserves `count` consecutive ports.
     ///
-    /// - Panics: there are none.
+    /// # Panics
+    ///
+    /// No such row is free.
     pub fn row(count: u16) -> Vec<Self> {
+        let row_count = (ROWS_TO - ROWS_FROM) / count;
         // Each process starts its search elsewhere, since others search at the same time.
-        let places = (ROWS_TO - ROWS_FROM) / count;
-        let first = std::process::id() as u16 % places;
-        let mut rows = (0..places).map(|n| ROWS_FROM + (first + n) % places * count);
-        let kept = |from: u16| (from..from + count).map(Self::bind).collect::<Result<Vec<_>>>().ok();
-        rows.find_map(kept).expect("loopback has a row of free ports")
+        let first_row = std::process::id() as u16 % row_count;
+
+        for attempt in 0..row_count {
+            let row = (first_row + attempt) % row_count;
+            let first_port = ROWS_FROM + row * count;
+            if let Ok(ports) = (first_port..first_port + count).map(Self::bind).collect::<Result<Vec<_>>>() {
+                return ports;
+            }
+        }
+        panic!("loopback has no row of {count} free ports")
     }
 
     /// The port's number.
@@ -45,8 +55,9 @@ impl Port {
     fn bind(number: u16) -> Result<Self> {
         let kept = Socket::new(Domain::IPV4, Type::STREAM, None).context("a socket")?;
         kept.bind(&SocketAddr::from(([127, 0, 0, 1], number)).into()).context("bind")?;
-        // After binding, which so fails if another process has the port.
+        // The option is set only now, so that the bind fails if another process has reserved the port.
         kept.set_reuse_address(true).context("share")?;
+
         let number = kept.local_addr()?.as_socket().context("an address of IP")?.port();
         Ok(Self { number, _kept: kept })
     }

@@ -1,4 +1,7 @@
 //! A real server process on loopback: Mechi or etcd, started on free ports, killed when dropped.
+//!
+//! A [`Server`] outlives its processes. It keeps its ports, flags and data directory over restarts, and each start
+//! writes a log of its own.
 
 use crate::oracle;
 use crate::port::Port;
@@ -6,7 +9,7 @@ use crate::small_disk::SmallDisk;
 use crate::wait::{self, SOON};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
-use std::fs::{DirEntry, File};
+use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
@@ -27,6 +30,12 @@ const ANSWER_MAX: Duration = Duration::from_secs(10);
 /// Lines of a log that a failure shows.
 const TAIL_LINES: usize = 30;
 
+// Linux's numbers of signals.
+const SIGKILL: i32 = 9;
+pub(crate) const SIGTERM: i32 = 15;
+const SIGCONT: i32 = 18;
+const SIGSTOP: i32 = 19;
+
 /// Which server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
@@ -40,6 +49,7 @@ pub enum Kind {
 pub struct Server {
     /// Which server it is.
     pub kind: Kind,
+    /// The process, from its start until it has been waited for.
     child: Mutex<Option<Child>>,
     /// The process id, 0 while there is no process.
     pub(crate) process_id: Arc<AtomicU32>,
@@ -70,6 +80,7 @@ pub struct Server {
     pub tls_port: Option<Port>,
     /// Whether its peer URL has TLS.
     pub has_peer_tls: bool,
+    /// The number of starts so far, which is also the number of the newest log.
     starts: AtomicU32,
 }
 
@@ -117,12 +128,16 @@ impl Server {
     pub fn control(program: PathBuf, home: &Path, name: &str, endpoints: &[String], args: &[&str]) -> Result<Self> {
         let home = home.join(name);
         std::fs::create_dir_all(&home).with_context(|| format!("create {}", home.display()))?;
+
+        let mut command_line: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
+        command_line.push(format!("--endpoints={}", endpoints.join(",")));
+        // With this flag, it stops when this process ends, in whatever way.
+        command_line.push("--with-parent".to_owned());
+
         let mut server = Self::at(Kind::Mechi, &home, &[]);
-        name.clone_into(&mut server.name);
+        server.name = name.to_owned();
         server.program = Some(program);
-        // With `--with-parent`, it stops when this process ends, in whatever way.
-        let own = [format!("--endpoints={}", endpoints.join(",")), "--with-parent".to_owned()];
-        server.command_line = Some(args.iter().map(|arg| (*arg).to_owned()).chain(own).collect());
+        server.command_line = Some(command_line);
         Ok(server)
     }
 
@@ -133,8 +148,10 @@ impl Server {
 
     /// The URL for clients.
     pub fn client_url(&self) -> String {
-        let secure = self.tls_port.as_ref().map(|port| format!("https://127.0.0.1:{port}"));
-        secure.unwrap_or_else(|| format!("http://{}", self.endpoint()))
+        match &self.tls_port {
+            Some(port) => format!("https://127.0.0.1:{port}"),
+            None => format!("http://{}", self.endpoint()),
+        }
     }
 
     /// The advertised peer URL.
@@ -143,7 +160,8 @@ impl Server {
     }
 
     fn listen_peer_url(&self) -> String {
-        format!("{}://127.0.0.1:{}", if self.has_peer_tls { "https" } else { "http" }, self.peer_port)
+        let scheme = if self.has_peer_tls { "https" } else { "http" };
+        format!("{scheme}://127.0.0.1:{}", self.peer_port)
     }
 
     /// The flags that say which member it is, as a start, an import and a restore take them.
@@ -163,13 +181,17 @@ impl Server {
             format!("--advertise-client-urls={}", self.client_url()),
             format!("--listen-peer-urls={}", self.listen_peer_url()),
         ];
-        flags.extend(self.tls_port.as_ref().map(|_| format!("--listen-metrics-urls=http://{}", self.endpoint())));
+        if self.tls_port.is_some() {
+            flags.push(format!("--listen-metrics-urls=http://{}", self.endpoint()));
+        }
         flags
     }
 
     /// Puts the data directory on a disk of `mib` MiB, which exists until the result is dropped.
     ///
-    /// - Panics: the data directory exists, or the disk cannot be mounted.
+    /// # Panics
+    ///
+    /// The data directory exists, or the disk cannot be mounted.
     pub fn on_small_disk(&mut self, mib: u64) -> SmallDisk {
         let disk = SmallDisk::mount(&self.home.join("disk"), mib);
         std::os::unix::fs::symlink(self.home.join("disk"), self.data_dir()).expect("there is no data directory yet");
@@ -188,10 +210,12 @@ impl Server {
 
     /// A line of the process's status in MiB, such as `VmRSS` or its peak `VmHWM`.
     pub fn memory_mib(&self, line: &str) -> u64 {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.pid().expect("it runs"))).expect("a status");
-        let found = status.lines().find_map(|found| found.strip_prefix(line)).expect("the line is there");
-        found.trim_matches([':', ' ', '\t']).trim_end_matches(" kB").parse::<u64>().expect("a number") >> 10
+        let pid = self.pid().expect("the server runs");
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("a process has a status");
+
+        let value = status.lines().find_map(|found| found.strip_prefix(line)).expect("the line is there");
+        let kib: u64 = value.trim_matches([':', ' ', '\t']).trim_end_matches(" kB").parse().expect("a number");
+        kib >> 10
     }
 
     /// Bytes of disk that all files of the data directory take.
@@ -207,35 +231,23 @@ impl Server {
 
     /// Starts the process without waiting.
     ///
-    /// - Errors: it runs already, or the program cannot be started.
+    /// # Errors
+    ///
+    /// It runs already, or the program cannot be started.
     pub fn spawn_only(&self) -> Result<()> {
         self.spawn_with(&[])
     }
 
-    /// The same with extra environment for this start alone.
+    /// Starts the process without waiting, with extra environment for this start alone.
     pub fn spawn_with(&self, env: &[(&str, &str)]) -> Result<()> {
         let mut running = self.child();
         ensure!(running.is_none(), "the server already runs");
+
         self.starts.fetch_add(1, Ordering::Relaxed);
         let log = File::create(self.log_path())?;
-        let program = match (&self.program, self.kind) {
-            (Some(program), _) => program.clone(),
-            (None, Kind::Mechi) => oracle::mechi(),
-            (None, Kind::Etcd) => oracle::etcd(),
-        };
-        let mut command = match self.wrapper.split_first() {
-            Some((wrapper, args)) => {
-                let mut command = Command::new(wrapper);
-                command.args(args).arg(&program);
-                command
-            }
-            None => Command::new(&program),
-        };
-        match &self.command_line {
-            Some(whole) => command.args(whole),
-            None => command.args(self.arguments()),
-        };
-        let child = command
+        let program = self.program_path();
+        let child = self
+            .command(&program)
             .envs(self.env.iter().cloned())
             .envs(env.iter().copied())
             // Closed when this process ends: a program with `--with-parent` then stops.
@@ -244,9 +256,36 @@ impl Server {
             .stderr(log)
             .spawn()
             .with_context(|| format!("start {}", program.display()))?;
+
         self.process_id.store(child.id(), Ordering::Relaxed);
         *running = Some(child);
         Ok(())
+    }
+
+    fn program_path(&self) -> PathBuf {
+        match (&self.program, self.kind) {
+            (Some(program), _) => program.clone(),
+            (None, Kind::Mechi) => oracle::mechi(),
+            (None, Kind::Etcd) => oracle::etcd(),
+        }
+    }
+
+    /// Builds the command line: the wrapper if there is one, the `program`, and its arguments.
+    fn command(&self, program: &Path) -> Command {
+        let mut command = match self.wrapper.split_first() {
+            Some((wrapper, wrapper_args)) => {
+                let mut command = Command::new(wrapper);
+                command.args(wrapper_args).arg(program);
+                command
+            }
+            None => Command::new(program),
+        };
+
+        match &self.command_line {
+            Some(command_line) => command.args(command_line),
+            None => command.args(self.arguments()),
+        };
+        command
     }
 
     /// The arguments of a member.
@@ -256,14 +295,25 @@ impl Server {
 
     /// Waits until `/health` answers 200.
     ///
-    /// - Errors: the process ends, or does not serve in time; with its log.
+    /// # Errors
+    ///
+    /// The process ends, or does not serve in time. The message has its log.
     pub fn wait_ready(&self) -> Result<()> {
-        let serves = || http_get(&self.endpoint(), "/health").is_ok_and(|(code, _)| code == 200);
-        match wait::blocking_within(SOON, || self.exit_status().map(Err).or_else(|| serves().then_some(Ok(())))) {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(status)) => bail!("the server ended at start with {status}; its log:\n{}", self.log()),
-            Err(_) => bail!("the server does not serve; its log:\n{}", self.log()),
+        let mut exit_status = None;
+        let waited = wait::blocking_within(SOON, || {
+            exit_status = self.exit_status();
+            exit_status.is_some() || self.is_healthy()
+        });
+
+        if let Some(status) = exit_status {
+            bail!("the server ended at start with {status}; its log:\n{}", self.log());
         }
+        ensure!(waited.is_ok(), "the server does not serve; its log:\n{}", self.log());
+        Ok(())
+    }
+
+    fn is_healthy(&self) -> bool {
+        http_get(&self.endpoint(), "/health").is_ok_and(|(code, _)| code == 200)
     }
 
     /// The exit status of a process that has ended and was not waited for yet.
@@ -273,16 +323,24 @@ impl Server {
 
     /// Waits for the process to end by itself; returns its exit status.
     ///
-    /// - Errors: there is no process, or it runs on after `max`.
+    /// # Errors
+    ///
+    /// There is no process, or it runs on after `max`.
     pub fn wait_exit(&self, max: Duration) -> Result<ExitStatus> {
-        let poll = || {
-            let mut child = self.child();
-            let Some(running) = child.as_mut() else { return Some(Err(anyhow!("the server does not run"))) };
-            let status = running.try_wait().expect("the process is a child")?;
+        let waited = wait::blocking_within(max, || self.try_reap().transpose());
+        waited.map_err(|_| anyhow!("the server did not end within {max:?}"))?
+    }
+
+    /// Forgets the process if it has ended, and returns its exit status.
+    fn try_reap(&self) -> Result<Option<ExitStatus>> {
+        let mut child = self.child();
+        let Some(running) = child.as_mut() else { bail!("the server does not run") };
+
+        let status = running.try_wait().expect("the process is a child");
+        if status.is_some() {
             self.forget(&mut child);
-            Some(Ok(status))
-        };
-        wait::blocking_within(max, poll).map_err(|_| anyhow!("the server did not end within {max:?}"))?
+        }
+        Ok(status)
     }
 
     fn forget(&self, child: &mut Option<Child>) {
@@ -292,9 +350,11 @@ impl Server {
 
     /// Sends a signal.
     ///
-    /// - Errors: there is no process, or it has ended by itself.
+    /// # Errors
+    ///
+    /// There is no process, or it has ended by itself.
     pub fn signal(&self, signal: i32) -> Result<()> {
-        // While this is locked, no other process can get the number.
+        // While the lock is held, no other thread reaps the process, so its id cannot pass to another one.
         let mut child = self.child();
         let running = child.as_mut().context("the server does not run")?;
         if let Some(status) = running.try_wait()? {
@@ -303,51 +363,59 @@ impl Server {
         send_signal(running.id(), signal)
     }
 
-    /// SIGSTOP, and waits until every thread has stopped, so that no later request is handled.
+    /// Sends SIGSTOP, and waits until every thread has stopped, so that no later request is handled.
     ///
-    /// - Errors: there is no process.
+    /// # Errors
+    ///
+    /// There is no process.
     pub fn freeze(&self) -> Result<()> {
-        self.signal(19)?;
-        let tasks = format!("/proc/{}/task", self.process_id.load(Ordering::Relaxed));
-        let has_stopped =
-            |stat: String| stat.rsplit_once(") ").is_none_or(|(_, fields)| fields.starts_with(['T', 't']));
-        let have_all_stopped = || {
-            let stats = std::fs::read_dir(&tasks).into_iter().flatten().flatten();
-            // The file of a thread that has just ended cannot be read.
-            stats.flat_map(|task| std::fs::read_to_string(task.path().join("stat"))).all(has_stopped)
-        };
-        wait::blocking_within(ANSWER_MAX, have_all_stopped).context("the process does not stop at SIGSTOP")
+        self.signal(SIGSTOP)?;
+
+        let pid = self.process_id.load(Ordering::Relaxed);
+        wait::blocking_within(ANSWER_MAX, || have_all_threads_stopped(pid))
+            .context("the process does not stop at SIGSTOP")
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     ///
-    /// - Errors: there is no process.
+    /// # Errors
+    ///
+    /// There is no process.
     pub fn thaw(&self) -> Result<()> {
-        // A process that has ended is left for `wait_exit` to report.
-        self.signal(18).or_else(|error| self.exit_status().map(drop).ok_or(error))
+        match self.signal(SIGCONT) {
+            // A process that has ended is left for `wait_exit` to report.
+            Err(_) if self.exit_status().is_some() => Ok(()),
+            result => result,
+        }
     }
 
-    /// kill -9, and waits until the process is gone; returns whether this ended it, and not a crash before it.
+    /// Sends SIGKILL, and waits until the process is gone. Returns whether this ended it, and not an earlier crash.
     pub fn kill(&self) -> Result<bool> {
         let mut child = self.child();
         let Some(running) = child.as_mut() else { return Ok(false) };
+
         running.kill()?;
         let status = running.wait()?;
         self.forget(&mut child);
-        Ok(status.signal() == Some(9))
+        Ok(status.signal() == Some(SIGKILL))
     }
 
-    /// SIGTERM, and waits until the process is gone.
+    /// Sends SIGTERM, and waits until the process is gone.
     ///
-    /// - Errors: there is no process, it had ended by itself, or it does not stop in time.
+    /// # Errors
+    ///
+    /// There is no process, it had ended by itself, or it does not stop in time.
     pub fn stop(&self) -> Result<ExitStatus> {
-        self.signal(15)?;
+        self.signal(SIGTERM)?;
         self.wait_exit(STOP_MAX)
     }
 
     /// The process id, while it runs.
     pub fn pid(&self) -> Option<u32> {
-        Some(self.process_id.load(Ordering::Relaxed)).filter(|pid| *pid != 0)
+        match self.process_id.load(Ordering::Relaxed) {
+            0 => None,
+            pid => Some(pid),
+        }
     }
 
     fn log_path(&self) -> PathBuf {
@@ -359,14 +427,18 @@ impl Server {
         std::fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    /// The same, once it contains `text`: a member serves before its log's thread has written the lines of its start.
+    /// Waits until the log contains `text`, and returns it. A member may serve before its log's thread has written the
+    /// lines of its start.
     ///
-    /// - Panics: the text does not come.
+    /// # Panics
+    ///
+    /// The text does not come.
     #[track_caller]
     pub fn log_with(&self, text: &str) -> String {
         let log = wait::blocking(text, || {
             let has_ended = self.pid().is_none() || self.exit_status().is_some();
-            Some(self.log()).filter(|log| has_ended || log.contains(text))
+            let log = self.log();
+            if has_ended || log.contains(text) { Some(log) } else { None }
         });
         assert!(log.contains(text), "{} has ended without {text:?}", self.name);
         log
@@ -415,23 +487,49 @@ pub fn initial_cluster<'a>(members: impl IntoIterator<Item = &'a Server>) -> Str
 
 /// Starts members that need each other for a quorum, and waits until all serve.
 pub fn start_all(members: &[Server]) -> Result<()> {
-    members.iter().try_for_each(Server::spawn_only)?;
-    members.iter().try_for_each(Server::wait_ready)
+    for member in members {
+        member.spawn_only()?;
+    }
+    for member in members {
+        member.wait_ready()?;
+    }
+    Ok(())
 }
 
 /// The disk space of all files below `folder`, as `du` counts it.
 pub fn disk_bytes(folder: &Path) -> u64 {
-    let taken = |entry: DirEntry| match entry.metadata() {
-        Ok(about) if about.is_dir() => disk_bytes(&entry.path()),
-        // A file that has gone meanwhile takes nothing.
-        about => about.map_or(0, |about| about.blocks() * 512),
-    };
-    std::fs::read_dir(folder).into_iter().flatten().flatten().map(taken).sum()
+    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+
+    let mut bytes = 0;
+    for entry in entries.flatten() {
+        // A file that has gone meanwhile takes no space.
+        let Ok(metadata) = entry.metadata() else { continue };
+        bytes += if metadata.is_dir() { disk_bytes(&entry.path()) } else { metadata.blocks() * 512 };
+    }
+    bytes
+}
+
+/// Whether `/proc` shows every thread of a process as stopped.
+fn have_all_threads_stopped(pid: u32) -> bool {
+    let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return true };
+
+    for thread in threads.flatten() {
+        // The file of a thread that has just ended cannot be read.
+        let Ok(stat) = std::fs::read_to_string(thread.path().join("stat")) else { continue };
+        // The state follows the thread's name, which is in parentheses.
+        if let Some((_, fields)) = stat.rsplit_once(") ")
+            && !fields.starts_with(['T', 't'])
+        {
+            return false;
+        }
+    }
+    true
 }
 
 /// Sends a signal to a process that the caller has started and not waited for yet.
 pub fn send_signal(pid: u32, signal: i32) -> Result<()> {
-    let (pid, signal) = Pid::from_raw(pid.try_into()?).zip(Signal::from_named_raw(signal)).context("no such signal")?;
+    let pid = Pid::from_raw(pid.try_into()?).context("no such signal")?;
+    let signal = Signal::from_named_raw(signal).context("no such signal")?;
     Ok(kill_process(pid, signal)?)
 }
 
@@ -445,24 +543,28 @@ pub fn http(endpoint: &str, request: &str) -> Result<(u16, String)> {
     let mut stream = TcpStream::connect(endpoint)?;
     stream.set_read_timeout(Some(ANSWER_MAX))?;
     stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").context("no end of the headers")?;
+
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response)?;
+    let response = String::from_utf8_lossy(&response);
+
+    let (head, body) = response.split_once("\r\n\r\n").context("no end of the headers")?;
     let code = head.split(' ').nth(1).context("no status code")?.parse()?;
-    let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
-    Ok((code, if chunked { dechunk(body) } else { body.to_owned() }))
+    let is_chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
+    Ok((code, if is_chunked { join_chunks(body) } else { body.to_owned() }))
 }
 
-fn dechunk(mut body: &str) -> String {
-    let mut out = String::new();
-    while let Some((len, rest)) = body.split_once("\r\n") {
-        let len = usize::from_str_radix(len.trim(), 16).unwrap_or(0);
-        if len == 0 {
+/// Decodes a chunked body. Each chunk is its length in hexadecimal and its data, each followed by CRLF.
+fn join_chunks(mut body: &str) -> String {
+    let mut joined = String::new();
+    while let Some((length, rest)) = body.split_once("\r\n") {
+        let length = usize::from_str_radix(length.trim(), 16).unwrap_or(0);
+        if length == 0 {
             break;
         }
-        out.push_str(rest.get(..len).unwrap_or(rest));
-        body = rest.get(len + 2..).unwrap_or_default();
+
+        joined.push_str(rest.get(..length).unwrap_or(rest));
+        body = rest.get(length + 2..).unwrap_or_default();
     }
-    out
+    joined
 }

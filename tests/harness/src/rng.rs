@@ -1,4 +1,4 @@
-//! A small seeded generator, so that a history is its seed.
+//! A small seeded generator, so that a seed reproduces a history.
 
 /// splitmix64: a full period over 64 bits, equal on every machine.
 #[derive(Clone, Debug)]
@@ -22,7 +22,10 @@ impl Rng {
     /// So many random bytes.
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
         let mut bytes = vec![0; count];
-        bytes.chunks_mut(8).for_each(|chunk| chunk.copy_from_slice(&self.next_u64().to_le_bytes()[..chunk.len()]));
+        for chunk in bytes.chunks_mut(8) {
+            let random = self.next_u64().to_le_bytes();
+            chunk.copy_from_slice(&random[..chunk.len()]);
+        }
         bytes
     }
 

@@ -24,7 +24,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Stores the newest revision of the response.
+    /// Updates what the generator knows by this response to `op`: the newest revision, and that of a compaction.
     pub fn teach(&self, op: &Op, known: &mut Known) {
         let header = match self {
             Self::Range(answer) => &answer.header,
@@ -46,55 +46,56 @@ impl Answer {
 
 /// Sends `op` and returns its response.
 pub async fn run(client: &mut Client, op: &Op) -> Answer {
-    let answer = match op.clone() {
-        Op::Range(request) => client.kv.range(request).await.map(|a| Answer::Range(a.into_inner())),
-        Op::Put(request) => client.kv.put(request).await.map(|a| Answer::Put(a.into_inner())),
-        Op::DeleteRange(request) => client.kv.delete_range(request).await.map(|a| Answer::DeleteRange(a.into_inner())),
-        Op::Txn(request) => client.kv.txn(request).await.map(|a| Answer::Txn(a.into_inner())),
-        Op::Compact(request) => client.kv.compact(request).await.map(|a| Answer::Compact(a.into_inner())),
-        Op::Grant(request) => client.lease.lease_grant(request).await.map(|a| Answer::Grant(a.into_inner())),
-        Op::Revoke(request) => client.lease.lease_revoke(request).await.map(|a| Answer::Revoke(a.into_inner())),
-        Op::TimeToLive(request) => {
-            client.lease.lease_time_to_live(request).await.map(|a| Answer::TimeToLive(a.into_inner()))
+    match send(client, op.clone()).await {
+        Ok(mut answer) => {
+            normalize(&mut answer);
+            answer
         }
-        Op::Leases => {
-            client.lease.lease_leases(pb::LeaseLeasesRequest {}).await.map(|a| Answer::Leases(a.into_inner()))
-        }
-        Op::HashKv(request) => client.maintenance.hash_kv(request).await.map(|a| Answer::HashKv(a.into_inner())),
-    };
-    normal(answer)
+        Err(status) => Answer::Refused(status.code() as i32, status.message().to_owned()),
+    }
 }
 
-fn normal(answer: Result<Answer, Status>) -> Answer {
-    let mut answer = match answer {
-        Ok(answer) => answer,
-        Err(status) => return Answer::Refused(status.code() as i32, status.message().to_owned()),
-    };
-    match &mut answer {
-        Answer::Range(a) => strip(&mut a.header),
-        Answer::Put(a) => strip(&mut a.header),
-        Answer::DeleteRange(a) => strip(&mut a.header),
-        Answer::Txn(a) => strip(&mut a.header),
-        Answer::Compact(a) => strip(&mut a.header),
-        Answer::Grant(a) => strip(&mut a.header),
-        Answer::Revoke(a) => strip(&mut a.header),
-        Answer::TimeToLive(a) => {
-            strip(&mut a.header);
+async fn send(client: &mut Client, op: Op) -> Result<Answer, Status> {
+    Ok(match op {
+        Op::Range(request) => Answer::Range(client.kv.range(request).await?.into_inner()),
+        Op::Put(request) => Answer::Put(client.kv.put(request).await?.into_inner()),
+        Op::DeleteRange(request) => Answer::DeleteRange(client.kv.delete_range(request).await?.into_inner()),
+        Op::Txn(request) => Answer::Txn(client.kv.txn(request).await?.into_inner()),
+        Op::Compact(request) => Answer::Compact(client.kv.compact(request).await?.into_inner()),
+        Op::Grant(request) => Answer::Grant(client.lease.lease_grant(request).await?.into_inner()),
+        Op::Revoke(request) => Answer::Revoke(client.lease.lease_revoke(request).await?.into_inner()),
+        Op::TimeToLive(request) => Answer::TimeToLive(client.lease.lease_time_to_live(request).await?.into_inner()),
+        Op::Leases => Answer::Leases(client.lease.lease_leases(pb::LeaseLeasesRequest {}).await?.into_inner()),
+        Op::HashKv(request) => Answer::HashKv(client.maintenance.hash_kv(request).await?.into_inner()),
+    })
+}
+
+/// Removes what may differ between two correct servers.
+fn normalize(answer: &mut Answer) {
+    match answer {
+        Answer::Range(response) => keep_only_revision(&mut response.header),
+        Answer::Put(response) => keep_only_revision(&mut response.header),
+        Answer::DeleteRange(response) => keep_only_revision(&mut response.header),
+        Answer::Txn(response) => keep_only_revision(&mut response.header),
+        Answer::Compact(response) => keep_only_revision(&mut response.header),
+        Answer::Grant(response) => keep_only_revision(&mut response.header),
+        Answer::Revoke(response) => keep_only_revision(&mut response.header),
+        Answer::TimeToLive(response) => {
+            keep_only_revision(&mut response.header);
             // The remaining seconds differ between two servers; whether any remain does not.
-            a.ttl = a.ttl.signum();
-            a.keys.sort();
+            response.ttl = response.ttl.signum();
+            response.keys.sort();
         }
-        Answer::Leases(a) => {
-            strip(&mut a.header);
-            a.leases.sort_by_key(|lease| lease.id);
+        Answer::Leases(response) => {
+            keep_only_revision(&mut response.header);
+            response.leases.sort_by_key(|lease| lease.id);
         }
-        Answer::HashKv(a) => strip(&mut a.header),
+        Answer::HashKv(response) => keep_only_revision(&mut response.header),
         Answer::Refused(..) => {}
     }
-    answer
 }
 
-fn strip(header: &mut Option<pb::ResponseHeader>) {
+fn keep_only_revision(header: &mut Option<pb::ResponseHeader>) {
     if let Some(header) = header {
         *header = pb::ResponseHeader { revision: header.revision, ..Default::default() };
     }

@@ -1,10 +1,14 @@
 //! A small disk for one member: a tmpfs in its own mount namespace, which needs no root.
 
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// The size in MiB: enough for a log, its reserve and some data.
 pub const DISK_MIB: u64 = 320;
+
+/// The file of another program.
+const FILLER: &str = "filler";
 
 /// A process that keeps the mount namespace open.
 pub struct SmallDisk {
@@ -48,6 +52,23 @@ impl SmallDisk {
     /// The disk's folder as seen from outside.
     pub fn path(&self) -> PathBuf {
         self.outside(&self.mount)
+    }
+
+    /// Takes all free space once, as another program would.
+    pub fn fill(&self) {
+        let mut file =
+            std::fs::File::options().create(true).append(true).open(self.path().join(FILLER)).expect("opens");
+        for piece in [vec![1; 1 << 20], vec![1; 4 << 10]] {
+            let error = std::iter::repeat_with(|| file.write_all(&piece)).find_map(Result::err);
+            assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::StorageFull));
+        }
+    }
+
+    /// Frees what [`SmallDisk::fill`] has taken, if anything.
+    pub fn remove_filler(&self) {
+        if let Err(error) = std::fs::remove_file(self.path().join(FILLER)) {
+            assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
+        }
     }
 
     /// An absolute path in the namespace as seen from outside.

@@ -31,9 +31,14 @@ impl Server {
     /// Describes `count` servers, and makes them the initial members `m1`, `m2` and so on of one cluster.
     pub fn group(count: usize, describe: impl FnMut(usize) -> Self) -> Vec<Self> {
         let mut members: Vec<Self> = (0..count).map(describe).collect();
-        members.iter_mut().enumerate().for_each(|(n, member)| member.name = member_name(n));
+        for (n, member) in members.iter_mut().enumerate() {
+            member.name = member_name(n);
+        }
+
         let all = initial_cluster(&members);
-        members.iter_mut().for_each(|member| member.initial_cluster = Some(all.clone()));
+        for member in &mut members {
+            member.initial_cluster = Some(all.clone());
+        }
         members
     }
 
@@ -42,6 +47,7 @@ impl Server {
     pub fn certify(&mut self, authority: &Authority, hosts: &[&str]) {
         authority.issue("server", hosts).write(&self.home, "server");
         replace(&self.home.join("ca.crt"), &authority.pem());
+
         let home = self.home.display();
         self.flags.extend([format!("--cert-file={home}/server.crt"), format!("--key-file={home}/server.key")]);
         if self.flags.iter().any(|flag| flag == "--client-cert-auth") {
@@ -105,13 +111,13 @@ impl Server {
         unread
     }
 
-    /// kill -9 of a process that must be running, so that a crash does not pass for the kill.
+    /// Sends SIGKILL to a process that must be running, so that a crash does not pass for the kill.
     #[track_caller]
     pub fn must_kill(&self) {
         assert!(self.kill().expect("a child can be killed"), "{} had ended before it was killed", self.name);
     }
 
-    /// SIGTERM, after which Mechi must exit with 0. etcd ends by the signal.
+    /// Sends SIGTERM, after which Mechi must exit with 0. etcd ends by the signal.
     #[track_caller]
     pub fn must_stop(&self) {
         let status = self.stop().expect("the server stops");
@@ -146,8 +152,11 @@ impl Server {
     /// Waits until the process fails, without a panic and with `text` in its log; returns the log.
     #[track_caller]
     pub fn fails_with(&self, text: &str) -> String {
-        let (status, log) = (self.ends_with(text), self.log());
-        assert!(status.code() > Some(0) && !log.contains(" panicked"), "{} ended with {status}", self.name);
+        let status = self.ends_with(text);
+        let log = self.log();
+
+        let has_failed = status.code().is_some_and(|code| code > 0);
+        assert!(has_failed && !log.contains(" panicked"), "{} ended with {status}", self.name);
         log
     }
 

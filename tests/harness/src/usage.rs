@@ -9,19 +9,25 @@ const LINE_CHARS_MAX: usize = 130;
 
 /// Calls `words… --help` and checks that the output contains `promised`: options with their values and defaults.
 ///
-/// - Panics: the exit code is not 0, the first line does not describe the program, or text is missing.
+/// # Panics
+///
+/// The exit code is not 0, the first line does not describe the program, or text is missing.
 pub fn helps(program: &Path, words: &[&str], promised: &[&str]) {
-    for wish in ["--help", "-h"] {
-        let Ran { code, out, err, .. } = run(program, [words, &[wish]].concat());
+    for flag in ["--help", "-h"] {
+        let Ran { code, out, err, .. } = run(program, [words, &[flag]].concat());
         assert_eq!((code, err.as_str()), (Some(0), ""), "{out}");
+
         let mut lines = out.lines();
-        assert!(
-            lines.next().is_some_and(|about| about.len() > 20) && lines.next() == Some(""),
-            "no line of about: {out}"
-        );
+        let has_summary = lines.next().is_some_and(|summary| summary.len() > 20) && lines.next() == Some("");
+        assert!(has_summary, "no line of about: {out}");
         assert!(out.contains("\nUsage: ") && out.contains("\nOptions:\n") && out.contains("\nExample"), "{out}");
-        let promised = promised.iter().filter(|_| wish == "--help");
-        promised.for_each(|promised| assert!(out.contains(promised), "{promised:?} is not in\n{out}"));
+
+        if flag == "--help" {
+            for text in promised {
+                assert!(out.contains(text), "{text:?} is not in\n{out}");
+            }
+        }
+
         let long = out.lines().find(|line| line.chars().count() > LINE_CHARS_MAX);
         assert_eq!(long, None, "a line of more than {LINE_CHARS_MAX} characters");
     }
@@ -29,7 +35,9 @@ pub fn helps(program: &Path, words: &[&str], promised: &[&str]) {
 
 /// Checks the error message of each invalid command line.
 ///
-/// - Panics: the exit code is not 2, as etcd's for an invalid flag, or the message differs.
+/// # Panics
+///
+/// The exit code is not 2, as etcd's for an invalid flag, or the message differs.
 pub fn refuses(program: &Path, table: &[(&str, &str)]) {
     for (line, sentence) in table {
         let Ran { code, out, err, .. } = run(program, line.split_whitespace());
@@ -41,15 +49,23 @@ pub fn refuses(program: &Path, table: &[(&str, &str)]) {
 
 /// Which of `words` occur in a program's file.
 ///
-/// - Panics: if the file cannot be read.
+/// # Panics
+///
+/// The file cannot be read.
 pub fn words_in<'a>(program: &Path, words: &[&'a str]) -> BTreeSet<&'a str> {
     let bytes = std::fs::read(program).unwrap_or_else(|error| panic!("read {}: {error}", program.display()));
-    let mut begins = [false; 256];
-    words.iter().filter_map(|word| word.bytes().next()).for_each(|first| begins[usize::from(first)] = true);
+
+    // A program has some hundred million bytes. The first bytes of the words exclude most positions.
+    let mut begins_a_word = [false; 256];
+    for first in words.iter().filter_map(|word| word.bytes().next()) {
+        begins_a_word[usize::from(first)] = true;
+    }
+
     let mut found = BTreeSet::new();
-    // A program has some hundred million bytes: the first byte of a word excludes most positions.
-    for at in (0..bytes.len()).filter(|at| begins[usize::from(bytes[*at])]) {
-        found.extend(words.iter().filter(|word| bytes[at..].starts_with(word.as_bytes())));
+    for (offset, byte) in bytes.iter().enumerate() {
+        if begins_a_word[usize::from(*byte)] {
+            found.extend(words.iter().filter(|word| bytes[offset..].starts_with(word.as_bytes())));
+        }
     }
     found
 }

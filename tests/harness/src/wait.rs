@@ -22,7 +22,7 @@ impl Observation for bool {
     type Value = ();
 
     fn into_value(self) -> Result<(), String> {
-        self.then_some(()).ok_or_else(|| "false".to_owned())
+        if self { Ok(()) } else { Err("false".to_owned()) }
     }
 }
 
@@ -44,7 +44,9 @@ impl<T, E: Debug> Observation for Result<T, E> {
 
 /// Polls until the condition `what` holds.
 ///
-/// - Panics: it does not within [`SOON`], or a poll hangs for that long.
+/// # Panics
+///
+/// It does not hold within [`SOON`], or a poll hangs for that long.
 pub async fn until<O: Observation>(what: &str, mut poll: impl AsyncFnMut() -> O) -> O::Value {
     let began = Instant::now();
     loop {
@@ -56,7 +58,7 @@ pub async fn until<O: Observation>(what: &str, mut poll: impl AsyncFnMut() -> O)
     }
 }
 
-/// [`until`] on a thread.
+/// Like [`until`], but blocks the thread.
 #[track_caller]
 pub fn blocking<O: Observation>(what: &str, poll: impl FnMut() -> O) -> O::Value {
     match blocking_within(SOON, poll) {
@@ -80,7 +82,7 @@ pub async fn within<O: Observation, F: Future<Output = O>>(
     }
 }
 
-/// [`within`] on a thread.
+/// Like [`within`], but blocks the thread.
 pub fn blocking_within<O: Observation>(max: Duration, mut poll: impl FnMut() -> O) -> Result<O::Value> {
     let began = Instant::now();
     loop {
@@ -91,10 +93,11 @@ pub fn blocking_within<O: Observation>(max: Duration, mut poll: impl FnMut() -> 
     }
 }
 
-/// `None` while the wait goes on.
+/// Decides what one poll means for the wait: its value, its failure after `max`, or `None` if it goes on.
 fn outcome<O: Observation>(observed: O, began: Instant, max: Duration) -> Option<Result<O::Value>> {
     match observed.into_value() {
         Ok(value) => Some(Ok(value)),
-        Err(last) => (began.elapsed() >= max).then(|| Err(anyhow!("not within {max:?}; last observed: {last}"))),
+        Err(last) if began.elapsed() >= max => Some(Err(anyhow!("not within {max:?}; last observed: {last}"))),
+        Err(_) => None,
     }
 }

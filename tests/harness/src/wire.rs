@@ -7,7 +7,6 @@ use bytes::{Buf, Bytes, BytesMut};
 use h2::RecvStream;
 use mechi_proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
-
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
@@ -58,7 +57,9 @@ impl Watching {
 
     /// The next `count` events.
     ///
-    /// - Panics: a response has no events, or there are more than `count`.
+    /// # Panics
+    ///
+    /// A response has no events, or there are more than `count`.
     pub async fn events(&mut self, count: usize) -> Vec<mechi_proto::mvccpb::Event> {
         let mut events = Vec::new();
         while events.len() < count {
@@ -81,17 +82,22 @@ impl Watching {
 
     /// All events of the stream's only watch up to the one at `revision`.
     ///
-    /// - Panics: the watch is canceled, or a revision comes in the wrong order, twice, or in two responses.
+    /// # Panics
+    ///
+    /// The watch is canceled, or a revision comes in the wrong order, twice, or in two responses.
     pub async fn until(&mut self, revision: i64) -> Vec<mechi_proto::mvccpb::Event> {
-        let (mut events, mut seen) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut seen = 0;
         while seen < revision {
             let response = self.next().await;
             assert!(!response.canceled, "canceled after revision {seen}: {response:?}");
-            let before = seen;
+
+            let seen_in_earlier_responses = seen;
             for event in response.events {
-                let at = event.kv.as_ref().map(|kv| kv.mod_revision).unwrap_or_default();
-                assert!(at > before && at >= seen, "revision {at} after {seen}");
-                seen = at;
+                let changed_at = event.kv.as_ref().map(|kv| kv.mod_revision).unwrap_or_default();
+                let is_in_order = changed_at > seen_in_earlier_responses && changed_at >= seen;
+                assert!(is_in_order, "revision {changed_at} after {seen}");
+                seen = changed_at;
                 events.push(event);
             }
         }
@@ -106,7 +112,8 @@ pub fn create(request: pb::WatchCreateRequest) -> pb::WatchRequest {
 
 /// A watch on the keys from `key` to `range_end`, as etcd interprets them.
 pub fn range(key: &[u8], range_end: &[u8]) -> pb::WatchCreateRequest {
-    let (key, range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
+    let key = Bytes::copy_from_slice(key);
+    let range_end = Bytes::copy_from_slice(range_end);
     pb::WatchCreateRequest { key, range_end, ..Default::default() }
 }
 
@@ -131,7 +138,8 @@ pub fn put_op(key: impl Into<Bytes>, value: impl Into<Bytes>) -> pb::RequestOp {
 
 /// Puts all pairs, 100 in each transaction; returns the last revision.
 pub async fn put_all(client: &mut Client, pairs: impl Iterator<Item = (String, Bytes)>) -> Result<i64, Status> {
-    let (mut revision, mut pairs) = (0, pairs.peekable());
+    let mut revision = 0;
+    let mut pairs = pairs.peekable();
     while pairs.peek().is_some() {
         let success = pairs.by_ref().take(100).map(|(key, value)| put_op(key, value)).collect();
         let txn = pb::TxnRequest { success, ..Default::default() };
@@ -158,6 +166,7 @@ pub async fn call(
     let (send, connection) = h2::client::handshake(io).await?;
     tokio::spawn(connection);
     let mut send = send.ready().await?;
+
     let mut request = http::Request::post(format!("http://localhost{path}"))
         .header("content-type", "application/grpc")
         .header("te", "trailers");
@@ -165,14 +174,16 @@ pub async fn call(
         request = request.header(*name, *value);
     }
     let (response, mut stream) = send.send_request(request.body(())?, false)?;
-    // An error response may end the stream before the message is sent.
+
+    // A refusal may end the stream before the message is sent, so it is reported before the error of sending.
     let sent = stream.send_data(body, true);
     let response = response.await?;
     if let Some(status) = response.headers().get("grpc-status") {
         ensure!(status == "0", "refused: {:?}", response.headers());
     }
     sent?;
-    // The connection ends when its last handle is dropped, so that must outlive the response.
+
+    // The connection ends when its last handle is dropped, so a task keeps one while the caller reads the response.
     let body = response.into_body();
     tokio::spawn(async move {
         let _send = send;
@@ -183,7 +194,9 @@ pub async fn call(
 
 /// Reads a response's single message.
 ///
-/// - Errors: there is none, or the status is not 0.
+/// # Errors
+///
+/// The response has no message, or its status is not 0.
 pub async fn finish(mut body: RecvStream) -> Result<Bytes> {
     let mut bytes = BytesMut::new();
     while let Some(data) = body.data().await {
@@ -191,16 +204,20 @@ pub async fn finish(mut body: RecvStream) -> Result<Bytes> {
         body.flow_control().release_capacity(data.len())?;
         bytes.extend_from_slice(&data);
     }
+
     let trailers = body.trailers().await?.context("no trailers")?;
     ensure!(trailers.get("grpc-status").is_some_and(|status| status == "0"), "trailers {trailers:?}");
-    ensure!(bytes.len() >= 5, "no message");
-    bytes.advance(5);
+
+    ensure!(bytes.len() >= mechi_proto::PREFIX_BYTES, "no message");
+    bytes.advance(mechi_proto::PREFIX_BYTES);
     Ok(bytes.freeze())
 }
 
 /// Waits until a metric has this value; metrics are updated after clients are answered.
 ///
-/// - Panics: it has another value after [`SOON`].
+/// # Panics
+///
+/// It has another value after [`SOON`].
 pub async fn counts(endpoint: &str, line: &str, wanted: f64) {
     let poll = async || match metric(endpoint, line) {
         Some(found) if found == wanted => Ok(()),

@@ -50,18 +50,22 @@ pub struct Writers {
 impl Writers {
     /// Connects to each endpoint (`host:port`) and starts writing.
     pub async fn start(endpoints: &[String], rate: Rate) -> Result<Self> {
-        let (stop, (tell, ended)) = (Arc::new(AtomicBool::new(false)), mpsc::unbounded_channel());
+        let stop = Arc::new(AtomicBool::new(false));
+        let (ended_tx, ended) = mpsc::unbounded_channel();
+
         let mut tasks = Vec::new();
         for endpoint in endpoints {
             let client = Client::connect(endpoint).await?;
-            tasks.push(tokio::spawn(write(client, rate, tell.clone(), stop.clone())));
+            tasks.push(tokio::spawn(write(client, rate, ended_tx.clone(), stop.clone())));
         }
         Ok(Self { stop, tasks, ended })
     }
 
     /// The next write that ended.
     ///
-    /// - Errors: none did before `deadline`.
+    /// # Errors
+    ///
+    /// No write ends before `deadline`.
     pub async fn next(&mut self, deadline: Instant) -> Result<Written> {
         let next = tokio::time::timeout_at(deadline.into(), self.ended.recv()).await;
         next.context("no write ended in time")?.context("the writers live")
@@ -73,6 +77,7 @@ impl Writers {
         for task in self.tasks {
             task.await?;
         }
+
         let mut all = Vec::new();
         // Each pending write holds a sender, so the channel closes after the last one.
         while let Some(written) = self.ended.recv().await {
@@ -82,34 +87,38 @@ impl Writers {
     }
 }
 
-async fn write(client: Client, rate: Rate, tell: mpsc::UnboundedSender<Written>, stop: Arc<AtomicBool>) {
-    let places = Arc::new(Semaphore::new(WAITING_MAX));
+/// Starts a write at each tick, in a task of its own.
+async fn write(client: Client, rate: Rate, ended_tx: mpsc::UnboundedSender<Written>, stop: Arc<AtomicBool>) {
+    let permits = Arc::new(Semaphore::new(WAITING_MAX));
     let mut ticks = tokio::time::interval(rate.every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
     let mut number = 0u64;
     while !stop.load(Relaxed) {
         ticks.tick().await;
-        let Ok(place) = places.clone().try_acquire_owned() else { continue };
-        let (mut client, tell) = (client.clone(), tell.clone());
+        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         number += 1;
+
+        let mut client = client.clone();
+        let ended_tx = ended_tx.clone();
         tokio::spawn(async move {
             let began = Instant::now();
             let put = client.put(format!("writers/{}", number % KEYS), "x");
             let is_acked = matches!(tokio::time::timeout(rate.give_up, put).await, Ok(Ok(_)));
+
             // The receiver is gone after a failed measurement.
-            let _ = tell.send(Written { began, ended: Instant::now(), is_acked });
-            drop(place);
+            let _ = ended_tx.send(Written { began, ended: Instant::now(), is_acked });
+            drop(permit);
         });
     }
 }
 
 /// The longest time between two acknowledgements and when it ended, beginning with the last acknowledgement before
-/// `from`.
-///
-/// - `None`: there are fewer than two.
+/// `from`; `None` if there are fewer than two.
 pub fn longest_gap(all: &[Written], from: Instant) -> Option<(Duration, Instant)> {
     let mut acks: Vec<Instant> = all.iter().filter(|written| written.is_acked).map(|written| written.ended).collect();
     acks.sort_unstable();
+
     let first = acks.partition_point(|at| *at < from).saturating_sub(1);
     acks[first..].windows(2).map(|pair| (pair[1] - pair[0], pair[1])).max()
 }
@@ -130,6 +139,7 @@ fn p99_of(took: &mut [Duration]) -> Duration {
     took.get(took.len() * 99 / 100).copied().unwrap_or_default()
 }
 
+/// Puts on one connection until `done`, and returns the time of each put.
 async fn latencies(endpoint: &str, done: impl Future<Output = ()>) -> Vec<Duration> {
     let mut client = Client::connect(endpoint).await.expect("it answers");
     let mut took = Vec::new();
@@ -159,10 +169,12 @@ impl std::fmt::Display for IdleP99 {
     }
 }
 
-/// Measures it after a pause, since a server that was just filled still writes snapshots.
+/// Measures the [`IdleP99`] after a pause, since a server that was just filled still writes snapshots.
 pub async fn idle_p99(endpoint: &str, rounds: u64) -> IdleP99 {
     tokio::time::sleep(Duration::from_secs(rounds.saturating_sub(1))).await;
-    let (mut all, mut best_round) = (Vec::new(), Duration::MAX);
+
+    let mut all = Vec::new();
+    let mut best_round = Duration::MAX;
     for _ in 0..rounds {
         let mut took = all_latencies(endpoint, tokio::time::sleep(Duration::from_secs(2))).await;
         best_round = best_round.min(p99_of(&mut took));

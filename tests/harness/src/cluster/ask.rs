@@ -30,6 +30,17 @@ pub enum Outcome {
     Late,
 }
 
+/// What a member has applied. Healthy members with the same applied index agree in all fields.
+#[derive(Debug, PartialEq, Eq)]
+struct Fingerprint {
+    applied_index: u64,
+    revision: i64,
+    /// The result of HashKV.
+    kv_hash: u32,
+    /// The hash of the whole state. It is 0 for etcd, whose hash covers its bbolt file, and so differs between members.
+    state_hash: u32,
+}
+
 impl Cluster {
     /// A connection to member `n`, without a proxy.
     pub async fn connect(&self, n: usize) -> Result<Client> {
@@ -49,11 +60,12 @@ impl Cluster {
 
     /// The leader: of the members that say they lead, the one with the highest term.
     pub async fn leader_now(&self) -> Option<usize> {
-        let asked = (0..self.len()).map(|n| self.status_within(n, GLANCE_MAX));
-        let asked = futures_util::future::join_all(asked).await;
-        let answered = asked.iter().enumerate().filter_map(|(n, status)| Some((n, status.as_ref().ok()?)));
-        let leads = answered.filter(|(_, status)| status.leader != 0 && status.leader == own_id(status));
-        leads.max_by_key(|(_, status)| status.raft_term).map(|(n, _)| n)
+        let requests = (0..self.len()).map(|n| self.status_within(n, GLANCE_MAX));
+        let statuses = futures_util::future::join_all(requests).await;
+
+        let answered = statuses.iter().enumerate().filter_map(|(n, status)| Some((n, status.as_ref().ok()?)));
+        let leaders = answered.filter(|(_, status)| status.leader != 0 && status.leader == own_id(status));
+        leaders.max_by_key(|(_, status)| status.raft_term).map(|(n, _)| n)
     }
 
     /// Waits until one of `among` leads and a majority of all members agree on it; returns its number.
@@ -62,17 +74,24 @@ impl Cluster {
         leader.with_context(|| format!("no leader among {among:?}:\n{}", self.logs()))
     }
 
+    /// Finds the member that a majority of all members follow in its term. Only those in `among` are asked.
     async fn agreed_leader(&self, among: &[usize]) -> Option<usize> {
-        let mut answers = Vec::new();
-        for n in among {
-            if let Ok(status) = self.status(*n).await {
-                answers.push((*n, own_id(&status), status.leader, status.raft_term));
+        let mut statuses = Vec::new();
+        for &n in among {
+            if let Ok(status) = self.status(n).await {
+                statuses.push((n, status));
             }
         }
-        answers.iter().find_map(|(n, own, leader, term)| {
-            let agree = answers.iter().filter(|(.., its, at)| its == own && at == term).count();
-            (own == leader && agree > self.len() / 2).then_some(*n)
-        })
+
+        for (n, candidate) in &statuses {
+            let id = own_id(candidate);
+            let follows = |other: &pb::StatusResponse| other.leader == id && other.raft_term == candidate.raft_term;
+            let follower_count = statuses.iter().filter(|(_, other)| follows(other)).count();
+            if candidate.leader == id && follower_count > self.len() / 2 {
+                return Some(*n);
+            }
+        }
+        None
     }
 
     /// Waits for a leader among all.
@@ -82,7 +101,9 @@ impl Cluster {
 
     /// Asks the leader to hand over to member `to`.
     ///
-    /// - Errors: there is no leader, or it did not hand over in time.
+    /// # Errors
+    ///
+    /// There is no leader, or it did not hand over in time.
     pub async fn move_leader(&self, to: usize) -> Result<()> {
         let from = self.leader_now().await.context("no member leads")?;
         let target_id = own_id(&self.status_within(to, GLANCE_MAX).await?);
@@ -109,10 +130,10 @@ impl Cluster {
     /// Waits until member `n` serves or has ended by itself.
     pub async fn serves_within(&self, n: usize, max: Duration) -> Outcome {
         let poll = || async move {
-            match self.ended(n) {
-                Some(status) => Some(Outcome::Ended(status)),
-                None => self.serves(n).await.then_some(Outcome::Serves),
+            if let Some(status) = self.ended(n) {
+                return Some(Outcome::Ended(status));
             }
+            if self.serves(n).await { Some(Outcome::Serves) } else { None }
         };
         wait::within(max, poll).await.unwrap_or(Outcome::Late)
     }
@@ -124,58 +145,74 @@ impl Cluster {
 
     /// Waits until all members serve, after all faults are over.
     ///
-    /// - Errors: members have ended or do not serve in time, which is a violation; with the ends of their logs.
+    /// # Errors
+    ///
+    /// Members have ended or do not serve in time, which is also a violation. The message has the ends of their logs.
     pub async fn wait_until_all_serve(&self) -> Result<()> {
-        let outcomes = (0..self.len()).map(|n| self.serves_within(n, CONVERGE_MAX));
-        let mut wrong = Vec::new();
-        for (n, outcome) in futures_util::future::join_all(outcomes).await.into_iter().enumerate() {
+        let waits = (0..self.len()).map(|n| self.serves_within(n, CONVERGE_MAX));
+        let outcomes = futures_util::future::join_all(waits).await;
+
+        let mut failures = Vec::new();
+        for (n, outcome) in outcomes.into_iter().enumerate() {
             let what = match outcome {
                 Outcome::Serves => continue,
                 Outcome::Ended(status) => format!("ended with {status}"),
                 Outcome::Late => format!("{LATE} does not serve within {CONVERGE_MAX:?}"),
             };
             self.violation(n, &format!("{what}, although no fault was left"));
-            wrong.push(format!("{} {what}; its log:\n{}", self.name(n), self.members[n].log_tail()));
+            failures.push(format!("{} {what}; its log:\n{}", self.name(n), self.members[n].log_tail()));
         }
-        ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+        ensure!(failures.is_empty(), "{}", failures.join("\n"));
         Ok(())
     }
 
-    /// Waits until all members have applied the same entries, and compares HashKV and the hash of the whole state. Returns
-    /// the revision.
+    /// Waits until all members have applied the same entries, and then compares HashKV and the hash of the whole state.
+    /// Returns the revision.
     pub async fn wait_until_equal(&self) -> Result<i64> {
         let poll = || async move {
-            let all = futures_util::future::try_join_all((0..self.len()).map(|n| self.hashes(n))).await?;
-            ensure!(all.windows(2).all(|pair| pair[0].0 == pair[1].0), "their applied indexes differ: {all:?}");
+            let all = futures_util::future::try_join_all((0..self.len()).map(|n| self.fingerprint(n))).await?;
+            let have_converged = all.windows(2).all(|pair| pair[0].applied_index == pair[1].applied_index);
+            ensure!(have_converged, "their applied indexes differ: {all:?}");
             Ok(all)
         };
         let all = wait::within(CONVERGE_MAX, poll).await;
         let all = all.with_context(|| format!("the members do not converge:\n{}", self.logs()))?;
+
         ensure!(all.windows(2).all(|pair| pair[0] == pair[1]), "the members differ: {all:?}\n{}", self.logs());
-        Ok(all[0].1)
+        Ok(all[0].revision)
     }
 
-    /// Applied index, revision, HashKV and the hash of the whole state of member `n`. etcd's `Hash` covers its bbolt
-    /// file, which differs between healthy members, so it counts as 0.
+    /// Reads what member `n` has applied.
     ///
-    /// - Errors: it does not answer, or applied entries meanwhile.
-    async fn hashes(&self, n: usize) -> Result<(u64, i64, u32, u32)> {
+    /// # Errors
+    ///
+    /// It does not answer, or applies entries meanwhile.
+    async fn fingerprint(&self, n: usize) -> Result<Fingerprint> {
         let before = self.status(n).await?;
+
         let endpoint = self.members[n].endpoint();
-        let asked = async {
+        let hashing = async {
             let mut client = Client::connect(&endpoint).await?;
-            let kv = client.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner().hash;
-            let all = client.maintenance.hash(pb::HashRequest {}).await?.into_inner().hash;
-            anyhow::Ok((kv, if self.members[n].kind == Kind::Etcd { 0 } else { all }))
+            let kv_hash = client.maintenance.hash_kv(pb::HashKvRequest { revision: 0 }).await?.into_inner().hash;
+            let state_hash = client.maintenance.hash(pb::HashRequest {}).await?.into_inner().hash;
+            anyhow::Ok((kv_hash, state_hash))
         };
-        let (kv, all) = timeout(ASK_MAX, asked).await??;
+        let (kv_hash, state_hash) = timeout(ASK_MAX, hashing).await??;
+
         let after = self.status(n).await?;
         ensure!(before.raft_applied_index == after.raft_applied_index, "it applied entries meanwhile");
-        let revision = after.header.map_or(0, |header| header.revision);
-        Ok((after.raft_applied_index, revision, kv, all))
+
+        Ok(Fingerprint {
+            applied_index: after.raft_applied_index,
+            revision: after.header.map_or(0, |header| header.revision),
+            kv_hash,
+            state_hash: if self.members[n].kind == Kind::Etcd { 0 } else { state_hash },
+        })
     }
 }
 
+/// The id of the member that has sent this status.
 fn own_id(status: &pb::StatusResponse) -> u64 {
     status.header.as_ref().map_or(0, |header| header.member_id)
 }

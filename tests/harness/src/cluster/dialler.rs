@@ -1,67 +1,94 @@
-//! Finds out which member opened a connection, from the kernel's table of sockets: the members need no change for it.
+//! Finds out which member opened a connection.
+//!
+//! All members dial from 127.0.0.1, so the address does not tell. But the kernel's table of sockets gives the inode of
+//! the connection, and only the dialler's process has that inode open. The members need no change for this.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// Looks at the table before a connection is given up, and the time between two.
-const LOOKS: usize = 20;
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// The lookups of a connection before it is given up.
+const LOOKUPS_MAX: usize = 20;
+
+/// The time between two lookups.
+const LOOKUP_PAUSE: Duration = Duration::from_millis(50);
 
 /// The process ids of the members; 0 for one that does not run.
 pub type Pids = Arc<[Arc<AtomicU32>]>;
 
-/// The table of TCP sockets, and when its reading began. Waiting connections share it: with thousands of sockets on the
-/// machine, one reading for each would take longer than a member waits for a connection.
-static TABLE: Mutex<Option<(Instant, Arc<str>)>> = Mutex::const_new(None);
+/// The last reading of the table. Waiting connections share it: with thousands of sockets on the machine, one reading
+/// for each would take longer than a member waits for a connection.
+static LAST_READING: Mutex<Option<Reading>> = Mutex::const_new(None);
 
-/// The table as it was at some time after this call.
-async fn table() -> Option<Arc<str>> {
-    let called = Instant::now();
-    let mut table = TABLE.lock().await;
-    if let Some((_, text)) = table.as_ref().filter(|(begun, _)| *begun > called) {
-        return Some(text.clone());
-    }
-    let begun = Instant::now();
-    let read = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/net/tcp")).await;
-    let text: Arc<str> = read.ok()?.ok()?.into();
-    *table = Some((begun, text.clone()));
-    Some(text)
+/// The table of TCP sockets at one time.
+struct Reading {
+    began: Instant,
+    table: Arc<str>,
 }
 
-/// The member that connected from `port` to `to`; `None` if it has hung up. A process that has just started may not be
-/// known yet.
+/// The owner of a socket.
+enum Dialler {
+    /// The member with this number.
+    Member(usize),
+    /// No known process has the socket.
+    Unknown,
+    /// The socket is closed.
+    Gone,
+}
+
+/// Finds the member that has connected from `port` to the port `to`; `None` if it has hung up, or is no member.
 pub async fn identify(port: u16, to: u16, pids: Pids) -> Option<usize> {
-    for _ in 0..LOOKS {
-        let (table, pids) = (table().await?, pids.clone());
-        match tokio::task::spawn_blocking(move || look(&table, port, to, &pids)).await.ok()? {
-            Dialler::Member(from) => return Some(from),
+    for _ in 0..LOOKUPS_MAX {
+        let table = fresh_table().await?;
+        let pids = pids.clone();
+        match tokio::task::spawn_blocking(move || look_up(&table, port, to, &pids)).await.ok()? {
+            Dialler::Member(member) => return Some(member),
             Dialler::Gone => return None,
-            Dialler::Unknown => tokio::time::sleep(LOOK_AGAIN).await,
+            // The id of a process that has just started may not be stored yet.
+            Dialler::Unknown => tokio::time::sleep(LOOKUP_PAUSE).await,
         }
     }
     None
 }
 
-/// The owner of a socket.
-enum Dialler {
-    Member(usize),
-    Unknown,
-    Gone,
+/// Returns the table from a reading that began after this call.
+async fn fresh_table() -> Option<Arc<str>> {
+    let called = Instant::now();
+    let mut last_reading = LAST_READING.lock().await;
+    if let Some(reading) = &*last_reading
+        && reading.began > called
+    {
+        return Some(reading.table.clone());
+    }
+
+    let began = Instant::now();
+    let text = tokio::task::spawn_blocking(|| std::fs::read_to_string("/proc/net/tcp")).await;
+    let table: Arc<str> = text.ok()?.ok()?.into();
+    *last_reading = Some(Reading { began, table: table.clone() });
+    Some(table)
 }
 
 /// Looks up the owner of the socket with local port `port` that is connected to `to`.
-fn look(table: &str, port: u16, to: u16, pids: &Pids) -> Dialler {
-    let ends = format!(" 0100007F:{port:04X} 0100007F:{to:04X} ");
-    let inode = table.split_once(&ends).and_then(|(_, rest)| rest.split_ascii_whitespace().nth(6));
-    // A closed socket has no inode any more.
-    let Some(inode) = inode.filter(|inode| *inode != "0") else { return Dialler::Gone };
-    let name = format!("socket:[{inode}]");
-    let holds = |pid: &Arc<AtomicU32>| {
-        let files = std::fs::read_dir(format!("/proc/{}/fd", pid.load(Ordering::Relaxed)));
-        let mut files = files.into_iter().flatten().flatten();
-        files.any(|file| std::fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == name.as_str()))
+fn look_up(table: &str, port: u16, to: u16, pids: &Pids) -> Dialler {
+    // `0100007F` is 127.0.0.1. The inode is the seventh column after the two addresses.
+    let addresses = format!(" 0100007F:{port:04X} 0100007F:{to:04X} ");
+    let inode = table.split_once(&addresses).and_then(|(_, rest)| rest.split_ascii_whitespace().nth(6));
+    let socket = match inode {
+        // A closed socket has no inode any more.
+        None | Some("0") => return Dialler::Gone,
+        Some(inode) => format!("socket:[{inode}]"),
     };
-    pids.iter().position(holds).map_or(Dialler::Unknown, Dialler::Member)
+
+    match pids.iter().position(|pid| has_open(pid.load(Ordering::Relaxed), &socket)) {
+        Some(member) => Dialler::Member(member),
+        None => Dialler::Unknown,
+    }
+}
+
+/// Whether a process has a descriptor of the file with this name.
+fn has_open(pid: u32, name: &str) -> bool {
+    let Ok(descriptors) = std::fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
+    let mut targets = descriptors.flatten().filter_map(|descriptor| std::fs::read_link(descriptor.path()).ok());
+    targets.any(|target| target.as_os_str() == name)
 }

@@ -1,4 +1,8 @@
-//! A cluster of real processes on loopback: started, killed, paused, stopped, and cut off from each other and from clients.
+//! A cluster of real processes on loopback, whose members can be killed, paused, and cut off.
+//!
+//! Each member advertises a proxy as its peer URL, and has a second one for clients, so that a fault can hold up any
+//! link without privileges. A member that ends although no fault asked for it is a *violation*: the cluster records it
+//! beside the member's logs.
 //!
 //! In reading order: [`Setup`] and [`Cluster`] here, `ask` (the leader, serving members, equality of data), [`proxy`]
 //! and [`dialler`] (the network between members), [`shim`] (slow and failing fsyncs, wrong clocks).
@@ -11,12 +15,11 @@ pub mod shim;
 
 pub use ask::Outcome;
 
-use crate::port::Port;
-use crate::process::{Kind, STOP_MAX, Server, initial_cluster};
+use crate::process::{Kind, SIGTERM, STOP_MAX, Server, initial_cluster};
 use crate::small_disk::{DISK_MIB, SmallDisk};
 use anyhow::{Context, Result};
 use dialler::Pids;
-use proxy::{Diallers, Link, Proxy};
+use proxy::{ANYBODY, Diallers, Link, Proxy};
 use shim::Shim;
 use std::io::Write;
 use std::net::SocketAddr;
@@ -56,7 +59,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// So many members of a server, with these flags and nothing else.
+    /// Describes a cluster with these flags, without the library of faults and without small disks.
     pub fn new(kind: Kind, members: usize, flags: &[&str]) -> Self {
         let flags = flags.iter().map(|flag| flag.to_string()).collect();
         Self { kind, program: None, members, flags, shim: false, small_disks: false, seed: 1 }
@@ -72,7 +75,7 @@ pub struct Address {
     pub endpoint: String,
 }
 
-/// Member processes and the network around them. Dropped, all of it is gone, its folder included.
+/// Member processes and the network around them. Dropping it kills the members, and deletes their folder.
 pub struct Cluster {
     /// The members, also those that do not run.
     pub members: Vec<Server>,
@@ -84,9 +87,9 @@ pub struct Cluster {
     disks: Vec<SmallDisk>,
     /// For each member, whether a fault may end it now.
     may_end: Vec<AtomicBool>,
-    /// For each member, whether it has been replaced: without data, it joins the cluster.
+    /// For each member, whether it has been replaced. If it starts without data, it then joins the existing cluster.
     joins: Vec<AtomicBool>,
-    // The proxies run on it; `None` only while the cluster is dropped.
+    /// The proxies run on it. It is `None` only while the cluster is dropped.
     runtime: Option<Runtime>,
     temp: TempDir,
 }
@@ -102,70 +105,110 @@ impl Cluster {
         Self::prepare(&Setup::new(kind, count, flags))?.started()
     }
 
-    /// Starts `count` members that talk to each other without proxies, for measurements, and waits until all serve. With
-    /// `program`, another one than [`Kind`]'s.
+    /// Starts `count` members that talk to each other without proxies, for measurements, and waits until all serve.
+    /// A `program` replaces that of [`Kind`].
     pub fn direct(kind: Kind, program: Option<&Path>, count: usize, flags: &[&str]) -> Result<Self> {
         let mut cluster = Self::prepare(&Setup::new(kind, count, flags))?;
+
         cluster.peers.clear();
         cluster.clients.clear();
         for member in &mut cluster.members {
             member.program = program.map(Path::to_owned);
             member.advertised_peer_url = None;
         }
-        cluster.list_members();
+
+        cluster.set_initial_cluster();
         cluster.started()
     }
 
     /// Starts the members of a prepared cluster, and waits until all serve.
     pub fn started(self) -> Result<Self> {
-        (0..self.len()).try_for_each(|n| self.spawn_only(n))?;
-        self.members.iter().try_for_each(Server::wait_ready)?;
+        for n in 0..self.len() {
+            self.spawn_only(n)?;
+        }
+        for member in &self.members {
+            member.wait_ready()?;
+        }
         Ok(self)
-    }
-
-    fn list_members(&mut self) {
-        let all = initial_cluster(&self.members);
-        self.members.iter_mut().for_each(|member| member.initial_cluster = Some(all.clone()));
     }
 
     /// Prepares the members and the network; no member runs yet.
     pub fn prepare(setup: &Setup) -> Result<Self> {
         let temp = tempfile::Builder::new().prefix("mechi-cluster-").tempdir()?;
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let library = setup.shim.then(|| shim::build(temp.path())).transpose()?;
-        let (mut members, mut shims, mut disks) = (Vec::new(), Vec::new(), Vec::new());
-        for n in 0..setup.members {
-            let home = temp.path().join(member_name(n));
-            std::fs::create_dir(&home)?;
-            let mut server = Server::at(setup.kind, &home, &[]);
-            (server.name, server.flags, server.program) = (member_name(n), setup.flags.clone(), setup.program.clone());
-            if let Some(library) = &library {
-                let shim = Shim::create(home.join("shim"))?;
-                server.env.extend(shim.env(library));
-                shims.push(shim);
-            }
-            disks.extend(setup.small_disks.then(|| server.on_small_disk(DISK_MIB)));
-            members.push(server);
+        let library = if setup.shim { Some(shim::build(temp.path())?) } else { None };
+
+        let mut cluster = Self {
+            members: Vec::new(),
+            peers: Vec::new(),
+            clients: Vec::new(),
+            shims: Vec::new(),
+            disks: Vec::new(),
+            may_end: Vec::new(),
+            joins: Vec::new(),
+            runtime: Some(runtime),
+            temp,
+        };
+        for _ in 0..setup.members {
+            cluster.add_member(setup, library.as_deref())?;
         }
-        let pids: Pids = members.iter().map(|member| member.process_id.clone()).collect();
-        let (mut peers, mut clients) = (Vec::new(), Vec::new());
-        {
-            let _inside = runtime.enter();
-            let to = |port: &Port| SocketAddr::from(([127, 0, 0, 1], port.number()));
-            for (member, n) in members.iter().zip(0_u64..) {
-                let seed = setup.seed ^ n << 32;
-                peers.push(Proxy::start(to(&member.peer_port), Diallers::Members(pids.clone()), seed)?);
-                let client = member.endpoint().parse().context("a server's address")?;
-                clients.push(Proxy::start(client, Diallers::Anybody, !seed)?);
-            }
-        }
-        for (member, peer) in members.iter_mut().zip(&peers) {
-            member.advertised_peer_url = Some(format!("http://{}", peer.endpoint()));
-        }
-        let [may_end, joins] = [(); 2].map(|()| members.iter().map(|_| AtomicBool::new(false)).collect());
-        let mut cluster = Self { members, peers, clients, shims, disks, may_end, joins, runtime: Some(runtime), temp };
-        cluster.list_members();
+
+        cluster.start_proxies(setup.seed)?;
+        cluster.set_initial_cluster();
         Ok(cluster)
+    }
+
+    /// Describes the next member, with the `library` of faults if there is one.
+    fn add_member(&mut self, setup: &Setup, library: Option<&Path>) -> Result<()> {
+        let name = member_name(self.len());
+        let home = self.temp.path().join(&name);
+        std::fs::create_dir(&home)?;
+
+        let mut server = Server::at(setup.kind, &home, &[]);
+        server.name = name;
+        server.flags = setup.flags.clone();
+        server.program = setup.program.clone();
+
+        if let Some(library) = library {
+            let shim = Shim::create(home.join("shim"))?;
+            server.env.extend(shim.env(library));
+            self.shims.push(shim);
+        }
+        if setup.small_disks {
+            self.disks.push(server.on_small_disk(DISK_MIB));
+        }
+
+        self.members.push(server);
+        self.may_end.push(AtomicBool::new(false));
+        self.joins.push(AtomicBool::new(false));
+        Ok(())
+    }
+
+    /// Puts a proxy in front of each member's two ports, and lets the member advertise the one for its peers.
+    fn start_proxies(&mut self, seed: u64) -> Result<()> {
+        let _in_runtime = self.runtime.as_ref().expect("the cluster is not being dropped").enter();
+        let pids: Pids = self.members.iter().map(|member| member.process_id.clone()).collect();
+
+        for (n, member) in self.members.iter_mut().enumerate() {
+            let member_seed = seed ^ ((n as u64) << 32);
+
+            let peer_address = SocketAddr::from(([127, 0, 0, 1], member.peer_port.number()));
+            let peer_proxy = Proxy::start(peer_address, Diallers::Members(pids.clone()), member_seed)?;
+            member.advertised_peer_url = Some(format!("http://{}", peer_proxy.endpoint()));
+            self.peers.push(peer_proxy);
+
+            let client_address = member.endpoint().parse().context("a server's address")?;
+            self.clients.push(Proxy::start(client_address, Diallers::Anybody, !member_seed)?);
+        }
+        Ok(())
+    }
+
+    /// Gives every member the list of all members, with their present peer URLs.
+    fn set_initial_cluster(&mut self) {
+        let all = initial_cluster(&self.members);
+        for member in &mut self.members {
+            member.initial_cluster = Some(all.clone());
+        }
     }
 
     /// The folder of all members.
@@ -178,7 +221,7 @@ impl Cluster {
         self.members.len()
     }
 
-    /// Never: a cluster has a member.
+    /// Whether it has no members.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -190,9 +233,8 @@ impl Cluster {
 
     /// How clients reach the members, through proxies that faults can cut.
     pub fn addresses(&self) -> Vec<Address> {
-        let address =
-            |(member, client): (&Server, &Proxy)| Address { name: member.name.clone(), endpoint: client.endpoint() };
-        self.members.iter().zip(&self.clients).map(address).collect()
+        let with_proxies = self.members.iter().zip(&self.clients);
+        with_proxies.map(|(member, proxy)| Address { name: member.name.clone(), endpoint: proxy.endpoint() }).collect()
     }
 
     /// `host:port` of all members, separated by commas, without proxies.
@@ -212,7 +254,9 @@ impl Cluster {
 
     /// The library of faults in front of member `n`'s C library.
     ///
-    /// - Errors: the cluster was set up without.
+    /// # Errors
+    ///
+    /// The cluster was set up without the library.
     pub fn shim(&self, n: usize) -> Result<&Shim> {
         self.shims.get(n).context("the cluster was started without the library of faults")
     }
@@ -221,12 +265,18 @@ impl Cluster {
 
     /// Starts member `n` without waiting, if it does not run.
     pub fn spawn_only(&self, n: usize) -> Result<()> {
-        if self.members[n].pid().is_none() {
-            let joins = [("ETCD_INITIAL_CLUSTER_STATE", "existing")];
-            self.members[n].spawn_with(if self.joins[n].load(Ordering::Relaxed) { &joins } else { &[] })?;
-            self.may_end[n].store(false, Ordering::Relaxed);
-            self.open(n, true);
+        if self.members[n].pid().is_some() {
+            return Ok(());
         }
+
+        if self.joins[n].load(Ordering::Relaxed) {
+            self.members[n].spawn_with(&[("ETCD_INITIAL_CLUSTER_STATE", "existing")])?;
+        } else {
+            self.members[n].spawn_only()?;
+        }
+
+        self.may_end[n].store(false, Ordering::Relaxed);
+        self.set_client_port_open(n, true);
         Ok(())
     }
 
@@ -236,18 +286,21 @@ impl Cluster {
         self.members[n].wait_ready()
     }
 
-    /// kill -9, and waits until the process is gone; returns whether there was one.
+    /// Sends SIGKILL, and waits until the process is gone. Returns whether there was one.
     pub fn kill(&self, n: usize) -> Result<bool> {
         // A member that has crashed must not pass for a killed one.
         self.ended(n);
-        let ran = self.members[n].kill();
-        self.open(n, false);
-        ran
+
+        let killed = self.members[n].kill();
+        self.set_client_port_open(n, false);
+        killed
     }
 
-    /// SIGTERM, and waits until the process is gone.
+    /// Sends SIGTERM, and waits until the process is gone.
     ///
-    /// - Errors: there was no process, or it did not stop in time and was killed.
+    /// # Errors
+    ///
+    /// There was no process, or it did not stop in time and was killed.
     pub fn stop(&self, n: usize) -> Result<ExitStatus> {
         let status = self.members[n].stop();
         self.kill(n)?;
@@ -257,20 +310,22 @@ impl Cluster {
     /// Stops all members at once, also paused ones; those that do not stop in time are killed.
     pub fn stop_all(&self) -> Result<()> {
         let running: Vec<usize> = (0..self.len()).filter(|n| self.is_running(*n)).collect();
-        for n in &running {
-            // One that has ended since then needs no signal.
-            let _ = self.members[*n].thaw().and_then(|()| self.members[*n].signal(15));
+        for &n in &running {
+            let member = &self.members[n];
+            // A member that has ended since then needs no signal.
+            let _ = member.thaw().and_then(|()| member.signal(SIGTERM));
         }
-        for n in &running {
-            if self.members[*n].wait_exit(STOP_MAX).is_err() {
-                self.violation(*n, &format!("{LATE} did not stop after SIGTERM"));
+
+        for &n in &running {
+            if self.members[n].wait_exit(STOP_MAX).is_err() {
+                self.violation(n, &format!("{LATE} did not stop after SIGTERM"));
             }
-            self.kill(*n)?;
+            self.kill(n)?;
         }
         Ok(())
     }
 
-    /// SIGSTOP: the process keeps its connections and does nothing. Returns whether there was a process.
+    /// Sends SIGSTOP: the process keeps its connections and does nothing. Returns whether there was a process.
     pub fn freeze(&self, n: usize) -> Result<bool> {
         let is_running = self.members[n].pid().is_some();
         if is_running {
@@ -279,7 +334,7 @@ impl Cluster {
         Ok(is_running)
     }
 
-    /// SIGCONT, if the process is there.
+    /// Sends SIGCONT, if there is a process.
     pub fn thaw(&self, n: usize) -> Result<()> {
         if self.members[n].pid().is_some() { self.members[n].thaw() } else { Ok(()) }
     }
@@ -289,11 +344,12 @@ impl Cluster {
         self.may_end[n].store(may_end, Ordering::Relaxed);
     }
 
-    /// The exit status of member `n` if it has ended by itself since the last call. Unless [`Cluster::allow_end`] allows
-    /// that, it is a violation.
+    /// Returns the exit status of member `n` if it has ended by itself since the last call. That is recorded as a
+    /// violation, unless [`Cluster::allow_end`] has allowed it.
     pub fn ended(&self, n: usize) -> Option<ExitStatus> {
         let status = self.members[n].wait_exit(Duration::ZERO).ok()?;
-        self.open(n, false);
+        self.set_client_port_open(n, false);
+
         if !self.may_end[n].load(Ordering::Relaxed) {
             self.violation(n, &format!("ended by itself with {status}, and no fault asked for it"));
         }
@@ -306,8 +362,9 @@ impl Cluster {
         self.members[n].pid().is_some()
     }
 
-    /// Clients of a member without a process are refused, as by a machine whose server is down.
-    fn open(&self, n: usize, is_open: bool) {
+    /// Opens or closes member `n`'s proxy for clients. While the member has no process, clients must be refused, as by
+    /// a machine whose server is down.
+    fn set_client_port_open(&self, n: usize, is_open: bool) {
         if let Some(client) = self.clients.get(n) {
             client.set_open(is_open);
         }
@@ -317,13 +374,14 @@ impl Cluster {
 
     /// Changes what happens to everything that `from` sends to `to`.
     pub fn link(&self, from: usize, to: usize, change: impl Fn(&mut Link)) {
+        // Either member may have dialled the connection that carries the data.
         self.peers[to].change(from, |rule| change(&mut rule.to_server));
         self.peers[from].change(to, |rule| change(&mut rule.to_dialler));
     }
 
     /// Changes what happens between clients and member `n`, in both directions.
     pub fn client_link(&self, n: usize, change: impl Fn(&mut Link)) {
-        self.clients[n].change(0, |rule| rule.both(change));
+        self.clients[n].change(ANYBODY, |rule| rule.both(change));
     }
 
     /// Lets nothing pass that `from` sends to `to`; the other direction stays.
@@ -357,7 +415,7 @@ impl Cluster {
 
     /// Closes all connections of clients to member `n`.
     pub fn reset_clients(&self, n: usize) {
-        self.clients[n].change(0, |rule| rule.resets += 1);
+        self.clients[n].change(ANYBODY, |rule| rule.resets += 1);
     }
 
     /// How often a rule of the network has held something up so far.
@@ -375,9 +433,12 @@ impl Cluster {
     /// Records a violation by member `n`, which [`Cluster::write_logs`] adds to its log.
     pub fn violation(&self, n: usize, text: &str) {
         let member = &self.members[n];
-        let file = std::fs::File::options().create(true).append(true).open(member.home.join(VIOLATIONS));
+        let path = member.home.join(VIOLATIONS);
+
         // If the folder cannot be written to, the run fails anyway.
-        let _ = file.map(|mut file| writeln!(file, "fatal: harness: {} {text}", member.name));
+        if let Ok(mut file) = std::fs::File::options().create(true).append(true).open(path) {
+            let _ = writeln!(file, "fatal: harness: {} {text}", member.name);
+        }
     }
 
     /// Writes one file for each member into `folder`: the logs of all its starts, then its violations.

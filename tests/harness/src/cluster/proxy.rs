@@ -1,7 +1,10 @@
-//! A TCP proxy in front of one port. Each direction of a link can be cut, delayed and made lossy, and connections can be
-//! closed.
+//! A TCP proxy in front of one port. Each direction of a link can be cut, delayed and made lossy, and connections can
+//! be closed.
 //!
-//! In front of a peer port, each other member has a link of its own; in front of a client port, all connections are one link.
+//! The proxy has a [`Rule`] for each *dialler*. In front of a peer port, each other member is a dialler of its own; in
+//! front of a client port, all connections count as one.
+//!
+//! Invariant: like TCP, an open connection neither loses nor reorders data. A cut or a lost packet only holds it up.
 
 use super::dialler::{Pids, identify};
 use crate::port::Port;
@@ -16,6 +19,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// How long a lost packet holds up the data behind it: TCP's shortest time before it retransmits.
@@ -26,6 +30,9 @@ const PIECE_BYTES: usize = 64 << 10;
 
 /// Pieces under way in one direction of one connection; then its sender waits.
 const PIECES_MAX: usize = 64;
+
+/// The number of the only dialler of [`Diallers::Anybody`].
+pub(super) const ANYBODY: usize = 0;
 
 /// What happens to data in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,7 +71,7 @@ impl Rule {
 /// The sources of connections that a proxy distinguishes.
 #[derive(Clone)]
 pub enum Diallers {
-    /// None: all connections are link 0.
+    /// All connections count as dialler 0.
     Anybody,
     /// Members, by their processes.
     Members(Pids),
@@ -73,71 +80,40 @@ pub enum Diallers {
 /// A proxy; it ends when it is dropped.
 pub struct Proxy {
     port: Port,
-    links: Arc<Mutex<BTreeMap<usize, watch::Sender<Rule>>>>,
-    held_up: Arc<AtomicU64>,
+    shared: Arc<Shared>,
     open: watch::Sender<bool>,
     task: tokio::task::JoinHandle<()>,
 }
 
+/// What a proxy shares with its connections.
+struct Shared {
+    /// The proxy's own port.
+    port: u16,
+    server: SocketAddr,
+    diallers: Diallers,
+    rules: Mutex<BTreeMap<usize, watch::Sender<Rule>>>,
+    held_up: AtomicU64,
+}
+
 impl Proxy {
-    /// Listens on a free port and passes connections on to `to`; must be called in a runtime, on which it then runs.
+    /// Listens on a free port and passes connections on to `to`. It must be called in a runtime, on which it then runs.
     ///
-    /// While it is closed (it begins open) it does not listen, so that clients are refused as by a host whose server is
-    /// down.
+    /// The proxy begins open. While it is closed it does not listen, so that clients are refused as by a host whose
+    /// server is down.
     pub fn start(to: SocketAddr, diallers: Diallers, seed: u64) -> Result<Self> {
         let port = Port::keep();
-        let number = port.number();
-        let bind = move || {
-            let listener = std::net::TcpListener::bind(("127.0.0.1", number))?;
-            listener.set_nonblocking(true)?;
-            TcpListener::from_std(listener)
-        };
-        let mut listener = Some(bind()?);
-        let links = Arc::new(Mutex::new(BTreeMap::<usize, watch::Sender<Rule>>::new()));
-        let held_up = Arc::new(AtomicU64::new(0));
-        let (open, mut opened) = watch::channel(true);
-        let (all, counter) = (links.clone(), held_up.clone());
-        let task = tokio::spawn(async move {
-            let mut connections = tokio::task::JoinSet::new();
-            for connection in 0_u64.. {
-                let accepted = loop {
-                    let is_open = *opened.borrow_and_update();
-                    match (&listener, is_open) {
-                        (Some(_), false) => listener = None,
-                        // The port is reserved, so that a failure now is temporary.
-                        (None, true) => match bind() {
-                            Ok(bound) => listener = Some(bound),
-                            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-                        },
-                        (None, false) => {
-                            if opened.changed().await.is_err() {
-                                return;
-                            }
-                        }
-                        (Some(listening), true) => tokio::select! {
-                            accepted = listening.accept() => break accepted,
-                            changed = opened.changed() => if changed.is_err() { return },
-                        },
-                    }
-                };
-                while connections.try_join_next().is_some() {}
-                let Ok((dialled, address)) = accepted else { continue };
-                let (all, diallers, held_up) = (all.clone(), diallers.clone(), counter.clone());
-                connections.spawn(async move {
-                    let from = match diallers {
-                        Diallers::Anybody => 0,
-                        Diallers::Members(pids) => match identify(address.port(), number, pids).await {
-                            Some(from) => from,
-                            None => return,
-                        },
-                    };
-                    let link = all.lock().expect("no panic while locked").entry(from).or_default().subscribe();
-                    // Both ends notice how their connection ended.
-                    let _ = pass(dialled, to, link, held_up, Rng::new(seed ^ connection << 8)).await;
-                });
-            }
+        let (open, is_open) = watch::channel(true);
+        let listener = Listener { port: port.number(), socket: Some(bind(port.number())?), is_open };
+
+        let shared = Arc::new(Shared {
+            port: port.number(),
+            server: to,
+            diallers,
+            rules: Mutex::default(),
+            held_up: AtomicU64::new(0),
         });
-        Ok(Self { port, links, held_up, open, task })
+        let task = tokio::spawn(accept_connections(listener, shared.clone(), seed));
+        Ok(Self { port, shared, open, task })
     }
 
     /// `127.0.0.1:PORT` at which it listens.
@@ -145,9 +121,9 @@ impl Proxy {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Changes the rule for connections from `from`.
+    /// Changes the rule for connections from the dialler `from`.
     pub fn change(&self, from: usize, change: impl FnOnce(&mut Rule)) {
-        self.links.lock().expect("no panic while locked").entry(from).or_default().send_modify(change);
+        self.shared.rules.lock().expect("no panic while locked").entry(from).or_default().send_modify(change);
     }
 
     /// Opens or closes the port.
@@ -157,7 +133,7 @@ impl Proxy {
 
     /// How many pieces and connections a rule has held up, delayed or closed so far.
     pub fn held_up(&self) -> u64 {
-        self.held_up.load(Ordering::Relaxed)
+        self.shared.held_up.load(Ordering::Relaxed)
     }
 }
 
@@ -167,99 +143,183 @@ impl Drop for Proxy {
     }
 }
 
-/// Waits until no rule cuts the link any more; counts once if one did.
-async fn wait_uncut(link: &mut watch::Receiver<Rule>, is_cut: fn(&Rule) -> bool, held_up: &AtomicU64) -> Result<()> {
-    if is_cut(&link.borrow()) {
-        held_up.fetch_add(1, Ordering::Relaxed);
-        link.wait_for(|rule| !is_cut(rule)).await?;
+impl Shared {
+    /// Follows the rule for a dialler.
+    fn rule(&self, dialler: usize) -> watch::Receiver<Rule> {
+        self.rules.lock().expect("no panic while locked").entry(dialler).or_default().subscribe()
     }
-    Ok(())
+
+    fn count_held_up(&self) {
+        self.held_up.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
-async fn pass(
-    dialled: TcpStream,
-    to: SocketAddr,
-    link: watch::Receiver<Rule>,
-    held_up: Arc<AtomicU64>,
-    mut rng: Rng,
-) -> Result<()> {
-    let resets = link.borrow().resets;
-    let (mut first, mut watched) = (link.clone(), link.clone());
-    let both = async {
-        // A connection is made in both directions.
-        wait_uncut(&mut first, Rule::is_cut, &held_up).await?;
-        let reached = TcpStream::connect(to).await?;
-        reached.set_nodelay(true)?;
-        dialled.set_nodelay(true)?;
-        let (from_read, from_write) = dialled.into_split();
-        let (to_read, to_write) = reached.into_split();
-        let there =
-            Pump { link: link.clone(), side: |rule| rule.to_server, held_up: &held_up, rng: Rng::new(rng.next_u64()) };
-        let back =
-            Pump { link: link.clone(), side: |rule| rule.to_dialler, held_up: &held_up, rng: Rng::new(rng.next_u64()) };
-        // The connection ends with either side.
-        tokio::select! {
-            ended = there.run(from_read, to_write) => ended,
-            ended = back.run(to_read, from_write) => ended,
+/// A port that listens only while the proxy is open.
+struct Listener {
+    port: u16,
+    socket: Option<TcpListener>,
+    is_open: watch::Receiver<bool>,
+}
+
+impl Listener {
+    /// Waits for the next connection and its dialler's address. Returns `None` when the proxy is dropped.
+    async fn accept(&mut self) -> Option<(TcpStream, SocketAddr)> {
+        loop {
+            let is_open = *self.is_open.borrow_and_update();
+            if !is_open {
+                self.socket = None;
+                self.is_open.changed().await.ok()?;
+                continue;
+            }
+
+            if self.socket.is_none() {
+                self.socket = bind(self.port).ok();
+            }
+            let Some(socket) = &self.socket else {
+                // The port is reserved, so the failure is temporary.
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                continue;
+            };
+
+            tokio::select! {
+                accepted = socket.accept() => if let Ok(connection) = accepted {
+                    return Some(connection);
+                },
+                changed = self.is_open.changed() => changed.ok()?,
+            }
         }
+    }
+}
+
+fn bind(port: u16) -> std::io::Result<TcpListener> {
+    let listener = std::net::TcpListener::bind(("127.0.0.1", port))?;
+    listener.set_nonblocking(true)?;
+    TcpListener::from_std(listener)
+}
+
+/// Serves each connection in a task of its own. Those tasks end with this one.
+async fn accept_connections(mut listener: Listener, shared: Arc<Shared>, seed: u64) {
+    let mut connections = JoinSet::new();
+    for number in 0_u64.. {
+        let Some((dialled, address)) = listener.accept().await else { return };
+
+        // The set keeps ended tasks until they are joined.
+        while connections.try_join_next().is_some() {}
+        connections.spawn(serve(shared.clone(), dialled, address.port(), Rng::new(seed ^ (number << 8))));
+    }
+}
+
+/// Passes a connection on, until one side ends it or its rule resets it.
+async fn serve(shared: Arc<Shared>, dialled: TcpStream, dialler_port: u16, rng: Rng) {
+    let dialler = match &shared.diallers {
+        Diallers::Anybody => Some(ANYBODY),
+        Diallers::Members(pids) => identify(dialler_port, shared.port, pids.clone()).await,
     };
+    let Some(dialler) = dialler else { return };
+
+    let mut rule = shared.rule(dialler);
+    let resets_before = rule.borrow().resets;
+    let relaying = relay(&shared, dialled, rule.clone(), rng);
     tokio::select! {
-        ended = both => ended,
-        _ = watched.wait_for(|rule| rule.resets > resets) => {
-            held_up.fetch_add(1, Ordering::Relaxed);
-            Ok(())
-        }
+        // An error needs no report, since both sides notice how their connection has ended.
+        _ = relaying => {}
+        _ = rule.wait_for(|rule| rule.resets > resets_before) => shared.count_held_up(),
+    }
+}
+
+/// Connects to the server, and passes data on in both directions until one of them ends.
+async fn relay(shared: &Shared, dialled: TcpStream, mut rule: watch::Receiver<Rule>, mut rng: Rng) -> Result<()> {
+    // TCP's handshake needs both directions.
+    let is_cut = rule.borrow().is_cut();
+    if is_cut {
+        shared.count_held_up();
+        rule.wait_for(|rule| !rule.is_cut()).await?;
+    }
+
+    let server = TcpStream::connect(shared.server).await?;
+    server.set_nodelay(true)?;
+    dialled.set_nodelay(true)?;
+    let (dialler_reader, dialler_writer) = dialled.into_split();
+    let (server_reader, server_writer) = server.into_split();
+
+    let to_server = Direction { shared, rule: rule.clone(), link_of: |rule| rule.to_server };
+    let to_dialler = Direction { shared, rule, link_of: |rule| rule.to_dialler };
+    let to_server_rng = Rng::new(rng.next_u64());
+    let to_dialler_rng = Rng::new(rng.next_u64());
+    tokio::select! {
+        ended = to_server.pump(dialler_reader, server_writer, to_server_rng) => ended,
+        ended = to_dialler.pump(server_reader, dialler_writer, to_dialler_rng) => ended,
     }
 }
 
 /// One direction of one connection.
-struct Pump<'a> {
-    link: watch::Receiver<Rule>,
-    side: fn(&Rule) -> Link,
-    held_up: &'a AtomicU64,
-    rng: Rng,
+struct Direction<'a> {
+    shared: &'a Shared,
+    rule: watch::Receiver<Rule>,
+    /// Picks this direction from the rule.
+    link_of: fn(&Rule) -> Link,
 }
 
-impl Pump<'_> {
-    /// Passes data on until one side ends: a queue of pieces, each with the time at which it arrives.
-    async fn run(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) -> Result<()> {
-        let (tx, mut rx) = mpsc::channel::<(Instant, Vec<u8>)>(PIECES_MAX);
-        let (mut link, side, held_up) = (self.link.clone(), self.side, self.held_up);
-        let read = async move {
-            let mut piece = vec![0; PIECE_BYTES];
-            loop {
-                let read = from.read(&mut piece).await?;
-                if read == 0 {
-                    return anyhow::Ok(());
-                }
-                let now = side(&self.link.borrow());
-                let mut wait = now.delay;
-                if self.rng.chance(now.loss_percent) {
-                    wait += RETRANSMIT;
-                }
-                if !wait.is_zero() {
-                    held_up.fetch_add(1, Ordering::Relaxed);
-                }
-                if tx.send((Instant::now() + wait, piece[..read].to_vec())).await.is_err() {
-                    return Ok(());
-                }
+/// Data on its way.
+struct Piece {
+    arrives_at: Instant,
+    bytes: Vec<u8>,
+}
+
+impl Direction<'_> {
+    /// Passes data on until it ends. A queue lies between reading and writing, so that the delays of pieces overlap.
+    async fn pump(&self, from: OwnedReadHalf, to: OwnedWriteHalf, rng: Rng) -> Result<()> {
+        let (tx, rx) = mpsc::channel(PIECES_MAX);
+        tokio::try_join!(self.read_pieces(from, tx, rng), self.write_pieces(rx, to))?;
+        Ok(())
+    }
+
+    /// Reads pieces, and decides when each one arrives.
+    async fn read_pieces(&self, mut from: OwnedReadHalf, tx: mpsc::Sender<Piece>, mut rng: Rng) -> Result<()> {
+        let mut buffer = vec![0; PIECE_BYTES];
+        loop {
+            let length = from.read(&mut buffer).await?;
+            if length == 0 {
+                return Ok(());
             }
-        };
-        let write = async move {
-            while let Some((due, piece)) = rx.recv().await {
-                if due > Instant::now() {
-                    tokio::time::sleep_until(due).await;
-                }
-                while side(&link.borrow()).is_cut {
-                    held_up.fetch_add(1, Ordering::Relaxed);
-                    link.wait_for(|rule| !side(rule).is_cut).await?;
-                }
-                to.write_all(&piece).await?;
+
+            let link = self.link();
+            let mut delay = link.delay;
+            if rng.chance(link.loss_percent) {
+                delay += RETRANSMIT;
             }
-            to.shutdown().await?;
-            anyhow::Ok(())
-        };
-        tokio::try_join!(read, write).map(|_| ())
+            if !delay.is_zero() {
+                self.shared.count_held_up();
+            }
+
+            let piece = Piece { arrives_at: Instant::now() + delay, bytes: buffer[..length].to_vec() };
+            if tx.send(piece).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Writes each piece once its time has come and the link is not cut.
+    async fn write_pieces(&self, mut rx: mpsc::Receiver<Piece>, mut to: OwnedWriteHalf) -> Result<()> {
+        let mut rule = self.rule.clone();
+        while let Some(piece) = rx.recv().await {
+            if piece.arrives_at > Instant::now() {
+                tokio::time::sleep_until(piece.arrives_at).await;
+            }
+            while self.link().is_cut {
+                self.shared.count_held_up();
+                rule.wait_for(|rule| !(self.link_of)(rule).is_cut).await?;
+            }
+            to.write_all(&piece.bytes).await?;
+        }
+
+        to.shutdown().await?;
+        Ok(())
+    }
+
+    /// What the rule says about this direction now.
+    fn link(&self) -> Link {
+        (self.link_of)(&self.rule.borrow())
     }
 }
 

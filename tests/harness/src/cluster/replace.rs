@@ -17,25 +17,31 @@ const ASK_MAX: Duration = Duration::from_secs(8);
 impl Cluster {
     /// Removes a stopped member whose directory is empty, and adds a new one at its URL; then it can be started.
     ///
-    /// - Errors: the other members do not accept the changes in time.
+    /// # Errors
+    ///
+    /// The other members do not accept the changes in time.
     pub async fn replace(&self, n: usize) -> Result<()> {
         let url = &self.members[n].peer_url();
         self.joins[n].store(true, Ordering::Relaxed);
+
         let replaced =
             wait::within(CHANGE_MAX, || async move { self.try_replace(n, url).await.unwrap_or(false) }).await;
         replaced.with_context(|| format!("{} was not replaced:\n{}", self.name(n), self.logs()))
     }
 
-    /// One step; returns whether the new member is listed.
+    /// Takes the next step through the first other member that answers: removes the old member at `url`, or adds the
+    /// new one. Returns whether the new member is listed.
     async fn try_replace(&self, n: usize, url: &str) -> Result<bool> {
         let others = (0..self.len()).filter(|other| *other != n);
         for other in others {
             let Ok(client) = self.connect(other).await else { continue };
             let mut cluster = client.cluster;
-            let listed = cluster.member_list(pb::MemberListRequest { linearizable: true });
-            let Ok(Ok(listed)) = timeout(ASK_MAX, listed).await else { continue };
-            let known = listed.into_inner().members.into_iter().find(|member| member.peer_ur_ls == [url]);
-            return match known {
+            let listing = cluster.member_list(pb::MemberListRequest { linearizable: true });
+            let Ok(Ok(listed)) = timeout(ASK_MAX, listing).await else { continue };
+
+            let at_url = listed.into_inner().members.into_iter().find(|member| member.peer_ur_ls == [url]);
+            return match at_url {
+                // A member has client URLs only once it has started.
                 Some(new) if new.client_ur_ls.is_empty() => Ok(true),
                 Some(old) => {
                     let removed = cluster.member_remove(pb::MemberRemoveRequest { id: old.id });

@@ -15,15 +15,41 @@ const SOURCE: &str = include_str!("shim.c");
 /// The environment variable with the path of the file of numbers.
 const VARIABLE: &str = "MECHI_TEST_SHIM";
 
-/// Numbers of 64 bits in the file; `struct control` in `shim.c` has the same order.
-const NUMBERS: usize = 8;
+/// The numbers of 64 bits in the file, in the order of `struct control` in `shim.c`.
+#[derive(Clone, Copy)]
+enum Field {
+    // The orders, which the test writes.
+    FsyncDelayUs,
+    FsyncsToFail,
+    ClockOffsetNs,
+    ClockRatePpm,
+    ClockBaseNs,
+    // The counts, which the library writes.
+    FsyncsSlowed,
+    FsyncsFailed,
+    ClocksChanged,
+}
+
+impl Field {
+    const COUNT: u64 = 8;
+    const ORDERS: [Self; 5] =
+        [Self::FsyncDelayUs, Self::FsyncsToFail, Self::ClockOffsetNs, Self::ClockRatePpm, Self::ClockBaseNs];
+
+    fn offset(self) -> u64 {
+        8 * self as u64
+    }
+}
 
 /// Compiles the library into a folder; returns its path.
 ///
-/// - Errors: there is no C compiler (`cc`), or it refuses the source.
+/// # Errors
+///
+/// There is no C compiler (`cc`), or it refuses the source.
 pub fn build(folder: &Path) -> Result<PathBuf> {
-    let (source, library) = (folder.join("shim.c"), folder.join("shim.so"));
+    let source = folder.join("shim.c");
+    let library = folder.join("shim.so");
     std::fs::write(&source, SOURCE)?;
+
     let ran = Command::new("cc")
         .args(["-O2", "-shared", "-fPIC", "-o"])
         .arg(&library)
@@ -70,7 +96,7 @@ impl Shim {
     /// Creates the file; without orders, the library changes nothing.
     pub fn create(path: PathBuf) -> Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-        file.set_len(8 * NUMBERS as u64)?;
+        file.set_len(8 * Field::COUNT)?;
         Ok(Self { file, path })
     }
 
@@ -81,43 +107,46 @@ impl Shim {
 
     /// Delays each fsync.
     pub fn slow_fsyncs(&self, delay: Duration) -> Result<()> {
-        self.write(0, delay.as_micros() as i64)
+        self.write(Field::FsyncDelayUs, delay.as_micros() as i64)
     }
 
     /// Makes the next `count` fsyncs fail with EIO without syncing anything.
     pub fn fail_fsyncs(&self, count: i64) -> Result<()> {
-        self.write(1, count)
+        self.write(Field::FsyncsToFail, count)
     }
 
     /// Adds so many nanoseconds to the wall clock.
     pub fn shift_clock(&self, nanoseconds: i64) -> Result<()> {
-        self.write(2, nanoseconds)
+        self.write(Field::ClockOffsetNs, nanoseconds)
     }
 
     /// Makes the wall clock run faster, by so many millionths, from now on.
     pub fn speed_clock(&self, millionths: i64) -> Result<()> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        self.write(4, now.as_nanos() as i64)?;
-        self.write(3, millionths)
+        self.write(Field::ClockBaseNs, now.as_nanos() as i64)?;
+        self.write(Field::ClockRatePpm, millionths)
     }
 
     /// Withdraws all orders.
     pub fn heal(&self) -> Result<()> {
-        (0..5).try_for_each(|place| self.write(place, 0))
+        for order in Field::ORDERS {
+            self.write(order, 0)?;
+        }
+        Ok(())
     }
 
     /// Delayed fsyncs, failed fsyncs, and reads of a wrong wall clock so far.
     pub fn counts(&self) -> Result<[i64; 3]> {
-        Ok([self.read(5)?, self.read(6)?, self.read(7)?])
+        Ok([self.read(Field::FsyncsSlowed)?, self.read(Field::FsyncsFailed)?, self.read(Field::ClocksChanged)?])
     }
 
-    fn write(&self, place: u64, number: i64) -> Result<()> {
-        Ok(self.file.write_all_at(&number.to_ne_bytes(), 8 * place)?)
+    fn write(&self, field: Field, number: i64) -> Result<()> {
+        Ok(self.file.write_all_at(&number.to_ne_bytes(), field.offset())?)
     }
 
-    fn read(&self, place: u64) -> Result<i64> {
+    fn read(&self, field: Field) -> Result<i64> {
         let mut number = [0; 8];
-        self.file.read_exact_at(&mut number, 8 * place)?;
+        self.file.read_exact_at(&mut number, field.offset())?;
         Ok(i64::from_ne_bytes(number))
     }
 }
