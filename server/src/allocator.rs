@@ -1,8 +1,11 @@
 //! The allocator, and when it gives freed pages back to the system.
 //!
-//! A page that was given back costs a fault when it is used again, which is most of the time of a start or a snapshot.
-//! But kept pages can double a member's memory. So only a busy member with a large `--memory-limit` keeps them for a
-//! moment.
+//! A page that was given back costs a page fault when it is used again. Such faults would take most of the time of a
+//! start or a snapshot. But keeping freed pages can double a member's memory. So a member keeps them only for a moment,
+//! only while it is busy, and only if it has a large `--memory-limit`. The [`Governor`] decides when it is busy.
+//!
+//! mimalloc also holds empty pages for each thread, and only that thread can free them. So the threads *tidy*: each
+//! frees its own pages when it is idle, or when the governor asks for that.
 
 #![allow(unsafe_code)]
 
@@ -15,25 +18,30 @@ use std::ffi::{c_int, c_long};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// mimalloc's `mi_option_purge_delay`: milliseconds that freed pages are kept.
-const PURGE_DELAY: c_int = 15;
+/// The id of mimalloc's `mi_option_purge_delay`: for how many milliseconds freed pages are kept.
+const OPTION_PURGE_DELAY: c_int = 15;
 
-/// Its `mi_option_page_full_retain`: the full pages of each size that a thread keeps for itself.
-const PAGE_FULL_RETAIN: c_int = 36;
+/// The id of `mi_option_page_full_retain`: how many full pages of each size a thread keeps for itself.
+const OPTION_PAGE_FULL_RETAIN: c_int = 36;
 
+/// For how long a busy member keeps freed pages.
+const BUSY_PURGE_DELAY_MS: c_long = 250;
+
+/// Whether the memory limit leaves room for kept pages.
 static MAY_KEEP_PAGES: AtomicBool = AtomicBool::new(false);
 
-/// The number of requests to all threads to free their empty pages.
-static TIDYINGS: AtomicU64 = AtomicU64::new(0);
+/// How often the governor has asked all threads to tidy.
+static TIDY_REQUESTS: AtomicU64 = AtomicU64::new(0);
 
-// SAFETY: all take only numbers, and mimalloc ignores an option that it does not know.
+// SAFETY: these functions take no pointers, and mimalloc ignores an option that it does not know.
 unsafe extern "C" {
     safe fn mi_option_set(option: c_int, value: c_long);
     safe fn mi_collect(force: bool);
     safe fn mi_malloc(size: usize) -> *mut u8;
 }
 
-/// The sizes of the two levels of the page table that sled allocates for each generation. It uses a few pages of them.
+/// The sizes of the two levels of the page table that sled allocates for each database. sled writes to only a few pages
+/// of them.
 #[cfg(any(target_os = "linux", test))]
 const PAGE_TABLE_BYTES: [usize; 2] = [2 << 20, 4 << 20];
 
@@ -48,7 +56,7 @@ pub struct Allocator;
 unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        // Every block is aligned to a word, and the plain call is shorter.
+        // mimalloc aligns every block to a word, and its call without an alignment does less work.
         if layout.align() <= align_of::<usize>() {
             return mi_malloc(layout.size());
         }
@@ -78,11 +86,13 @@ unsafe impl GlobalAlloc for Allocator {
     #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         use rustix::mm::{Advice, madvise};
+
         let size = layout.size();
         if !PAGE_TABLE_BYTES.contains(&size) {
             // SAFETY: as above.
             return unsafe { MiMalloc.alloc_zeroed(layout) };
         }
+
         // SAFETY: all writes and the advice stay within the new allocation. It is private anonymous memory, whose pages
         // Linux reads as zeros after `MADV_DONTNEED`.
         unsafe {
@@ -90,76 +100,111 @@ unsafe impl GlobalAlloc for Allocator {
             if start.is_null() {
                 return start;
             }
-            let head = start.addr().next_multiple_of(PAGE_BYTES) - start.addr();
-            let pages = (size - head) / PAGE_BYTES * PAGE_BYTES;
-            let dropped = madvise(start.add(head).cast(), pages, Advice::LinuxDontNeed).map_or(0, |()| pages);
-            start.write_bytes(0, head);
-            start.add(head + dropped).write_bytes(0, size - head - dropped);
+
+            // The kernel drops the whole pages, which zeroes them without taking memory.
+            let head_bytes = start.addr().next_multiple_of(PAGE_BYTES) - start.addr();
+            let whole_pages_bytes = (size - head_bytes) / PAGE_BYTES * PAGE_BYTES;
+            let advised = madvise(start.add(head_bytes).cast(), whole_pages_bytes, Advice::LinuxDontNeed);
+            let dropped_bytes = if advised.is_ok() { whole_pages_bytes } else { 0 };
+
+            // The bytes before and after the dropped pages are zeroed by writing.
+            let tail_offset = head_bytes + dropped_bytes;
+            start.write_bytes(0, head_bytes);
+            start.add(tail_offset).write_bytes(0, size - tail_offset);
             start
         }
     }
 }
 
-/// Keeps freed pages during the start, if `memory_limit` leaves room for them.
+/// Configures the allocator for the start, during which the member counts as busy.
 pub fn configure(memory_limit: u64) {
     MAY_KEEP_PAGES.store(memory_limit >= KEEPS_PAGES_BYTES_MIN, Relaxed);
-    mi_option_set(PAGE_FULL_RETAIN, 0);
-    keep_pages(true);
+    mi_option_set(OPTION_PAGE_FULL_RETAIN, 0);
+    set_purge_delay(Load::Busy);
 }
 
-fn keep_pages(is_busy: bool) {
-    mi_option_set(PURGE_DELAY, if is_busy && MAY_KEEP_PAGES.load(Relaxed) { 250 } else { 0 });
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Load {
+    Busy,
+    Idle,
 }
 
-/// Frees the empty pages of this thread, and gives all kept pages back. No other thread can free those of this one.
+fn set_purge_delay(load: Load) {
+    let keeps_pages = load == Load::Busy && MAY_KEEP_PAGES.load(Relaxed);
+    mi_option_set(OPTION_PURGE_DELAY, if keeps_pages { BUSY_PURGE_DELAY_MS } else { 0 });
+}
+
+/// Frees the empty pages of this thread, and gives all kept pages back to the system.
 pub fn tidy() {
-    mi_collect(true);
+    let force = true;
+    mi_collect(force);
 }
 
-/// Calls [`tidy`] if the [`Governor`] has asked for that since this thread's last call. For threads that are about to
-/// wait.
+/// Calls [`tidy`] if the [`Governor`] has asked for that since this thread's last call.
 pub fn tidy_if_asked() {
-    thread_local!(static DONE: Cell<u64> = const { Cell::new(0) });
-    let asked = TIDYINGS.load(Relaxed);
-    if DONE.replace(asked) != asked {
+    thread_local!(static SEEN_REQUESTS: Cell<u64> = const { Cell::new(0) });
+
+    let requests = TIDY_REQUESTS.load(Relaxed);
+    if SEEN_REQUESTS.replace(requests) != requests {
         tidy();
     }
 }
 
 /// Decides by the member's load whether freed pages are kept.
 pub struct Governor {
-    /// The time of the last step, with the CPU time and the store's revision then.
-    stepped: (Instant, Duration, i64),
-    tidied: Instant,
-    was_busy: bool,
+    last_sample: Sample,
+    last_load: Load,
+    last_tidy_request: Instant,
 }
 
 impl Default for Governor {
     fn default() -> Self {
-        Self { stepped: (Instant::now(), cpu_time(), 0), tidied: Instant::now(), was_busy: true }
+        Self { last_sample: Sample::now(0), last_load: Load::Busy, last_tidy_request: Instant::now() }
     }
 }
 
 impl Governor {
-    /// Call it about once a second, where the thread may block.
+    /// Measures the load since the last step, and tunes the allocator for it. `revision` is the store's revision.
+    ///
+    /// Call it about once a second, on a thread that may block.
     pub fn step(&mut self, revision: i64) {
-        let (began, cpu, before) = std::mem::replace(&mut self.stepped, (Instant::now(), cpu_time(), revision));
-        let is_busy = self.stepped.1 - cpu >= began.elapsed().mul_f64(KEEPS_PAGES_CPU_MIN)
-            || (revision - before) as f64 >= began.elapsed().as_secs_f64() * KEEPS_PAGES_WRITES_MIN;
-        // With a delay of 0, the allocator no longer purges what it has kept.
-        if std::mem::replace(&mut self.was_busy, is_busy) {
+        let sample = Sample::now(revision);
+        let load = sample.load_since(&self.last_sample);
+        self.last_sample = sample;
+
+        // Kept pages must be given back before the delay becomes 0, because mimalloc no longer purges them after that.
+        if self.last_load == Load::Busy {
             tidy();
         }
-        keep_pages(is_busy);
-        if !is_busy && self.tidied.elapsed() >= TIDY_INTERVAL {
-            self.tidied = Instant::now();
-            TIDYINGS.fetch_add(1, Relaxed);
+        set_purge_delay(load);
+        self.last_load = load;
+
+        if load == Load::Idle && self.last_tidy_request.elapsed() >= TIDY_INTERVAL {
+            self.last_tidy_request = Instant::now();
+            TIDY_REQUESTS.fetch_add(1, Relaxed);
         }
     }
 }
 
-fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
+/// The work that the process has done up to a moment.
+struct Sample {
+    taken: Instant,
+    cpu_time: Duration,
+    revision: i64,
+}
+
+impl Sample {
+    fn now(revision: i64) -> Self {
+        let cpu_time = clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default();
+        Self { taken: Instant::now(), cpu_time, revision }
+    }
+
+    fn load_since(&self, earlier: &Self) -> Load {
+        let elapsed = self.taken - earlier.taken;
+        let uses_much_cpu = self.cpu_time - earlier.cpu_time >= elapsed.mul_f64(KEEPS_PAGES_CPU_MIN);
+        let writes_much = (self.revision - earlier.revision) as f64 >= elapsed.as_secs_f64() * KEEPS_PAGES_WRITES_MIN;
+        if uses_much_cpu || writes_much { Load::Busy } else { Load::Idle }
+    }
 }
 
 #[cfg(test)]

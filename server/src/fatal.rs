@@ -1,82 +1,102 @@
 //! Ends the process on a fatal error, and on a panic in an essential thread.
 //!
-//! A member whose WAL, driver or apply thread is gone answers nothing and is no use to its cluster, but keeps its ports
-//! and its lock, and its health checks hang; a process that ends is started again. It ends before anything is unwound:
-//! while a half-changed state is still locked, no thread reads it.
+//! A member that has lost its WAL, driver or apply thread answers nothing. It would still hold its ports and its lock,
+//! and its health checks would hang. A process that ends is restarted instead.
+//!
+//! The panic hook ends the process before the stack is unwound. Unwinding would release the lock of a half-changed
+//! state, and let other threads read it.
 
-use crate::failpoint::is_hit;
+use crate::failpoint;
+use crate::telemetry::logs;
 use mechi_core::outcome::Fatal;
 use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::thread;
 
-/// The threads that a member cannot be without. The store's thread is not among them: its callers notice when it ends.
+/// The threads without which a member cannot work. The store's thread is not among them, because its callers notice
+/// when it ends.
 pub(crate) const ESSENTIAL: [&str; 5] = ["driver", "wal", "apply", "watch", "keeper"];
 
-/// What the standard library calls the first thread.
-const MAIN: &str = "main";
+/// The name that the standard library gives the first thread.
+const MAIN_THREAD: &str = "main";
+
+/// `EX_SOFTWARE` of `sysexits.h`.
+const FATAL_EXIT_CODE: i32 = 70;
 
 thread_local! {
+    /// Whether this thread runs within [`guarded`].
     static GUARDED: Cell<bool> = const { Cell::new(false) };
-    /// The essential thread whose work this one does.
+    /// The essential thread whose work this thread does, within [`essential`].
     static STANDS_IN_FOR: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Reports an error that this member cannot survive and ends the process.
+/// Logs an error that this member cannot survive, and ends the process.
 ///
-/// After a failed fsync the content of the disk is unknown (Rebello et al., ATC '20); only a restart can find out.
+/// Going on is not safe. After a failed fsync, for example, the content of the disk is unknown (Rebello et al.,
+/// ATC '20), and only a restart can find it out.
 pub fn end_process(error: &Fatal) -> ! {
     tracing::error!(%error, "the member stops: it can no longer be trusted");
-    crate::telemetry::logs::flush();
-    std::process::exit(70)
+    logs::flush();
+    std::process::exit(FATAL_EXIT_CODE)
 }
 
-/// Runs `work` and returns its panic, which the caller turns into an error.
+/// Runs `work`, and catches its panic, even on an essential thread. The caller turns the panic into an error.
 pub fn guarded<T>(work: impl FnOnce() -> T) -> thread::Result<T> {
-    let outer = GUARDED.replace(true);
-    let done = catch_unwind(AssertUnwindSafe(work));
-    GUARDED.set(outer);
-    done
+    let was_guarded = GUARDED.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(work));
+    GUARDED.set(was_guarded);
+    result
 }
 
-/// Runs work of the essential thread `name`, on any thread: a panic ends the process.
+/// Runs work of the essential thread `name` on any thread, so that a panic in it ends the process.
 pub fn essential<T>(name: &'static str, work: impl FnOnce() -> T) -> T {
     STANDS_IN_FOR.set(Some(name));
-    let done = work();
+    let result = work();
     STANDS_IN_FOR.set(None);
-    done
+    result
 }
 
-/// Installs the panic hook: it logs each panic, and ends the process after one in an essential thread.
+/// Installs the panic hook. It logs each panic, and ends the process after one in an essential thread.
 pub fn install() {
-    std::panic::set_hook(Box::new(|panic| {
-        let place = panic.location().map(ToString::to_string).unwrap_or_default();
-        tracing::error!(place, backtrace = %std::backtrace::Backtrace::capture(), "{}", text(panic.payload()));
-        if is_fatal() {
-            end(panic);
-        }
-        if thread::current().name() == Some(MAIN) {
-            // The process ends with this thread.
-            crate::telemetry::logs::flush();
-        }
-    }));
+    std::panic::set_hook(Box::new(on_panic));
 }
 
-fn end(panic: &PanicHookInfo<'_>) -> ! {
-    let name = STANDS_IN_FOR.get().or(thread::current().name()).unwrap_or("unnamed").to_owned();
-    let why = if is_hit() { "was ended" } else { "panicked" };
-    end_process(&Fatal::Bug(format!("the thread {name} {why}: {}", text(panic.payload()))))
+fn on_panic(panic: &PanicHookInfo<'_>) {
+    let message = panic_message(panic.payload());
+    let place = panic.location().map(ToString::to_string).unwrap_or_default();
+    tracing::error!(place, backtrace = %std::backtrace::Backtrace::capture(), "{message}");
+
+    let thread = thread::current();
+    if is_fatal() {
+        let name = STANDS_IN_FOR.get().or(thread.name()).unwrap_or("unnamed");
+        let verb = if failpoint::is_hit() { "was ended" } else { "panicked" };
+        end_process(&Fatal::Bug(format!("the thread {name} {verb}: {message}")));
+    }
+
+    if thread.name() == Some(MAIN_THREAD) {
+        // The process ends with this thread.
+        logs::flush();
+    }
 }
 
+/// Whether a panic of this thread must end the process.
 fn is_fatal() -> bool {
-    let is_essential = || thread::current().name().is_some_and(|name| ESSENTIAL.contains(&name));
-    is_hit() || !GUARDED.get() && (STANDS_IN_FOR.get().is_some() || is_essential())
+    // A failpoint's panic simulates a crash, on whichever thread.
+    if failpoint::is_hit() {
+        return true;
+    }
+    if GUARDED.get() {
+        return false;
+    }
+    STANDS_IN_FOR.get().is_some() || thread::current().name().is_some_and(|name| ESSENTIAL.contains(&name))
 }
 
-fn text(payload: &(dyn Any + Send)) -> &str {
-    let text = payload.downcast_ref::<&str>().copied();
-    text.or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("a panic without a text")
+fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    if let Some(literal) = payload.downcast_ref::<&str>() {
+        return literal;
+    }
+    payload.downcast_ref::<String>().map_or("a panic without a text", String::as_str)
 }
 
 #[cfg(test)]

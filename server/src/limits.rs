@@ -113,10 +113,10 @@ pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 /// The shortest time between two fsyncs of the WAL's file `vouched`, which follow writes.
 pub const VOUCHED_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bytes of the ballast on a large disk; a log segment has half of it.
+/// Bytes of two WAL segments on a large disk.
 pub const DISK_PART_BYTES_MAX: u64 = 64 << 20;
 
-/// Bytes of the ballast on the smallest disk; a log segment has half of it.
+/// Bytes of two WAL segments on the smallest disk.
 pub const DISK_PART_BYTES_MIN: u64 = 1 << 20;
 
 /// Chunks that are read from the database at once; more wait their turn. A hundred at once were found to hold ten
@@ -146,7 +146,7 @@ pub const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// If sled hangs within this time of a restart for a hang, the database is rebuilt: its content may be the cause.
 pub const STORE_HANGS_AGAIN_TIME: Duration = Duration::from_secs(600);
 
-/// Free bytes that a start leaves on the disk while it rehearses its replay; with fewer it gives the rehearsal up.
+/// Free bytes that a start leaves on the disk while it rehearses its replay; with fewer it goes on in memory.
 pub const REHEARSAL_SPARE_BYTES: u64 = 16 << 20;
 
 /// Records that are loaded from the database under one lock of its catalog; the keeper waits for these at most.
@@ -154,10 +154,6 @@ pub const STORE_LOAD_RECORDS: usize = 256;
 
 /// Bytes of changes that are not flushed; above this apply waits for the keeper.
 pub const UNFLUSHED_BYTES_MAX: u64 = 16_000_000;
-
-/// Free bytes that a write to the database needs beside its records; with fewer it waits, since sled does not survive a
-/// full disk.
-pub const STORE_SPARE_BYTES: u64 = 2 << 20;
 
 /// A process exits if it loses a database that it has just rebuilt, within this time of its start; else it restarts itself.
 pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
@@ -392,11 +388,53 @@ pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
 /// A connection shows progress by taking a piece of this many bytes.
 pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
 
-/// Checks in a row, one a second, after which a connection without progress may be closed.
-pub const UNSENT_STALLS_MAX: u32 = 3;
+/// Bytes of one piece of a range that is sent without room in the budget.
+pub const WINDOWED_PIECE_BYTES: usize = 64 << 10;
+
+/// Such pieces that one connection may hold; further ones wait for its socket.
+pub const WINDOWED_PIECES_MAX: usize = 2;
+
+/// The part (1/n) of the budget that the kernel may hold for one client and not have sent; then writes to it wait.
+pub const SOCKET_UNSENT_SHARE: usize = 512;
+
+/// The most bytes of that part.
+pub const SOCKET_UNSENT_BYTES_MAX: usize = 128 << 10;
+
+/// After this time without progress, a connection may be closed.
+pub const STALL_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Above this percentage of its cgroup's or machine's memory, a member closes all such connections.
-pub const ANONYMOUS_PERCENT_MAX: u64 = 75;
+pub const MEMORY_SHORT_PERCENT: u64 = 75;
+
+/// Above this percentage, memory is critical: the rest is needed for the program's code and the page cache.
+pub const MEMORY_CRITICAL_PERCENT: u64 = 85;
+
+/// The time without progress after which a connection is closed then.
+pub const STALL_CRITICAL_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// The part (1/n) of that memory that connections and open calls may take then; beyond, connections are closed.
+pub const CALLS_MEMORY_SHARE: u64 = 8;
+
+/// The estimated bytes of an open call; a watch stream takes as many.
+pub const CALL_BYTES: u64 = 12 << 10;
+
+/// The estimated bytes of a connection without calls.
+pub const CONNECTION_BYTES: u64 = 48 << 10;
+
+/// The time between two checks of the memory.
+pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// That time while memory is short, or the budget of unsent responses is used up.
+pub const MEMORY_CHECK_TIGHT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// So many more connections, or more open calls on one, bring the next check forward.
+pub const MEMORY_CHECK_GROWTH: usize = 32;
+
+/// The least time between two checks.
+pub const MEMORY_CHECK_PAUSE_MIN: Duration = Duration::from_millis(20);
+
+/// The part (1/n) of `--memory-limit` for the key index and cached values; above it, values are evicted.
+pub const RESIDENT_MEMORY_SHARE: u64 = 2;
 
 /// Seats that one identity has for keep-alives, and as many for writes and for point reads; further requests wait.
 pub const IDENTITY_SEATS_MAX: u32 = 512;

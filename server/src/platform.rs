@@ -1,19 +1,33 @@
-//! What Linux and macOS do in different ways. `docs/start/install.md` lists the effects for users.
+//! The system calls that differ between Linux and macOS. `docs/start/install.md` lists the effects for users.
 //!
 //! Durable syncs need nothing here: on macOS, std's `sync_all` and `sync_data` call `fcntl(F_FULLFSYNC)`, which also
 //! flushes the drive's cache.
 
 pub use system::*;
 
+/// What the kernel holds of the bytes that were written to a TCP socket.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SendQueue {
+    /// The bytes that are not sent or not acknowledged.
+    pub bytes: usize,
+    /// All bytes that the other end has acknowledged so far.
+    pub acknowledged_bytes: u64,
+}
+
 #[cfg(target_os = "linux")]
 mod system {
+    use super::SendQueue;
     use rustix::fs::{Advice, fadvise};
     use rustix::process::{Signal, set_parent_process_death_signal};
+    use socket2::SockRef;
+    use std::ffi::c_int;
     use std::fs::{self, File};
     use std::io;
     use std::num::NonZeroU64;
+    use std::os::fd::{BorrowedFd, RawFd};
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::SocketAddr;
+    use std::time::Duration;
 
     /// The directory with an entry for each open file descriptor.
     pub const OPEN_FDS: &str = "/proc/self/fd";
@@ -40,17 +54,64 @@ mod system {
 
     /// The machine's RAM.
     pub fn memory_bytes() -> Option<u64> {
-        kilobytes(&fs::read_to_string("/proc/meminfo").ok()?, "MemTotal:")
+        read_size_bytes("/proc/meminfo", "MemTotal:")
     }
 
     /// This process's resident memory that the kernel cannot reclaim.
     pub fn anonymous_bytes() -> Option<u64> {
-        kilobytes(&fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
+        read_size_bytes("/proc/self/status", "RssAnon:")
     }
 
-    fn kilobytes(text: &str, name: &str) -> Option<u64> {
-        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+    /// Reads a size from a line such as `MemTotal:  16384 kB`.
+    fn read_size_bytes(path: &str, label: &str) -> Option<u64> {
+        let text = fs::read_to_string(path).ok()?;
+        let value = text.lines().find_map(|line| line.strip_prefix(label))?;
+        let kilobytes: u64 = value.trim().strip_suffix("kB")?.trim().parse().ok()?;
+        kilobytes.checked_mul(1024)
+    }
+
+    /// Makes writes to a TCP socket wait while it holds `bytes` that are not sent yet. Bytes in flight do not count, so
+    /// this costs no throughput on a long link. Errors are ignored.
+    pub fn limit_unsent(socket: &SockRef<'_>, bytes: u32) {
+        let _ = socket.set_tcp_notsent_lowat(bytes);
+    }
+
+    /// Makes the close of an open TCP socket reset its connection, and free its queue. Errors are ignored.
+    #[allow(unsafe_code)]
+    pub(crate) fn reset_at_close(socket: RawFd) {
+        // SAFETY: the descriptor is open. `response_budget::Socket` calls this under a lock, which the connection takes
+        // before it closes the descriptor.
+        let socket = unsafe { BorrowedFd::borrow_raw(socket) };
+        let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
+    }
+
+    /// The send queue of a TCP socket. Before Linux 4.19, it lacks the bytes in flight.
+    #[allow(unsafe_code)]
+    pub fn send_queue(socket: RawFd) -> Option<SendQueue> {
+        unsafe extern "C" {
+            fn getsockopt(socket: c_int, level: c_int, name: c_int, value: *mut u8, bytes: *mut u32) -> c_int;
+        }
+        const IPPROTO_TCP: c_int = 6;
+        const TCP_INFO: c_int = 11;
+        // The offsets in `struct tcp_info` of `linux/tcp.h`, which only ever grows at its end.
+        const BYTES_ACKED: usize = 120;
+        const NOTSENT_BYTES: usize = 144;
+        const BYTES_SENT: usize = 200;
+        const BYTES_RETRANS: usize = 208;
+
+        let mut info = [0_u8; BYTES_RETRANS + 8];
+        let mut info_bytes = info.len() as u32;
+        // SAFETY: the kernel writes at most `info_bytes` into `info`, and checks the descriptor.
+        if unsafe { getsockopt(socket, IPPROTO_TCP, TCP_INFO, info.as_mut_ptr(), &raw mut info_bytes) } != 0 {
+            return None;
+        }
+
+        let u64_at = |offset: usize| info[offset..].first_chunk().copied().map(u64::from_ne_bytes);
+        let unsent = u32::from_ne_bytes(*info[NOTSENT_BYTES..].first_chunk()?);
+        let acknowledged_bytes = u64_at(BYTES_ACKED)?;
+        // The sent bytes include those that were sent again.
+        let in_flight = u64_at(BYTES_SENT)?.saturating_sub(u64_at(BYTES_RETRANS)? + acknowledged_bytes);
+        Some(SendQueue { bytes: unsent as usize + in_flight as usize, acknowledged_bytes })
     }
 
     /// The kernel's bound on a process's open files, if the hard limit may exceed it.
@@ -58,7 +119,7 @@ mod system {
         None
     }
 
-    /// Has SIGTERM sent to this process when its parent exits.
+    /// Arranges that this process gets SIGTERM when its parent exits.
     pub fn terminate_with_parent() -> io::Result<()> {
         Ok(set_parent_process_death_signal(Some(Signal::TERM))?)
     }
@@ -70,12 +131,15 @@ mod system {
 }
 
 #[cfg(target_os = "macos")]
-#[allow(missing_docs, reason = "the module for Linux has them")]
+#[allow(missing_docs, reason = "the module for Linux documents the same items")]
 mod system {
+    use super::SendQueue;
     use rustix::process::{Signal, getpid, getppid, kill_process};
+    use socket2::SockRef;
     use std::fs::File;
     use std::io;
     use std::num::NonZeroU64;
+    use std::os::fd::RawFd;
     use std::os::unix::net::SocketAddr;
     use std::time::{Duration, UNIX_EPOCH};
 
@@ -83,7 +147,7 @@ mod system {
 
     const PARENT_POLL: Duration = Duration::from_millis(200);
 
-    // macOS has no posix_fadvise, and both only save memory or time.
+    // macOS has no posix_fadvise. These two functions only save memory or time, so they may do nothing.
     pub fn uncache(_: &File, _: Option<NonZeroU64>) {}
 
     pub fn disable_readahead(_: &File) {}
@@ -93,7 +157,7 @@ mod system {
     }
 
     pub fn uptime_seconds() -> Option<u64> {
-        // `{ sec = 1700000000, usec = 5 } Tue Nov 14 22:13:20 2023`
+        // The first number counts in `{ sec = 1700000000, usec = 5 } Tue Nov 14 22:13:20 2023`
         let booted = sysctl("kern.boottime")?.split([' ', ',']).find_map(|word| word.parse().ok())?;
         UNIX_EPOCH.elapsed().ok()?.as_secs().checked_sub(booted)
     }
@@ -106,19 +170,29 @@ mod system {
         None
     }
 
+    // macOS has no cgroup that is charged for sockets.
+    pub fn limit_unsent(_: &SockRef<'_>, _: u32) {}
+
+    pub(crate) fn reset_at_close(_: RawFd) {}
+
+    pub fn send_queue(_: RawFd) -> Option<SendQueue> {
+        None
+    }
+
     pub fn open_files_bound() -> Option<u64> {
         sysctl("kern.maxfilesperproc")?.parse().ok()
     }
 
     pub fn terminate_with_parent() -> io::Result<()> {
         let parent = getppid();
-        let follow = move || {
+        // A process gets a new parent when its old one exits.
+        let watch_parent = move || {
             while getppid() == parent {
                 std::thread::sleep(PARENT_POLL);
             }
             kill_process(getpid(), Signal::TERM)
         };
-        std::thread::Builder::new().name("parent".into()).spawn(follow).map(drop)
+        std::thread::Builder::new().name("parent".into()).spawn(watch_parent).map(drop)
     }
 
     pub fn abstract_socket(_: &[u8]) -> io::Result<SocketAddr> {
@@ -127,7 +201,10 @@ mod system {
 
     fn sysctl(name: &str) -> Option<String> {
         let output = std::process::Command::new("/usr/sbin/sysctl").args(["-n", name]).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        if !output.status.success() {
+            return None;
+        }
+        Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 }
 

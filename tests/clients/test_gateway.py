@@ -103,29 +103,35 @@ def fill(port: int, megabytes: int) -> None:
         post(port, "kv/put", json.dumps({"key": f"{n:04}", "value": "AAAA" * 333_333})).raise_for_status()
 
 
-def test_clients_that_do_not_read_count_against_the_budget_and_are_closed_once_it_is_used_up(tmp_path: Path) -> None:
+def test_lists_beyond_the_memory_limit_are_served_beside_unread_ones_that_hold_little(tmp_path: Path) -> None:
     def unsent_megabytes() -> float:
         return float(post(port, "../metrics").text.split('{part="responses"}')[1].split()[0]) / 1e6
 
-    # The budget is 32 MiB.
-    with running(tmp_path, "--memory-limit=128MiB") as port:
-        fill(port, 15)
-        unread = [post(port, "kv/range", EVERYTHING)]
-        assert len(post(port, "kv/range", EVERYTHING).json()["kvs"]) == 15
-        eventually("one response waits", lambda: 15 <= unsent_megabytes() < 16)
-        unread += [post(port, "kv/range", EVERYTHING) for _ in range(2)]
-        assert [response.status_code for response in unread] == [200] * 3
-        assert post(port, "kv/put", PUT).status_code == 200
-        eventually("a connection is closed", lambda: unsent_megabytes() < 31)
-        assert len(post(port, "kv/range", EVERYTHING).json()["kvs"]) == 16
+    # The budget is 16 MiB.
+    with running(tmp_path, "--memory-limit=64MiB") as port:
+        fill(port, 20)
+        unread = [post(port, "kv/range", EVERYTHING) for _ in range(6)]
+        assert [response.status_code for response in unread] == [200] * 6
+        listed = post(port, "kv/range", EVERYTHING).json()
+        assert [kv["value"] for kv in listed["kvs"]] == ["AAAA" * 333_333] * 20 and listed["count"] == "20"
+        assert 0 < unsent_megabytes() < 12
+        assert all(response.json() == listed for response in unread)
+        txn = post(port, "kv/txn", f'{{"success":[{{"request_range":{EVERYTHING}}}]}}').json()
+        assert txn["responses"][0]["response_range"]["kvs"] == listed["kvs"]
+        assert post(port, "kv/deleterange", EVERYTHING).json()["prev_kvs"] == listed["kvs"]
 
 
-def test_a_response_above_the_limit_says_whether_its_request_was_executed(tmp_path: Path) -> None:
+def test_a_response_above_a_websockets_limit_says_whether_its_request_was_executed(tmp_path: Path) -> None:
+    async def call(path: str) -> dict:
+        async with connect(f"ws://127.0.0.1:{port}/v3/{path}", proxy=None) as socket:
+            await socket.send(EVERYTHING)
+            return json.loads(await socket.recv())
+
     with running(tmp_path, "--memory-limit=64MiB") as port:
         fill(port, 9)
-        read, write = post(port, "kv/range", EVERYTHING), post(port, "kv/deleterange", EVERYTHING)
-        assert read.status_code == 429 and read.json()["message"].endswith("--memory-limit): read in pages")
-        assert write.status_code == 500 and "the request was executed" in write.json()["message"]
+        read, write = (asyncio.run(asyncio.wait_for(call(f"kv/{to}"), WAIT_SECONDS)) for to in ["range", "deleterange"])
+        assert read["code"] == 8 and read["message"].endswith("--memory-limit): use POST, or read in pages")
+        assert write["code"] == 2 and "the request was executed" in write["message"]
         assert "kvs" not in post(port, "kv/range", EVERYTHING).json()
 
 

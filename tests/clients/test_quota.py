@@ -72,7 +72,7 @@ def test_bad_rules_are_refused_with_their_reason(tmp_path: Path) -> None:
             ("set '/b/*' --keys=1", "a whole folder"),
             ("set '/*/b/' --keys=1", "only at the end"),
             ("set /b/ --keys=-1", "must not be negative"),
-            ("set /b/ --bytes=1GB", "such as 1073741824"),
+            ("set /b/ --bytes=1GBit", "such as 1073741824"),
             (f"set {'b' * 257} --keys=1", "256 bytes"),
             ("set '/*/*/*/*/*/' --keys=1", "at most 4 levels"),
             ("delete /a", "no such quota rule"),
@@ -82,6 +82,13 @@ def test_bad_rules_are_refused_with_their_reason(tmp_path: Path) -> None:
             refused(port, f"quota {line}", why)
         refused(port, "downgrade validate 6", "it has quota rules")
         assert list(rules(port)) == ["/a/"]
+
+
+def test_a_size_may_have_a_fraction_or_a_decimal_unit(tmp_path: Path) -> None:
+    with running(tmp_path) as port:
+        for size, wanted in [("1GB", 10**9), ("1.5GiB", 3 << 29), ("1.00MiB", 1 << 20)]:
+            set_rule(port, f"/a/ --bytes={size} --write-rate={size}")
+            assert (rules(port)["/a/"]["bytes"], rules(port)["/a/"]["write_rate"]) == (wanted, wanted)
 
 
 def test_a_command_names_the_limits_that_it_lifts_and_never_turns_enforcement_off_by_a_proposal(tmp_path: Path) -> None:
@@ -112,6 +119,8 @@ def test_a_write_rate_counts_the_writes_through_all_members(tmp_path: Path) -> N
             mechictl(port, "get", "/hot/k")
             refused(port, "put /hot/other v", "prefix write rate exceeded: /hot/ has a limit of 100 bytes/s")
             mechictl(port, "put", "/cold/k", "v")
+        conflict = b'version("/hot/k") = "0"\n\nput /hot/k v\n\nget /cold/k\n\n'
+        assert mechictl(first, "txn", value=conflict).startswith("FAILURE")
         mechictl(others[0], "del", "/hot/k")
         set_rule(first, "/hot/ --write-rate=1MiB")
         mechictl(first, "put", "/hot/k", "v")

@@ -39,6 +39,11 @@ fn main() {
     // `include!` takes no documentation of the crate itself.
     *lib = lib.lines().filter(|line| !line.starts_with("//!")).collect::<Vec<_>>().join("\n");
     let copy = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets it")).join("core");
+    // A file that has moved must not stay in the copy.
+    if copy.exists() {
+        fs::remove_dir_all(&copy).expect("remove the last copy");
+    }
+
     for (path, text) in files {
         let path = copy.join(path);
         fs::create_dir_all(path.parent().expect("it lies in the copy")).expect("make a folder of the copy");

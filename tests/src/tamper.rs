@@ -2,11 +2,11 @@
 
 use anyhow::{Context, Result};
 use mechi_core::mvcc::Mvcc;
-use mechi_core::record::{Fields, Record};
 use mechi_core::store::Store;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::{Checkpoint, Scan};
 use mechi_core::store::tally::Tally;
+use mechi_core::types::record::{Fields, Record};
 use mechi_server::storage::disk::RealDisk;
 use mechi_server::storage::recovery::{SNAP_DIR, folder::STORE_DIR};
 use mechi_server::storage::store::SledStore;

@@ -1,9 +1,9 @@
 //! Everything that a [`crate::member::Member`] asks of the server, as a closed enum.
 
-use crate::entry::Entry;
 use crate::input::{Ticket, Token};
 use crate::lease::Remaining;
 use crate::outcome::Error;
+use crate::types::entry::Entry;
 use crate::types::{Index, LeaseId, MemberId, Term};
 use crate::wal::record::Record;
 use bytes::Bytes;
@@ -27,7 +27,7 @@ pub enum Effect {
         to: MemberId,
         /// The message, encoded.
         message: Bytes,
-        /// The message must not wait behind entries: heartbeats, votes, read requests, and all answers.
+        /// Whether the message must not wait behind entries, as for heartbeats, votes, read requests and responses.
         urgent: bool,
     },
     /// Ask the leader to append this member's batch.
@@ -61,7 +61,7 @@ pub enum Effect {
     Apply(Vec<Entry>),
     /// Answer a question.
     Answered {
-        /// The question.
+        /// Identifies the question.
         token: Token,
         /// The answer; after an error nothing has changed.
         answer: Result<Answer, Error>,
@@ -93,10 +93,10 @@ pub enum Effect {
     },
     /// This member's lessor is active from now on, in this term.
     LessorActive(Term),
-    /// Make a snapshot, then tell [`crate::input::Input::SnapshotMade`]: a member lags beyond the log, and no snapshot
-    /// reaches into it.
+    /// Make a snapshot, and answer with [`crate::input::Input::SnapshotMade`]. A lagging member needs one, and the
+    /// newest is too old for it.
     BuildSnapshot,
-    /// Offer the snapshot to a member that lags beyond the log, then tell [`crate::input::Input::SnapshotSent`].
+    /// Offer the snapshot to a lagging member, and answer with [`crate::input::Input::SnapshotSent`].
     SendSnapshot {
         /// The receiver.
         to: MemberId,
@@ -127,8 +127,8 @@ pub enum Answer {
     Renewed(i64),
     /// To [`crate::input::Input::TimeToLive`]: `None` if there is no such lease.
     Remaining(Option<Remaining>),
-    /// To [`crate::input::Input::Leases`]: soonest to expire first on the leader, in the order of their grants
-    /// elsewhere.
+    /// To [`crate::input::Input::Leases`]. The leader lists the soonest to expire first; other members list them in the
+    /// order of their grants.
     Leases(Vec<LeaseId>),
     /// To [`crate::input::Input::Reached`].
     Reached(Reached),
@@ -137,7 +137,7 @@ pub enum Answer {
 /// How far the logs of a leader and of another member reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reached {
-    /// The last entry that the member is known to hold; `None` if the leader has not heard of it lately.
+    /// The last entry that the member is known to hold; `None` if the leader has not heard from it lately.
     pub member: Option<Index>,
     /// The leader's last entry.
     pub leader: Index,
@@ -163,6 +163,6 @@ pub struct Role {
     pub term: Term,
     /// The leader, if one is known.
     pub leader: Option<MemberId>,
-    /// This member leads and has committed an entry of its own term.
+    /// Whether this member leads and has committed an entry of its own term.
     pub settled: bool,
 }

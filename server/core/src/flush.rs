@@ -1,6 +1,9 @@
 //! A flush appends the changes since the last one to the database, and may end with a checkpoint.
 //!
-//! Nothing may be swept during a flush, since its checkpoint describes the state at its beginning.
+//! Writes go on during a flush. So it fixes its last revision when it begins, and then takes the changes from memory in
+//! slices, each of which holds the state's lock only briefly.
+//!
+//! Invariant: nothing is swept during a flush, since its checkpoint describes the state at its beginning.
 
 use crate::limits::{FLUSH_SLICE_CHANGES, SLICE_KEYS_MAX, STORE_SLICE_BYTES};
 use crate::mvcc::Mvcc;
@@ -13,49 +16,80 @@ use crate::store::tally::Tally;
 use crate::types::Revision;
 use mechi_proto::mechipb::StateMeta;
 
-/// A flush in progress. Append each [slice](Flush::slice) to the catalog, then [finish](Flush::finish) it, commit its
-/// checkpoint, and pass its revision to [`Mvcc::set_flushed`].
+/// A flush in progress.
+///
+/// Append each [slice](Flush::slice) to the catalog. Then [finish](Flush::finish) the flush, commit its checkpoint, and
+/// pass its revision to [`Mvcc::set_flushed`].
 #[derive(Debug)]
 pub struct Flush {
+    /// The changes below this revision have been taken.
     next: Revision,
+    /// The last main revision to take.
     revision: i64,
-    checkpoint: Option<(StateMeta, Tally)>,
+    checkpoint: Option<PlannedCheckpoint>,
+}
+
+/// The state at the beginning of a flush.
+#[derive(Debug)]
+struct PlannedCheckpoint {
+    meta: StateMeta,
+    tally: Tally,
 }
 
 impl Flush {
-    /// Begins a flush of all changes so far. With `meta`, read under the same lock, it ends with a checkpoint.
+    /// Begins a flush of all changes so far. With `meta`, which is read under the same lock, it ends with a checkpoint.
     pub fn begin(mvcc: &Mvcc, meta: Option<StateMeta>) -> Self {
-        let (next, checkpoint) = (Revision::new(mvcc.flushed() + 1, 0), meta.map(|meta| (meta, mvcc.tally())));
-        Self { next, revision: mvcc.revision(), checkpoint }
+        Self {
+            next: Revision::new(mvcc.flushed() + 1, 0),
+            revision: mvcc.revision(),
+            checkpoint: meta.map(|meta| PlannedCheckpoint { meta, tally: mvcc.tally() }),
+        }
     }
 
-    /// The newest revision that it writes.
+    /// The newest revision that the flush writes.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Takes a bounded number of the next changes from memory, perhaps none; `None` at the end.
-    pub fn slice(&mut self, mvcc: &Mvcc) -> Option<Vec<Entry>> {
-        let (mut entries, mut bytes, mut seen) = (Vec::new(), 0, 0);
-        for (revision, entry) in mvcc.unflushed(self.next) {
-            if revision.main > self.revision || bytes >= STORE_SLICE_BYTES || seen == FLUSH_SLICE_CHANGES {
-                break;
-            }
-            (self.next, seen) = (Revision::new(revision.main, revision.sub + 1), seen + 1);
-            bytes += entry.as_ref().map_or(0, |entry| entry.record.wire().len());
-            entries.extend(entry);
-        }
-        (seen > 0).then_some(entries)
+    /// Lets the flush end early, and without a checkpoint. It still takes the rest of a transaction that it has begun.
+    pub fn cut_short(&mut self) {
+        let last_begun = if self.next.sub == 0 { self.next.main - 1 } else { self.next.main };
+        self.revision = self.revision.min(last_begun);
+        self.checkpoint = None;
     }
 
-    /// Writes the last frames, after the last slice; returns the checkpoint to commit.
+    /// Takes a bounded number of the next changes from memory; `None` at the end.
+    ///
+    /// A slice is empty if all its changes were swept before the flush.
+    pub fn slice(&mut self, mvcc: &Mvcc) -> Option<Vec<Entry>> {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut change_count = 0;
+        for (revision, entry) in mvcc.unflushed(self.next) {
+            let is_full = bytes >= STORE_SLICE_BYTES || change_count == FLUSH_SLICE_CHANGES;
+            if is_full || revision.main > self.revision {
+                break;
+            }
+
+            self.next = Revision::new(revision.main, revision.sub + 1);
+            change_count += 1;
+            if let Some(entry) = entry {
+                bytes += entry.record.wire().len();
+                entries.push(entry);
+            }
+        }
+        (change_count > 0).then_some(entries)
+    }
+
+    /// Writes the last frames, after the last slice. Returns the checkpoint to commit.
     pub fn finish(self, catalog: &mut Catalog, store: &impl Store) -> Result<Option<Checkpoint>, Fatal> {
         catalog.end_frames(store)?;
-        self.checkpoint.map(|(meta, tally)| catalog.checkpoint(store, meta, tally)).transpose()
+        let Some(PlannedCheckpoint { meta, tally }) = self.checkpoint else { return Ok(None) };
+        catalog.checkpoint(store, meta, tally).map(Some)
     }
 }
 
-/// Makes a whole flush at once, for a thread that owns the state; returns its committed checkpoint.
+/// Makes a whole flush at once, for a thread that owns the state. Returns the committed checkpoint.
 pub fn flush_all(
     mvcc: &mut Mvcc,
     meta: Option<StateMeta>,
@@ -66,15 +100,30 @@ pub fn flush_all(
     while let Some(entries) = flush.slice(mvcc) {
         catalog.append(store, &entries)?;
     }
+
     let checkpoint = flush.finish(catalog, store)?;
-    checkpoint.iter().try_for_each(|checkpoint| checkpoint.commit(store))?;
+    if let Some(checkpoint) = &checkpoint {
+        checkpoint.commit(store)?;
+    }
     mvcc.set_flushed(mvcc.revision());
     Ok(checkpoint)
 }
 
-/// Evicts all flushed history, and then the oldest values until `target` bytes are resident; for the same thread.
+/// Evicts all flushed history, and then the oldest values until `target` bytes are resident or none can be evicted.
+///
+/// Like [`flush_all`], this is for a thread that owns the state.
 pub fn evict_all(mvcc: &mut Mvcc, target: u64, catalog: &Catalog, store: &impl Store) -> Result<(), Fatal> {
-    while !mvcc.evict_history(i64::MAX, SLICE_KEYS_MAX) {}
-    while mvcc.resident_bytes() > target && mvcc.evict(&catalog.heads_from(store, mvcc.cached_from())?, target) {}
+    let mut is_history_evicted = false;
+    while !is_history_evicted {
+        is_history_evicted = mvcc.evict_history(i64::MAX, SLICE_KEYS_MAX);
+    }
+
+    while mvcc.resident_bytes() > target {
+        let heads = catalog.heads_from(store, mvcc.cached_from())?;
+        let has_progressed = mvcc.evict(&heads, target);
+        if !has_progressed {
+            break;
+        }
+    }
     Ok(())
 }

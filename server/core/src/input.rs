@@ -1,7 +1,7 @@
 //! Everything that can happen to a [`crate::member::Member`], as a closed enum.
 
-use crate::conf::{AppliedChange, Roster, Step};
 use crate::lease::LeaseEvent;
+use crate::membership::{AppliedChange, Roster, Step};
 use crate::types::{Index, LeaseId, MemberId, Term};
 use bytes::Bytes;
 use mechi_proto::mechipb::Command;
@@ -10,9 +10,39 @@ use mechi_proto::mechipb::Command;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// Identifies a question to the member; unique in each process, and below 2^63 if the server asks.
+/// Identifies a question to the member, and its answer. Tokens are unique in a process; the server's are below 2^63.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
+
+/// How much a member may still write, as the [`crate::keeper`] of its files reports it. All numbers are bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Room {
+    /// Entries that may be appended before the files reach their bound, or the disk its reserves.
+    pub writable: u64,
+    /// Entries that may be appended before the disk reaches its reserves.
+    pub growth: u64,
+    /// Whether commands that need more space are refused.
+    pub is_short: bool,
+    /// All the disk space that the member could still use, including the reserves.
+    pub usable: u64,
+    /// The size of a snapshot of the member's data.
+    pub snapshot: u64,
+}
+
+impl Default for Room {
+    /// Room without a limit.
+    fn default() -> Self {
+        Self { writable: u64::MAX, growth: u64::MAX, is_short: false, usable: u64::MAX, snapshot: 0 }
+    }
+}
+
+impl Room {
+    /// The room that is left after appending so many `bytes` of entries.
+    #[must_use]
+    pub fn after(self, bytes: u64) -> Self {
+        Self { writable: self.writable.saturating_sub(bytes), growth: self.growth.saturating_sub(bytes), ..self }
+    }
+}
 
 /// What the server tells the member.
 #[derive(Debug)]
@@ -26,7 +56,7 @@ pub enum Input {
     Paused,
     /// The time of [`crate::member::Member::deadline`] has come. Any other input at that time does the same.
     Deadline,
-    /// A client's command; its `id` is the server's, unique in this boot, below 2^63.
+    /// A client's command. The server chooses its `id`, which must be unique in this boot, and below 2^63.
     Propose(Command),
     /// Another member asks this leader to append its batch.
     Forwarded {
@@ -35,7 +65,7 @@ pub enum Input {
         /// The entry's data.
         batch: Bytes,
     },
-    /// A leader has refused this member's batch: it could not be applied.
+    /// A leader has refused a batch of this member, because no member could apply it.
     BatchRefused {
         /// The boot that made the batch.
         boot: u64,
@@ -45,23 +75,23 @@ pub enum Input {
     /// An operator changes the configuration. Refused unless this member leads, and while another change is open. The
     /// answer comes like a command's: when the change is applied, or as [`crate::effect::Effect::Unknown`].
     Configure {
-        /// The server's id, of the same kind as a command's.
+        /// Identifies the request, like the id of a command.
         id: u64,
         /// The steps, taken in one change.
         steps: Vec<Step>,
     },
-    /// A client asks for a read point that covers every write acknowledged before now.
+    /// A client asks for a read point: a commit index that covers every write acknowledged before now.
     Read(Token),
     /// A client renews a lease.
     KeepAlive {
-        /// The question.
+        /// Identifies the question.
         token: Token,
         /// The lease.
         id: LeaseId,
     },
     /// A client asks how long a lease has left.
     TimeToLive {
-        /// The question.
+        /// Identifies the question.
         token: Token,
         /// The lease.
         id: LeaseId,
@@ -83,13 +113,13 @@ pub enum Input {
     Persisted(Ticket),
     /// A raft message from another member, encoded.
     Peer(Bytes),
-    /// A message to this member was lost.
+    /// A message to the named member was lost.
     Unreachable(MemberId),
-    /// A connection from or to this member broke, as when its process ends.
+    /// A connection from or to the named member broke, as when its process ends.
     Reset(MemberId),
     /// No leader is to be expected, so the voters campaign without waiting for the election timeout.
     Leaderless,
-    /// An operator, or the stopping server, asks for another leader; 0 lets the member choose.
+    /// An operator, or the stopping server, asks this leader to hand over to the named member; 0 lets it choose.
     Transfer(MemberId),
     /// A snapshot is verified, durable, and noted in the WAL.
     SnapshotMade {
@@ -98,20 +128,20 @@ pub enum Input {
         /// That entry's term.
         term: Term,
     },
-    /// So many bytes of entries may be appended before the member's files reach their bound.
-    Writable(u64),
+    /// The keeper has measured the member's files and its disk.
+    Room(Room),
     /// The result of a [`crate::effect::Effect::SendSnapshot`]; comes once for each.
     SnapshotSent {
         /// The receiver.
         to: MemberId,
-        /// The receiver has the snapshot, verified and durable.
+        /// Whether the receiver has the snapshot, verified and durable.
         ok: bool,
     },
     /// The entries applied so far have changed the list of members.
     Members(Roster),
     /// A client asks for a member's replication progress; only a leader knows it.
     Reached {
-        /// The question.
+        /// Identifies the question.
         token: Token,
         /// The member.
         member: MemberId,
@@ -139,13 +169,13 @@ pub enum Input {
 }
 
 impl Input {
-    /// Whether it tells of a change of members, their levels or their connections.
+    /// Whether it tells of a change of the members, their leader, their connections or their feature levels.
     pub(crate) fn changes_cluster(&self) -> bool {
-        use Input::{Applied, Configure, Downgraded, FeatureLevel, Leaderless, Members, Reset, Supports, Transfer};
         match self {
-            Applied { conf_changes, .. } => !conf_changes.is_empty(),
-            Configure { .. } | Members(_) | Reset(_) | Leaderless | Transfer(_) => true,
-            FeatureLevel(_) | Downgraded(_) | Supports { .. } => true,
+            Self::Applied { conf_changes, .. } => !conf_changes.is_empty(),
+            Self::Configure { .. } | Self::Members(_) => true,
+            Self::Reset(_) | Self::Leaderless | Self::Transfer(_) => true,
+            Self::FeatureLevel(_) | Self::Downgraded(_) | Self::Supports { .. } => true,
             _ => false,
         }
     }

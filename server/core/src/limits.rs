@@ -30,8 +30,7 @@ pub const PREDECESSORS_MAX: usize = 8;
 /// Seconds; a longer lease is refused with `too large lease TTL`.
 pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
-/// Bytes of all users and roles; growth beyond is refused with `mvcc: database space exceeded`. Each flush and each
-/// snapshot writes all of them.
+/// Bytes of all users and roles; growth beyond is refused. Each flush and each snapshot writes all of them.
 pub const AUTH_BYTES_MAX: usize = 16 << 20;
 
 /// Bytes of a user's or a role's name; above: `request is too large`. Each command of a user carries its name.
@@ -177,8 +176,12 @@ pub const WATCH_REQUESTS_PER_SLICE_MAX: usize = 1_024;
 /// Watchers that one read prompts, and those of one stream that a progress request makes eager; others must ask.
 pub const WATCH_PROMPTED_WATCHERS_MAX: usize = 16;
 
-/// Milliseconds after a progress request in which its stream is notified unasked.
-pub const WATCH_EAGER_MS: u64 = 10_000;
+/// Milliseconds within which a second progress request makes its stream eager, and for which it does so at first.
+/// kube-apiserver repeats a request after 100 ms.
+pub const WATCH_EAGER_MS_MIN: u64 = 250;
+
+/// Milliseconds for which one progress request makes its stream eager at most.
+pub const WATCH_EAGER_MS_MAX: u64 = 10_000;
 
 /// Milliseconds between two such notifications.
 pub const WATCH_EAGER_GAP_MS_MIN: u64 = 5;
@@ -298,6 +301,29 @@ pub const DISK_LIVE_MULTIPLE: u64 = 7;
 
 /// The same for the WAL alone, which may have a disk of its own.
 pub const WAL_LIVE_MULTIPLE: u64 = 2;
+
+/// A byte of an entry may take this many on disk: in the WAL, in the database, and in the next snapshot.
+pub const DISK_COPIES: u64 = 3;
+
+/// The live data that a disk holds, in sixteenths of its size. Files that are as small as the keeper can make them take
+/// 3.2 times the data: the database, a snapshot, and the next one. Beyond, growth is refused for lack of space.
+pub const DISK_DATA_SIXTEENTHS: u64 = 5;
+
+/// Free bytes that a write to the database needs beside its records; with fewer it waits, since sled does not survive a
+/// full disk.
+pub const STORE_SPARE_BYTES: u64 = 2 << 20;
+
+/// Bytes by which the ballast is larger than the live data.
+pub const BALLAST_BYTES_MIN: u64 = 4 << 20;
+
+/// Bytes from which the ballast grows only with the generations, one of which a merge must be able to copy.
+pub const BALLAST_BYTES_USUAL: u64 = 64 << 20;
+
+/// The ballast takes at most this part of a disk (1/n), or twice its minimum.
+pub const BALLAST_DISK_FRACTION: u64 = 16;
+
+/// How long writes wait for the keeper to free disk space; then growth is refused, so that other entries can pass.
+pub const DISK_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A member appends at most at the rate that would use up its writable bytes in this many milliseconds.
 pub const THROTTLE_HORIZON_MS: u64 = 500;
@@ -461,7 +487,7 @@ pub const QUOTA_BURST_SECONDS: u64 = 60;
 /// Puts above a write rate for each object that Kubernetes deletes: its mark, and updates that do not shrink it.
 pub const QUOTA_DELETION_PUTS_MAX: u64 = 4;
 
-/// Keys for which such puts are counted; then all counts begin again.
+/// Keys whose shares of a reserve are counted; then all shares begin again.
 pub const QUOTA_TERMINATING_KEYS_MAX: usize = 65_536;
 
 /// Scopes whose write rate is metered; then the emptier half is forgotten.

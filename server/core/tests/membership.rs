@@ -12,14 +12,14 @@ mod size;
 use mechi_core::apply::state::State;
 use mechi_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_core::effect::{Effect, RoleKind};
-use mechi_core::entry::Entry;
-use mechi_core::entry::LogTail;
-use mechi_core::feature;
+use mechi_core::feature_level;
 use mechi_core::input::{Input, Ticket};
 use mechi_core::member::{Member, MemberConfig};
 use mechi_core::outcome::{Error, Response};
 use mechi_core::raft::ReplicaConfig;
 use mechi_core::store::AllInMemory;
+use mechi_core::types::entry::Entry;
+use mechi_core::types::entry::LogTail;
 use mechi_core::types::{Index, MemberId, MonoMillis, Term};
 use mechi_core::wal::record::Record;
 use mechi_proto::etcdserverpb as pb;
@@ -41,7 +41,7 @@ struct Process {
 
 impl Process {
     fn start(own: AnswerTo, durable: LogTail, seed: u64) -> Self {
-        let mut state = State { feature_level: feature::LEVEL, ..State::empty() };
+        let mut state = State { feature_level: feature_level::LEVEL, ..State::empty() };
         state.members.insert(1, pb::Member { id: 1, ..Default::default() });
         state.found([MemberId(1)]);
         for entry in &durable.entries[..durable.hard_state.commit as usize] {
@@ -56,7 +56,7 @@ impl Process {
             snapshot: (0, 0),
             leases: Vec::new(),
             lease_checkpoint_ms: 1_000,
-            feature_level: feature::LEVEL,
+            feature_level: feature_level::LEVEL,
             roster: state.roster(),
         });
         Self { core: core.expect("starts"), state, own, durable, unsynced: Vec::new() }

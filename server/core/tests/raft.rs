@@ -4,8 +4,8 @@
 mod raft_net;
 
 use goldenscript::{Command, Context, Runner};
-use mechi_core::conf::Step;
 use mechi_core::limits::{GATHER_BYTES_MAX, LINGER_MS};
+use mechi_core::membership::Step;
 use mechi_core::types::MemberId;
 use raft_net::Net;
 use std::error::Error;
@@ -121,6 +121,8 @@ impl Runner for Script {
             "put-back" => net.put_back(number()?.ok_or("put-back MEMBER")?),
             "avoid" => net.restart_avoiding(number()?.ok_or("avoid MEMBER")?, true),
             "stop-avoiding" => net.restart_avoiding(number()?.ok_or("stop-avoiding MEMBER")?, false),
+            "short" => net.set_short(number()?.ok_or("short MEMBER")?, true),
+            "make-room" => net.set_short(number()?.ok_or("make-room MEMBER")?, false),
             "crash" => net.crash(number()?.ok_or("crash MEMBER")?),
             other => return Err(format!("unknown command {other}").into()),
         }

@@ -1,6 +1,6 @@
 //! Records are shared between threads: the last holder frees one, and until then its content does not change.
 
-use mechi_core::record::{Fields, Record};
+use mechi_core::types::record::{Fields, Record};
 
 #[test]
 fn a_record_lives_as_long_as_any_thread_holds_it() {

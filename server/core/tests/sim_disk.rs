@@ -1,6 +1,6 @@
 //! The simulated disk must keep exactly what `Disk` promises and no more, since the crash tests rely on it.
 
-use mechi_core::disk::images::{self, Numbers};
+use mechi_core::disk::crash_images::{self, Numbers};
 use mechi_core::disk::sim::{Fate, Fault, Pending, SimDisk};
 use mechi_core::disk::{self, Disk, File};
 use std::collections::BTreeSet;
@@ -80,7 +80,7 @@ fn an_atomic_write_is_old_or_new_in_every_image() {
         let stopped = disk.fork();
         stopped.halt_at(stop);
         let _ = disk::write_atomic(&stopped, "f", b"new and longer");
-        images::power_cuts(&stopped, &mut numbers, 64, 8, &mut |image| {
+        crash_images::power_cuts(&stopped, &mut numbers, 64, 8, &mut |image| {
             seen.insert(disk::read(&image, "f").unwrap());
         });
     }

@@ -1,11 +1,11 @@
-//! The peer listener's route for `mechi join`.
+//! The route of the peer listener at which `mechi join` asks to be added to the cluster.
 
-use super::current::CurrentMember;
+use super::current_member::CurrentMember;
+use crate::admission::request_budget::bodies;
 use crate::limits::JOIN_REQUEST_BYTES_MAX;
 use crate::member::join::admit::{PATH, admit};
 use crate::tls::Sides;
-use crate::unfinished::bodies;
-use anyhow::Context;
+use anyhow::{Context, Result};
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::map_request;
@@ -14,18 +14,23 @@ use bytes::Bytes;
 use http::StatusCode;
 use mechi_core::outcome::Error;
 
-/// The route that answers requests to join.
+/// The route for requests to join. Any failure gets the status 403, with the reason as text.
 pub fn router(current: CurrentMember, tls: Sides) -> Router {
-    let answer = move |body: Bytes| async move {
-        let admitted = async {
-            let request = serde_json::from_slice(&body).context("read the request")?;
-            let admission = admit(&current.handle().ok_or(Error::Stopped)?, &tls, &request).await?;
-            anyhow::Ok(serde_json::to_string(&admission)?)
-        };
-        admitted.await.map_err(|error| (StatusCode::FORBIDDEN, format!("{error:#}\n")))
+    let handler = move |body: Bytes| async move {
+        let response = respond(&current, &tls, &body).await;
+        response.map_err(|error| (StatusCode::FORBIDDEN, format!("{error:#}\n")))
     };
+
     Router::new()
-        .route(PATH, post(answer))
+        .route(PATH, post(handler))
         .layer(DefaultBodyLimit::max(JOIN_REQUEST_BYTES_MAX))
         .layer(map_request(bodies::bound))
+}
+
+/// Admits a new member. The request and the response are JSON.
+async fn respond(current: &CurrentMember, tls: &Sides, body: &[u8]) -> Result<String> {
+    let request = serde_json::from_slice(body).context("read the request")?;
+    let member = current.handle().ok_or(Error::Stopped)?;
+    let admission = admit(&member, tls, &request).await?;
+    Ok(serde_json::to_string(&admission)?)
 }

@@ -1,13 +1,19 @@
 //! Authentication: which user a call comes from. What that user may do is decided in `mechi_core::auth`.
 //!
-//! In reading order: [`Credentials`] (what a call brings), [`tokens`], [`jwt`], [`passwords`], [`turns`].
+//! A call proves its user by a token or, without one, by its connection's certificate. A member takes one kind of
+//! token:
+//! - A *simple* token is `<random letters>.<index>`. The log's entry at that index grants the hash of the letters. So a
+//!   member that does not know the token can tell whether it merely lags.
+//! - A *signed* token is a JWT, which any member with the key can verify.
+//!
+//! In reading order: [`Credentials`] (what a call brings), [`tokens`], [`jwt`], [`passwords`], [`password_queue`].
 
 pub mod certified;
 pub mod jwt;
 pub mod passwords;
 pub mod secret;
 pub mod tokens;
-pub mod turns;
+pub mod password_queue;
 
 use crate::auth::certified::CertifiedName;
 use crate::config::AuthToken;
@@ -25,14 +31,15 @@ use tokens::{Hash, Tokens, hash};
 /// Where clients put their token; etcd's JSON gateway uses the second.
 const TOKEN: HeaderName = HeaderName::from_static("token");
 const AUTHORIZATION: HeaderName = HeaderName::from_static("authorization");
+
 /// What the JSON gateway adds to its calls.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// Letters of a simple token's random part.
 const TOKEN_LETTERS: usize = 16;
 
-/// How long a signed token without an end is remembered; then it is verified again.
-const REMEMBERED: Duration = Duration::from_secs(3600);
+/// How long a signed token is remembered at most; then it is verified again.
+const REVERIFY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// How long a token for backups is valid.
 const BACKUP_TOKEN_TTL: Duration = Duration::from_secs(300);
@@ -42,16 +49,30 @@ const BACKUP_TOKEN_TTL: Duration = Duration::from_secs(300);
 pub struct Credentials {
     token: Option<HeaderValue>,
     certified: Option<CertifiedName>,
-    /// The hash of a simple token and the index of its grant, once they were read.
-    simple: OnceLock<Option<(Hash, u64)>>,
+    /// The token as a simple one, once it was parsed; `None` if it is malformed.
+    simple: OnceLock<Option<SimpleToken>>,
     /// The hash of a signed token, once it was computed.
     signed: OnceLock<Hash>,
 }
 
+/// A parsed simple token.
+#[derive(Clone, Copy, Debug)]
+struct SimpleToken {
+    /// The hash of its random part.
+    hash: Hash,
+    /// The index of the entry that has granted it.
+    grant_index: u64,
+}
+
+impl SimpleToken {
+    fn parse(token: &str) -> Option<Self> {
+        let (random, index) = token.split_once('.')?;
+        Some(Self { hash: hash(random.as_bytes()), grant_index: index.parse().ok()? })
+    }
+}
+
 impl Credentials {
-    /// Reads those of a call; `certified` is the name in its connection's certificate.
-    ///
-    /// CVE-2018-16886: the gateway's connection has the certificate of the server, not of the client that it speaks for.
+    /// Reads the credentials of a call; `certified` is the name in its connection's certificate.
     pub fn read(headers: &HeaderMap, certified: Option<&CertifiedName>) -> Self {
         let token = token_in(headers).map(|token| {
             // A token that is too long is as invalid as an empty one, and must not stay in memory with its call.
@@ -59,7 +80,13 @@ impl Credentials {
             token.set_sensitive(true);
             token
         });
-        let certified = certified.filter(|_| !headers.contains_key(GATEWAY)).cloned();
+
+        // The gateway's connection has the certificate of the server, not of the client that it speaks for
+        // (CVE-2018-16886).
+        let certified = match certified {
+            Some(name) if !headers.contains_key(GATEWAY) => Some(name.clone()),
+            _ => None,
+        };
         Self { token, certified, ..Self::default() }
     }
 
@@ -91,6 +118,7 @@ pub struct Authenticator {
     pub passwords: Passwords,
 }
 
+/// The kind of token that this member takes.
 #[derive(Clone, Debug)]
 enum Kind {
     /// Certificates alone.
@@ -138,22 +166,37 @@ impl Authenticator {
                 None => Caller::Anonymous,
             });
         }
+
         match &self.kind {
             Kind::None => Found::Invalid,
-            Kind::Simple => {
-                let index = |(random, index): (&str, &str)| Some((hash(random.as_bytes()), index.parse().ok()?));
-                let read = || credentials.token()?.split_once('.').and_then(index);
-                let Some((hash, index)) = *credentials.simple.get_or_init(read) else { return Found::Invalid };
-                self.tokens.find(&hash, revision).map_or(Found::GrantedAt(index), Found::Caller)
-            }
-            Kind::Jwt(jwt) => {
-                let Some(token) = credentials.token() else { return Found::Invalid };
-                let hash = *credentials.signed.get_or_init(|| hash(token.as_bytes()));
-                let known = self.tokens.find(&hash, revision);
-                let caller = known.or_else(|| self.remember(hash, jwt.verify(token, SystemTime::now())?));
-                caller.map_or(Found::Invalid, Found::Caller)
-            }
+            Kind::Simple => self.identify_simple(credentials, revision),
+            Kind::Jwt(jwt) => self.identify_signed(jwt, credentials, revision).map_or(Found::Invalid, Found::Caller),
         }
+    }
+
+    fn identify_simple(&self, credentials: &Credentials, revision: u64) -> Found {
+        let parsed = credentials.simple.get_or_init(|| SimpleToken::parse(credentials.token()?));
+        let Some(token) = parsed else { return Found::Invalid };
+
+        match self.tokens.find(&token.hash, revision) {
+            Some(caller) => Found::Caller(caller),
+            None => Found::GrantedAt(token.grant_index),
+        }
+    }
+
+    /// Finds a signed token among the known ones, or else verifies and remembers it.
+    fn identify_signed(&self, jwt: &Jwt, credentials: &Credentials, current_revision: u64) -> Option<Caller> {
+        let token = credentials.token()?;
+        let token_hash = *credentials.signed.get_or_init(|| hash(token.as_bytes()));
+        if let Some(caller) = self.tokens.find(&token_hash, current_revision) {
+            return Some(caller);
+        }
+
+        let Proof { user, revision, rest } = jwt.verify(token, SystemTime::now())?;
+        let name: Arc<str> = user.into();
+        let remembered_for = rest.unwrap_or(REVERIFY_INTERVAL).min(REVERIFY_INTERVAL);
+        self.tokens.remember(token_hash, name.clone(), revision, remembered_for);
+        Some(Caller::User { name, revision })
     }
 
     /// Makes a token for backups from a random part. Its index is never applied, so any other call with it fails like
@@ -169,15 +212,11 @@ impl Authenticator {
         self.backup_tokens.find(&hash(credentials.token()?.as_bytes()), revision)
     }
 
-    fn remember(&self, hash: Hash, Proof { user, revision, rest }: Proof) -> Option<Caller> {
-        let name: Arc<str> = user.into();
-        self.tokens.remember(hash, name.clone(), revision, rest.unwrap_or(REMEMBERED).min(REMEMBERED));
-        Some(Caller::User { name, revision })
-    }
-
     /// Makes a token for a user whose password was right at `revision`.
     ///
-    /// - Errors: `AuthFailed` if this member gives no tokens.
+    /// # Errors
+    ///
+    /// `AuthFailed` if this member gives no tokens.
     pub fn new_token(&self, user: &str, revision: u64) -> Result<NewToken, Error> {
         match &self.kind {
             Kind::None => Err(Error::AuthFailed),
@@ -192,14 +231,20 @@ impl Authenticator {
 /// Unguessable letters: 91 bits of randomness.
 pub(crate) fn random_letters() -> Result<String, Error> {
     const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+    // From the last multiple of 52 on, a byte would make some letters more frequent than others.
+    const UNBIASED_BYTES: usize = 4 * LETTERS.len();
+
     let random = SystemRandom::new();
     let mut text = String::with_capacity(TOKEN_LETTERS);
     while text.len() < TOKEN_LETTERS {
-        let mut bytes = [0; 2 * TOKEN_LETTERS];
+        let mut bytes = [0_u8; 2 * TOKEN_LETTERS];
         random.fill(&mut bytes).map_err(|_| Error::AuthFailed)?;
-        // Above the last multiple of 52, some letters would be more frequent.
-        let fair = bytes.iter().filter(|byte| **byte < 208).map(|byte| char::from(LETTERS[usize::from(*byte) % 52]));
-        text.extend(fair.take(TOKEN_LETTERS - text.len()));
+
+        for byte in bytes.map(usize::from) {
+            if byte < UNBIASED_BYTES && text.len() < TOKEN_LETTERS {
+                text.push(char::from(LETTERS[byte % LETTERS.len()]));
+            }
+        }
     }
     Ok(text)
 }

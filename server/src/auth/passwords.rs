@@ -1,10 +1,10 @@
-//! Passwords are hashed and checked on few threads, beside everything else.
+//! Hashes and checks passwords, on a bounded number of threads.
 //!
 //! One check takes some 50 ms of a processor, by design. Without a bound, clients that log in would take all processors
 //! from the member's own threads.
 
+use super::password_queue::{Applicant, Turn, Turns};
 use super::secret::Secret;
-use super::turns::{Applicant, Turn, Turns};
 use crate::limits::PASSWORD_BYTES_MAX;
 use bytes::Bytes;
 use mechi_core::outcome::Error;
@@ -27,13 +27,19 @@ impl Passwords {
 
     /// Hashes a new password.
     ///
-    /// - Errors: `PasswordTooLong`: bcrypt would ignore the rest. `TooManyRequests` if too many others wait.
+    /// # Errors
+    ///
+    /// `PasswordTooLong` if bcrypt would ignore a part of it, and `TooManyRequests` if too many others wait.
     pub async fn hash(&self, applicant: Applicant<'_>, password: Secret<String>) -> Result<String, Error> {
         if password.expose().len() > PASSWORD_BYTES_MAX {
             return Err(Error::PasswordTooLong);
         }
-        let (cost, turn) = (self.cost, self.turns.take(applicant, password.expose()).await?);
-        run(turn, move || bcrypt::hash(password.expose(), cost)).await?.map_err(|error| {
+
+        let cost = self.cost;
+        let turn = self.turns.take(applicant, password.expose()).await?;
+        let hashed = run_in_turn(turn, move || bcrypt::hash(password.expose(), cost)).await?;
+
+        hashed.map_err(|error| {
             tracing::error!(%error, "a password cannot be hashed");
             Error::AuthFailed
         })
@@ -42,14 +48,18 @@ impl Passwords {
     /// Whether the password matches the hash. Without a hash it returns false after the same time, so that timing does
     /// not reveal which users exist.
     ///
-    /// - Errors: `TooManyRequests` if too many others wait.
+    /// # Errors
+    ///
+    /// `TooManyRequests` if too many others wait.
     pub async fn check(
         &self,
         applicant: Applicant<'_>,
         password: Secret<String>,
         hash: Option<Bytes>,
     ) -> Result<bool, Error> {
-        let (cost, turn) = (self.cost, self.turns.take(applicant, password.expose()).await?);
+        let cost = self.cost;
+        let turn = self.turns.take(applicant, password.expose()).await?;
+
         let check = move || match hash.as_deref().map(std::str::from_utf8) {
             Some(Ok(hash)) => bcrypt::verify(password.expose(), hash).unwrap_or(false),
             _ => {
@@ -57,11 +67,12 @@ impl Passwords {
                 false
             }
         };
-        run(turn, check).await
+        run_in_turn(turn, check).await
     }
 }
 
-async fn run<T: Send + 'static>(turn: Turn, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+/// Runs `work` on a blocking thread, and keeps the turn until it has ended.
+async fn run_in_turn<T: Send + 'static>(turn: Turn, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(move || {
         // A client that gives up does not free the thread earlier.
         let _turn = turn;

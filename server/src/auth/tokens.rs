@@ -1,4 +1,10 @@
-//! The proofs of identity that this member knows, by the hash of their token.
+//! The tokens that this member knows, by their hashes.
+//!
+//! A simple token is granted through the log, so every member learns it. It expires on each member by itself, once it
+//! has not been used there for its TTL. A signed token needs no table, but is remembered here so that its signature is
+//! not verified for each call.
+//!
+//! Every call looks up its token, so a lookup takes only the read lock, and extends a token through an atomic.
 
 use crate::limits::TOKENS_MAX;
 use mechi_core::auth::{Caller, TokenEvent};
@@ -22,6 +28,7 @@ pub fn hash(token: &[u8]) -> Hash {
 pub struct Tokens {
     /// How long a simple token is valid after its last use.
     ttl: Duration,
+    /// The origin of the times in this table.
     began: Instant,
     known: RwLock<HashMap<Hash, Token>>,
 }
@@ -31,8 +38,8 @@ struct Token {
     user: Arc<str>,
     /// The auth revision that a signed token names; a simple one proves its user's identity anew with each use.
     revision: Option<u64>,
-    /// Milliseconds since the table was made.
-    ends: AtomicU64,
+    /// When it expires, in milliseconds since the table was made.
+    expires_ms: AtomicU64,
 }
 
 impl Tokens {
@@ -44,12 +51,14 @@ impl Tokens {
     /// The user of a token, unless it has expired; `revision` is the auth revision now.
     pub fn find(&self, hash: &Hash, revision: u64) -> Option<Caller> {
         let known = self.known.read();
-        let (token, now) = (known.get(hash)?, self.now());
-        if token.ends.load(Relaxed) <= now {
+        let token = known.get(hash)?;
+        let now_ms = self.now_ms();
+        if token.expires_ms.load(Relaxed) <= now_ms {
             return None;
         }
+
         if token.revision.is_none() {
-            token.ends.store(now + millis(self.ttl), Relaxed);
+            token.expires_ms.store(now_ms + millis(self.ttl), Relaxed);
         }
         Some(Caller::User { name: token.user.clone(), revision: token.revision.unwrap_or(revision) })
     }
@@ -75,32 +84,37 @@ impl Tokens {
     }
 
     fn insert(&self, hash: Hash, user: Arc<str>, revision: Option<u64>, rest: Duration) {
-        let now = self.now();
+        let now_ms = self.now_ms();
+        let token = Token { user, revision, expires_ms: AtomicU64::new(now_ms + millis(rest)) };
+
         let mut known = self.known.write();
         if known.len() >= TOKENS_MAX {
-            make_room(&mut known, now);
+            make_room(&mut known, now_ms);
         }
-        known.insert(hash, Token { user, revision, ends: (now + millis(rest)).into() });
+        known.insert(hash, token);
     }
 
-    fn now(&self) -> u64 {
+    fn now_ms(&self) -> u64 {
         millis(self.began.elapsed())
     }
 }
 
-/// Removes the tokens that have expired, and if they are few, a sixteenth of all: those that would expire first.
-fn make_room(known: &mut HashMap<Hash, Token>, now: u64) {
-    known.retain(|_, token| token.ends.load(Relaxed) > now);
-    let few = TOKENS_MAX - TOKENS_MAX / 16;
-    if known.len() > few {
-        let mut ends: Vec<u64> = known.values().map(|token| token.ends.load(Relaxed)).collect();
-        let surplus = ends.len() - few;
-        let (_, last, _) = ends.select_nth_unstable(surplus - 1);
-        let last = *last;
-        known.retain(|_, token| token.ends.load(Relaxed) > last);
+/// Frees at least a sixteenth of a full table. The expired tokens go first, and then those that would expire next.
+fn make_room(known: &mut HashMap<Hash, Token>, now_ms: u64) {
+    known.retain(|_, token| token.expires_ms.load(Relaxed) > now_ms);
+
+    let kept_max = TOKENS_MAX - TOKENS_MAX / 16;
+    if known.len() <= kept_max {
+        return;
     }
+
+    let surplus = known.len() - kept_max;
+    let mut expiries_ms: Vec<u64> = known.values().map(|token| token.expires_ms.load(Relaxed)).collect();
+    let (_, &mut last_evicted_ms, _) = expiries_ms.select_nth_unstable(surplus - 1);
+    known.retain(|_, token| token.expires_ms.load(Relaxed) > last_evicted_ms);
 }
 
+/// A duration in milliseconds. One that does not fit becomes half of the range, so that a time can be added to it.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 2)
 }

@@ -1,30 +1,263 @@
-//! Data in etcd's form: a member's snapshots for clients, and new data directories from etcd's files.
+//! Continuous backups: the leader copies a snapshot to a directory or a bucket, appends the committed entries every few
+//! seconds, and proves both by restoring them.
 //!
-//! In reading order: `buckets` (the state beside keys), [`export`] (a snapshot as etcd's database), [`import`] (what an import
-//! accepts), `source` (etcd's files), [`content`] (a database as a member's state), `members` (the source's cluster),
-//! `requests` (the entries of etcd's WAL), [`anchor`] (a place in it), `tail` (whether a WAL continues a database),
-//! `replay` (the outcome of each entry), [`create`] (a new data directory), [`items`] (users and leases, to compare
-//! them), [`stopped`] (a member of etcd, for a takeover), [`since`] (the same from a preparation), `records` (a
-//! member's state for an export).
+//! A target may be slow, full, absent or wrong, and none of that may hold up the cluster. So apply only copies each
+//! entry into a bounded buffer, the *tap*, and three threads do the rest:
+//!
+//! ```text
+//! apply ──▶ tap ──────────────▶ shipper ──▶ objects of changes ──┐
+//!            └──▶ spool on disk ──▶┘                             ├──▶ target
+//! snapshot ──▶ schedule ──▶ full copies, proofs, retention ──────┘
+//! ```
+//!
+//! A *proof* reads a backup from the target, replays it, and compares its digests with those that the cluster had.
+//!
+//! Objects never change, and hold only what is committed. So two members that both believe that they lead do no harm,
+//! and the target needs no lock.
+//!
+//! The modules, in reading order:
+//! - the target: `key`, `envelope` (the bytes of an object), [`target`] with `directory` and `s3`, [`probe`];
+//! - what it holds: [`layout`] (names), [`chain`] (one folder), [`coverage`] (all of a cluster), `changes`;
+//! - reading: `scratch` and `replay` (a state outside a member), `proof`, `timeline` (what a time means), [`restore`],
+//!   [`undone_changes`], [`history`];
+//! - writing: `tap` and `spool` (the applied entries), `shipper`, `combine`, `recheck`, `survey`, `verdict` (when
+//!   damage counts), `retention`, `schedule`.
 
-pub mod anchor;
-mod buckets;
-pub mod content;
-pub mod create;
-pub mod export;
-pub mod import;
-pub mod items;
+pub mod chain;
+mod changes;
+mod combine;
+pub mod coverage;
+mod directory;
+mod envelope;
+pub mod history;
+mod key;
+pub mod layout;
 mod limits;
-mod members;
-mod records;
+pub mod probe;
+mod proof;
+mod recheck;
 mod replay;
-mod requests;
-pub mod since;
-mod source;
-pub mod stopped;
-mod tail;
+pub mod restore;
+mod retention;
+mod s3;
+mod schedule;
+mod scratch_store;
+mod shipper;
+mod spool;
+mod listing;
+mod recent_entries;
+pub mod target;
+#[cfg(test)]
+mod tests;
+mod timeline;
+pub mod undone_changes;
+mod damage_verdict;
 
-pub use records::{Exports, Records};
+use crate::config::Config;
+use crate::config::backup::Backups;
+use crate::keeper::Keeper;
+use crate::pipeline::driver::DriverHandle;
+use crate::storage::disk::RealDisk;
+use crate::storage::pinned_files::Pins;
+use crate::telemetry::metrics::Metrics;
+use anyhow::{Context, Result};
+use limits::{ROUND_MAX, STOP_MAX, TAP_BYTES_MAX};
+use mechi_core::apply::state::State;
+use mechi_core::effect::RoleKind;
+use mechi_core::types::entry::Entry;
+use parking_lot::{Condvar, Mutex, RwLock};
+pub use recent_entries::Tap;
+use shipper::Shipper;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::thread;
+use std::time::Duration;
+use target::{Target, User};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 
-/// The revision bump for a cluster that is restored from older data, so that clients that know later revisions notice.
-pub const RESTORE_BUMP: i64 = 1_000_000_000;
+/// The tap may take the memory limit divided by this.
+const TAP_MEMORY_DIVISOR: u64 = 8;
+
+/// The state of a proof may take the memory limit divided by this.
+const PROOF_MEMORY_DIVISOR: u64 = 4;
+
+/// How often an idle thread checks whether its member leads.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The length of a round, in units of `--backup-interval`.
+const ROUND_INTERVALS: u32 = 12;
+
+/// The pause before a read or a listing that has shown damage is repeated.
+const REREAD_PAUSE: Duration = Duration::from_millis(100);
+
+/// The file in the data directory that remembers on which mount a directory target was.
+const MOUNT_NOTE: &str = "member/backup-mount";
+
+/// The settings of a process that makes backups, with its key and credentials.
+pub struct Setup {
+    config: Backups,
+    memory_limit: u64,
+    target: Target,
+}
+
+impl Setup {
+    /// Reads the key and the credentials; `None` without `--backup-to`. The target may be absent.
+    ///
+    /// # Errors
+    ///
+    /// The key or the credentials are unusable. The message names the file or the variable.
+    pub fn load(config: &Config) -> Result<Option<Arc<Self>>> {
+        let Some(backups) = config.backups.clone() else { return Ok(None) };
+
+        let note = config.data_dir.join(MOUNT_NOTE);
+        let key_file = backups.key_file.as_deref();
+        let target = Target::open(&backups.to, key_file, User::Member, Some(note)).context("--backup-to")?;
+
+        Ok(Some(Arc::new(Self { config: backups, memory_limit: config.memory_limit, target })))
+    }
+
+    /// Makes the tap of a member that has recovered `state`, with the entries that it has kept in memory.
+    pub fn tap(&self, state: &State, kept: &[Entry]) -> Arc<Tap> {
+        let bytes_max = (self.memory_limit / TAP_MEMORY_DIVISOR).min(TAP_BYTES_MAX);
+        Arc::new(Tap::new(bytes_max, state, kept))
+    }
+}
+
+/// What backups need of their member.
+pub struct Source {
+    /// The settings.
+    pub setup: Arc<Setup>,
+    /// The member's id.
+    pub member: u64,
+    /// The applied entries.
+    pub tap: Arc<Tap>,
+    /// The applied state, which has the cluster's identity.
+    pub state: Weak<RwLock<State>>,
+    /// Tells whether this member leads, and confirms that with a quorum.
+    pub driver: DriverHandle,
+    /// Makes snapshots.
+    pub keeper: Arc<Keeper>,
+    /// Keeps the files of a snapshot while it is copied.
+    pub pins: Arc<Pins>,
+    /// The data directory.
+    pub disk: RealDisk,
+    /// The metrics.
+    pub metrics: Arc<Metrics>,
+}
+
+/// The threads that make a member's backups. No other thread waits for them, since a target may hang.
+pub struct Archive {
+    shared: Arc<Shared>,
+    /// Fires when the shipper's thread has ended.
+    shipper_done: oneshot::Receiver<()>,
+}
+
+/// What the threads of an [`Archive`] share.
+struct Shared {
+    source: Source,
+    runtime: Handle,
+    shipper: Shipper,
+    is_stopping: Mutex<bool>,
+    stopping: Condvar,
+}
+
+impl Archive {
+    /// Starts the threads.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a tokio runtime.
+    pub fn start(source: Source) -> std::io::Result<Self> {
+        source.metrics.mechi.backup_enabled.set(1);
+        let shared = Arc::new(Shared {
+            shipper: Shipper::new(source.tap.clone()),
+            source,
+            runtime: Handle::current(),
+            is_stopping: Mutex::default(),
+            stopping: Condvar::new(),
+        });
+
+        let (done_tx, shipper_done) = oneshot::channel();
+        spawn("backup-changes", &shared, move |shared| {
+            shipper::run(shared);
+            let _ = done_tx.send(());
+        })?;
+        spawn("backup-spool", &shared, spool::run)?;
+        spawn("backup", &shared, schedule::run)?;
+
+        Ok(Self { shared, shipper_done })
+    }
+
+    /// Ends the threads, and gives the last changes a moment to reach the target. Call it after apply has ended.
+    pub async fn stop(self) {
+        *self.shared.is_stopping.lock() = true;
+        self.shared.stopping.notify_all();
+        self.shared.source.tap.close();
+
+        if tokio::time::timeout(STOP_MAX, self.shipper_done).await.is_err() {
+            tracing::warn!("the last changes did not reach the backup in time");
+        }
+    }
+}
+
+/// Starts a thread that is never joined, since a target may hang.
+fn spawn(name: &str, shared: &Arc<Shared>, run: impl FnOnce(&Shared) + Send + 'static) -> std::io::Result<()> {
+    let shared = Arc::clone(shared);
+    thread::Builder::new().name(name.to_owned()).spawn(move || run(&shared))?;
+    Ok(())
+}
+
+impl Shared {
+    /// The term in which this member leads; `None` if it does not lead, or stops.
+    fn leader_term(&self) -> Option<u64> {
+        let role = self.source.driver.role();
+        let leads = role.kind == RoleKind::Leader && !*self.is_stopping.lock();
+        leads.then_some(role.term)
+    }
+
+    /// Waits until this member has applied all that the cluster has committed so far.
+    fn catch_up(&self) -> Result<()> {
+        self.runtime.block_on(self.source.driver.read()).map(drop).context("ask a majority of the members")
+    }
+
+    /// Sleeps for `time`, or until the member stops. Returns whether the member still runs.
+    fn sleep(&self, time: Duration) -> bool {
+        let mut is_stopping = self.is_stopping.lock();
+        self.stopping.wait_while_for(&mut is_stopping, |is_stopping| !*is_stopping, time);
+        !*is_stopping
+    }
+
+    /// The time between two proofs, and between two objects of an idle cluster.
+    fn round_duration(&self) -> Duration {
+        (self.source.setup.config.interval * ROUND_INTERVALS).min(ROUND_MAX)
+    }
+
+    /// The folder of scratch files.
+    fn scratch_folder(&self) -> PathBuf {
+        self.source.disk.root().join("member")
+    }
+
+    /// Counts and logs a failure.
+    fn report(&self, error: &anyhow::Error, what: &str) {
+        self.source.metrics.mechi.backup_failures_total.inc();
+        tracing::warn!(to = %self.source.setup.config.to, error = format!("{error:#}"), "{what}");
+    }
+}
+
+/// An object seems to be missing, or not to be what was written.
+///
+/// Only this error counts against a backup. Any other one says that the target or this member has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Damage(String);
+
+/// Runs `work`, and turns its panic into an error, so that backups go on after it.
+fn catch_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
+    crate::fatal::guarded(work).unwrap_or_else(|_| Err(anyhow::anyhow!("a panic, which the log shows")))
+}
+
+/// Milliseconds since 1970.
+pub fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}

@@ -1,204 +1,428 @@
-//! Gives each request of etcd's WAL the outcome that etcd gives it.
+//! The state of a cluster outside a member, built from a full copy and the entries after it.
 //!
-//! etcd writes a request to its WAL first, and checks alarms and permissions when it applies it. A member here checks NOSPACE
-//! before the WAL, and has other rules for permissions. So these two are decided here; the core's apply does the rest.
+//! A replay uses the core's own recovery and apply, so it reaches the state that the members had, and their digests
+//! prove that. As in a member, the key index is in memory. The values go to scratch files, so that a replay stays
+//! within its [`Budget`].
+//!
+//! A restore may end at a revision, but one entry holds a batch of commands, and only applying a command shows whether
+//! it writes. So near that revision the replay applies one command at a time, and remembers its [`Outcome`] before
+//! each. When a command writes the next revision, the remembered outcome is the result, and the records of that
+//! revision are left out.
 
-use super::content::Content;
-use super::limits::REPLAY_BYTES_MAX;
-use super::requests::Step;
-use anyhow::{Context, Result, bail, ensure};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use super::Damage;
+use super::history::Recorder;
+use super::layout::Point;
+use super::limits::REPLAY_VALUES_BYTES_MAX;
+use super::scratch_store::Scratch;
+use anyhow::{Context, Result, ensure};
+use mechi_bulk::give_way;
 use mechi_core::apply::state::State;
-use mechi_core::apply::{self, AnswerTo, Outcomes};
-use mechi_core::auth::{Caller, ROOT, permit};
+use mechi_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_core::command;
-use mechi_core::entry::{Entry, EntryKind};
-use mechi_core::outcome::Error;
-use mechi_core::types::{Index, KeyRange, LeaseId};
-use mechi_proto::etcdserverpb::alarm_request::AlarmAction;
-use mechi_proto::etcdserverpb::request_op::Request as Op;
-use mechi_proto::etcdserverpb::{AlarmType, RequestOp, TxnRequest};
+use mechi_core::flush::{evict_all, flush_all};
+use mechi_core::limits::SLICE_KEYS_MAX;
+use mechi_core::outcome::Fatal;
+use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::store::catalog::{Catalog, Sizes, Stored};
+use mechi_core::store::checkpoint::{Checkpoint, Scan};
+use mechi_core::store::entry::Entry as Record;
+use mechi_core::store::tally::Tally;
+use mechi_core::types::Index;
+use mechi_core::types::entry::{Entry, EntryKind};
 use mechi_proto::mechipb::command::Request;
-use mechi_proto::mechipb::{Batch, Command};
-use ring::digest::{SHA256, digest};
+use mechi_proto::mechipb::{Batch, Command, StateMeta};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
-/// The version of etcd whose rules these are.
-const VERSION: (u32, u32) = (3, 7);
+/// The memory that a record takes beside its key while the index is built.
+const INDEX_BYTES_PER_RECORD: u64 = 200;
 
-/// etcd raises a shorter TTL to so many seconds, if its `--election-timeout` is the default.
-const LEAST_TTL: i64 = 2;
+/// Records that are compressed between two calls of [`give_way`].
+const APPEND_RECORDS: usize = 64;
 
-/// The length of bcrypt's salt.
-const SALT_BYTES: usize = 16;
+/// What a replay may use.
+#[derive(Clone)]
+pub(super) struct Budget {
+    /// The folder of its scratch files.
+    pub(super) folder: PathBuf,
+    /// Bytes that it leaves free there, beyond the disk's reserve.
+    pub(super) spare_bytes: u64,
+    /// Bytes of its state in memory.
+    pub(super) memory_bytes: u64,
+}
 
-/// The proposer of the batches that carry the requests to the core.
-const PROPOSER: AnswerTo = AnswerTo { member: 1, boot: 1 };
+impl Budget {
+    /// All that the machine has, for a command.
+    pub(super) fn unbounded(folder: &Path) -> Self {
+        Self { folder: folder.to_owned(), spare_bytes: 0, memory_bytes: u64::MAX }
+    }
+}
 
-/// What etcd does with a request.
+/// A replay has outgrown its [`Budget`]; that says nothing about the backup.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct OverBudget(String);
+
+/// Where a replay ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    Runs,
-    Refused,
-    /// Some releases before [`VERSION`] decide otherwise, and the files do not say which release wrote them.
-    ByRelease {
-        /// Whether it runs in [`VERSION`].
-        runs: bool,
-    },
+pub(super) enum Stop {
+    /// At the last state that has this revision.
+    Revision(i64),
+    /// After this entry.
+    After(Index),
 }
 
-/// Applies the requests among `steps`.
-///
-/// - Errors: the outcome of an entry is not known, or a member cannot hold it.
-pub(super) fn replay(content: &mut Content, steps: Vec<(Index, Step)>) -> Result<()> {
-    // A new cluster may take requests before it has agreed on its version.
-    for (_, step) in &steps {
-        if let Step::Version(text) = step {
-            content.version.clone_from(text);
-        }
-    }
-    let version = version(content);
-    let bytes_before = content.state.mvcc.resident_bytes();
-    for (index, step) in steps {
-        let Step::Request(command) = step else { continue };
-        ensure!(version <= VERSION, "the rules of etcd {} for entry {index} are not known", content.version);
-        let Some(request) = &command.request else { continue };
-        let runs = match verdict(&content.state, &command, request) {
-            Verdict::Runs => true,
-            Verdict::Refused => false,
-            Verdict::ByRelease { runs } if version == VERSION => runs,
-            Verdict::ByRelease { .. } => {
-                bail!("it is not known whether etcd refused entry {index}: its releases differ")
+/// What a replay has reached, apart from its records.
+#[derive(Clone)]
+pub(super) struct Outcome {
+    /// The state beside keys and values.
+    pub(super) meta: StateMeta,
+    /// The number of keys.
+    pub(super) keys: u64,
+}
+
+/// The state at some point of a backup. After an error it is of no use.
+pub(super) struct Replay {
+    state: State,
+    catalog: Catalog,
+    scratch: Scratch,
+
+    /// The outcome at the wanted revision. It is reused while the commands since then have changed nothing.
+    saved_outcome: Option<Outcome>,
+    /// The result of a replay whose state has gone one revision beyond the wanted one.
+    final_outcome: Option<Outcome>,
+
+    /// The bytes of memory that the budget allows.
+    memory_bytes: u64,
+    /// The resident bytes that could not leave memory at the last eviction.
+    floor_bytes: u64,
+    /// Gets the changes of keys, while their values are in memory.
+    pub(super) recorder: Option<Recorder>,
+}
+
+impl Replay {
+    /// Restores a snapshot. Its records must have the tally and the content sum that the member's index had.
+    ///
+    /// # Errors
+    ///
+    /// An [`OverBudget`], a [`Damage`], or the error of a chunk.
+    pub(super) fn load(
+        budget: &Budget,
+        manifest: &Manifest,
+        chunks: impl Iterator<Item = Result<Vec<Record>>>,
+    ) -> Result<Self> {
+        let scratch = Scratch::new(budget.folder.clone(), budget.spare_bytes);
+        let sizes = Sizes::default();
+        let mut catalog = Catalog::new(sizes);
+
+        // Copy the records to the scratch files, unless their index would not fit into memory.
+        let mut index_bytes = manifest.tally.records.saturating_mul(INDEX_BYTES_PER_RECORD);
+        for records in chunks {
+            let records = records?;
+            index_bytes += records.iter().map(|record| record.record.key().len() as u64).sum::<u64>();
+            check_memory(index_bytes, budget.memory_bytes)?;
+
+            for slice in records.chunks(APPEND_RECORDS) {
+                give_way();
+                catalog.append(&scratch, slice).map_err(classify)?;
             }
+        }
+
+        // Commit them as a checkpoint, and recover from that as a member does.
+        let written = catalog.checkpoint(&scratch, manifest.meta.clone(), manifest.tally).map_err(classify)?;
+        written.commit(&scratch).map_err(classify)?;
+        drop(written);
+        let checkpoint = Checkpoint::load(&scratch).map_err(classify)?.context("the checkpoint has vanished")?;
+        let (state, catalog) = mechi_core::recovery::restore::restore(&scratch, checkpoint, sizes).map_err(classify)?;
+
+        Ok(Self {
+            floor_bytes: state.mvcc.resident_bytes(),
+            state,
+            catalog,
+            scratch,
+            saved_outcome: None,
+            final_outcome: None,
+            memory_bytes: budget.memory_bytes,
+            recorder: None,
+        })
+    }
+
+    /// Restores a snapshot without its keys, for [`Replay::apply_without_keys`].
+    pub(super) fn without_keys(budget: &Budget, manifest: Manifest) -> Result<Self> {
+        let StateMeta { revision, compact_revision, content_sum, .. } = State::empty().to_meta();
+        let meta = StateMeta { revision, compact_revision, content_sum, ..manifest.meta };
+        let manifest = Manifest { meta, tally: Tally::default(), chunks: Vec::new(), ..manifest };
+
+        Self::load(budget, &manifest, std::iter::empty())
+    }
+
+    /// Applies the entries that are new, without their requests about keys and their compactions.
+    pub(super) fn apply_without_keys(&mut self, entries: &[Entry]) -> Result<()> {
+        let applied = self.state.applied_index;
+        for entry in entries.iter().filter(|entry| entry.index > applied) {
+            let Some(mut batch) = decode_batch(entry)? else {
+                self.apply(entry)?;
+                continue;
+            };
+
+            let is_compaction = |command: &Command| matches!(command.request, Some(Request::Compaction(_)));
+            batch.commands.retain(|command| !is_about_keys(command) && !is_compaction(command));
+
+            // The batch must still count as applied, and may not be empty. So it gets a command without an effect.
+            let no_op = Request::LeaseCheckpoint(Default::default());
+            batch.commands.push(Command { request: Some(no_op), ..Command::default() });
+            self.apply(&Entry { data: command::encode(&batch), ..*entry })?;
+        }
+        Ok(())
+    }
+
+    /// Applies the entries that are new. They lead to `end`, and the state must pass through each of `waypoints`.
+    ///
+    /// If one of the entries goes beyond `stop`, the replay stops there, and returns the index of that entry.
+    ///
+    /// # Errors
+    ///
+    /// An [`OverBudget`], or a [`Damage`] if an entry cannot be applied or a digest differs.
+    pub(super) fn advance(
+        &mut self,
+        entries: &[Entry],
+        end: Point,
+        waypoints: &BTreeSet<Point>,
+        stop: Option<Stop>,
+    ) -> Result<Option<Index>> {
+        let applied = self.state.applied_index;
+        let mut is_digest_valid = true;
+
+        for entry in entries.iter().filter(|entry| entry.index > applied) {
+            give_way();
+            match stop {
+                Some(Stop::After(last)) if entry.index > last => return Ok(Some(entry.index)),
+                Some(Stop::Revision(revision)) => match decode_batch(entry)? {
+                    Some(batch) if revision < end.revision && self.may_pass(&batch, revision) => {
+                        is_digest_valid &= batch.commands.len() == 1;
+                        if self.apply_until(entry, batch, revision)? {
+                            return Ok(Some(entry.index));
+                        }
+                    }
+                    _ => self.apply(entry)?,
+                },
+                _ => self.apply(entry)?,
+            }
+
+            if is_digest_valid {
+                self.check_waypoints(waypoints, entry.index)?;
+            }
+        }
+
+        if end.index == self.state.applied_index {
+            self.check_state(&end)?;
+        }
+        Ok(None)
+    }
+
+    /// Whether a batch may write a revision after `revision`. Each command writes at most one.
+    fn may_pass(&self, batch: &Batch, revision: i64) -> bool {
+        self.state.mvcc.revision() + batch.commands.len() as i64 > revision
+    }
+
+    /// Compares the state with the waypoints at `index`.
+    fn check_waypoints(&self, waypoints: &BTreeSet<Point>, index: Index) -> Result<()> {
+        let lowest = Point { index, time_ms: i64::MIN, ..Point::default() };
+        for point in waypoints.range(lowest..).take_while(|point| point.index == index) {
+            self.check_state(point)?;
+        }
+        Ok(())
+    }
+
+    /// Fails with a [`Damage`] unless the state has the revision and the digest of a point.
+    fn check_state(&self, &Point { revision, digest, .. }: &Point) -> Result<()> {
+        let own_revision = self.state.mvcc.revision();
+        let own_digest = self.state.chain_digest;
+        ensure!(
+            own_revision == revision && own_digest == digest,
+            Damage(format!(
+                "the cluster had the digest {digest:016x} at revision {revision}, the backup gives {own_digest:016x} \
+                 at revision {own_revision}, as when two copies of the cluster have written to it"
+            ))
+        );
+        Ok(())
+    }
+
+    /// Applies the commands of a batch one by one, until one goes beyond `revision`. Returns whether one does.
+    ///
+    /// The chain digest is wrong afterwards, unless the batch has only one command.
+    fn apply_until(&mut self, entry: &Entry, mut batch: Batch, revision: i64) -> Result<bool> {
+        let commands = std::mem::take(&mut batch.commands);
+        let has_one_command = commands.len() == 1;
+        let windows = self.state.windows.clone();
+
+        for command in commands {
+            // A reset also compacts, which cannot be taken back. So the replay stops before it.
+            let is_at_revision = self.state.mvcc.revision() == revision;
+            if is_at_revision && bumps_revision(&command) {
+                return Ok(true);
+            }
+
+            let mut outcome_before = self.saved_outcome.take();
+            if is_at_revision && outcome_before.is_none() {
+                outcome_before = Some(self.current_outcome());
+            }
+            let is_about_keys = is_about_keys(&command);
+
+            // Each command is applied as if it were the whole entry. Apply must not take it for a duplicate, so the
+            // state first forgets that it has seen the entry and the batch.
+            self.state.applied_index = entry.index - 1;
+            self.state.windows = windows.clone();
+            batch.commands = vec![command];
+            let data = if has_one_command { entry.data.clone() } else { command::encode(&batch) };
+            self.apply(&Entry { data, ..*entry })?;
+
+            if self.state.mvcc.revision() > revision {
+                if let Some(outcome) = &mut outcome_before {
+                    outcome.meta.applied_index = entry.index - 1;
+                    outcome.meta.applied_term = entry.term;
+                }
+                self.final_outcome = outcome_before;
+                return Ok(true);
+            }
+
+            // A request about keys that has written no revision has changed nothing.
+            if is_about_keys {
+                self.saved_outcome = outcome_before;
+            }
+        }
+        Ok(false)
+    }
+
+    /// The outcome at the end of the replay.
+    pub(super) fn outcome(&self) -> Outcome {
+        self.final_outcome.clone().unwrap_or_else(|| self.current_outcome())
+    }
+
+    fn current_outcome(&self) -> Outcome {
+        Outcome { meta: self.state.to_meta(), keys: self.state.mvcc.live_keys() }
+    }
+
+    /// Applies one entry, and frees memory if that is due.
+    fn apply(&mut self, entry: &Entry) -> Result<()> {
+        self.saved_outcome = None;
+        let revision_before = self.state.mvcc.revision();
+
+        // No client waits for an answer, and no member has the id 0.
+        let no_member = AnswerTo { member: 0, boot: 0 };
+        let mut effects = Outcomes::default();
+        let stored = Stored(&self.catalog, &self.scratch);
+        apply(&mut self.state, entry, no_member, &stored, &mut effects).map_err(classify)?;
+
+        if let Some(recorder) = &mut self.recorder {
+            recorder.record(&self.state, revision_before)?;
+        }
+
+        let values_bytes = REPLAY_VALUES_BYTES_MAX.min(self.memory_bytes / 4);
+        if effects.compaction.is_some() || self.state.mvcc.resident_bytes() > self.floor_bytes + values_bytes {
+            self.free_memory().map_err(classify)?;
+            check_memory(self.floor_bytes + values_bytes, self.memory_bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Does a keeper's work: removes compacted revisions from memory and disk, and moves all values to the disk.
+    fn free_memory(&mut self) -> Result<(), Fatal> {
+        let Self { state: State { mvcc, .. }, catalog, scratch, .. } = self;
+
+        loop {
+            give_way();
+            let sweep = mvcc.sweep(i64::MAX, SLICE_KEYS_MAX);
+            catalog.remove(&sweep.removed);
+            if sweep.done {
+                break;
+            }
+        }
+
+        flush_all(mvcc, None, catalog, scratch)?;
+        evict_all(mvcc, 0, catalog, scratch)?;
+        self.floor_bytes = mvcc.resident_bytes();
+
+        while catalog.begin_merge(&BTreeSet::new(), |_| true) {
+            catalog.step_merge(scratch)?;
+        }
+        if catalog.wants_checkpoint() {
+            catalog.checkpoint(scratch, StateMeta::default(), Tally::default())?.remove_others(scratch)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the replay; returns the state beside keys and values, and the records.
+    pub(super) fn finish(mut self) -> Result<(StateMeta, Records)> {
+        self.free_memory()?;
+        let checkpoint = self.catalog.checkpoint(&self.scratch, StateMeta::default(), self.state.mvcc.tally())?;
+
+        let meta = self.outcome().meta;
+        let revision = meta.revision;
+        Ok((meta, Records { checkpoint, scratch: self.scratch, revision }))
+    }
+}
+
+/// The records of a finished replay.
+pub(super) struct Records {
+    checkpoint: Checkpoint,
+    scratch: Scratch,
+    /// Records after this one are left out.
+    revision: i64,
+}
+
+impl Records {
+    /// Reads all records that are not compacted, in revision order. They must have the tally of the index.
+    pub(super) fn iter(&self) -> impl Iterator<Item = Result<Record>> {
+        let mut scan = Scan::default();
+        let mut slice = Vec::<Record>::new().into_iter();
+        let mut tally = Tally::default();
+
+        let mut next = move || -> Result<Option<Record>> {
+            if slice.as_slice().is_empty() {
+                slice = scan.next_slice(&self.checkpoint.generations, &self.scratch)?.unwrap_or_default().into_iter();
+            }
+
+            let Some(record) = slice.next() else {
+                ensure!(tally == self.checkpoint.tally, "the scratch files lack records of the index");
+                return Ok(None);
+            };
+            tally.add(record.summary());
+            Ok(Some(record))
         };
-        if runs {
-            run(content, request.clone(), index).with_context(|| format!("apply entry {index}"))?;
-        }
-        content.note_revision(index);
-        let grown = content.state.mvcc.resident_bytes().saturating_sub(bytes_before);
-        ensure!(grown <= REPLAY_BYTES_MAX, "its entries write more than {REPLAY_BYTES_MAX} bytes");
+
+        std::iter::from_fn(move || next().transpose()).filter(move |read| match read {
+            Ok(record) => record.revision.main <= self.revision,
+            Err(_) => true,
+        })
     }
+}
+
+/// Decodes the batch of commands in an entry; `None` for an empty entry or a change of the configuration.
+pub(super) fn decode_batch(entry: &Entry) -> Result<Option<Batch>> {
+    if entry.kind != EntryKind::Normal || entry.data.is_empty() {
+        return Ok(None);
+    }
+    command::decode(&entry.data).map(Some).map_err(classify)
+}
+
+fn bumps_revision(command: &Command) -> bool {
+    matches!(&command.request, Some(Request::ClusterReset(reset)) if reset.bump_revision > 0)
+}
+
+fn is_about_keys(command: &Command) -> bool {
+    matches!(command.request, Some(Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_)))
+}
+
+fn check_memory(needed: u64, allowed: u64) -> Result<()> {
+    ensure!(needed <= allowed, OverBudget(format!("the key index needs more than {} MiB of memory", allowed >> 20)));
     Ok(())
 }
 
-/// The first two numbers of the cluster's version; 0 if it has none yet.
-pub(super) fn version(content: &Content) -> (u32, u32) {
-    let mut numbers = content.version.split('.').map(|number| number.parse().unwrap_or(0));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
-}
-
-/// Decides on alarms and permissions. A request that exceeds the quota runs: etcd reports the error after it has applied it.
-///
-/// - Source: etcd `apply/capped.go`, `apply/auth.go`, `apply/quota.go`.
-fn verdict(state: &State, command: &Command, request: &Request) -> Verdict {
-    let is_full = state.alarms.raised(AlarmType::Nospace);
-    let may = |request: &Request| permit(&state.auth, &state.leases, Caller::of(command), request).is_ok();
-    // Unlike the permissions for keys, this does not depend on the age of the user's token.
-    let is_root = |name| state.auth.users().get(name).is_some_and(|user| user.record.roles.iter().any(|r| r == ROOT));
-    let is_admin = !state.auth.is_enabled() || is_root(&command.user);
-    let runs_if = |runs| if runs { Verdict::Runs } else { Verdict::Refused };
-    match request {
-        Request::Put(_) => runs_if(!is_full && may(request)),
-        Request::DeleteRange(_) => runs_if(may(request)),
-        Request::Txn(txn) if !(is_full && has_put(txn)) && may(request) => Verdict::Runs,
-        Request::Txn(txn) => {
-            let outline = outline(txn);
-            let once_ran = !(is_full && has_put(&outline)) && may(&Request::Txn(outline));
-            if once_ran { Verdict::ByRelease { runs: false } } else { Verdict::Refused }
-        }
-        Request::LeaseGrant(_) => runs_if(!is_full),
-        Request::LeaseRevoke(revoke) => {
-            let has_keys = state.leases.get(LeaseId(revoke.id)).is_some_and(|lease| lease.keys().next().is_some());
-            let is_stale = command.auth_revision < state.auth.enforced();
-            match (has_keys, is_admin, is_stale) {
-                (false, ..) | (true, true, false) => Verdict::Runs,
-                (true, true, true) => Verdict::ByRelease { runs: true },
-                (true, false, _) => runs_if(may(request)),
-            }
-        }
-        Request::Compaction(_) | Request::Alarm(_) | Request::LeaseCheckpoint(_) => Verdict::Runs,
-        Request::RoleGrantPermission(grant) if is_admin => match &grant.perm {
-            Some(new) if new.key.is_empty() || KeyRange::new(&new.key, &new.range_end).is_empty() => {
-                Verdict::ByRelease { runs: false }
-            }
-            _ => Verdict::Runs,
-        },
-        // All others change users or roles.
-        _ => runs_if(is_admin),
+/// Tells a failure of the scratch files, which says nothing about the backup, from damage.
+fn classify(error: Fatal) -> anyhow::Error {
+    match error {
+        Fatal::Io { .. } => OverBudget(error.to_string()).into(),
+        error => Damage(error.to_string()).into(),
     }
-}
-
-fn has_put(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Op::RequestPut(_)) => true,
-        Some(Op::RequestTxn(nested)) => has_put(nested),
-        _ => false,
-    })
-}
-
-/// The part of a txn that every release checks: no nested txns, and neither the lease nor the previous value of a put.
-fn outline(txn: &TxnRequest) -> TxnRequest {
-    let branch = |ops: &[RequestOp]| {
-        let mut ops = ops.to_vec();
-        for op in &mut ops {
-            match &mut op.request {
-                Some(Op::RequestPut(put)) => (put.lease, put.prev_kv) = (0, false),
-                Some(Op::RequestTxn(_)) => op.request = None,
-                _ => {}
-            }
-        }
-        ops
-    };
-    TxnRequest { compare: txn.compare.clone(), success: branch(&txn.success), failure: branch(&txn.failure) }
-}
-
-/// Lets the core apply a request that has passed etcd's alarms and permissions.
-fn run(content: &mut Content, mut request: Request, etcd_index: Index) -> Result<()> {
-    let password = match &mut request {
-        Request::UserAdd(user) => Some((&user.name, user.options, &mut user.password, &mut user.hashed_password)),
-        Request::UserChangePassword(user) => {
-            let options = content.state.auth.users().get(&user.name).and_then(|user| user.record.options);
-            Some((&user.name, options, &mut user.password, &mut user.hashed_password))
-        }
-        Request::LeaseGrant(grant) => {
-            grant.ttl = grant.ttl.max(LEAST_TTL);
-            None
-        }
-        Request::Alarm(alarm) => {
-            let is_raised = alarm.action == AlarmAction::Activate as i32;
-            ensure!(!is_raised || AlarmType::try_from(alarm.alarm).is_ok(), "alarm {} is not known", alarm.alarm);
-            None
-        }
-        _ => None,
-    };
-    if let Some((name, options, password, hashed)) = password
-        && !options.unwrap_or_default().no_password
-    {
-        let Some(hash) = hash(hashed, &std::mem::take(password), name, etcd_index)? else { return Ok(()) };
-        *hashed = hash;
-    }
-    // The response to a request for keys would load values, and says nothing that matters here.
-    let is_for_keys = matches!(request, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_));
-    let answer_to = if is_for_keys { AnswerTo { member: 0, boot: 0 } } else { PROPOSER };
-    let index = content.state.applied_index + 1;
-    let commands = vec![Command { internal: true, request: Some(request), ..Command::default() }];
-    let batch = Batch { member: PROPOSER.member, boot: PROPOSER.boot, number: index, wall_ms: 0, commands };
-    let entry = Entry { index, term: 1, kind: EntryKind::Normal, data: command::encode(&batch) };
-    let mut outcomes = Outcomes::default();
-    apply::apply(&mut content.state, &entry, answer_to, &content.stored, &mut outcomes)?;
-    let is_too_large = outcomes.answers.iter().any(|(_, answer)| matches!(answer, Err(Error::NoSpace)));
-    ensure!(!is_too_large, "its users and roles are larger than a member can hold");
-    Ok(())
-}
-
-/// The bcrypt hash of a user's password; `None` if it is malformed, for which etcd refuses the request.
-///
-/// etcd 3.4 logged the password itself. Its salt is made from the entry, so that every member that imports it gets the same hash.
-fn hash(hashed: &str, password: &str, name: &str, index: Index) -> Result<Option<String>> {
-    if !hashed.is_empty() || password.is_empty() {
-        return STANDARD.decode(hashed).ok().map(String::from_utf8).transpose().context("the hash of a password");
-    }
-    let source = digest(&SHA256, format!("{index} {name}").as_bytes());
-    let salt: [u8; SALT_BYTES] = source.as_ref()[..SALT_BYTES].try_into().expect("a digest is longer");
-    Ok(Some(bcrypt::hash_with_salt(password, bcrypt::DEFAULT_COST, salt)?.to_string()))
 }

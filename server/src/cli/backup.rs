@@ -1,29 +1,30 @@
 //! `mechi backup`: checks a target, and lists, verifies and restores its backups. It needs no running member.
 
-use super::import;
-use crate::archive::backup::Backup;
-use crate::archive::history::{self, Recorder};
-use crate::archive::layout::{Cluster, Point};
-use crate::archive::restore::{self, Restored};
-use crate::archive::target::{Target, User};
-use crate::archive::{coverage, now_ms, probe, undone};
-use crate::backup::RESTORE_BUMP;
-use crate::backup::import::alarm_notes;
+use super::output::{self, print_line};
+use super::{backup_listing, import};
+use crate::backup::chain::Backup;
+use crate::backup::history::{self, Recorder};
+use crate::backup::layout::{Cluster, Point};
+use crate::backup::restore::{self, Restored};
+use crate::backup::target::{Target, User};
+use crate::backup::{coverage, now_ms, probe, undone_changes};
 use crate::config::backup::Location;
+use crate::etcd_files::RESTORE_BUMP;
+use crate::etcd_files::import::alarm_notes;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder;
 use anyhow::{Context, Result, anyhow, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Parser, ValueEnum};
-use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::types::KeyRange;
 use mechi_text::moment::{self, Moment, time};
 use serde_json::json;
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::fs;
-use std::io::{BufWriter, Write};
+use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -150,29 +151,24 @@ pub(super) struct Restore {
 
 /// Runs the command; `args` are those after `backup`.
 ///
-/// - Shape: exit code 1 after an error. `--help` and invalid arguments (exit code 2) exit the process at once.
+/// The exit code is 1 after an error. `--help` and invalid arguments (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
-    let done = match Command::parse_from(args) {
+    let result = match Command::parse_from(args) {
         Command::Check { target, key_file } => check(&target, key_file.as_deref()),
         Command::List { source, write_out } => list(&source, write_out),
         Command::Verify(source) => verify(&source),
         Command::Restore(arguments) => arguments.run(),
         Command::Changes(arguments) => arguments.run(),
     };
-    done.inspect_err(|error| eprintln!("mechi backup: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    output::exit_code("backup", result)
 }
 
-/// A reader that closed the pipe has seen enough.
-fn say(line: impl std::fmt::Display) {
-    let _ = writeln!(std::io::stdout(), "{line}");
-}
-
-/// Shows a `line` now and then.
+/// Returns a callback that prints a `line` about its progress, at most once in [`PROGRESS_INTERVAL`].
 fn progress(line: impl Fn(u64, u64) -> String) -> impl Fn(u64, u64) {
-    let shown = Cell::new(Instant::now());
+    let printed_at = Cell::new(Instant::now());
     move |done, all| {
-        if shown.get().elapsed() >= PROGRESS_INTERVAL {
-            shown.set(Instant::now());
+        if printed_at.get().elapsed() >= PROGRESS_INTERVAL {
+            printed_at.set(Instant::now());
             eprintln!("{}", line(done, all));
         }
     }
@@ -181,11 +177,15 @@ fn progress(line: impl Fn(u64, u64) -> String) -> impl Fn(u64, u64) {
 fn check(target: &str, key_file: Option<&Path>) -> Result<()> {
     let location: Location = target.parse().map_err(|why| anyhow!("the target {why}"))?;
     let target = Target::open(&location, key_file, User::Command, None)?;
-    probe::run(&target, |step| say(format!("{step}: ok")))?;
+    probe::run(&target, |step| print_line(format!("{step}: ok")))?;
+
+    // After a change of the key, one cluster has several folders.
     let clusters = Cluster::all(&target)?;
-    let has_key = |cluster: &Cluster| clusters.iter().any(|it| it.is_same(cluster) && it.key == target.key_id());
-    for cluster in clusters.iter().filter(|cluster| cluster.key.is_some() && !has_key(cluster)) {
-        say(format!("note: the backups in {cluster} are encrypted with another key than --key-file names"));
+    for cluster in &clusters {
+        let has_folder_with_key = clusters.iter().any(|other| other.is_same(cluster) && other.key == target.key_id());
+        if cluster.key.is_some() && !has_folder_with_key {
+            print_line(format!("note: the backups in {cluster} are encrypted with another key than --key-file names"));
+        }
     }
     Ok(())
 }
@@ -198,11 +198,14 @@ impl Source {
         Ok((target, clusters))
     }
 
+    /// The backups of a cluster, or those that `--backup` names.
     fn backups(&self, target: &Target, cluster: &Cluster) -> Result<Vec<Backup>> {
         let Some(wanted) = &self.backup else { return coverage::list(target, cluster, |_| true) };
-        let number = wanted.parse::<u64>().ok().map(|number| format!("{number:06}-"));
-        let is_it = |name: &str| name == wanted || number.as_ref().is_some_and(|number| name.starts_with(number));
-        let backups = coverage::list(target, cluster, is_it)?;
+
+        // The name of a backup begins with its number.
+        let prefix = wanted.parse::<u64>().ok().map(|number| format!("{number:06}-"));
+        let is_wanted = |name: &str| name == wanted || prefix.as_ref().is_some_and(|prefix| name.starts_with(prefix));
+        let backups = coverage::list(target, cluster, is_wanted)?;
         ensure!(!backups.is_empty(), "the cluster {cluster} has no backup {wanted:?}: `list` shows the names");
         Ok(backups)
     }
@@ -225,122 +228,104 @@ impl Source {
         Restored::read(target, backups, backup, moment, self.scratch(near), &progress)
     }
 
+    /// The folder for temporary files: `--scratch-dir`, or else the nearest existing one at or above `near`.
     fn scratch<'a>(&'a self, near: &'a Path) -> &'a Path {
-        self.scratch_dir.as_deref().or(near.ancestors().find(|folder| folder.is_dir())).unwrap_or(Path::new("."))
+        let nearest = near.ancestors().find(|folder| folder.is_dir());
+        self.scratch_dir.as_deref().or(nearest).unwrap_or(Path::new("."))
     }
 }
 
 fn list(source: &Source, format: Format) -> Result<()> {
-    let ((target, clusters), mut all) = (source.open()?, Vec::new());
+    let (target, clusters) = source.open()?;
+
+    let mut objects = Vec::new();
     for cluster in clusters {
         let backups = source.backups(&target, &cluster)?;
-        if format != Format::Json {
-            let key = cluster.key.map_or("not encrypted".into(), |key| format!("encrypted with the key {key:08x}"));
-            say(format!("cluster {:x}, {key}, in the folder {cluster}\n{}", cluster.id, table(&backups)));
+        if format == Format::Json {
+            objects.extend(backup_listing::json(&cluster, &backups));
+        } else {
+            print_line(backup_listing::text(&cluster, &backups));
         }
-        let forked = coverage::forked(&backups);
-        let point = |it: Point| json!({"revision": it.revision, "time": time(it.time_ms)});
-        all.extend(backups.iter().map(|it| {
-            json!({
-                "cluster": format!("{:x}", cluster.id), "folder": it.folder, "encrypted": cluster.key.is_some(),
-                "from": it.start.map(point), "to": it.start.map(|_| point(it.end)), "proven": it.proven.map(point),
-                "bytes": it.full_bytes + it.changes_bytes, "damage": it.flaw, "restorable": it.is_restorable,
-                "forked": forked.contains(it.name()),
-            })
-        }));
     }
+
     if format == Format::Json {
-        say(json!(all));
+        print_line(json!(objects));
     }
     Ok(())
 }
 
-/// A row for each backup, and a line for each gap and each fork.
-fn table(backups: &[Backup]) -> String {
-    let mut rows = vec![["BACKUP", "REVISIONS", "FROM", "TO", "MIB", "STATE"].map(String::from)];
-    for backup in backups {
-        let state = match (&backup.flaw, backup.start, backup.proven) {
-            (Some(flaw), ..) => format!("DAMAGED: {flaw}"),
-            (_, None, _) => "unfinished".into(),
-            (_, _, None) => "not proven".into(),
-            (_, _, Some(proven)) => format!("proven to revision {}", proven.revision),
-        };
-        let [revisions, from, to] = backup.start.map_or(["-"; 3].map(String::from), |start| {
-            [format!("{}-{}", start.revision, backup.end.revision), time(start.time_ms), time(backup.end.time_ms)]
-        });
-        let mib = format!("{:.1}", (backup.full_bytes + backup.changes_bytes) as f64 / f64::from(1 << 20));
-        rows.push([backup.name().to_owned(), revisions, from, to, mib, state]);
-    }
-    let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-    let mut text = String::new();
-    for row in &rows {
-        let cells = row.iter().enumerate().map(|(column, cell)| format!("{cell:0$}  ", width(column)));
-        text += cells.collect::<String>().trim_end();
-        text.push('\n');
-    }
-    for coverage::Gap { first, last, between_ms: (from, to) } in coverage::gaps(backups) {
-        text += &format!("gap: no backup has the revisions {first}-{last}, {} to {}\n", time(from), time(to));
-    }
-    text + &forks(backups)
-}
-
-/// A line for each fork.
-fn forks(backups: &[Backup]) -> String {
-    let (forked, mut text) = (coverage::forked(backups), String::new());
-    for backup in backups {
-        for other in backup.forks.iter().filter(|other| forked.contains(other.as_str())) {
-            let what =
-                if other == backup.name() { "two histories".into() } else { format!("another history than {other}") };
-            text += &format!("fork: {} has {what}; a restore needs --backup\n", backup.name());
-        }
-    }
-    text
-}
-
 fn verify(source: &Source) -> Result<()> {
     let (target, clusters) = source.open()?;
-    let (mut whole, mut failed) = (0, 0);
     let cluster = restore::only(&target, &clusters)?;
     for other in clusters.iter().filter(|other| **other != cluster) {
         eprintln!("the backups in {other} have another key, and are not verified");
     }
+
     let backups = source.reexamined_backups(&target, &cluster)?;
-    eprint!("{}", forks(&backups));
-    for backup in &backups {
-        let name = backup.name();
-        if backup.start.is_none() && backup.flaw.is_none() {
-            say(format!("{name}: unfinished"));
-            continue;
-        }
-        match source.read(&target, &backups, backup, None, &std::env::temp_dir()) {
-            Ok(state) => {
-                whole += 1;
-                say(format!("{name}: verified, {} keys at revision {}", state.keys, state.meta.revision));
-            }
-            Err(error) => {
-                failed += 1;
-                say(format!("{name}: FAILED: {error:#}"));
-            }
-        }
-    }
-    ensure!(failed == 0, "{failed} of {} backups failed", whole + failed);
-    ensure!(whole > 0, "no backup has a complete full copy");
-    let reached = coverage::newest(&backups).filter(|_| source.backup.is_none()).map_or(u64::MAX, |it| it.end.index);
+    eprint!("{}", backup_listing::forks(&backups));
+    verify_each(source, &target, &backups)?;
+
+    // Without --backup, success must mean that the newest state of the cluster can be restored with this key.
+    let verified_index = match coverage::newest(&backups) {
+        Some(newest) if source.backup.is_none() => newest.end.index,
+        _ => u64::MAX,
+    };
     ensure!(
-        rekeyed(&target, &clusters, &cluster)?.iter().all(|(index, _)| *index <= reached),
+        with_other_keys(&target, &clusters, &cluster)?.iter().all(|other| other.newest.index <= verified_index),
         "the newest backups have another key: give that --key-file, or --cluster={cluster} for only these"
     );
     Ok(())
 }
 
-/// For each of the `clusters` beside the `chosen` one: its newest index, and a line about it after a line break.
-fn rekeyed(target: &Target, clusters: &[Cluster], chosen: &Cluster) -> Result<Vec<(u64, String)>> {
+/// Replays each backup, and prints a line about it.
+///
+/// # Errors
+///
+/// A backup has failed, or none is complete.
+fn verify_each(source: &Source, target: &Target, backups: &[Backup]) -> Result<()> {
+    let mut verified = 0;
+    let mut failed = 0;
+    for backup in backups {
+        let name = backup.name();
+        if backup.start.is_none() && backup.flaw.is_none() {
+            print_line(format!("{name}: unfinished"));
+            continue;
+        }
+
+        match source.read(target, backups, backup, None, &std::env::temp_dir()) {
+            Ok(state) => {
+                verified += 1;
+                print_line(format!("{name}: verified, {} keys at revision {}", state.keys, state.meta.revision));
+            }
+            Err(error) => {
+                failed += 1;
+                print_line(format!("{name}: FAILED: {error:#}"));
+            }
+        }
+    }
+
+    ensure!(failed == 0, "{failed} of {} backups failed", verified + failed);
+    ensure!(verified > 0, "no backup has a complete full copy");
+    Ok(())
+}
+
+/// A folder of backups that the given key cannot read.
+struct OtherKey {
+    /// The last state that its objects name.
+    newest: Point,
+    /// An indented line about it, which begins with a line break.
+    line: String,
+}
+
+/// Describes each of the `clusters` that has backups, apart from the `chosen` one.
+fn with_other_keys(target: &Target, clusters: &[Cluster], chosen: &Cluster) -> Result<Vec<OtherKey>> {
     let mut found = Vec::new();
     for other in clusters.iter().filter(|other| *other != chosen) {
-        let Some(end) = coverage::newest(&coverage::list(target, other, |_| true)?).map(|it| it.newest) else {
-            continue;
-        };
-        found.push((end.index, format!("\n  {other} has another key, and reaches revision {}", end.revision)));
+        let backups = coverage::list(target, other, |_| true)?;
+        if let Some(backup) = coverage::newest(&backups) {
+            let line = format!("\n  {other} has another key, and reaches revision {}", backup.newest.revision);
+            found.push(OtherKey { newest: backup.newest, line });
+        }
     }
     Ok(found)
 }
@@ -358,8 +343,8 @@ impl Changes {
 
         let (target, clusters) = self.source.open()?;
         let cluster = restore::only(&target, &clusters)?;
-        for (_, line) in rekeyed(&target, &clusters, &cluster)? {
-            eprintln!("these backups are not read:{line}");
+        for other in with_other_keys(&target, &clusters, &cluster)? {
+            eprintln!("these backups are not read:{}", other.line);
         }
 
         let backups = self.source.reexamined_backups(&target, &cluster)?;
@@ -370,99 +355,141 @@ impl Changes {
 
 impl Restore {
     fn run(&self) -> Result<()> {
-        let moment = self.at.as_ref().map(|at| moment::parse(at, now_ms()).map_err(|why| anyhow!("--at: {why}")));
-        let moment = moment.transpose()?;
-        // An import removes this folder, and opens its source before.
-        let unfinished = Path::new(self.data_dir.as_deref().unwrap_or_default()).join(folder::UNFINISHED);
-        let file = self.snapshot_file.clone().unwrap_or(unfinished.join("restored.db"));
-        if self.data_dir.is_some() {
-            import::check(&self.import_arguments(&file))?;
-        } else {
-            let (shown, folder) = (file.display(), file.parent().filter(|folder| !folder.as_os_str().is_empty()));
-            ensure!(fs::symlink_metadata(&file).is_err(), "--snapshot-file={shown} exists: name a new file");
-            ensure!(folder.is_none_or(Path::is_dir), "the folder of --snapshot-file={shown} does not exist");
-        }
+        let moment = match &self.at {
+            Some(at) => Some(moment::parse(at, now_ms()).map_err(|why| anyhow!("--at: {why}"))?),
+            None => None,
+        };
+
+        // A data directory is made by importing a temporary snapshot file.
+        let file = self.snapshot_file.clone().unwrap_or(self.unfinished_folder().join("restored.db"));
+        self.check_destination(&file)?;
+
         let (target, clusters) = self.source.open()?;
         let cluster = restore::only(&target, &clusters)?;
         let backups = self.source.reexamined_backups(&target, &cluster)?;
-        if let [_, _, ..] = backups.iter().filter(|it| it.start.is_some()).collect::<Vec<_>>()[..] {
+        if backups.iter().filter(|backup| backup.start.is_some()).count() > 1 {
             ensure!(self.source.backup.is_none(), "several backups have this number: give --backup a whole name");
         }
-        let rekeyed = rekeyed(&target, &clusters, &cluster)?;
-        let chosen = restore::choose(&backups, moment);
-        let backup =
-            chosen.map_err(|why| anyhow!("{why:#}{}", rekeyed.iter().map(|(_, line)| &**line).collect::<String>()))?;
-        let later: String =
-            rekeyed.iter().filter(|(index, _)| *index > backup.end.index).map(|(_, it)| &**it).collect();
+
+        let other_keys = with_other_keys(&target, &clusters, &cluster)?;
+        let backup = restore::choose(&backups, moment).map_err(|why| {
+            let lines: String = other_keys.iter().map(|other| other.line.as_str()).collect();
+            anyhow!("{why:#}{lines}")
+        })?;
+
+        let newer = other_keys.iter().filter(|other| other.newest.index > backup.end.index);
+        let newer: String = newer.map(|other| other.line.as_str()).collect();
         ensure!(
-            later.is_empty() || moment.is_some() || self.source.backup.is_some(),
-            "newer backups have another key: give that --key-file, or --cluster={cluster} for the older state{later}"
+            newer.is_empty() || !self.wants_newest(),
+            "newer backups have another key: give that --key-file, or --cluster={cluster} for the older state{newer}"
         );
+
         let state = self.source.read(&target, &backups, backup, moment, &file).context("nothing was restored")?;
+
         let revision = state.meta.revision;
         let mut text = format!("restored {} keys at revision {revision} from {}", state.keys, self.source.source);
         text += &format!("\nbackup {}, which ends at {}", backup.folder, time(backup.end.time_ms));
-        text += &self
-            .undone(&target, &cluster, backup, &state, &file)
-            .unwrap_or_else(|why| format!("\nwarning: {UNLISTED}: {why:#}"));
-        if !later.is_empty() {
-            text +=
-                &format!("\nwarning: changes of users, roles and authentication in later backups are undone:{later}");
+        match self.undone(&target, &cluster, backup, &state, &file) {
+            Ok(lines) => text += &lines,
+            Err(why) => text += &format!("\nwarning: {UNLISTED}: {why:#}"),
         }
-        if self.initial_cluster.as_ref().is_some_and(|members| members.as_encoded_bytes().contains(&b',')) {
+        if !newer.is_empty() {
+            text +=
+                &format!("\nwarning: changes of users, roles and authentication in later backups are undone:{newer}");
+        }
+        if self.has_several_members() {
             let at = if let Some(Moment::Time(time_ms)) = moment { time(time_ms) } else { revision.to_string() };
             text += &format!("\nthe other members get the same state with --at={at} --backup={}", backup.name());
         }
-        let written = progress(|done, all| format!("wrote {} of {} MiB", done >> 20, all >> 20));
-        if self.data_dir.is_none() {
-            // For a data directory, the import says this.
-            for note in alarm_notes(&state.meta.alarms) {
-                text += &format!("\n{note}");
-            }
-            state.save(&file, &written)?;
-            say(text);
-            return Ok(());
-        }
-        folder::ensure(&RealDisk::new(&unfinished), &unfinished, "the folder")?;
-        let imported = state.save(&file, &written).and_then(|()| import::with(&self.import_arguments(&file)));
-        let data_dir = RealDisk::new(self.data_dir.as_deref().unwrap_or_default());
-        own::remove(&data_dir, Folder::Data, "", folder::UNFINISHED);
-        // The import's first line names the temporary file.
-        say(format!("{text}\n{}", imported?.split_once('\n').map_or("", |(_, notes)| notes).trim_end()));
+
+        let notes =
+            if self.data_dir.is_some() { self.make_data_dir(state, &file)? } else { make_snapshot(state, &file)? };
+        print_line(text + &notes);
         Ok(())
     }
 
-    /// The lines that say what a state lacks of the newest one, besides keys; each after a line break.
+    /// Whether no flag asks for a particular state.
+    fn wants_newest(&self) -> bool {
+        self.at.is_none() && self.source.backup.is_none()
+    }
+
+    fn has_several_members(&self) -> bool {
+        self.initial_cluster.as_ref().is_some_and(|members| members.as_encoded_bytes().contains(&b','))
+    }
+
+    /// The folder of the temporary snapshot file. An import removes this folder, but opens its source first.
+    fn unfinished_folder(&self) -> PathBuf {
+        Path::new(self.data_dir.as_deref().unwrap_or_default()).join(folder::UNFINISHED)
+    }
+
+    /// Checks that the result can be written, before the backups are read.
+    fn check_destination(&self, file: &Path) -> Result<()> {
+        if self.data_dir.is_some() {
+            return import::check(&self.import_arguments(file));
+        }
+
+        let shown = file.display();
+        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
+        ensure!(fs::symlink_metadata(file).is_err(), "--snapshot-file={shown} exists: name a new file");
+        ensure!(folder.is_none_or(Path::is_dir), "the folder of --snapshot-file={shown} does not exist");
+        Ok(())
+    }
+
+    /// Saves the state to the temporary `file`, and imports that. Returns the import's notes, after a line break.
+    fn make_data_dir(&self, state: Restored, file: &Path) -> Result<String> {
+        let unfinished = self.unfinished_folder();
+        folder::ensure(&RealDisk::new(&unfinished), &unfinished, "the folder")?;
+        let imported = save(state, file).and_then(|()| import::run_for_output(&self.import_arguments(file)));
+
+        let data_dir = RealDisk::new(self.data_dir.as_deref().unwrap_or_default());
+        own_files::remove(&data_dir, Folder::Data, "", folder::UNFINISHED);
+
+        // The import's first line is left out, because it names the temporary file.
+        let printed = imported?;
+        let (_first_line, notes) = printed.split_once('\n').unwrap_or_default();
+        Ok(format!("\n{}", notes.trim_end()))
+    }
+
+    /// Says which changes besides those of keys a restore of `state` undoes. Each line begins with a line break.
     fn undone(
         &self,
         target: &Target,
         cluster: &Cluster,
-        own: &Backup,
+        chosen: &Backup,
         state: &Restored,
         near: &Path,
     ) -> Result<String> {
-        if self.at.is_none() && self.source.backup.is_none() {
+        if self.wants_newest() {
             return Ok(String::new());
         }
-        let all = coverage::list(target, cluster, |_| true)?;
-        let all = all.iter().map(|backup| backup.reexamine(target)).collect::<Result<Vec<_>>>()?;
-        let last = all.iter().filter(|it| it.start.is_some()).max_by_key(|it| (it.end.index, it.is_restorable));
+
+        let listed = coverage::list(target, cluster, |_| true)?;
+        let all = listed.iter().map(|backup| backup.reexamine(target)).collect::<Result<Vec<_>>>()?;
+
         // After a fork, the other backups may be of another history.
-        let is_forked = !coverage::forked(&all).is_empty();
-        let last = last.filter(|_| !is_forked).unwrap_or(own);
+        let comparable: &[Backup] = if coverage::forked(&all).is_empty() { &all } else { &[] };
+        let complete = comparable.iter().filter(|backup| backup.start.is_some());
+        let last = complete.max_by_key(|backup| (backup.end.index, backup.is_restorable)).unwrap_or(chosen);
+        let last_revision = last.end.revision;
+
         let mut text = String::new();
         if last.end.index > state.meta.applied_index {
-            let lines = undone::lines(&state.meta, &undone::last_state(target, last, self.source.scratch(near))?);
-            let head = format!("\nbesides keys, this undoes the changes up to revision {}:", last.end.revision);
-            text.extend((!lines.is_empty()).then(|| format!("{head}\n  {}", lines.join("\n  "))));
+            let last_state = undone_changes::last_state(target, last, self.source.scratch(near))?;
+            let lines = undone_changes::lines(&state.meta, &last_state);
+            if !lines.is_empty() {
+                text += &format!("\nbesides keys, this undoes the changes up to revision {last_revision}:");
+                text += &format!("\n  {}", lines.join("\n  "));
+            }
         }
-        if coverage::newest(&all).filter(|_| !is_forked).unwrap_or(own).newest.index > last.end.index {
-            let revision = last.end.revision;
-            text += &format!("\nwarning: {UNLISTED}: objects after revision {revision} are missing or damaged");
+
+        let newest_named = coverage::newest(comparable).unwrap_or(chosen).newest;
+        if newest_named.index > last.end.index {
+            text += &format!("\nwarning: {UNLISTED}: objects after revision {last_revision} are missing or damaged");
         }
         Ok(text)
     }
 
+    /// The arguments for `mechi import` of the snapshot `file`.
     fn import_arguments(&self, file: &Path) -> Vec<OsString> {
         let flags = [
             ("--data-dir=", &self.data_dir),
@@ -472,8 +499,34 @@ impl Restore {
             ("--initial-cluster-token=", &self.initial_cluster_token),
             ("--initial-advertise-peer-urls=", &self.initial_advertise_peer_urls),
         ];
-        let flags =
-            flags.into_iter().filter_map(|(name, value)| Some(OsString::from_iter([name.into(), value.clone()?])));
-        flags.chain([format!("--bump-revision={}", self.bump_revision).into(), "--".into(), file.into()]).collect()
+
+        let mut arguments: Vec<OsString> = Vec::new();
+        for (name, value) in flags {
+            if let Some(value) = value {
+                let mut argument = OsString::from(name);
+                argument.push(value);
+                arguments.push(argument);
+            }
+        }
+        arguments.push(format!("--bump-revision={}", self.bump_revision).into());
+        arguments.push("--".into());
+        arguments.push(file.into());
+        arguments
     }
+}
+
+/// Saves the state as a snapshot `file`. Returns the notes about its alarms, each after a line break.
+fn make_snapshot(state: Restored, file: &Path) -> Result<String> {
+    let mut notes = String::new();
+    for note in alarm_notes(&state.meta.alarms) {
+        notes += &format!("\n{note}");
+    }
+
+    save(state, file)?;
+    Ok(notes)
+}
+
+fn save(state: Restored, file: &Path) -> Result<()> {
+    let progress = progress(|done, all| format!("wrote {} of {} MiB", done >> 20, all >> 20));
+    state.save(file, &progress)
 }

@@ -126,13 +126,15 @@ pub fn run(args: &[OsString]) -> ExitCode {
 
 /// The flags and subcommands of the whole program.
 fn syntax() -> clap::Command {
-    let commands = COMMANDS.iter().map(|it| {
-        // A generator derives the names of nested commands from their parents.
-        let own = (it.syntax)();
-        let named = clap::Command::new(it.name).about(it.summary);
-        named.args(own.get_arguments()).subcommands(own.get_subcommands().cloned())
-    });
-    member_flags().disable_help_subcommand(true).subcommands(commands)
+    let mut program = member_flags().disable_help_subcommand(true);
+    for command in &COMMANDS {
+        // A completion generator derives the names of nested commands from their parents. So the flags and the nested
+        // commands are copied into a command that has the name from the table.
+        let own = (command.syntax)();
+        let named = clap::Command::new(command.name).about(command.summary);
+        program = program.subcommand(named.args(own.get_arguments()).subcommands(own.get_subcommands().cloned()));
+    }
+    program
 }
 
 fn find(name: &OsString) -> Option<&'static Command> {
@@ -141,15 +143,20 @@ fn find(name: &OsString) -> Option<&'static Command> {
 
 fn version(args: &[OsString]) -> ExitCode {
     const HELP: &str = "Print the etcd version that clients see, and Mechi's own\n\nUsage: mechi version\n";
-    start::perform(Ok(match args {
+    let action = match args {
         [] => Action::Print(crate::config::help::version()),
         [flag] if flag == "--help" || flag == "-h" => Action::Print(HELP.to_owned()),
         [other, ..] => Action::Usage(format!("mechi version: unexpected argument {other:?}\n")),
-    }))
+    };
+    start::perform(Ok(action))
 }
 
+/// Runs `mechi help COMMAND` as `mechi COMMAND --help`.
 fn help(args: &[OsString]) -> ExitCode {
-    if let Some(name) = args.first().filter(|name| find(name).is_none() && !name.as_encoded_bytes().starts_with(b"-")) {
+    if let Some(name) = args.first()
+        && find(name).is_none()
+        && !name.as_encoded_bytes().starts_with(b"-")
+    {
         eprint!("mechi help: unknown command {name:?}\n{}", usage());
         return ExitCode::from(start::USAGE);
     }
@@ -168,14 +175,18 @@ fn environment() -> Vec<(String, String)> {
 
 /// How the program is called.
 pub(super) fn usage() -> String {
-    let commands = COMMANDS.iter().map(|it| format!("  mechi {} {}\n    {}\n\n", it.name, it.arguments, it.summary));
+    let mut commands = String::new();
+    for Command { name, arguments, summary, .. } in &COMMANDS {
+        commands += &format!("  mechi {name} {arguments}\n    {summary}\n\n");
+    }
+
     format!(
         "Usage:
 
   mechi [flags]
     Start a member of a Mechi cluster, which speaks etcd's API.
 
-{}  mechi --version
+{commands}  mechi --version
     Print the etcd version that clients see, and Mechi's own.
 
   mechi -h | --help
@@ -183,7 +194,6 @@ pub(super) fn usage() -> String {
 
   mechi --config-file PATH
     Read the configuration from a YAML or JSON file; all other flags and ETCD_* variables are then ignored.
-",
-        commands.collect::<String>()
+"
     )
 }

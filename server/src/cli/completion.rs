@@ -19,25 +19,27 @@ pub(super) struct Arguments {
 
 /// Prints the script for `program`; `args` are those after `completion`.
 pub(super) fn run(args: &[OsString], mut program: Command) -> ExitCode {
+    let shell = Arguments::parse_from(args).shell;
     let mut script = Vec::new();
-    clap_complete::generate(Arguments::parse_from(args).shell, &mut program, "mechi", &mut script);
+    clap_complete::generate(shell, &mut program, "mechi", &mut script);
     std::io::stdout().write_all(&script).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
 /// A command with those flags of a member that take effect. clap never parses them: they follow Go's rules.
 pub(super) fn member_flags() -> Command {
     let flags = FLAGS.iter().filter(|flag| flag.effect == Effect::Acts && flag.group != Group::Hidden);
-    Command::new("mechi").args(flags.map(|flag| {
+    let args = flags.map(|flag| {
         let arg = Arg::new(flag.name).long(flag.name).help(flag.help);
         match flag.kind {
             Kind::Bool => arg.action(ArgAction::SetTrue),
             Kind::Choice(values) | Kind::QuotedChoice(values) => arg.value_parser(values.to_vec()),
             _ => arg,
         }
-    }))
+    });
+    Command::new("mechi").args(args)
 }
 
-/// The same with one more flag.
+/// Like [`member_flags`], with one more flag.
 pub(super) fn member_flags_and(name: &'static str, action: ArgAction, help: &'static str) -> Command {
     member_flags().arg(Arg::new(name).long(name).action(action).help(help))
 }

@@ -1,5 +1,5 @@
-//! `mechi config`: the effective settings, each with its source, or everything that is wrong with them. It starts nothing
-//! and reads no data.
+//! `mechi config`: the effective settings, each with its source, or everything that is wrong with them. It starts
+//! nothing and reads no data.
 
 use super::{action, preflight};
 use crate::config::addresses::join_cluster;
@@ -37,34 +37,37 @@ Examples:
 
 /// Prints the configuration that results from `args` (those after `config`) and the environment.
 ///
-/// - Shape: settings go to standard output, warnings and errors to standard error; all of them go to standard output in
-///   JSON. The exit code is 0 or 1.
+/// Settings go to standard output, and warnings and errors to standard error. As JSON, all go to standard output. The
+/// exit code is 0 or 1.
 pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
-    let (is_json, args) = match form(args) {
+    let (format, args) = match split_format(args) {
         Ok(read) => read,
         Err(reason) => {
             eprintln!("error: {reason}\n\nFor more information, try 'mechi config --help'.");
             return ExitCode::FAILURE;
         }
     };
-    let reading = match action::read(&args, env, &Defaults::new()) {
+    let shown = match action::read(&args, env, &Defaults::new()) {
         Invocation::Help => return print(HELP, ExitCode::SUCCESS),
         Invocation::Version => return print(&help::version(), ExitCode::SUCCESS),
         Invocation::Member(reading) => Shown::new(&reading),
     };
-    let code = if reading.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
-    if is_json {
-        return print(&format!("{:#}\n", reading.json()), code);
+
+    let code = if shown.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+    if format == Format::Json {
+        return print(&format!("{:#}\n", shown.json()), code);
     }
-    for warning in &reading.warnings {
+
+    for warning in &shown.warnings {
         eprintln!("warning: {warning}");
     }
-    for error in &reading.errors {
+    for error in &shown.errors {
         eprintln!("error: {error}");
     }
-    print(&reading.table(), code)
+    print(&shown.table(), code)
 }
 
+/// Writes to standard output, and returns `code` unless that fails.
 fn print(text: &str, code: ExitCode) -> ExitCode {
     // A reader that closed the pipe has seen enough.
     match io::stdout().lock().write_all(text.as_bytes()) {
@@ -73,35 +76,49 @@ fn print(text: &str, code: ExitCode) -> ExitCode {
     }
 }
 
-/// Takes the one option of this command out of the member's flags.
-fn form(args: &[String]) -> Result<(bool, Vec<String>), String> {
-    let mut is_json = false;
+/// The value of `--write-out`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Format {
+    Simple,
+    Json,
+}
+
+impl Format {
+    fn parse(text: &str) -> Result<Self, String> {
+        match text {
+            "simple" => Ok(Self::Simple),
+            "json" => Ok(Self::Json),
+            _ => Err(format!("invalid value '{text}' for '--write-out <FORMAT>'\n  [possible values: simple, json]")),
+        }
+    }
+}
+
+/// Separates `--write-out`, the only option of this command, from the member's flags.
+fn split_format(args: &[String]) -> Result<(Format, Vec<String>), String> {
+    let mut format = Format::Simple;
     let mut flags = Vec::new();
     let mut args = args.iter();
     while let Some(arg) = args.next() {
-        let body = arg.strip_prefix('-').map(|body| body.strip_prefix('-').unwrap_or(body)).unwrap_or_default();
-        let (name, value) = body.split_once('=').map_or((body, None), |(name, value)| (name, Some(value)));
+        let without_dashes = arg.strip_prefix("--").or(arg.strip_prefix('-')).unwrap_or_default();
+        let (name, value) = match without_dashes.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (without_dashes, None),
+        };
+
         if matches!(name, "w" | "write-out") {
-            is_json = match value.or_else(|| args.next().map(String::as_str)) {
-                Some("json") => true,
-                Some("simple") => false,
-                form => {
-                    let form = form.unwrap_or_default();
-                    return Err(format!(
-                        "invalid value '{form}' for '--write-out <FORMAT>'\n  [possible values: simple, json]"
-                    ));
-                }
-            };
+            let value = value.or_else(|| args.next().map(String::as_str));
+            format = Format::parse(value.unwrap_or_default())?;
             continue;
         }
+
+        // The next word may be this flag's value, and must then not be taken for `-w`.
         flags.push(arg.clone());
-        // The next word is this flag's value, whatever it looks like.
-        let has_value = table::find(name).is_some_and(|flag| flag.target().kind != Kind::Bool);
-        if has_value && value.is_none() {
-            flags.extend(args.next().cloned());
+        let needs_value = value.is_none() && table::find(name).is_some_and(|flag| flag.target().kind != Kind::Bool);
+        if needs_value && let Some(next) = args.next() {
+            flags.push(next.clone());
         }
     }
-    Ok((is_json, flags))
+    Ok((format, flags))
 }
 
 /// What is printed.
@@ -111,47 +128,60 @@ struct Shown {
     errors: Vec<String>,
 }
 
+/// One flag with its effective value.
 struct Setting {
     name: &'static str,
     value: String,
+    /// Where the value comes from.
     source: String,
+    /// Whether the flag has an effect in Mechi.
     acts: bool,
 }
 
 impl Shown {
     fn new(reading: &Reading) -> Self {
         let findings = &reading.findings;
-        let warnings = findings.notices.iter().filter(|notice| notice.warning).map(ToString::to_string);
-        let mut errors: Vec<String> = findings.errors().map(str::to_string).collect();
-        let (mut settings, mut warnings): (_, Vec<String>) = (Vec::new(), warnings.collect());
+        let mut shown = Self {
+            settings: Vec::new(),
+            warnings: findings.notices.iter().filter(|notice| notice.warning).map(ToString::to_string).collect(),
+            errors: findings.errors().map(str::to_string).collect(),
+        };
+
         if let Some(config) = &reading.config {
-            settings.extend(FLAGS.iter().filter_map(|flag| Setting::new(flag, &reading.flags, config)));
-            warnings.extend(crate::tls::warnings(config));
-            match takeover::check(config) {
-                Ok(Some(found)) => warnings.extend(found),
-                // A member that has data starts all the same.
-                Ok(None) => errors.extend(
-                    config
-                        .initial_cluster
-                        .as_ref()
-                        .err()
-                        .map(|why| format!("{why} (this matters at a member's first start only)")),
-                ),
-                Err(refusal) => errors.push(format!("{refusal:#}")),
-            }
-            errors.extend(preflight::refusals(config));
+            shown.settings = FLAGS.iter().filter_map(|flag| Setting::new(flag, &reading.flags, config)).collect();
+            shown.check_start(config);
         }
-        Self { settings, warnings, errors }
+        shown
+    }
+
+    /// Adds what a start with a valid configuration would warn about or refuse.
+    fn check_start(&mut self, config: &Config) {
+        self.warnings.extend(crate::tls::warnings(config));
+
+        match takeover::check(config) {
+            Ok(Some(warnings)) => self.warnings.extend(warnings),
+            // The directory is not etcd's, so --initial-cluster counts unless the member has data already.
+            Ok(None) => {
+                if let Err(why) = &config.initial_cluster {
+                    self.errors.push(format!("{why} (this matters at a member's first start only)"));
+                }
+            }
+            Err(refusal) => self.errors.push(format!("{refusal:#}")),
+        }
+
+        self.errors.extend(preflight::refusals(config));
     }
 
     fn table(&self) -> String {
-        let width =
-            |text: fn(&Setting) -> &str| self.settings.iter().map(|s| text(s).chars().count()).max().unwrap_or(0);
-        let (names, sources) = (width(|setting| setting.name), width(|setting| &setting.source));
-        let line = |Setting { name, value, source, .. }: &Setting| {
-            format!("{name:names$}  {source:sources$}  {value}").trim_end().to_string() + "\n"
-        };
-        self.settings.iter().map(line).collect()
+        let name_width = self.settings.iter().map(|setting| setting.name.chars().count()).max().unwrap_or(0);
+        let source_width = self.settings.iter().map(|setting| setting.source.chars().count()).max().unwrap_or(0);
+
+        let mut text = String::new();
+        for Setting { name, value, source, .. } in &self.settings {
+            text += format!("{name:name_width$}  {source:source_width$}  {value}").trim_end();
+            text.push('\n');
+        }
+        text
     }
 
     fn json(&self) -> Value {
@@ -167,15 +197,17 @@ impl Shown {
 }
 
 impl Setting {
-    /// The flag's setting; `None` if the flag is unset and has no effect.
+    /// The flag's setting; `None` if it is not worth showing.
     fn new(flag: &'static Flag, flags: &Flags, config: &Config) -> Option<Self> {
         let source = flags.source(flag.name);
         let acts = flag.effect == Effect::Acts;
-        if matches!(flag.name, "config-file" | "version")
-            || (source.is_none() && (!acts || flag.group == Group::Hidden))
-        {
+        let is_setting = !matches!(flag.name, "config-file" | "version");
+        let is_shown_if_unset = acts && flag.group != Group::Hidden;
+        let is_shown = source.is_some() || is_shown_if_unset;
+        if !is_setting || !is_shown {
             return None;
         }
+
         let mut text = match source {
             None => "default".to_string(),
             Some((typed_as, Source::Flag)) => format!("flag --{typed_as}"),
@@ -192,7 +224,7 @@ impl Setting {
     }
 }
 
-/// The effective value, if it differs from the given one.
+/// The value that the member would use. For some flags, it is derived from other flags or from the machine.
 fn effective(flag: &Flag, flags: &Flags, config: &Config) -> String {
     match flag.name {
         "data-dir" => config.data_dir.display().to_string(),
@@ -343,11 +375,11 @@ mod tests {
 
     #[test]
     fn the_output_format_is_found_among_the_members_flags() {
-        let read = |args: &[&str]| form(&args.iter().map(ToString::to_string).collect::<Vec<_>>());
+        let read = |args: &[&str]| split_format(&args.iter().map(ToString::to_string).collect::<Vec<_>>());
         let name = vec!["--name".to_string(), "-w".into()];
-        assert_eq!(read(&["--name", "-w"]), Ok((false, name.clone())));
-        assert_eq!(read(&["-w", "json", "--name", "-w"]), Ok((true, name.clone())));
-        assert_eq!(read(&["--name", "-w", "--write-out=json"]), Ok((true, name)));
+        assert_eq!(read(&["--name", "-w"]), Ok((Format::Simple, name.clone())));
+        assert_eq!(read(&["-w", "json", "--name", "-w"]), Ok((Format::Json, name.clone())));
+        assert_eq!(read(&["--name", "-w", "--write-out=json"]), Ok((Format::Json, name)));
         let error = read(&["-w", "yaml"]).unwrap_err();
         assert_eq!(error, "invalid value 'yaml' for '--write-out <FORMAT>'\n  [possible values: simple, json]");
     }

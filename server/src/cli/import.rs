@@ -1,15 +1,13 @@
-//! `mechi import`: makes a member's data directory from a snapshot, or from the data directory of an etcd that is stopped.
+//! `mechi import`: makes a member's data directory from a snapshot, or from the data directory of a stopped etcd.
 
-use super::action;
-use super::action::Action;
-use crate::backup::create::Place;
-use crate::backup::import::{Import, Uncommitted, Wanted};
+use super::{action, output};
 use crate::config::Config;
+use crate::etcd_files::create::Place;
+use crate::etcd_files::import::{Import, Uncommitted, Wanted};
 use crate::member::bootstrap::Bootstrap;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Parser;
 use std::ffi::OsString;
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -72,19 +70,9 @@ pub(super) struct Arguments {
 
 /// Runs the import; `args` are those after `import`.
 ///
-/// - Shape: exit code 1 after an error. `--help` and invalid arguments (exit code 2) exit the process at once.
+/// The exit code is 1 after an error. `--help` and invalid arguments (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
-    match import(&Arguments::parse_from(args)) {
-        // A reader that closed the pipe has seen enough.
-        Ok(text) => {
-            let _ = std::io::stdout().write_all(text.as_bytes());
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("mechi import: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    output::finish("import", import(&Arguments::parse_from(args)))
 }
 
 /// Checks the arguments and the new folders of an import, before its source exists.
@@ -95,7 +83,7 @@ pub(super) fn check(args: &[OsString]) -> Result<()> {
 }
 
 /// Runs an import for another command; returns its output.
-pub(super) fn with(args: &[OsString]) -> Result<String> {
+pub(super) fn run_for_output(args: &[OsString]) -> Result<String> {
     import(&Arguments::try_parse_from(args)?)
 }
 
@@ -104,6 +92,7 @@ fn import(arguments: &Arguments) -> Result<String> {
     let place = Place { data_dir: config.data_dir.clone(), wal_dir: config.wal_dir.clone() };
     place.check()?;
     let Bootstrap { mut identity, members } = Bootstrap::from_flags(&config)?;
+
     let wanted = Wanted {
         path: arguments.source.clone(),
         wal_dir: arguments.etcd_wal_dir.clone(),
@@ -116,20 +105,28 @@ fn import(arguments: &Arguments) -> Result<String> {
         allows_removed_member: arguments.removed_member,
     };
     let import = Import::read(&wanted)?;
+
     let state = import.first_state(identity.cluster_id, members);
     identity.cluster_id = state.cluster_id;
     place.fill(&identity, &import.content, &state)?;
-    let (keys, revision) = (import.content.live_keys(), state.revision);
+
+    let keys = import.content.live_keys();
+    let revision = state.revision;
     let mut text = format!("imported {keys} keys at revision {revision} from {}\n", arguments.source.display());
     for note in &import.notes {
         text += &format!("{note}\n");
     }
-    let (name, member, cluster) = (&config.name, identity.member_id, identity.cluster_id);
-    text += &format!("member {name} ({member:x}) of cluster {cluster:x} is in {}\n", config.data_dir.display());
+    text += &format!(
+        "member {} ({:x}) of cluster {:x} is in {}\n",
+        config.name,
+        identity.member_id,
+        identity.cluster_id,
+        config.data_dir.display()
+    );
     Ok(text)
 }
 
-/// Reads the flags that a member has, too, by the same rules.
+/// Reads the flags that an import shares with a member, by a member's rules.
 fn config(arguments: &Arguments) -> Result<Config> {
     let Arguments { name, initial_cluster_token: token, initial_advertise_peer_urls: urls, .. } = arguments;
     let mut flags = vec![
@@ -137,18 +134,21 @@ fn config(arguments: &Arguments) -> Result<Config> {
         format!("--initial-cluster-token={token}"),
         format!("--initial-advertise-peer-urls={urls}"),
     ];
-    flags.extend(arguments.initial_cluster.iter().map(|members| format!("--initial-cluster={members}")));
-    let folders = [("data-dir", &arguments.data_dir), ("wal-dir", &arguments.wal_dir)];
-    for (flag, folder) in folders.into_iter().filter_map(|(flag, folder)| Some((flag, folder.as_ref()?))) {
-        flags.push(format!("--{flag}={}", folder.to_str().with_context(|| format!("--{flag} is no text"))?));
+    if let Some(members) = &arguments.initial_cluster {
+        flags.push(format!("--initial-cluster={members}"));
     }
-    // Only a member that runs needs its certificates.
+    for (flag, folder) in [("data-dir", &arguments.data_dir), ("wal-dir", &arguments.wal_dir)] {
+        if let Some(folder) = folder {
+            let folder = folder.to_str().with_context(|| format!("--{flag} is no text"))?;
+            flags.push(format!("--{flag}={folder}"));
+        }
+    }
+
+    // A member with such a URL is refused without certificates, which an import does not need.
     if urls.contains("https://") {
         flags.push("--peer-auto-tls".into());
     }
-    match action::action(&flags, &[]) {
-        Action::Run(config, _) => Ok(*config),
-        Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
-        Action::Print(text) | Action::Usage(text) => bail!("{}", text.lines().next().unwrap_or_default()),
-    }
+
+    let (config, _notices) = action::action(&flags, &[]).into_config()?;
+    Ok(config)
 }

@@ -2,6 +2,7 @@
 
 pub mod commands;
 pub mod action;
+mod output;
 mod preflight;
 mod start;
 mod completion;
@@ -11,6 +12,7 @@ pub mod export;
 pub mod certs;
 pub mod config;
 pub mod import;
+mod backup_listing;
 pub mod backup;
 pub mod prepare;
 pub mod recover;
@@ -25,7 +27,9 @@ pub fn main(version: &'static str) -> ExitCode {
     crate::config::help::Build::set(version);
     allocator::configure(0);
     restore_process_name();
-    let code = commands::run(&std::env::args_os().skip(1).collect::<Vec<_>>());
+
+    let args: Vec<_> = std::env::args_os().skip(1).collect();
+    let code = commands::run(&args);
     logs::flush();
     code
 }
@@ -34,9 +38,9 @@ pub fn main(version: &'static str) -> ExitCode {
 /// `exe` then, which `pgrep` and the journal would show.
 fn restore_process_name() {
     const NAME: &str = "/proc/self/comm";
-    let called = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    if let Some(name) = called.file_name()
-        && std::fs::read(NAME).is_ok_and(|name| name == b"exe\n")
+    let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    if let Some(name) = program.file_name()
+        && std::fs::read(NAME).is_ok_and(|current| current == b"exe\n")
     {
         // The member works under any name.
         let _ = std::fs::write(NAME, name.as_encoded_bytes());

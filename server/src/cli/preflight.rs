@@ -1,10 +1,11 @@
 //! The checks of a start that need only the configuration and the files that it names.
 //!
-//! A start runs this list first, and `mechi config` and `mechi prepare` run the same one. So a takeover never passes
-//! its fence to fail here, and no prediction differs from the start. Each check calls the code that the start uses.
+//! A start runs these checks first, and `mechi config` and `mechi prepare` run the same ones, so their predictions are
+//! right. A takeover runs them before its fence, while the member can still go back to etcd. Each check calls the code
+//! that the start uses.
 
-use crate::archive::Setup;
 use crate::auth::jwt::Jwt;
+use crate::backup::Setup;
 use crate::config::{AuthToken, Config};
 use crate::telemetry::logs;
 use crate::telemetry::traces::Traces;

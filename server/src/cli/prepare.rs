@@ -1,10 +1,8 @@
 //! `mechi prepare`: rehearses a takeover beside the running etcd, and converts its data ahead of the switch.
 
-use super::action::Action;
-use super::{join, preflight};
+use super::{action, join, output, preflight};
 use crate::takeover;
 use anyhow::{Result, bail, ensure};
-use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -27,30 +25,19 @@ Example:
 
 /// Runs the command; `args` are those after `prepare`.
 pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
-    let wants_help = args.iter().any(|arg| arg == "--help" || arg == "-h");
-    match if wants_help { Ok(HELP.to_owned()) } else { prepare(args, env) } {
-        Ok(text) => {
-            // A reader that closed the pipe has seen enough.
-            let _ = std::io::stdout().write_all(text.as_bytes());
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("mechi prepare: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    let result = if action::asks_for_help(args) { Ok(HELP.to_owned()) } else { prepare(args, env) };
+    output::finish("prepare", result)
 }
 
 fn prepare(args: &[String], env: &[(String, String)]) -> Result<String> {
     let Some((file, flags)) = args.split_first().filter(|(file, _)| !file.starts_with('-')) else {
         bail!("name a snapshot file before the flags: see `mechi prepare --help`")
     };
-    let (config, notices) = match join::member_action(flags, env)? {
-        Action::Run(config, notices) => (*config, notices),
-        Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
-        Action::Print(text) | Action::Usage(text) => bail!("{}", text.lines().next().unwrap_or_default()),
-    };
-    notices.iter().filter(|notice| notice.warning).for_each(|notice| eprintln!("warning: {notice}"));
+
+    let (config, notices) = join::member_action(flags, env)?.into_config()?;
+    for notice in notices.iter().filter(|notice| notice.warning) {
+        eprintln!("warning: {notice}");
+    }
     let refusals = preflight::refusals(&config);
     ensure!(refusals.is_empty(), "{}", refusals.join("; "));
 

@@ -1,19 +1,17 @@
 //! `mechi recover`: after the loss of a majority, begins a new cluster with the data of one member.
 
-use super::action::Action;
-use super::join;
-use crate::backup::RESTORE_BUMP;
+use super::{action, join, output};
 use crate::config::Config;
+use crate::etcd_files::RESTORE_BUMP;
 use crate::member::bootstrap::Bootstrap;
 use crate::member::recover::{Reach, Stopped};
 use crate::storage::disk::RealDisk;
-use crate::storage::recovery::folder::refuse_foreign;
+use crate::storage::recovery::{self, folder::refuse_foreign};
 use crate::tls::Sides;
-use anyhow::{Context, Result, bail, ensure};
-use std::io::Write;
+use anyhow::{Context, Result, ensure};
 use std::process::ExitCode;
 
-/// Begins the new cluster; without it, the command only looks.
+/// The flag that begins the new cluster. Without it, the command changes nothing.
 const NEW_CLUSTER: &str = "--new-cluster";
 
 const HELP: &str = "\
@@ -38,69 +36,65 @@ Example:
 
 /// Runs the command; `args` are those after `recover`.
 pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
-    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
-        let _ = std::io::stdout().write_all(HELP.as_bytes());
-        return ExitCode::SUCCESS;
-    }
-    match recover(args, env) {
-        Ok(text) => {
-            let _ = std::io::stdout().write_all(text.as_bytes());
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            eprintln!("mechi recover: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    let result = if action::asks_for_help(args) { Ok(HELP.to_owned()) } else { recover(args, env) };
+    output::finish("recover", result)
 }
 
 fn recover(args: &[String], env: &[(String, String)]) -> Result<String> {
-    let (own, flags): (Vec<String>, Vec<String>) = args.iter().cloned().partition(|arg| arg == NEW_CLUSTER);
-    let config = match join::member_action(&flags, env)? {
-        Action::Run(config, _) => *config,
-        Action::Refuse(reasons, _) => bail!("{}", reasons.join("; ")),
-        Action::Print(text) | Action::Usage(text) => bail!("{}", text.lines().next().unwrap_or_default()),
-    };
+    let wants_new_cluster = args.iter().any(|arg| arg == NEW_CLUSTER);
+    let member_flags: Vec<String> = args.iter().filter(|arg| *arg != NEW_CLUSTER).cloned().collect();
+    let (config, _notices) = join::member_action(&member_flags, env)?.into_config()?;
     refuse_foreign(&RealDisk::new(&config.data_dir).with_log_in(config.wal_dir.clone()))?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    runtime.block_on(async {
-        ensure!(
-            !crate::storage::recovery::is_blank(&config.data_dir)?,
-            "data directory {} holds no data: name the member's own with --data-dir",
-            config.data_dir.display()
-        );
-        let tls = Sides::load(&config)?.peers;
-        let bootstrap = Bootstrap::find(&config, tls.as_deref()).await?;
-        let stopped = Stopped::open(&config, &bootstrap)?;
-        let text = describe(&config, &stopped);
-        if own.is_empty() {
-            return Ok(text + "nothing was changed: `mechi recover --help` says how to choose the member to continue with\n--new-cluster would lose the writes that only other members hold\n");
-        }
-        ensure!(
-            !stopped.is_alone(&config)?,
-            "this member is the only one of its cluster, and so a majority: nothing is lost, and it can be started as it is"
-        );
-        stopped.check_lost(&config, &bootstrap, tls.as_deref()).await?;
-        Ok(text + &begin(stopped)?)
-    })
+    runtime.block_on(recover_member(&config, wants_new_cluster))
 }
 
+async fn recover_member(config: &Config, wants_new_cluster: bool) -> Result<String> {
+    ensure!(
+        !recovery::is_blank(&config.data_dir)?,
+        "data directory {} holds no data: name the member's own with --data-dir",
+        config.data_dir.display()
+    );
+
+    let tls = Sides::load(config)?.peers;
+    let bootstrap = Bootstrap::find(config, tls.as_deref()).await?;
+    let stopped = Stopped::open(config, &bootstrap)?;
+
+    let mut text = describe(config, &stopped);
+    if !wants_new_cluster {
+        text += "nothing was changed: `mechi recover --help` says how to choose the member to continue with\n";
+        text += "--new-cluster would lose the writes that only other members hold\n";
+        return Ok(text);
+    }
+
+    ensure!(
+        !stopped.is_alone(config)?,
+        "this member is the only one of its cluster, and so a majority: nothing is lost, and it can be started as it is"
+    );
+    stopped.check_lost(config, &bootstrap, tls.as_deref()).await?;
+    Ok(text + &begin(stopped)?)
+}
+
+/// Says how far the member's WAL reaches.
 fn describe(config: &Config, stopped: &Stopped) -> String {
     let Reach { term, last, committed } = stopped.reach();
-    let open = last - committed;
+    let uncommitted = last - committed;
     format!(
-        "{}: the WAL ends at term {term}, entry {last}; {open} of its entries may not have been acknowledged\n",
+        "{}: the WAL ends at term {term}, entry {last}; {uncommitted} of its entries may not have been acknowledged\n",
         config.data_dir.display()
     )
 }
 
+/// Begins the new cluster, and says what the operator has to do next.
 fn begin(stopped: Stopped) -> Result<String> {
     let others = stopped.others();
     let cluster = stopped.begin_anew(RESTORE_BUMP).context("begin the new cluster")?;
     let mut text = format!(
-        "began cluster {cluster:x} with this member alone; its revision is {RESTORE_BUMP} higher, so that clients read everything \
-         again\nlost: writes that only other members hold\n"
+        "began cluster {cluster:x} with this member alone; its revision is {RESTORE_BUMP} higher, so that clients read \
+         everything again\nlost: writes that only other members hold\n"
     );
+
     let endpoints: Vec<String> = others.into_iter().flat_map(|member| member.client_ur_ls).collect();
     if !endpoints.is_empty() {
         text += &format!(
@@ -109,7 +103,8 @@ fn begin(stopped: Stopped) -> Result<String> {
             endpoints.join(",")
         );
     }
-    Ok(
-        text + "now start this member as before, and add others with `mechictl member add`, each with an empty data directory\n"
-    )
+
+    text += "now start this member as before, and add others with `mechictl member add`, each with an empty data \
+             directory\n";
+    Ok(text)
 }

@@ -1,7 +1,7 @@
 //! Starts a member: sets up logging, and runs it or reports why it cannot start.
 
 use super::action::Action;
-use super::{local, preflight};
+use super::{local, output, preflight};
 use crate::allocator;
 use crate::config::notice::Notice;
 use crate::config::{self, Config, Log};
@@ -27,10 +27,10 @@ pub(super) fn perform(action: anyhow::Result<Action>) -> ExitCode {
         }
     };
     local::child::follow_parent();
+
     match action {
-        // A reader that closed the pipe, as `head` does, has seen enough.
         Action::Print(text) => {
-            let _ = std::io::stdout().write_all(text.as_bytes());
+            output::print(&text);
             ExitCode::SUCCESS
         }
         Action::Usage(text) => {
@@ -42,9 +42,12 @@ pub(super) fn perform(action: anyhow::Result<Action>) -> ExitCode {
             Err(code) => code,
         },
         Action::Run(config, notices) => {
-            // Before there is a second thread.
+            // This must happen before there is a second thread.
             allocator::configure(config.memory_limit);
-            open_log(&config.log, &notices).map_or_else(|code| code, |()| member(&config))
+            match open_log(&config.log, &notices) {
+                Ok(()) => run_member(&config),
+                Err(code) => code,
+            }
         }
     }
 }
@@ -56,25 +59,29 @@ fn open_log(log: &Log, notices: &[Notice]) -> Result<(), ExitCode> {
         return Err(ExitCode::FAILURE);
     }
     fatal::install();
+
     for notice in notices {
-        // The log's fields have fixed names, so a notice's own go into one of them.
-        let fields: Vec<String> = notice.fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        let fields = (!fields.is_empty()).then(|| fields.join(" "));
-        match notice.warning {
-            true => tracing::warn!(fields, "{}", notice.message),
-            false => tracing::info!(fields, "{}", notice.message),
+        // The log's fields have fixed names, so all fields of a notice go into one of them.
+        let pairs: Vec<String> = notice.fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let fields = if pairs.is_empty() { None } else { Some(pairs.join(" ")) };
+        if notice.warning {
+            tracing::warn!(fields, "{}", notice.message);
+        } else {
+            tracing::info!(fields, "{}", notice.message);
         }
     }
     Ok(())
 }
 
+/// Logs why the flags are refused, and returns the exit code.
 fn refused(reasons: &[String]) -> ExitCode {
     for reason in reasons {
         tracing::error!(error = reason, "failed to verify flags");
     }
+
     // A certificate or a config file may still come, as from an issuer or with a late mount.
-    let may_pass = reasons.iter().any(|reason| reason.contains("-file") || reason.starts_with("open "));
-    if may_pass { ExitCode::FAILURE } else { final_refusal() }
+    let may_be_temporary = reasons.iter().any(|reason| reason.contains("-file") || reason.starts_with("open "));
+    if may_be_temporary { ExitCode::FAILURE } else { final_refusal() }
 }
 
 /// Tells a service manager not to restart the member. For other callers, every refusal has the exit code 1.
@@ -82,7 +89,7 @@ fn final_refusal() -> ExitCode {
     if run::notify::is_service() { ExitCode::from(FINAL) } else { ExitCode::FAILURE }
 }
 
-fn member(config: &Config) -> ExitCode {
+fn run_member(config: &Config) -> ExitCode {
     // Refuse to start if a requested failpoint cannot be set: the test would prove nothing.
     #[cfg(feature = "failpoints")]
     if let Err(error) = crate::failpoint::begin() {

@@ -32,58 +32,68 @@ pub enum Reach {
 
 /// Reads the URLs of a flag that names listeners; `tls` is what its secure URLs use.
 ///
-/// - Errors: etcd's words for a DNS name, and for a secure URL without a certificate; a sentence that names the missing
-///   flags for an address that is not safe as it is.
+/// # Errors
+///
+/// A URL has a DNS name, is secure without a certificate, or is not safe to listen on. The first two have etcd's words,
+/// and the last names the missing flags.
 pub fn listeners(flags: &Flags, flag: &str, reach: Reach, tls: Option<&Tls>) -> Result<Vec<Url>, String> {
     let urls = urls::parse_list(flags.get(flag))?;
     for url in &urls {
         url.bind_ip()?;
         if url.is_secure() && tls.is_none() {
-            return Err(match reach {
-                Reach::Clients { .. } => {
-                    let missing = "TLS key/cert (--cert-file, --key-file) must be provided";
-                    format!("{missing} for client url {url} with HTTPS scheme")
-                }
-                Reach::Everyone => {
-                    "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".into()
-                }
-                Reach::Members { .. } => format!(
-                    "--{flag}={url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file, or \
-                     --peer-auto-tls"
-                ),
-            });
+            return Err(missing_certificate(flag, url, reach));
         }
-        let knows_callers = url.is_secure() && tls.is_some_and(|tls| tls.authorities.is_some());
-        if url.is_local() || knows_callers {
-            continue;
-        }
-        let (why, hint) = match (reach, url.is_secure()) {
-            (Reach::Everyone | Reach::Clients { insecure: true, .. } | Reach::Members { insecure: true }, _) => {
-                continue;
-            }
-            (Reach::Clients { may_have_users: true, .. }, true) => continue,
-            (Reach::Clients { .. }, false) => (
-                "without TLS",
-                "use https with --cert-file, --key-file, --trusted-ca-file and --client-cert-auth; --insecure-listen \
-                 allows clients from other machines all the same",
-            ),
-            (Reach::Clients { .. }, true) => ("without client certificates", WITHOUT_CERTIFICATES),
-            (Reach::Members { .. }, _) => (
-                "without certificates of all members",
-                "use https with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file; in a private network, \
-                 --insecure-peers (ETCD_INSECURE_PEERS=true) allows members without certificates",
-            ),
-        };
-        return Err(format!(
-            "--{flag}={url} is refused: {why} only loopback addresses and unix sockets are safe to listen on: {hint}"
-        ));
+        check_protection(flag, url, reach, tls)?;
     }
     Ok(urls)
 }
 
+fn missing_certificate(flag: &str, url: &Url, reach: Reach) -> String {
+    match reach {
+        Reach::Clients { .. } => {
+            format!("TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with HTTPS scheme")
+        }
+        Reach::Everyone => {
+            "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url".into()
+        }
+        Reach::Members { .. } => format!(
+            "--{flag}={url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file, or --peer-auto-tls"
+        ),
+    }
+}
+
+/// Refuses a listener that would let any machine in, unless the operator has allowed that.
+fn check_protection(flag: &str, url: &Url, reach: Reach, tls: Option<&Tls>) -> Result<(), String> {
+    let requires_certificates = url.is_secure() && tls.is_some_and(|tls| tls.authorities.is_some());
+    if url.is_local() || requires_certificates {
+        return Ok(());
+    }
+
+    let (why, hint) = match reach {
+        Reach::Everyone | Reach::Clients { insecure: true, .. } | Reach::Members { insecure: true } => return Ok(()),
+        Reach::Clients { .. } if !url.is_secure() => (
+            "without TLS",
+            "use https with --cert-file, --key-file, --trusted-ca-file and --client-cert-auth; --insecure-listen \
+             allows clients from other machines all the same",
+        ),
+        Reach::Clients { may_have_users: true, .. } => return Ok(()),
+        Reach::Clients { .. } => ("without client certificates", WITHOUT_CERTIFICATES),
+        Reach::Members { .. } => (
+            "without certificates of all members",
+            "use https with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file; in a private network, \
+             --insecure-peers (ETCD_INSECURE_PEERS=true) allows members without certificates",
+        ),
+    };
+    Err(format!(
+        "--{flag}={url} is refused: {why} only loopback addresses and unix sockets are safe to listen on: {hint}"
+    ))
+}
+
 /// Reads a flag with advertised URLs.
 ///
-/// - Errors: etcd's words for a URL without a host.
+/// # Errors
+///
+/// A URL has no host. The message has etcd's words, with `form` as what the URLs must look like.
 pub fn advertised(flags: &Flags, name: &str, form: &str) -> Result<Vec<Url>, String> {
     let urls = urls::parse_list(flags.get(name))?;
     for url in &urls {
@@ -111,9 +121,12 @@ pub fn join_cluster(cluster: &BTreeMap<String, Vec<Url>>) -> String {
     pairs.collect::<Vec<_>>().join(",")
 }
 
-/// Reads `name=url,name=url`; a name may come more than once.
+/// Reads `--initial-cluster`. `name` and `own` are this member's name and advertised peer URLs.
 ///
-/// - Errors: etcd's words; a sentence for what is not served, and for `https` without TLS between members.
+/// # Errors
+///
+/// The list is malformed or too long, has a URL twice, lacks this member or gives it other URLs, or needs TLS between
+/// members that is not set up. The message has etcd's words where etcd has any.
 pub fn initial_cluster(
     flags: &Flags,
     name: &str,
@@ -121,17 +134,12 @@ pub fn initial_cluster(
     tls: Option<&Tls>,
 ) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let text = flags.get("initial-cluster");
-    let mut cluster: BTreeMap<String, Vec<Url>> = BTreeMap::new();
-    if text.is_empty() || !flags.changed().any(|(flag, _, _)| flag.name == "initial-cluster") {
-        cluster.insert(name.into(), own.to_vec());
-        return Ok(cluster);
+    let is_default = text.is_empty() || !flags.is_changed("initial-cluster");
+    if is_default {
+        return Ok(BTreeMap::from([(name.to_owned(), own.to_vec())]));
     }
-    for pair in text.split(',').filter(|pair| !pair.trim().is_empty()) {
-        let (member, url) = pair.split_once('=').unwrap_or((pair, ""));
-        let url = Url::parse(url).map_err(|reason| format!("error setting up initial cluster: {reason}"))?;
-        cluster.entry(member.trim().into()).or_default().push(url);
-    }
-    cluster.values_mut().for_each(|urls| urls.sort());
+    let cluster = parse_cluster(text)?;
+
     let Some(listed) = cluster.get(name) else {
         return Err(format!("couldn't find local name {name:?} in the initial cluster configuration"));
     };
@@ -142,14 +150,16 @@ pub fn initial_cluster(
             join(own)
         ));
     }
+
     let mut others = cluster.iter().filter(|(member, _)| *member != name).flat_map(|(_, urls)| urls);
     if let Some(url) = others.find(|url| url.is_secure() && tls.is_none()) {
         return Err(format!(
             "--initial-cluster has {url}, which needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
         ));
     }
-    let mut seen = BTreeSet::new();
-    if !cluster.values().flatten().all(|url| seen.insert(url)) {
+
+    let distinct_urls: BTreeSet<&Url> = cluster.values().flatten().collect();
+    if distinct_urls.len() < cluster.values().flatten().count() {
         return Err(format!("initial cluster {} has duplicate url", join_cluster(&cluster)));
     }
     if cluster.len() > MEMBERS_MAX {
@@ -159,6 +169,21 @@ pub fn initial_cluster(
             cluster.len(),
             MEMBERS_MAX
         ));
+    }
+    Ok(cluster)
+}
+
+/// Reads `name=url,name=url`. A name may come more than once, and its URLs are sorted.
+fn parse_cluster(text: &str) -> Result<BTreeMap<String, Vec<Url>>, String> {
+    let mut cluster: BTreeMap<String, Vec<Url>> = BTreeMap::new();
+    for pair in text.split(',').filter(|pair| !pair.trim().is_empty()) {
+        let (member, url) = pair.split_once('=').unwrap_or((pair, ""));
+        let url = Url::parse(url).map_err(|reason| format!("error setting up initial cluster: {reason}"))?;
+        cluster.entry(member.trim().into()).or_default().push(url);
+    }
+
+    for urls in cluster.values_mut() {
+        urls.sort();
     }
     Ok(cluster)
 }

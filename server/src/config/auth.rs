@@ -37,27 +37,33 @@ pub struct JwtOptions {
 impl AuthToken {
     /// Reads the flag; returns the unknown options, too, which etcd ignores with a warning.
     ///
-    /// - Errors: a sentence.
+    /// # Errors
+    ///
+    /// The kind or an option is invalid. The message names the flag.
     pub(super) fn read(text: &str) -> Result<(Self, Vec<String>), String> {
         let mut parts = text.split(',');
         let kind = parts.next().unwrap_or_default();
+
         let mut options = BTreeMap::new();
         for part in parts {
-            let option = part.split_once('=').filter(|(_, value)| !value.contains('='));
-            let (name, value) =
-                option.ok_or_else(|| format!("--auth-token: {part:?} is not an option of the form name=value"))?;
+            let Some((name, value)) = part.split_once('=').filter(|(_, value)| !value.contains('=')) else {
+                return Err(format!("--auth-token: {part:?} is not an option of the form name=value"));
+            };
             if options.insert(name, value).is_some() {
                 return Err(format!("--auth-token has the option {name} twice"));
             }
         }
-        let token = match kind {
-            "simple" => Self::Simple,
-            "" => Self::None,
-            "jwt" => Self::Jwt(JwtOptions::take(&mut options)?),
-            _ => return Err(format!("--auth-token must be 'simple' or begin with 'jwt' (set to {kind:?})")),
-        };
-        let unknown = if kind == "jwt" { options.into_keys().map(str::to_owned).collect() } else { Vec::new() };
-        Ok((token, unknown))
+
+        match kind {
+            "simple" => Ok((Self::Simple, Vec::new())),
+            "" => Ok((Self::None, Vec::new())),
+            "jwt" => {
+                let jwt = JwtOptions::take(&mut options)?;
+                let unknown = options.into_keys().map(str::to_owned).collect();
+                Ok((Self::Jwt(jwt), unknown))
+            }
+            _ => Err(format!("--auth-token must be 'simple' or begin with 'jwt' (set to {kind:?})")),
+        }
     }
 
     /// The kind, for the log.
@@ -71,8 +77,10 @@ impl AuthToken {
 }
 
 impl JwtOptions {
+    /// Reads the known options, and removes them from `options`. An empty value counts as none.
     fn take(options: &mut BTreeMap<&str, &str>) -> Result<Self, String> {
         let mut take = |name| options.remove(name).filter(|value| !value.is_empty());
+
         let method = take("sign-method").unwrap_or_default().to_owned();
         if !jwt::knows(&method) {
             return Err(format!(
@@ -80,17 +88,21 @@ impl JwtOptions {
                  PS512, ES256, ES384, EdDSA (set to {method:?})"
             ));
         }
+
         let ttl = match take("ttl") {
             None => JWT_TTL,
-            Some(text) => {
-                let nanos = parse_duration(text).and_then(|nanos| u64::try_from(nanos).ok()).filter(|nanos| *nanos > 0);
-                nanos
-                    .map(Duration::from_nanos)
-                    .ok_or_else(|| format!("--auth-token: ttl={text} is not a positive duration"))?
-            }
+            Some(text) => parse_ttl(text)?,
         };
-        let (public_key, private_key) = (take("pub-key").map(PathBuf::from), take("priv-key").map(PathBuf::from));
+        let public_key = take("pub-key").map(PathBuf::from);
+        let private_key = take("priv-key").map(PathBuf::from);
         Ok(Self { method, public_key, private_key, ttl })
+    }
+}
+
+fn parse_ttl(text: &str) -> Result<Duration, String> {
+    match parse_duration(text) {
+        Some(nanos) if nanos > 0 => Ok(Duration::from_nanos(nanos.unsigned_abs())),
+        _ => Err(format!("--auth-token: ttl={text} is not a positive duration")),
     }
 }
 

@@ -53,19 +53,23 @@ impl FromStr for Location {
         if may_hold_secret(text) {
             return Err("must have no user and no query: credentials go into the AWS_ variables".into());
         }
+
         match text.split_once("://") {
             Some(("file", path)) if path.starts_with('/') => Ok(Self::Directory(path.into())),
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => {
                 let mut parts = rest.split('/');
-                let is_name =
-                    |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-                let bucket = parts.next().filter(|name| !name.is_empty() && is_name(name)).ok_or(FORMS)?.to_owned();
-                Ok(Self::Bucket { bucket, prefix: parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/") })
+                let bucket = parts.next().filter(|name| is_bucket_name(name)).ok_or(FORMS)?.to_owned();
+                let folders: Vec<&str> = parts.filter(|part| !part.is_empty()).collect();
+                Ok(Self::Bucket { bucket, prefix: folders.join("/") })
             }
             None if !text.is_empty() && !text.starts_with("s3:") => Ok(Self::Directory(text.into())),
             _ => Err(FORMS.into()),
         }
     }
+}
+
+fn is_bucket_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
 }
 
 impl fmt::Display for Location {
@@ -84,22 +88,32 @@ pub(super) const FLAGS: [&str; 6] =
 /// Reads the flags; `None` without `--backup-to`.
 pub(super) fn backups(flags: &Flags) -> Result<Option<Backups>, String> {
     let duration = |name| value::duration(name, flags.get(name));
-    let (interval, full_interval) = (duration("backup-interval")?, duration("backup-full-interval")?);
+
+    let interval = duration("backup-interval")?;
+    let full_interval = duration("backup-full-interval")?;
     if !(BACKUP_INTERVAL_LEAST..=BACKUP_INTERVAL_MOST).contains(&interval) {
-        let (least, most) = (BACKUP_INTERVAL_LEAST, BACKUP_INTERVAL_MOST);
-        return Err(format!("--backup-interval must be between {least:?} and {most:?} (set to {interval:?})"));
+        return Err(format!(
+            "--backup-interval must be between {BACKUP_INTERVAL_LEAST:?} and {BACKUP_INTERVAL_MOST:?} (set to \
+             {interval:?})"
+        ));
     }
     if full_interval < interval {
         return Err(format!("--backup-full-interval must be at least --backup-interval (set to {full_interval:?})"));
     }
+
     let bytes_per_second =
         value::parse_bytes(flags.get("backup-rate")).map_err(|why| format!("--backup-rate {why}"))?;
     if bytes_per_second < BACKUP_RATE_BYTES_LEAST {
         let least = value::shown_bytes(BACKUP_RATE_BYTES_LEAST);
         return Err(format!("--backup-rate must be at least {least} (set to {bytes_per_second} bytes)"));
     }
-    let key_file = Some(flags.get("backup-key-file")).filter(|path| !path.is_empty()).map(PathBuf::from);
+
+    let key_file = match flags.get("backup-key-file") {
+        "" => None,
+        path => Some(PathBuf::from(path)),
+    };
     let retention = duration("backup-retention")?;
+
     match flags.get("backup-to") {
         "" if key_file.is_some() => Err("--backup-key-file needs --backup-to: without it, no backups are made".into()),
         "" => Ok(None),

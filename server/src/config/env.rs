@@ -20,15 +20,17 @@ pub fn variable(flag: &str) -> String {
 /// The path of the config file, if a variable names one.
 pub fn config_file(env: &[(String, String)]) -> Option<String> {
     let (_, value) = env.iter().find(|(name, _)| bare_name(name) == "ETCD_CONFIG_FILE")?;
-    Some(tidy(value).0.to_string()).filter(|path| !path.is_empty())
+    let (path, _) = tidy(value);
+    if path.is_empty() { None } else { Some(path.to_string()) }
 }
 
 /// Sets the flags that have a variable.
 ///
-/// - Errors: they go to `findings`, in etcd's words for a flag with its variable both set and for a malformed value.
-/// - Source: etcd `pkg/flags/flag.go`, `SetFlagsFromEnv` and `verifyEnv`.
+/// A malformed value is an error, and so is a variable whose flag is on the command line. Errors go to `findings`, in
+/// etcd's words (`SetFlagsFromEnv` and `verifyEnv` in `pkg/flags/flag.go`).
 pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Findings) {
-    let typed = flags.clone();
+    let command_line = flags.clone();
+
     for (name, value) in env {
         let name = bare_name(name);
         if !name.starts_with("ETCD_") || KNOWN.contains(&name) {
@@ -40,26 +42,29 @@ pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Finding
             }
             continue;
         }
+
         let Some(flag) = FLAGS.iter().find(|flag| variable(flag.name) == name) else {
             // Its value may be a secret: some container images use ETCD_ROOT_PASSWORD.
             let notice = Notice::warn("unrecognized environment variable");
             findings.notices.push(notice.with("environment-variable", name));
             continue;
         };
-        if typed.was_typed(flag.name) {
+        if command_line.was_typed(flag.name) {
             findings.refused.push(format!(
                 "conflicting environment variable is shadowed by corresponding command-line flag \
                  (either unset environment variable or disable flag)): {name}"
             ));
             continue;
         }
-        let (value, quoted) = tidy(value);
+
+        let (value, is_quoted) = tidy(value);
         // An older spelling's variable does not override the flag, nor the newer spelling's variable.
-        let older = matches!(flag.effect, Effect::Alias(_));
-        if value.is_empty() || (older && flags.is_set(flag.target().name)) {
+        let is_overridden = matches!(flag.effect, Effect::Alias(_)) && flags.is_set(flag.target().name);
+        if value.is_empty() || is_overridden {
             continue;
         }
-        if quoted {
+
+        if is_quoted {
             let notice = Notice::warn("ignored the quotes around an environment variable's value");
             findings.notices.push(notice.with("variable-name", name));
         }
@@ -67,21 +72,23 @@ pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Finding
     }
 }
 
+/// Sets `flag` from the variable `name`, and reports that or its failure in `findings`.
 fn set(flags: &mut Flags, flag: &'static Flag, name: &str, value: &str, findings: &mut Findings) {
-    let set = match flag.target().kind {
-        Kind::Bool => {
-            let value = parse_any_bool(value).map_or(value.to_string(), |on| on.to_string());
-            flags.set(flag, &value, Source::Variable(name.into()))
-        }
-        _ => flags.set(flag, value, Source::Variable(name.into())),
+    // A variable may have more spellings of a boolean than a flag.
+    let normalized = match (flag.target().kind, parse_any_bool(value)) {
+        (Kind::Bool, Some(true)) => "true",
+        (Kind::Bool, Some(false)) => "false",
+        _ => value,
     };
+    let result = flags.set(flag, normalized, Source::Variable(name.into())).and_then(|()| refuse_file_syntax(value));
+
     let shown = flag.shown(value);
-    match set.and_then(|()| leftover(value).map_or(Ok(()), |reason| Err(reason.into()))) {
+    match result {
         Ok(()) => {
             let notice = Notice::info("recognized and used environment variable");
             findings.notices.push(notice.with("variable-name", name).with("variable-value", shown));
         }
-        // etcd has ignored it, so a site may use the name for a script of its own.
+        // etcd ignores this variable, so a site may use the name for a script of its own.
         Err(reason) if flag.group == Group::Mechi => findings.refused.push(format!(
             "invalid value {shown:?} for {name}: {reason}. This variable sets Mechi's --{}: if it is meant for another \
              program, unset it for the member",
@@ -99,17 +106,25 @@ fn bare_name(name: &str) -> &str {
 /// A variable's value without blanks, line breaks and quotes around it, and whether there were quotes.
 fn tidy(value: &str) -> (&str, bool) {
     let value = value.trim_matches(|c: char| c.is_ascii_whitespace());
-    let inner = ['"', '\''].iter().find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote));
-    inner.map_or((value, false), |inner| (inner, true))
+    for quote in ['"', '\''] {
+        if let Some(inner) = value.strip_prefix(quote).and_then(|rest| rest.strip_suffix(quote)) {
+            return (inner, true);
+        }
+    }
+    (value, false)
 }
 
-/// The reason to refuse a value that still contains syntax of its env file, if it does.
-fn leftover(value: &str) -> Option<&'static str> {
+/// Refuses a value that still contains syntax of its env file.
+fn refuse_file_syntax(value: &str) -> Result<(), String> {
     if value.contains(" #") {
-        return Some("files of variables have no comments behind a value");
+        return Err("files of variables have no comments behind a value".into());
     }
+
     let quotes = ['"', '\''];
-    (value.starts_with(quotes) || value.ends_with(quotes)).then_some("it has a quote at one end")
+    if value.starts_with(quotes) || value.ends_with(quotes) {
+        return Err("it has a quote at one end".into());
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -4,16 +4,19 @@
 //! value only after `=`, and words its refusals in a way that clients' test suites match on.
 
 use super::findings::Findings;
+use super::pasted_text;
 use super::table::{self, Effect, Flag, Group};
-use super::text;
 use super::value::Kind;
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::Peekable;
 use std::path::PathBuf;
+use std::slice;
 
 /// Flags as they were set, each checked against its kind. An alias is kept under the name that it stands for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Flags {
-    values: BTreeMap<&'static str, Typed>,
+    /// The flags that are set, by their current names.
+    values: BTreeMap<&'static str, Setting>,
     /// Names as typed, for the rule that a flag and its variable exclude each other.
     typed: Vec<&'static str>,
     /// Flags whose value was refused. They keep their default, and follow-up errors are suppressed.
@@ -22,11 +25,24 @@ pub struct Flags {
     file: Option<String>,
 }
 
+/// The value of a flag that is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Typed {
+struct Setting {
     value: String,
+    /// The name under which it was set, which may be an alias.
     typed_as: &'static str,
     source: Source,
+}
+
+/// A flag whose value differs from its default.
+#[derive(Clone, Copy, Debug)]
+pub struct Changed<'a> {
+    /// The flag, under its current name.
+    pub flag: &'static Flag,
+    /// The name under which it was set, which may be an alias.
+    pub typed_as: &'static str,
+    /// Its value.
+    pub value: &'a str,
 }
 
 /// Where a value comes from.
@@ -48,103 +64,118 @@ impl Flags {
 
     /// Reads the arguments after the program's name; `None` if help is asked for.
     ///
-    /// - Errors: they go to `findings`, in Go's words. Unlike Go, it reads on after an error, to find all of them.
-    /// - Source: Go `src/flag/flag.go`, `FlagSet.parseOne`.
+    /// Errors go to `findings`, in the words of Go's `FlagSet.parseOne`. Unlike Go, it reads on after an error, to find
+    /// all of them.
     pub fn parse(args: &[String], findings: &mut Findings) -> Option<Self> {
         let mut flags = Self::default();
         let mut args = args.iter().peekable();
-        // A stray word after a secret flag may be the secret.
-        let mut after_secret = false;
+        // A stray word after a secret flag may be the secret, so no message shows it.
+        let mut follows_secret = false;
+
         while let Some(arg) = args.next() {
-            let not_a_flag = |word: &str| {
-                let word = if after_secret { "(hidden)" } else { word };
-                format!("{word:?} is not a valid flag")
-            };
-            let Some(body) = arg.strip_prefix('-').filter(|body| !body.is_empty()) else {
-                findings.refused.push(not_a_flag(arg));
-                continue;
-            };
-            let body = body.strip_prefix('-').unwrap_or(body);
-            if body.is_empty() {
-                // A bare `--` ends the flags; whatever follows is not one.
-                findings.refused.extend(args.next().map(|word| not_a_flag(word)));
-                break;
-            }
-            if body.starts_with(['-', '=']) {
-                let shown = match arg.split_once('=') {
-                    Some((name, _)) if name.contains("password") => name,
-                    _ => arg,
-                };
-                findings.malformed.push(format!("bad flag syntax: {shown}"));
-                continue;
-            }
-            let (name, value) = match body.split_once('=') {
-                Some((name, value)) => (name, Some(value.to_string())),
-                None => (body, None),
-            };
-            let Some(flag) = table::find(name) else {
-                match name {
-                    "help" | "h" if findings.is_clean() => return None,
-                    "help" | "h" => {}
-                    _ => findings.malformed.push(format!("flag provided but not defined: -{name}")),
+            let (name, value) = match Argument::of(arg) {
+                Argument::Flag { name, value } => (name, value),
+                Argument::Word => {
+                    findings.refused.push(not_a_flag(arg, follows_secret));
+                    continue;
                 }
-                // The next word is probably the value of the unknown flag.
-                if value.is_none() {
-                    args.next_if(|word| !word.starts_with('-'));
+                Argument::Malformed => {
+                    findings.malformed.push(bad_syntax(arg));
+                    continue;
                 }
-                continue;
-            };
-            after_secret = flag.is_secret();
-            let boolean = flag.target().kind == Kind::Bool;
-            let value = match value {
-                Some(value) => value,
-                None if boolean => "true".into(),
-                None => match args.next() {
-                    Some(value) => value.clone(),
-                    None => {
-                        findings.malformed.push(format!("flag needs an argument: -{name}"));
-                        break;
+                Argument::EndOfFlags => {
+                    if let Some(word) = args.next() {
+                        findings.refused.push(not_a_flag(word, follows_secret));
                     }
-                },
+                    break;
+                }
             };
-            if let Err(reason) = flags.set(flag, &value, Source::Flag) {
-                let shown = flag.shown(&value);
-                findings.malformed.push(match boolean {
-                    true => format!("invalid boolean value {shown:?} for -{name}: {reason}"),
-                    false => format!("invalid value {shown:?} for flag -{name}: {reason}"),
-                });
+
+            if let Some(flag) = table::find(name) {
+                follows_secret = flag.is_secret();
+                if let Err(error) = flags.set_from_args(flag, value, &mut args) {
+                    findings.malformed.push(error);
+                }
+                continue;
+            }
+
+            match name {
+                "help" | "h" if findings.is_clean() => return None,
+                "help" | "h" => {}
+                _ => findings.malformed.push(format!("flag provided but not defined: -{name}")),
+            }
+            // The next word is probably the value of the unknown flag.
+            if value.is_none() {
+                args.next_if(|word| !word.starts_with('-'));
             }
         }
         Some(flags)
     }
 
+    /// Sets a flag of the command line. Without a `value` after `=`, a boolean is true, and any other flag takes the
+    /// next argument.
+    fn set_from_args(
+        &mut self,
+        flag: &'static Flag,
+        value: Option<&str>,
+        args: &mut Peekable<slice::Iter<'_, String>>,
+    ) -> Result<(), String> {
+        let name = flag.name;
+        let is_boolean = flag.target().kind == Kind::Bool;
+        let value = match value {
+            Some(value) => value,
+            None if is_boolean => "true",
+            None => args.next().ok_or_else(|| format!("flag needs an argument: -{name}"))?.as_str(),
+        };
+
+        self.set(flag, value, Source::Flag).map_err(|reason| {
+            let shown = flag.shown(value);
+            if is_boolean {
+                format!("invalid boolean value {shown:?} for -{name}: {reason}")
+            } else {
+                format!("invalid value {shown:?} for flag -{name}: {reason}")
+            }
+        })
+    }
+
     /// Sets one flag, replacing what was set before.
     ///
-    /// - Errors: the reason why the value is not of the flag's kind; the flag then has its default.
+    /// # Errors
+    ///
+    /// The reason why the value is not of the flag's kind. The flag then has its default.
     pub fn set(&mut self, flag: &'static Flag, value: &str, source: Source) -> Result<(), String> {
         let target = flag.target();
+
         // etcd trims URLs, and takes an empty value of these two flags for their default.
         let value = match (target.name, target.kind) {
             ("initial-cluster", _) | (_, Kind::Urls) => value.trim_ascii(),
             ("log-format" | "metrics", _) if value.is_empty() => target.default,
             _ => value,
         };
+
         // JSON may have line breaks between its values.
-        let stray = text::stray(value).filter(|_| target.name != "log-rotation-config-json");
-        let read = stray.map_or_else(|| target.kind.read(value), Err);
+        let is_json = target.name == "log-rotation-config-json";
+        let read = match pasted_text::stray(value) {
+            Some(reason) if !is_json => Err(reason),
+            _ => target.kind.read(value),
+        };
         if read.is_err() {
             self.set_malformed(flag);
         }
-        self.typed.push(flag.name);
-        let value = read.clone().unwrap_or_else(|_| target.default.into());
-        self.values.insert(target.name, Typed { value, typed_as: flag.name, source });
 
+        let value = read.clone().unwrap_or_else(|_| target.default.into());
+        self.typed.push(flag.name);
+        self.values.insert(target.name, Setting { value, typed_as: flag.name, source });
+
+        // Only Mechi's own flags explain a parse error. etcd's keep etcd's words, which its test suites look for, and a
+        // config file has its own explanation.
+        let explains_errors = target.group == Group::Mechi && self.file.is_none();
         match read {
-            // etcd's settings keep etcd's words, which its test suites look for. A config file has its own.
-            Err(reason) if reason == "parse error" && target.group == Group::Mechi && self.file.is_none() => {
+            Ok(_) => Ok(()),
+            Err(reason) if explains_errors && reason == "parse error" => {
                 Err(format!("{reason}: it must be {}", target.kind.typed_form()))
             }
-            read => read.map(drop),
+            Err(reason) => Err(reason),
         }
     }
 
@@ -170,7 +201,7 @@ impl Flags {
 
     /// The name under which the flag was set, and where; `None` if it has its default.
     pub fn source(&self, name: &str) -> Option<(&'static str, &Source)> {
-        self.values.get(name).map(|typed| (typed.typed_as, &typed.source))
+        self.values.get(name).map(|setting| (setting.typed_as, &setting.source))
     }
 
     /// The config file that the values come from.
@@ -180,10 +211,12 @@ impl Flags {
 
     /// The flag's value, or its default.
     ///
-    /// - Panics: on a name that is not in the table, which is a bug in the caller.
+    /// # Panics
+    ///
+    /// On a name that is not in the table, which is a bug in the caller.
     pub fn get(&self, name: &str) -> &str {
         match self.values.get(name) {
-            Some(typed) => &typed.value,
+            Some(setting) => &setting.value,
             None => table::find(name).expect("callers name flags of the table").default,
         }
     }
@@ -196,17 +229,62 @@ impl Flags {
         }
     }
 
-    /// Flags whose value differs from the default: the flag, the name it was typed as, the value.
-    pub fn changed(&self) -> impl Iterator<Item = (&'static Flag, &'static str, &str)> {
-        self.values.iter().filter_map(|(name, typed)| {
+    /// Whether the flag is among the [`Flags::changed`] ones.
+    pub fn is_changed(&self, name: &str) -> bool {
+        self.changed().any(|changed| changed.flag.name == name)
+    }
+
+    /// The flags whose value differs from the default, and those that etcd ignores if they are set at all.
+    pub fn changed(&self) -> impl Iterator<Item = Changed<'_>> {
+        self.values.iter().filter_map(|(name, setting)| {
             let flag = table::find(name).expect("only flags of the table are set");
-            let changed = match flag.effect {
-                Effect::Ignored => true,
-                _ => !flag.kind.same(&typed.value, flag.default),
-            };
-            changed.then_some((flag, typed.typed_as, &typed.value[..]))
+            let is_changed = flag.effect == Effect::Ignored || !flag.kind.same(&setting.value, flag.default);
+            is_changed.then_some(Changed { flag, typed_as: setting.typed_as, value: &setting.value })
         })
     }
+}
+
+/// One argument of the command line.
+enum Argument<'a> {
+    /// `-name` or `--name`, perhaps with `=value`.
+    Flag { name: &'a str, value: Option<&'a str> },
+    /// A bare `--`.
+    EndOfFlags,
+    /// A word without a leading dash, or a single dash.
+    Word,
+    /// More than two dashes, or no name before the `=`.
+    Malformed,
+}
+
+impl<'a> Argument<'a> {
+    fn of(arg: &'a str) -> Self {
+        let body = match arg.strip_prefix('-') {
+            None | Some("") => return Self::Word,
+            Some("-") => return Self::EndOfFlags,
+            Some(rest) => rest.strip_prefix('-').unwrap_or(rest),
+        };
+        if body.starts_with(['-', '=']) {
+            return Self::Malformed;
+        }
+
+        match body.split_once('=') {
+            Some((name, value)) => Self::Flag { name, value: Some(value) },
+            None => Self::Flag { name: body, value: None },
+        }
+    }
+}
+
+fn not_a_flag(word: &str, may_be_secret: bool) -> String {
+    let shown = if may_be_secret { "(hidden)" } else { word };
+    format!("{shown:?} is not a valid flag")
+}
+
+fn bad_syntax(arg: &str) -> String {
+    let shown = match arg.split_once('=') {
+        Some((name, _)) if name.contains("password") => name,
+        _ => arg,
+    };
+    format!("bad flag syntax: {shown}")
 }
 
 #[cfg(test)]

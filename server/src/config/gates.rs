@@ -1,6 +1,6 @@
 //! etcd's feature gates: which are on.
 
-use super::flags::Flags;
+use super::flags::{Changed, Flags};
 use super::table::{Effect, GATES};
 use super::value::parse_bool;
 use std::collections::BTreeMap;
@@ -21,38 +21,52 @@ pub fn unknown(value: &str) -> impl Iterator<Item = &str> {
 
 /// Reads `--feature-gates` and the older flags that stand for a gate.
 ///
-/// - Errors: etcd's words.
+/// Each source overrides those before it: the defaults, the older flags, `AllAlpha` and `AllBeta`, and single gates.
+///
+/// # Errors
+///
+/// A malformed pair or an invalid combination, in etcd's words.
 pub fn features(flags: &Flags) -> Result<BTreeMap<&'static str, bool>, String> {
     let mut features: BTreeMap<_, _> = GATES.iter().map(|(name, _, default)| (*name, *default)).collect();
-    for (flag, _, value) in flags.changed() {
+    for Changed { flag, value, .. } in flags.changed() {
         if let Effect::Gate(gate) = flag.effect {
             features.insert(gate, parse_bool(value) == Some(true));
         }
     }
-    let mut chosen = Vec::new();
-    for pair in flags.get("feature-gates").split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
-        let (name, value) =
-            pair.split_once('=').ok_or_else(|| format!("missing bool value for feature gate {pair}"))?;
-        let (name, value) = (name.trim(), value.trim());
-        let on = parse_bool(value).ok_or_else(|| {
-            format!("invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax")
-        })?;
-        if let Some((known, _, _)) = GATES.iter().find(|(known, _, _)| *known == name) {
-            chosen.push((*known, on));
-        }
-    }
-    // Apply `AllAlpha` and `AllBeta` first, so that an individual gate overrides them.
+
+    let chosen = parse_known(flags.get("feature-gates"))?;
     for (all, stage) in [("AllAlpha", "ALPHA"), ("AllBeta", "BETA")] {
-        if let Some((_, on)) = chosen.iter().find(|(name, _)| *name == all) {
-            let of_stage = GATES.iter().filter(|(_, its, _)| *its == stage);
-            features.extend(of_stage.map(|(name, _, _)| (*name, *on)));
+        if let Some((_, is_on)) = chosen.iter().find(|(name, _)| *name == all) {
+            let of_stage = GATES.iter().filter(|(_, gate_stage, _)| *gate_stage == stage);
+            features.extend(of_stage.map(|(name, _, _)| (*name, *is_on)));
         }
     }
     features.extend(chosen);
+
     if features["LeaseCheckpointPersist"] && !features["LeaseCheckpoint"] {
         return Err(
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint".into()
         );
     }
     Ok(features)
+}
+
+/// Reads `name=bool,name=bool`, and leaves out the gates that this version does not know.
+fn parse_known(text: &str) -> Result<Vec<(&'static str, bool)>, String> {
+    let mut gates = Vec::new();
+    for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
+        let Some((name, value)) = pair.split_once('=') else {
+            return Err(format!("missing bool value for feature gate {pair}"));
+        };
+        let name = name.trim();
+        let value = value.trim();
+
+        let is_on = parse_bool(value).ok_or_else(|| {
+            format!("invalid value of {name}={value}, err: strconv.ParseBool: parsing {value:?}: invalid syntax")
+        })?;
+        if let Some((known, _, _)) = GATES.iter().find(|(known, _, _)| *known == name) {
+            gates.push((*known, is_on));
+        }
+    }
+    Ok(gates)
 }

@@ -1,8 +1,7 @@
 //! The program's version, and the texts of `--version` and of the flags in `--help`.
 
 use super::ETCD_VERSION;
-use super::table::{FLAGS, Group};
-use std::fmt::Write;
+use super::table::{Effect, FLAGS, Group};
 use std::sync::OnceLock;
 
 /// This program's own version.
@@ -18,12 +17,12 @@ pub struct Build {
 static BUILD: OnceLock<&str> = OnceLock::new();
 
 impl Build {
-    /// Sets it from `VERSION+COMMIT`.
+    /// Sets the program's version from `VERSION+COMMIT`.
     pub fn set(version: &'static str) {
         BUILD.get_or_init(|| version);
     }
 
-    /// Returns it; in unit tests the commit is `unknown`.
+    /// Returns the program's version. In unit tests, the commit is `unknown`.
     pub fn get() -> Self {
         let known = BUILD.get().and_then(|text| text.rsplit_once('+'));
         let (version, commit) = known.unwrap_or((env!("CARGO_PKG_VERSION"), "unknown"));
@@ -31,7 +30,7 @@ impl Build {
     }
 }
 
-/// etcd's four lines; the second says which server this really is.
+/// The text of `--version`: the four lines that etcd prints. The second one names Mechi's version.
 pub fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -63,15 +62,14 @@ pub fn flags() -> String {
         (Group::Unsafe, "Unsafe feature"),
         (Group::Misc, "Misc"),
     ] {
-        write!(text, "\n{title}:\n").expect("writing to a string does not fail");
+        text += &format!("\n{title}:\n");
         for flag in FLAGS.iter().filter(|flag| flag.group == group) {
             let note = match flag.effect {
-                super::table::Effect::Inert => " (ignored)",
-                super::table::Effect::Refused(_) => " (refused)",
+                Effect::Inert => " (ignored)",
+                Effect::Refused(_) => " (refused)",
                 _ => "",
             };
-            write!(text, "  --{} '{}'\n    {}{note}\n", flag.name, flag.default, flag.help)
-                .expect("writing to a string does not fail");
+            text += &format!("  --{} '{}'\n    {}{note}\n", flag.name, flag.default, flag.help);
         }
     }
     text

@@ -6,14 +6,14 @@ use std::time::Duration;
 /// ones wait in the system's backlog until one ends.
 pub const CONNECTIONS_MAX: usize = 20_000;
 
-/// The part (1/n) of these that one client address may have; further ones from it are closed. Loopback and unix sockets have
-/// no such bound, and addresses of IPv6 count by their network of 64 bits.
+/// The part (1/n) of [`CONNECTIONS_MAX`] that one client address may have; further connections from it are closed.
+/// Loopback and unix sockets have no such bound, and IPv6 addresses count by their network of 64 bits.
 pub const CONNECTIONS_ADDRESS_PART: usize = 2;
 
 /// Connections on which TLS or the first bytes of HTTP are awaited. With more, the oldest silent or slow one is closed.
 pub const GREETINGS_MAX: usize = 1_024;
 
-/// The part (1/n) of all connections that these may be, if that is less.
+/// The part (1/n) of all connections that may be in a handshake, if that is less than [`GREETINGS_MAX`].
 pub const GREETINGS_PART: usize = 4;
 
 /// After this time a connection in a handshake is slow. While none is silent or slow, a new one is closed: otherwise
@@ -54,8 +54,8 @@ pub const HTTP1_HEADERS_MAX: usize = 1_000;
 /// Bytes of the headers of a request that is no gRPC call, as in Go; with more, it is refused.
 pub const FIELDS_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes that those headers may have in HTTP/2 beyond twice their size on the wire, likewise: in HPACK one byte can
-/// stand for 4 KiB.
+/// Bytes that the decoded HTTP/2 headers of such a request may have beyond twice their size on the wire; with more, it
+/// is refused. In HPACK, one byte can stand for 4 KiB.
 pub const FIELDS_EXPANSION_BYTES: usize = 16 << 10;
 
 /// Streams that another member may reset before this one accepts them; with more, its connection is closed as a defence
@@ -69,21 +69,21 @@ pub const RAPID_RESETS_MAX: usize = 20_000;
 /// Frames after which a client's connection stops reading, until it has started their calls and other tasks have run.
 pub const TURN_FRAMES_MAX: usize = 512;
 
-/// Bytes of one read from a client's HTTP/2 connection, and so those by which a turn can exceed its frames.
+/// Bytes of one read from a client's HTTP/2 connection. It can exceed [`TURN_FRAMES_MAX`] by the frames of one read.
 pub const TRANSLATED_BYTES_MAX: usize = 32 << 10;
 
 /// The memory of one connection's unread DATA frames below 256 bytes; with more, it is closed. This holds a stream's
 /// whole window of keep-alives, which wait while there is no leader.
 pub const SMALL_FRAMES_BYTES_MAX: usize = 20 << 20;
 
-/// Bytes that a client may send on one HTTP/2 stream before it is read; the largest default request fits almost.
+/// Bytes that a client may send on one HTTP/2 stream before it is read; the largest default request almost fits.
 pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 
 /// Bytes that a client may send on one HTTP/2 connection before they are read.
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Bytes of one stream's answer that wait for the client's window, beside the chunk at hand; beyond, the answer's reader
-/// waits (hyper: 400 KiB, which a hundred lists multiply).
+/// Bytes of one stream's response that wait for the client's window, beside the current chunk; with more, the producer
+/// of the response waits. hyper's default of 400 KiB would take too much memory with a hundred lists at once.
 pub const SEND_BUFFER_BYTES: usize = 64 << 10;
 
 /// Bytes that one HTTP/2 connection gathers into one write to the system; beyond, it writes at once.
@@ -121,7 +121,7 @@ pub const SNAPSHOT_LOG_BYTES_LEAST: u64 = 1 << 20;
 /// The shortest `--backup-interval`; a shorter one is refused.
 pub const BACKUP_INTERVAL_LEAST: Duration = Duration::from_millis(10);
 
-/// The longest one: the changes wait in memory meanwhile.
+/// The longest `--backup-interval`; a longer one is refused, because the changes wait in memory meanwhile.
 pub const BACKUP_INTERVAL_MOST: Duration = Duration::from_secs(300);
 
 /// The lowest `--backup-rate`; a lower one is refused.
@@ -139,8 +139,8 @@ pub const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Lists and mappings within each other in a config file; deeper ones are refused. A config file needs two.
 pub const FILE_DEPTH_MAX: usize = 16;
 
-/// Values of a config file, those of aliases counted each time; more are refused, since aliases of aliases could fill the
-/// memory.
+/// Values of a config file, those of aliases counted each time; more are refused, since aliases of aliases could fill
+/// the memory.
 pub const FILE_VALUES_MAX: usize = 10_000;
 
 /// Bytes that the anchors and aliases of a config file copy; a file that copies more is refused.
@@ -149,24 +149,24 @@ pub const FILE_COPIED_BYTES_MAX: usize = 64 << 20;
 /// Lines before a syntax error in which its cause is looked for.
 pub const CAUSE_LINES_MAX: usize = 10;
 
-/// How long an unfinished head, frame, body or message may take to grow by [`UNFINISHED_STEP_BYTES`] or to end; then it is
-/// given up.
+/// How long an unfinished input (a head, frame, body or message) may take to grow by [`UNFINISHED_STEP_BYTES`] or to
+/// end; then it is given up.
 pub const UNFINISHED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes by which such an input must grow to get that time again.
+/// Bytes by which an unfinished input must grow to get [`UNFINISHED_TIMEOUT`] again.
 pub const UNFINISHED_STEP_BYTES: usize = 64 << 10;
 
-/// The share (1/n) of `--memory-limit` for all unfinished inputs of clients; other members have half as much. At the bound,
-/// the oldest input or the growing one is given up.
+/// The share (1/n) of `--memory-limit` for all unfinished inputs of clients; other members have half as much. At the
+/// bound, the oldest input or the growing one is given up.
 pub const UNFINISHED_MEMORY_SHARE: u64 = 4;
 
-/// The least bytes of that share.
+/// The least bytes of the share for unfinished inputs.
 pub const UNFINISHED_BYTES_MIN: usize = 64 << 20;
 
-/// The most bytes of that share.
+/// The most bytes of the share for unfinished inputs.
 pub const UNFINISHED_BYTES_MAX: usize = 256 << 20;
 
-/// Requests of `--max-request-bytes` that the share holds in any case.
+/// Requests of `--max-request-bytes` that the share for unfinished inputs holds in any case.
 pub const UNFINISHED_REQUESTS_MIN: usize = 16;
 
 /// Bytes that each unfinished input counts beside its own: the state of its call.
@@ -181,10 +181,10 @@ pub const UNFINISHED_YOUNG: Duration = Duration::from_secs(1);
 /// Bytes of one read from a connection of HTTP/1 or WebSocket. The libraries keep a buffer of that size for each.
 pub const HTTP1_READ_BYTES: usize = 8 << 10;
 
-/// Bytes of an answer in protobuf that the JSON gateway translates; a larger one is refused, and must be read in pages.
+/// Bytes of a message in protobuf that the JSON gateway sends in a stream or a WebSocket; a larger one is refused.
 pub const GATEWAY_ANSWER_BYTES_MAX: u64 = 128 << 20;
 
-/// The share (1/n) of `--memory-limit` that one response of the JSON gateway may take.
+/// The share (1/n) of `--memory-limit` that one message of the JSON gateway may take.
 pub const GATEWAY_MEMORY_SHARE: u64 = 8;
 
 /// Large messages that the JSON gateway translates at once; more wait.
@@ -193,5 +193,5 @@ pub const GATEWAY_TRANSLATIONS_MAX: usize = 2;
 /// Bytes of a frame's payload, as the server's settings of HTTP/2 say; a larger frame ends the connection.
 pub const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 
-/// Bytes of HPACK's dynamic table, as those settings say; a larger table ends the connection.
+/// Bytes of HPACK's dynamic table, as the server's settings say; a larger table ends the connection.
 pub const TABLE_BYTES_MAX: usize = 4_096;

@@ -7,21 +7,29 @@ use tracing::level_filters::LevelFilter;
 
 /// Reads how logs are written.
 ///
-/// - Errors: a sentence that names the flag.
+/// # Errors
+///
+/// A value is invalid. The message names its flag.
 pub fn log(flags: &Flags) -> Result<Log, String> {
+    let level = log_level(flags.get("log-level"))?;
+    let outputs = log_outputs(flags)?;
+    let rotation = log_rotation(flags, &outputs)?;
+    Ok(Log { level, console: flags.get("log-format") == "console", outputs, rotation })
+}
+
+fn log_level(level: &str) -> Result<LevelFilter, String> {
     // zap accepts any letter case and `warning`; an empty value means `info`.
-    let level = match flags.get("log-level").to_ascii_lowercase().as_str() {
-        "debug" => LevelFilter::DEBUG,
-        "info" | "" => LevelFilter::INFO,
-        "warn" | "warning" => LevelFilter::WARN,
-        "error" | "dpanic" | "panic" | "fatal" => LevelFilter::ERROR,
-        _ => {
-            let level = flags.get("log-level");
-            return Err(format!(
-                "--log-level: unrecognized level: {level:?} (debug, info, warn, error, panic or fatal)"
-            ));
-        }
-    };
+    match level.to_ascii_lowercase().as_str() {
+        "debug" => Ok(LevelFilter::DEBUG),
+        "info" | "" => Ok(LevelFilter::INFO),
+        "warn" | "warning" => Ok(LevelFilter::WARN),
+        "error" | "dpanic" | "panic" | "fatal" => Ok(LevelFilter::ERROR),
+        _ => Err(format!("--log-level: unrecognized level: {level:?} (debug, info, warn, error, panic or fatal)")),
+    }
+}
+
+/// The outputs, each only once.
+fn log_outputs(flags: &Flags) -> Result<Vec<LogOutput>, String> {
     let mut outputs = Vec::new();
     for output in flags.get("log-outputs").split(',') {
         let output = match output {
@@ -36,18 +44,19 @@ pub fn log(flags: &Flags) -> Result<Log, String> {
             outputs.push(output);
         }
     }
-    let rotation = log_rotation(flags, &outputs)?;
-    Ok(Log { level, console: flags.get("log-format") == "console", outputs, rotation })
+    Ok(outputs)
 }
 
 fn log_rotation(flags: &Flags, outputs: &[LogOutput]) -> Result<Option<LogRotation>, String> {
     if !parse_bool(flags.get("enable-log-rotation")).unwrap_or_default() {
         return Ok(None);
     }
+
     let files = outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
     if files != 1 {
         return Err(format!("--enable-log-rotation requires one file in --log-outputs (there are {files})"));
     }
+
     let text = flags.get("log-rotation-config-json");
     let rotation = read_rotation(text).map_err(|error| format!("--log-rotation-config-json={text}: {error}"))?;
     Ok(Some(rotation))

@@ -1,10 +1,45 @@
-//! How much memory there is to use: the machine's, or less if a cgroup says so.
+//! How much memory there is to use, and how much of it the kernel charges to this process now.
+//!
+//! The limit is the machine's RAM, or less if a cgroup says so. It is read anew each time, since a container can be
+//! resized while it runs.
 
 use super::limits::{MEMORY_BESIDE_BYTES, MEMORY_LIMIT_MIN, MEMORY_SHARE};
+use crate::platform;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// The memory limit when none is given, in bytes: with it the process stays within what the cgroup or the machine allows.
+/// Without any source, assume a small machine: too small a budget is slow, too large a one is killed.
+const UNKNOWN_MACHINE_BYTES: u64 = 1 << 30;
+
+/// Whether the configuration of this process has asked for [`default_limit`].
+static IS_LIMIT_DERIVED: AtomicBool = AtomicBool::new(false);
+
+/// The files of one version of cgroups.
+struct Version {
+    /// Its mount point, from the root of the file system.
+    mount: &'static str,
+    /// Above `memory.high` the kernel stalls the process, which is no better than a kill.
+    limits: &'static [&'static str],
+    /// The lines of `memory.stat` that count against the limit, and that the kernel cannot reclaim without swap.
+    charges: &'static [&'static str],
+}
+
+/// Version 1 counts sockets against a limit of their own.
+const V1: Version = Version {
+    mount: "sys/fs/cgroup/memory",
+    limits: &["memory.limit_in_bytes"],
+    charges: &["total_rss", "total_shmem"],
+};
+
+const V2: Version = Version {
+    mount: "sys/fs/cgroup",
+    limits: &["memory.max", "memory.high"],
+    charges: &["anon", "sock", "shmem", "kernel_stack", "pagetables", "percpu", "slab_unreclaimable"],
+};
+
+/// The memory limit when none is given, in bytes: with it the process stays within what it is allowed.
 pub fn default_limit() -> u64 {
+    IS_LIMIT_DERIVED.store(true, Relaxed);
     default_limit_of(1)
 }
 
@@ -15,53 +50,112 @@ pub fn default_limit_of(members: usize) -> u64 {
 
 /// What the cgroup or the machine allows this process, in bytes.
 pub fn total() -> u64 {
-    let machine = crate::platform::memory_bytes();
-    let cgroups = read(Path::new("/proc/self/cgroup")).map(|text| cgroup_files(&text)).unwrap_or_default();
-    let cgroup = cgroups.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok()).min();
-    least([machine, cgroup])
-}
-
-fn least(sources: [Option<u64>; 2]) -> u64 {
-    // Without any source, assume a small machine: too small a budget is slow, too large a one is killed.
-    sources.into_iter().flatten().min().unwrap_or(1 << 30)
+    Gauge::of_process().read().limit_bytes
 }
 
 fn share(total: u64) -> u64 {
     (total.saturating_sub(MEMORY_BESIDE_BYTES) / MEMORY_SHARE).max(MEMORY_LIMIT_MIN)
 }
 
-fn read(path: &Path) -> Option<String> {
-    std::fs::read_to_string(path).ok()
+/// The memory of this process at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    /// What the cgroup or the machine allows.
+    pub limit_bytes: u64,
+    /// What counts against that and cannot be reclaimed; 0 if the system does not tell.
+    pub charged_bytes: u64,
 }
 
-/// The limit files of this process's cgroup and of all above it, for both versions of cgroups.
-fn cgroup_files(proc_self_cgroup: &str) -> Vec<PathBuf> {
-    let mut files = Vec::new();
-    for line in proc_self_cgroup.lines() {
-        let mut parts = line.splitn(3, ':');
-        let (Some(_), Some(controllers), Some(path)) = (parts.next(), parts.next(), parts.next()) else { continue };
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => continue,
-        };
-        let group = Path::new(path.trim_start_matches('/'));
-        files.extend(group.ancestors().map(|group| Path::new(root).join(group).join(file)));
+impl Usage {
+    /// Whether more than this percentage of the limit is charged.
+    pub fn exceeds(&self, percent: u64) -> bool {
+        self.charged_bytes > self.limit_bytes / 100 * percent
     }
-    files
+
+    /// The default memory limit for this size; `None` if the process was given a limit.
+    pub fn derived_limit(&self) -> Option<u64> {
+        IS_LIMIT_DERIVED.load(Relaxed).then(|| share(self.limit_bytes))
+    }
+}
+
+/// Reads the [`Usage`].
+pub struct Gauge {
+    machine_bytes: u64,
+    /// The process's cgroup and all above it, the innermost first.
+    groups: Vec<(PathBuf, &'static Version)>,
+}
+
+impl Gauge {
+    /// Finds the cgroups of this process.
+    pub fn of_process() -> Self {
+        Self::below(Path::new("/"), platform::memory_bytes().unwrap_or(UNKNOWN_MACHINE_BYTES))
+    }
+
+    fn below(root: &Path, machine_bytes: u64) -> Self {
+        let mut groups = Vec::new();
+        for line in read(&root.join("proc/self/cgroup")).unwrap_or_default().lines() {
+            let mut parts = line.splitn(3, ':').skip(1);
+            let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
+            let version = match controllers {
+                "" => &V2,
+                _ if controllers.split(',').any(|name| name == "memory") => &V1,
+                _ => continue,
+            };
+
+            // In a container, the process's own group may be mounted as the root, and the others do not exist.
+            for group in Path::new(path.trim_start_matches('/')).ancestors() {
+                groups.push((root.join(version.mount).join(group), version));
+            }
+        }
+        Self { machine_bytes, groups }
+    }
+
+    /// Reads the present figures. A cgroup without a limit may hold a whole session, so only the process counts there.
+    pub fn read(&self) -> Usage {
+        let limit = self.group_limit().filter(|bytes| *bytes < self.machine_bytes);
+        let charged = limit.and_then(|_| self.group_charge()).or_else(platform::anonymous_bytes);
+        Usage { limit_bytes: limit.unwrap_or(self.machine_bytes), charged_bytes: charged.unwrap_or(0) }
+    }
+
+    fn group_limit(&self) -> Option<u64> {
+        let files = self.groups.iter().flat_map(|(group, version)| version.limits.iter().map(|name| group.join(name)));
+        // The word `max` stands for no limit.
+        files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
+    }
+
+    /// The charge of the innermost group that has figures.
+    fn group_charge(&self) -> Option<u64> {
+        self.groups.iter().find_map(|(group, version)| {
+            let figures = read(&group.join("memory.stat"))?;
+            let lines = figures.lines().filter_map(|line| line.split_once(' '));
+            let charges = lines.filter(|(name, _)| version.charges.contains(name));
+            charges.filter_map(|(_, bytes)| bytes.parse().ok()).reduce(u64::saturating_add)
+        })
+    }
+}
+
+fn read(path: &Path) -> Option<String> {
+    std::fs::read_to_string(path).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_smaller_of_machine_and_cgroup_counts() {
-        assert_eq!(least([Some(8 << 30), Some(2 << 30)]), 2 << 30);
-        assert_eq!(least([Some(8 << 30), None]), 8 << 30);
-        assert_eq!(least([None, None]), 1 << 30);
+    const MACHINE_BYTES: u64 = 8 << 30;
+
+    fn write(root: &Path, files: &[(&str, &str)]) {
+        for (path, text) in files {
+            let path = root.join(path);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+    }
+
+    fn usage(files: &[(&str, &str)]) -> Usage {
+        let root = tempfile::tempdir().unwrap();
+        write(root.path(), files);
+        Gauge::below(root.path(), MACHINE_BYTES).read()
     }
 
     #[test]
@@ -73,18 +167,49 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_files_are_read() {
-        let files = cgroup_files("12:cpu,memory:/a\n0::/b/c\nnonsense\n3:cpu:/x\n");
-        let files: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
-        assert_eq!(
-            files,
-            [
-                "/sys/fs/cgroup/memory/a/memory.limit_in_bytes",
-                "/sys/fs/cgroup/memory/memory.limit_in_bytes",
-                "/sys/fs/cgroup/b/c/memory.max",
-                "/sys/fs/cgroup/b/memory.max",
-                "/sys/fs/cgroup/memory.max",
-            ]
-        );
+    fn version_2_charges_sockets_and_not_the_page_cache_against_the_least_limit() {
+        let figures = "anon 100\nfile 9000\nkernel_stack 1\npagetables 2\nsock 400\nanon_thp 50\nslab_reclaimable 70\n";
+        let found = usage(&[
+            ("proc/self/cgroup", "0::/slice/unit\n"),
+            ("sys/fs/cgroup/slice/unit/memory.max", "max\n"),
+            ("sys/fs/cgroup/slice/unit/memory.high", "2000\n"),
+            ("sys/fs/cgroup/slice/unit/memory.stat", figures),
+            ("sys/fs/cgroup/slice/memory.max", "3000\n"),
+            ("sys/fs/cgroup/slice/memory.stat", "anon 2900\n"),
+        ]);
+        assert_eq!(found, Usage { limit_bytes: 2000, charged_bytes: 503 });
+    }
+
+    #[test]
+    fn version_1_is_read_in_a_container_that_has_its_group_at_the_root() {
+        let found = usage(&[
+            ("proc/self/cgroup", "nonsense\n3:cpu:/x\n12:cpuset,memory:/docker/a\n0::/\n"),
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "2000\n"),
+            ("sys/fs/cgroup/memory/memory.stat", "rss 7\ntotal_cache 900\ntotal_rss 100\ntotal_shmem 20\n"),
+        ]);
+        assert_eq!(found, Usage { limit_bytes: 2000, charged_bytes: 120 });
+    }
+
+    #[test]
+    fn without_a_limit_below_its_ram_the_machine_counts() {
+        let unlimited = [
+            ("proc/self/cgroup", "4:memory:/\n"),
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("sys/fs/cgroup/memory/memory.stat", "total_rss 9000000000000\n"),
+        ];
+        for found in [usage(&[]), usage(&unlimited)] {
+            assert!(found.limit_bytes == MACHINE_BYTES && !found.exceeds(100), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_resize_is_seen_by_the_next_read() {
+        let root = tempfile::tempdir().unwrap();
+        write(root.path(), &[("proc/self/cgroup", "0::/\n")]);
+        let gauge = Gauge::below(root.path(), MACHINE_BYTES);
+        for (text, bytes) in [("3000", 3000), ("2000", 2000), ("max", MACHINE_BYTES)] {
+            write(root.path(), &[("sys/fs/cgroup/memory.max", text)]);
+            assert_eq!(gauge.read().limit_bytes, bytes);
+        }
     }
 }

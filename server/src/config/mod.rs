@@ -1,26 +1,35 @@
 //! The member's configuration: flags, variables or a file go in, one checked [`Config`] comes out.
 //!
-//! In reading order: [`table`] (every flag), [`reading`], [`flags`] (the command line), [`env`](mod@env), [`file`](mod@file), [`cross`]
-//! (typed values and invalid combinations).
+//! A unit file or a manifest for etcd must mean the same here, so the flags follow etcd's names and Go's syntax.
+//! [`table`] lists every flag, and [`reading`] runs the two steps:
+//!
+//! 1. [`flags`] (the command line), [`env`](mod@env) and [`file`](mod@file) collect the values as text, each with its
+//!    source, and check their form.
+//! 2. [`validate`] converts them to typed values, and refuses invalid combinations.
+//!
+//! Neither step stops at an error or logs anything. Both add to the [`findings`], so one attempt shows all mistakes.
 
 pub mod addresses;
 mod auth;
 pub mod backup;
-pub mod cross;
+pub mod validate;
 pub mod env;
 pub mod file;
 pub mod findings;
+mod flag_reader;
 pub mod flags;
 pub mod gates;
 pub mod help;
+mod inert_flags;
 pub mod limits;
+mod listeners;
 pub mod logs;
 pub mod memory;
 pub mod notice;
 pub mod reading;
 pub mod startup;
 pub mod table;
-pub mod text;
+pub mod pasted_text;
 pub mod tls;
 pub mod urls;
 pub mod value;
@@ -53,6 +62,7 @@ pub struct Config {
     pub election_timeout: Duration,
     /// Whether the member leads only while no other can.
     pub avoids_leadership: bool,
+
     /// The listen URLs for peers; addresses other than loopback use mutual TLS, unless `insecure_peers` is set.
     pub listen_peer_urls: Vec<Url>,
     /// The listen URLs for clients; never empty.
@@ -75,13 +85,14 @@ pub struct Config {
     pub advertise_peer_urls: Vec<Url>,
     /// The client URLs that `MemberList` returns.
     pub advertise_client_urls: Vec<Url>,
+
     /// Members of a new cluster and their peer URLs, or what is wrong with them: they matter only at the first start.
     pub initial_cluster: Result<BTreeMap<String, Vec<Url>>, String>,
     /// DNS discovery, which replaces `initial_cluster`.
     pub discovery: Option<Discovery>,
     /// Whether a member without data is to join a cluster that runs (`--initial-cluster-state=existing`).
     pub joins: bool,
-    /// Whether a member without data has a running cluster add it, and this member adds others that ask.
+    /// Whether a member without data asks a running cluster to add it, and whether this member adds others that ask.
     pub auto_join: bool,
     /// Whether a member with data begins a new cluster alone.
     pub forces_new_cluster: bool,
@@ -97,6 +108,7 @@ pub struct Config {
     pub learners_max: u32,
     /// Tells clusters of the same URLs apart.
     pub cluster_token: String,
+
     /// The bound on live bytes.
     pub quota: Quota,
     /// Operations in one branch of a txn.
@@ -109,6 +121,7 @@ pub struct Config {
     pub keepalive: Keepalive,
     /// Options of listening sockets.
     pub socket: SocketOptions,
+
     /// The auto-compaction policy.
     pub auto_compaction: Option<AutoCompaction>,
     /// Time between two checks of the auto-compaction by revision.
@@ -117,6 +130,7 @@ pub struct Config {
     pub lease_checkpoint_interval: Duration,
     /// Time between progress notifications of a watch that asked for them.
     pub watch_progress_interval: Duration,
+
     /// Whether the JSON gateway is served.
     pub serves_gateway: bool,
     /// Origins that browsers may call from.
@@ -129,12 +143,14 @@ pub struct Config {
     pub auth_token_ttl: Duration,
     /// The cost of new password hashes.
     pub bcrypt_cost: u32,
+
     /// How logs are written.
     pub log: Log,
     /// Whether gRPC latencies are measured.
     pub metrics_extensive: bool,
     /// The export of spans, if it is enabled.
     pub traces: Option<Traces>,
+
     /// Bytes of memory to stay within.
     pub memory_limit: u64,
     /// How long a change may wait until it is in the database.
@@ -147,6 +163,7 @@ pub struct Config {
     pub backups: Option<backup::Backups>,
     /// Whether files are written without waiting for the disk: a power cut may then lose acknowledged writes.
     pub unsafe_no_fsync: bool,
+
     /// Unary requests that take longer are logged.
     pub slow_request: Duration,
     /// Entries that etcd keeps for slow followers after a snapshot; only shown in the log.
@@ -183,9 +200,9 @@ pub enum Quota {
     /// Derived from the size of the disk.
     #[default]
     FromDisk,
-    /// So many bytes.
+    /// This number of bytes.
     Bytes(i64),
-    /// None at all.
+    /// No bound.
     Unlimited,
 }
 
@@ -205,7 +222,7 @@ pub struct SocketOptions {
     pub reuse_port: bool,
     /// SO_REUSEADDR.
     pub reuse_address: bool,
-    /// Whether `0.0.0.0` takes IPv4 alone, since another listener has its port on an IPv6 address.
+    /// Whether a listener on `0.0.0.0` accepts only IPv4, because another one has the same port on an IPv6 address.
     pub leaves_ipv6: bool,
 }
 
@@ -232,9 +249,10 @@ impl Allowed {
     pub fn allows(&self, item: &str) -> bool {
         match self {
             Self::All => true,
-            Self::Only(items) => items
-                .iter()
-                .any(|allowed| allowed == item || allowed.trim_matches(['[', ']']) == item || allowed == "*"),
+            Self::Only(items) => items.iter().any(|allowed| {
+                // The list may have an IPv6 address with its brackets.
+                allowed == "*" || allowed == item || allowed.trim_matches(['[', ']']) == item
+            }),
         }
     }
 }

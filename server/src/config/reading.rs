@@ -4,7 +4,7 @@ use super::findings::Findings;
 use super::flags::{Flags, Source};
 use super::notice::Notice;
 use super::value::parse_bool;
-use super::{Config, cross, env, file, table, tls};
+use super::{Config, env, file, table, tls, validate};
 use std::collections::BTreeMap;
 
 /// What the arguments ask for.
@@ -34,7 +34,7 @@ pub type Defaults = BTreeMap<String, String>;
 
 /// Reads the arguments (after the program's name) and the environment; `defaults` are for flags that are not set.
 ///
-/// - Errors: all of them are in the reading's findings.
+/// It does not fail: all errors are in the findings of the [`Reading`].
 pub fn read(args: &[String], env: &[(String, String)], defaults: &Defaults, check_tls: tls::Check) -> Invocation {
     let mut findings = Findings::default();
     if let Some(name @ ("gateway" | "grpc-proxy")) = args.first().map(String::as_str) {
@@ -43,10 +43,13 @@ pub fn read(args: &[String], env: &[(String, String)], defaults: &Defaults, chec
         ));
         return Invocation::Member(Box::new(Reading { findings, ..Reading::default() }));
     }
+
     let Some(mut flags) = Flags::parse(args, &mut findings) else { return Invocation::Help };
     if findings.is_clean() && parse_bool(flags.get("version")) == Some(true) {
         return Invocation::Version;
     }
+
+    // As in etcd, a config file replaces both the command line and the variables.
     let path = match flags.get("config-file") {
         "" => env::config_file(env),
         path => Some(path.to_string()),
@@ -62,11 +65,16 @@ pub fn read(args: &[String], env: &[(String, String)], defaults: &Defaults, chec
         }
         None => env::apply(&mut flags, env, &mut findings),
     }
+
     for (name, value) in defaults {
-        if let Some(flag) = table::find(name).filter(|flag| !flags.is_set(flag.name)) {
-            findings.refused.extend(flags.set(flag, value, Source::Flag).err());
+        if let Some(flag) = table::find(name)
+            && !flags.is_set(flag.name)
+            && let Err(reason) = flags.set(flag, value, Source::Flag)
+        {
+            findings.refused.push(reason);
         }
     }
-    let config = cross::config(&flags, &mut findings, check_tls);
+
+    let config = validate::config(&flags, &mut findings, check_tls);
     Invocation::Member(Box::new(Reading { flags, config, findings }))
 }

@@ -3,7 +3,7 @@
 use super::findings::Findings;
 use super::flags::Flags;
 use super::table::{Effect, FLAGS, Flag, Group};
-use super::{Config, cross, env, file};
+use super::{Config, env, file, validate};
 
 const FILE: &str = include_str!("../../../docs/reference/samples/mechi.conf.yml");
 const VARIABLES: &str = include_str!("../../../docs/reference/samples/mechi.env");
@@ -20,7 +20,7 @@ fn read_file(bytes: &[u8]) -> (Flags, Option<Config>, Findings) {
     std::fs::write(file.path(), bytes).unwrap();
     let mut findings = Findings::default();
     let flags = file::read(&file.path().display().to_string(), &mut findings);
-    let config = cross::config(&flags, &mut findings, crate::tls::check);
+    let config = validate::config(&flags, &mut findings, crate::tls::check);
     (flags, config, findings)
 }
 
@@ -34,7 +34,7 @@ fn read_variables(text: &str) -> (Flags, Findings) {
 }
 
 fn default_config() -> Option<Config> {
-    cross::config(&Flags::default(), &mut Findings::default(), crate::tls::check)
+    validate::config(&Flags::default(), &mut Findings::default(), crate::tls::check)
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn the_sample_of_variables_means_the_same_however_it_is_saved() {
     ] {
         let (flags, findings) = read_variables(&text);
         assert_eq!(findings.errors().collect::<Vec<_>>(), [""; 0], "{saved}");
-        let changed: Vec<_> = flags.changed().map(|(flag, _, value)| (flag.name, value)).collect();
+        let changed: Vec<_> = flags.changed().map(|changed| (changed.flag.name, changed.value)).collect();
         assert_eq!(changed, [("name", "node-1")], "{saved}");
     }
 }

@@ -13,12 +13,8 @@ pub fn log(config: &Config) {
         Some(AutoCompaction::Periodic(period)) => ("periodic", text(period)),
         Some(AutoCompaction::Revision(revisions)) => ("revision", revisions.to_string()),
     };
-    // Gates that differ from their default.
-    let gates = GATES.iter().filter_map(|(name, _, default)| {
-        let on = config.features.get(name).filter(|on| *on != default)?;
-        Some(format!("{name}={on}"))
-    });
-    let gates = gates.collect::<Vec<_>>().join(",");
+    let gates = changed_gates(config);
+
     tracing::info!(
         "etcd-version" = ETCD_VERSION,
         "mechi-version" = Build::get().version,
@@ -60,6 +56,19 @@ pub fn log(config: &Config) {
         "v2-deprecation" = "write-only",
         "starting an etcd server"
     );
+}
+
+/// The feature gates that differ from their default, as `--feature-gates` has them.
+fn changed_gates(config: &Config) -> String {
+    let mut changed = Vec::new();
+    for (name, _, default) in GATES {
+        if let Some(is_on) = config.features.get(name)
+            && is_on != default
+        {
+            changed.push(format!("{name}={is_on}"));
+        }
+    }
+    changed.join(",")
 }
 
 fn text(duration: Duration) -> String {

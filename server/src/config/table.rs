@@ -1,10 +1,10 @@
-//! Every flag that etcd knows, with its default, its kind, and whether it acts here yet.
+//! Every flag that etcd knows, with its default, its kind, and whether it acts here.
 //!
 //! One table serves the command line, the environment, the config file and `--help`, so that no flag can be known
 //! to one of them and unknown to another. Names and defaults are those of etcd 3.7.4; the `experimental-` spellings
 //! are those of etcd 3.6.
 
-use super::text;
+use super::pasted_text;
 use super::value::Kind;
 
 /// One flag.
@@ -332,11 +332,9 @@ impl Flag {
 
     /// A value of this flag as logs, errors and other outputs may show it.
     pub fn shown(&self, value: &str) -> String {
-        let is_secret = self.is_secret() || self.name == "backup-to" && super::backup::may_hold_secret(value);
-        match is_secret && !value.is_empty() {
-            true => "(hidden)".into(),
-            false => text::without_passwords(value),
-        }
+        let is_secret_url = self.name == "backup-to" && super::backup::may_hold_secret(value);
+        let is_secret = self.is_secret() || is_secret_url;
+        if is_secret && !value.is_empty() { "(hidden)".into() } else { pasted_text::without_passwords(value) }
     }
 }
 

@@ -74,7 +74,8 @@ pub struct Protocol {
     pub suites: Vec<&'static str>,
 }
 
-/// The cipher suites of TLS 1.2 that are offered, as Go calls them: those with authenticated encryption and forward secrecy.
+/// The cipher suites of TLS 1.2 that are offered, as Go calls them: those with authenticated encryption and forward
+/// secrecy.
 pub const SUITES: [&str; 6] = [
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
     "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
@@ -111,10 +112,11 @@ const NOT_OFFERED: [&str; 16] = [
 pub type Fault = (&'static str, String);
 
 /// The flags of one side.
-struct Names {
+struct SideFlags {
     certificate: &'static str,
     key: &'static str,
     authorities: &'static str,
+    /// The flag that requires a certificate of the other end.
     requires: &'static str,
     revoked: &'static str,
     host_names: &'static str,
@@ -123,7 +125,7 @@ struct Names {
     folder: &'static str,
 }
 
-const CLIENTS: Names = Names {
+const CLIENTS: SideFlags = SideFlags {
     certificate: "cert-file",
     key: "key-file",
     authorities: "trusted-ca-file",
@@ -134,7 +136,7 @@ const CLIENTS: Names = Names {
     folder: "fixtures/client",
 };
 
-const PEERS: Names = Names {
+const PEERS: SideFlags = SideFlags {
     certificate: "peer-cert-file",
     key: "peer-key-file",
     authorities: "peer-trusted-ca-file",
@@ -147,7 +149,9 @@ const PEERS: Names = Names {
 
 /// Reads the settings of the listeners for clients; `None` without TLS.
 ///
-/// - Errors: the first flag that lacks another one or contradicts it.
+/// # Errors
+///
+/// The first flag that lacks another one or contradicts it.
 pub fn clients(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>, Fault> {
     let Some(tls) = read(flags, &CLIENTS, data_dir, urls)? else { return Ok(None) };
     if is_on(flags, "client-cert-auth") && tls.authorities.is_none() {
@@ -160,7 +164,9 @@ pub fn clients(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tl
 
 /// Reads the settings between members; `None` without TLS.
 ///
-/// - Errors: the same as [`clients`].
+/// # Errors
+///
+/// The first flag that lacks another one or contradicts it.
 pub fn peers(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>, Fault> {
     let ca_key = file(flags, "ca-key-file");
     if ca_key.is_some() && file(flags, PEERS.authorities).is_none() {
@@ -169,8 +175,11 @@ pub fn peers(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>
             "--ca-key-file needs --peer-trusted-ca-file with the certificate of that CA".into(),
         ));
     }
+
     let Some(mut tls) = read(flags, &PEERS, data_dir, urls)? else { return Ok(None) };
     tls.ca_key = ca_key;
+
+    // A certificate is either generated, or comes from a CA that the members know.
     match (&tls.generated, &tls.authorities) {
         (None, None) => {
             let reason =
@@ -184,19 +193,23 @@ pub fn peers(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>
         }
         _ => {}
     }
-    let own = pair(flags, "peer-client-cert-file", "peer-client-key-file")?;
-    tls.dialling = Some(own.unwrap_or_else(|| tls.pair.clone()));
+
+    let client_pair = pair(flags, "peer-client-cert-file", "peer-client-key-file")?;
+    tls.dialling = Some(client_pair.unwrap_or_else(|| tls.pair.clone()));
+
     tls.common_names = list(flags, "peer-cert-allowed-cn");
     if !tls.common_names.is_empty() && !tls.host_names.is_empty() {
         let reason = "--peer-cert-allowed-cn and --peer-cert-allowed-hostname exclude each other";
         return Err(("peer-cert-allowed-cn", reason.into()));
     }
+
     tls.names_users = false;
     tls.checks_address = tls.authorities.is_some() && !is_on(flags, "peer-skip-client-san-verification");
     Ok(Some(tls))
 }
 
-fn read(flags: &Flags, names: &Names, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>, Fault> {
+/// Reads the settings that both sides have; `None` without a certificate.
+fn read(flags: &Flags, names: &SideFlags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>, Fault> {
     let (pair, generated) = match pair(flags, names.certificate, names.key)? {
         Some(pair) => (pair, None),
         None if is_on(flags, names.auto) => {
@@ -205,15 +218,11 @@ fn read(flags: &Flags, names: &Names, data_dir: &Path, urls: &[Url]) -> Result<O
             (pair, Some(Generated { hosts: hosts(urls), years: years(flags)? }))
         }
         None => {
-            // Without a certificate there is no TLS, so these flags would have no effect.
-            let rest = [names.authorities, names.requires, names.revoked, names.host_names];
-            let is_set = |name: &&str| flags.changed().any(|(flag, _, _)| flag.name == *name);
-            return match rest.into_iter().find(is_set) {
-                Some(flag) => Err((flag, format!("--{flag} needs --{} and --{}", names.certificate, names.key))),
-                None => Ok(None),
-            };
+            refuse_without_certificate(flags, names)?;
+            return Ok(None);
         }
     };
+
     let authorities = file(flags, names.authorities);
     for flag in [names.revoked, names.host_names] {
         if !flags.get(flag).is_empty() && authorities.is_none() {
@@ -223,6 +232,7 @@ fn read(flags: &Flags, names: &Names, data_dir: &Path, urls: &[Url]) -> Result<O
             ));
         }
     }
+
     Ok(Some(Tls {
         pair,
         dialling: None,
@@ -238,14 +248,28 @@ fn read(flags: &Flags, names: &Names, data_dir: &Path, urls: &[Url]) -> Result<O
     }))
 }
 
+/// Refuses the flags that have no effect on a side without a certificate, and so without TLS.
+fn refuse_without_certificate(flags: &Flags, names: &SideFlags) -> Result<(), Fault> {
+    for name in [names.authorities, names.requires, names.revoked, names.host_names] {
+        if flags.is_changed(name) {
+            return Err((name, format!("--{name} needs --{} and --{}", names.certificate, names.key)));
+        }
+    }
+    Ok(())
+}
+
 fn is_on(flags: &Flags, name: &str) -> bool {
     parse_bool(flags.get(name)) == Some(true)
 }
 
 fn file(flags: &Flags, flag: &'static str) -> Option<File> {
-    Some(flags.get(flag)).filter(|path| !path.is_empty()).map(|path| File { flag, path: path.into() })
+    match flags.get(flag) {
+        "" => None,
+        path => Some(File { flag, path: path.into() }),
+    }
 }
 
+/// The files of two flags that must be set together, or not at all.
 fn pair(flags: &Flags, certificate: &'static str, key: &'static str) -> Result<Option<Pair>, Fault> {
     match (file(flags, certificate), file(flags, key)) {
         (Some(certificate), Some(key)) => Ok(Some(Pair { certificate, key })),
@@ -259,6 +283,7 @@ fn list(flags: &Flags, flag: &str) -> Vec<String> {
     flags.get(flag).split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
+/// The validity of a generated certificate.
 fn years(flags: &Flags) -> Result<u16, Fault> {
     let flag = "self-signed-cert-validity";
     let years = parse_uint(flags.get(flag)).ok().and_then(|years| u16::try_from(years).ok()).unwrap_or(u16::MAX);
@@ -281,11 +306,15 @@ fn hosts(urls: &[Url]) -> Vec<String> {
 }
 
 fn protocol(flags: &Flags) -> Result<Protocol, Fault> {
-    let (min, max) = (flags.get("tls-min-version"), flags.get("tls-max-version"));
-    let (tls12, tls13) = (min != "TLS1.3", max != "TLS1.2");
+    let min = flags.get("tls-min-version");
+    let max = flags.get("tls-max-version");
+    // An empty value sets no bound.
+    let tls12 = min != "TLS1.3";
+    let tls13 = max != "TLS1.2";
     if !tls12 && !tls13 {
         return Err(("tls-min-version", format!("min version ({min}) is greater than max version ({max})")));
     }
+
     let flag = "cipher-suites";
     let names = list(flags, flag);
     if !tls12 && !names.is_empty() {
@@ -295,13 +324,14 @@ fn protocol(flags: &Flags) -> Result<Protocol, Fault> {
     if let Some(name) = names.iter().find(|name| !is_known(name)) {
         return Err((flag, format!("unexpected TLS cipher suite {name:?}")));
     }
+
+    // If the flag leaves no suite of TLS 1.2, only TLS 1.3 is spoken.
     let suites: Vec<_> = names.iter().filter_map(|name| offered(name)).collect();
-    if suites.is_empty() && !names.is_empty() && !tls13 {
+    let excludes_all_suites = suites.is_empty() && !names.is_empty();
+    if excludes_all_suites && !tls13 {
         return Err((flag, format!("--{flag} has none of those that are offered: {}", SUITES.join(", "))));
     }
-    // If no suite of TLS 1.2 is left, only TLS 1.3 is spoken.
-    let tls12 = tls12 && (names.is_empty() || !suites.is_empty());
-    Ok(Protocol { tls12, tls13, suites })
+    Ok(Protocol { tls12: tls12 && !excludes_all_suites, tls13, suites })
 }
 
 /// The name of a suite that is offered; Go has two for some.

@@ -1,6 +1,6 @@
 //! Listen URLs and advertised URLs, in etcd's syntax.
 
-use super::text::without_passwords;
+use super::pasted_text::without_passwords;
 use std::fmt;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -28,30 +28,14 @@ pub struct Url {
 impl Url {
     /// Reads one URL.
     ///
-    /// - Errors: etcd's words for a wrong scheme, a missing port or a path.
-    /// - Source: etcd `client/pkg/types/urls.go`.
+    /// # Errors
+    ///
+    /// A wrong scheme, a missing port or a path, in etcd's words (`client/pkg/types/urls.go`).
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.trim();
         let shown = without_passwords(text);
-        let wrong_scheme = || format!("URL scheme must be http, https, unix, or unixs: {shown}");
-        let (scheme, rest) = text.split_once(':').ok_or_else(wrong_scheme)?;
-        // Errors of Go's URL parser, which runs before etcd checks the scheme.
-        if scheme.is_empty() {
-            return Err(format!("parse {shown:?}: missing protocol scheme"));
-        }
-        let is_scheme = |(at, byte): (usize, u8)| {
-            byte.is_ascii_alphabetic() || at > 0 && matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.')
-        };
-        if !scheme.bytes().enumerate().all(is_scheme) && !scheme.contains('/') {
-            return Err(format!("parse {shown:?}: first path segment in URL cannot contain colon"));
-        }
-        let scheme = match scheme.to_ascii_lowercase().as_str() {
-            "http" => Scheme::Http,
-            "https" => Scheme::Https,
-            "unix" => Scheme::Unix,
-            "unixs" => Scheme::Unixs,
-            _ => return Err(wrong_scheme()),
-        };
+        let (scheme, rest) = split_scheme(text, &shown)?;
+
         let (authority, path) = match rest.strip_prefix("//") {
             Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
             None => ("", rest),
@@ -79,6 +63,7 @@ impl Url {
                 (host, port)
             }
         };
+
         // A member's id is a hash of this text, and etcd's has the scheme in lower case.
         let text = text[..text.len() - rest.len()].to_ascii_lowercase() + rest;
         Ok(Self { text, scheme, host: host.into(), port: port.into(), path: path.into() })
@@ -114,7 +99,9 @@ impl Url {
 
     /// The address to bind, for `http` and `https`; `localhost` is always 127.0.0.1, whatever the hosts file says.
     ///
-    /// - Errors: etcd's words for a DNS name, since a name may come to mean another machine's address.
+    /// # Errors
+    ///
+    /// The host is a DNS name, which may come to mean another machine's address. The message has etcd's words.
     pub fn bind_ip(&self) -> Result<Option<IpAddr>, String> {
         match self.scheme {
             Scheme::Unix | Scheme::Unixs => Ok(None),
@@ -128,23 +115,30 @@ impl Url {
 
     /// Whether both can be served by one socket: they name the same address and port. URLs with port 0 never share one.
     pub fn shares_socket(&self, other: &Self) -> bool {
-        let address = |url: &Self| Some((url.bind_ip().ok()??, url.port())).filter(|(_, port)| *port != 0);
-        address(self).is_some() && address(self) == address(other)
+        let (Ok(Some(ip)), Ok(Some(other_ip))) = (self.bind_ip(), other.bind_ip()) else { return false };
+        ip == other_ip && self.port() == other.port() && self.port() != 0
     }
 
     /// Whether both name one address, perhaps in two spellings. It blocks for name lookups if only the hosts differ.
     fn names_same_address(&self, other: &Self) -> bool {
-        if self == other || self.socket_path().is_some() || (self.scheme, self.port()) != (other.scheme, other.port()) {
-            return self == other;
+        if self == other {
+            return true;
         }
-        let addresses = |url: &Self| {
-            let found = (url.host(), 0).to_socket_addrs().into_iter().flatten();
-            found.map(|address| address.ip().to_canonical()).collect::<Vec<_>>()
-        };
-        self.host.eq_ignore_ascii_case(&other.host) || {
-            let own = addresses(self);
-            addresses(other).iter().any(|address| own.contains(address))
+        if self.socket_path().is_some() || self.scheme != other.scheme || self.port() != other.port() {
+            return false;
         }
+        if self.host.eq_ignore_ascii_case(&other.host) {
+            return true;
+        }
+
+        let own_ips = self.look_up();
+        other.look_up().iter().any(|ip| own_ips.contains(ip))
+    }
+
+    /// The addresses of the host; none if the lookup fails. It blocks.
+    fn look_up(&self) -> Vec<IpAddr> {
+        let addresses = (self.host(), 0).to_socket_addrs().into_iter().flatten();
+        addresses.map(|address| address.ip().to_canonical()).collect()
     }
 
     /// Whether only this machine can reach it.
@@ -164,6 +158,32 @@ impl fmt::Display for Url {
     }
 }
 
+/// Splits a URL into its scheme and the rest after the colon. `shown` is the URL as errors may repeat it.
+fn split_scheme<'a>(text: &'a str, shown: &str) -> Result<(Scheme, &'a str), String> {
+    let wrong_scheme = || format!("URL scheme must be http, https, unix, or unixs: {shown}");
+    let (name, rest) = text.split_once(':').ok_or_else(wrong_scheme)?;
+
+    // These two are errors of Go's URL parser, which runs before etcd checks the scheme.
+    if name.is_empty() {
+        return Err(format!("parse {shown:?}: missing protocol scheme"));
+    }
+    let is_well_formed = name.starts_with(|first: char| first.is_ascii_alphabetic())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.'));
+    if !is_well_formed && !name.contains('/') {
+        return Err(format!("parse {shown:?}: first path segment in URL cannot contain colon"));
+    }
+
+    let scheme = match name.to_ascii_lowercase().as_str() {
+        "http" => Scheme::Http,
+        "https" => Scheme::Https,
+        "unix" => Scheme::Unix,
+        "unixs" => Scheme::Unixs,
+        _ => return Err(wrong_scheme()),
+    };
+    Ok((scheme, rest))
+}
+
+/// Splits `host:port` or `[host]:port`. An IPv6 address needs the brackets.
 fn split_host_port(authority: &str) -> Option<(&str, &str)> {
     let (host, port) = authority.rsplit_once(':')?;
     if let Some(inner) = host.strip_prefix('[') {
@@ -174,8 +194,8 @@ fn split_host_port(authority: &str) -> Option<(&str, &str)> {
 
 /// Whether both lists name the same addresses. It blocks for name lookups, unless they are equal or their ports differ.
 pub fn name_same_addresses(one: &[Url], other: &[Url]) -> bool {
-    let covers = |one: &[Url], other: &[Url]| {
-        one.iter().all(|url| other.contains(url) || other.iter().any(|other| url.names_same_address(other)))
+    let covers = |wanted: &[Url], list: &[Url]| {
+        wanted.iter().all(|url| list.contains(url) || list.iter().any(|listed| url.names_same_address(listed)))
     };
     one.len() == other.len() && covers(one, other) && covers(other, one)
 }

@@ -35,9 +35,12 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// Checks a value's form; returns it as the rest of the program compares it: a choice in the letter case of its list.
+    /// Checks a value's form; returns it as the rest of the program compares it: a choice in the letter case of its
+    /// list.
     ///
-    /// - Errors: the reason, as Go's `flag` or etcd's own value types word it.
+    /// # Errors
+    ///
+    /// The value has another form. The reason is worded as by Go's `flag` or etcd's own value types.
     pub fn read(self, value: &str) -> Result<String, String> {
         let checked = match self {
             Self::Choice(values) | Self::QuotedChoice(values) => {
@@ -82,7 +85,7 @@ impl Kind {
         }
     }
 
-    /// The same in a flag or a variable, where a duration needs its unit.
+    /// Like [`Kind::form`], for a flag or a variable, where a duration needs its unit.
     pub fn typed_form(self) -> String {
         match self {
             Self::Duration => "a duration with its unit, such as 300ms, 5s or 168h".into(),
@@ -124,8 +127,8 @@ pub fn parse_bool(value: &str) -> Option<bool> {
     number::parse_bool(value).ok()
 }
 
-/// Reads a boolean as people and templates write it in variables and files: also `yes`, `no`, `on` and `off`, which YAML
-/// 1.1 has, and in any letter case.
+/// Reads a boolean as people and templates write it in variables and files: also `yes`, `no`, `on` and `off`, which
+/// YAML 1.1 has, and in any letter case.
 pub fn parse_any_bool(value: &str) -> Option<bool> {
     match value.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => Some(true),
@@ -134,11 +137,12 @@ pub fn parse_any_bool(value: &str) -> Option<bool> {
     }
 }
 
-/// Reads a whole number as YAML 1.1 writes it, `2e9`, `1_000`, `0x10` or `010` (octal), into plain digits; `None` if it is
-/// none, or if rounding could have changed it.
+/// Reads a whole number as YAML 1.1 writes it, `2e9`, `1_000`, `0x10` or `010` (octal), into plain digits; `None` if it
+/// is none, or if rounding could have changed it.
 pub fn yaml_number(value: &str) -> Option<String> {
     /// Beyond it, neighbouring whole numbers are one and the same `f64`.
     const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
+
     let bare = value.replace('_', "");
     if let Ok(number) = parse_int(&bare) {
         return Some(number.to_string());
@@ -146,16 +150,21 @@ pub fn yaml_number(value: &str) -> Option<String> {
     if let Ok(number) = parse_uint(&bare) {
         return Some(number.to_string());
     }
+
+    // Only an exponent or a fraction is left. Rust's parser would also take words such as `inf`.
     if !bare.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E')) {
         return None;
     }
     let number: f64 = bare.parse().ok()?;
-    (number.fract() == 0.0 && number.abs() < EXACT_MAX).then(|| format!("{number:.0}"))
+    let is_exact = number.fract() == 0.0 && number.abs() < EXACT_MAX;
+    if is_exact { Some(format!("{number:.0}")) } else { None }
 }
 
 /// Reads a number as Go does with base 0: decimal, `0x`, `0o`, `0b`, a leading 0 for octal, `_` between digits.
 ///
-/// - Errors: `parse error` or `value out of range`.
+/// # Errors
+///
+/// `parse error` or `value out of range`.
 pub fn parse_uint(value: &str) -> Result<u64, String> {
     number::parse_uint(value, 0).map_err(flag_error)
 }
@@ -167,7 +176,8 @@ pub fn parse_int(value: &str) -> Result<i64, String> {
 
 /// Shortens an error of `strconv` as Go's `flag` does.
 fn flag_error(error: String) -> String {
-    if error.ends_with(number::RANGE) { number::RANGE } else { "parse error" }.into()
+    let short = if error.ends_with(number::RANGE) { number::RANGE } else { "parse error" };
+    short.into()
 }
 
 /// Reads Go's duration (`300ms`, `-1.5h`, `1h30m`, `0`), in nanoseconds.
@@ -177,7 +187,9 @@ pub fn parse_duration(value: &str) -> Option<i64> {
 
 /// Reads a duration that cannot be negative.
 ///
-/// - Errors: a negative or unreadable value, in a sentence.
+/// # Errors
+///
+/// The value is negative or unreadable. The message names the flag `name`.
 pub fn duration(name: &str, value: &str) -> Result<Duration, String> {
     let nanos =
         parse_duration(value).ok_or_else(|| format!("invalid value {value:?} for flag -{name}: parse error"))?;

@@ -1,7 +1,10 @@
-//! How places are set: by `FAILPOINTS` at the start, and over HTTP from this machine.
+//! Sets failpoints: from the environment variable `FAILPOINTS` at the start, and over HTTP from this machine.
 //!
-//! `PUT /failpoints/NAME` with actions as the body sets one, `DELETE /failpoints/NAME` clears it, `GET /failpoints` lists
-//! all of them, those that are set with `=` and their actions. Actions are those of the crate `fail`: `panic`, `sleep(MS)`, `1*return(TEXT)`, `20%panic`, …
+//! - `PUT /failpoints/NAME` sets a failpoint to the actions in the body.
+//! - `DELETE /failpoints/NAME` clears it.
+//! - `GET /failpoints` lists all failpoints, one on each line. One that is set appears as `NAME=ACTIONS`.
+//!
+//! The actions are those of the crate `fail`, such as `panic`, `sleep(MS)`, `1*return(TEXT)` and `20%panic`.
 
 use super::sites::SITES;
 use axum::Router;
@@ -13,21 +16,23 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// The variable that holds `name=actions;name=actions`.
+/// The environment variable that holds `name=actions;name=actions`.
 const VARIABLE: &str = "FAILPOINTS";
 
-/// Whether places can be set.
+/// Whether the environment and HTTP may set failpoints.
 static IS_ALLOWED: AtomicBool = AtomicBool::new(false);
 
-/// Lets places be set. Only the program `mechi-failpoints` calls this, so `mechi` can share its build of this crate.
+/// Lets the environment and HTTP set failpoints.
+///
+/// Only the program `mechi-failpoints` calls this. So the tests can link `mechi` with the same build of this crate.
 pub fn allow() {
     IS_ALLOWED.store(true, Relaxed);
 }
 
-/// Why a place is not set.
+/// Why a failpoint cannot be set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// There is no such place.
+    /// No failpoint has this name.
     #[error("no failpoint is called {0:?}")]
     Unknown(String),
     /// The actions cannot be parsed.
@@ -35,12 +40,18 @@ pub enum Refused {
     Malformed(String),
 }
 
-/// Sets what the environment asks for.
+/// Sets the failpoints that the environment asks for.
 ///
-/// - Errors: the first place that is not set: a test that hits nothing would prove nothing.
+/// # Errors
+///
+/// A setting is invalid. It is not skipped, because a test whose failpoint is never hit would prove nothing.
 pub fn begin() -> Result<(), Refused> {
-    let wanted = std::env::var(VARIABLE).ok().filter(|_| IS_ALLOWED.load(Relaxed)).unwrap_or_default();
-    for setting in wanted.split(';').map(str::trim).filter(|setting| !setting.is_empty()) {
+    if !IS_ALLOWED.load(Relaxed) {
+        return Ok(());
+    }
+
+    let settings = std::env::var(VARIABLE).unwrap_or_default();
+    for setting in settings.split(';').map(str::trim).filter(|setting| !setting.is_empty()) {
         let malformed = || Refused::Malformed(format!("{VARIABLE} wants name=actions, found {setting:?}"));
         let (name, actions) = setting.split_once('=').ok_or_else(malformed)?;
         arm(name.trim(), actions)?;
@@ -48,25 +59,29 @@ pub fn begin() -> Result<(), Refused> {
     Ok(())
 }
 
-/// Sets a place.
+/// Sets a failpoint to these actions.
 pub fn arm(name: &str, actions: &str) -> Result<(), Refused> {
-    let site = known(name)?;
+    let site = find_site(name)?;
     fail::cfg(site, actions.trim()).map_err(Refused::Malformed)?;
     tracing::warn!(name = site, actions = actions.trim(), "a failpoint is set");
     Ok(())
 }
 
-fn known(name: &str) -> Result<&'static str, Refused> {
+fn find_site(name: &str) -> Result<&'static str, Refused> {
     SITES.iter().find(|site| **site == name).copied().ok_or_else(|| Refused::Unknown(name.to_owned()))
 }
 
-/// Whether a listener gets the routes: only one of this machine alone, on loopback or a socket's file.
+/// Whether the listener with this address gets the routes. No other machine may reach them.
 pub(super) fn serves_at(address: &str) -> bool {
-    IS_ALLOWED.load(Relaxed) && is_near(address)
+    IS_ALLOWED.load(Relaxed) && is_local(address)
 }
 
-fn is_near(address: &str) -> bool {
-    address.parse::<SocketAddr>().map_or(true, |address| address.ip().is_loopback())
+fn is_local(address: &str) -> bool {
+    match address.parse::<SocketAddr>() {
+        Ok(address) => address.ip().is_loopback(),
+        // Any other address is the file of a unix socket.
+        Err(_) => true,
+    }
 }
 
 pub(super) fn routes() -> Router {
@@ -74,25 +89,26 @@ pub(super) fn routes() -> Router {
 }
 
 async fn set(Path(name): Path<String>, actions: String) -> (StatusCode, String) {
-    answer(arm(&name, &actions))
+    response(arm(&name, &actions))
 }
 
 async fn clear(Path(name): Path<String>) -> (StatusCode, String) {
-    answer(known(&name).map(fail::remove))
+    response(find_site(&name).map(fail::remove))
 }
 
 async fn list() -> String {
-    let set: BTreeMap<String, String> = fail::list().into_iter().collect();
+    let actions_by_site: BTreeMap<String, String> = fail::list().into_iter().collect();
+
     let mut lines = String::new();
     for site in SITES {
-        let actions = set.get(*site).map(|actions| format!("={actions}")).unwrap_or_default();
+        let actions = actions_by_site.get(*site).map(|actions| format!("={actions}")).unwrap_or_default();
         writeln!(lines, "{site}{actions}").expect("writing to a string does not fail");
     }
     lines
 }
 
-fn answer(done: Result<(), Refused>) -> (StatusCode, String) {
-    match done {
+fn response(result: Result<(), Refused>) -> (StatusCode, String) {
+    match result {
         Ok(()) => (StatusCode::OK, String::new()),
         Err(error @ Refused::Unknown(_)) => (StatusCode::NOT_FOUND, format!("{error}\n")),
         Err(error @ Refused::Malformed(_)) => (StatusCode::BAD_REQUEST, format!("{error}\n")),
@@ -130,10 +146,10 @@ mod tests {
     #[test]
     fn failpoints_are_controlled_only_on_local_addresses() {
         for near in ["127.0.0.1:2379", "[::1]:2379", "/run/mechi.sock"] {
-            assert!(is_near(near), "{near}");
+            assert!(is_local(near), "{near}");
         }
         for far in ["0.0.0.0:2379", "10.0.0.1:2379", "[::]:2379"] {
-            assert!(!is_near(far), "{far}");
+            assert!(!is_local(far), "{far}");
         }
     }
 }

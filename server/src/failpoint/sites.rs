@@ -3,12 +3,13 @@
 use std::cell::Cell;
 
 thread_local! {
+    /// Whether this thread is running the action of a failpoint. It stays set if that action panics.
     static HIT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Every place, in the order of `docs/internals/failpoints.md`.
+/// The names of all failpoints, in the order of `docs/internals/failpoints.md`.
 pub const SITES: &[&str] = &[
-    // The log.
+    // The WAL.
     "wal_before_append",
     "wal_after_append_before_sync",
     "wal_after_sync",
@@ -72,20 +73,24 @@ pub const SITES: &[&str] = &[
     "takeover_mid_install",
 ];
 
-/// `return(bug)` causes an ordinary panic, which `panics.rs` handles like any bug in that thread.
+/// `return(bug)` causes an ordinary panic, which `fatal.rs` handles like any bug in that thread.
 const BUG: &str = "bug";
 
-/// Does what this place is set to; returns the text of `return(text)`, empty for `return`.
+/// Runs the action that a failpoint is set to. Returns the text of the action `return(text)`, or an empty text for a
+/// bare `return`.
 ///
-/// - Panics: at a place that is set to `panic`, which ends the process on whatever thread it is, see [`is_hit`]; and at one
-///   that is set to `return(bug)`.
+/// # Panics
+///
+/// If the action is `panic` or `return(bug)`. `panic` ends the process on any thread (see [`is_hit`]).
 pub fn hit(name: &'static str) -> Option<String> {
     debug_assert!(SITES.contains(&name), "{name} is not among the places");
-    let outer = HIT.replace(true);
-    let told = fail::eval(name, Option::unwrap_or_default);
-    HIT.set(outer);
-    assert!(told.as_deref() != Some(BUG), "a bug at {name}");
-    told
+
+    let was_hit = HIT.replace(true);
+    let returned = fail::eval(name, Option::unwrap_or_default);
+    HIT.set(was_hit);
+
+    assert!(returned.as_deref() != Some(BUG), "a bug at {name}");
+    returned
 }
 
 /// Whether this thread is panicking at a failpoint. The runtime survives a task's panic, but a simulated crash must end

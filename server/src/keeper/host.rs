@@ -2,17 +2,17 @@
 
 use crate::failpoint::failpoint;
 use crate::pipeline::driver::DriverHandle;
-use crate::pipeline::wal_thread::WalHandle;
+use crate::pipeline::wal_stage::WalHandle;
 use crate::storage::damage;
 use crate::storage::disk::RealDisk;
-use crate::storage::pins::Pins;
+use crate::storage::pinned_files::Pins;
 use crate::storage::recovery::identity;
 use crate::storage::space::Space;
 use crate::storage::store::Database;
 use crate::telemetry::metrics::Metrics;
 use mechi_core::apply::state::State;
 use mechi_core::input::Input;
-use mechi_core::keeper::{Event, Host};
+use mechi_core::keeper::{Event, FreeSpace, Host};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
 use mechi_core::store::Store;
@@ -35,11 +35,11 @@ pub struct Hooks {
     pub floor: Box<dyn Fn() -> i64 + Send>,
     /// Returns the revision up to which synced watchers have their events.
     pub dispatched: Box<dyn Fn() -> i64 + Send>,
-    /// Returns whether the disk has room for so many more bytes in the database.
-    pub has_room: Box<dyn Fn(u64) -> bool + Send>,
+    /// Measures the free space of the disks.
+    pub free_space: Box<dyn Fn() -> FreeSpace + Send>,
     /// Ends the member: its state or its disk can no longer be trusted.
     pub fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
-    /// The disk's free space.
+    /// The ballast, and the files that a full disk can do without.
     pub space: Arc<Space>,
     /// The WAL, which is trimmed once a snapshot covers it.
     pub wal: WalHandle,
@@ -98,12 +98,16 @@ impl Host for Hooks {
         self.wal.bytes_since_snapshot(index)
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
-        (self.has_room)(bytes)
+    fn free_space(&self) -> FreeSpace {
+        (self.free_space)()
     }
 
-    fn is_disk_tight(&self) -> bool {
-        self.space.is_tight()
+    fn resize_ballast(&self, bytes: u64) -> bool {
+        self.space.resize_ballast(bytes)
+    }
+
+    fn delete_evidence(&self) {
+        self.space.delete_evidence();
     }
 
     fn may_have_deleted_snapshots(&self) -> bool {
@@ -122,10 +126,7 @@ impl Host for Hooks {
         let Metrics { disk, mvcc, mechi, .. } = &*self.metrics;
         let millis = |time: Duration| time.as_secs_f64() * 1e3;
         match event {
-            Event::NothingToFlush => self.space.nothing_to_flush(),
-            Event::FlushBegins => self.space.flush_begins(),
             Event::Written(took) => disk.backend_commit_duration_seconds.observe(took.as_secs_f64()),
-            Event::Flushed => self.space.flushed(),
             Event::Merged => {
                 failpoint!("store_mid_merge");
             }
@@ -152,7 +153,6 @@ impl Host for Hooks {
             Event::SnapshotMade { manifest, trim } => {
                 let (index, term) = (manifest.index(), manifest.term());
                 tracing::info!(index, bytes = manifest.bytes(), trim, "saved snapshot");
-                self.space.snapshot_made(manifest.tally.bytes);
                 self.wal.snapshot(index, term);
                 self.wal.trim(trim);
                 self.driver.feed(Input::SnapshotMade { index, term });
@@ -163,9 +163,10 @@ impl Host for Hooks {
             Event::Damaged(found) => damage::report(&self.metrics, found),
             Event::Unrepairable(file, error) => tracing::error!(file, %error, "a damaged file cannot be repaired yet"),
             Event::Repaired(file) => tracing::info!(file, "repaired a damaged file"),
-            Event::Writable(bytes) => {
-                mechi.writable_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
-                self.driver.feed(Input::Writable(bytes));
+            Event::Short { is_short, space } => self.space.set_short(is_short, space),
+            Event::Room(room) => {
+                mechi.writable_bytes.set(i64::try_from(room.writable).unwrap_or(i64::MAX));
+                self.driver.feed(Input::Room(room));
             }
         }
     }

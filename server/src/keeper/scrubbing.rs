@@ -4,12 +4,12 @@
 //! It runs on the keeper's thread, so no snapshot is replaced under it. The WAL is trimmed by another thread, which therefore
 //! has the last word on whether a segment that failed its check is damaged or just gone.
 
-use super::ledger::Ledger;
-use super::work::{POLL_INTERVAL, Work};
+use super::scrub_ledger::Ledger;
+use super::worker::{POLL_INTERVAL, Work};
 use crate::limits::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE, SCRUB_REST_SPEEDUP, SCRUB_STEP_BYTES_MIN};
-use crate::pipeline::wal_thread::{Retired, Survey};
+use crate::pipeline::wal_stage::{Retired, Survey};
 use crate::storage::damage::is_evidence;
-use crate::storage::recovery::small::SmallFile;
+use crate::storage::recovery::small_files::SmallFile;
 use crate::storage::recovery::{Audit, SNAP_DIR, WAL_DIR, identity};
 use crate::storage::store::Database;
 use mechi_core::disk::{self, Disk, join};

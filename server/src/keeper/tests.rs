@@ -3,7 +3,7 @@
 use super::*;
 use crate::pipeline::driver;
 use crate::pipeline::pending::Pending;
-use crate::pipeline::wal_thread::{Request as WalRequest, WalQueue, wal_queue};
+use crate::pipeline::wal_stage::{Request as WalRequest, WalQueue, wal_queue};
 use crate::read::view::{Kvs, Reads};
 use crate::storage::space::Space;
 use crate::storage::store::{Database, SledStore};
@@ -12,17 +12,17 @@ use mechi_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_core::auth::Caller;
 use mechi_core::command;
 use mechi_core::disk;
-use mechi_core::entry::{Entry, EntryKind};
-use mechi_core::keeper::MemoryBudget;
+use mechi_core::keeper::{FreeSpace, MemoryBudget};
 use mechi_core::limits::SNAPSHOT_LOG_BYTES_MIN;
 use mechi_core::mvcc::Queue;
-use mechi_core::restore::{rebuild, restore};
+use mechi_core::recovery::restore::{rebuild, restore};
 use mechi_core::snapshot;
 use mechi_core::store::Values;
 use mechi_core::store::catalog::{Catalog, Sizes, Stored};
 use mechi_core::store::checkpoint::Checkpoint;
-use mechi_core::store::mem::MemStore;
+use mechi_core::store::in_memory::MemStore;
 use mechi_core::types::KeyRange;
+use mechi_core::types::entry::{Entry, EntryKind};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
 use std::path::Path;
@@ -74,9 +74,12 @@ fn hooks(disk: &RealDisk, state: Arc<RwLock<State>>, database: Arc<Database>) ->
         started: Instant::now(),
         floor: Box::new(move || floor.load(Ordering::SeqCst)),
         dispatched: Box::new(|| i64::MAX),
-        has_room: Box::new(move |_| !full.load(Ordering::SeqCst)),
+        free_space: Box::new(move || FreeSpace {
+            data: full.load(Ordering::SeqCst).then_some(0),
+            ..FreeSpace::default()
+        }),
         fatal: Arc::new(move |error| *fatal.lock() = Some(error.to_string())),
-        space: Arc::new(Space::new(disk.clone(), 1 << 20, 0, 0)),
+        space: Arc::new(Space::new(disk.clone())),
         wal,
         driver,
         pins: Arc::default(),
@@ -182,7 +185,7 @@ const SIZES: Sizes = Sizes { frame_bytes: 32 << 10, generation_bytes: 1 << 20 };
 
 /// Bytes that do not compress.
 fn value(key: u32, bytes: usize) -> Vec<u8> {
-    let mut numbers = disk::images::Numbers::new(key.into());
+    let mut numbers = disk::crash_images::Numbers::new(key.into());
     (0..bytes).map(|_| numbers.below(256) as u8).collect()
 }
 

@@ -1,4 +1,7 @@
 //! Auto-compaction: keeps a span of time, or a number of revisions, and forgets what is older.
+//!
+//! Every member follows the schedule, but only the leader proposes the compactions. So a new leader continues where the
+//! old one stopped.
 
 use crate::member::handle::MemberHandle;
 use mechi_core::auth::Caller;
@@ -39,36 +42,45 @@ pub async fn run(handle: MemberHandle, retention: Retention) {
 
 /// When the periodic mode compacts, and at which revision.
 ///
-/// It takes a sample of the revision ten times an interval and compacts at the oldest that it keeps. Samples reach one
-/// further back than the period, and a compaction comes one sample's time after the newest: so a compaction leaves the
-/// history of the period and of a tenth of the interval more, as etcd's does.
-///
-/// - Source: etcd `server/etcdserver/api/v3compactor/periodic.go`.
+/// The schedule samples the revision ten times per interval, keeps the samples of one period and one more, and compacts
+/// at the oldest. So a compaction leaves the history of the period and of another tenth of the interval, as in etcd
+/// (`server/etcdserver/api/v3compactor/periodic.go`).
 #[derive(Debug)]
 struct Schedule {
     /// Time between two samples.
     pause: Duration,
-    /// Samples that are kept.
-    samples_max: usize,
+    /// The sampled revisions, oldest first.
     samples: VecDeque<i64>,
-    /// Time between two compactions; the first waits for the whole period.
+    samples_max: usize,
+
+    /// Time between two compactions.
     interval: Duration,
+    /// Time from `compacted_at` to the next compaction: the whole period at first, then `interval`.
     wait: Duration,
+    /// The time of the last compaction, or of the start.
     compacted_at: Instant,
-    compacted: i64,
+    /// The revision of the last compaction, or 0.
+    compacted_revision: i64,
 }
 
 impl Schedule {
     fn new(period: Duration, now: Instant) -> Self {
         let interval = period.min(PERIODIC_INTERVAL_MAX);
         let pause = (interval / SAMPLES_PER_INTERVAL).max(SAMPLE_INTERVAL_MIN);
-        let samples_max =
-            usize::try_from(period.as_millis() / pause.as_millis()).unwrap_or(usize::MAX).saturating_add(1);
-        let samples = VecDeque::new();
-        Self { pause, samples_max, samples, interval, wait: period, compacted_at: now, compacted: 0 }
+        let samples_per_period = usize::try_from(period.as_millis() / pause.as_millis()).unwrap_or(usize::MAX);
+
+        Self {
+            pause,
+            samples: VecDeque::new(),
+            samples_max: samples_per_period.saturating_add(1),
+            interval,
+            wait: period,
+            compacted_at: now,
+            compacted_revision: 0,
+        }
     }
 
-    /// Takes the newest revision; to be called once in each pause.
+    /// Adds the newest revision. Call it once per pause.
     fn sample(&mut self, revision: i64) {
         self.samples.push_back(revision);
         if self.samples.len() > self.samples_max {
@@ -76,19 +88,21 @@ impl Schedule {
         }
     }
 
-    /// The revision to compact at, if it is time; to be asked one pause after each sample.
+    /// The revision to compact at, if it is time. Call it one pause after each sample.
     fn due(&mut self, now: Instant) -> Option<i64> {
-        let oldest = self.samples.front().copied().filter(|oldest| *oldest != self.compacted)?;
-        if now.duration_since(self.compacted_at) < self.wait {
+        let oldest = *self.samples.front()?;
+        if oldest == self.compacted_revision || now.duration_since(self.compacted_at) < self.wait {
             return None;
         }
+
         self.wait = self.interval;
         Some(oldest)
     }
 
-    /// Takes note of a compaction that succeeded; one that did not is tried again with the next sample.
+    /// Records a compaction that succeeded. One that failed stays due, and is tried again after the next sample.
     fn done(&mut self, revision: i64, now: Instant) {
-        (self.compacted, self.compacted_at) = (revision, now);
+        self.compacted_revision = revision;
+        self.compacted_at = now;
     }
 }
 
@@ -106,21 +120,24 @@ async fn periodic(handle: &MemberHandle, period: Duration) {
 }
 
 async fn by_revision(handle: &MemberHandle, kept: i64, interval: Duration) {
-    let mut last = 0;
+    let mut compacted_revision = 0;
     loop {
         tokio::time::sleep(interval).await;
-        let due = handle.status().revision - kept;
-        if due > 0 && due != last && compact(handle, due).await {
-            last = due;
+
+        let revision = handle.status().revision - kept;
+        let is_due = revision > 0 && revision != compacted_revision;
+        if is_due && compact(handle, revision).await {
+            compacted_revision = revision;
         }
     }
 }
 
+/// Compacts if this member leads. Returns whether the history is now compacted up to `revision`.
 async fn compact(handle: &MemberHandle, revision: i64) -> bool {
-    // Every member keeps its samples, so that a new leader continues the schedule.
     if !handle.leads() {
         return false;
     }
+
     match handle.compact(&Caller::Member, CompactionRequest { revision, physical: false }).await {
         Ok(_) => {
             tracing::info!(revision, "completed auto compaction");

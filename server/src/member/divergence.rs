@@ -19,12 +19,16 @@ pub struct Divergences {
 impl Divergences {
     /// Keeps the store for inspection after a divergence at `index`; the next start restores the state without it.
     ///
-    /// - Shape: the member is stopped.
-    /// - Errors: it diverged before, in this process or within [`DIVERGED_AGAIN_TIME`]; the sentence says what to do.
+    /// The member must be stopped.
+    ///
+    /// # Errors
+    ///
+    /// The member has diverged before, in this process or within [`DIVERGED_AGAIN_TIME`]. The message says what to do.
     pub fn set_aside(&mut self, data_dir: &Path, index: Index) -> Result<()> {
         let member = data_dir.join("member");
-        let young = folder::diverged(&member)?.into_iter().find(|(_, age)| *age < DIVERGED_AGAIN_TIME);
-        if self.diverged_at.is_some() || young.is_some() {
+
+        let has_diverged_recently = folder::diverged(&member)?.into_iter().any(|(_, age)| age < DIVERGED_AGAIN_TIME);
+        if self.diverged_at.is_some() || has_diverged_recently {
             bail!(
                 "this member's state differs from the majority's again, at index {index}, after it was rebuilt from its \
                  own snapshot and WAL: they cannot be trusted. Keep {} for the developers, then remove the directory's \
@@ -32,6 +36,7 @@ impl Divergences {
                 data_dir.display()
             );
         }
+
         self.diverged_at = Some(index);
         let kept = folder::keep_diverged(&member, index)?;
         tracing::error!(

@@ -1,9 +1,9 @@
 //! Whether the cluster can be downgraded, and how far this member has prepared for it.
 
 use super::handle::MemberHandle;
-use mechi_core::apply::level;
+use mechi_core::apply::levels;
 use mechi_core::effect::RoleKind;
-use mechi_core::feature;
+use mechi_core::feature_level;
 use mechi_core::input::Input;
 use mechi_core::types::MemberId;
 use std::time::Duration;
@@ -25,30 +25,33 @@ pub struct Level {
 impl MemberHandle {
     /// The cluster's feature level, as of the applied entries.
     pub fn level(&self) -> Level {
-        let backups = self.0.tap.as_ref().filter(|_| self.driver().role().kind == RoleKind::Leader);
+        let leads = self.driver().role().kind == RoleKind::Leader;
+        let backup_tap = if leads { self.0.tap.as_ref() } else { None };
+
         let state = self.0.reads.state.read();
         let is_lowered = state.downgraded_at != 0;
         let is_prepared = is_lowered
             && self.0.keeper.snapshot_index() >= state.downgraded_at
-            && backups.is_none_or(|tap| tap.has_copied(state.downgraded_at));
+            && backup_tap.is_none_or(|tap| tap.has_copied(state.downgraded_at));
         Level { number: state.feature_level, is_lowered, is_prepared }
     }
 
     /// Counts members that have never started as members of this version; runs until it is dropped.
     ///
-    /// A founder whose machine never arrives would otherwise keep the level below the one at which it can be removed. It has
-    /// no data that an older version must read.
+    /// A founder whose machine never arrives would otherwise keep the level below the one at which it can be removed.
+    /// It has no data that an older version must read.
     pub async fn vouch_for_unstarted(self) {
         loop {
             tokio::time::sleep(UNSTARTED_INTERVAL).await;
-            if self.level().number == feature::LEVEL || self.driver().read().await.is_err() {
+            if self.level().number == feature_level::LEVEL || self.driver().read().await.is_err() {
                 continue;
             }
-            let unstarted = self.cluster_info().members.into_iter().filter(|member| !member.has_taken_part());
-            for member in
-                unstarted.map(|member| MemberId(member.id)).filter(|id| self.0.peers.active_since(*id).is_none())
-            {
-                self.driver().feed(Input::Supports { member, level: feature::LEVEL });
+
+            for member in self.cluster_info().members {
+                let id = MemberId(member.id);
+                if !member.has_taken_part() && self.0.peers.active_since(id).is_none() {
+                    self.driver().feed(Input::Supports { member: id, level: feature_level::LEVEL });
+                }
             }
         }
     }
@@ -56,7 +59,11 @@ impl MemberHandle {
     /// The reason why a version of `level` could not run this cluster, if there is one.
     pub fn downgrade_obstacle(&self, level: u32) -> Option<&'static str> {
         let state = self.0.reads.state.read();
+        if let Some(obstacle) = levels::obstacle(&state, level) {
+            return Some(obstacle);
+        }
+
         let has_grown = state.members.keys().any(|id| !self.0.founders.contains(id));
-        level::obstacle(&state, level).or((has_grown && level < feature::MEMBERSHIP).then_some("members were added"))
+        if has_grown && level < feature_level::MEMBERSHIP { Some("members were added") } else { None }
     }
 }

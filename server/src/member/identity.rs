@@ -5,15 +5,19 @@ use sha1::{Digest, Sha1};
 
 /// The id of a member with these peer URLs in the cluster of this token.
 ///
-/// - Shape: the URLs in any order.
-/// - Units: `added_at` is in nanoseconds of Unix time and is given only for members added to a running cluster, whose
-///   token is then empty; so a member removed and added again has another id.
-/// - Source: etcd `server/etcdserver/api/membership/member.go`, `computeMemberID`.
+/// The order of the URLs does not matter. A member that is added to a running cluster has an empty token, and the time
+/// of its addition in `added_at`, in nanoseconds of Unix time. So a member that is removed and added again gets a new
+/// id.
+///
+/// etcd's counterpart is `computeMemberID` in `server/etcdserver/api/membership/member.go`.
 pub fn member_id<S: AsRef<str>>(peer_urls: &[S], token: &str, added_at: Option<u128>) -> MemberId {
     let mut urls: Vec<&str> = peer_urls.iter().map(AsRef::as_ref).collect();
     urls.sort_unstable();
+
     let mut hash = Sha1::new();
-    urls.iter().for_each(|url| hash.update(url));
+    for url in urls {
+        hash.update(url);
+    }
     hash.update(token);
     if let Some(time) = added_at {
         hash.update(time.to_string());
@@ -23,23 +27,28 @@ pub fn member_id<S: AsRef<str>>(peer_urls: &[S], token: &str, added_at: Option<u
 
 /// The id of the cluster with these founders; their order does not matter.
 ///
-/// - Source: etcd `server/etcdserver/api/membership/cluster.go`, `genID`.
+/// etcd's counterpart is `genID` in `server/etcdserver/api/membership/cluster.go`.
 pub fn cluster_id(founders: &[MemberId]) -> u64 {
     let mut ids: Vec<u64> = founders.iter().map(|id| id.0).collect();
     ids.sort_unstable();
-    let mut hash = Sha1::new();
-    ids.iter().for_each(|id| hash.update(id.to_be_bytes()));
-    first_eight(hash)
+    hash_numbers(&ids)
 }
 
-/// The id of a cluster that is recovered from `old`, with its log up to `last`. Two members with the same log get different
-/// ids by their `random` numbers.
+/// The id of a cluster that is recovered from `old`, with its log up to `last`. Two members with the same log get
+/// different ids by their `random` numbers.
 pub fn recovered_cluster_id(old: u64, last: u64, random: u64) -> u64 {
+    hash_numbers(&[old, last, random])
+}
+
+fn hash_numbers(numbers: &[u64]) -> u64 {
     let mut hash = Sha1::new();
-    [old, last, random].iter().for_each(|part| hash.update(part.to_be_bytes()));
+    for number in numbers {
+        hash.update(number.to_be_bytes());
+    }
     first_eight(hash)
 }
 
+/// The first eight bytes of the digest, as a big-endian number.
 fn first_eight(hash: Sha1) -> u64 {
     let digest = hash.finalize();
     u64::from_be_bytes(digest[..8].try_into().expect("a sha1 digest has 20 bytes"))

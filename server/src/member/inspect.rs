@@ -1,7 +1,7 @@
 //! What fills the store and who loads this member: for `Usage.Inspect`, and for the log lines about the quota.
 
 use super::handle::MemberHandle;
-use crate::fairness::Queues;
+use crate::admission::fair_queue::Queues;
 use crate::limits::{LOGGED_PREFIXES_MAX, QUOTA_WARNING_PAUSE};
 use crate::read::view::list_seat;
 use crate::traffic::{Sketch, Traffic};
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use mechi_core::auth::Caller;
 use mechi_core::limits::SLICE_KEYS_MAX;
 use mechi_core::outcome::Error;
-use mechi_core::space::SpaceJob;
+use mechi_core::prefix_usage::SpaceJob;
 use mechi_core::types::Revision;
 use mechi_proto::mechi::v1::{LoadResponse, Space, SpaceRequest, SpaceResponse};
 use mechi_text::quote::quote;
@@ -28,7 +28,9 @@ impl MemberHandle {
 
     /// Measures the state as it stands, and returns its revision. Each slice takes a seat from `queues`.
     ///
-    /// - Errors: those of `permit`; `Stopped`.
+    /// # Errors
+    ///
+    /// The caller lacks the permission, or the member has stopped.
     pub async fn space(
         &self,
         caller: &Caller,
@@ -41,6 +43,7 @@ impl MemberHandle {
             let job = SpaceJob::new(&state, caller, request)?;
             (reads.views.open(job.floor()), job)
         };
+
         loop {
             let _seat = list_seat(queues).await;
             let has_more = job.step(&reads.state.read())?;
@@ -54,52 +57,68 @@ impl MemberHandle {
 
     /// The load of the last window. Written keys are counted from the history now, so that no write pays for it.
     ///
-    /// - Errors: `Stopped`.
+    /// # Errors
+    ///
+    /// `Stopped` if the member has stopped.
     pub async fn load(&self, queues: &Arc<Queues>) -> Result<LoadResponse, Error> {
         let (mut load, revisions) = self.0.traffic.last();
-        let (mut keys, mut next) = (Sketch::default(), Some(Revision::new(revisions.start, 0)));
+
+        let mut keys = Sketch::default();
+        let mut next = Some(Revision::new(revisions.start, 0));
         while let Some(from) = next {
             let _seat = list_seat(Some(queues)).await;
             next = {
                 let state = self.0.reads.state.read();
                 let mut changes =
                     state.mvcc.changes_from(from).take_while(|change| change.revision.main < revisions.end);
-                changes.by_ref().take(SLICE_KEYS_MAX).for_each(|change| keys.count(change.key()));
+                for change in changes.by_ref().take(SLICE_KEYS_MAX) {
+                    keys.count(change.key());
+                }
                 changes.next().map(|change| change.revision)
             };
             tokio::task::yield_now().await;
         }
         load.keys = keys.heaviest();
-        load.has_backups = self.0.metrics.mechi.backup_enabled.get() != 0;
-        load.backup_proven_seconds = self.0.metrics.mechi.backup_proven_timestamp_seconds.get();
-        load.backup_gap_revisions = self.0.metrics.mechi.backup_gap_revisions.get();
-        load.backup_is_forked = self.0.metrics.mechi.backup_forked.get() != 0;
+
+        let metrics = &self.0.metrics.mechi;
+        load.has_backups = metrics.backup_enabled.get() != 0;
+        load.backup_proven_seconds = metrics.backup_proven_timestamp_seconds.get();
+        load.backup_gap_revisions = metrics.backup_gap_revisions.get();
+        load.backup_is_forked = metrics.backup_forked.get() != 0;
+
         load.watchers = self.0.watches.lagging().await.map_err(|_| Error::Stopped)?;
         Ok(load)
     }
 
-    /// Keeps the time of the accounts, and logs what fills the quota; runs for ever.
+    /// Rotates the windows of the traffic accounts, and logs what fills the quota; runs until it is dropped.
     pub(super) async fn observe(self) {
         let windows = self.0.traffic.keep_time(|| self.0.progress.revision.load(Relaxed));
         tokio::join!(windows, self.report_quota());
     }
 
-    /// The lines are written here, so that neither the alarm nor a request waits for the pass over all keys.
+    /// Logs the largest prefixes when the quota is nearly used up, and when the alarm is raised.
+    ///
+    /// This task writes those lines so that neither the alarm nor a request waits for the pass over all keys.
     async fn report_quota(&self) {
-        let mut warned = None::<Instant>;
+        let mut warned_at: Option<Instant> = None;
         loop {
             let is_raised = tokio::time::timeout(QUOTA_CHECK_PAUSE, self.0.quota.raised()).await.is_ok();
+
             let used = self.0.reads.state.read().mvcc.live_bytes();
             let quota = self.0.quota.bytes();
             let is_near = quota > 0 && used > quota / 5 * 4;
-            let is_due = is_near && warned.is_none_or(|warned| warned.elapsed() >= QUOTA_WARNING_PAUSE);
+            let is_due = is_near && warned_at.is_none_or(|warned_at| warned_at.elapsed() >= QUOTA_WARNING_PAUSE);
             if !is_raised && !is_due {
                 continue;
             }
-            warned = Some(Instant::now());
+            warned_at = Some(Instant::now());
+
             let request = SpaceRequest { prefix: Bytes::new(), depth: 2, limit: 20 * LOGGED_PREFIXES_MAX as u32 };
-            let space = self.space(&Caller::Member, &request, None).await;
-            let largest = space.map_or_else(|error| error.to_string(), |(_, space)| largest(&space.rows));
+            let largest = match self.space(&Caller::Member, &request, None).await {
+                Ok((_, space)) => describe_largest(&space.rows),
+                Err(error) => error.to_string(),
+            };
+
             if is_raised {
                 tracing::warn!(
                     quota,
@@ -119,17 +138,32 @@ impl MemberHandle {
     }
 }
 
-/// Names the largest prefixes, none within another. A folder gives way to its listed content if that is most of it.
-fn largest(rows: &[Space]) -> String {
-    let bytes = |row: &Space| row.live_bytes + row.history_bytes;
-    let holds = |folder: &Space, row: &Space| !folder.is_key && folder != row && row.name.starts_with(&folder.name);
+/// Names the largest prefixes, none of them within another.
+///
+/// If the listed folders within a folder make up more than half of it, they are named in its place.
+fn describe_largest(rows: &[Space]) -> String {
     let mut named: Vec<&Space> = Vec::new();
     for row in rows {
-        let content: u64 = rows.iter().filter(|inner| holds(row, inner) && !inner.is_key).map(bytes).sum();
-        if content <= bytes(row) / 2 && !named.iter().any(|folder| holds(folder, row)) {
+        let inner_folders = rows.iter().filter(|inner| !inner.is_key && contains(row, inner));
+        let inner_bytes: u64 = inner_folders.map(total_bytes).sum();
+        let is_within_named = named.iter().any(|folder| contains(folder, row));
+        if inner_bytes <= total_bytes(row) / 2 && !is_within_named {
             named.push(row);
         }
     }
-    let text = |row: &&Space| format!("{} {} bytes ({} history)", quote(&row.name), bytes(row), row.history_bytes);
-    named.iter().take(LOGGED_PREFIXES_MAX).map(text).collect::<Vec<_>>().join(", ")
+
+    let mut texts = Vec::new();
+    for row in named.into_iter().take(LOGGED_PREFIXES_MAX) {
+        texts.push(format!("{} {} bytes ({} history)", quote(&row.name), total_bytes(row), row.history_bytes));
+    }
+    texts.join(", ")
+}
+
+fn total_bytes(row: &Space) -> u64 {
+    row.live_bytes + row.history_bytes
+}
+
+/// Whether `outer` is a folder, and `inner` lies within it.
+fn contains(outer: &Space, inner: &Space) -> bool {
+    !outer.is_key && outer != inner && inner.name.starts_with(&outer.name)
 }

@@ -6,17 +6,15 @@ use super::bootstrap::moved::Addresses;
 use super::bootstrap::outdated::{self, Position};
 use crate::config::urls::Url;
 use crate::config::{Config, memory};
+use crate::limits::RESIDENT_MEMORY_SHARE;
 use crate::storage::recovery::{self, Opened, Settings, folder};
 use crate::storage::space;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use mechi_core::apply::state::State;
 use mechi_core::limits::{LOG_MEMORY_BYTES_MAX, WAL_RESERVE_SEGMENTS};
 use mechi_core::types::MemberId;
 use mechi_core::wal::WalOptions;
 use mechi_proto::etcdserverpb as pb;
-
-/// The share of the memory limit that values in memory may take.
-const RESIDENT_SHARE: u64 = 2;
 
 /// The share that the WAL's entries may take, during an open and for members that lag.
 pub(super) const LOG_SHARE: u64 = 4;
@@ -47,7 +45,7 @@ impl Loaded {
             "opened the data directory"
         );
         bootstrap.check(config, &opened.state)?;
-        recovery::space::tidy(&settings.data_dir);
+        recovery::free_space::tidy(&settings.data_dir);
         if let Some(tls) = &around.tls {
             let others = reachable(&Addresses::new(config), bootstrap.peers(&opened.state));
             tls.set_members(others.iter().flat_map(|(_, urls)| urls));
@@ -80,7 +78,7 @@ pub(super) fn reachable<'a>(
 /// What opening the data directory needs.
 pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
     let log = config.wal_dir.as_ref().unwrap_or(&config.data_dir);
-    let (total, _) = space::disk_bytes(log).context("query the disk's size")?;
+    let segment_bytes = space::segment_bytes(space::size_of(log).map(|size| size.total));
     Ok(Settings {
         data_dir: config.data_dir.clone(),
         wal_dir: config.wal_dir.clone(),
@@ -88,11 +86,11 @@ pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
         identity: bootstrap.identity.clone(),
         founders: bootstrap.members.clone(),
         wal: WalOptions {
-            segment_bytes: space::segment_bytes(total).min((config.memory_limit / SEGMENT_SHARE) >> 20 << 20),
+            segment_bytes: segment_bytes.min((config.memory_limit / SEGMENT_SHARE) >> 20 << 20),
             reserve_segments: WAL_RESERVE_SEGMENTS,
             memory_bytes: (config.memory_limit / LOG_SHARE).min(LOG_MEMORY_BYTES_MAX as u64),
         },
-        resident_bytes: config.memory_limit / RESIDENT_SHARE,
+        resident_bytes: config.memory_limit / RESIDENT_MEMORY_SHARE,
         memory_bytes: memory::total(),
         machine_boot: folder::machine_boot(),
     })

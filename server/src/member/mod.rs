@@ -7,19 +7,20 @@ pub mod bootstrap;
 pub mod identity;
 mod load;
 mod open;
-mod local;
+mod peer_callbacks;
 mod reopen;
 pub mod handle;
 mod inspect;
+mod memory_guard;
 pub mod quota;
 mod quota_rules;
-pub mod cluster;
-pub(crate) mod ask;
-pub mod survey;
+pub mod peer_info;
+pub(crate) mod peer_client;
+pub mod peer_probe;
 pub mod join;
 pub mod recover;
 pub mod repair;
-mod changes;
+mod membership_changes;
 pub mod downgrade;
 mod users;
 mod revisions;
@@ -29,14 +30,14 @@ pub mod divergence;
 pub use load::{Loaded, settings};
 pub use reopen::Reopen;
 
-use crate::archive::{self, Archive};
 use crate::auth::jwt::Jwt;
+use crate::backup::{self, Archive};
 use crate::failpoint::failpoint;
 use crate::keeper::Keeper;
 use crate::peer::Peers;
 use crate::pipeline::driver::DriverHandle;
 use crate::pipeline::pending::Pending;
-use crate::pipeline::wal_thread::WalHandle;
+use crate::pipeline::wal_stage::WalHandle;
 use crate::storage::recovery;
 use crate::storage::space::Space;
 use crate::storage::store::Database;
@@ -61,7 +62,7 @@ pub struct Surroundings {
     /// The keys of signed tokens, if users have these.
     pub jwt: Option<Arc<Jwt>>,
     /// The target and the key of continuous backups, if they are made.
-    pub backups: Option<Arc<archive::Setup>>,
+    pub backups: Option<Arc<backup::Setup>>,
 }
 
 /// A member's parts, from the data directory to the handle that services use.
@@ -104,7 +105,7 @@ impl Member {
 
     /// Lets the scrubber check the file `advertised`, once the start has written it.
     pub fn guard_advertised(&self) {
-        self.keeper.guard(recovery::small::ADVERTISED);
+        self.keeper.guard(recovery::small_files::ADVERTISED);
     }
 
     /// Ends the streams of clients, which never end by themselves.

@@ -5,13 +5,14 @@ use super::bootstrap::moved::Addresses;
 use super::bootstrap::outdated::Position;
 use super::handle::{Inner, MemberHandle};
 use super::load::{LOG_SHARE, Loaded, reachable};
-use super::local::local_member;
+use super::peer_callbacks::local_member;
 use super::quota::QuotaGuard;
 use super::{Member, Reopen, Surroundings, Threads};
-use crate::archive::{self, Archive, Tap};
+use crate::admission::response_budget;
 use crate::auth::Authenticator;
-use crate::backup::Exports;
+use crate::backup::{self, Archive, Tap};
 use crate::config::Config;
+use crate::etcd_files::Exports;
 use crate::fatal::end_process;
 use crate::keeper::{Hooks, Keeper, KeeperConfig};
 use crate::peer::{Peers, PeersConfig, Removal, Timeouts, peers};
@@ -20,29 +21,28 @@ use crate::pipeline::driver::{self, Committed, Driver, DriverHandle, DriverQueue
 use crate::pipeline::pending::Pending;
 use crate::pipeline::replies::{Replies, Reply};
 use crate::pipeline::stage::Stage;
-use crate::pipeline::wal_thread::{WalHandle, WalThread, wal_queue};
+use crate::pipeline::wal_stage::{WalHandle, WalThread, wal_queue};
 use crate::read::view::{Reads, Views};
 use crate::storage::disk::RealDisk;
 use crate::storage::health::DiskHealth;
-use crate::storage::pins::Pins;
+use crate::storage::pinned_files::Pins;
 use crate::storage::recovery::{self, Opened, Settings};
-use crate::storage::space::{self, Space};
+use crate::storage::space::Space;
 use crate::storage::store::Database;
-use crate::unsent;
 use crate::watch::{self, Watches};
 use anyhow::{Context, Result};
 use mechi_core::apply::AnswerTo;
 use mechi_core::apply::state::State;
 use mechi_core::auth::users::Auth;
-use mechi_core::entry::LogTail;
 use mechi_core::input::Input;
 use mechi_core::keeper::{MemoryBudget, Policy};
-use mechi_core::limits::{FLUSH_AGE_MAX, GRPC_OVERHEAD_BYTES};
+use mechi_core::limits::{FLUSH_AGE_MAX, GRPC_OVERHEAD_BYTES, STORE_SPARE_BYTES};
 use mechi_core::member::{Member as Core, MemberConfig};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
 use mechi_core::raft::ReplicaConfig;
 use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::types::entry::LogTail;
 use mechi_core::types::{Index, MemberId, Term};
 use parking_lot::RwLock;
 use std::collections::BTreeSet;
@@ -70,14 +70,12 @@ type OnFatal = Arc<dyn Fn(&Fatal) + Send + Sync>;
 impl Member {
     /// Starts every thread of the member.
     ///
-    /// - Errors: the disk cannot be queried, or a thread cannot be started.
+    /// - Errors: a thread cannot be started.
     pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings, loaded: Loaded) -> Result<Self> {
         let Loaded { settings, opened, position } = loaded;
-        unsent::configure(config.memory_limit);
+        response_budget::configure(config.memory_limit);
         let Opened { disk, locks, boot, state, database, snapshots, wal: log, applied, tail, audit, .. } = opened;
-        let snapshotted = snapshots.last().map_or(0, |manifest| manifest.tally.bytes);
-        let (total, _) = space::disk_bytes(disk.root()).context("query the disk's size")?;
-        let space = Arc::new(Space::new(disk.clone(), total, state.mvcc.live_bytes(), snapshotted));
+        let space = Arc::new(Space::new(disk.clone()));
 
         // The threads feed each other, so all queues come before the first thread.
         let replies = Replies::start();
@@ -85,7 +83,7 @@ impl Member {
         let (driver, driver_queue) = driver::queue(pending.clone(), request_timeout(config));
         let (wal, queue) = wal_queue();
         let (stopping, stopped) = signals::channel(false);
-        let fatal = on_fatal(database.clone(), pending.clone(), around.reopen.clone());
+        let fatal = on_fatal(database.clone(), space.clone(), pending.clone(), around.reopen.clone());
         let (progress, state) = (Arc::new(Progress::at(&state)), Arc::new(RwLock::new(state)));
         let (views, pins) = Default::default();
         let health = Arc::new(DiskHealth::new(&disk.resolve(recovery::WAL_DIR), &around.metrics));
@@ -184,7 +182,7 @@ impl Parts<'_> {
         let config = watch::Config {
             fragment_bytes: self.config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES),
             progress_interval_ms: millis(self.config.watch_progress_interval),
-            total_bytes_max: unsent::BUDGET.bytes_max() / WATCH_UNSENT_SHARE,
+            total_bytes_max: response_budget::BUDGET.bytes_max() / WATCH_UNSENT_SHARE,
             ..watch::Config::default()
         };
         let header = watch::Header { cluster_id: self.settings.identity.cluster_id, member_id: self.id(), raft_term };
@@ -211,7 +209,7 @@ impl Parts<'_> {
             started: Instant::now(),
             floor: Box::new(move || views.floor()),
             dispatched: Box::new(move || watches.catch_up()),
-            has_room: Box::new(move |bytes| space.has_room(bytes)),
+            free_space: Box::new(move || space.measure()),
             fatal: self.fatal.clone(),
             space: self.space.clone(),
             wal: self.wal.clone(),
@@ -226,15 +224,16 @@ impl Parts<'_> {
                 interval => interval.min(FLUSH_AGE_MAX),
             },
             snapshot_log_bytes: self.config.snapshot_log_bytes,
-            ..Policy::default()
+            ..Policy::for_disk(self.space.total_bytes(), self.settings.wal.segment_bytes)
         };
+        self.database.catalog.write().set_generation_bytes(policy.generation_bytes);
         let (folder, cache_bytes) = (recovery::SNAP_DIR.to_owned(), self.config.memory_limit / CACHE_SHARE);
         let (member, scrub_period) = (self.id(), self.config.scrub_period);
         Keeper::start(KeeperConfig { snapshots: folder, member, cache_bytes, policy, scrub_period }, snapshots, hooks)
     }
 
     fn start_archive(&self, tap: Option<Arc<Tap>>, keeper: &Arc<Keeper>) -> Option<io::Result<Archive>> {
-        Some(Archive::start(archive::Source {
+        Some(Archive::start(backup::Source {
             setup: self.around.backups.clone()?,
             member: self.id(),
             tap: tap?,
@@ -268,8 +267,8 @@ impl Parts<'_> {
             election_timeout: config.election_timeout,
             message_bytes_max: peers::message_bytes_max(),
             snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
-            reserve_bytes: space::part_bytes(space.total_bytes()),
-            free_spare: Arc::new(move || space.free_spare()),
+            reserve_bytes: STORE_SPARE_BYTES,
+            free_spare: Arc::new(move |missing| space.free_spare(missing)),
             metrics: around.metrics.network.clone(),
         };
         drop(state);
@@ -412,13 +411,16 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
 
 /// The function for an error that this member cannot go on from. If only the database is lost, the program starts
 /// again, else the process ends.
-fn on_fatal(database: Arc<Database>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
+fn on_fatal(database: Arc<Database>, space: Arc<Space>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
     Arc::new(move |error| match error {
         Fatal::EngineLost(why) => {
             // This comes first: from here on no reader and no snapshot uses a state that was changed in part.
             let _ = database.store.lose(why.clone());
+            // A full disk is no evidence of damage either, and has no room for a rebuild.
+            let is_disk_full = space.measure().data.is_some_and(|free| free < STORE_SPARE_BYTES);
             // A request to reopen that waits already serves this one too.
-            let request = if database.store.has_hung() { Reopen::StoreHangs } else { Reopen::StoreLost };
+            let request =
+                if database.store.has_hung() || is_disk_full { Reopen::StoreHangs } else { Reopen::StoreLost };
             let message = request.to_string();
             if reopen.try_send(request).is_ok() {
                 tracing::error!(why, "{message}");

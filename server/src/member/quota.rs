@@ -1,8 +1,8 @@
 //! The quota on live bytes. A request that needs more space is checked before it is proposed, never when it is applied.
 //!
 //! A member above its quota raises the alarm NOSPACE, which is replicated: until it is disarmed, every member refuses such
-//! requests. A disk that is almost full concerns this member alone and ends by itself, so the member refuses them without an
-//! alarm and the others go on.
+//! requests. A disk that is almost full ends by itself, so the member refuses them without an alarm. The others go
+//! on, unless a quorum is short of room: the core refuses them then.
 //!
 //! Since the alarm stops the whole cluster until an operator acts, no passing condition of one member may raise it:
 //! neither what other programs have on its disk, nor a state that it only passes through while it catches up.
@@ -11,7 +11,7 @@ use crate::config::Quota;
 use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
 use crate::read::view::Reads;
-use crate::storage::space::Space;
+use crate::storage::space::{Space, capacity};
 use mechi_core::auth::Caller;
 use mechi_core::command::quota_cost;
 use mechi_core::outcome::Error;
@@ -26,11 +26,11 @@ use tokio::sync::Notify;
 /// Pause before the alarm is proposed again after a failure, as without a leader.
 const RAISE_RETRY: Duration = Duration::from_secs(1);
 
-/// The default quota, in sixteenths of the file system: the WAL, snapshots and the database need the rest.
-const DISK_SIXTEENTHS: u64 = 5;
-
 /// The smallest default quota.
 const FROM_DISK_MIN: u64 = 64 << 20;
+
+/// The default quota on a file system that reports no size: etcd's.
+const WITHOUT_DISK_SIZE: u64 = 2 << 30;
 
 /// Checks requests that need more space; cheap to clone.
 #[derive(Clone)]
@@ -52,6 +52,18 @@ struct Guard {
 impl QuotaGuard {
     /// A guard for this `quota` and for the disk's free space.
     pub fn new(quota: Quota, member_id: u64, reads: Reads, space: Arc<Space>) -> Self {
+        if let (Quota::Bytes(bytes), Some(total)) = (quota, space.total_bytes())
+            && bytes.unsigned_abs() > capacity(total)
+        {
+            tracing::warn!(
+                quota = bytes,
+                disk_bytes = total,
+                capacity = capacity(total),
+                "--quota-backend-bytes is more than the disk holds: unless the data compresses, growth is refused \
+                 for lack of space before the quota is reached"
+            );
+        }
+
         Self(Arc::new(Guard {
             quota,
             member_id,
@@ -69,7 +81,9 @@ impl QuotaGuard {
         match self.0.quota {
             Quota::Unlimited => 0,
             Quota::Bytes(bytes) => u64::try_from(bytes).unwrap_or(0),
-            Quota::FromDisk => (self.0.space.total_bytes() / 16 * DISK_SIXTEENTHS).max(FROM_DISK_MIN),
+            Quota::FromDisk => {
+                self.0.space.total_bytes().map_or(WITHOUT_DISK_SIZE, |total| capacity(total).max(FROM_DISK_MIN))
+            }
         }
     }
 
@@ -85,7 +99,7 @@ impl QuotaGuard {
 
     /// Whether this member refuses requests because its disk is almost full.
     pub fn lacks_disk(&self) -> bool {
-        self.0.refused_for_disk.load(Relaxed) && self.0.space.is_tight()
+        self.0.refused_for_disk.load(Relaxed) && self.0.space.is_short()
     }
 
     /// Refuses a request that needs more space while NOSPACE is raised, above the quota, or on a disk that is almost full.
@@ -104,10 +118,10 @@ impl QuotaGuard {
             (live, false) if !exceeds(live) => (live, false),
             _ => self.look(),
         };
-        let (is_tight, is_full) = (guard.space.is_tight(), exceeds(live));
-        if is_alarmed || is_tight || is_full {
+        let (is_short, is_full) = (guard.space.is_short(), exceeds(live));
+        if is_alarmed || is_short || is_full {
             guard.refusals.fetch_add(1, Relaxed);
-            guard.refused_for_disk.fetch_or(is_tight, Relaxed);
+            guard.refused_for_disk.fetch_or(is_short, Relaxed);
             if is_full && !is_alarmed {
                 // In a task of its own, so that it is finished even if the client gives up.
                 let (raising, driver) = (self.clone(), driver.clone());
@@ -117,11 +131,6 @@ impl QuotaGuard {
         }
         if guard.refused_for_disk.load(Relaxed) {
             guard.refused_for_disk.store(false, Relaxed);
-        }
-        if guard.space.admitted(cost) {
-            // A small disk can fill between two periodic checks.
-            let space = guard.space.clone();
-            tokio::task::spawn_blocking(move || space.look(live));
         }
         Ok(())
     }

@@ -1,15 +1,16 @@
 //! Quotas by prefix at this member: the check before the log, the use of each rule, and its metrics.
 
 use super::handle::MemberHandle;
-use crate::fairness::Queues;
+use crate::admission::fair_queue::Queues;
 use crate::limits::QUOTA_METRICS_PAUSE;
-use crate::pipeline::rates::labels;
+use crate::pipeline::write_rates::labels;
 use crate::read::view::list_seat;
-use mechi_core::apply::quota::predict;
+use mechi_core::apply::quota::{RemovedBranch, predict, remove_refused_branch};
 use mechi_core::auth::Caller;
-use mechi_core::excess::Limit;
 use mechi_core::outcome::Error;
-use mechi_core::quota::survey::{Sources, Survey};
+use mechi_core::outcome::quota_excess::Limit;
+use mechi_core::quota::usage::{Sources, Survey};
+use mechi_core::quota::write_rate::Refusal;
 use mechi_core::types::KeyRange;
 use mechi_proto::mechi::v1::QuotaStatus;
 use mechi_proto::mechipb::command::Request;
@@ -31,9 +32,29 @@ impl MemberHandle {
             self.linearize().await?;
             refused = refusal();
         }
-        let Some((rule, excess)) = refused else { return Ok(()) };
-        rates.count(&rule, &excess, &self.0.metrics);
-        Err(Error::QuotaExceeded(Box::new(excess)))
+        refused.map_or(Ok(()), |refusal| Err(self.refuse_by_rule(refusal)))
+    }
+
+    /// Empties the branch of a txn that a rule refuses, unless it is expected to run. The rest can then be proposed.
+    pub fn remove_refused_branch(&self, caller: &Caller, request: &mut Request) -> Option<Box<RemovedBranch>> {
+        let rates = &self.0.progress.rates;
+        if !rates.needs_precheck() || !matches!(request, Request::Txn(_)) {
+            return None;
+        }
+        let state = self.0.reads.state.read();
+        state.permit(caller, &*request).ok()?;
+        remove_refused_branch(&state, request, |events| rates.refusal(events)).map(Box::new)
+    }
+
+    /// Counts a refusal, and returns its error.
+    pub fn refuse_by_rule(&self, (rule, excess): Refusal) -> Error {
+        self.0.progress.rates.count(&rule, &excess, &self.0.metrics);
+        Error::QuotaExceeded(Box::new(excess))
+    }
+
+    fn review_ceilings(&self) {
+        let state = self.0.reads.state.read();
+        self.0.progress.rates.with(|meter, _| meter.review(&state.quotas, &state.mvcc));
     }
 
     /// The rules, each with the `scopes_max` fullest of its scopes that the caller may read. Each slice takes a seat.
@@ -71,10 +92,11 @@ impl MemberHandle {
         statuses
     }
 
-    /// Updates the metrics of the rules; runs until it is dropped.
+    /// Updates the metrics of the rules, and their ceilings; runs until it is dropped.
     pub async fn gauge_quota_rules(self) {
         let metrics = &self.0.metrics.mechi;
         loop {
+            self.review_ceilings();
             let mut current = BTreeSet::new();
             for status in self.quota_rules(&Caller::Member, 1, None).await {
                 let (labels, fullest) = (labels(&status.rule.unwrap_or_default()), status.uses.first());

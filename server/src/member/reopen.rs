@@ -22,7 +22,7 @@ pub enum Reopen {
     },
     /// The database failed. Snapshot and WAL hold all that it held.
     StoreLost,
-    /// A call of sled did not return, although the disk responds. Its files may be intact.
+    /// A call of sled did not return, although the disk responds, or it failed on a full disk. Its files may be intact.
     StoreHangs,
     /// The member was removed from its cluster.
     Removed(Removal),
@@ -62,7 +62,7 @@ impl fmt::Display for Reopen {
                 write!(f, "the sled database differs from the WAL at index {index}")
             }
             Self::StoreLost => write!(f, "the sled database is lost"),
-            Self::StoreHangs => write!(f, "the sled database hangs"),
+            Self::StoreHangs => write!(f, "the sled database hangs, or has met a full disk"),
             Self::Removed(removal) => write!(f, "this member was removed from its cluster{removal}"),
             Self::Outranked { by } => {
                 write!(f, "cluster {by:x} was made from the same cluster as this member's, and continues")

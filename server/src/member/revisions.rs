@@ -1,10 +1,11 @@
 //! The revisions that changed a range of keys, with their authors and times.
 
 use super::handle::MemberHandle;
-use crate::fairness::Queues;
+use crate::admission::fair_queue::Queues;
 use crate::limits::{HISTORY_KEY_BYTES_MAX, HISTORY_REVISIONS_MAX};
 use crate::read::view::list_seat;
 use bytes::Bytes;
+use mechi_core::apply::state::State;
 use mechi_core::auth::Caller;
 use mechi_core::limits::SLICE_KEYS_MAX;
 use mechi_core::outcome::Error;
@@ -13,9 +14,13 @@ use mechi_proto::mechi::v1::{RevisionSummary, RevisionsRequest, RevisionsRespons
 use std::sync::Arc;
 
 impl MemberHandle {
-    /// Serves `Audit.Revisions`, in slices under a view.
+    /// Serves `Audit.Revisions`.
     ///
-    /// - Errors: `Compacted` and `FutureRevision` for the request's revision.
+    /// It reads the history in slices, and releases the state's lock between them. A view keeps that history meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// `Compacted` or `FutureRevision` for the request's revision, and the errors of a read.
     pub async fn revisions(
         &self,
         caller: &Caller,
@@ -23,48 +28,79 @@ impl MemberHandle {
         queues: &Arc<Queues>,
     ) -> Result<RevisionsResponse, Error> {
         self.linearize().await?;
-        let (reads, range) = (&self.0.reads, KeyRange::new(&request.key, &request.range_end));
-        let (mut response, last, view) = {
+        let reads = &self.0.reads;
+        let range = KeyRange::new(&request.key, &request.range_end);
+
+        let (mut response, last_revision, view) = {
             let state = reads.state.read();
             state.permit(caller, request)?;
-            let (mvcc, last) = (&state.mvcc, state.mvcc.readable(request.revision)?);
-            let compact_revision = mvcc.compact_revision().max(0);
-            let at_compaction = mvcc.changes(compact_revision).next().map(|change| (change.revision.main, change));
-            let stamp = at_compaction.filter(|(main, _)| *main == compact_revision).map(|(_, it)| mvcc.stamp(&it));
-            let first_revision = (last - HISTORY_REVISIONS_MAX + 1).max(compact_revision).max(1);
+
+            let last_revision = state.mvcc.readable(request.revision)?;
+            let compact_revision = state.mvcc.compact_revision().max(0);
+            let first_revision = (last_revision - HISTORY_REVISIONS_MAX + 1).max(compact_revision).max(1);
             let response = RevisionsResponse {
-                header: Some(self.header(mvcc.revision())),
+                header: Some(self.header(state.mvcc.revision())),
                 revisions: Vec::new(),
                 first_revision,
                 compact_revision,
-                compact_wall_ms: stamp.and_then(|stamp| stamp.wall_ms()).unwrap_or(0),
+                compact_wall_ms: wall_ms_of(&state, compact_revision).unwrap_or(0),
             };
-            (response, last, reads.views.open(first_revision))
+            (response, last_revision, reads.views.open(first_revision))
         };
+
         let mut next = Some(Revision::new(response.first_revision, 0));
         while let Some(from) = next {
             let _seat = list_seat(Some(queues)).await;
             tokio::task::yield_now().await;
+
             let state = reads.state.read();
             view.touch()?;
-            let mut changes = state.mvcc.changes_from(from).take_while(|change| change.revision.main <= last);
-            for change in changes.by_ref().take(SLICE_KEYS_MAX).filter(|change| range.contains(change.key())) {
-                let revision = change.revision.main;
-                if response.revisions.last().is_none_or(|summary| summary.revision != revision) {
-                    let (stamp, key) = (state.mvcc.stamp(&change), change.key());
-                    response.revisions.push(RevisionSummary {
-                        revision,
-                        wall_ms: stamp.wall_ms().unwrap_or(0),
-                        author: state.authors.name(stamp).unwrap_or_default().to_owned(),
-                        key: Bytes::copy_from_slice(&key[..key.len().min(HISTORY_KEY_BYTES_MAX)]),
-                        ..RevisionSummary::default()
-                    });
-                }
-                let summary = response.revisions.last_mut().expect("it was there or has been added");
-                *(if change.tombstone { &mut summary.deletes } else { &mut summary.puts }) += 1;
-            }
-            next = changes.next().map(|change| change.revision);
+            next = summarize_slice(&state, &range, from, last_revision, &mut response.revisions);
         }
         self.unless_store_lost(response)
     }
+}
+
+/// The time of `revision`, if the history still has a change of it, and that has a time.
+fn wall_ms_of(state: &State, revision: i64) -> Option<i64> {
+    let change = state.mvcc.changes(revision).next()?;
+    if change.revision.main == revision { state.mvcc.stamp(&change).wall_ms() } else { None }
+}
+
+/// Counts the changes of `range` in one slice of the history into `summaries`. Returns where the next slice begins.
+fn summarize_slice(
+    state: &State,
+    range: &KeyRange,
+    from: Revision,
+    last_revision: i64,
+    summaries: &mut Vec<RevisionSummary>,
+) -> Option<Revision> {
+    let mut changes = state.mvcc.changes_from(from).take_while(|change| change.revision.main <= last_revision);
+    for change in changes.by_ref().take(SLICE_KEYS_MAX) {
+        let key = change.key();
+        if !range.contains(key) {
+            continue;
+        }
+
+        // The first change of a revision begins its summary, and gives it its key.
+        let revision = change.revision.main;
+        if summaries.last().is_none_or(|summary| summary.revision != revision) {
+            let stamp = state.mvcc.stamp(&change);
+            summaries.push(RevisionSummary {
+                revision,
+                wall_ms: stamp.wall_ms().unwrap_or(0),
+                author: state.authors.name(stamp).unwrap_or_default().to_owned(),
+                key: Bytes::copy_from_slice(&key[..key.len().min(HISTORY_KEY_BYTES_MAX)]),
+                ..RevisionSummary::default()
+            });
+        }
+
+        let summary = summaries.last_mut().expect("the revision has a summary by now");
+        if change.tombstone {
+            summary.deletes += 1;
+        } else {
+            summary.puts += 1;
+        }
+    }
+    changes.next().map(|change| change.revision)
 }

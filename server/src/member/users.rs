@@ -1,9 +1,9 @@
 //! What the member's handle does for the Auth service: it identifies callers, gives tokens, and reads users and roles.
 
 use super::handle::MemberHandle;
+use crate::auth::password_queue::Applicant;
 use crate::auth::secret::Secret;
 use crate::auth::tokens::hash;
-use crate::auth::turns::Applicant;
 use crate::auth::{Credentials, Found, NewToken};
 use crate::limits::LOGIN_ATTEMPTS_MAX;
 use mechi_core::auth::Caller;
@@ -17,13 +17,17 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed};
 impl MemberHandle {
     /// Finds out which user a call comes from; the caller is anonymous while authentication is disabled.
     ///
-    /// - Errors: `InvalidAuthToken`; those of a linearizable read, which is needed for a token that was just granted.
+    /// # Errors
+    ///
+    /// `InvalidAuthToken`, and the errors of a linearizable read.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Caller, Error> {
+        // This member may have yet to apply the grant of a new token. It then catches up, and looks a second time.
         for _ in 0..2 {
             let revision = self.0.progress.auth_revision.load(Relaxed);
             if revision == 0 {
                 return Ok(Caller::Anonymous);
             }
+
             // Load the index before the lookup: all tokens granted up to it are then in the table.
             let applied = self.0.progress.applied_index.load(Acquire);
             match self.0.authenticator.identify(credentials, revision) {
@@ -42,16 +46,19 @@ impl MemberHandle {
 
     /// Gives a token to a user who knows the password.
     ///
-    /// If the cluster cannot grant one, the password of a user who may save a snapshot is checked against this member's
-    /// state, and a simple token is then good for that alone.
+    /// A backup must be possible even if the cluster cannot grant a token. In that case, a user who may save a snapshot
+    /// is checked against this member's own state. A simple token from that check is valid only for backups.
     ///
-    /// - Errors: `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`; `TooManyRequests` if too many others log in.
+    /// # Errors
+    ///
+    /// `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`, or `TooManyRequests` if too many others log in.
     pub async fn log_in(&self, applicant: Applicant<'_>, password: Secret<String>) -> Result<String, Error> {
         let may_save = || {
             let state = self.0.reads.state.read();
             let caller = Caller::User { name: applicant.user.into(), revision: state.auth.revision() };
             state.permit(&caller, &pb::SnapshotRequest {}).is_ok()
         };
+
         if self.has_leader_for_streams() || !may_save() {
             match self.log_in_to_cluster(applicant, &password).await {
                 // On a full disk, the WAL may not take the grant.
@@ -59,6 +66,7 @@ impl MemberHandle {
                 token => return token,
             }
         }
+
         let revision = self.check_password(applicant, &password).await?;
         Ok(match self.0.authenticator.new_token(applicant.user, revision)? {
             NewToken::Signed(token) => token,
@@ -75,29 +83,36 @@ impl MemberHandle {
             }
             (state.auth.revision(), state.auth.users().get(applicant.user).map(|user| user.record.clone()))
         };
+
+        // The check runs even if there is no hash to compare with.
         let no_password = record.as_ref().is_some_and(|record| record.options.unwrap_or_default().no_password);
-        let known = record.filter(|_| !no_password).map(|record| record.password);
-        let is_right = self.0.authenticator.passwords.check(applicant, password.clone(), known).await?;
+        let stored_hash = if no_password { None } else { record.map(|record| record.password) };
+        let is_right = self.0.authenticator.passwords.check(applicant, password.clone(), stored_hash).await?;
+
         if no_password {
             return Err(Error::NoPasswordUser);
         }
         if is_right { Ok(revision) } else { Err(Error::AuthFailed) }
     }
 
+    /// Checks the password at a read point, and returns a token that every member accepts.
     async fn log_in_to_cluster(&self, applicant: Applicant<'_>, password: &Secret<String>) -> Result<String, Error> {
         let user = applicant.user;
         self.linearize().await?;
+
         for _ in 0..LOGIN_ATTEMPTS_MAX {
             let revision = self.check_password(applicant, password).await?;
             let random = match self.0.authenticator.new_token(user, revision)? {
                 NewToken::Signed(token) => return Ok(token),
                 NewToken::Random(random) => random,
             };
+
+            // The other members learn of a simple token through the log.
             let hash = hash(random.as_bytes()).to_vec().into();
             let grant = TokenGrant { user: user.to_owned(), hash, auth_revision: revision };
             match self.propose(&Caller::Anonymous, Request::TokenGrant(grant)).await {
                 Ok(Response::TokenGranted(index)) => return Ok(format!("{random}.{index}")),
-                // The password was changed meanwhile.
+                // Users or roles have changed since the check, perhaps the password too.
                 Err(Error::AuthOldRevision) => {}
                 Ok(_) => return Err(Error::AuthFailed),
                 Err(error) => return Err(error),
@@ -130,6 +145,7 @@ impl MemberHandle {
         read: impl FnOnce(&Auth) -> Result<T, Error>,
     ) -> Result<(Option<pb::ResponseHeader>, T), Error> {
         self.linearize().await?;
+
         let state = self.0.reads.state.read();
         state.permit(caller, request)?;
         let found = read(&state.auth)?;

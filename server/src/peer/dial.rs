@@ -4,7 +4,7 @@ use super::hello::{Hello, Lane};
 use super::timeouts::Timeouts;
 use crate::config::Config;
 use crate::config::urls::{Scheme, Url};
-use crate::eager;
+use crate::fast_path_tasks;
 use crate::limits::PEER_FRAME_BYTES;
 use crate::tls::{Socket, Tls};
 use futures_util::stream::{BoxStream, FuturesUnordered, StreamExt};
@@ -29,6 +29,7 @@ pub(super) struct Dialer {
     pub(super) hello: Hello,
     /// For URLs that ask for it.
     pub(super) tls: Option<Arc<Tls>>,
+    /// The local address; `None` leaves it to the system.
     pub(super) source: Option<IpAddr>,
     pub(super) timeouts: Timeouts,
     pub(super) ping_interval: Duration,
@@ -42,9 +43,9 @@ impl Dialer {
 
     /// Dials a member's URLs side by side, each a little after the one before. Returns the outcomes as they come.
     pub(super) fn connect_each(&self, urls: Vec<Url>) -> BoxStream<'_, (Url, Result<Channel, String>)> {
-        let connect = |(place, url): (u32, Url)| async move {
-            if place > 0 {
-                sleep(FALLBACK_DELAY * place).await;
+        let connect = |(position, url): (u32, Url)| async move {
+            if position > 0 {
+                sleep(FALLBACK_DELAY * position).await;
             }
             let connected = self.connect(&url).await;
             (url, connected)
@@ -55,14 +56,17 @@ impl Dialer {
     async fn open(&self, url: &Url) -> Result<Channel, String> {
         let transport = Transport { tls: self.tls.as_deref(), source: self.source, timeouts: self.timeouts };
         let stream = transport.dial(url, b"h2").await.map_err(|error| error.to_string())?;
+
+        // tonic reconnects through its connector. This one gives out the stream once, and fails after that.
         let mut stream = Some(TokioIo::new(stream));
         let connector = tower::service_fn(move |_| {
             let stream = stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected));
             async move { stream }
         });
-        let endpoint = Endpoint::from_shared(origin(url)).map_err(|error| error.to_string())?;
-        let endpoint = endpoint
-            .executor(eager::Executor)
+
+        let endpoint = Endpoint::from_shared(origin(url))
+            .map_err(|error| error.to_string())?
+            .executor(fast_path_tasks::Executor)
             .tcp_nodelay(true)
             // Only the parts of snapshots come back in large messages; each frame costs both sides a system call.
             .max_frame_size(PEER_FRAME_BYTES)
@@ -72,7 +76,7 @@ impl Dialer {
         endpoint.connect_with_connector(connector).await.map_err(|error| explain(&error))
     }
 
-    /// Wraps a message to `to`.
+    /// Makes a request to member `to`, with this member's handshake.
     pub(super) fn request<T>(&self, message: T, to: MemberId, lane: Lane) -> tonic::Request<T> {
         self.hello.request(message, to, lane)
     }
@@ -100,12 +104,15 @@ impl<'a> Transport<'a> {
 
     /// Connects to a URL of another member; `protocol` is the ALPN protocol name.
     ///
-    /// - Errors: of the lookup, the connection or the handshake. `ConnectionRefused` only if every address refuses: the
-    ///   guards of a recovery take it as proof that no member listens.
+    /// # Errors
+    ///
+    /// The lookup, the connection or the handshake fails. The kind is `ConnectionRefused` only if every address
+    /// refuses, because the guards of a recovery take that as proof that no member listens.
     pub(crate) async fn dial(&self, url: &Url, protocol: &[u8]) -> io::Result<Connection> {
         let Timeouts { connect, silence } = self.timeouts;
         let late = |what, time| io::Error::new(ErrorKind::TimedOut, format!("no {what} within {time:?}"));
         let host = host(url);
+
         let socket = match url.socket_path() {
             Some(path) => {
                 let connected = timeout(connect, UnixStream::connect(path)).await;
@@ -119,10 +126,12 @@ impl<'a> Transport<'a> {
         if !url.is_secure() {
             return Ok(Either::Left(socket));
         }
+
         let needed = "https between members needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file";
         let tls = self.tls.ok_or_else(|| io::Error::new(ErrorKind::Unsupported, needed))?;
-        let secured = timeout(silence, tls.connect(host, socket, protocol)).await;
-        Ok(Either::Right(Box::new(secured.map_err(|_| late("TLS handshake", silence))??)))
+        let handshake = timeout(silence, tls.connect(host, socket, protocol)).await;
+        let secured = handshake.map_err(|_| late("TLS handshake", silence))??;
+        Ok(Either::Right(Box::new(secured)))
     }
 }
 
@@ -143,10 +152,13 @@ fn origin(url: &Url) -> String {
 
 /// An error with its causes: the library's own message says only that the connection failed.
 pub(super) fn explain(error: &(dyn Error + 'static)) -> String {
+    // A status displays its causes in debug format, so only its message is taken.
+    let mut text = match error.downcast_ref::<tonic::Status>() {
+        Some(status) if !status.message().is_empty() => status.message().to_owned(),
+        _ => error.to_string(),
+    };
+
     let causes = std::iter::successors(error.source(), |cause| (**cause).source());
-    // A status displays its causes in debug format.
-    let message = error.downcast_ref::<tonic::Status>().map(tonic::Status::message).filter(|text| !text.is_empty());
-    let mut text = message.map_or_else(|| error.to_string(), str::to_owned);
     for cause in causes.map(ToString::to_string) {
         if !text.contains(&cause) {
             text = format!("{text}: {cause}");

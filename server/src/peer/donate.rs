@@ -7,8 +7,9 @@ use super::{LocalMember, offer};
 use futures_util::FutureExt;
 use futures_util::future::ready;
 use mechi_core::outcome::Error;
+use mechi_core::recovery::repair;
+use mechi_core::snapshot;
 use mechi_core::types::{Index, MemberId, Term};
-use mechi_core::{repair, snapshot};
 use tokio::task::spawn_blocking;
 
 impl Peers {
@@ -19,8 +20,8 @@ impl Peers {
             let listed = snapshot::list(&shared.config.disk, &shared.config.snapshots);
             let (snapshots, _) = listed.map_err(|error| error.to_string())?;
             let Some(manifest) = repair::covering(&snapshots, barrier) else { return Ok(None) };
-            let (index, term) = (manifest.index(), manifest.term());
-            offer::pin(&shared, index, term).map(|()| Some((index, term)))
+
+            offer::pin(&shared, manifest.index(), manifest.term()).map(|()| Some((manifest.index(), manifest.term())))
         };
         spawn_blocking(pin).await.map_err(|_| String::from("this member stops"))?
     }
@@ -29,7 +30,10 @@ impl Peers {
     pub async fn fetch_donated(config: PeersConfig, donor: MemberId, index: Index, term: Term) -> Result<u64, String> {
         let urls = config.others.iter().filter(|(id, _)| *id == donor).flat_map(|(_, urls)| urls.clone()).collect();
         let peers = Self::idle(config, no_member(), PROTOCOL);
-        let (member, offer) = (peers.shared.know(donor, urls), Offer { from: donor, index, term });
+        let member = peers.shared.know(donor, urls);
+
+        // A fetch gives up unless its offer is the wanted one.
+        let offer = Offer { from: donor, index, term };
         peers.shared.wanted.send_replace(Some(offer.clone()));
         Taking::new(peers.shared.clone(), offer).run(&member).await.map_err(|error| error.to_string())
     }

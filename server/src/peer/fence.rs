@@ -1,8 +1,8 @@
 //! Stops the members of a cluster that this one has replaced, so that only one of the two accepts writes.
 //!
-//! An old member that calls is refused with its removal. After a recovery, or a restore at an old address, the members also
-//! call the old addresses, since the old members may not know theirs. If such a call finds a second successor, the one with
-//! fewer members stops.
+//! An old member that calls is refused with its removal. After a recovery, or a restore at an old address, the members
+//! also call the old addresses, since the old members may not know theirs. If such a call finds a second successor, the
+//! one with fewer members stops.
 
 use super::hello::{self, Lane, Removal};
 use super::shared::Shared;
@@ -33,63 +33,92 @@ pub struct Fence {
 
 /// Handles a call between a cluster and its successor, in either direction; other calls pass.
 ///
-/// - Errors: the refusal of such a call.
+/// # Errors
+///
+/// The refusal of such a call. If the caller's cluster is the one that goes on, this member is also told to stop.
 pub(super) fn check(shared: &Shared, metadata: &MetadataMap) -> Result<(), Status> {
     let own = shared.config.cluster_id;
-    let Some((cluster, from)) = hello::sender(metadata).filter(|(cluster, _)| *cluster != own) else { return Ok(()) };
+    let Some((cluster, from)) = hello::sender(metadata) else { return Ok(()) };
+    if cluster == own {
+        return Ok(());
+    }
+
+    // This cluster has replaced the caller's.
     let fence = (shared.local.fence)().unwrap_or_default();
     if fence.clusters.contains(&cluster) {
         return Err(Removal::Replaced { by: own }.refusal(from));
     }
-    let replaced = hello::replaced_clusters(metadata);
-    if replaced.contains(&own) {
+
+    // The caller's cluster has replaced this one.
+    let replaced_by_caller = hello::replaced_clusters(metadata);
+    if replaced_by_caller.contains(&own) {
         (shared.local.removed)(Removal::Replaced { by: cluster });
-    } else if !replaced.iter().any(|old| fence.clusters.contains(old)) {
-        return Ok(());
-    } else if (fence.members as u64, own) > (hello::members(metadata), cluster) {
-        return Err(hello::outranking(own));
-    } else {
-        (shared.local.outranked)(cluster);
+        return Err(giving_way_to(cluster));
     }
-    Err(Status::unavailable(format!("this member stops, since cluster {cluster:x} continues instead of its own")))
+
+    let has_common_predecessor = replaced_by_caller.iter().any(|old| fence.clusters.contains(old));
+    if !has_common_predecessor {
+        return Ok(());
+    }
+
+    // Of two successors, the one with more members goes on. The higher id breaks a tie.
+    let own_rank = (fence.members as u64, own);
+    let caller_rank = (hello::members(metadata), cluster);
+    if own_rank > caller_rank {
+        return Err(hello::outranking(own));
+    }
+    (shared.local.outranked)(cluster);
+    Err(giving_way_to(cluster))
+}
+
+fn giving_way_to(cluster: u64) -> Status {
+    Status::unavailable(format!("this member stops, since cluster {cluster:x} continues instead of its own"))
 }
 
 /// Calls the addresses of the replaced clusters until this member stops.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let calling = async {
-        let mut pause = PEER_DIAL_PAUSE_MIN;
-        // A slow address is not called twice at once, and does not delay the others.
-        let (mut calls, mut open) = (FuturesUnordered::new(), BTreeSet::new());
-        while let Some(Fence { clusters, members, addresses }) = (shared.local.fence)() {
-            for address in addresses {
-                if !clusters.is_empty() && open.insert(address.clone()) {
-                    calls.push(
-                        call(&shared, clusters.clone(), members, address.0, address.1.clone()).map(move |()| address),
-                    );
-                }
-            }
-            let mut paused = pin!(sleep(pause));
-            loop {
-                tokio::select! {
-                    Some(address) = calls.next() => open.remove(&address),
-                    () = &mut paused => break,
-                };
-            }
-            pause = (pause * 2).min(FENCE_PAUSE_MAX);
-        }
-    };
     tokio::select! {
         () = shared.stopped() => {}
-        () = calling => {}
+        () = call_in_rounds(&shared) => {}
+    }
+}
+
+/// Calls every address once per round, with growing pauses between the rounds. Ends if there is no fence.
+async fn call_in_rounds(shared: &Shared) {
+    let mut pause = PEER_DIAL_PAUSE_MIN;
+    // A call may outlast its round. So a slow address does not delay the others, and is not called twice at once.
+    let mut calls = FuturesUnordered::new();
+    let mut being_called = BTreeSet::new();
+
+    while let Some(Fence { clusters, members, addresses }) = (shared.local.fence)() {
+        for address in addresses {
+            if !clusters.is_empty() && being_called.insert(address.clone()) {
+                let (member, url) = address.clone();
+                calls.push(call(shared, clusters.clone(), members, member, url).map(move |()| address));
+            }
+        }
+
+        let mut round_end = pin!(sleep(pause));
+        loop {
+            tokio::select! {
+                Some(address) = calls.next() => being_called.remove(&address),
+                () = &mut round_end => break,
+            };
+        }
+        pause = (pause * 2).min(FENCE_PAUSE_MAX);
     }
 }
 
 /// Names the replaced `clusters` to one address. A failure does not matter: the call is repeated.
 async fn call(shared: &Shared, clusters: Vec<u64>, members: usize, member: MemberId, url: Url) {
     let Ok(channel) = shared.dialer.connect(&url).await else { return };
+
     let request = hello::replacing(shared.dialer.request(PeerProbe {}, member, Lane::Urgent), &clusters, members);
-    let called = timeout(shared.dialer.timeouts.first_response(&url), PeerClient::new(channel).probe(request)).await;
-    if let Some(rival) = called.ok().and_then(Result::err).as_ref().and_then(hello::rival) {
+    let answer = timeout(shared.dialer.timeouts.first_response(&url), PeerClient::new(channel).probe(request)).await;
+
+    if let Ok(Err(refusal)) = answer
+        && let Some(rival) = hello::rival(&refusal)
+    {
         (shared.local.outranked)(rival);
     }
 }

@@ -10,9 +10,13 @@ use super::shared::{Member, Shared};
 use crate::failpoint::failpoint;
 use crate::fatal::end_process;
 use crate::limits::PEER_MANIFEST_BYTES_MAX;
-use crate::storage::pins::PART;
-use mechi_core::disk::own::{self, Folder};
+use crate::storage::pinned_files::PART;
+use crate::storage::recovery::folder::{self, STORE_DIR};
+use crate::storage::space;
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, File, join};
+use mechi_core::keeper::bytes_to_install;
+use mechi_core::limits::STORE_SPARE_BYTES;
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
 use mechi_core::snapshot::chunk::{self, Chunk};
@@ -140,6 +144,16 @@ async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
     }
 }
 
+/// Gives up spare files until `bytes` are free; refuses the snapshot if there are no more.
+fn make_room(Shared { config, .. }: &Shared, bytes: u64) -> Result<(), FetchError> {
+    while let Some(size) = space::size_of(config.disk.root()).filter(|size| size.free < bytes) {
+        if !(config.free_spare)(bytes - size.free) {
+            return Err(FetchError::Full(format!("{bytes} bytes must be free, and {} are", size.free)));
+        }
+    }
+    Ok(())
+}
+
 /// The fetch of one snapshot.
 pub(super) struct Taking {
     shared: Arc<Shared>,
@@ -162,6 +176,8 @@ impl Taking {
             return Ok(0);
         }
         let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
+        // The manifest says how much room the chunks need, but must fit itself.
+        self.on_disk(|shared| make_room(shared, STORE_SPARE_BYTES)).await?;
         // Manifests of different members differ, so a part of one is not continued.
         self.fetched.push(part(&name));
         puller.pull(&name, None, PEER_MANIFEST_BYTES_MAX, false).await?;
@@ -170,7 +186,7 @@ impl Taking {
         let missing = self.missing(&manifest).await?;
         // On a full disk, their parts from earlier attempts are removed too.
         self.fetched.extend(missing.iter().map(|chunk| part(&chunk.name())));
-        self.make_room(&missing).await?;
+        self.make_room(&manifest, &missing).await?;
         self.fetched.extend(missing.iter().map(Chunk::name));
         for chunk in &missing {
             self.fetch_chunk(&mut puller, chunk).await?;
@@ -232,7 +248,7 @@ impl Taking {
             let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
             let wanted: BTreeSet<String> =
                 manifest.chunks.iter().map(Chunk::name).chain([manifest.name()]).map(|name| part(&name)).collect();
-            own::remove_all(disk, Folder::Snapshots, dir, |name| name.ends_with(PART) && !wanted.contains(name));
+            own_files::remove_all(disk, Folder::Snapshots, dir, |name| name.ends_with(PART) && !wanted.contains(name));
             let mut missing = Vec::new();
             let mut seen = BTreeSet::new();
             for chunk in &manifest.chunks {
@@ -250,21 +266,13 @@ impl Taking {
         .await
     }
 
-    /// Deletes spare files until the chunks fit and leave room for the WAL; refuses the snapshot if there are no more.
-    async fn make_room(&self, missing: &[Chunk]) -> Result<(), FetchError> {
-        let wanted: u64 = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
-        self.on_disk(move |Shared { config, .. }| {
-            loop {
-                let ((_, free), reserve) =
-                    (crate::storage::space::disk_bytes(config.disk.root())?, config.reserve_bytes);
-                if wanted.saturating_add(reserve) <= free {
-                    return Ok(());
-                }
-                if !(config.free_spare)() {
-                    let why = format!("{wanted} bytes are to come, {free} are free, and {reserve} must stay free");
-                    return Err(FetchError::Full(why));
-                }
-            }
+    /// Makes room for the chunks, and for the database that the next start must rebuild from them.
+    async fn make_room(&self, manifest: &Manifest, missing: &[Chunk]) -> Result<(), FetchError> {
+        let snapshot = manifest.bytes();
+        let missing = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
+        self.on_disk(move |shared| {
+            let database = folder::bytes(&shared.config.disk.resolve(STORE_DIR));
+            make_room(shared, bytes_to_install(snapshot, missing, database).saturating_add(shared.config.reserve_bytes))
         })
         .await
     }
@@ -326,7 +334,7 @@ impl Taking {
         let removed = self.on_disk(move |shared| {
             for name in names {
                 // Most were renamed, or never created.
-                own::remove(&shared.config.disk, Folder::Snapshots, &shared.config.snapshots, &name);
+                own_files::remove(&shared.config.disk, Folder::Snapshots, &shared.config.snapshots, &name);
             }
             Ok(())
         });

@@ -1,12 +1,17 @@
-//! The handshake: the metadata of every call between members name caller, receiver and protocol.
+//! The handshake between members.
+//!
+//! An address proves nothing: another member, or a member of another cluster, may have taken it over. So the metadata
+//! of every call name the protocol, the cluster, the caller and the intended receiver, and the receiver refuses any
+//! call that is not meant for it ([`Hello::check`]).
+//!
+//! The metadata also carry what members must learn before they accept raft's messages from each other: the caller's
+//! URLs and feature level, its [`History`], and the clusters that it has replaced. A refusal's metadata can tell the
+//! caller of its [`Removal`].
 
 use crate::config::urls::Url;
-use mechi_core::feature;
+use mechi_core::feature_level;
 use mechi_core::limits::PREDECESSORS_MAX;
 use mechi_core::types::MemberId;
-use parking_lot::Mutex;
-use std::collections::VecDeque;
-use std::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
@@ -105,11 +110,14 @@ pub enum Removal {
 impl Removal {
     /// The removal that a refusal tells of, if there is one.
     pub fn of(refusal: &Status) -> Option<Self> {
-        let successor = number(refusal.metadata(), SUCCESSOR_KEY, 16);
-        refusal
-            .metadata()
-            .contains_key(REMOVED_KEY)
-            .then(|| successor.map_or(Self::Removed, |by| Self::Replaced { by }))
+        if !refusal.metadata().contains_key(REMOVED_KEY) {
+            return None;
+        }
+
+        match number(refusal.metadata(), SUCCESSOR_KEY, 16) {
+            Some(by) => Some(Self::Replaced { by }),
+            None => Some(Self::Removed),
+        }
     }
 
     /// The refusal that tells `member` of its removal.
@@ -149,26 +157,31 @@ pub struct Expecting {
     pub urls: Vec<Url>,
 }
 
-/// The sender of a call, unless that only names replaced clusters.
+/// The sender of a call, unless the call is a fence's. A fence expects no member of its own cluster here.
 pub fn expecting_caller(headers: &http::HeaderMap) -> Option<Expecting> {
+    if headers.contains_key(REPLACES_KEY) {
+        return None;
+    }
+
     let metadata = MetadataMap::from_headers(headers.clone());
-    let (cluster, member) = sender(&metadata).filter(|_| !headers.contains_key(REPLACES_KEY))?;
+    let (cluster, member) = sender(&metadata)?;
     Some(Expecting { cluster, member, urls: peer_urls(&metadata) })
 }
 
+/// The caller's peer URLs, without those that cannot be parsed.
 fn peer_urls(metadata: &MetadataMap) -> Vec<Url> {
-    let urls = metadata.get(URLS_KEY).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let urls = text(metadata, URLS_KEY).unwrap_or_default();
     urls.split(',').filter_map(|url| Url::parse(url).ok()).collect()
 }
 
-/// Names the clusters that the caller's has replaced, and the number of its members.
+/// Makes `request` a fence's call: it names the clusters that this one has replaced, and the number of its members.
 pub(super) fn replacing<T>(mut request: Request<T>, clusters: &[u64], members: usize) -> Request<T> {
     request.metadata_mut().insert(REPLACES_KEY, hexadecimal(clusters));
     request.metadata_mut().insert(MEMBERS_KEY, MetadataValue::from(members));
     request
 }
 
-/// That number of members.
+/// The number of members that a fence's call names.
 pub(super) fn members(metadata: &MetadataMap) -> u64 {
     number(metadata, MEMBERS_KEY, 10).unwrap_or_default()
 }
@@ -181,14 +194,14 @@ pub(super) fn outranking(own: u64) -> Status {
     refusal
 }
 
-/// The cluster in such a refusal.
+/// The cluster that goes on, if `refusal` was made by [`outranking`].
 pub(super) fn rival(refusal: &Status) -> Option<u64> {
     number(refusal.metadata(), RIVAL_KEY, 16)
 }
 
-/// The clusters that the caller's has replaced, if the call is there to say so.
+/// The replaced clusters that a fence's call names; none for any other call.
 pub(super) fn replaced_clusters(metadata: &MetadataMap) -> Vec<u64> {
-    let ids = metadata.get(REPLACES_KEY).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let ids = text(metadata, REPLACES_KEY).unwrap_or_default();
     ids.split(',').take(PREDECESSORS_MAX).filter_map(|id| u64::from_str_radix(id, 16).ok()).collect()
 }
 
@@ -202,20 +215,26 @@ pub struct History {
 }
 
 impl History {
-    pub(super) fn tell<T>(self, mut request: Request<T>) -> Request<T> {
+    /// Adds this history to the metadata of `request`.
+    pub(super) fn add_to<T>(self, mut request: Request<T>) -> Request<T> {
         request.metadata_mut().insert(TO_BOOT_KEY, MetadataValue::from(self.boot));
         request.metadata_mut().insert(FOUNDING_KEY, MetadataValue::from(self.founding));
         request
     }
 
-    pub(super) fn told(metadata: &MetadataMap) -> Option<Self> {
+    /// The history in the metadata of a call, if it has one.
+    pub(super) fn of(metadata: &MetadataMap) -> Option<Self> {
         let founding = number(metadata, FOUNDING_KEY, 10)?.try_into().ok()?;
         Some(Self { boot: number(metadata, TO_BOOT_KEY, 10)?, founding })
     }
 }
 
+fn text<'a>(metadata: &'a MetadataMap, key: &str) -> Option<&'a str> {
+    metadata.get(key)?.to_str().ok()
+}
+
 fn number(metadata: &MetadataMap, key: &str, radix: u32) -> Option<u64> {
-    u64::from_str_radix(metadata.get(key)?.to_str().ok()?, radix).ok()
+    u64::from_str_radix(text(metadata, key)?, radix).ok()
 }
 
 fn hexadecimal(ids: &[u64]) -> MetadataValue<Ascii> {
@@ -228,11 +247,14 @@ impl Hello {
     pub fn request<T>(&self, message: T, to: MemberId, lane: Lane) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
+
         metadata.insert(PROTOCOL_KEY, MetadataValue::from(self.protocol));
         metadata.insert(VERSION_KEY, MetadataValue::from_static(env!("CARGO_PKG_VERSION")));
         metadata.insert(LANE_KEY, MetadataValue::from_static(lane.name()));
-        metadata.insert(LEVEL_KEY, MetadataValue::from(feature::LEVEL));
-        if let Some(urls) = self.urls.parse().ok().filter(|_| !self.urls.is_empty()) {
+        metadata.insert(LEVEL_KEY, MetadataValue::from(feature_level::LEVEL));
+        if !self.urls.is_empty()
+            && let Ok(urls) = self.urls.parse::<MetadataValue<Ascii>>()
+        {
             metadata.insert(URLS_KEY, urls);
         }
         for (key, id) in [(CLUSTER_KEY, self.cluster), (FROM_KEY, self.own.0), (TO_KEY, to.0)] {
@@ -241,26 +263,54 @@ impl Hello {
         request
     }
 
-    /// Checks a caller; `standing` looks up the membership of an id. `welcome` registers a caller that sent its peer
-    /// URLs and whose addition this member has not applied yet; it returns `None` if there are too many peers.
+    /// Checks the handshake of a call. Returns the caller's entry among the members, and what it says of itself.
     ///
-    /// - Errors: `FailedPrecondition` with a sentence that names both sides.
+    /// `standing` looks up the membership of an id. This member may have yet to apply the caller's addition, so
+    /// `welcome` registers an unknown caller that has sent its peer URLs. It returns `None` if there are too many
+    /// peers.
+    ///
+    /// # Errors
+    ///
+    /// `FailedPrecondition`, with a sentence that names both sides.
     pub fn check<M>(
         &self,
         metadata: &MetadataMap,
         standing: impl Fn(MemberId) -> Standing<M>,
         welcome: impl Fn(MemberId, Vec<Url>) -> Option<M>,
     ) -> Result<(M, Caller), Status> {
-        let text = |key| metadata.get(key).and_then(|value| value.to_str().ok());
-        let refuse = |why: String| Status::failed_precondition(why);
         let own = self.own;
-        let number = |key, radix| {
+        let version = text(metadata, VERSION_KEY).unwrap_or("unknown").to_owned();
+        let from = self.check_addressing(metadata, &version)?;
+
+        let urls = peer_urls(metadata);
+        let member = match standing(from) {
+            Standing::Member(member) => Some(member),
+            Standing::Removed => return Err(Removal::Removed.refusal(from)),
+            Standing::Stranger if urls.is_empty() => None,
+            Standing::Stranger => welcome(from, urls.clone()),
+        };
+        let Some(member) = member else {
+            let why = format!("member {from} is not among the members that member {own} knows");
+            return Err(Status::failed_precondition(why));
+        };
+
+        let lane = if text(metadata, LANE_KEY) == Some(Lane::Bulk.name()) { Lane::Bulk } else { Lane::Urgent };
+        // A caller that sends no feature level supports level 0.
+        let feature_level = text(metadata, LEVEL_KEY).and_then(|level| level.parse().ok()).unwrap_or_default();
+        Ok((member, Caller { from, version, lane, feature_level, urls }))
+    }
+
+    /// Checks that a call has this member's protocol, and is meant for its cluster and for itself. Returns the caller.
+    fn check_addressing(&self, metadata: &MetadataMap, version: &str) -> Result<MemberId, Status> {
+        let own = self.own;
+        let refuse = |why: String| Status::failed_precondition(why);
+        let required = |key: &str, radix: u32| {
             number(metadata, key, radix)
                 .ok_or_else(|| refuse(format!("the caller of member {own} does not say its {key}")))
         };
-        let protocol = number(PROTOCOL_KEY, 10)?;
-        let version = text(VERSION_KEY).unwrap_or("unknown").to_owned();
-        let from = MemberId(number(FROM_KEY, 16)?);
+
+        let protocol = required(PROTOCOL_KEY, 10)?;
+        let from = MemberId(required(FROM_KEY, 16)?);
         if protocol != self.protocol {
             return Err(refuse(format!(
                 "member {from} (version {version}) speaks protocol {protocol}, member {own} (version {}) protocol {}",
@@ -268,49 +318,18 @@ impl Hello {
                 self.protocol
             )));
         }
-        let cluster = number(CLUSTER_KEY, 16)?;
+
+        let cluster = required(CLUSTER_KEY, 16)?;
         if cluster != self.cluster {
             let ours = self.cluster;
             return Err(refuse(format!("member {from} {OTHER_CLUSTER} {cluster:x}, member {own} to cluster {ours:x}")));
         }
-        let to = MemberId(number(TO_KEY, 16)?);
+
+        let to = MemberId(required(TO_KEY, 16)?);
         if to != own {
             return Err(refuse(format!("member {from} means to reach member {to}, but this is member {own}")));
         }
-        let urls = peer_urls(metadata);
-        let member = match standing(from) {
-            Standing::Member(member) => member,
-            Standing::Removed => return Err(Removal::Removed.refusal(from)),
-            Standing::Stranger => {
-                let taken_in = if urls.is_empty() { None } else { welcome(from, urls.clone()) };
-                taken_in
-                    .ok_or_else(|| refuse(format!("member {from} is not among the members that member {own} knows")))?
-            }
-        };
-        let lane = if text(LANE_KEY) == Some(Lane::Bulk.name()) { Lane::Bulk } else { Lane::Urgent };
-        // A caller that sends no feature level supports level 0.
-        let feature_level = text(LEVEL_KEY).and_then(|text| text.parse().ok()).unwrap_or_default();
-        Ok((member, Caller { from, version, lane, feature_level, urls }))
-    }
-}
-
-/// Limits how often the same text is logged.
-#[derive(Debug, Default)]
-pub(super) struct Once {
-    said: Mutex<VecDeque<(Instant, String)>>,
-}
-
-impl Once {
-    /// Whether this text may be logged now: a new one, or long after it was logged last.
-    pub(super) fn may_log(&self, text: &str) -> bool {
-        let (mut said, now) = (self.said.lock(), Instant::now());
-        said.retain(|(at, _)| now.saturating_duration_since(*at) < crate::limits::PEER_LOG_PAUSE);
-        if said.iter().any(|(_, one)| one == text) {
-            return false;
-        }
-        said.truncate(crate::limits::PEER_LOG_TEXTS_MAX - 1);
-        said.push_front((now, text.to_owned()));
-        true
+        Ok(from)
     }
 }
 
@@ -335,7 +354,7 @@ mod tests {
         let request = hello(0xa).request((), MemberId(0xb), Lane::Bulk);
         let ((), caller) = hello(0xb).check(request.metadata(), member_a, refused).unwrap();
         assert_eq!((caller.from, caller.lane), (MemberId(0xa), Lane::Bulk));
-        assert_eq!(caller.feature_level, feature::LEVEL);
+        assert_eq!(caller.feature_level, feature_level::LEVEL);
     }
 
     #[test]

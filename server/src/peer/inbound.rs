@@ -1,14 +1,19 @@
 //! The service for other members, on the peer URLs.
+//!
+//! Every call begins with a check of its handshake. A call of `messages` then gets a task that passes the caller's
+//! messages to this member, for as long as the connection lasts. A new call on the same lane ends the task of the old
+//! one.
 
 use super::fetch::Offer;
 use super::hello::{Caller, Lane};
 use super::lease;
+use super::offer::Answer;
 use super::serve;
 use super::shared::{Member, Shared};
 use crate::limits::PEER_STOP_GRACE;
 use futures_util::stream;
 use futures_util::{Stream, StreamExt};
-use mechi_core::feature;
+use mechi_core::feature_level;
 use mechi_core::input::Input;
 use mechi_core::types::LeaseId;
 use mechi_proto::mechipeerpb::peer_message::Message;
@@ -26,27 +31,28 @@ use tonic::{Request, Response, Status, Streaming};
 /// Answers the calls of other members.
 pub(super) struct Inbound(pub(super) Arc<Shared>);
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Peer for Inbound {
-    type MessagesStream = Answers<PeerEnd>;
-    type FetchStream = Answers<FetchPart>;
+    type MessagesStream = ResponseStream<PeerEnd>;
+    type FetchStream = ResponseStream<FetchPart>;
 
     async fn messages(
         &self,
         request: Request<Streaming<PeerMessage>>,
     ) -> Result<Response<Self::MessagesStream>, Status> {
         let (member, caller) = self.0.admit(request.metadata())?;
-        let (id, lane) = (member.id, caller.lane);
+        let Caller { lane, version, feature_level, urls, .. } = caller;
+
         let (number, replaced) = member.begin_inbound(lane);
         member.heard();
-        let Caller { version, feature_level, urls, .. } = caller;
         if !urls.is_empty() {
             member.moved(urls);
         }
+
         tracing::debug!(member = member.label, lane = lane.name(), version, feature_level, "another member talks");
-        if feature_level < feature::LEVEL && lane == Lane::Bulk {
+        if feature_level < feature_level::LEVEL && lane == Lane::Bulk {
             tracing::info!(
                 member = member.label,
                 version,
@@ -54,14 +60,16 @@ impl Peer for Inbound {
                 "this member is older: new commands are refused until it is upgraded"
             );
         }
-        (self.0.local.input)(Input::Supports { member: id, level: feature_level });
+        (self.0.local.input)(Input::Supports { member: member.id, level: feature_level });
+
         let (end, ended) = oneshot::channel();
-        let shared = self.0.clone();
-        let receiving = Receiving { shared, member, lane, number };
+        let receiving = Receiving { shared: self.0.clone(), member, lane, number };
         let task = async move { receiving.run(request.into_inner(), replaced, end).await };
         if !self.0.spawn(task) {
             return Err(Status::unavailable("this member stops"));
         }
+
+        // The response has a single item, which tells the caller whether the stream has ended in order.
         let answers = stream::once(async move {
             match ended.await {
                 Ok(()) => Ok(PeerEnd {}),
@@ -90,21 +98,22 @@ impl Peer for Inbound {
 
     async fn time_to_live(&self, request: Request<PeerLeaseRequest>) -> Result<Response<PeerLeaseResponse>, Status> {
         self.0.admit(request.metadata())?;
-        let remaining = (self.0.local.time_to_live)(LeaseId(request.into_inner().id)).await;
-        let remaining = remaining.map_err(lease::to_status)?;
-        let answer = remaining.map_or_else(PeerLeaseResponse::default, |remaining| PeerLeaseResponse {
-            ttl: remaining.ttl,
-            granted_ttl: remaining.granted_ttl,
-        });
+
+        let lease = LeaseId(request.into_inner().id);
+        let answer = match (self.0.local.time_to_live)(lease).await.map_err(lease::to_status)? {
+            Some(remaining) => PeerLeaseResponse { ttl: remaining.ttl, granted_ttl: remaining.granted_ttl },
+            None => PeerLeaseResponse::default(),
+        };
         Ok(Response::new(answer))
     }
 }
 
-/// One stream of messages.
+/// One stream of messages from another member.
 struct Receiving {
     shared: Arc<Shared>,
     member: Arc<Member>,
     lane: Lane,
+    /// Tells this stream from later ones on the same lane.
     number: u64,
 }
 
@@ -118,8 +127,8 @@ impl Receiving {
     ) {
         let member = &*self.member;
         let received = self.shared.config.metrics.peer_received_bytes_total.with_label_values(&[&member.label]);
-        let stopped = self.shared.over(member);
-        let mut stopped = std::pin::pin!(stopped);
+        let mut stopped = std::pin::pin!(self.shared.parted_from(member));
+
         loop {
             let message = tokio::select! {
                 biased;
@@ -133,24 +142,28 @@ impl Receiving {
                 _ = &mut replaced => return,
                 message = stream.message() => message,
             };
+
             match message {
                 Ok(Some(message)) => {
                     received.inc_by(message.encoded_len() as u64);
                     member.heard();
-                    self.take(member, message);
+                    self.dispatch(member, message);
                 }
                 Ok(None) => {
                     // An error says that the caller has gone.
                     let _ = end.send(());
                     return;
                 }
-                Err(status) => return self.broken(member, &status),
+                Err(status) => return self.report_break(member, &status),
             }
         }
     }
 
-    fn take(&self, member: &Member, message: PeerMessage) {
-        let (from, input) = (member.id, &self.shared.local.input);
+    /// Passes a message to the member, or to the task that waits for it.
+    fn dispatch(&self, member: &Member, message: PeerMessage) {
+        let from = member.id;
+        let input = &self.shared.local.input;
+
         match message.message {
             Some(Message::Raft(message)) => input(Input::Peer(message)),
             Some(Message::Batch(batch)) => input(Input::Forwarded { from, batch }),
@@ -166,18 +179,19 @@ impl Receiving {
             }
             Some(Message::Taken(taken)) => {
                 // A full queue has only answers to former offers.
-                let _ = member.taken.try_send((taken.index, taken.ok));
+                let _ = member.answers.try_send(Answer { index: taken.index, is_taken: taken.ok });
             }
             // A message of a newer member that this version does not know.
             None => {}
         }
     }
 
-    fn broken(&self, member: &Member, status: &Status) {
+    fn report_break(&self, member: &Member, status: &Status) {
         // A newer connection has replaced this one.
         if !member.is_current(self.lane, self.number) {
             return;
         }
+
         let why = status.message();
         tracing::warn!(member = member.label, lane = self.lane.name(), why, "another member's connection broke");
         self.shared.config.metrics.peer_received_failures_total.with_label_values(&[&member.label]).inc();

@@ -28,7 +28,8 @@ const ERRORS: [Error; 9] = [
 pub(super) async fn keep_alive(shared: &Shared, leader: MemberId, id: LeaseId, time: Duration) -> Result<i64, Error> {
     let mut client = client(shared, leader)?;
     let request = shared.dialer.request(PeerLeaseRequest { id: id.0 }, leader, Lane::Urgent);
-    Ok(answer(timeout(time, client.keep_alive(request)).await)?.ttl)
+    let response = within(time, client.keep_alive(request)).await?;
+    Ok(response.ttl)
 }
 
 /// Asks the leader how long a lease has left.
@@ -40,28 +41,35 @@ pub(super) async fn time_to_live(
 ) -> Result<Option<Remaining>, Error> {
     let mut client = client(shared, leader)?;
     let request = shared.dialer.request(PeerLeaseRequest { id: id.0 }, leader, Lane::Urgent);
-    let PeerLeaseResponse { ttl, granted_ttl } = answer(timeout(time, client.time_to_live(request)).await)?;
+    let PeerLeaseResponse { ttl, granted_ttl } = within(time, client.time_to_live(request)).await?;
+
     // Every lease was granted for at least a second; an overdue one has 0 seconds left.
     Ok((granted_ttl > 0).then_some(Remaining { ttl, granted_ttl }))
 }
 
+/// A client on the urgent connection to `leader`; `NoLeader` while that is down.
 fn client(shared: &Shared, leader: MemberId) -> Result<PeerClient<tonic::transport::Channel>, Error> {
     let member = shared.member(leader).ok_or(Error::NoLeader)?;
     let channel = member.channel.lock().as_ref().map(|(channel, _)| channel.clone());
     channel.map(PeerClient::new).ok_or(Error::NoLeader)
 }
 
-type Answer = Result<Result<Response<PeerLeaseResponse>, Status>, tokio::time::error::Elapsed>;
+/// Waits for the response of `call`, and turns its failure into a lessor's error.
+async fn within(
+    time: Duration,
+    call: impl Future<Output = Result<Response<PeerLeaseResponse>, Status>>,
+) -> Result<PeerLeaseResponse, Error> {
+    let answer = timeout(time, call).await.map_err(|_| Error::Timeout)?;
+    answer.map(Response::into_inner).map_err(|status| from_status(&status))
+}
 
-fn answer(answer: Answer) -> Result<PeerLeaseResponse, Error> {
-    let status = match answer {
-        Err(_) => return Err(Error::Timeout),
-        Ok(Ok(response)) => return Ok(response.into_inner()),
-        Ok(Err(status)) => status,
-    };
-    let known = ERRORS.iter().find(|error| error.to_string() == status.message()).cloned();
-    // The connection broke: it is unknown whether the lease was renewed, and the leader may have changed.
-    Err(known.unwrap_or(Error::LeaderChanged))
+/// Decodes the error that [`to_status`] has encoded.
+fn from_status(status: &Status) -> Error {
+    match ERRORS.iter().find(|error| error.to_string() == status.message()) {
+        Some(error) => error.clone(),
+        // The connection broke: it is unknown whether the lease was renewed, and the leader may have changed.
+        None => Error::LeaderChanged,
+    }
 }
 
 /// Encodes a lessor's error for the other member, which recognises it by its text.

@@ -1,9 +1,22 @@
 //! The connections between members.
 //!
-//! Each direction between two members has two connections, one for urgent messages and one for the rest; files of
-//! snapshots are pulled over a third. docs/reference/formats.md has the messages. In reading order: [`peers`] (the handle),
-//! [`hello`] (the handshake), `timeouts`, `dial`, `queue`, `outbound`, `inbound`, `lease`, `fence`; and for snapshots `offer` and
-//! `serve` on the sender's side, `fetch` and `pull` on the receiver's, and `donate` for a repair.
+//! A heartbeat that waits behind large entries can cause an election. So each direction between two members has two
+//! connections, its *lanes*: one for urgent messages, and one for the rest. Files of snapshots are pulled over a third.
+//! Messages may be lost when a connection breaks or a queue is full, since raft and the proposer send theirs again.
+//! docs/reference/formats.md has the messages.
+//!
+//! In reading order:
+//!
+//! | modules | job |
+//! | --- | --- |
+//! | [`peers`], `shared` | the handle, and the state that its tasks share |
+//! | [`hello`], `timeouts`, `dial` | the handshake, and how connections are opened |
+//! | `queue`, `outbound`, `inbound` | sending and receiving messages |
+//! | `lease` | questions to the leader's lessor |
+//! | `fence` | stopping the members of a replaced cluster |
+//! | `offer`, `serve` | the sender's side of a snapshot |
+//! | `fetch`, `pull` | the receiver's side |
+//! | `donate` | snapshots for a repair |
 
 mod dial;
 mod donate;
@@ -12,6 +25,7 @@ mod fetch;
 pub mod hello;
 mod inbound;
 mod lease;
+mod log_limit;
 mod offer;
 mod outbound;
 pub mod peers;
@@ -80,11 +94,13 @@ type SnapshotReceived = Box<dyn Fn(Index, Term) + Send + Sync>;
 
 /// The member of this process, as its connections use it. No function may block.
 pub struct LocalMember {
-    /// Receives messages from other members, and connection and delivery events. An [`Input::Reset`] comes once until
-    /// the other member is heard of again, and never for a connection that was not made.
+    /// Receives messages from other members, and connection and delivery events.
+    ///
+    /// [`Input::Reset`] comes only for a connection that was established, and only once until the other member is heard
+    /// from again.
     pub input: Box<dyn Fn(Input) + Send + Sync>,
-    /// Takes the last entry of an offered snapshot that was fetched, verified and made durable, and its state if that
-    /// was restored meanwhile. Called again if the snapshot is offered again before it is installed.
+    /// Takes the last entry of an offered snapshot that was fetched, verified and made durable. It is called again if
+    /// the snapshot is offered again before it is installed.
     pub snapshot_received: SnapshotReceived,
     /// Another member says that this one was removed from the cluster.
     pub removed: Box<dyn Fn(Removal) + Send + Sync>,

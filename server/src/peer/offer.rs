@@ -1,4 +1,11 @@
-//! Offers snapshots to one member, one after the other, and reports each result once.
+//! Offers snapshots to one member, one after the other.
+//!
+//! Raft asks for a snapshot to be sent when a member lags beyond the log. The leader does not push the files. It pins
+//! them, and sends a small offer over the bulk lane. The other member then pulls the files over a connection of its own
+//! (`pull.rs`, `serve.rs`), and answers the offer when it has them.
+//!
+//! Raft sends that member no entries until it learns the result. So every requested snapshot ends in exactly one
+//! [`Input::SnapshotSent`], also if the answer is lost, the member falls silent, or this one stops.
 
 use super::shared::{Member, Shared};
 use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OFFER_REPEAT};
@@ -14,117 +21,155 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until};
 
-/// The task's queues: snapshots to offer, and the other member's answers.
+/// The other member's answer to an offer.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Answer {
+    /// The last entry of the offered snapshot.
+    pub(super) index: Index,
+    /// Whether the member has taken the snapshot.
+    pub(super) is_taken: bool,
+}
+
+/// The inputs of the task.
 pub(super) struct Queues {
+    /// The snapshots to offer, each by the index and term of its last entry.
     pub(super) offers: mpsc::Receiver<(Index, Term)>,
-    pub(super) taken: mpsc::Receiver<(Index, bool)>,
+    pub(super) answers: mpsc::Receiver<Answer>,
 }
 
 /// Offers the requested snapshots until this member stops, or the other one has left the cluster.
 pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Queues) {
-    let (member, id) = (&*member, member.id);
-    let network = &shared.config.metrics;
-    let label = [member.label.as_str()];
+    let member = &*member;
+    let inflights = || shared.config.metrics.snapshot_send_inflights_total.with_label_values(&[member.label.as_str()]);
+
+    // A request that has interrupted the offer before it.
     let mut next = None;
     loop {
-        let offer = match next.take() {
-            Some(offer) => offer,
+        let request = match next.take() {
+            Some(request) => Some(request),
             None => tokio::select! {
                 biased;
-                () = shared.over(member) => break,
-                offer = queues.offers.recv() => match offer {
-                    Some(offer) => offer,
-                    None => break,
-                },
+                () = shared.parted_from(member) => None,
+                request = queues.offers.recv() => request,
             },
         };
+        let Some((index, term)) = request else { break };
+        let offer = SnapshotOffer { index, term };
+
         let began = Instant::now();
-        network.snapshot_send_inflights_total.with_label_values(&label).inc();
+        inflights().inc();
         let result = attempt(&shared, member, offer, &mut queues, &mut next).await;
-        network.snapshot_send_inflights_total.with_label_values(&label).dec();
-        let (index, term) = offer;
-        match &result {
-            Ok(()) => {
-                tracing::info!(to = member.label, index, term, "sent database snapshot");
-                network.snapshot_send_success.with_label_values(&label).inc();
-                let took = began.elapsed().as_secs_f64();
-                network.snapshot_send_total_duration_seconds.with_label_values(&label).observe(took);
-            }
-            Err(why) => {
-                // raft repeats the offer at once while the other member cannot be reached.
-                if member.offer_errors.may_log(why) {
-                    tracing::warn!(to = member.label, index, term, why, "failed to send a snapshot");
-                }
-                network.snapshot_send_failures.with_label_values(&label).inc();
-            }
-        }
-        (shared.local.input)(Input::SnapshotSent { to: id, ok: result.is_ok() });
+        inflights().dec();
+
+        report(&shared, member, offer, began, &result);
     }
+
     queues.offers.close();
     while queues.offers.recv().await.is_some() {
-        (shared.local.input)(Input::SnapshotSent { to: id, ok: false });
+        (shared.local.input)(Input::SnapshotSent { to: member.id, ok: false });
     }
 }
 
+/// Reports the result of an offer to the log, the metrics and raft.
+fn report(shared: &Shared, member: &Member, offer: SnapshotOffer, began: Instant, result: &Result<(), String>) {
+    let SnapshotOffer { index, term } = offer;
+    let metrics = &shared.config.metrics;
+    let label = [member.label.as_str()];
+
+    match result {
+        Ok(()) => {
+            tracing::info!(to = member.label, index, term, "sent database snapshot");
+            metrics.snapshot_send_success.with_label_values(&label).inc();
+            let seconds = began.elapsed().as_secs_f64();
+            metrics.snapshot_send_total_duration_seconds.with_label_values(&label).observe(seconds);
+        }
+        Err(why) => {
+            // Raft repeats the offer at once while the other member cannot be reached.
+            if member.offer_errors.may_log(why) {
+                tracing::warn!(to = member.label, index, term, why, "failed to send a snapshot");
+            }
+            metrics.snapshot_send_failures.with_label_values(&label).inc();
+        }
+    }
+    (shared.local.input)(Input::SnapshotSent { to: member.id, ok: result.is_ok() });
+}
+
+/// Offers one snapshot, and waits for the answer. A newer request ends the attempt, and is left in `next`.
 async fn attempt(
     shared: &Arc<Shared>,
     member: &Member,
-    (index, term): (Index, Term),
+    offer: SnapshotOffer,
     queues: &mut Queues,
     next: &mut Option<(Index, Term)>,
 ) -> Result<(), String> {
     let pinning = shared.clone();
-    let pinned = spawn_blocking(move || pin(&pinning, index, term)).await;
+    let pinned = spawn_blocking(move || pin(&pinning, offer.index, offer.term)).await;
     pinned.map_err(|_| String::from("this member stops"))??;
+
     // Drop late answers to earlier offers.
-    while queues.taken.try_recv().is_ok() {}
+    while queues.answers.try_recv().is_ok() {}
+
+    // `fetched_at` moves on whenever the other member pulls a part, which shows that the offer has arrived.
     let mut breaks = member.bulk_breaks.subscribe();
     let offered_at = Instant::now();
     *member.fetched_at.lock() = offered_at;
-    let offer = || member.bulk.push(Message::Offer(SnapshotOffer { index, term })).taken;
-    let mut generation = offer().ok_or("there is no connection with it")?;
+    let fetched_at = || *member.fetched_at.lock();
+
+    let send_offer = || member.bulk.push(Message::Offer(offer)).taken;
+    let mut generation = send_offer().ok_or("there is no connection with it")?;
     // Since when the connection that carried the offer is broken.
     let mut broke_at: Option<Instant> = None;
+
     loop {
-        let deadline = *member.fetched_at.lock() + shared.config.snapshot_silence;
+        let silence_deadline = fetched_at() + shared.config.snapshot_silence;
         tokio::select! {
             biased;
-            () = shared.over(member) => return Err("one of the two members stops".into()),
-            Some((taken, ok)) = queues.taken.recv() => {
-                if taken == index {
-                    return if ok { Ok(()) } else { Err("it could not take it".into()) };
+            () = shared.parted_from(member) => return Err("one of the two members stops".into()),
+
+            Some(answer) = queues.answers.recv() => {
+                if answer.index == offer.index {
+                    return if answer.is_taken { Ok(()) } else { Err("it could not take it".into()) };
                 }
             }
-            Some(offer) = queues.offers.recv() => {
-                *next = Some(offer);
+
+            Some(request) = queues.offers.recv() => {
+                *next = Some(request);
                 return Err("another snapshot takes its place".into());
             }
+
             _ = breaks.changed() => {
                 if !member.bulk.is_up(generation) {
-                    if *member.fetched_at.lock() == offered_at {
+                    let has_begun_to_fetch = fetched_at() != offered_at;
+                    if !has_begun_to_fetch {
                         return Err("the connection broke".into());
                     }
-                    // The files travel on another connection. Raft would answer a failure with a newer snapshot.
+                    // The files travel on another connection, so the fetch may go on. After a failure, raft would ask
+                    // for a newer snapshot.
                     broke_at.get_or_insert_with(Instant::now);
                 }
             }
+
+            // After a break, the offer is sent again: the other member may have restarted, and forgotten it.
             () = sleep(PEER_DIAL_PAUSE_MIN), if broke_at.is_some() => {
-                let heard_at = broke_at.unwrap_or(offered_at).max(*member.fetched_at.lock());
-                // The other member may have restarted, and forgotten the offer.
-                match offer() {
-                    Some(new) => (generation, broke_at) = (new, None),
-                    None if heard_at.elapsed() < shared.dialer.timeouts.silence => {}
-                    None => return Err("the connection broke".into()),
+                let heard_at = broke_at.unwrap_or(offered_at).max(fetched_at());
+                if let Some(new_generation) = send_offer() {
+                    generation = new_generation;
+                    broke_at = None;
+                } else if heard_at.elapsed() >= shared.dialer.timeouts.silence {
+                    return Err("the connection broke".into());
                 }
             }
+
             // The answer is lost if the other member has no connection for it, as while it installs the snapshot.
             () = sleep(PEER_OFFER_REPEAT) => {
-                if member.fetched_at.lock().elapsed() >= PEER_OFFER_REPEAT {
-                    offer();
+                if fetched_at().elapsed() >= PEER_OFFER_REPEAT {
+                    send_offer();
                 }
             }
-            () = sleep_until(deadline.into()) => {
-                if *member.fetched_at.lock() + shared.config.snapshot_silence <= Instant::now() {
+
+            () = sleep_until(silence_deadline.into()) => {
+                // A fetch during the sleep has moved the deadline.
+                if fetched_at() + shared.config.snapshot_silence <= Instant::now() {
                     return Err("it has been silent".into());
                 }
             }
@@ -134,10 +179,13 @@ async fn attempt(
 
 /// Pins the snapshot's files for the other member.
 pub(super) fn pin(shared: &Shared, index: Index, term: Term) -> Result<(), String> {
-    super::serve::repair_if_damaged(shared, &name(index, term));
-    let path = join(&shared.config.snapshots, &name(index, term));
+    let name = name(index, term);
+    super::serve::repair_if_damaged(shared, &name);
+
+    let path = join(&shared.config.snapshots, &name);
     let bytes = disk::read(&shared.config.disk, &path).map_err(|error| error.to_string())?;
     let manifest = Manifest::decode(&bytes, &path).map_err(|error| error.to_string())?;
+
     shared.config.pins.offer(&manifest, shared.config.snapshot_silence);
     Ok(())
 }

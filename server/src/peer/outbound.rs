@@ -1,4 +1,9 @@
 //! The connections to another member: a task for each lane, which reconnects when its connection breaks.
+//!
+//! The task dials the member's URLs, and makes the handshake with the call that carries the messages. That call reads
+//! the lane's queue by itself, so the task then only waits for its end. The pause between attempts doubles up to a
+//! limit. Only a connection that has lasted resets it, so that a member that accepts and then drops connections does
+//! not cause a busy loop.
 
 use super::dial::explain;
 use super::hello::{self, Lane, Removal};
@@ -22,56 +27,59 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
     loop {
         let opened = tokio::select! {
             biased;
-            () = shared.over(member) => return,
+            () = shared.parted_from(member) => return,
             opened = open(&shared, member, lane) => opened,
         };
+
         match opened {
-            Ok(open) => {
+            Ok(connection) => {
                 let began = Instant::now();
-                talk(&shared, member, lane, open).await;
+                keep_open(&shared, member, lane, connection).await;
                 if began.elapsed() >= PEER_STEADY {
                     pause = PEER_DIAL_PAUSE_MIN;
                     continue;
                 }
             }
-            Err(why) => {
-                if member.dial_errors[lane as usize].may_log(&why) {
-                    // Start scripts look for this field of etcd.
-                    let error = why.contains(hello::OTHER_CLUSTER).then_some("cluster ID mismatch");
-                    tracing::warn!(
-                        member = member.label,
-                        lane = lane.name(),
-                        why,
-                        error,
-                        "cannot talk to another member"
-                    );
-                }
-            }
+            Err(why) => log_dial_failure(member, lane, &why),
         }
+
         tokio::select! {
             biased;
-            () = shared.over(member) => return,
+            () = shared.parted_from(member) => return,
             () = sleep(pause) => {}
         }
         pause = (pause * 2).min(PEER_DIAL_PAUSE_MAX);
     }
 }
 
-/// A connection whose handshake the other member accepted.
-struct Open {
+fn log_dial_failure(member: &Member, lane: Lane, why: &str) {
+    if member.dial_errors[lane as usize].may_log(why) {
+        // Start scripts look for this field of etcd.
+        let error = why.contains(hello::OTHER_CLUSTER).then_some("cluster ID mismatch");
+        tracing::warn!(member = member.label, lane = lane.name(), why, error, "cannot talk to another member");
+    }
+}
+
+/// A connection whose handshake the other member has accepted.
+struct Connection {
     channel: Channel,
-    answers: Streaming<PeerEnd>,
+    /// The response of the call that carries the messages. It yields only when that call ends.
+    end: Streaming<PeerEnd>,
 }
 
 /// Tries all of the member's URLs; another member may have taken over one of them.
-async fn open(shared: &Shared, member: &Member, lane: Lane) -> Result<Open, String> {
+async fn open(shared: &Shared, member: &Member, lane: Lane) -> Result<Connection, String> {
     let mut reasons = Vec::new();
-    let mut connections = shared.dialer.connect_each(member.urls());
-    while let Some((url, connected)) = connections.next().await {
-        match async { greet(shared, member, lane, &url, connected?).await }.await {
-            Ok(open) => {
+    let mut channels = shared.dialer.connect_each(member.urls());
+    while let Some((url, connected)) = channels.next().await {
+        let opened = match connected {
+            Ok(channel) => handshake(shared, member, lane, &url, channel).await,
+            Err(why) => Err(why),
+        };
+        match opened {
+            Ok(connection) => {
                 member.reached(url);
-                return Ok(open);
+                return Ok(connection);
             }
             Err(why) => reasons.push(why),
         }
@@ -79,62 +87,58 @@ async fn open(shared: &Shared, member: &Member, lane: Lane) -> Result<Open, Stri
     Err(if reasons.is_empty() { "the member has no peer URL".into() } else { reasons.join("; ") })
 }
 
-async fn greet(shared: &Shared, member: &Member, lane: Lane, url: &Url, channel: Channel) -> Result<Open, String> {
+/// Begins the call that carries the lane's messages, and waits until the other member accepts it.
+async fn handshake(
+    shared: &Shared,
+    member: &Member,
+    lane: Lane,
+    url: &Url,
+    channel: Channel,
+) -> Result<Connection, String> {
     let feed = member.queue(lane).begin();
+    let history = (shared.local.history)(member.id);
+    let request = history.add_to(shared.dialer.request(feed, member.id, lane));
+
     let mut client = PeerClient::new(channel.clone());
-    let request = shared.dialer.request(feed, member.id, lane);
-    let call = client.messages((shared.local.history)(member.id).tell(request));
     let patience = shared.dialer.timeouts.first_response(url);
-    let late = |_| format!("{url}: no response to the handshake within {patience:?}");
-    let answer = timeout(patience, call).await.map_err(late)?;
-    let answers = answer.map_err(|status| {
-        if let Some(removal) = Removal::of(&status) {
-            shared.is_removed.send_modify(|is_removed| *is_removed |= removal == Removal::Removed);
-            (shared.local.removed)(removal);
+    let Ok(answer) = timeout(patience, client.messages(request)).await else {
+        return Err(format!("{url}: no response to the handshake within {patience:?}"));
+    };
+
+    match answer {
+        Ok(response) => Ok(Connection { channel, end: response.into_inner() }),
+        Err(refusal) => {
+            if let Some(removal) = Removal::of(&refusal) {
+                shared.is_removed.send_modify(|is_removed| *is_removed |= removal == Removal::Removed);
+                (shared.local.removed)(removal);
+            }
+            Err(explain(&refusal))
         }
-        explain(&status)
-    })?;
-    let answers = answers.into_inner();
-    Ok(Open { channel, answers })
+    }
 }
 
-/// Sends messages until the connection ends.
-async fn talk(shared: &Shared, member: &Member, lane: Lane, open: Open) {
-    let Open { channel, mut answers } = open;
-    let queue = member.queue(lane);
-    let labels = [shared.dialer.hello.own.to_string(), member.label.clone()];
-    let labels: [&str; 2] = [&labels[0], &labels[1]];
-    let network = &shared.config.metrics;
-    member.heard();
-    queue.set_up();
-    if lane == Lane::Urgent {
-        *member.channel.lock() = Some((channel.clone(), Instant::now()));
-        network.active_peers.with_label_values(&labels).set(1);
-    }
-    // Start scripts wait for these words of etcd.
-    tracing::info!(member = member.label, lane = lane.name(), "established TCP streaming connection with remote peer");
-    let ended = tokio::select! {
+/// Lets the lane's messages flow until the connection ends, and reports that end.
+async fn keep_open(shared: &Shared, member: &Member, lane: Lane, connection: Connection) {
+    let Connection { channel, mut end } = connection;
+    mark_up(shared, member, lane, &channel);
+
+    // `None` if this member has ended the connection.
+    let remote_end = tokio::select! {
         biased;
-        () = shared.over(member) => {
-            queue.close();
+        () = shared.parted_from(member) => {
             // Waiting messages still leave, and the other member sees an orderly end.
-            let _ = timeout(PEER_STOP_GRACE, answers.message()).await;
+            member.queue(lane).close();
+            let _ = timeout(PEER_STOP_GRACE, end.message()).await;
             None
         }
-        ended = answers.message() => Some(ended),
+        ended = end.message() => Some(ended),
         () = probe(shared, member, lane, channel.clone()) => None,
     };
-    queue.set_down();
-    if lane == Lane::Urgent {
-        *member.channel.lock() = None;
-        network.active_peers.with_label_values(&labels).set(0);
-        network.disconnected_peers_total.with_label_values(&labels).inc();
-    } else {
-        member.bulk_breaks.send_modify(|breaks| *breaks += 1);
-    }
-    let Some(ended) = ended else { return };
+    mark_down(shared, member, lane);
+
+    let Some(remote_end) = remote_end else { return };
     (shared.local.input)(Input::Unreachable(member.id));
-    match ended {
+    match remote_end {
         Ok(_) => tracing::info!(member = member.label, lane = lane.name(), "the other member ended the connection"),
         Err(status) => {
             let why = status.message();
@@ -144,11 +148,43 @@ async fn talk(shared: &Shared, member: &Member, lane: Lane, open: Open) {
     }
 }
 
-/// Measures the round-trip time periodically; never ends.
+/// Opens the lane's queue. The member counts as active while its urgent lane is up.
+fn mark_up(shared: &Shared, member: &Member, lane: Lane, channel: &Channel) {
+    member.heard();
+    member.queue(lane).set_up();
+
+    if lane == Lane::Urgent {
+        *member.channel.lock() = Some((channel.clone(), Instant::now()));
+        let own = shared.dialer.hello.own.to_string();
+        shared.config.metrics.active_peers.with_label_values(&[own.as_str(), member.label.as_str()]).set(1);
+    }
+
+    // Start scripts wait for these words of etcd.
+    tracing::info!(member = member.label, lane = lane.name(), "established TCP streaming connection with remote peer");
+}
+
+/// Undoes [`mark_up`], and drops the messages that still wait.
+fn mark_down(shared: &Shared, member: &Member, lane: Lane) {
+    member.queue(lane).set_down();
+
+    match lane {
+        Lane::Urgent => {
+            *member.channel.lock() = None;
+            let own = shared.dialer.hello.own.to_string();
+            let labels = [own.as_str(), member.label.as_str()];
+            shared.config.metrics.active_peers.with_label_values(&labels).set(0);
+            shared.config.metrics.disconnected_peers_total.with_label_values(&labels).inc();
+        }
+        Lane::Bulk => member.bulk_breaks.send_modify(|breaks| *breaks += 1),
+    }
+}
+
+/// Measures the round-trip time of the urgent lane periodically; never ends.
 async fn probe(shared: &Shared, member: &Member, lane: Lane, channel: Channel) {
     if lane != Lane::Urgent {
         return std::future::pending().await;
     }
+
     let times = shared.config.metrics.peer_round_trip_time_seconds.with_label_values(&[&member.label]);
     let mut client = PeerClient::new(channel);
     loop {

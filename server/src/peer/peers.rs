@@ -9,13 +9,13 @@ use super::lease;
 use super::shared::Shared;
 use super::timeouts::Timeouts;
 use super::{LocalMember, Outgoing};
+use crate::admission::request_budget::bodies;
 use crate::config::urls::Url;
 use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OVERHEAD_BYTES};
 use crate::storage::disk::RealDisk;
-use crate::storage::pins::Pins;
+use crate::storage::pinned_files::Pins;
 use crate::telemetry::metrics::names::Network;
 use crate::tls::Tls;
-use crate::unfinished::bodies;
 use axum::Router;
 use axum::middleware::map_request;
 use mechi_core::input::Input;
@@ -68,10 +68,11 @@ pub struct PeersConfig {
     pub message_bytes_max: usize,
     /// The time after which an offer without any request is given up: [`Timeouts::snapshot_silence`] except in tests.
     pub snapshot_silence: Duration,
-    /// Bytes of the disk that a fetched snapshot must leave free, for the log: `DISK_PART_BYTES_MAX` except in tests.
+    /// Bytes of the disk that a fetched snapshot must leave free, for the WAL and the database.
     pub reserve_bytes: u64,
-    /// Deletes something that this member can do without, for a snapshot that does not fit; returns whether it has.
-    pub free_spare: Arc<dyn Fn() -> bool + Send + Sync>,
+    /// Gives up something that this member can do without, for a snapshot that lacks so many bytes; returns whether it
+    /// has.
+    pub free_spare: Arc<dyn Fn(u64) -> bool + Send + Sync>,
     /// Where traffic is counted.
     pub metrics: Network,
 }

@@ -1,4 +1,8 @@
 //! Pulls one file over its own connection, and reconnects until the file is complete.
+//!
+//! The file arrives in parts, each with a checksum, and is written under a temporary name. After a broken connection or
+//! a damaged part, the next attempt asks for the rest from the same offset on. The pull fails only after several
+//! attempts in a row without progress. Every wait ends early if a newer snapshot is offered or this member stops.
 
 use super::fetch::{FetchError, Offer, discard, part, sync_error};
 use super::hello::Lane;
@@ -11,8 +15,8 @@ use crate::storage::disk::RealFile;
 use futures_util::StreamExt;
 use mechi_core::disk::{Disk, File, join};
 use mechi_core::types::MemberId;
-use mechi_proto::mechipeerpb::FetchRequest;
 use mechi_proto::mechipeerpb::peer_client::PeerClient;
+use mechi_proto::mechipeerpb::{FetchPart, FetchRequest};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,9 +30,41 @@ pub(super) struct Puller {
     shared: Arc<Shared>,
     from: MemberId,
     offer: Offer,
+    /// The connection, which serves one file after the other.
     client: Option<PeerClient<Channel>>,
     /// Received bytes.
     pub(super) bytes: u64,
+}
+
+/// A file that is being pulled.
+struct Download<'a> {
+    name: &'a str,
+    file: Arc<RealFile>,
+    /// The bytes that are written so far.
+    offset: u64,
+    /// The file's length, if it is known in advance.
+    length: Option<u64>,
+    bytes_max: u64,
+}
+
+impl Download<'_> {
+    /// Checks a part before it is written.
+    fn check(&self, part: &FetchPart) -> Result<(), FetchError> {
+        let Self { name, offset, .. } = self;
+        let file_bytes = part.file_bytes;
+
+        let has_wrong_length = self.length.is_some_and(|length| length != file_bytes) || file_bytes > self.bytes_max;
+        if has_wrong_length {
+            let expected = self.length.unwrap_or(self.bytes_max);
+            return Err(FetchError::Failed(format!("{name} has {file_bytes} bytes, not {expected}")));
+        }
+
+        let is_too_long = part.data.len() as u64 > file_bytes.saturating_sub(*offset);
+        if is_too_long || crc32c::crc32c(&part.data) != part.crc {
+            return Err(FetchError::Cut(format!("what came of {name} at byte {offset} is not what was sent")));
+        }
+        Ok(())
+    }
 }
 
 impl Puller {
@@ -36,40 +72,56 @@ impl Puller {
         Self { shared, from, offer, client: None, bytes: 0 }
     }
 
-    /// Pulls a file to its temporary name; with `goes_on` it continues an existing part. Returns whether there was one.
+    /// Pulls a file to its temporary name. `length` is its exact length if that is known, and `bytes_max` its bound.
     ///
-    /// - Shape: `length` if it is known; `bytes_max` always.
+    /// With `may_resume`, the pull continues the temporary file of an earlier one. Returns whether it did.
     pub(super) async fn pull(
         &mut self,
         name: &str,
         length: Option<u64>,
         bytes_max: u64,
-        goes_on: bool,
+        may_resume: bool,
     ) -> Result<bool, FetchError> {
-        let (file, mut at) = self.open(name, if goes_on { length } else { Some(0) }).await?;
-        let continued = at > 0;
-        let mut attempts = 0;
-        while length != Some(at) {
-            let before = at;
-            let Err(error) = self.attempt(name, &file, &mut at, length, bytes_max).await else { break };
-            let FetchError::Cut(why) = error else { return Err(error) };
-            attempts = if at > before { 1 } else { attempts + 1 };
-            if attempts >= PEER_FETCH_ATTEMPTS_MAX {
+        let kept_bytes_max = if may_resume { length } else { Some(0) };
+        let (file, offset) = self.open(name, kept_bytes_max).await?;
+        let is_resumed = offset > 0;
+        let mut download = Download { name, file, offset, length, bytes_max };
+
+        let mut failed_attempts = 0;
+        while length != Some(download.offset) {
+            let offset_before = download.offset;
+            let why = match self.attempt(&mut download).await {
+                Ok(()) => break,
+                Err(FetchError::Cut(why)) => why,
+                Err(error) => return Err(error),
+            };
+
+            // An attempt that has made progress starts the count anew.
+            failed_attempts = if download.offset > offset_before { 1 } else { failed_attempts + 1 };
+            if failed_attempts >= PEER_FETCH_ATTEMPTS_MAX {
                 return Err(FetchError::Failed(why));
             }
-            tracing::info!(name, at, why, "the fetch of a snapshot's file was interrupted and resumes");
+
+            tracing::info!(
+                name,
+                at = download.offset,
+                why,
+                "the fetch of a snapshot's file was interrupted and resumes"
+            );
             // The next attempt makes a new connection.
             self.client = None;
             self.unless_given_up(sleep(PEER_DIAL_PAUSE_MAX)).await?;
         }
-        Ok(continued)
+        Ok(is_resumed)
     }
 
-    /// Opens the temporary file; replaces one that is too long.
+    /// Opens the temporary file, and returns it with its length. An existing one is kept only up to `bytes_max`.
     async fn open(&self, name: &str, bytes_max: Option<u64>) -> Result<(Arc<RealFile>, u64), FetchError> {
-        let (shared, name) = (self.shared.clone(), part(name));
+        let shared = self.shared.clone();
+        let path = join(&shared.config.snapshots, &part(name));
+
         let opened = spawn_blocking(move || {
-            let (disk, path) = (&shared.config.disk, join(&shared.config.snapshots, &name));
+            let disk = &shared.config.disk;
             match disk.open(&path) {
                 Ok(file) => {
                     let length = file.len()?;
@@ -83,60 +135,60 @@ impl Puller {
             }
             Ok((disk.create(&path)?, 0))
         });
+
         let (file, length) = opened.await.map_err(|_| FetchError::GivenUp("this member stops"))??;
         Ok((Arc::new(file), length))
     }
 
-    async fn attempt(
-        &mut self,
-        name: &str,
-        file: &Arc<RealFile>,
-        at: &mut u64,
-        length: Option<u64>,
-        bytes_max: u64,
-    ) -> Result<(), FetchError> {
+    /// Asks once for the rest of the file, and writes the parts that come.
+    async fn attempt(&mut self, download: &mut Download<'_>) -> Result<(), FetchError> {
+        let name = download.name;
         let (mut client, patience) = self.connected().await?;
-        let silence = self.silence();
+
         let request = FetchRequest {
             cluster_id: self.shared.dialer.hello.cluster,
             from: self.shared.dialer.hello.own.0,
             file: name.to_owned(),
-            offset: *at,
+            offset: download.offset,
         };
         let call = client.fetch(self.shared.dialer.request(request, self.from, Lane::Urgent));
         let answer = self.within(patience, call).await?;
         let mut parts = answer.map_err(|status| fetch_error(&status))?.into_inner();
+
         loop {
-            let next = self.within(silence, parts.message()).await?;
+            let next = self.within(self.silence(), parts.message()).await?;
             let Some(next) = next.map_err(|status| fetch_error(&status))? else {
-                return Err(FetchError::Cut(format!("{name} ended at byte {at}")));
+                return Err(FetchError::Cut(format!("{name} ended at byte {}", download.offset)));
             };
-            let whole = next.file_bytes;
-            if length.is_some_and(|length| length != whole) || whole > bytes_max {
-                return Err(FetchError::Failed(format!(
-                    "{name} has {whole} bytes, not {}",
-                    length.unwrap_or(bytes_max)
-                )));
-            }
-            if crc32c::crc32c(&next.data) != next.crc || next.data.len() as u64 > whole.saturating_sub(*at) {
-                return Err(FetchError::Cut(format!("what came of {name} at byte {at} is not what was sent")));
-            }
-            let (bytes, writing, offset) = (next.data.len() as u64, file.clone(), *at);
-            let (disk, path) = (self.shared.config.disk.clone(), join(&self.shared.config.snapshots, &part(name)));
-            let unsynced = move |error| discard(sync_error(error), &disk, &path);
-            let written =
-                spawn_blocking(move || writing.write_in_steps(&next.data, offset, PEER_PART_BYTES, unsynced)).await;
-            written.map_err(|_| FetchError::GivenUp("this member stops"))??;
+            download.check(&next)?;
+
+            let file_bytes = next.file_bytes;
+            let part_bytes = next.data.len() as u64;
+            self.write(download, next).await?;
             failpoint!("snap_recv_mid", |why| Err(FetchError::Cut(why)));
-            *at += bytes;
-            self.bytes += bytes;
-            if *at == whole {
+            download.offset += part_bytes;
+            self.bytes += part_bytes;
+
+            if download.offset == file_bytes {
                 return Ok(());
             }
-            if bytes == 0 {
-                return Err(FetchError::Cut(format!("nothing came of {name} at byte {at}")));
+            if part_bytes == 0 {
+                return Err(FetchError::Cut(format!("nothing came of {name} at byte {}", download.offset)));
             }
         }
+    }
+
+    /// Writes a part at the download's offset. If a sync fails, the temporary file is discarded.
+    async fn write(&self, download: &Download<'_>, received: FetchPart) -> Result<(), FetchError> {
+        let disk = self.shared.config.disk.clone();
+        let path = join(&self.shared.config.snapshots, &part(download.name));
+        let on_sync_error = move |error| discard(sync_error(error), &disk, &path);
+
+        let file = download.file.clone();
+        let offset = download.offset;
+        let write = move || file.write_in_steps(&received.data, offset, PEER_PART_BYTES, on_sync_error);
+        spawn_blocking(write).await.map_err(|_| FetchError::GivenUp("this member stops"))??;
+        Ok(())
     }
 
     /// Returns the connection or a new one, and how long its next response may take.
@@ -144,7 +196,8 @@ impl Puller {
         if let Some(client) = &self.client {
             return Ok((client.clone(), self.silence()));
         }
-        let mut last = String::from("the member has left the cluster since its offer");
+
+        let mut last_failure = String::from("the member has left the cluster since its offer");
         let shared = self.shared.clone();
         let urls = shared.member(self.from).map(|member| member.urls()).unwrap_or_default();
         let mut connections = shared.dialer.connect_each(urls);
@@ -156,10 +209,10 @@ impl Puller {
                     let patience = self.shared.dialer.timeouts.first_response(&url).max(self.silence());
                     return Ok((self.client.insert(client).clone(), patience));
                 }
-                Err(why) => last = why,
+                Err(why) => last_failure = why,
             }
         }
-        Err(FetchError::Cut(last))
+        Err(FetchError::Cut(last_failure))
     }
 
     /// How long the next part may take.
@@ -187,6 +240,7 @@ impl Puller {
     }
 }
 
+/// Tells the sender's refusals, which another attempt would get again, from failures of the connection.
 fn fetch_error(status: &tonic::Status) -> FetchError {
     let why = status.message().to_owned();
     match status.code() {

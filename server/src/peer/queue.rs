@@ -1,10 +1,17 @@
-//! The bounded queue of one connection to another member; its messages are dropped when the connection breaks.
+//! The bounded queue of one connection to another member.
+//!
+//! The driver must never wait for a slow member, so a push never blocks, and a full queue drops messages. A new raft
+//! message pushes out the oldest raft messages. Any other message is refused if there is no room. A message always fits
+//! into an empty queue, so that one above the bound is still delivered.
+//!
+//! The queue outlives its connections, but its messages do not. Each connection has a *generation*, and reads the queue
+//! through a [`Feed`] of that generation, which ends with the connection.
 
 use crate::limits::PEER_QUEUE_MESSAGES_MAX;
 use futures_util::Stream;
 use mechi_proto::mechipeerpb::PeerMessage;
 use mechi_proto::mechipeerpb::peer_message::Message;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -21,13 +28,28 @@ pub(super) struct Queue {
 
 #[derive(Debug, Default)]
 struct State {
-    waiting: VecDeque<(PeerMessage, usize)>,
+    waiting: VecDeque<Waiting>,
+    /// The sum of the waiting messages' bytes.
     bytes: usize,
     /// Counts connections, so that the feed of an old one takes no messages of the new one.
     generation: u64,
-    up: bool,
-    closing: bool,
+    is_up: bool,
+    is_closing: bool,
+    /// Wakes the feed, if it waits for a message.
     waker: Option<Waker>,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    message: PeerMessage,
+    /// Its encoded length.
+    bytes: usize,
+}
+
+impl Waiting {
+    fn is_raft(&self) -> bool {
+        matches!(self.message.message, Some(Message::Raft(_)))
+    }
 }
 
 /// The result of [`Queue::push`].
@@ -49,28 +71,27 @@ impl Queue {
         let is_raft = matches!(message, Message::Raft(_));
         let message = PeerMessage { message: Some(message) };
         let bytes = message.encoded_len();
+
         let mut state = self.state.lock();
-        let mut pushed = Pushed::default();
-        if !state.up || state.closing {
-            pushed.dropped_raft = usize::from(is_raft);
-            return pushed;
+        if !state.is_up || state.is_closing {
+            return Pushed { taken: None, dropped_raft: usize::from(is_raft) };
         }
-        while is_raft && !state.has_room(bytes, self.bytes_max) && state.drop_oldest_raft() {
-            pushed.dropped_raft += 1;
+
+        let mut dropped_raft = 0;
+        if is_raft {
+            while !state.has_room(bytes, self.bytes_max) && state.drop_oldest_raft() {
+                dropped_raft += 1;
+            }
         }
         if !state.has_room(bytes, self.bytes_max) {
-            pushed.dropped_raft += usize::from(is_raft);
-            return pushed;
+            return Pushed { taken: None, dropped_raft: dropped_raft + usize::from(is_raft) };
         }
+
         state.bytes += bytes;
-        state.waiting.push_back((message, bytes));
-        pushed.taken = Some(state.generation);
-        let waker = state.waker.take();
-        drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-        pushed
+        state.waiting.push_back(Waiting { message, bytes });
+        let generation = state.generation;
+        unlock_and_wake(state);
+        Pushed { taken: Some(generation), dropped_raft }
     }
 
     /// Begins a connection, which takes its messages from the feed. The queue takes none until [`Queue::set_up`].
@@ -82,57 +103,62 @@ impl Queue {
 
     /// The connection is up: takes messages from now on.
     pub(super) fn set_up(&self) {
-        self.state.lock().up = true;
+        self.state.lock().is_up = true;
     }
 
     /// The connection broke: drops the waiting messages. Returns whether there was a raft message among them.
     pub(super) fn set_down(&self) -> bool {
         let mut state = self.state.lock();
-        state.up = false;
+        state.is_up = false;
         state.generation += 1;
         state.bytes = 0;
-        let waiting = std::mem::take(&mut state.waiting);
-        let waker = state.waker.take();
-        drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-        waiting.iter().any(|(message, _)| matches!(message.message, Some(Message::Raft(_))))
+        let dropped = std::mem::take(&mut state.waiting);
+        unlock_and_wake(state);
+
+        dropped.iter().any(Waiting::is_raft)
     }
 
     /// Takes no more messages; the feed ends after the waiting ones.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
-        state.closing = true;
-        if let Some(waker) = state.waker.take() {
-            drop(state);
-            waker.wake();
-        }
+        state.is_closing = true;
+        unlock_and_wake(state);
     }
 
     /// Whether the connection of this generation is still up.
     pub(super) fn is_up(&self, generation: u64) -> bool {
         let state = self.state.lock();
-        state.up && state.generation == generation
+        state.is_up && state.generation == generation
     }
 
     /// Whether messages are taken.
     #[cfg(test)]
     pub(super) fn is_open(&self) -> bool {
         let state = self.state.lock();
-        state.up && !state.closing
+        state.is_up && !state.is_closing
+    }
+}
+
+/// Releases the lock, and only then wakes the feed, which needs that lock.
+fn unlock_and_wake(mut state: MutexGuard<'_, State>) {
+    let waker = state.waker.take();
+    drop(state);
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
 impl State {
     fn has_room(&self, bytes: usize, bytes_max: usize) -> bool {
-        self.waiting.is_empty() || self.waiting.len() < PEER_QUEUE_MESSAGES_MAX && self.bytes + bytes <= bytes_max
+        let is_within_bounds = self.waiting.len() < PEER_QUEUE_MESSAGES_MAX && self.bytes + bytes <= bytes_max;
+        is_within_bounds || self.waiting.is_empty()
     }
 
+    /// Returns whether there was a raft message to drop.
     fn drop_oldest_raft(&mut self) -> bool {
-        let oldest = self.waiting.iter().position(|(message, _)| matches!(message.message, Some(Message::Raft(_))));
-        let Some((_, bytes)) = oldest.and_then(|at| self.waiting.remove(at)) else { return false };
-        self.bytes -= bytes;
+        let Some(position) = self.waiting.iter().position(Waiting::is_raft) else { return false };
+        let dropped = self.waiting.remove(position).expect("the position was just found");
+        self.bytes -= dropped.bytes;
         true
     }
 }
@@ -152,13 +178,15 @@ impl Stream for Feed {
         if state.generation != self.generation {
             return Poll::Ready(None);
         }
-        if let Some((message, bytes)) = state.waiting.pop_front() {
+
+        if let Some(Waiting { message, bytes }) = state.waiting.pop_front() {
             state.bytes -= bytes;
             return Poll::Ready(Some(message));
         }
-        if state.closing {
+        if state.is_closing {
             return Poll::Ready(None);
         }
+
         state.waker = Some(cx.waker().clone());
         Poll::Pending
     }

@@ -16,7 +16,9 @@ use tonic::Status;
 
 /// Streams a file in parts, from an offset on.
 ///
-/// - Errors: `NotFound` for a file of no offered snapshot, `ResourceExhausted` while too many are sent.
+/// # Errors
+///
+/// `NotFound` for a file of no offered snapshot, and `ResourceExhausted` while too many files are being sent.
 pub(super) async fn parts(
     shared: &Arc<Shared>,
     to: Arc<Member>,
@@ -30,26 +32,36 @@ pub(super) async fn parts(
     if !shared.config.pins.serves(&name) {
         return Err(Status::not_found(format!("{name} belongs to no snapshot on offer")));
     }
-    let place = shared.fetches.clone().try_acquire_owned();
-    let place = place.map_err(|_| Status::resource_exhausted("too many snapshots are being sent"))?;
-    let (disk, path) = (shared.config.disk.clone(), join(&shared.config.snapshots, &name));
-    let (checking, checked) = (shared.clone(), name.clone());
-    let opened = spawn_blocking(move || {
-        // The other member would refuse a damaged file, and be offered the same one again.
-        repair_if_damaged(&checking, &checked);
-        let file = disk.open(&path)?;
-        let bytes = file.len()?;
-        Ok::<_, std::io::Error>((file, bytes))
-    });
-    let opened = opened.await.map_err(|_| Status::unavailable("this member stops"))?;
-    let (file, bytes) = opened.map_err(|error| Status::not_found(error.to_string()))?;
-    let sending = Sending { shared: shared.clone(), to, name, file: Arc::new(file), at: offset, bytes, _place: place };
+    let Ok(permit) = shared.fetches.clone().try_acquire_owned() else {
+        return Err(Status::resource_exhausted("too many snapshots are being sent"));
+    };
+
+    let (file, file_bytes) = open(shared.clone(), name.clone()).await?;
+    let sending =
+        Sending { shared: shared.clone(), to, name, file: Arc::new(file), offset, file_bytes, _permit: permit };
+
+    // The stream ends after the last part, or after an error.
     Ok(stream::unfold(Some(sending), |sending| async {
         let mut sending = sending?;
         let part = sending.next().await;
-        let more = part.is_ok() && sending.at < sending.bytes;
-        Some((part, more.then_some(sending)))
+        let has_more = part.is_ok() && sending.offset < sending.file_bytes;
+        Some((part, has_more.then_some(sending)))
     }))
+}
+
+/// Opens a file of a snapshot, and returns it with its length.
+async fn open(shared: Arc<Shared>, name: String) -> Result<(RealFile, u64), Status> {
+    let open = move || -> std::io::Result<(RealFile, u64)> {
+        // The other member would refuse a damaged file, and be offered the same one again.
+        repair_if_damaged(&shared, &name);
+
+        let file = shared.config.disk.open(&join(&shared.config.snapshots, &name))?;
+        let file_bytes = file.len()?;
+        Ok((file, file_bytes))
+    };
+
+    let opened = spawn_blocking(open).await.map_err(|_| Status::unavailable("this member stops"))?;
+    opened.map_err(|error| Status::not_found(error.to_string()))
 }
 
 /// Checks a file of a snapshot, and waits for its repair if it is damaged.
@@ -59,37 +71,44 @@ pub(super) fn repair_if_damaged(shared: &Shared, name: &str) {
     }
 }
 
+/// A file that is being sent.
 struct Sending {
     shared: Arc<Shared>,
     to: Arc<Member>,
     name: String,
     file: Arc<RealFile>,
-    at: u64,
-    bytes: u64,
-    _place: OwnedSemaphorePermit,
+    /// Where the next part begins.
+    offset: u64,
+    file_bytes: u64,
+    /// Counts this file among those that are sent at once.
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Sending {
     /// Returns the next part; an empty one if the other member has the whole file.
     async fn next(&mut self) -> Result<FetchPart, Status> {
+        // Each part shows that the other member still fetches, which keeps the offer and its pin alive.
         let member = &*self.to;
         *member.fetched_at.lock() = Instant::now();
         self.shared.config.pins.serves(&self.name);
-        let wanted = usize::try_from(self.bytes.saturating_sub(self.at)).unwrap_or(usize::MAX).min(PEER_PART_BYTES);
-        let (file, at) = (self.file.clone(), self.at);
-        let read = spawn_blocking(move || {
+
+        let offset = self.offset;
+        let wanted = usize::try_from(self.file_bytes.saturating_sub(offset)).unwrap_or(usize::MAX).min(PEER_PART_BYTES);
+        let file = self.file.clone();
+        let read = move || -> std::io::Result<(u32, Vec<u8>)> {
             let mut data = vec![0; wanted];
-            let read = file.read_at(&mut data, at)?;
-            data.truncate(read);
-            Ok::<_, std::io::Error>((crc32c::crc32c(&data), data))
-        });
-        let data = read.await.map_err(|_| Status::unavailable("this member stops"))?;
-        let (crc, data) = data.map_err(|error| Status::data_loss(error.to_string()))?;
+            let read_bytes = file.read_at(&mut data, offset)?;
+            data.truncate(read_bytes);
+            Ok((crc32c::crc32c(&data), data))
+        };
+        let read = spawn_blocking(read).await.map_err(|_| Status::unavailable("this member stops"))?;
+        let (crc, data) = read.map_err(|error| Status::data_loss(error.to_string()))?;
         if data.len() < wanted {
-            return Err(Status::data_loss(format!("{} became shorter than {} bytes", self.name, self.bytes)));
+            return Err(Status::data_loss(format!("{} became shorter than {} bytes", self.name, self.file_bytes)));
         }
-        self.at += data.len() as u64;
+
+        self.offset += data.len() as u64;
         self.shared.config.metrics.peer_sent_bytes_total.with_label_values(&[&member.label]).inc_by(data.len() as u64);
-        Ok(FetchPart { data: Bytes::from(data), crc, file_bytes: self.bytes })
+        Ok(FetchPart { data: Bytes::from(data), crc, file_bytes: self.file_bytes })
     }
 }

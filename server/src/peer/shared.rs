@@ -1,11 +1,16 @@
 //! The shared state of all connections between members.
+//!
+//! [`Shared`] knows the other members, and owns all tasks. Each [`Member`] has three tasks: one for each lane
+//! (`outbound.rs`), and one that offers it snapshots (`offer.rs`). They end when that member leaves the cluster, or
+//! this one stops.
 
 use super::LocalMember;
 use super::dial::Dialer;
 use super::fence;
 use super::fetch::Offer;
-use super::hello::{Caller, History, Lane, Once, Standing};
-use super::offer::{self, Queues};
+use super::hello::{Caller, History, Lane, Standing};
+use super::log_limit::LogLimit;
+use super::offer::{self, Answer, Queues};
 use super::outbound;
 use super::peers::PeersConfig;
 use super::queue::Queue;
@@ -17,26 +22,30 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::AcqRel;
-use std::sync::atomic::Ordering::Release;
+use std::sync::atomic::Ordering::{AcqRel, Release};
 use std::time::Instant;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
+/// What all tasks of the connections share.
 pub(super) struct Shared {
     pub(super) config: PeersConfig,
     pub(super) local: LocalMember,
     pub(super) dialer: Dialer,
     known: RwLock<Known>,
     runtime: Handle,
+
+    /// Becomes true when this member stops.
     pub(super) stop: watch::Sender<bool>,
     /// All running tasks; none is added once `stop` is true.
     pub(super) tasks: Mutex<JoinSet<()>>,
-    pub(super) refusals: Once,
+
+    /// Limits the log lines about refused calls.
+    refusals: LogLimit,
     /// Becomes true when another member says that an operator removed this one.
     pub(super) is_removed: watch::Sender<bool>,
     /// Bounds the files of snapshots that are sent at once.
@@ -58,35 +67,46 @@ pub(super) struct Member {
     pub(super) id: MemberId,
     /// Its label in the metrics.
     pub(super) label: String,
+
     /// Its URLs in the list of members and in the flags.
     urls: Mutex<Vec<Url>>,
     /// The URLs that it named in its last handshake.
     announced: Mutex<Vec<Url>>,
     /// The URL at which it last accepted a handshake.
     reached_at: Mutex<Option<Url>>,
+
     /// Becomes true when it has left the cluster.
     gone: watch::Sender<bool>,
     pub(super) urgent: Arc<Queue>,
     pub(super) bulk: Arc<Queue>,
-    pub(super) dial_errors: [Once; 2],
-    pub(super) offer_errors: Once,
+    /// Limits the log lines about failed connections, for each lane.
+    pub(super) dial_errors: [LogLimit; 2],
+    pub(super) offer_errors: LogLimit,
     /// The urgent connection while it is up, and since when.
     pub(super) channel: Mutex<Option<(Channel, Instant)>>,
     /// Counts how often the bulk connection broke.
     pub(super) bulk_breaks: watch::Sender<u64>,
+
+    /// The snapshots to offer to it.
     pub(super) offers: mpsc::Sender<(Index, Term)>,
-    pub(super) taken: mpsc::Sender<(Index, bool)>,
+    /// Its answers to offers.
+    pub(super) answers: mpsc::Sender<Answer>,
     /// When it last asked for a part of a snapshot.
     pub(super) fetched_at: Mutex<Instant>,
+
     /// The newest stream from it on each lane.
     inbound: [Mutex<Inbound>; 2],
-    /// Its reset was reported, and no message came since: when a process ends, four connections break.
-    is_reset_told: AtomicBool,
+    /// Whether its reset was reported, and no message has come since. When its process ends, four connections break,
+    /// and only the first is reported.
+    is_reset_reported: AtomicBool,
 }
 
+/// The newest stream from a member on one lane.
 #[derive(Debug, Default)]
 struct Inbound {
+    /// Counts the streams.
     number: u64,
+    /// Dropping this ends the stream's task.
     replace: Option<oneshot::Sender<()>>,
 }
 
@@ -101,7 +121,7 @@ impl Shared {
             runtime: Handle::current(),
             stop: watch::channel(false).0,
             tasks: Mutex::new(JoinSet::new()),
-            refusals: Once::default(),
+            refusals: LogLimit::default(),
             is_removed: watch::channel(false).0,
             fetches: Arc::new(Semaphore::new(PEER_FETCHES_MAX)),
             wanted: watch::channel(None).0,
@@ -125,14 +145,22 @@ impl Shared {
     pub(super) fn set_members(self: &Arc<Self>, others: Vec<(MemberId, Vec<Url>)>, removed: BTreeSet<MemberId>) {
         let own = self.dialer.hello.own;
         let others: BTreeMap<_, _> = others.into_iter().filter(|(id, _)| *id != own).collect();
+
         let mut known = self.known.write();
+        known.members.retain(|id, member| {
+            let has_left = removed.contains(id) && !others.contains_key(id);
+            if has_left {
+                member.leave(self);
+            }
+            !has_left
+        });
         known.removed = removed;
-        let Known { members, removed } = &mut *known;
-        members.retain(|id, member| others.contains_key(id) || !removed.contains(id) || member.leave(self));
+
         for (id, urls) in others {
-            match known.members.get(&id) {
-                Some(member) => *member.urls.lock() = urls,
-                None => drop(known.members.insert(id, self.begin(id, urls))),
+            if let Some(member) = known.members.get(&id) {
+                *member.urls.lock() = urls;
+            } else {
+                known.members.insert(id, self.start_member(id, urls));
             }
         }
     }
@@ -144,24 +172,26 @@ impl Shared {
         member
     }
 
-    /// Starts the tasks of another member.
-    fn begin(self: &Arc<Self>, id: MemberId, urls: Vec<Url>) -> Arc<Member> {
-        let (offers, offered) = mpsc::channel(PEER_OFFERS_MAX);
-        let (taken, answers) = mpsc::channel(PEER_OFFERS_MAX);
-        let member = Arc::new(Member::new(id, urls, offers, taken));
+    /// Makes the entry of another member, and starts its tasks.
+    fn start_member(self: &Arc<Self>, id: MemberId, urls: Vec<Url>) -> Arc<Member> {
+        let (offers_tx, offers_rx) = mpsc::channel(PEER_OFFERS_MAX);
+        let (answers_tx, answers_rx) = mpsc::channel(PEER_OFFERS_MAX);
+        let member = Arc::new(Member::new(id, urls, offers_tx, answers_tx));
+
         let own = self.dialer.hello.own.to_string();
         let labels = [own.as_str(), member.label.as_str()];
         self.config.metrics.known_peers.with_label_values(&labels).set(1);
         self.config.metrics.active_peers.with_label_values(&labels).set(0);
+
         for lane in [Lane::Urgent, Lane::Bulk] {
             self.spawn(outbound::run(self.clone(), member.clone(), lane));
         }
-        self.spawn(offer::run(self.clone(), member.clone(), Queues { offers: offered, taken: answers }));
+        self.spawn(offer::run(self.clone(), member.clone(), Queues { offers: offers_rx, answers: answers_rx }));
         member
     }
 
     /// Resolves when this member stops, or the other one has left the cluster.
-    pub(super) async fn over(&self, member: &Member) {
+    pub(super) async fn parted_from(&self, member: &Member) {
         let mut gone = member.gone.subscribe();
         tokio::select! {
             () = self.stopped() => {}
@@ -170,7 +200,7 @@ impl Shared {
         }
     }
 
-    /// Ends when the member stops.
+    /// Resolves when this member stops.
     pub(super) async fn stopped(&self) {
         // The sender lives in `self`.
         let _ = self.stop.subscribe().wait_for(|stop| *stop).await;
@@ -182,6 +212,8 @@ impl Shared {
         if *self.stop.borrow() {
             return false;
         }
+
+        // Forget the tasks that have ended.
         while tasks.try_join_next().is_some() {}
         tasks.spawn_on(task, &self.runtime);
         true
@@ -189,11 +221,27 @@ impl Shared {
 
     /// Checks the handshake of a caller.
     ///
-    /// - Errors: `FailedPrecondition`; the same one is logged only once in a while.
+    /// # Errors
+    ///
+    /// `FailedPrecondition` for a refused caller, and `Unavailable` if this member stops.
     pub(super) fn admit(self: &Arc<Self>, metadata: &MetadataMap) -> Result<(Arc<Member>, Caller), Status> {
         if *self.stop.borrow() {
-            return Err(Status::new(Code::Unavailable, "this member stops"));
+            return Err(Status::unavailable("this member stops"));
         }
+
+        let admitted = self.check_caller(metadata);
+        if let Err(refusal) = &admitted
+            && self.refusals.may_log(refusal.message())
+        {
+            tracing::warn!(why = refusal.message(), "refused a call of another member");
+        }
+        admitted
+    }
+
+    /// Checks a call against the fence, the handshake, and the history that the caller knows, in that order.
+    fn check_caller(self: &Arc<Self>, metadata: &MetadataMap) -> Result<(Arc<Member>, Caller), Status> {
+        fence::check(self, metadata)?;
+
         let standing = |id| {
             let known = self.known.read();
             match known.members.get(&id) {
@@ -204,24 +252,22 @@ impl Shared {
         };
         let welcome = |id, urls| {
             let members = &mut self.known.write().members;
-            let has_room = members.len() < PEERS_KNOWN_MAX;
-            has_room.then(|| members.entry(id).or_insert_with(|| self.begin(id, urls)).clone())
-        };
-        let admitted = fence::check(self, metadata).and_then(|()| self.dialer.hello.check(metadata, standing, welcome));
-        let admitted = admitted.and_then(|admitted| match History::told(metadata).map(&self.local.check_history) {
-            Some(Err(why)) => Err(Status::failed_precondition(why)),
-            _ => Ok(admitted),
-        });
-        admitted.inspect_err(|status| {
-            if self.refusals.may_log(status.message()) {
-                tracing::warn!(why = status.message(), "refused a call of another member");
+            if members.len() >= PEERS_KNOWN_MAX {
+                return None;
             }
-        })
+            Some(members.entry(id).or_insert_with(|| self.start_member(id, urls)).clone())
+        };
+        let admitted = self.dialer.hello.check(metadata, standing, welcome)?;
+
+        if let Some(history) = History::of(metadata) {
+            (self.local.check_history)(history).map_err(Status::failed_precondition)?;
+        }
+        Ok(admitted)
     }
 
-    /// An established connection with this member broke.
+    /// Reports that an established connection with `member` broke, unless that is known already.
     pub(super) fn broke(&self, member: &Member) {
-        if !member.is_reset_told.swap(true, AcqRel) {
+        if !member.is_reset_reported.swap(true, AcqRel) {
             (self.local.input)(Input::Reset(member.id));
         }
     }
@@ -232,7 +278,7 @@ impl Member {
         id: MemberId,
         urls: Vec<Url>,
         offers: mpsc::Sender<(Index, Term)>,
-        taken: mpsc::Sender<(Index, bool)>,
+        answers: mpsc::Sender<Answer>,
     ) -> Self {
         Self {
             id,
@@ -244,14 +290,14 @@ impl Member {
             urgent: Queue::new(PEER_URGENT_BYTES_MAX),
             bulk: Queue::new(PEER_BULK_BYTES_MAX),
             dial_errors: Default::default(),
-            offer_errors: Once::default(),
+            offer_errors: LogLimit::default(),
             channel: Mutex::new(None),
             bulk_breaks: watch::channel(0).0,
             offers,
-            taken,
+            answers,
             fetched_at: Mutex::new(Instant::now()),
             inbound: Default::default(),
-            is_reset_told: AtomicBool::new(false),
+            is_reset_reported: AtomicBool::new(false),
         }
     }
 
@@ -260,12 +306,14 @@ impl Member {
         let mut urls = [self.announced.lock().clone(), self.urls.lock().clone()].concat();
         let mut seen = BTreeSet::new();
         urls.retain(|url| seen.insert(url.clone()));
+
+        // The sort is stable, so it only moves the last URL that worked to the front.
         let reached_at = self.reached_at.lock();
         urls.sort_by_key(|url| reached_at.as_ref() != Some(url));
         urls
     }
 
-    /// It has accepted a handshake at `url`.
+    /// Records that it has accepted a handshake at `url`.
     pub(super) fn reached(&self, url: Url) {
         *self.reached_at.lock() = Some(url);
     }
@@ -281,14 +329,14 @@ impl Member {
         *self.announced.lock() = urls;
     }
 
-    /// It has left the cluster: its tasks end. Returns false, for [`BTreeMap::retain`].
-    fn leave(&self, shared: &Shared) -> bool {
+    /// Ends its tasks, because it has left the cluster.
+    fn leave(&self, shared: &Shared) {
         self.gone.send_replace(true);
+
         let own = shared.dialer.hello.own.to_string();
         // An error says that the metric is gone already.
         let _ = shared.config.metrics.known_peers.remove_label_values(&[&own, &self.label]);
         tracing::info!(member = self.label, "a member has left the cluster");
-        false
     }
 
     pub(super) fn queue(&self, lane: Lane) -> &Arc<Queue> {
@@ -298,13 +346,14 @@ impl Member {
         }
     }
 
-    /// A message came from it: the next break is reported again.
+    /// Records that it is alive, so that the next break is reported again.
     pub(super) fn heard(&self) {
-        self.is_reset_told.store(false, Release);
+        self.is_reset_reported.store(false, Release);
     }
 
-    /// It opened a stream, which replaces the one before: perhaps only the other member noticed that the old connection
-    /// broke. Returns the number of the stream, and a receiver that ends when this one is replaced.
+    /// Registers a new stream from it. Returns the stream's number, and a receiver that resolves when it is replaced.
+    ///
+    /// The new stream replaces the one before, since perhaps only the other member has noticed that the old one broke.
     pub(super) fn begin_inbound(&self, lane: Lane) -> (u64, oneshot::Receiver<()>) {
         let (replace, replaced) = oneshot::channel();
         let mut inbound = self.inbound[lane as usize].lock();
@@ -313,6 +362,7 @@ impl Member {
         (inbound.number, replaced)
     }
 
+    /// Whether the stream with this number is the newest one on its lane.
     pub(super) fn is_current(&self, lane: Lane, number: u64) -> bool {
         self.inbound[lane as usize].lock().number == number
     }

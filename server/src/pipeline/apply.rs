@@ -1,26 +1,34 @@
-//! The apply stage: the only writer of the state.
+//! The apply stage: it applies committed entries to the state, and is the only writer of that state.
+//!
+//! The core decides what an entry does. This stage does what surrounds that, for one batch of entries at a time:
+//!
+//! 1. It waits for memory, and loads the values that the entries need from the database.
+//! 2. It applies each entry under the state's write lock.
+//! 3. It publishes the progress, and wakes the watches and the keeper.
+//! 4. It tells the driver, and last the clients. So all of these know a write before its client does.
 
 use crate::auth::Authenticator;
 use crate::failpoint::failpoint;
 use crate::limits::FAST_PATH_BYTES_MAX;
 use crate::pipeline::driver::{Committed, DriverHandle};
-use crate::pipeline::fast;
+use crate::pipeline::fast_path;
 use crate::pipeline::pending::Pending;
-use crate::pipeline::rates::Rates;
 use crate::pipeline::stage::{Next, Worker};
+use crate::pipeline::write_rates::Rates;
 use crate::storage::store::Database;
 use crate::telemetry::gauges;
 use crate::telemetry::metrics::Metrics;
 use crate::watch::Watches;
 use mechi_core::apply::state::State;
-use mechi_core::apply::{self, AnswerTo, Outcomes, cold};
+use mechi_core::apply::{self, AnswerTo, Outcomes, cold_values};
 use mechi_core::command;
-use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::input::Input;
 use mechi_core::lease::LeaseEvent;
 use mechi_core::limits::APPLY_BACKLOG_BYTES_MAX;
 use mechi_core::outcome::Fatal;
 use mechi_core::store::Prefetched;
+use mechi_core::types::Index;
+use mechi_core::types::entry::{Entry, EntryKind};
 use mechi_proto::etcdserverpb::AlarmType;
 use parking_lot::RwLock;
 use std::sync::Arc;
@@ -28,13 +36,13 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// How long apply waits for memory before it takes the next entries anyway: writes slow down, but the wait must not
-/// make clients time out or leases expire.
-const ROOM_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long apply waits for memory before it takes the next entries anyway. The wait is meant to slow writes down, but
+/// must not make clients time out or leases expire.
+const MEMORY_WAIT: Duration = Duration::from_millis(500);
 
-/// Queued batches share one [`ROOM_TIMEOUT`] until they reach this size, so a full backlog takes about eight timeouts.
-/// With one for each batch, the writes of many clients would time out.
-const ROOM_TIMEOUT_BYTES: usize = APPLY_BACKLOG_BYTES_MAX / 8;
+/// Queued batches share one [`MEMORY_WAIT`] until they reach this size, so a full backlog waits about eight times. If
+/// each batch could wait that long, the writes of many clients would time out.
+const MEMORY_WAIT_BYTES: usize = APPLY_BACKLOG_BYTES_MAX / 8;
 
 /// The progress of this member, readable without a lock.
 #[derive(Debug, Default)]
@@ -55,7 +63,7 @@ pub struct Progress {
     pub is_out_of_space: AtomicBool,
     /// The member's quota in live bytes; 0 if it has none.
     pub quota: AtomicU64,
-    /// Notified when growth was applied and the live bytes are above the quota.
+    /// Notified when puts or new leases were applied, and the live bytes are above the quota.
     pub outgrown: Notify,
     /// The write rates of quota rules.
     pub rates: Rates,
@@ -76,18 +84,23 @@ impl Progress {
         }
     }
 
-    /// The term for the header of an answer. It is not older than any applied entry, although the driver may hand entries
-    /// to apply before it shows their term.
+    /// The term for the header of a response. It is never older than an applied entry.
+    ///
+    /// The driver's term may be older, because the driver can pass entries to apply before it publishes their term.
     pub fn term(&self, driver: &DriverHandle) -> u64 {
         driver.role().term.max(self.committed_term.load(Ordering::Relaxed))
     }
 
-    /// Compares the live bytes with the quota after entries with puts or new leases. Deletes and compactions, which
-    /// write a little too, raise no alarm.
-    fn check_quota(&self, out: &Outcomes, live: u64) {
+    /// Notifies `outgrown` if puts or new leases have left the live bytes above the quota. Deletes and compactions
+    /// write a little too, but must raise no alarm.
+    fn check_quota(&self, outcomes: &Outcomes, live_bytes: u64) {
         let quota = self.quota.load(Ordering::Relaxed);
-        let grew = || out.counts.puts > 0 || tells(out, |event| matches!(event, LeaseEvent::Granted { .. }));
-        if quota > 0 && live > quota && grew() {
+        if quota == 0 || live_bytes <= quota {
+            return;
+        }
+
+        let has_new_lease = outcomes.lease_events.iter().any(|event| matches!(event, LeaseEvent::Granted { .. }));
+        if outcomes.counts.puts > 0 || has_new_lease {
             self.outgrown.notify_one();
         }
     }
@@ -96,29 +109,29 @@ impl Progress {
 /// See [`Applier::applied`].
 pub type OnApplied = Box<dyn Fn(&Entry, &State) + Send>;
 
-/// What the apply thread works with.
+/// The worker of the apply stage.
 pub struct Applier {
     /// The replicated state.
     pub state: Arc<RwLock<State>>,
     /// The values that have left memory.
     pub values: Arc<Database>,
-    /// This member and boot, whose clients' commands are answered.
+    /// This member and its boot. Only the commands that they have proposed are answered.
     pub answer: AnswerTo,
     /// The waiting clients.
     pub pending: Pending,
     /// The driver, which hears of applied entries before their clients do.
     pub driver: DriverHandle,
-    /// Shows how far this member is.
+    /// Where the stage publishes its progress.
     pub progress: Arc<Progress>,
     /// Blocks while memory is far above its budget, at most for the given time.
     pub wait_for_memory: Box<dyn Fn(Duration) + Send>,
-    /// Whether memory is within that bound.
+    /// Whether `wait_for_memory` would return at once.
     pub has_memory: Box<dyn Fn(&State) -> bool + Send>,
     /// Tells the keeper of applied entries, and whether one of them was a compaction.
     pub tell_keeper: Box<dyn Fn(bool) + Send>,
     /// The watch hub.
     pub watches: Watches,
-    /// Learns of granted and void tokens before their clients do.
+    /// Learns of granted and revoked tokens before their clients do.
     pub authenticator: Arc<Authenticator>,
     /// Learns of changes of the members; must not block.
     pub members_changed: Box<dyn Fn(&State) + Send>,
@@ -133,112 +146,186 @@ pub struct Applier {
 impl Worker<Committed> for Applier {
     /// The stage ends after [`Committed::Stop`], or at an entry that cannot be applied.
     fn turn(&mut self, committed: &mut Vec<Committed>) -> Next {
-        let (mut timeout, mut bytes) = (ROOM_TIMEOUT, 0);
+        let mut memory_wait_left = MEMORY_WAIT;
+        let mut bytes_since_refill = 0;
+
         for batch in committed.drain(..) {
             let Committed::Entries(entries) = batch else { return Next::Never };
-            if self.apply(&entries, &mut timeout).is_err() {
+            if self.apply_batch(&entries, &mut memory_wait_left).is_err() {
                 return Next::Never;
             }
-            bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-            if bytes >= ROOM_TIMEOUT_BYTES {
-                (timeout, bytes) = (ROOM_TIMEOUT, 0);
+
+            bytes_since_refill += data_bytes(&entries);
+            if bytes_since_refill >= MEMORY_WAIT_BYTES {
+                memory_wait_left = MEMORY_WAIT;
+                bytes_since_refill = 0;
             }
         }
         Next::Message
     }
 
-    /// A few writes of single keys are brief, unless they may have to wait for the database, for memory or for a reader.
+    /// A few writes of single keys are brief, unless they may have to wait for a reader, memory or the database.
     fn is_brief(&self, committed: &[Committed]) -> bool {
         let [Committed::Entries(entries)] = committed else { return false };
-        entries.iter().map(|entry| entry.data.len()).sum::<usize>() <= FAST_PATH_BYTES_MAX
-            && !self.state.is_locked()
-            && entries.iter().all(|entry| entry.kind == EntryKind::Normal && command::writes_single_keys(&entry.data))
-            && self.state.try_read().is_some_and(|state| {
-                (self.has_memory)(&state) && cold::of_entries(&state.mvcc, entries, self.answer.member).is_empty()
-            })
+        if data_bytes(entries) > FAST_PATH_BYTES_MAX || self.state.is_locked() {
+            return false;
+        }
+        if !entries.iter().all(writes_single_keys) {
+            return false;
+        }
+
+        let Some(state) = self.state.try_read() else { return false };
+        (self.has_memory)(&state) && cold_values::of_entries(&state.mvcc, entries, self.answer.member).is_empty()
     }
 }
 
+/// Numbers of the state after a batch, read while its lock was held.
+#[derive(Default)]
+struct StateSummary {
+    revision: i64,
+    auth_revision: u64,
+    live_bytes: u64,
+}
+
 impl Applier {
-    /// Applies entries, holding the lock for one at a time, and then reports them all at once. Deducts its wait for memory
-    /// from `timeout`.
-    fn apply(&self, entries: &[Entry], timeout: &mut Duration) -> Result<(), Fatal> {
+    /// Applies entries, and then reports them all at once. It deducts its wait for memory from `memory_wait_left`.
+    ///
+    /// # Errors
+    ///
+    /// The state can no longer be trusted. [`Self::fatal`] has been called with the error.
+    fn apply_batch(&self, entries: &[Entry], memory_wait_left: &mut Duration) -> Result<(), Fatal> {
         let Some(last) = entries.last() else { return Ok(()) };
         self.progress.committed_index.fetch_max(last.index, Ordering::Relaxed);
         self.progress.committed_term.store(last.term, Ordering::Relaxed);
-        // The fast path must not wait, and takes only entries that need neither memory nor the database.
-        let mut cold = Vec::new();
-        if !fast::is_current() {
+
+        // Values that have left memory are loaded before the write lock is taken. The fast path must not wait, and
+        // gets only entries that need neither more memory nor the database.
+        let mut cold_revisions = Vec::new();
+        if !fast_path::is_current() {
             let began = Instant::now();
-            (self.wait_for_memory)(*timeout);
-            *timeout = timeout.saturating_sub(began.elapsed());
-            cold = cold::of_entries(&self.state.read().mvcc, entries, self.answer.member);
+            (self.wait_for_memory)(*memory_wait_left);
+            *memory_wait_left = memory_wait_left.saturating_sub(began.elapsed());
+            cold_revisions = cold_values::of_entries(&self.state.read().mvcc, entries, self.answer.member);
         }
-        let values = Prefetched::new(&*self.values, &cold).inspect_err(|fatal| (self.fatal)(fatal))?;
+        let values = Prefetched::new(&*self.values, &cold_revisions).inspect_err(|fatal| (self.fatal)(fatal))?;
+
         failpoint!("apply_before");
-        let mut out = Outcomes::default();
-        let (mut revision, mut auth_revision, mut live) = (0, 0, 0);
-        let batch_began = Instant::now();
+        let mut outcomes = Outcomes::default();
+        let began = Instant::now();
+        let summary = self.apply_entries(entries, &values, &mut outcomes)?;
+        failpoint!("apply_after");
+        failpoint!(
+            if outcomes.lease_events.iter().any(|event| matches!(event, LeaseEvent::Revoked { .. })),
+            "lease_before_revoke"
+        );
+        failpoint!(
+            if outcomes.lease_events.iter().any(|event| matches!(event, LeaseEvent::Checkpointed { .. })),
+            "lease_before_checkpoint"
+        );
+        failpoint!(if outcomes.compaction.is_some(), "compact_after_mark");
+
+        self.publish(last.index, &summary, &mut outcomes);
+        gauges::outcomes(&self.metrics, &outcomes, began.elapsed().as_secs_f64());
+        self.report_cluster_changes(&outcomes);
+        self.respond(last.index, outcomes);
+        Ok(())
+    }
+
+    /// Changes the state. It takes the write lock for one entry at a time, so that readers can run in between.
+    fn apply_entries(
+        &self,
+        entries: &[Entry],
+        values: &Prefetched<'_>,
+        outcomes: &mut Outcomes,
+    ) -> Result<StateSummary, Fatal> {
+        let mut summary = StateSummary::default();
         for entry in entries {
             failpoint!(if entry.index > entries[0].index, "apply_mid_batch");
             let began = Instant::now();
             let mut state = self.state.write();
-            let before = state.mvcc.revision();
-            let applied = apply::apply(&mut state, entry, self.answer, &values, &mut out);
+            let first_new_revision = state.mvcc.revision() + 1;
+
+            // A failure is reported under the lock, before any reader can see the half-changed state.
+            let applied = apply::apply(&mut state, entry, self.answer, values, outcomes);
             applied.inspect_err(|fatal| (self.fatal)(fatal))?;
             (self.applied)(entry, &state);
-            (revision, auth_revision, live) = (state.mvcc.revision(), state.auth.enforced(), state.mvcc.live_bytes());
-            self.progress.live_bytes.store(live, Ordering::Relaxed);
+
+            summary = StateSummary {
+                revision: state.mvcc.revision(),
+                auth_revision: state.auth.enforced(),
+                live_bytes: state.mvcc.live_bytes(),
+            };
+            self.progress.live_bytes.store(summary.live_bytes, Ordering::Relaxed);
             self.progress.is_out_of_space.store(state.alarms.raised(AlarmType::Nospace), Ordering::Relaxed);
-            gauges::entry(&self.metrics, &state.mvcc, before + 1, began.elapsed().as_secs_f64());
+            gauges::entry(&self.metrics, &state.mvcc, first_new_revision, began.elapsed().as_secs_f64());
         }
-        failpoint!("apply_after");
-        failpoint!(if tells(&out, |event| matches!(event, LeaseEvent::Revoked { .. })), "lease_before_revoke");
-        failpoint!(if tells(&out, |event| matches!(event, LeaseEvent::Checkpointed { .. })), "lease_before_checkpoint");
-        failpoint!(if out.compaction.is_some(), "compact_after_mark");
-        self.progress.revision.fetch_max(revision, Ordering::Relaxed);
-        self.authenticator.tokens.apply(&out.token_events);
-        let permissions_changed = self.progress.auth_revision.swap(auth_revision, Ordering::Relaxed) != auth_revision;
+        Ok(summary)
+    }
+
+    /// Shows the new state to the readers of [`Progress`], the quotas, the watches and the keeper.
+    fn publish(&self, applied_index: Index, summary: &StateSummary, outcomes: &mut Outcomes) {
+        let progress = &self.progress;
+        progress.revision.fetch_max(summary.revision, Ordering::Relaxed);
+        self.authenticator.tokens.apply(&outcomes.token_events);
+        let old_auth_revision = progress.auth_revision.swap(summary.auth_revision, Ordering::Relaxed);
         // A thread that sees this index also sees the tokens that were granted up to it.
-        self.progress.applied_index.fetch_max(last.index, Ordering::Release);
-        self.progress.check_quota(&out, live);
-        if !out.quota_events.is_empty() {
-            self.progress.rates.applied(std::mem::take(&mut out.quota_events), &self.metrics);
+        progress.applied_index.fetch_max(applied_index, Ordering::Release);
+
+        progress.check_quota(outcomes, summary.live_bytes);
+        if !outcomes.quota_events.is_empty() {
+            progress.rates.applied(std::mem::take(&mut outcomes.quota_events), &self.metrics);
         }
-        if let Some(revisions) = &out.revisions {
+
+        if let Some(revisions) = &outcomes.revisions {
             self.watches.advance(*revisions.end());
         }
-        if permissions_changed || out.compaction.is_some() {
+        let have_permissions_changed = old_auth_revision != summary.auth_revision;
+        let has_compacted = outcomes.compaction.is_some();
+        if have_permissions_changed || has_compacted {
             self.watches.wake();
         }
-        (self.tell_keeper)(out.compaction.is_some());
-        gauges::outcomes(&self.metrics, &out, batch_began.elapsed().as_secs_f64());
-        let Outcomes { lease_events, digests, conf_changes, members_changed, feature_level, answers, .. } = out;
-        if let Some(level) = feature_level.filter(|_| out.is_downgrade) {
-            tracing::info!(feature_level = level, "the feature level is lowered for a downgrade");
-            self.driver.feed(Input::Downgraded(level));
-        } else if let Some(level) = feature_level {
-            tracing::info!(
-                feature_level = level,
-                "all members support this feature level, it is in use now: older versions can no longer start"
-            );
-            self.driver.feed(Input::FeatureLevel(level));
+
+        (self.tell_keeper)(has_compacted);
+    }
+
+    /// Reports a new feature level, and a change of the members.
+    fn report_cluster_changes(&self, outcomes: &Outcomes) {
+        if let Some(feature_level) = outcomes.feature_level {
+            if outcomes.is_downgrade {
+                tracing::info!(feature_level, "the feature level is lowered for a downgrade");
+                self.driver.feed(Input::Downgraded(feature_level));
+            } else {
+                tracing::info!(
+                    feature_level,
+                    "all members support this feature level, it is in use now: older versions can no longer start"
+                );
+                self.driver.feed(Input::FeatureLevel(feature_level));
+            }
         }
-        if members_changed {
+
+        if outcomes.members_changed {
             (self.members_changed)(&self.state.read());
         }
-        // Notify the driver before the clients: a client may renew its new lease at once.
-        self.driver.feed(Input::Applied { index: last.index, lease_events, digests, conf_changes });
+    }
+
+    /// Tells the driver and then the clients. The order matters, because a client may renew its new lease at once.
+    fn respond(&self, index: Index, outcomes: Outcomes) {
+        let Outcomes { lease_events, digests, conf_changes, answers, .. } = outcomes;
+        self.driver.feed(Input::Applied { index, lease_events, digests, conf_changes });
+
         if !answers.is_empty() {
-            fast::note_wake();
+            fast_path::note_woken_task();
         }
         self.pending.answer(answers);
-        Ok(())
     }
 }
 
-fn tells(out: &Outcomes, what: impl Fn(&LeaseEvent) -> bool) -> bool {
-    out.lease_events.iter().any(what)
+fn data_bytes(entries: &[Entry]) -> usize {
+    entries.iter().map(|entry| entry.data.len()).sum()
+}
+
+fn writes_single_keys(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Normal && command::writes_single_keys(&entry.data)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
-//! Clients that wait for the outcome of their commands.
+//! The table of clients that wait for the outcomes of their commands.
 //!
-//! The apply thread answers commands that were applied; the driver answers those that never reached the log or were
+//! A command travels through the log without its client. It carries an id instead, under which the client waits here.
+//! The apply stage answers the commands that were applied. The driver answers those that never reached the log, or were
 //! lost with a leader. A client that gives up frees its place at once.
 
 use crate::pipeline::replies::{OutcomeSender, Replies, Reply};
@@ -14,7 +15,7 @@ use tokio::sync::oneshot;
 /// The outcome of a command.
 pub type Outcome = Result<Response, Error>;
 
-/// The waiting clients by command id; cheap to clone.
+/// The waiting clients, by command id. Clones share the table.
 #[derive(Clone, Default)]
 pub struct Pending {
     table: Arc<Mutex<Table>>,
@@ -24,15 +25,16 @@ pub struct Pending {
 #[derive(Default)]
 struct Table {
     last_id: u64,
-    stopped: bool,
+    is_stopped: bool,
     waiting: HashMap<u64, OutcomeSender>,
 }
 
-/// A waiting client's place in the table; free again when dropped.
+/// A waiting client's place in the table. Dropping it frees the place.
 pub struct Place {
     id: u64,
     pending: Pending,
     outcome: oneshot::Receiver<Outcome>,
+    /// An answer has already removed the place from the table, so the drop needs no lock.
     is_answered: bool,
 }
 
@@ -42,17 +44,20 @@ impl Pending {
         Self { table: Arc::default(), replies }
     }
 
-    /// Takes a place for one command under a new id; ids count up from 1.
+    /// Takes a place for one command, under a new id. Ids count up from 1.
     ///
-    /// - Errors: `TooManyRequests` if the table is full, `Stopped` after [`Pending::stop`].
+    /// # Errors
+    ///
+    /// `TooManyRequests` if the table is full, and `Stopped` after [`Pending::stop`].
     pub fn register(&self) -> Result<Place, Error> {
         let mut table = self.table.lock();
-        if table.stopped {
+        if table.is_stopped {
             return Err(Error::Stopped);
         }
         if table.waiting.len() >= PENDING_REQUESTS_MAX {
             return Err(Error::TooManyRequests);
         }
+
         table.last_id += 1;
         let id = table.last_id;
         let (sender, outcome) = oneshot::channel();
@@ -60,29 +65,29 @@ impl Pending {
         Ok(Place { id, pending: self.clone(), outcome, is_answered: false })
     }
 
-    /// Answers commands; skips those whose clients have gone.
+    /// Answers commands by their ids. It skips those whose clients have given up.
     pub fn answer(&self, outcomes: impl IntoIterator<Item = (u64, Outcome)>) {
-        let mut found = Vec::new();
-        {
-            let mut table = self.table.lock();
-            for (id, outcome) in outcomes {
-                if let Some(sender) = table.waiting.remove(&id) {
-                    found.push(Reply::Command(sender, outcome));
-                }
+        let mut replies = Vec::new();
+        let mut table = self.table.lock();
+        for (id, outcome) in outcomes {
+            if let Some(sender) = table.waiting.remove(&id) {
+                replies.push(Reply::Command(sender, outcome));
             }
         }
-        self.replies.send(found);
+        drop(table);
+
+        self.replies.send(replies);
     }
 
     /// Answers all waiting and future clients with `Stopped`.
     pub fn stop(&self) {
-        let waiting = {
-            let mut table = self.table.lock();
-            table.stopped = true;
-            std::mem::take(&mut table.waiting)
-        };
-        let stopped = |sender| Reply::Command(sender, Err(Error::Stopped));
-        self.replies.send(waiting.into_values().map(stopped).collect());
+        let mut table = self.table.lock();
+        table.is_stopped = true;
+        let waiting = std::mem::take(&mut table.waiting);
+        drop(table);
+
+        let replies = waiting.into_values().map(|sender| Reply::Command(sender, Err(Error::Stopped))).collect();
+        self.replies.send(replies);
     }
 
     /// Counts the waiting clients.

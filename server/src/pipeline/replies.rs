@@ -1,10 +1,12 @@
-//! Replies on their way from the member's threads to the clients' tasks, a batch at a time.
+//! Carries replies from the member's threads to the clients' tasks, a batch at a time.
 //!
-//! Waking a task from another thread costs a lock and often a system call, and the connection that wakes first flushes
-//! its one reply before the next is there. So a task of the runtime receives whole batches and wakes the others: they
-//! run after it, when all replies are ready, and each connection writes once.
+//! Waking a task from outside the runtime costs a lock, and often a system call. Also, a connection that is woken by
+//! the first reply of a batch would flush it before the second arrives.
+//!
+//! So one task of the runtime receives whole batches, and wakes the clients' tasks. Those run after it, when all
+//! replies are ready, and each connection writes once.
 
-use crate::pipeline::fast;
+use crate::pipeline::fast_path;
 use crate::watch::Queued;
 use mechi_core::effect::Answer;
 use mechi_core::outcome::{Error, Response};
@@ -28,7 +30,7 @@ pub enum Reply {
 
 impl Reply {
     fn deliver(self) {
-        // An error says that the client has gone.
+        // Sending fails only if the client has left.
         match self {
             Self::Command(to, outcome) => drop(to.send(outcome)),
             Self::Question(to, answer) => drop(to.send(answer)),
@@ -37,22 +39,25 @@ impl Reply {
     }
 }
 
-/// Delivers replies to the clients' tasks; cheap to clone. The default delivers on the caller's thread.
+/// Delivers replies to the clients' tasks. It is cheap to clone.
 #[derive(Clone, Default)]
-pub struct Replies(Option<mpsc::UnboundedSender<Vec<Reply>>>);
+pub struct Replies {
+    /// The queue of the delivering task. The default has none, and delivers on the caller's thread.
+    batches: Option<mpsc::UnboundedSender<Vec<Reply>>>,
+}
 
 impl Replies {
-    /// Starts the task that delivers, on the caller's runtime. It ends with the last clone.
+    /// Starts the delivering task on the caller's runtime. The task ends when the last clone is dropped.
     ///
     /// The queue is bounded by the number of waiting clients and by the channels of the watch streams.
     pub fn start() -> Self {
         let (sender, mut batches) = mpsc::unbounded_channel::<Vec<Reply>>();
         tokio::spawn(async move {
             while let Some(batch) = batches.recv().await {
-                batch.into_iter().for_each(Reply::deliver);
+                deliver_all(batch);
             }
         });
-        Self(Some(sender))
+        Self { batches: Some(sender) }
     }
 
     /// Delivers a batch.
@@ -60,11 +65,22 @@ impl Replies {
         if batch.is_empty() {
             return;
         }
-        match &self.0 {
-            // An error says that the runtime has ended, and its clients' tasks with it.
-            Some(sender) if !fast::is_current() => drop(sender.send(batch)),
-            _ => batch.into_iter().for_each(Reply::deliver),
+
+        // The fast path is a task of the runtime itself, and needs no other.
+        if let Some(batches) = &self.batches
+            && !fast_path::is_current()
+        {
+            // Sending fails only if the runtime has ended, and the clients' tasks with it.
+            let _ = batches.send(batch);
+        } else {
+            deliver_all(batch);
         }
+    }
+}
+
+fn deliver_all(batch: Vec<Reply>) {
+    for reply in batch {
+        reply.deliver();
     }
 }
 

@@ -1,8 +1,11 @@
-//! A stage of the pipeline: a queue, a worker that takes all waiting messages in one turn, and a thread for that worker.
+//! A stage of the pipeline: a queue of messages, a worker, and a thread for that worker.
 //!
-//! A message is either *sent*, which wakes the thread, or *offered*, which leaves the turn to the [fast path](super::fast).
-//! The worker is stored in the queue and taken out together with the messages, so turns never overlap and keep the order of
-//! the messages, whichever thread runs them.
+//! The worker handles all waiting messages in one *turn*. Waking the stage's thread for a short turn takes longer than
+//! the turn itself, so other threads may run turns too. A message is either *sent*, which wakes the stage's thread, or
+//! *offered*, which leaves the turn to the [fast path](super::fast_path).
+//!
+//! The worker is stored beside the queue, under the same lock. A thread takes out the worker and the messages together,
+//! and puts the worker back after the turn. So turns never overlap, and messages keep their order, on whichever thread.
 
 use crate::limits::TIDY_INTERVAL;
 use crate::{allocator, fatal};
@@ -13,7 +16,7 @@ use std::time::Instant;
 
 /// The work of a stage.
 pub trait Worker<T>: Send {
-    /// Handles all `messages`; there may be none.
+    /// Handles and removes all `messages`. There may be none.
     fn turn(&mut self, messages: &mut Vec<T>) -> Next;
 
     /// Whether a turn with these messages is short enough for the fast path.
@@ -27,38 +30,44 @@ pub enum Next {
     Now,
     /// With the next message.
     Message,
-    /// With the next message that is not of these kinds, and at this time at the latest. A command, for example, gains nothing
-    /// from a turn before the current fsync ends.
-    Until(Instant, Kinds),
+    /// With the next message that is not deferred, or at the deadline.
+    Until {
+        /// The latest time for the turn.
+        deadline: Instant,
+        /// The kinds of messages that cause no turn. For example, a command gains nothing from a turn of the driver
+        /// before the current fsync ends.
+        deferred: Kinds,
+    },
     /// Never: the stage ends.
     Never,
 }
 
-/// A set of kinds of messages that a worker may defer.
+/// A set of kinds of messages that a worker may defer. Each stage defines its own kinds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Kinds(u8);
+pub struct Kinds {
+    bits: u8,
+}
 
 impl Kinds {
-    /// The empty set.
-    pub const NONE: Self = Self(0);
+    /// The empty set. A message that is offered with it is never deferred.
+    pub const NONE: Self = Self { bits: 0 };
 
-    /// The set of the `n`-th kind, of 8.
-    pub const fn kind(n: u8) -> Self {
-        Self(1 << n)
+    /// The set of the one kind with this number, from 0 to 7.
+    pub const fn single(number: u8) -> Self {
+        Self { bits: 1 << number }
     }
 
-    /// The union with `others` if `condition` holds, else this set.
-    #[must_use]
-    pub const fn with_if(self, condition: bool, others: Self) -> Self {
-        Self(if condition { self.0 | others.0 } else { self.0 })
+    /// Adds the kinds of `other`.
+    pub const fn insert(&mut self, other: Self) {
+        self.bits |= other.bits;
     }
 
-    const fn contains(self, kind: Self) -> bool {
-        kind.0 != 0 && self.0 & kind.0 == kind.0
+    const fn overlaps(self, other: Self) -> bool {
+        self.bits & other.bits != 0
     }
 }
 
-/// Why a message was not taken.
+/// Why a message was not queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     /// The queue is full.
@@ -67,25 +76,29 @@ pub enum Refused {
     Closed,
 }
 
-/// A stage; cheap to clone.
-pub struct Stage<T>(Arc<Shared<T>>);
+/// A handle to a stage. It is cheap to clone.
+pub struct Stage<T> {
+    shared: Arc<Shared<T>>,
+}
 
 struct Shared<T> {
     name: &'static str,
     state: Mutex<State<T>>,
+    /// The stage's thread waits here.
     wake: Condvar,
 }
 
 struct State<T> {
     messages: Vec<T>,
-    /// An empty list, kept for its memory.
+    /// The list of the last turn. It becomes `messages` at the next one, which saves an allocation.
     spare: Vec<T>,
     /// `None` during a turn, before the start and after the end.
     worker: Option<Box<dyn Worker<T>>>,
+    /// What the last turn has returned.
     next: Next,
-    /// The next turn belongs to the thread.
+    /// Whether the next turn belongs to the stage's thread.
     is_woken: bool,
-    /// When the waiting thread wakes by itself.
+    /// The deadline with which the stage's thread last went to sleep.
     alarm: Option<Instant>,
 }
 
@@ -93,11 +106,22 @@ impl<T> State<T> {
     fn has_work(&self) -> bool {
         !self.messages.is_empty() || self.next == Next::Now
     }
+
+    /// Whether no turn is running, and the stage's thread is not about to run one.
+    fn is_idle(&self) -> bool {
+        self.worker.is_some() && !self.is_woken
+    }
+
+    /// Whether the stage's thread would sleep past the worker's deadline.
+    fn is_alarm_late(&self) -> bool {
+        let Next::Until { deadline, .. } = self.next else { return false };
+        self.alarm.is_none_or(|alarm| deadline < alarm)
+    }
 }
 
 impl<T> Clone for Stage<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self { shared: self.shared.clone() }
     }
 }
 
@@ -112,27 +136,30 @@ impl<T: Send + 'static> Stage<T> {
             is_woken: true,
             alarm: None,
         };
-        Self(Arc::new(Shared { name, state: Mutex::new(state), wake: Condvar::new() }))
+        Self { shared: Arc::new(Shared { name, state: Mutex::new(state), wake: Condvar::new() }) }
     }
 
-    /// Starts the thread, which gives the worker a first turn.
+    /// Starts the stage's thread, which gives the worker a first turn.
     pub fn spawn(&self, worker: impl Worker<T> + 'static) -> std::io::Result<JoinHandle<()>> {
-        self.0.state.lock().worker = Some(Box::new(worker));
+        self.shared.state.lock().worker = Some(Box::new(worker));
+
         let stage = self.clone();
-        std::thread::Builder::new().name(self.0.name.to_owned()).spawn(move || stage.run())
+        std::thread::Builder::new().name(self.shared.name.to_owned()).spawn(move || stage.run_thread())
     }
 
-    /// Queues a message for the thread, whatever the length of the queue. It is dropped if the stage has ended.
+    /// Queues a message, however long the queue is, and wakes the stage's thread. A stage that has ended drops it.
     pub fn send(&self, message: T) {
         let _ = self.offer(message, Kinds::NONE, usize::MAX);
         self.wake();
     }
 
-    /// Queues a message. Returns whether the caller must schedule a turn, by [`Stage::run_inline`] or [`Stage::wake`].
+    /// Queues a message. Returns whether the caller must arrange a turn, by [`Stage::run_inline`] or [`Stage::wake`].
     ///
-    /// - Errors: `bound` messages wait already, or the stage has ended.
+    /// # Errors
+    ///
+    /// `bound` messages wait already, or the stage has ended.
     pub fn offer(&self, message: T, kind: Kinds, bound: usize) -> Result<bool, Refused> {
-        let mut state = self.0.state.lock();
+        let mut state = self.shared.state.lock();
         if state.next == Next::Never {
             return Err(Refused::Closed);
         }
@@ -140,92 +167,127 @@ impl<T: Send + 'static> Stage<T> {
             return Err(Refused::Full);
         }
         state.messages.push(message);
-        let is_deferred = matches!(state.next, Next::Until(_, deferred) if deferred.contains(kind));
-        // A thread that runs a turn looks for more work afterwards.
-        Ok(state.worker.is_some() && !state.is_woken && !is_deferred)
+
+        // If a turn is running, its thread finds the message afterwards.
+        let is_deferred = matches!(state.next, Next::Until { deferred, .. } if deferred.overlaps(kind));
+        Ok(state.is_idle() && !is_deferred)
     }
 
-    /// Gives the next turn to the thread.
+    /// Gives the next turn to the stage's thread.
     pub fn wake(&self) {
-        if !std::mem::replace(&mut self.0.state.lock().is_woken, true) {
-            self.0.wake.notify_one();
+        let was_woken = std::mem::replace(&mut self.shared.state.lock().is_woken, true);
+        if !was_woken {
+            self.shared.wake.notify_one();
         }
     }
 
-    /// Whether there is work that the thread will not do by itself.
+    /// Whether there is work that the stage's thread will not do by itself.
     pub fn needs_turn(&self) -> bool {
-        let state = self.0.state.lock();
-        state.has_work() && state.worker.is_some() && !state.is_woken
+        let state = self.shared.state.lock();
+        state.has_work() && state.is_idle()
     }
 
-    /// Runs a turn on the caller's thread if it is brief, and else wakes the stage's thread. The caller repeats this while
-    /// [`Stage::needs_turn`].
+    /// Runs a turn on the caller's thread if it is brief, and otherwise wakes the stage's thread.
+    ///
+    /// The caller must repeat this while [`Stage::needs_turn`], because messages may arrive during the turn.
     pub fn run_inline(&self) {
-        let mut state = self.0.state.lock();
-        match &state.worker {
-            Some(_) if state.is_woken || !state.has_work() => return,
-            Some(worker) if worker.is_brief(&state.messages) => self.turn(&mut state),
-            Some(_) => state.is_woken = true,
-            None => return,
+        let mut state = self.shared.state.lock();
+        if !state.has_work() || !state.is_idle() {
+            return;
         }
-        let needs_alarm = match state.next {
-            Next::Until(deadline, _) => state.alarm.is_none_or(|alarm| deadline < alarm),
-            _ => false,
-        };
-        if state.is_woken || state.next == Next::Never || needs_alarm {
+
+        if state.worker.as_ref().is_some_and(|worker| worker.is_brief(&state.messages)) {
+            self.turn(&mut state);
+        } else {
+            state.is_woken = true;
+        }
+
+        if state.is_woken || state.is_alarm_late() {
             drop(state);
-            self.0.wake.notify_one();
+            self.shared.wake.notify_one();
         }
     }
 
-    fn run(&self) {
-        let mut state = self.0.state.lock();
-        let mut is_tidy = true;
+    /// The loop of the stage's thread.
+    fn run_thread(&self) {
+        let mut state = self.shared.state.lock();
+        // Whether this thread has run a turn since it last gave its freed memory back.
+        let mut needs_tidy = false;
+
         while state.next != Next::Never {
             if state.is_woken && state.worker.is_some() {
                 state.is_woken = false;
                 self.turn(&mut state);
                 state.is_woken |= state.has_work();
-                is_tidy = false;
-            } else if let (Next::Until(deadline, _), false) = (state.next, state.is_woken) {
-                // A turn on another thread may move the deadline meanwhile.
-                state.is_woken = Instant::now() >= deadline;
-                if !state.is_woken {
-                    state.alarm = Some(deadline);
-                    self.0.wake.wait_until(&mut state, deadline);
-                }
+                needs_tidy = true;
+            } else if !state.is_woken
+                && let Next::Until { deadline, .. } = state.next
+            {
+                self.sleep_until(&mut state, deadline);
             } else {
-                state.alarm = None;
-                if is_tidy {
-                    self.0.wake.wait(&mut state);
-                } else if self.0.wake.wait_for(&mut state, TIDY_INTERVAL).timed_out() {
-                    MutexGuard::unlocked(&mut state, allocator::tidy);
-                    is_tidy = true;
-                }
+                self.sleep(&mut state, &mut needs_tidy);
             }
         }
-        // A message may hold the sender of its answer: dropped, it tells the waiting client that none will come.
-        let abandoned = (state.worker.take(), std::mem::take(&mut state.messages));
+
+        // Dropping a message drops the sender of its answer, which tells the waiting client that none will come.
+        let worker = state.worker.take();
+        let messages = std::mem::take(&mut state.messages);
         drop(state);
-        drop(abandoned);
+        drop(worker);
+        drop(messages);
     }
 
+    /// Claims the next turn if the deadline has passed, and otherwise sleeps until then.
+    ///
+    /// The end of the sleep claims no turn, because a turn on another thread may have moved the deadline meanwhile.
+    fn sleep_until(&self, state: &mut MutexGuard<'_, State<T>>, deadline: Instant) {
+        if Instant::now() >= deadline {
+            state.is_woken = true;
+            return;
+        }
+
+        state.alarm = Some(deadline);
+        self.shared.wake.wait_until(state, deadline);
+    }
+
+    /// Sleeps until the thread is notified. After [`TIDY_INTERVAL`] without work, it gives its freed memory back.
+    fn sleep(&self, state: &mut MutexGuard<'_, State<T>>, needs_tidy: &mut bool) {
+        state.alarm = None;
+        if !*needs_tidy {
+            self.shared.wake.wait(state);
+            return;
+        }
+
+        if self.shared.wake.wait_for(state, TIDY_INTERVAL).timed_out() {
+            MutexGuard::unlocked(state, allocator::tidy);
+            *needs_tidy = false;
+        }
+    }
+
+    /// Runs one turn on the caller's thread. The lock is released meanwhile.
     fn turn(&self, state: &mut MutexGuard<'_, State<T>>) {
         let mut worker = state.worker.take().expect("no other turn runs");
         let spare = std::mem::take(&mut state.spare);
         let mut messages = std::mem::replace(&mut state.messages, spare);
+
         state.next = MutexGuard::unlocked(state, || {
             allocator::tidy_if_asked();
-            fatal::essential(self.0.name, || worker.turn(&mut messages))
+            fatal::essential(self.shared.name, || worker.turn(&mut messages))
         });
-        state.is_woken |= state.next == Next::Never;
-        (state.worker, state.spare) = (Some(worker), messages);
+        debug_assert!(messages.is_empty(), "a turn removes all its messages");
+
+        state.worker = Some(worker);
+        state.spare = messages;
+        if state.next == Next::Never {
+            // The stage's thread has to wake up in order to end.
+            state.is_woken = true;
+        }
     }
 
     /// Takes the waiting messages of a stage without a worker.
     #[cfg(test)]
     pub(crate) fn take(&self) -> Vec<T> {
-        std::mem::take(&mut self.0.state.lock().messages)
+        std::mem::take(&mut self.shared.state.lock().messages)
     }
 }
 
@@ -280,7 +342,7 @@ mod tests {
         impl Worker<()> for Timer {
             fn turn(&mut self, messages: &mut Vec<()>) -> Next {
                 let millis = if messages.pop().is_some() { 1 } else { self.0.send(()).map_or(0, |()| 3_600_000) };
-                Next::Until(Instant::now() + Duration::from_millis(millis), Kinds::NONE)
+                Next::Until { deadline: Instant::now() + Duration::from_millis(millis), deferred: Kinds::NONE }
             }
 
             fn is_brief(&self, _: &[()]) -> bool {
@@ -290,7 +352,7 @@ mod tests {
         let (stage, (turned, turns)) = (Stage::new("stage"), std::sync::mpsc::channel());
         stage.spawn(Timer(turned)).unwrap();
         turns.recv().unwrap();
-        while stage.0.state.lock().alarm.is_none() {
+        while stage.shared.state.lock().alarm.is_none() {
             std::thread::yield_now();
         }
         assert!(stage.offer((), Kinds::NONE, 1).unwrap());

@@ -1,4 +1,4 @@
 //! Reads at a pinned revision, in bounded memory.
 
 pub mod view;
-pub mod pages;
+pub mod page_cache;

@@ -5,9 +5,9 @@
 //! memory are read from the working store outside the lock. A server-wide byte budget makes reads wait for each
 //! other instead of exhausting memory.
 
-use crate::fairness::{Class, Queues, Seats};
+use crate::admission::fair_queue::{Class, Queues, Seats};
 use crate::limits;
-use crate::read::pages::PageCounts;
+use crate::read::page_cache::PageCounts;
 use bytes::Bytes;
 use mechi_core::apply::kv::{has_filters, key_record, passes_filters};
 use mechi_core::apply::state::State;
@@ -15,14 +15,15 @@ use mechi_core::auth::Caller;
 use mechi_core::limits::{BLOCK_BYTES_MAX, SLICE_KEYS_MAX};
 use mechi_core::mvcc::{Item, Mvcc, Totals};
 use mechi_core::outcome::{Error, Fatal};
-use mechi_core::record::Record;
 use mechi_core::store::Values;
+use mechi_core::types::record::Record;
 use mechi_core::types::{KeyRange, Revision};
 use mechi_proto::etcdserverpb::RangeRequest;
 use mechi_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use parking_lot::{Mutex, RwLock};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -108,7 +109,9 @@ pub struct Reads {
     /// Bounds concurrent store reads: each one occupies a thread and memory in the store.
     store_reads: Arc<Semaphore>,
     /// Loaded values are cached while fewer bytes are resident.
-    cache_bytes: u64,
+    cache_bytes: Arc<AtomicU64>,
+    /// In the copy that serves a list: even a short one is not gathered.
+    is_lazy: bool,
     /// In the copy that serves a list: the queues of its client.
     queues: Option<Arc<Queues>>,
     /// Called when the working store fails under a read: the member must stop.
@@ -148,24 +151,41 @@ impl Reads {
         let budget = Arc::new(Semaphore::new(budget_kib as usize));
         let store_reads = Arc::new(Semaphore::new(limits::STORE_READS_MAX));
         let (pages, cache_bytes, queues) = Default::default();
-        Self { state, values, views, pages, budget, budget_kib, store_reads, cache_bytes, queues, fatal }
+        Self {
+            state,
+            values,
+            views,
+            pages,
+            budget,
+            budget_kib,
+            store_reads,
+            cache_bytes,
+            is_lazy: false,
+            queues,
+            fatal,
+        }
     }
 
     /// Caches the values that reads load, while less than `bytes` are resident.
     #[must_use]
     pub fn caching_up_to(self, bytes: u64) -> Self {
-        Self { cache_bytes: bytes, ..self }
+        Self { cache_bytes: Arc::new(bytes.into()), ..self }
+    }
+
+    /// Changes that bound, for all clones.
+    pub fn set_cache_bytes(&self, bytes: u64) {
+        self.cache_bytes.store(bytes, Relaxed);
     }
 
     /// Caches records that a read has loaded. Call it where the thread may block.
     pub fn admit(&self, records: Vec<(Revision, Record)>) {
         for records in records.chunks(limits::STORE_LOAD_RECORDS).take_while(|_| self.has_cache_room()) {
-            self.state.write().mvcc.admit(records.iter().cloned(), self.cache_bytes);
+            self.state.write().mvcc.admit(records.iter().cloned(), self.cache_bytes.load(Relaxed));
         }
     }
 
     fn has_cache_room(&self) -> bool {
-        self.state.read().mvcc.resident_bytes() + (BLOCK_BYTES_MAX as u64) < self.cache_bytes
+        self.state.read().mvcc.resident_bytes() + (BLOCK_BYTES_MAX as u64) < self.cache_bytes.load(Relaxed)
     }
 
     /// Takes `bytes` of the budget, waiting for other reads to end; one read never waits for more than all of it.
@@ -194,6 +214,16 @@ impl Reads {
         }
         // On the heap, so that the far more frequent reads of one key have a small future.
         Box::pin(async { Self { queues: queues.cloned(), ..self.clone() }.scan(caller, request).await }).await
+    }
+
+    /// Like [`Reads::range`], but gathers no values: the reply is [`Kvs::Lazy`] or empty.
+    pub async fn range_lazily(
+        &self,
+        caller: &Caller,
+        request: &RangeRequest,
+        queues: Option<&Arc<Queues>>,
+    ) -> Result<RangeReply, Error> {
+        Self { queues: queues.cloned(), is_lazy: true, ..self.clone() }.scan(caller, request).await
     }
 
     /// Reads one key with one lookup; `None` if the request asks for more than that, or the value is not in memory.
@@ -288,15 +318,11 @@ impl Reads {
             // Look at one slice: if its bytes are few, they are the whole answer.
             let items = reader.peek(wanted as usize)?;
             let bytes: u64 = items.iter().map(|item| framed(reader.wire_len(item))).sum();
-            if bytes <= limits::READY_BYTES_MAX {
+            if items.is_empty() || (bytes <= limits::READY_BYTES_MAX && !self.is_lazy) {
                 let _held = self.reserve(bytes).await;
                 return Ok(Kvs::Ready(reader.load(items).await?));
             }
             reader.framed_bytes = bytes;
-            reader.source = match reader.source {
-                Source::Index { view, .. } => Source::Items { _view: view, items: items.into_iter() },
-                items => items,
-            };
             return Ok(Kvs::Lazy(reader));
         }
         reader.framed_bytes = match (known_bytes, &reader.source) {
@@ -306,9 +332,7 @@ impl Reads {
                 self.walk(view, range, wanted, |item| wire_len(item, keys_only)).await?.framed_bytes
             }
             (None, Source::Index { .. }) => 0,
-            (None, Source::Items { items, .. }) => {
-                items.as_slice().iter().map(|item| framed(reader.wire_len(item))).sum()
-            }
+            (None, Source::Items { items, .. }) => items.iter().map(|item| framed(reader.wire_len(item))).sum(),
         };
         Ok(Kvs::Lazy(reader))
     }
@@ -375,7 +399,7 @@ impl Reads {
         let wanted = items.len() as u64;
         // After a sort by value the items hold what is to be answered.
         let keys_only = request.keys_only && !by_value;
-        let source = Source::Items { _view: view, items: items.into_iter() };
+        let source = Source::Items { view, items: items.into() };
         let reader = Reader { reads: self.clone(), framed_bytes: 0, keys_only, source };
         drop(held);
         let kvs = self.gather(reader, wanted, None).await?;
@@ -454,7 +478,7 @@ enum Source {
     /// Keys still to be looked up: `left` more, from `rest` on.
     Index { view: View, rest: Option<KeyRange>, left: u64 },
     /// Versions already found, whose values may have to be loaded.
-    Items { _view: View, items: std::vec::IntoIter<Item> },
+    Items { view: View, items: VecDeque<Item> },
 }
 
 impl Reader {
@@ -486,14 +510,19 @@ impl Reader {
         let mut bytes = 0u64;
         let target = target_bytes as u64;
         let keys_only = self.keys_only;
+        let range = match &self.source {
+            Source::Index { rest, .. } => rest.clone(),
+            Source::Items { .. } => None,
+        };
         match &mut self.source {
-            Source::Items { items: rest, .. } => {
-                while let Some(item) = rest.as_slice().first() {
+            Source::Items { view, items: rest } => {
+                view.touch()?;
+                while let Some(item) = rest.front() {
                     bytes += framed(wire_len(item, keys_only));
                     if !items.is_empty() && bytes > target {
                         break;
                     }
-                    items.extend(rest.next());
+                    items.extend(rest.pop_front());
                 }
             }
             Source::Index { view, rest, left } => {
@@ -519,13 +548,27 @@ impl Reader {
         if items.is_empty() {
             return Ok(None);
         }
-        Ok(Some(Chunk { kvs: self.load(items).await?, _held: held }))
+        let first = items[0].clone();
+        Ok(Some(Chunk { kvs: self.load(items).await?, first, range, _held: held }))
+    }
+
+    /// Makes the last chunk, which has one key-value, the next one again.
+    pub fn put_back(&mut self, chunk: Chunk) {
+        assert_eq!(chunk.kvs.len(), 1, "a chunk remembers only its first version");
+        match &mut self.source {
+            Source::Items { items, .. } => items.push_front(chunk.first),
+            Source::Index { rest, left, .. } => {
+                let from = Bytes::copy_from_slice(chunk.first.key());
+                *rest = chunk.range.map(|range| KeyRange { from, to: range.to });
+                *left += 1;
+            }
+        }
     }
 
     /// The first `max` versions, without loading values; the index source is not advanced.
     fn peek(&mut self, max: usize) -> Result<Vec<Item>, Error> {
         match &mut self.source {
-            Source::Items { items, .. } => Ok(items.as_slice().to_vec()),
+            Source::Items { items, .. } => Ok(items.iter().cloned().collect()),
             Source::Index { view, rest: Some(range), .. } => {
                 view.touch()?;
                 let mut items = Vec::with_capacity(max);
@@ -574,6 +617,9 @@ impl Reader {
 pub struct Chunk {
     /// Each is one `mvccpb.KeyValue` in wire form.
     pub kvs: Vec<Bytes>,
+    first: Item,
+    /// The keys that were left before it, if they are looked up in the index.
+    range: Option<KeyRange>,
     _held: OwnedSemaphorePermit,
 }
 

@@ -1,45 +1,96 @@
-//! Updates the metrics that no request updates.
+//! Updates the metrics that no request updates, once a second and before every scrape.
 
+use crate::admission::{request_budget, response_budget};
+use crate::member::Member;
 use crate::member::handle::MemberHandle;
 use crate::pipeline::pending::Pending;
 use crate::telemetry::gauges;
 use crate::telemetry::metrics::Metrics;
-use crate::{unfinished, unsent};
 use mechi_core::types::MemberId;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The values at the last update, so that only differences are added.
-#[derive(Debug, Default)]
-pub(super) struct Counting {
-    events_sent: u64,
-    leases_expired: u64,
-    leader: Option<MemberId>,
+/// A function that updates the metrics.
+pub(super) type Refresh = Arc<dyn Fn() + Send + Sync>;
+
+/// Returns the function that updates the metrics of `member`. All callers must share it, or the counters would count
+/// each increase more than once.
+pub(super) fn refresher(member: &Member, metrics: Arc<Metrics>) -> Refresh {
+    let refresher = Mutex::new(Refresher {
+        metrics,
+        handle: member.handle.clone(),
+        pending: member.pending.clone(),
+        last_events_sent: 0,
+        last_leases_expired: 0,
+        last_leader: None,
+    });
+    Arc::new(move || refresher.lock().refresh())
 }
 
-/// Updates gauges and counters that no request updates: once a second, and before every scrape.
-pub(super) fn refresh(metrics: &Metrics, handle: &MemberHandle, pending: &Pending, counting: &mut Counting) {
-    let gauge = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
-    metrics.server.proposals_pending.set(gauge(pending.count()));
-    metrics.mvcc.db_open_read_transactions.set(gauge(handle.reads().views.count()));
-    gauges::memory(metrics, &handle.reads().state.read().mvcc);
-    let requests = unfinished::CLIENTS.used() + unfinished::PEERS.used();
-    let parts =
-        [("raft_log", handle.driver().log_bytes()), ("requests", requests), ("responses", unsent::BUDGET.used())];
-    parts.into_iter().for_each(|(part, bytes)| gauges::memory_part(metrics, part, bytes as u64));
-    let watches = handle.watches().metrics();
-    metrics.mvcc.watch_stream_total.set(gauge(watches.streams.load(Relaxed)));
-    metrics.mvcc.watcher_total.set(gauge(watches.watchers.load(Relaxed)));
-    metrics.mvcc.slow_watcher_total.set(gauge(watches.slow_watchers.load(Relaxed)));
-    metrics.mvcc.pending_events_total.set(gauge(watches.pending_events.load(Relaxed)));
-    let sent = watches.events_sent.load(Relaxed);
-    metrics.mvcc.events_total.inc_by(sent.saturating_sub(counting.events_sent));
-    counting.events_sent = sent;
-    let expired = handle.driver().leases_expired();
-    metrics.server.lease_expired_total.inc_by(expired.saturating_sub(counting.leases_expired));
-    counting.leases_expired = expired;
-    let role = handle.driver().role();
-    if role.leader.is_some() && role.leader != counting.leader {
-        metrics.server.leader_changes_seen_total.inc();
-        counting.leader = role.leader;
+struct Refresher {
+    metrics: Arc<Metrics>,
+    handle: MemberHandle,
+    pending: Pending,
+
+    // The member's values at the last update. The counters outlive the member, so they get only the increases.
+    last_events_sent: u64,
+    last_leases_expired: u64,
+    last_leader: Option<MemberId>,
+}
+
+impl Refresher {
+    fn refresh(&mut self) {
+        self.metrics.server.proposals_pending.set(gauge_value(self.pending.count()));
+        self.metrics.mvcc.db_open_read_transactions.set(gauge_value(self.handle.reads().views.count()));
+
+        self.refresh_memory();
+        self.refresh_watches();
+        self.count_expired_leases();
+        self.count_leader_change();
     }
+
+    fn refresh_memory(&self) {
+        gauges::memory(&self.metrics, &self.handle.reads().state.read().mvcc);
+
+        let parts = [
+            ("raft_log", self.handle.driver().log_bytes()),
+            ("requests", request_budget::CLIENTS.used() + request_budget::PEERS.used()),
+            ("responses", response_budget::BUDGET.used()),
+        ];
+        for (part, bytes) in parts {
+            gauges::memory_part(&self.metrics, part, bytes as u64);
+        }
+    }
+
+    fn refresh_watches(&mut self) {
+        let watches = self.handle.watches().metrics();
+        let mvcc = &self.metrics.mvcc;
+        mvcc.watch_stream_total.set(gauge_value(watches.streams.load(Relaxed)));
+        mvcc.watcher_total.set(gauge_value(watches.watchers.load(Relaxed)));
+        mvcc.slow_watcher_total.set(gauge_value(watches.slow_watchers.load(Relaxed)));
+        mvcc.pending_events_total.set(gauge_value(watches.pending_events.load(Relaxed)));
+
+        let events_sent = watches.events_sent.load(Relaxed);
+        mvcc.events_total.inc_by(events_sent.saturating_sub(self.last_events_sent));
+        self.last_events_sent = events_sent;
+    }
+
+    fn count_expired_leases(&mut self) {
+        let leases_expired = self.handle.driver().leases_expired();
+        self.metrics.server.lease_expired_total.inc_by(leases_expired.saturating_sub(self.last_leases_expired));
+        self.last_leases_expired = leases_expired;
+    }
+
+    fn count_leader_change(&mut self) {
+        let leader = self.handle.driver().role().leader;
+        if leader.is_some() && leader != self.last_leader {
+            self.metrics.server.leader_changes_seen_total.inc();
+            self.last_leader = leader;
+        }
+    }
+}
+
+fn gauge_value(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Reports the member's state to the service manager: systemd waits for it under a unit with `Type=notify`.
+//! Reports the member's state to a service manager. systemd waits for these reports if a unit has `Type=notify`.
 
 use crate::limits::NOTIFY_MAX;
 use std::env::var_os;
@@ -7,11 +7,11 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Set for a member of `mechi local`: it shuts down gracefully when its parent exits.
+/// The environment variable that marks a member of `mechi local`, which shuts down when its parent exits.
 pub const FOLLOWS_PARENT: &str = "MECHI_LOCAL_MEMBER";
 
-/// Where the service manager listens: a path, or `@` and the name of an abstract socket.
-const SOCKET: &str = "NOTIFY_SOCKET";
+/// The environment variable with the service manager's socket: a path, or `@` and the name of an abstract socket.
+const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// The member serves clients.
 pub(super) const READY: &str = "READY=1";
@@ -25,20 +25,28 @@ pub fn is_service() -> bool {
 }
 
 fn socket() -> Option<OsString> {
-    // The service is the process that started the local cluster, not one of its members.
-    var_os(SOCKET).filter(|socket| !socket.is_empty() && var_os(FOLLOWS_PARENT).is_none())
+    // A member of `mechi local` inherits the socket, but the service is its parent.
+    if var_os(FOLLOWS_PARENT).is_some() {
+        return None;
+    }
+    var_os(SOCKET_VARIABLE).filter(|socket| !socket.is_empty())
 }
 
 /// Sends a state, if a service manager has started this process and wants to hear it.
 pub(super) async fn tell(state: &'static str) {
     let Some(socket) = socket() else { return };
-    // The socket may block, and a thread that serves must not.
-    let told = tokio::task::spawn_blocking(move || send(&socket, state));
-    match tokio::time::timeout(NOTIFY_MAX, told).await {
-        Ok(Ok(Ok(()))) => tracing::info!(state, "notified the service manager"),
-        Ok(Ok(Err(error))) => tracing::warn!(state, %error, "the service manager cannot be notified"),
-        Ok(Err(error)) => tracing::warn!(state, %error, "the service manager cannot be notified"),
-        Err(_) => tracing::warn!(state, "the service manager does not listen"),
+
+    // Sending may block, which a thread that serves must not.
+    let sending = tokio::task::spawn_blocking(move || send(&socket, state));
+    let Ok(joined) = tokio::time::timeout(NOTIFY_MAX, sending).await else {
+        tracing::warn!(state, "the service manager does not listen");
+        return;
+    };
+
+    let sent = joined.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+    match sent {
+        Ok(()) => tracing::info!(state, "notified the service manager"),
+        Err(error) => tracing::warn!(state, %error, "the service manager cannot be notified"),
     }
 }
 
@@ -47,5 +55,7 @@ fn send(socket: &OsStr, state: &str) -> io::Result<()> {
         Some(name) => crate::platform::abstract_socket(name)?,
         None => SocketAddr::from_pathname(socket)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(format!("{state}\n").as_bytes(), &address).map(drop)
+
+    UnixDatagram::unbound()?.send_to_addr(format!("{state}\n").as_bytes(), &address)?;
+    Ok(())
 }

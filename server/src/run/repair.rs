@@ -1,49 +1,58 @@
-//! Repairs a member whose start has failed for damage, and starts the program again.
+//! Repairs a member from its peers if damage has made its start fail, and then restarts the program.
 
-use super::restart_program;
+use super::restart::{Cause, restart_program};
 use super::signals::Signals;
-use crate::api::current::CurrentMember;
+use crate::api::current_member::CurrentMember;
 use crate::api::http;
-use crate::api::listeners::Listeners;
+use crate::api::listener::Listeners;
 use crate::config::Config;
 use crate::member::repair::Repair;
 use crate::storage::recovery::Damaged;
 use crate::telemetry::metrics::Metrics;
-use crate::tls::{Sides, Tls};
+use crate::tls::Sides;
 use anyhow::{Error, Result, bail};
 use axum::Router;
 use std::sync::Arc;
 
-/// Returns `error` unless it is damage that the other members repair. Returns `Ok` only after a signal.
+/// Repairs the member and restarts the program, if the `error` of its start is damage. It returns `Ok` only if a stop
+/// signal has interrupted the repair.
 ///
-/// - Shape: the peer and metrics URLs are served with `current`, which has no member.
-pub(super) async fn or_refuse(
+/// The peer and metrics URLs must be served with `current` already.
+///
+/// # Errors
+///
+/// `error` itself if it is no damage. Otherwise the repair or the restart has failed.
+pub(super) async fn if_damaged(
     error: Error,
     config: &Config,
-    (tls, metrics): (Option<Arc<Tls>>, &Metrics),
+    tls: &Sides,
+    metrics: &Metrics,
     current: &CurrentMember,
     signals: &mut Signals,
 ) -> Result<()> {
     let Some(Damaged { what, .. }) = error.downcast_ref() else { return Err(error) };
     tracing::error!(what, "the data directory is damaged: this member asks its peers for a repair");
-    let repair = Repair { config, tls, metrics, caller: || current.caller() };
-    tokio::select! {
-        repaired = repair.run() => match repaired {
-            Ok(()) => Err(restart_program(metrics, false)),
-            Err(why) => bail!("no repair from other members, since {why:#}. The start has failed: {error:#}"),
-        },
-        () = signals.stop() => Ok(()),
+
+    let repair = Repair { config, tls: tls.peers.clone(), metrics, caller: || current.caller() };
+    let Some(repaired) = signals.unless_stopped(repair.run()).await else { return Ok(()) };
+    match repaired {
+        Ok(()) => Err(restart_program(metrics, Cause::Rebuild)),
+        Err(why) => bail!("no repair from other members, since {why:#}. The start has failed: {error:#}"),
     }
 }
 
-/// The same before anything is served, for a member that cannot read its identity.
+/// Runs [`if_damaged`] for a member that cannot read its identity. No URL is served at that point, so it first serves
+/// the peer and metrics URLs itself.
 pub(super) async fn without_identity(error: Error, config: &Config, tls: &Sides, signals: &mut Signals) -> Result<()> {
     if !error.is::<Damaged>() {
         return Err(error);
     }
-    let (current, metrics) = (CurrentMember::default(), Arc::new(Metrics::new(config, 0)));
+
+    let current = CurrentMember::default();
+    let metrics = Arc::new(Metrics::new(config, 0));
     let shared = http::Shared::new(current.for_http(), metrics.clone(), config);
     let mut listeners = Listeners::bind(config, tls)?;
     listeners.serve_peers(&shared, &Router::new(), &Router::new(), current.peer_router());
-    or_refuse(error, config, (tls.peers.clone(), &metrics), &current, signals).await
+
+    if_damaged(error, config, tls, &metrics, &current, signals).await
 }

@@ -1,8 +1,12 @@
-//! Handles signals on a dedicated thread, which ends the process in time even if the runtime, disk or a client blocks.
+//! Handles the signals of the process.
+//!
+//! The first SIGTERM or SIGINT asks the member to stop in order. That stop may hang on a disk, a client or the runtime
+//! itself. So the signals have a thread and a runtime of their own, and that thread *cuts the stop off*: it ends the
+//! process at a second signal, or after [`STOP_TIME_MAX`]. SIGHUP reopens the log files.
 
 use crate::fatal::ESSENTIAL;
 use crate::limits::STOP_TIME_MAX;
-use crate::pipeline::wal_thread::allow_exit_on_full_disk;
+use crate::pipeline::wal_stage::allow_exit_on_full_disk;
 use crate::telemetry::logs;
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
@@ -12,97 +16,87 @@ use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-/// The exit code of a process whose graceful shutdown was cut off.
-const CUT_OFF: i32 = 1;
+/// The exit code of a process whose stop was cut off.
+const CUT_OFF_EXIT_CODE: i32 = 1;
 
-/// The state that the member shares with the signal thread.
+/// The member's handle to the signal thread.
 pub(super) struct Signals {
     stop: watch::Receiver<bool>,
-    awaited: Awaited,
+    /// What the stop is waiting for. The thread logs it if the stop takes too long.
+    awaited: Arc<Mutex<&'static str>>,
 }
 
-/// The current shutdown step, which is logged if the shutdown takes too long.
-type Awaited = Arc<Mutex<&'static str>>;
-
 impl Signals {
-    /// Starts the thread. From now on SIGTERM and SIGINT ask the member to stop, a second one of them ends the process
-    /// at once, and SIGHUP opens the log files again.
+    /// Installs the signal handlers, and starts the thread.
     ///
-    /// - Errors: the operating system's.
-    pub(super) fn hear() -> Result<Self> {
+    /// # Errors
+    ///
+    /// The operating system refuses a handler or a thread.
+    pub(super) fn listen() -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start a runtime")?;
-        let mut process = {
-            let _inside = runtime.enter();
-            Process::hear().context("listen for signals")?
+        let mut handlers = {
+            let _entered = runtime.enter();
+            Handlers::install().context("listen for signals")?
         };
-        let (tell, stop) = watch::channel(false);
-        let awaited = Awaited::new(Mutex::new("the member's start"));
-        let waits_for = awaited.clone();
-        let end = move || match runtime.block_on(until_cut_off(async || process.next().await, &tell, STOP_TIME_MAX)) {
-            Cut::SecondSignal(signal) => {
-                tracing::warn!(signal, "received a second signal; the process ends at once");
-                end_now();
-            }
-            Cut::TimeIsUp => {
-                let (awaited, threads) = (*waits_for.lock(), running_threads().join(","));
-                tracing::error!(awaited, threads, "the stop took longer than {STOP_TIME_MAX:?} and is cut off");
-                end_now();
-            }
+
+        let (request_stop, stop) = watch::channel(false);
+        let awaited = Arc::new(Mutex::new("the member's start"));
+        let signals = Self { stop, awaited: awaited.clone() };
+
+        let run_thread = move || {
+            let cut = runtime.block_on(until_cut_off(async || handlers.next().await, &request_stop, STOP_TIME_MAX));
+            let awaited = *awaited.lock();
+            cut_off(cut, awaited);
         };
-        std::thread::Builder::new().name("signals".to_owned()).spawn(end).context("start a thread")?;
-        Ok(Self { stop, awaited })
+        std::thread::Builder::new().name("signals".to_owned()).spawn(run_thread).context("start a thread")?;
+        Ok(signals)
     }
 
-    /// Waits until a signal asks for the stop; returns at once if one has.
-    pub(super) async fn stop(&mut self) {
+    /// Waits until a signal asks for the stop. It returns at once if one has.
+    pub(super) async fn stop_requested(&mut self) {
         if self.stop.wait_for(|stop| *stop).await.is_err() {
-            // The thread ends only with the process.
+            // The thread is gone, so no signal will come.
             std::future::pending::<()>().await;
         }
     }
 
+    /// Runs `work`. If a signal asks for the stop first, it drops `work` and returns `None`.
+    pub(super) async fn unless_stopped<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            result = work => Some(result),
+            () = self.stop_requested() => None,
+        }
+    }
+
     /// Whether a signal has asked for the stop.
-    pub(super) fn has_stop(&self) -> bool {
+    pub(super) fn is_stop_requested(&self) -> bool {
         *self.stop.borrow()
     }
 
     /// Notes what the stop waits for from now on.
-    pub(super) fn awaits(&self, what: &'static str) {
+    pub(super) fn set_awaited(&self, what: &'static str) {
         *self.awaited.lock() = what;
     }
 }
 
-/// Ends the process without an orderly stop. Nothing acknowledged is lost: the log holds it durably.
-fn end_now() -> ! {
-    logs::flush();
-    exit(CUT_OFF)
-}
-
-/// The member's threads that still run, as the kernel tells.
-fn running_threads() -> Vec<String> {
-    let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
-    let names = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("comm")).ok());
-    names.map(|name| name.trim().to_owned()).filter(|name| ESSENTIAL.contains(&name.as_str())).collect()
-}
-
-/// A signal's meaning.
+/// A signal that has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Heard {
-    /// SIGTERM or SIGINT, by its name.
+enum Received {
+    /// SIGTERM or SIGINT, with its name for the log.
     Stop(&'static str),
     /// SIGHUP.
-    Reopen,
+    ReopenLogs,
 }
 
-/// The signals of this process.
-struct Process {
+/// The installed signal handlers.
+struct Handlers {
     terminate: Signal,
     interrupt: Signal,
     hang_up: Signal,
 }
 
-impl Process {
-    fn hear() -> std::io::Result<Self> {
+impl Handlers {
+    fn install() -> std::io::Result<Self> {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -110,42 +104,76 @@ impl Process {
         })
     }
 
-    async fn next(&mut self) -> Heard {
+    async fn next(&mut self) -> Received {
         tokio::select! {
-            _ = self.terminate.recv() => Heard::Stop("terminated"),
-            _ = self.interrupt.recv() => Heard::Stop("interrupt"),
-            _ = self.hang_up.recv() => Heard::Reopen,
+            _ = self.terminate.recv() => Received::Stop("terminated"),
+            _ = self.interrupt.recv() => Received::Stop("interrupt"),
+            _ = self.hang_up.recv() => Received::ReopenLogs,
         }
     }
 }
 
-/// Why the process ends before the member has stopped.
+/// Why a stop is cut off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cut {
     SecondSignal(&'static str),
     TimeIsUp,
 }
 
-/// Forwards the first stop signal to the member; returns when the shutdown must be cut off.
-async fn until_cut_off(mut next: impl AsyncFnMut() -> Heard, tell: &watch::Sender<bool>, max: Duration) -> Cut {
-    let signal = next_stop(&mut next).await;
+/// Passes the first stop signal on to the member, and returns when the stop must be cut off.
+async fn until_cut_off(
+    mut next_signal: impl AsyncFnMut() -> Received,
+    request_stop: &watch::Sender<bool>,
+    timeout: Duration,
+) -> Cut {
+    let signal = next_stop_signal(&mut next_signal).await;
     tracing::info!(signal, "received signal; shutting down");
     allow_exit_on_full_disk();
-    tell.send_replace(true);
+    request_stop.send_replace(true);
+
     tokio::select! {
-        second = next_stop(&mut next) => Cut::SecondSignal(second),
-        () = tokio::time::sleep(max) => Cut::TimeIsUp,
+        second = next_stop_signal(&mut next_signal) => Cut::SecondSignal(second),
+        () = tokio::time::sleep(timeout) => Cut::TimeIsUp,
     }
 }
 
-/// Opens the log files again at each SIGHUP, until a signal asks for the stop.
-async fn next_stop(next: &mut impl AsyncFnMut() -> Heard) -> &'static str {
+/// Waits for SIGTERM or SIGINT, and returns its name. Meanwhile it reopens the log files at each SIGHUP.
+async fn next_stop_signal(next_signal: &mut impl AsyncFnMut() -> Received) -> &'static str {
     loop {
-        match next().await {
-            Heard::Stop(signal) => return signal,
-            Heard::Reopen => logs::reopen(),
+        match next_signal().await {
+            Received::Stop(signal) => return signal,
+            Received::ReopenLogs => logs::reopen(),
         }
     }
+}
+
+/// Ends the process without an orderly stop. No acknowledged write is lost, because the WAL holds them all durably.
+fn cut_off(cut: Cut, awaited: &str) -> ! {
+    match cut {
+        Cut::SecondSignal(signal) => tracing::warn!(signal, "received a second signal; the process ends at once"),
+        Cut::TimeIsUp => {
+            let threads = running_threads().join(",");
+            tracing::error!(awaited, threads, "the stop took longer than {STOP_TIME_MAX:?} and is cut off");
+        }
+    }
+
+    logs::flush();
+    exit(CUT_OFF_EXIT_CODE)
+}
+
+/// The names of the member's essential threads that still run, as far as `/proc` shows them.
+fn running_threads() -> Vec<String> {
+    let Ok(threads) = std::fs::read_dir("/proc/self/task") else { return Vec::new() };
+
+    let mut names = Vec::new();
+    for thread in threads.flatten() {
+        let Ok(name) = std::fs::read_to_string(thread.path().join("comm")) else { continue };
+        let name = name.trim();
+        if ESSENTIAL.contains(&name) {
+            names.push(name.to_owned());
+        }
+    }
+    names
 }
 
 #[cfg(test)]
@@ -153,7 +181,7 @@ mod tests {
     use super::*;
 
     /// Plays these signals; returns how the stop was cut off.
-    async fn play(signals: &[Heard]) -> Cut {
+    async fn play(signals: &[Received]) -> Cut {
         let (tell, told) = watch::channel(false);
         let mut signals = signals.iter().copied();
         let next = async || match signals.next() {
@@ -167,9 +195,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_stop_is_cut_off_by_a_second_signal_or_when_its_time_is_up() {
-        use Heard::{Reopen, Stop};
-        assert_eq!(play(&[Reopen, Stop("a"), Reopen]).await, Cut::TimeIsUp);
-        assert_eq!(play(&[Stop("a"), Reopen, Stop("b")]).await, Cut::SecondSignal("b"));
+        use Received::{ReopenLogs, Stop};
+        assert_eq!(play(&[ReopenLogs, Stop("a"), ReopenLogs]).await, Cut::TimeIsUp);
+        assert_eq!(play(&[Stop("a"), ReopenLogs, Stop("b")]).await, Cut::SecondSignal("b"));
     }
 
     #[test]

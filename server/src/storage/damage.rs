@@ -1,6 +1,6 @@
 //! Damaged files: which errors are evidence of damage, and how it is reported.
 
-use crate::storage::recovery::{pair, tag};
+use crate::storage::recovery::{wal_pair, wal_tag};
 use crate::telemetry::metrics::FILE_KINDS;
 use crate::telemetry::metrics::Metrics;
 use mechi_core::outcome::Fatal;
@@ -16,7 +16,7 @@ pub fn report(metrics: &Metrics, damage: &Damage) {
     let path = damage.path.strip_suffix("/checkpoint").unwrap_or(&damage.path);
     let name = path.rsplit('/').next().unwrap_or_default();
     // Both tie the WAL to its data directory.
-    let name = if name == tag::FILE { pair::FILE } else { name };
+    let name = if name == wal_tag::FILE { wal_pair::FILE } else { name };
     let is_kind = |(_, part): &&(&str, &str)| name.ends_with(part) || name.starts_with(part);
     let (kind, _) = FILE_KINDS.iter().find(is_kind).expect("the last kind matches every name");
     tracing::error!(file = damage.path, kind, error = %damage.error, "a file is damaged: check the disk");

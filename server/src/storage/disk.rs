@@ -350,7 +350,7 @@ fn full(why: String) -> io::Error {
 mod tests {
     use super::*;
     use mechi_core::disk::File as _;
-    use mechi_core::entry::{Entry, EntryKind};
+    use mechi_core::types::entry::{Entry, EntryKind};
     use mechi_core::wal::record::Record;
     use mechi_core::wal::{Wal, WalOptions};
     use std::os::unix::fs::PermissionsExt;

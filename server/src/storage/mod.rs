@@ -6,4 +6,4 @@ pub mod recovery;
 pub mod store;
 pub mod space;
 pub mod health;
-pub mod pins;
+pub mod pinned_files;

@@ -1,244 +1,243 @@
-//! Disk space: what is reserved, what is deleted on a full disk, and when requests that need more space are refused.
+//! Disk space as the operating system reports it, and the files that a member gives up on a full disk.
+//!
+//! The core's keeper decides what follows from the numbers. A file system that reports no size, or cannot be asked,
+//! sets no limit: only a write can then tell that it is full.
 
-use crate::limits::{DISK_PART_BYTES_MAX, DISK_PART_BYTES_MIN, STORE_SPARE_BYTES};
+use crate::limits::{DISK_PART_BYTES_MAX, DISK_PART_BYTES_MIN};
 use crate::storage::disk::RealDisk;
-use crate::storage::recovery::space::{self, Freed};
-use crate::storage::recovery::{SNAP_DIR, WAL_DIR};
-use anyhow::{Context, Result};
+use crate::storage::recovery::free_space::{self, Freed};
+use crate::storage::recovery::{SNAP_DIR, WAL_DIR, folder};
+use anyhow::Result;
+use mechi_core::keeper::FreeSpace;
+use mechi_core::limits::{DISK_DATA_SIXTEENTHS, STORE_SPARE_BYTES};
 use parking_lot::Mutex;
+use rustix::fs::StatVfs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// On a small disk, the WAL's segments and the ballast each take this part (1/n).
+/// On a small disk, two segments of the WAL take this part (1/n).
 const DISK_PART: u64 = 64;
-
-/// Smallest size of the ballast, if the disk allows it: room for the WAL of deletes and compactions. The ballast grows with the
-/// data, because a snapshot of what is left has to fit into it.
-const BALLAST_BYTES_MIN: u64 = 4 << 20;
-
-/// The ballast's size is a multiple of this.
-const BALLAST_STEP_BYTES: u64 = 1 << 20;
 
 /// Failures to look at the disk or to free space are logged at most once in this time.
 const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(60);
 
-/// Free space, in ballasts, that has to be left beside a snapshot: for the WAL of deletes, compactions and revokes, and for the
-/// flush that follows them.
-const UPKEEP_BALLASTS: u64 = 5;
+/// How long the ballast stays small after a part was given up for a peer's snapshot, which arrives meanwhile.
+const FETCH_TIME: Duration = Duration::from_secs(30);
 
-/// A new snapshot shares unchanged parts with the one before. At least this part of the live data (1/n) is kept free for what
-/// is not shared, so that a client that deletes as much gets the member out of a full disk.
-const SNAPSHOT_FRACTION: u64 = 2;
+/// The size of a file system, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSize {
+    /// All of it.
+    pub total: u64,
+    /// What this process may still write.
+    pub free: u64,
+}
 
-/// The largest ballast on a disk of `total` bytes.
+/// The size of the file system that has `path`, or will have it; `None` if it reports none, as ramfs does.
+pub fn size_of(path: &Path) -> Option<DiskSize> {
+    let found = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let reported = rustix::fs::statvfs(found).ok()?;
+    DiskSize::of(&reported, reported.f_bfree > reported.f_bavail && may_use_reserved_blocks(found))
+}
+
+/// The same as total and free bytes. Without a size, the total is 0 and everything fits.
+pub fn disk_bytes(path: &Path) -> std::io::Result<(u64, u64)> {
+    Ok(size_of(path).map_or((0, u64::MAX), |size| (size.total, size.free)))
+}
+
+impl DiskSize {
+    fn of(reported: &StatVfs, may_use_reserved: bool) -> Option<Self> {
+        let mut free_blocks = reported.f_bavail;
+        if may_use_reserved {
+            // ext4 keeps a fiftieth, and at most 4,096 blocks, even from root.
+            let for_itself = (reported.f_blocks / 50).min(4_096);
+            free_blocks = free_blocks.max(reported.f_bfree.saturating_sub(for_itself));
+        }
+
+        let total = reported.f_blocks.saturating_mul(reported.f_frsize);
+        (total > 0).then_some(Self { total, free: free_blocks.saturating_mul(reported.f_frsize) })
+    }
+}
+
+/// Whether `path` is on ext2, ext3 or ext4, and this process is the machine's root, for which these reserve blocks.
+#[cfg(target_os = "linux")]
+fn may_use_reserved_blocks(path: &Path) -> bool {
+    static IS_ROOT: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
+        // The root of a user namespace may be another user outside.
+        let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+        rustix::process::geteuid().is_root() && map.split_whitespace().take(2).all(|id| id == "0")
+    });
+    *IS_ROOT && rustix::fs::statfs(path).is_ok_and(|reported| reported.f_type == 0xEF53)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn may_use_reserved_blocks(_: &Path) -> bool {
+    false
+}
+
+/// The live data that a disk of `total` bytes holds, if the data does not compress and no other program writes there.
+pub fn capacity(total: u64) -> u64 {
+    total / 16 * DISK_DATA_SIXTEENTHS
+}
+
+/// Two segments of the WAL on a disk of `total` bytes: what stays free while a member is made from other files.
 pub fn part_bytes(total: u64) -> u64 {
     // Rounded down to whole MiB.
     ((total / DISK_PART) >> 20 << 20).clamp(DISK_PART_BYTES_MIN, DISK_PART_BYTES_MAX)
 }
 
-/// The largest WAL segment on a disk of `total` bytes: half a ballast, since the WAL is trimmed by whole segments and some are
-/// kept in reserve.
-pub fn segment_bytes(total: u64) -> u64 {
-    part_bytes(total) / 2
+/// The largest WAL segment on a disk of `total` bytes. The WAL is trimmed by whole segments, and keeps some in reserve.
+pub fn segment_bytes(total: Option<u64>) -> u64 {
+    total.map_or(DISK_PART_BYTES_MAX, part_bytes) / 2
 }
 
-/// The size of the file system below `path` and the bytes of it that are free for this process.
-///
-/// - Errors: the operating system's.
-pub fn disk_bytes(path: &Path) -> std::io::Result<(u64, u64)> {
-    let found = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-    let found = if found.as_os_str().is_empty() { Path::new(".") } else { found };
-    let fs = rustix::fs::statvfs(found)?;
-    Ok((fs.f_blocks.saturating_mul(fs.f_frsize), fs.f_bavail.saturating_mul(fs.f_frsize)))
-}
-
-/// The size in the database of `bytes` of records that do not compress.
-fn stored(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / 4)
-}
-
-/// Watches the free space of the data directory's disk.
+/// The disks of an open member.
 pub struct Space {
     disk: RealDisk,
-    /// The size of the file system at the last check.
+    /// The size of the data directory's file system when it last reported one; 0 if it never has.
     total: AtomicU64,
-    ballast_bytes: u64,
-    /// After this many admitted bytes, [`Space::look`] is due.
-    look_bytes: u64,
-    /// Requests that need more space are refused; deletes, compactions and revokes go on.
-    tight: AtomicBool,
-    /// Files may have been deleted to free space.
+    /// The keeper refuses growth.
+    is_short: AtomicBool,
+    /// The WAL has found its disk full, whatever that reports: a quota of the file system may be used up.
+    is_wal_waiting: AtomicBool,
+    /// Older snapshots may have been deleted to free space.
     has_deleted: AtomicBool,
-    /// Bytes of the records in the newest snapshot.
-    snapshotted: AtomicU64,
-    /// Bytes admitted since the start: now, when the last flush began, and when the last finished flush began.
-    admitted: AtomicU64,
-    flushing: AtomicU64,
-    flushed: AtomicU64,
-    /// Held while files are deleted or the ballast is written again.
-    changing: Mutex<()>,
+    has_warned_of_size: AtomicBool,
+    /// Held while files are deleted or the ballast changes. It has the time before which the ballast must not grow.
+    changing: Mutex<Instant>,
     /// When a failure was logged last.
     failure_logged: Mutex<Option<Instant>>,
 }
 
 impl Space {
-    /// Watches the disk of a data directory that holds `live` bytes of data, of which `snapshotted` are in a snapshot, and
-    /// writes its ballast. The disk has `total` bytes.
-    pub fn new(disk: RealDisk, total: u64, live: u64, snapshotted: u64) -> Self {
-        let ballast_bytes = part_bytes(total);
-        // A small disk for the WAL alone fills sooner than the data directory's.
-        let log_part = disk_bytes(&disk.resolve(WAL_DIR)).map_or(ballast_bytes, |(total, _)| part_bytes(total));
-        let space = Self {
+    /// Watches the disks of a data directory.
+    pub fn new(disk: RealDisk) -> Self {
+        Self {
+            total: size_of(disk.root()).map_or(0, |size| size.total).into(),
             disk,
-            total: total.into(),
-            ballast_bytes,
-            look_bytes: ballast_bytes.min(log_part) / 2,
-            tight: AtomicBool::new(false),
+            is_short: AtomicBool::new(false),
+            is_wal_waiting: AtomicBool::new(false),
             has_deleted: AtomicBool::new(false),
-            snapshotted: snapshotted.into(),
-            admitted: AtomicU64::new(0),
-            flushing: AtomicU64::new(0),
-            flushed: AtomicU64::new(0),
-            changing: Mutex::new(()),
+            has_warned_of_size: AtomicBool::new(false),
+            changing: Mutex::new(Instant::now()),
             failure_logged: Mutex::new(None),
-        };
-        space.look(live);
-        space
-    }
-
-    /// Bytes that are free.
-    fn free_bytes(&self) -> Result<u64> {
-        let (total, free) = disk_bytes(self.disk.root()).context("query the disk's free space")?;
-        self.total.store(total, Relaxed);
-        Ok(free)
-    }
-
-    /// The size of the file system.
-    pub fn total_bytes(&self) -> u64 {
-        self.total.load(Relaxed)
-    }
-
-    /// Whether requests that need more space are refused.
-    pub fn is_tight(&self) -> bool {
-        self.tight.load(Relaxed)
-    }
-
-    /// Call this after a new snapshot with `bytes` of records.
-    pub fn snapshot_made(&self, bytes: u64) {
-        self.snapshotted.store(bytes, Relaxed);
-    }
-
-    /// Call this before `bytes` are written; returns whether [`Space::look`] is due.
-    pub fn admitted(&self, bytes: u64) -> bool {
-        let before = self.admitted.fetch_add(bytes, Relaxed);
-        before / self.look_bytes != (before + bytes) / self.look_bytes
-    }
-
-    /// Whether the disk has room for `bytes` more of records in the database.
-    pub fn has_room(&self, bytes: u64) -> bool {
-        let needed = stored(bytes).saturating_add(STORE_SPARE_BYTES);
-        match self.free_bytes() {
-            Ok(free) => free >= needed,
-            // A failed check does not count as a full disk.
-            Err(error) => {
-                self.log_failure(&error);
-                true
-            }
         }
     }
 
-    /// Call this when a flush begins.
-    pub fn flush_begins(&self) {
-        self.flushing.store(self.admitted.load(Relaxed), Relaxed);
+    /// The size of the data directory's file system, if it has one.
+    pub fn total_bytes(&self) -> Option<u64> {
+        Some(self.total.load(Relaxed)).filter(|total| *total > 0)
     }
 
-    /// Call this when the flush that began last is in the store.
-    pub fn flushed(&self) {
-        self.flushed.store(self.flushing.load(Relaxed), Relaxed);
-    }
-
-    /// Call this when no change waits for a flush.
-    pub fn nothing_to_flush(&self) {
-        self.flushed.store(self.admitted.load(Relaxed), Relaxed);
-    }
-
-    /// Looks at the free space, with `live` bytes of data in use, and starts or ends the refusal of requests that need more. It
-    /// starts while there is still room for the deletes, the compaction and the snapshot that free space again. Call it
-    /// regularly.
-    ///
-    /// A check that fails changes nothing, as when the process has no file descriptor left.
+    /// Follows a file system that is resized, and warns once if `live` bytes of data are too much for it.
     pub fn look(&self, live: u64) {
+        let Some(DiskSize { total, .. }) = size_of(self.disk.root()) else { return };
+        self.total.store(total, Relaxed);
+        if live > capacity(total) && !self.has_warned_of_size.swap(true, Relaxed) {
+            tracing::warn!(
+                live,
+                disk_bytes = total,
+                "unless it compresses, the data is more than the disk can rewrite"
+            );
+        }
+    }
+
+    /// Measures the free space for the keeper.
+    pub fn measure(&self) -> FreeSpace {
+        let free = |path: &Path| size_of(path).map(|size| size.free);
+        let full_for_wal = self.is_wal_waiting.load(Relaxed).then_some(0);
+        let (data, wal) = match self.disk.has_log_elsewhere() {
+            true => (free(self.disk.root()), full_for_wal.or_else(|| free(&self.disk.resolve(WAL_DIR)))),
+            false => (full_for_wal.or_else(|| free(self.disk.root())), None),
+        };
+        FreeSpace { data, wal, ballast: self.ballast_bytes() }
+    }
+
+    fn ballast_bytes(&self) -> u64 {
+        self.logged(free_space::held(&self.disk)).flatten().unwrap_or(0)
+    }
+
+    /// Whether this member refuses growth for lack of space.
+    pub fn is_short(&self) -> bool {
+        self.is_short.load(Relaxed)
+    }
+
+    /// Takes the keeper's decision on that.
+    pub fn set_short(&self, is_short: bool, FreeSpace { data, wal, .. }: FreeSpace) {
+        self.is_short.store(is_short, Relaxed);
+        if !is_short {
+            tracing::info!(free = data, "the disk has enough free space again: growth is allowed");
+        } else if wal.is_some_and(|wal| wal < data.unwrap_or(u64::MAX)) {
+            tracing::warn!(
+                free = wal,
+                free_in_data_dir = data,
+                "the disk of --wal-dir is almost full: growth is refused, deletes and compactions continue"
+            );
+        } else {
+            tracing::warn!(free = data, "the disk is almost full: growth is refused, deletes and compactions continue");
+        }
+    }
+
+    /// Grows or shrinks the ballast. Returns false only if the disk says that it is full.
+    pub fn resize_ballast(&self, bytes: u64) -> bool {
+        let may_grow_from = self.changing.lock();
+        if Instant::now() < *may_grow_from && bytes > self.ballast_bytes() {
+            return true;
+        }
+        self.logged(free_space::resize_ballast(&self.disk, bytes)).unwrap_or(true)
+    }
+
+    /// Deletes the files that are kept only for operators.
+    pub fn delete_evidence(&self) {
         let _one = self.changing.lock();
-        if let Err(error) = self.judge(live) {
-            self.log_failure(&error);
+        let aside = folder::remove_aside(&self.disk.resolve("member"));
+        let bytes = aside + self.logged(free_space::free_evidence(&self.disk)).unwrap_or(0);
+        if bytes > 0 {
+            log_deletion(Freed::Aside(bytes));
         }
     }
 
-    fn judge(&self, live: u64) -> Result<()> {
-        let snapshot = live - self.snapshotted.load(Relaxed).min(live - live / SNAPSHOT_FRACTION);
-        let unflushed = self.admitted.load(Relaxed) - self.flushed.load(Relaxed);
-        let needed = self.ballast_bytes * UPKEEP_BALLASTS + snapshot + stored(unflushed);
-        let stands = space::hold_ballast(&self.disk, self.ballast_for(live))?;
-        let free = self.free_bytes()?;
-        if self.tight.load(Relaxed) {
-            // Resume only an eighth above the threshold; otherwise every write would toggle the refusal.
-            if stands && free > needed + needed / 8 && self.log_has_room(true)? {
-                self.tight.store(false, Relaxed);
-                tracing::info!(needed, "the disk has enough free space again: growth is allowed");
-            }
-            return Ok(());
-        }
-        if !self.log_has_room(false)? {
-            self.tight.store(true, Relaxed);
-            tracing::warn!("the disk of --wal-dir is almost full: growth is refused, deletes and compactions continue");
-            return Ok(());
-        }
-        if stands && free >= needed || self.delete_spare() {
-            return Ok(());
-        }
-        self.tight.store(true, Relaxed);
-        tracing::warn!(free, needed, "the disk is almost full: growth is refused, deletes and compactions continue");
-        Ok(())
-    }
-
-    /// Whether a WAL on a disk of its own has enough free space for deletes and compactions. With `to_grow_again` it needs an
-    /// eighth more.
-    fn log_has_room(&self, to_grow_again: bool) -> Result<bool> {
-        if !self.disk.has_log_elsewhere() {
-            return Ok(true);
-        }
-        let (total, free) =
-            disk_bytes(&self.disk.resolve(WAL_DIR)).context("query the free space of the WAL's disk")?;
-        let needed = part_bytes(total) * UPKEEP_BALLASTS;
-        Ok(free >= if to_grow_again { needed + needed / 8 } else { needed })
-    }
-
-    /// Deletes one thing that the member can do without; call it again if the disk is still full. The keeper trims the WAL.
-    pub fn give_up(&self) {
+    /// Frees something for a WAL that has found the disk full; returns whether there was anything.
+    pub fn free_for_wal(&self) -> bool {
+        self.is_wal_waiting.store(true, Relaxed);
         let _one = self.changing.lock();
-        self.tight.store(true, Relaxed);
-        self.has_deleted.store(true, SeqCst);
-        match space::free_space(&self.disk, SNAP_DIR) {
-            Ok(Freed::Nothing) => {}
-            Ok(freed) => tracing::warn!(%freed, "deleted files that are not needed, since the disk is full"),
-            Err(error) => self.log_failure(&error),
-        }
+        // In small parts, since the WAL would take all of it for its reserve.
+        self.delete_spare() || self.shrink_ballast(self.ballast_bytes().min(STORE_SPARE_BYTES))
     }
 
-    /// Deletes one thing that the member can do without, but not the ballast; returns whether there was one.
-    pub fn free_spare(&self) -> bool {
-        let _one = self.changing.lock();
-        self.delete_spare()
+    /// Call this when the WAL goes on after [`Space::free_for_wal`].
+    pub fn wal_has_room(&self) {
+        self.is_wal_waiting.store(false, Relaxed);
+    }
+
+    /// Frees something for a peer's snapshot that lacks so many bytes; returns whether it has. The ballast is used only
+    /// if it suffices.
+    pub fn free_spare(&self, missing: u64) -> bool {
+        let mut may_grow_from = self.changing.lock();
+        if self.delete_spare() {
+            return true;
+        }
+        let has_shrunk = self.shrink_ballast(missing);
+        if has_shrunk {
+            *may_grow_from = Instant::now() + FETCH_TIME;
+        }
+        has_shrunk
+    }
+
+    /// Frees so many `bytes` of the ballast, if it has them; returns whether it has freed any.
+    fn shrink_ballast(&self, bytes: u64) -> bool {
+        let rest = self.ballast_bytes().checked_sub(bytes).filter(|_| bytes > 0);
+        rest.is_some_and(|rest| self.logged(free_space::resize_ballast(&self.disk, rest)).is_some())
     }
 
     fn delete_spare(&self) -> bool {
         self.has_deleted.store(true, SeqCst);
-        let freed = space::free_spare(&self.disk, SNAP_DIR).inspect_err(|error| self.log_failure(error));
-        let freed = freed.ok().filter(|freed| *freed != Freed::Nothing);
-        freed
-            .inspect(|freed| tracing::info!(%freed, "deleted files that are not needed, since the disk is almost full"))
-            .is_some()
+        let freed = self.logged(free_space::free_spare(&self.disk, SNAP_DIR)).unwrap_or(Freed::Nothing);
+        if freed != Freed::Nothing {
+            log_deletion(freed);
+        }
+        freed != Freed::Nothing
     }
 
     /// Whether older snapshots may have been deleted to free space.
@@ -246,19 +245,21 @@ impl Space {
         self.has_deleted.load(SeqCst)
     }
 
-    /// The ballast's size with `live` bytes of data.
-    fn ballast_for(&self, live: u64) -> u64 {
-        let wanted = live.saturating_add(BALLAST_BYTES_MIN).min(self.ballast_bytes);
-        wanted.next_multiple_of(BALLAST_STEP_BYTES)
-    }
-
-    fn log_failure(&self, error: &anyhow::Error) {
-        let mut failure_logged = self.failure_logged.lock();
-        if failure_logged.is_none_or(|at| at.elapsed() >= FAILURE_LOG_PAUSE) {
-            *failure_logged = Some(Instant::now());
-            tracing::warn!(error = format!("{error:#}"), "cannot query or free disk space");
+    /// The value of a `result`, or `None` after its error was logged.
+    fn logged<T>(&self, result: Result<T>) -> Option<T> {
+        if let Err(error) = &result {
+            let mut failure_logged = self.failure_logged.lock();
+            if failure_logged.is_none_or(|at| at.elapsed() >= FAILURE_LOG_PAUSE) {
+                *failure_logged = Some(Instant::now());
+                tracing::warn!(error = format!("{error:#}"), "cannot query or free disk space");
+            }
         }
+        result.ok()
     }
+}
+
+fn log_deletion(freed: Freed) {
+    tracing::info!(%freed, "deleted files that are not needed, since the disk is almost full");
 }
 
 #[cfg(test)]
@@ -266,73 +267,69 @@ mod tests {
     use super::*;
     use mechi_core::limits::WAL_SEGMENT_BYTES;
 
-    fn member() -> tempfile::TempDir {
+    const MIB: u64 = 1 << 20;
+
+    fn member() -> (tempfile::TempDir, Space) {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(dir.path().join("member/snap")).unwrap();
-        dir
+        let space = Space::new(RealDisk::new(dir.path()));
+        (dir, space)
     }
 
     #[test]
-    fn a_failed_disk_check_changes_nothing() {
-        let dir = member();
-        let space = Space::new(RealDisk::new(dir.path()), 64 << 20, 0, 0);
-        let ballast = dir.path().join("member/ballast");
-        // With its directory gone, nothing can be opened, made or listed, not even by root.
-        std::fs::rename(dir.path().join("member"), dir.path().join("away")).unwrap();
+    fn a_file_system_without_a_size_has_none_and_root_may_use_the_reserved_blocks() {
+        let size = |(blocks, free, available, block_bytes), may_use_reserved| {
+            let mut reported = rustix::fs::statvfs("/").unwrap();
+            reported.f_blocks = blocks;
+            reported.f_bfree = free;
+            reported.f_bavail = available;
+            reported.f_frsize = block_bytes;
+            DiskSize::of(&reported, may_use_reserved).map(|size| size.free)
+        };
+        assert_eq!(size((0, 0, 0, 4_096), false), None);
+        assert_eq!(size((1_000, 500, 500, 0), false), None);
+        assert_eq!(size((1_000_000, 50_000, 0, 1), false), Some(0));
+        assert_eq!(size((1_000_000, 50_000, 0, 1), true), Some(50_000 - 4_096));
+        assert_eq!(size((1_000_000, 4_000, 0, 1), true), Some(0));
+    }
+
+    #[test]
+    fn a_ballast_that_cannot_be_made_is_no_sign_of_a_full_disk() {
+        let (dir, space) = member();
+        // With its folder gone, nothing can be opened or made, not even by root.
+        std::fs::remove_dir_all(dir.path().join("member")).unwrap();
         std::fs::write(dir.path().join("member"), "").unwrap();
-        space.look(0);
-        assert!(!space.is_tight(), "the disk did not say that it is full");
-        assert!(space.has_room(0));
-        // A disk that was full counts as full until a look succeeds.
-        space.give_up();
-        space.look(0);
-        assert!(space.is_tight());
-        std::fs::remove_file(dir.path().join("member")).unwrap();
-        std::fs::rename(dir.path().join("away"), dir.path().join("member")).unwrap();
-        space.look(0);
-        assert!(!space.is_tight() && ballast.exists());
+        assert!(space.resize_ballast(MIB));
+        assert_eq!(space.measure().ballast, 0);
     }
 
     #[test]
-    fn the_ballast_grows_with_the_data_up_to_its_bound() {
-        let dir = member();
-        let space = Space::new(RealDisk::new(dir.path()), 1 << 30, 0, 0);
-        let bytes = || std::fs::metadata(dir.path().join("member/ballast")).unwrap().len();
-        assert_eq!(bytes(), BALLAST_BYTES_MIN);
-        for (live, wanted) in [(1, 5 << 20), (3 << 20, 7 << 20), (1 << 20, 7 << 20), (1 << 30, 16 << 20)] {
-            space.look(live);
-            assert_eq!(bytes(), wanted, "{live} bytes of data");
-        }
+    fn a_waiting_wal_gets_the_ballast_in_parts_and_the_disk_counts_as_full_meanwhile() {
+        let (_dir, space) = member();
+        assert!(space.resize_ballast(3 * MIB));
+
+        assert!(space.free_for_wal());
+        assert_eq!((space.measure().data, space.measure().ballast), (Some(0), MIB));
+        assert!(space.free_for_wal() && !space.free_for_wal());
+
+        space.wal_has_room();
+        assert_ne!(space.measure().data, Some(0));
     }
 
     #[test]
-    fn a_flush_needs_room_for_admitted_bytes_and_each_half_ballast_triggers_a_disk_check() {
-        let dir = member();
-        let space = Space::new(RealDisk::new(dir.path()), 64 << 20, 0, 0);
-        assert!(!space.is_tight());
-        assert!(!space.admitted(1 << 18));
-        assert!(space.admitted(1 << 18), "half a ballast");
-        // More waits to be flushed than the disk has room for.
-        space.admitted(space.free_bytes().unwrap());
-        space.look(0);
-        assert!(space.is_tight());
-        space.flush_begins();
-        space.flushed();
-        space.look(0);
-        assert!(!space.is_tight());
-        // A snapshot of much more data than the last one would not fit.
-        let live = space.free_bytes().unwrap();
-        space.look(live);
-        assert!(space.is_tight());
-        space.snapshot_made(live);
-        space.look(live / 2);
-        assert!(!space.is_tight());
+    fn a_peers_snapshot_gets_the_ballast_only_if_that_suffices_and_keeps_it_for_a_while() {
+        let (_dir, space) = member();
+        assert!(space.resize_ballast(3 * MIB));
+        assert!(!space.free_spare(4 * MIB));
+        assert_eq!(space.measure().ballast, 3 * MIB);
+
+        assert!(space.free_spare(MIB) && space.resize_ballast(3 * MIB));
+        assert_eq!(space.measure().ballast, 2 * MIB);
     }
 
     #[test]
-    fn small_disks_get_a_small_ballast_and_small_segments() {
-        assert_eq!((part_bytes(100 << 30), segment_bytes(100 << 30)), (64 << 20, WAL_SEGMENT_BYTES));
-        assert_eq!(part_bytes(320 << 20), 5 << 20);
-        assert_eq!((part_bytes(0), segment_bytes(0)), (1 << 20, 512 << 10));
+    fn only_small_disks_get_small_segments() {
+        let sizes = [None, Some(100 << 30), Some(320 * MIB), Some(MIB)].map(segment_bytes);
+        assert_eq!(sizes, [WAL_SEGMENT_BYTES, WAL_SEGMENT_BYTES, 5 * MIB / 2, MIB / 2]);
     }
 }

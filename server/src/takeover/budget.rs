@@ -9,6 +9,7 @@ use super::limits::{ETCD_GROWTH_BYTES, ETCD_SEGMENTS, FIXED_OVERHEAD_BYTES, RECO
 use crate::storage::recovery::{WAL_DIR, folder};
 use crate::storage::space;
 use anyhow::{Context, Result, ensure};
+use mechi_core::keeper::{self, Policy};
 use mechi_core::store::tally::Tally;
 use mechi_etcd::wal;
 use std::os::unix::fs::MetadataExt;
@@ -28,7 +29,9 @@ pub(super) struct Budget {
 impl Budget {
     /// The budget of a switch.
     ///
-    /// - Errors: the disks lack it; with both figures.
+    /// # Errors
+    ///
+    /// The disks lack that space. The message has the needed and the free bytes.
     pub(super) fn of_switch(directory: &Directory, data: Tally) -> Result<Self> {
         let (total, _) = disk_bytes(directory.disk.root())?;
         let reserve = member_needs(total, data.bytes);
@@ -52,12 +55,16 @@ impl Budget {
 
     /// The budget of a preparation, after which etcd may go on.
     ///
-    /// - Errors: the disk lacks it; with both figures.
+    /// # Errors
+    ///
+    /// The disk lacks that space. The message has the needed and the free bytes.
     pub(super) fn beside_etcd(&self) -> Result<Self> {
-        let wal = if has_own_wal_disk(&self.directory)? { 0 } else { ETCD_SEGMENTS * wal::SEGMENT_BYTES };
+        let wal_growth = if has_own_wal_disk(&self.directory)? { 0 } else { ETCD_SEGMENTS * wal::SEGMENT_BYTES };
         // A defragmentation copies all data.
-        let database = self.data.bytes.max(ETCD_GROWTH_BYTES);
-        let budget = Self { reserve: self.reserve.max(wal) + database, is_beside_etcd: true, ..self.clone() };
+        let database_growth = self.data.bytes.max(ETCD_GROWTH_BYTES);
+        let reserve = self.reserve.max(wal_growth) + database_growth;
+
+        let budget = Self { reserve, is_beside_etcd: true, ..self.clone() };
         budget.check("a preparation", "make room, or switch without one, which pauses writes for longer")?;
         Ok(budget)
     }
@@ -65,7 +72,7 @@ impl Budget {
     /// Whether the preparation may get the records that it is `lacking`. If not, a new one without its garbage fits.
     pub(super) fn allows_extension(&self, lacking: Tally) -> Result<bool> {
         let growth = file_bytes(lacking);
-        // During the switch, a new one would prolong the pause.
+        // During the switch, only the free space counts, because a new preparation would prolong the pause.
         let is_within = !self.is_beside_etcd || self.used() + growth <= self.bytes();
         Ok(is_within && self.free()? >= growth + self.reserve)
     }
@@ -80,6 +87,7 @@ impl Budget {
         Ok(())
     }
 
+    /// Checks that the disk has the budget and the reserve. The takeover's own files count as available.
     fn check(&self, what: &str, advice: &str) -> Result<()> {
         let needed = self.bytes().saturating_add(self.reserve);
         let available = self.free()?.saturating_add(self.used());
@@ -97,6 +105,7 @@ impl Budget {
         Ok(())
     }
 
+    /// The most that the takeover's files may take.
     fn bytes(&self) -> u64 {
         file_bytes(self.data).saturating_add(FIXED_OVERHEAD_BYTES)
     }
@@ -106,14 +115,17 @@ impl Budget {
     }
 
     fn free(&self) -> Result<u64> {
-        Ok(disk_bytes(self.directory.disk.root())?.1)
+        let (_total, free) = disk_bytes(self.directory.disk.root())?;
+        Ok(free)
     }
 }
 
 /// The free bytes with which a member that has `live` bytes of data starts and accepts writes, on a disk of `total`
 /// bytes: for its ballast, its WAL, and its next snapshot.
 fn member_needs(total: u64, live: u64) -> u64 {
-    9 * space::part_bytes(total) + live / 2
+    // A file system without a size reports 0.
+    let total = Some(total).filter(|total| *total > 0);
+    keeper::bytes_to_grow(&Policy::for_disk(total, space::segment_bytes(total)), live)
 }
 
 /// The most that these records take in a takeover's files.
@@ -121,6 +133,7 @@ fn file_bytes(records: Tally) -> u64 {
     records.bytes.saturating_mul(SPACE_FACTOR).saturating_add(records.records * RECORD_OVERHEAD_BYTES)
 }
 
+/// The total and the free bytes of the disk of `path`.
 fn disk_bytes(path: &Path) -> Result<(u64, u64)> {
     space::disk_bytes(path).context("query the disk's free space")
 }

@@ -1,12 +1,15 @@
-//! The refusals of a takeover before the fence. A start, `mechi prepare` and `mechi config` all call these functions,
-//! so that no prediction is a second copy of a rule.
+//! The refusals of a takeover.
+//!
+//! A start, `mechi prepare` and `mechi config` all call these functions, so what the last two predict is what a start
+//! does.
 
 use super::budget::Budget;
-use super::directory::{Directory, KEPT, REPLACE};
-use super::{bootstrap, standing};
-use crate::backup::stopped::Stopped;
+use super::decide::{Log, Stage, Standing};
+use super::directory::{Directory, KEPT, REPLACE, Record};
+use super::own_standing::{bootstrap, first_standing};
 use crate::config::Config;
 use crate::config::addresses::WITHOUT_CERTIFICATES;
+use crate::etcd_files::stopped_member::Stopped;
 use crate::member::recover;
 use crate::storage::recovery::{folder, is_blank};
 use anyhow::{Result, bail, ensure};
@@ -20,21 +23,28 @@ use std::net::TcpListener;
 /// Checks the flags against the data directory without reading data, so etcd may run. Returns the warnings; `None` if
 /// the directory is not etcd's.
 ///
-/// - Errors: a start would be refused; with what to do.
+/// # Errors
+///
+/// A start would be refused. The message says what to do.
 pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
-    let (directory, shown) = (Directory::new(config), config.data_dir.display());
+    let directory = Directory::new(config);
+    let shown = config.data_dir.display();
     match directory.is_etcds() {
         Ok(true) => {}
         Ok(false) => {
             check_other_start(config, &directory)?;
-            return recover::check_flags(config).map(|()| None);
+            recover::check_flags(config)?;
+            return Ok(None);
         }
         Err(why) => return Ok(Some(vec![format!("data directory {shown} is not checked: {why:#}")])),
     }
-    match directory.current_record()?.map(|record| record.standing) {
+
+    match directory.current_record()? {
         None => check_flags(config, &directory)?,
-        Some(None) => return Ok(Some(vec![format!("a start resumes the takeover of data directory {shown}")])),
-        Some(Some(_)) => bail!(put_back(config)),
+        Some(Record { standing: None, .. }) => {
+            return Ok(Some(vec![format!("a start resumes the takeover of data directory {shown}")]));
+        }
+        Some(_) => bail!(put_back(config)),
     }
 
     let mut warnings = vec![format!("data directory {shown} is etcd's: a start takes this member over")];
@@ -49,7 +59,7 @@ pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
     Ok(Some(warnings))
 }
 
-/// The refusal of etcd's files behind their own fence.
+/// The refusal of a fenced directory into which etcd's files were moved back.
 pub(super) fn put_back(config: &Config) -> String {
     let shown = config.data_dir.display();
     format!(
@@ -67,13 +77,16 @@ pub(super) fn check_other_start(config: &Config, directory: &Directory) -> Resul
 /// Refuses to begin an empty cluster where the files show that the operator means existing data.
 fn refuse_empty_start(config: &Config, directory: &Directory) -> Result<()> {
     let shown = config.data_dir.display();
-    // A start reports any other state of the directory.
+    // Opening the member reports what is wrong with a directory that is not blank.
     if !matches!(is_blank(&config.data_dir), Ok(true)) {
         return Ok(());
     }
-    if directory.has("snap/db")? || directory.has("identity")? && directory.has("snap")? {
+
+    let is_member_folder = directory.has("snap/db")? || (directory.has("identity")? && directory.has("snap")?);
+    if is_member_folder {
         bail!("{shown} is the folder `member` of a data directory: give the directory above it as --data-dir");
     }
+
     ensure!(
         config.joins || !directory.record()?.is_some_and(|record| record.is_installed),
         "data directory {shown} was taken over from etcd, and its folder `member` is missing or empty: put that \
@@ -82,7 +95,7 @@ fn refuse_empty_start(config: &Config, directory: &Directory) -> Result<()> {
     Ok(())
 }
 
-/// Checks all that needs no data.
+/// Runs the checks that need not read etcd's data.
 pub(super) fn check_flags(config: &Config, directory: &Directory) -> Result<()> {
     ensure!(
         !config.forces_new_cluster,
@@ -96,9 +109,8 @@ pub(super) fn check_flags(config: &Config, directory: &Directory) -> Result<()> 
 /// Checks that this machine has the addresses of the listeners. Their ports may be etcd's.
 fn check_addresses(config: &Config) -> Result<()> {
     let Config { listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls, .. } = config;
-    for url in
-        [listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls].into_iter().flatten()
-    {
+    let listened = [listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls];
+    for url in listened.into_iter().flatten() {
         let Some(ip) = url.bind_ip().ok().flatten().filter(|ip| !ip.is_unspecified()) else { continue };
         let is_missing = TcpListener::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         ensure!(!is_missing, "cannot listen on {url}: this machine does not have the address {ip}");
@@ -108,23 +120,71 @@ fn check_addresses(config: &Config) -> Result<()> {
 
 /// Refuses now what the member would refuse once etcd can no longer return. Returns the budget of the switch.
 pub(super) fn check_member(config: &Config, directory: &Directory, stopped: &Stopped) -> Result<Budget> {
-    let (own, meta) = (standing(stopped), &stopped.meta);
+    let own = first_standing(stopped);
+    let meta = &stopped.meta;
     ensure!(meta.members.len() <= MEMBERS_MAX, "etcd has more than {MEMBERS_MAX} members: remove some under etcd");
+
     let members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
     let state = State { members, members_removed: own.log.removed.iter().copied().collect(), ..State::empty() };
     bootstrap(&own, &own.log).check(config, &state)?;
+
     ensure!(
         !config.requires_authentication || meta.auth.as_ref().is_some_and(|auth| auth.enabled),
         "other machines reach --listen-client-urls, and authentication is disabled: {WITHOUT_CERTIFICATES}"
     );
-    if let Some(obstacle) = stopped.obstacle.as_ref().filter(|_| own.log.voters().eq([own.log.member])) {
+
+    let is_only_voter = own.log.voters().eq([own.log.member]);
+    if is_only_voter && let Some(obstacle) = &stopped.obstacle {
         bail!("the only voter of etcd cannot be taken over, and its directory is unchanged: {obstacle}");
     }
+
     ensure!(
         config.drops_v2 || !stopped.has_v2_keys,
         "etcd has keys of its v2 API, which mechi does not serve, and its directory is unchanged. Move their \
              clients to the v3 API under etcd. Then add --takeover-drop-v2 on each member: these keys stay only in \
              {KEPT}"
     );
+
     Budget::of_switch(directory, stopped.tally)
+}
+
+/// Checks that the member with this `standing` can follow the `chosen` log without losing data unnoticed.
+pub(super) fn check_decision(standing: &Standing, chosen: &Log) -> Result<()> {
+    let own = &standing.log;
+    ensure!(
+        chosen.members.iter().any(|seat| seat.id == own.member),
+        "member {:x} was removed under etcd, and the others have taken the cluster over without it: move its data \
+         directory aside, and add this machine again with `mechictl member add`",
+        own.member
+    );
+    ensure!(
+        own.commit <= chosen.last_index(),
+        "the other members have taken over at entry {}, and this one knows that entry {} is committed: they began \
+         with older data, as after a restore. To keep their data and lose the rest: {REPLACE}",
+        chosen.last_index(),
+        own.commit
+    );
+    if !own.contradicts(chosen) {
+        return Ok(());
+    }
+
+    let revision = own.revision();
+    let chosen_revision = chosen.revision();
+    // The others may need a fenced member, and the data of an unfit one proves nothing.
+    let must_follow = matches!(standing.stage, Stage::Unfit | Stage::Fenced);
+    ensure!(
+        revision <= chosen_revision || must_follow,
+        "the other members have taken over at revision {chosen_revision}, and this one has revision {revision} at the \
+         same log position: they were restored from an older snapshot, or etcd's members had diverged. To keep this \
+         member's data, stop all members, and restore one snapshot on all of them. To keep the others' data and lose \
+         the rest: {REPLACE}"
+    );
+
+    tracing::warn!(
+        revision,
+        chosen_revision,
+        "this member's data differs from the others' at the same log position, as after a restore of another \
+         snapshot: it takes theirs, and keeps its own in {KEPT}"
+    );
+    Ok(())
 }

@@ -1,14 +1,20 @@
-//! Makes the states of a takeover from the preparation, and sets aside one that does not fit. Every call blocks.
+//! Makes the states of a takeover from the preparation.
+//!
+//! Every conversion takes one path: it checks that the preparation *fits*, which means that its records are the
+//! beginning of the wanted state, and then writes only the later records. A preparation that is damaged, does not fit
+//! or takes too much space is *set aside*: it is deleted, and a new one is made if the conversion needs it.
+//!
+//! Every call blocks.
 
 use super::budget::Budget;
 use super::directory::{Directory, EVIDENCE, STATES, state_file};
 use super::prepared::{self, Prepared, STORE, Sink, Verify, Wanted};
-use crate::backup::since::Since;
-use crate::backup::stopped::Stopped;
+use crate::etcd_files::incremental::Since;
+use crate::etcd_files::stopped_member::Stopped;
 use crate::storage::recovery::folder::STORE_DIR;
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use mechi_core::disk::join;
-use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::snapshot::{self, manifest::Manifest};
 use mechi_core::store::entry::{Entry, Head};
 use mechi_core::store::tally::Tally;
@@ -25,11 +31,20 @@ pub(super) struct Converter {
     is_cancelled: Arc<AtomicBool>,
 }
 
-/// The space that a conversion may use, and who hears how many of all its records are done.
+/// The space that a conversion may use, and where it reports its progress.
 #[derive(Clone, Copy)]
 pub(super) struct Work<'a> {
     pub(super) budget: &'a Budget,
+    /// Gets the number of converted records, and that of all records to convert.
     pub(super) progress: &'a dyn Fn(u64, u64),
+}
+
+/// The part of a state that the preparation already has.
+pub(super) struct Prefix {
+    /// The revision of the preparation's last record.
+    pub(super) last: Revision,
+    /// The result of [`Prepared::fit`].
+    pub(super) tombstones: Vec<Entry>,
 }
 
 impl Converter {
@@ -57,7 +72,7 @@ impl Converter {
     pub(super) fn discard(&self) -> Result<()> {
         // An error of the close does not matter: the files are deleted next.
         drop(self.prepared.lock().take().map(Prepared::close));
-        own::remove_all(&self.directory.disk, Folder::Takeover, STATES, |name| name != EVIDENCE);
+        own_files::remove_all(&self.directory.disk, Folder::Takeover, STATES, |name| name != EVIDENCE);
         Prepared::discard(&self.directory.disk)
     }
 
@@ -77,62 +92,77 @@ impl Converter {
         prepared::set_anchor(&self.directory.disk, stopped.member, entry)
     }
 
-    /// Ends the work at its next records.
+    /// Makes a running conversion fail before it writes its next records.
     pub(super) fn cancel(&self) {
         self.is_cancelled.store(true, Relaxed);
     }
 
     /// Brings the preparation up to revision `through` of a member's files. Only before the fence.
     pub(super) fn prepare(&self, stopped: &Stopped, through: i64, work: Work<'_>) -> Result<()> {
-        let mut prepared = self.prepared.lock();
-        let tombstones = self.fit_within(&mut prepared, stopped, work.budget)?.unwrap_or_default();
-        let mut own = prepared.take().map_or_else(|| Prepared::begin(&self.directory.disk), Ok)?;
-        own.remove_other_files()?;
-        own.extend(wanted(stopped), tombstones, through, self.source(stopped, work))?;
-        *prepared = Some(own);
+        let mut slot = self.prepared.lock();
+        let tombstones = self.fit_within(&mut slot, stopped, work.budget)?.unwrap_or_default();
+
+        // The slot stays empty after an error, because the preparation may then be half extended.
+        let mut prepared = match slot.take() {
+            Some(prepared) => prepared,
+            None => Prepared::begin(&self.directory.disk)?,
+        };
+        prepared.remove_other_files()?;
+        prepared.extend(wanted(stopped), tombstones, through, self.source(stopped, work))?;
+        *slot = Some(prepared);
         Ok(())
     }
 
     /// Writes a member's own state. Only before the fence.
     pub(super) fn convert(&self, stopped: &Stopped, state: u64, work: Work<'_>) -> Result<()> {
+        // If no preparation fits, the first round makes one, and the second uses it.
         for _ in 0..2 {
-            let mut prepared = self.prepared.lock();
-            let tombstones = self.fit_within(&mut prepared, stopped, work.budget)?;
-            if let Some((tombstones, own)) = tombstones.zip(prepared.as_ref()) {
-                tracing::info!(revision = { own.last().main }, "converts only the changes after the preparation");
-                return own.convert((state, wanted(stopped)), tombstones, self.source(stopped, work));
+            let mut slot = self.prepared.lock();
+            let tombstones = self.fit_within(&mut slot, stopped, work.budget)?;
+            if let Some((tombstones, prepared)) = tombstones.zip(slot.as_ref()) {
+                let revision = prepared.last().main;
+                tracing::info!(revision, "converts only the changes after the preparation");
+                return prepared.convert(state, wanted(stopped), tombstones, self.source(stopped, work));
             }
-            drop(prepared);
-            // The chosen log may lack the uncommitted entries.
-            self.prepare(stopped, stopped.committed.0, work)?;
+            drop(slot);
+
+            // A preparation has only committed records, because the chosen log may lack the others.
+            self.prepare(stopped, stopped.committed_revision(), work)?;
         }
-        anyhow::bail!("a new preparation does not fit the files that it was made from")
+        bail!("a new preparation does not fit the files that it was made from")
     }
 
-    /// If the preparation begins another member's state: its last revision, and the tombstones for [`Self::adopt`].
-    pub(super) fn begins(&self, wanted: Wanted<'_>) -> Result<Option<(Revision, Vec<Entry>)>> {
-        let mut prepared = self.prepared.lock();
-        let tombstones = self.fit(&mut prepared, wanted)?;
-        Ok(prepared.as_ref().map(Prepared::last).zip(tombstones))
+    /// The part of another member's state that the preparation has; `None` if there is no preparation that fits.
+    pub(super) fn prefix_of(&self, wanted: Wanted<'_>) -> Result<Option<Prefix>> {
+        let mut slot = self.prepared.lock();
+        let Some(tombstones) = self.fit(&mut slot, wanted)? else { return Ok(None) };
+        Ok(slot.as_ref().map(|prepared| Prefix { last: prepared.last(), tombstones }))
     }
 
     /// Writes another member's state, from the preparation and the later chunks of `theirs`, which are on this disk.
-    pub(super) fn adopt(&self, state: (u64, Wanted<'_>), tombstones: Vec<Entry>, theirs: &Manifest) -> Result<()> {
-        let source = |after: Revision, sink: Sink<'_>| {
-            let mut later = theirs.chunks.iter().filter(|chunk| chunk.last > after);
-            later.try_for_each(|chunk| sink(snapshot::read_chunk(&self.directory.disk, STATES, chunk)?))
+    pub(super) fn adopt(
+        &self,
+        state: u64,
+        wanted: Wanted<'_>,
+        tombstones: Vec<Entry>,
+        theirs: &Manifest,
+    ) -> Result<()> {
+        let source = |after: Revision, sink: Sink<'_>| -> Result<()> {
+            for chunk in theirs.chunks.iter().filter(|chunk| chunk.last > after) {
+                sink(snapshot::read_chunk(&self.directory.disk, STATES, chunk)?)?;
+            }
+            Ok(())
         };
-        self.prepared.lock().as_ref().context("the preparation is gone")?.convert(state, tombstones, source)
+
+        let slot = self.prepared.lock();
+        slot.as_ref().context("the preparation is gone")?.convert(state, wanted, tombstones, source)
     }
 
-    /// Makes the preparation's database the member's, at the chosen `state`. Without that, the member builds one.
+    /// Brings the preparation's database to the chosen `state`, and makes it the member's. If that is not possible, the
+    /// member builds its database when it opens.
     pub(super) fn install(&self, state: Option<u64>) -> Result<()> {
-        let (disk, prepared) = (&self.directory.disk, self.prepared.lock().take());
-        let finish = |prepared: Prepared| match state {
-            Some(state) => prepared.finish(&snapshot::read_manifest(disk, &join(STATES, &state_file(state)))?),
-            None => prepared.close().map(|_| false),
-        };
-        match prepared.map_or(Ok(false), finish) {
+        let disk = &self.directory.disk;
+        match self.finish(state) {
             Ok(true) => std::fs::rename(disk.resolve(&join(STATES, STORE)), disk.resolve(STORE_DIR))?,
             Ok(false) => {}
             Err(why) => self.set_aside(None, &why)?,
@@ -140,35 +170,53 @@ impl Converter {
         Prepared::discard(disk)
     }
 
+    /// Closes the preparation, and returns whether its database now has `state`.
+    fn finish(&self, state: Option<u64>) -> Result<bool> {
+        let Some(prepared) = self.prepared.lock().take() else { return Ok(false) };
+        let Some(state) = state else {
+            prepared.close()?;
+            return Ok(false);
+        };
+
+        let manifest = snapshot::read_manifest(&self.directory.disk, &join(STATES, &state_file(state)))?;
+        prepared.finish(&manifest)
+    }
+
     /// Closes the preparation; returns the heads of its records.
     pub(super) fn close(&self) -> Result<Vec<Head>> {
         self.prepared.lock().take().context("the preparation cannot be read")?.close()
     }
 
-    /// The tombstones with which the preparation begins a state; `None` if there is none, or none any more.
-    fn fit(&self, prepared: &mut Option<Prepared>, wanted: Wanted<'_>) -> Result<Option<Vec<Entry>>> {
-        match prepared.as_ref().map(|prepared| prepared.fit(wanted)).transpose() {
-            Err(why) => self.set_aside(prepared.take(), &why).map(|()| None),
-            fits => fits,
+    /// Returns the result of [`Prepared::fit`]; `None` if there is no preparation, or if it does not fit and is set
+    /// aside.
+    fn fit(&self, slot: &mut Option<Prepared>, wanted: Wanted<'_>) -> Result<Option<Vec<Entry>>> {
+        let Some(prepared) = slot.as_ref() else { return Ok(None) };
+        match prepared.fit(wanted) {
+            Ok(tombstones) => Ok(Some(tombstones)),
+            Err(why) => {
+                self.set_aside(slot.take(), &why)?;
+                Ok(None)
+            }
         }
     }
 
     /// Like [`Self::fit`] for a member's own state; it also sets a preparation aside that would exceed the budget.
     fn fit_within(
         &self,
-        prepared: &mut Option<Prepared>,
+        slot: &mut Option<Prepared>,
         stopped: &Stopped,
         budget: &Budget,
     ) -> Result<Option<Vec<Entry>>> {
-        if let Some(last) = prepared.as_ref().map(Prepared::last) {
-            let lacking = &stopped.retained[stopped.retained.partition_point(|record| record.revision <= last)..];
+        if let Some(last) = slot.as_ref().map(Prepared::last) {
+            let lacking = wanted(stopped).after(last);
             if !budget.allows_extension(prepared::tally(lacking))? {
-                self.set_aside(prepared.take(), &anyhow!("with the later records, it would exceed its disk space"))?;
+                self.set_aside(slot.take(), &anyhow!("with the later records, it would exceed its disk space"))?;
             }
         }
-        self.fit(prepared, wanted(stopped))
+        self.fit(slot, wanted(stopped))
     }
 
+    /// Deletes a preparation that is of no use.
     fn set_aside(&self, prepared: Option<Prepared>, why: &anyhow::Error) -> Result<()> {
         tracing::warn!(why = format!("{why:#}"), "the preparation is set aside, and all data is converted");
         // An error of the close does not matter: the files are deleted next.
@@ -176,9 +224,11 @@ impl Converter {
         Prepared::discard(&self.directory.disk)
     }
 
+    /// A function that passes a member's records after some revision to a sink, while the budget lasts.
     fn source(&self, stopped: &Stopped, work: Work<'_>) -> impl FnOnce(Revision, Sink<'_>) -> Result<()> {
         move |after, sink: Sink<'_>| {
-            let (all, mut done) = (stopped.retained.iter().rev().take_while(|it| it.revision > after).count(), 0);
+            let all = wanted(stopped).after(after).len();
+            let mut done = 0;
             stopped.changes_after(after, |entries| {
                 ensure!(!self.is_cancelled.load(Relaxed), "it was stopped");
                 let bytes = entries.iter().map(|entry| entry.record.wire().len() as u64).sum();

@@ -1,18 +1,29 @@
 //! The files of a takeover: the fence with its record, etcd's files moved aside, and the converted states.
 //!
-//! A kill between any two operations leaves a directory that the next start continues with.
+//! The *fence* is a file whose name keeps etcd from starting. Its content, the [`Record`], is the member's standing.
+//! The directory goes through these stages:
+//!
+//! | stage | the record | `member/` |
+//! | --- | --- | --- |
+//! | before the fence | none | etcd's |
+//! | [`Directory::fence`] is under way | without a standing | etcd's, or already moved to [`KEPT`] |
+//! | fenced | with a standing | missing, or partly written by [`Directory::install`] |
+//! | installed | with a standing, and `is_installed` | Mechi's |
+//!
+//! A kill between any two operations leaves a directory that the next start continues with. A start undoes an
+//! unfinished fence, and repeats an unfinished installation.
 
 use super::decide::{Log, Standing};
-use crate::backup::create;
 use crate::config::Config;
+use crate::etcd_files::create;
 use crate::failpoint::failpoint;
 use crate::member::bootstrap::Bootstrap;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::folder::{self, is_there};
-use crate::storage::recovery::small::ADVERTISED;
-use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, identity, pair};
+use crate::storage::recovery::small_files::ADVERTISED;
+use crate::storage::recovery::{LOCK, SNAP_DIR, WAL_DIR, identity, wal_pair};
 use anyhow::{Context, Result, bail, ensure};
-use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::snapshot::manifest::{self, Manifest};
 use mechi_core::types::Index;
@@ -56,6 +67,11 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// The record of a fenced member that does not have its own files yet.
+    pub(super) fn unfinished(standing: &Standing) -> Self {
+        Self { standing: Some(standing.clone()), is_installed: false }
+    }
+
     fn encode(&self) -> Result<String> {
         encode(NOTICE, self)
     }
@@ -67,7 +83,7 @@ pub(super) fn encode(notice: &str, content: &impl Serialize) -> Result<String> {
     Ok(format!("{notice}\n{json}\n{:08x}\n", crc32c::crc32c(json.as_bytes())))
 }
 
-/// Reads the content of such a file.
+/// Reads the content of a file that [`encode`] has made.
 pub(super) fn decode<T: DeserializeOwned>(text: &str) -> Result<T> {
     let [_, json, crc] = text.lines().collect::<Vec<_>>()[..] else { bail!("it is damaged") };
     ensure!(u32::from_str_radix(crc, 16) == Ok(crc32c::crc32c(json.as_bytes())), "it is damaged");
@@ -110,20 +126,23 @@ impl Directory {
 
     /// The folder of `--wal-dir`, unless that is the usual one, which moves with `member/`.
     fn separate_wal(&self) -> Option<PathBuf> {
-        Some(self.disk.resolve(WAL_DIR)).filter(|named| pair::place(named) != pair::place(&self.path(WAL)))
+        let folder = self.disk.resolve(WAL_DIR);
+        if wal_pair::place(&folder) == wal_pair::place(&self.path(WAL)) { None } else { Some(folder) }
     }
 
     /// The folder of etcd's WAL, before or after the fence.
     pub(super) fn etcd_wal(&self, is_fenced: bool) -> PathBuf {
-        match (is_fenced, self.separate_wal()) {
-            (false, _) => self.disk.resolve(WAL_DIR),
-            (true, Some(folder)) => folder.join(KEPT),
-            (true, None) => self.path(KEPT).join(WAL),
+        if !is_fenced {
+            return self.disk.resolve(WAL_DIR);
+        }
+        match self.separate_wal() {
+            Some(folder) => folder.join(KEPT),
+            None => self.path(KEPT).join(WAL),
         }
     }
 
-    /// The folders that get a [`KEPT`].
-    fn tops(&self) -> impl Iterator<Item = PathBuf> {
+    /// The folders that get a [`KEPT`]: the data directory, and a separate `--wal-dir`.
+    fn kept_parents(&self) -> impl Iterator<Item = PathBuf> {
         [self.disk.root().to_owned()].into_iter().chain(self.separate_wal())
     }
 
@@ -141,19 +160,34 @@ impl Directory {
 
     /// Checks that etcd's files are where the flags say, and can be moved aside.
     pub(super) fn check(&self) -> Result<()> {
-        let (member, wal) = (self.path(MEMBER), self.disk.resolve(WAL_DIR));
+        let wal = self.disk.resolve(WAL_DIR);
         ensure!(
             folder::has_etcd_wal(&wal)?,
             "{} holds no WAL of etcd: give the --wal-dir that etcd has. After a restore without that flag, repeat \
              the restore with it",
             wal.display()
         );
+
+        self.check_movable()?;
+        self.check_writable()?;
+
+        // The record of an earlier takeover is overwritten.
+        let fence = self.path(fence_file());
+        let is_free = !is_there(&fence)? || self.record()?.is_some();
+        ensure!(is_free, "a takeover needs the name {}: move that away", fence.display());
+        Ok(())
+    }
+
+    /// Checks that a rename of `member/` moves all of etcd's files.
+    fn check_movable(&self) -> Result<()> {
+        let member = self.path(MEMBER);
         ensure!(
             !is_elsewhere(&member)?,
             "{} is a link or a mount point, and cannot be moved aside: make it a folder of the data directory",
             member.display()
         );
-        // After the next boot, such a mount would hide the member's own files.
+
+        // After the next boot, a mount within `member/` would hide the member's own files.
         let inside = fs::read_dir(&member)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
         for path in inside.into_iter().chain([self.path(DATABASE)]) {
             ensure!(
@@ -165,15 +199,20 @@ impl Directory {
                 member.display()
             );
         }
-        let lock = self.has(LOCK)?.then(|| self.path(LOCK));
-        for path in self.tops().chain([member]).chain(lock) {
-            access(&path, Access::WRITE_OK).with_context(|| format!("write to {}", path.display()))?;
+        Ok(())
+    }
+
+    /// Checks that this user may write to all that the fence and the new member change.
+    fn check_writable(&self) -> Result<()> {
+        let mut paths: Vec<PathBuf> = self.kept_parents().collect();
+        paths.push(self.path(MEMBER));
+        if self.has(LOCK)? {
+            paths.push(self.path(LOCK));
         }
 
-        // The record of an earlier takeover is overwritten.
-        let fence = self.path(fence_file());
-        let is_free = !is_there(&fence)? || self.record()?.is_some();
-        ensure!(is_free, "a takeover needs the name {}: move that away", fence.display());
+        for path in paths {
+            access(&path, Access::WRITE_OK).with_context(|| format!("write to {}", path.display()))?;
+        }
         Ok(())
     }
 
@@ -181,7 +220,7 @@ impl Directory {
     pub(super) fn current_record(&self) -> Result<Option<Record>> {
         let Some(record) = self.record()? else { return Ok(None) };
         let is_replaced = record.is_installed && self.is_etcds()? && self.is_restored_after(&record);
-        Ok((!is_replaced).then_some(record))
+        Ok(if is_replaced { None } else { Some(record) })
     }
 
     /// Whether etcd's WAL was begun by a restore, and is not the one that `record` has taken over.
@@ -191,8 +230,9 @@ impl Directory {
 
         let has_run = found.term > wal::RESTORE_TERM;
         let end = (found.term_at(found.last).unwrap_or(0), found.last);
-        let is_taken_over = record.standing.as_ref().is_some_and(|standing| standing.log.last == end);
-        found.is_restored && !(has_run && is_taken_over)
+        let has_same_end = record.standing.as_ref().is_some_and(|standing| standing.log.last == end);
+        let is_taken_over = has_run && has_same_end;
+        found.is_restored && !is_taken_over
     }
 
     /// Renames a file or folder to its name with the first free number; returns the new path.
@@ -230,23 +270,24 @@ impl Directory {
     }
 
     /// Replaces the record; durable when it returns.
-    pub(super) fn store(&self, standing: Option<&Standing>, is_installed: bool) -> Result<()> {
-        let text = Record { standing: standing.cloned(), is_installed }.encode()?;
+    pub(super) fn store(&self, record: &Record) -> Result<()> {
+        let text = record.encode()?;
         disk::write_atomic(&self.disk, fence_file(), text.as_bytes()).context("write the record of the takeover")
     }
 
     /// Makes the directory unusable for etcd, and records `standing`.
     ///
-    /// - Shape: this process has locked etcd's database since before it read the log.
+    /// The caller must have held the lock of etcd's database since before it read the log.
     pub(super) fn fence(&self, standing: &Standing) -> Result<()> {
-        for earlier in self.tops().map(|folder| folder.join(KEPT)) {
+        for earlier in self.kept_parents().map(|folder| folder.join(KEPT)) {
             if is_there(&earlier)? {
                 let folder = self.set_aside(&earlier)?.display().to_string();
                 tracing::warn!(folder, "etcd's files of an earlier takeover were renamed, and can be deleted");
             }
         }
 
-        self.store(None, false)?;
+        self.store(&Record::default())?;
+
         // An etcd that already waits for the lock of its database is past the fence, and must find no WAL.
         if let Some(wal) = self.separate_wal() {
             folder::ensure(&self.disk, &wal.join(KEPT), "the folder")?;
@@ -255,30 +296,30 @@ impl Directory {
         folder::ensure(&self.disk, &self.path(KEPT), "the folder")?;
         self.move_names(self.disk.root(), &self.path(KEPT), [MEMBER.to_owned()])?;
         failpoint!("takeover_mid_fence");
-        self.store(Some(standing), false)
+
+        self.store(&Record::unfinished(standing))
     }
 
     /// Undoes an interrupted [`Self::fence`]. No other member has heard of it.
     pub(super) fn unfence(&self) -> Result<()> {
-        let remove = |folder: &Path| match fs::remove_dir(folder) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed.with_context(|| format!("remove {}", folder.display())),
-        };
         if self.has(&join(KEPT, MEMBER))? {
             self.move_names(&self.path(KEPT), self.disk.root(), [MEMBER.to_owned()])?;
         }
         let wal = self.disk.resolve(WAL_DIR);
         if is_there(&wal.join(KEPT))? {
             self.move_wal(&wal.join(KEPT), &wal)?;
-            remove(&wal.join(KEPT))?;
+            remove_empty_folder(&wal.join(KEPT))?;
         }
+
         // Without its files, etcd or this program would begin an empty member.
         ensure!(
             self.has(DATABASE)? && folder::has_etcd_wal(&wal)?,
             "an interrupted takeover has moved etcd's files to {KEPT}, and they are not found: start with the \
              --data-dir and --wal-dir that etcd had"
         );
-        remove(&self.path(KEPT))?;
+
+        // The fence goes last, when the moves are durable.
+        remove_empty_folder(&self.path(KEPT))?;
         self.disk.sync_path(&wal)?;
         self.disk.sync_dir("")?;
         disk::remove(&self.disk, fence_file())?;
@@ -293,9 +334,11 @@ impl Directory {
         self.move_names(from, to, names)
     }
 
+    /// Durably moves files or folders from one folder to another.
     fn move_names(&self, from: &Path, to: &Path, names: impl IntoIterator<Item = String>) -> Result<()> {
         for name in names {
-            let (old, new) = (from.join(&name), to.join(&name));
+            let old = from.join(&name);
+            let new = to.join(&name);
             fs::rename(&old, &new).with_context(|| format!("move {} to {}", old.display(), new.display()))?;
         }
         self.disk.sync_path(to)?;
@@ -307,10 +350,10 @@ impl Directory {
         self.has(&join(STATES, &state_file(state)))
     }
 
-    /// Errors: one of their files stays.
+    /// Removes the folder of the states, with the preparation and the evidence.
     pub(super) fn remove_states(&self) -> Result<()> {
         self.remove_evidence()?;
-        let removal = own::remove(&self.disk, Folder::Data, "", STATES);
+        let removal = own_files::remove(&self.disk, Folder::Data, "", STATES);
         ensure!(!removal.has_failed, "{} cannot be removed", self.path(STATES).display());
         Ok(())
     }
@@ -322,40 +365,59 @@ impl Directory {
         Ok(())
     }
 
-    /// Makes the member's own files: with the state of `log` if `standing` holds it, else without data.
-    /// `install_database` gets that state.
+    /// Makes the member's own files, and completes the record. It can be repeated after a kill.
+    ///
+    /// The member begins with the state of `log` if its `standing` holds that state, and otherwise without data.
+    /// `install_database` gets the id of that state, or `None`.
     pub(super) fn install(
         &self,
         config: &Config,
-        (standing, log): (&Standing, &Log),
+        standing: &Standing,
+        log: &Log,
         ids: &Bootstrap,
         install_database: impl FnOnce(Option<u64>) -> Result<()>,
     ) -> Result<()> {
         self.remove_evidence()?;
+
+        // The identity is the last of the member's files, so with it the others are complete.
         if !self.has(identity::PATH)? {
-            let wal = self.disk.resolve(WAL_DIR);
-            let is_own =
-                pair::Tie::read(&self.disk, WAL_DIR)?.is_none_or(|tie| tie.other == pair::place(self.disk.root()));
-            ensure!(
-                is_own && !folder::has_etcd_wal(&wal)?,
-                "{} holds another member's WAL: correct --wal-dir",
-                wal.display()
-            );
-            folder::ensure(&self.disk, &self.path(MEMBER), "the folder")?;
-            folder::ensure(&self.disk, &wal, "the WAL's directory")?;
-            let base = standing.holds(log.state).then_some((log.last.1, log.last.0));
-            install_database(base.map(|_| log.state))?;
-            match base {
-                Some(_) => self.install_state(log)?,
-                None => disk::ensure_dir(&self.disk, SNAP_DIR)?,
-            }
+            self.make_member_folders()?;
+            let base = if standing.holds(log.state) {
+                install_database(Some(log.state))?;
+                self.install_state(log)?;
+                let (term, index) = log.last;
+                Some((index, term))
+            } else {
+                install_database(None)?;
+                disk::ensure_dir(&self.disk, SNAP_DIR)?;
+                None
+            };
             create::begin(&self.disk, &ids.identity, &ids.members, base, log.term)?;
         }
-        // etcd ignores this flag after its first start, so it may be outdated, and must not be published as a move.
+
+        // etcd ignores --initial-advertise-peer-urls after its first start, so the flag may be outdated. The member
+        // records it as already advertised, so that it does not publish it as a move.
         let urls: String = config.advertise_peer_urls.iter().map(|url| format!("{url}\n")).collect();
         disk::write_atomic(&self.disk, ADVERTISED, urls.as_bytes())?;
-        own::remove(&self.disk, Folder::Data, "", STATES);
-        self.store(Some(standing), true)
+
+        own_files::remove(&self.disk, Folder::Data, "", STATES);
+        self.store(&Record { standing: Some(standing.clone()), is_installed: true })
+    }
+
+    /// Makes `member/` and the folder of the WAL, which must not hold another member's.
+    fn make_member_folders(&self) -> Result<()> {
+        let wal = self.disk.resolve(WAL_DIR);
+        let tie = wal_pair::Tie::read(&self.disk, WAL_DIR)?;
+        let is_own = tie.is_none_or(|tie| tie.other == wal_pair::place(self.disk.root()));
+        ensure!(
+            is_own && !folder::has_etcd_wal(&wal)?,
+            "{} holds another member's WAL: correct --wal-dir",
+            wal.display()
+        );
+
+        folder::ensure(&self.disk, &self.path(MEMBER), "the folder")?;
+        folder::ensure(&self.disk, &wal, "the WAL's directory")?;
+        Ok(())
     }
 
     /// Turns the folder of the states into that of the member's snapshots, with one snapshot.
@@ -364,16 +426,24 @@ impl Directory {
         if self.holds(log.state)? {
             let manifest = Manifest::decode(&disk::read(&self.disk, &join(STATES, &name))?, &name)?;
             let needed: BTreeSet<_> = manifest.chunks.iter().map(|chunk| chunk.name()).chain([name.clone()]).collect();
-            own::remove_all(&self.disk, Folder::Takeover, STATES, |other| !needed.contains(other));
+            own_files::remove_all(&self.disk, Folder::Takeover, STATES, |other| !needed.contains(other));
             self.disk.sync_dir(STATES)?;
             fs::rename(self.path(STATES), self.path(SNAP_DIR))?;
         }
-        let (old, new) = (join(SNAP_DIR, &name), join(SNAP_DIR, &manifest::name(log.last.1, log.last.0)));
+
+        // The manifest gets the name of a snapshot.
+        let (term, index) = log.last;
+        let old = join(SNAP_DIR, &name);
+        let new = join(SNAP_DIR, &manifest::name(index, term));
         if self.has(&old)? {
             fs::rename(self.path(&old), self.path(&new))?;
         }
         ensure!(self.has(&new)?, "{}", self.lost());
-        [SNAP_DIR, MEMBER, ""].into_iter().try_for_each(|folder| Ok(self.disk.sync_dir(folder)?))
+
+        for folder in [SNAP_DIR, MEMBER, ""] {
+            self.disk.sync_dir(folder)?;
+        }
+        Ok(())
     }
 
     /// The refusal of a directory that has lost files in the middle of a takeover.
@@ -388,14 +458,26 @@ impl Directory {
     }
 }
 
+/// Removes a folder that must be empty or missing.
+fn remove_empty_folder(folder: &Path) -> Result<()> {
+    match fs::remove_dir(folder) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("remove {}", folder.display())),
+    }
+}
+
 /// Whether a path is a symbolic link or a mount point, also one of the same file system.
 fn is_elsewhere(path: &Path) -> Result<bool> {
-    let (found, above) = (fs::symlink_metadata(path)?, fs::metadata(path.parent().unwrap_or(path))?);
+    let metadata = fs::symlink_metadata(path)?;
+    let parent = fs::metadata(path.parent().unwrap_or(path))?;
+
     // Linux has this attribute since 5.8.
-    let attributes = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty()).map(|it| it.stx_attributes);
-    let is_mounted = attributes.is_ok_and(|it| it.contains(StatxAttributes::MOUNT_ROOT));
-    // In an overlay, a file has the device of its layer.
-    Ok(found.is_symlink() || is_mounted || found.is_dir() && found.dev() != above.dev())
+    let status = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
+    let is_mount_root = status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
+
+    // Only folders are compared: in an overlay, a file has the device of its layer.
+    let is_on_other_device = metadata.is_dir() && metadata.dev() != parent.dev();
+    Ok(metadata.is_symlink() || is_mount_root || is_on_other_device)
 }
 
 /// The advice for a member whose files are of no use.
@@ -429,7 +511,7 @@ mod tests {
             let directory = Directory { disk };
             ["wal", "data/member/snap"].iter().for_each(|folder| fs::create_dir_all(at(folder)).unwrap());
             [files[0], files[1], "data/member/snap/db"].iter().for_each(|file| fs::write(at(file), "").unwrap());
-            directory.store(None, false).unwrap();
+            directory.store(&Record::default()).unwrap();
             for file in &files[..moved] {
                 let (folder, name) = file.split_once('/').unwrap();
                 fs::create_dir_all(at(folder).join(KEPT)).unwrap();

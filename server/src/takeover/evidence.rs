@@ -1,14 +1,14 @@
 //! Finds out whether other members have had this one's data, and keeps what cannot be found out again.
 //!
 //! Keys are compared by their history, and users and leases by the manifests of the states. Both are on the disks. But
-//! once etcd has compacted the history, only the hashes of the running etcds show that their keys were equal, and these
+//! once etcd has compacted the history, only the hashes of the running etcds show that their keys were equal, and those
 //! are gone as soon as a majority is replaced. So that result is on the disk too, and a member may restart at any time.
 
 use super::decide::{Stage, Standing};
 use super::directory::{self, Directory, EVIDENCE, STATES};
 use super::peers::{Asker, Heard};
-use crate::backup::items::{self, Older};
-use crate::backup::stopped::Stopped;
+use crate::etcd_files::compare_buckets::{self, Older};
+use crate::etcd_files::stopped_member::Stopped;
 use crate::storage::recovery::folder;
 use anyhow::Result;
 use mechi_core::disk::{self, join};
@@ -28,6 +28,7 @@ struct Stored {
     etcds: Vec<u64>,
 }
 
+/// The value of [`Stored::found_by`] for this member now.
 fn finder(own: &Standing) -> (u64, u64, (Term, Index)) {
     (own.cluster, own.log.member, own.log.last)
 }
@@ -35,8 +36,10 @@ fn finder(own: &Standing) -> (u64, u64, (Term, Index)) {
 /// The members that an earlier process has found to be equal; none if the file is missing, damaged or void.
 pub(super) fn load(directory: &Directory, own: &Standing) -> Vec<u64> {
     let text = std::fs::read_to_string(directory.path(&join(STATES, EVIDENCE))).unwrap_or_default();
-    let stored = directory::decode::<Stored>(&text).ok().filter(|stored| stored.found_by == finder(own));
-    stored.map(|stored| stored.etcds).unwrap_or_default()
+    match directory::decode::<Stored>(&text) {
+        Ok(stored) if stored.found_by == finder(own) => stored.etcds,
+        _ => Vec::new(),
+    }
 }
 
 /// Writes the members that `own` knows to be equal; durable when it returns.
@@ -49,20 +52,32 @@ pub(super) fn store(directory: &Directory, own: &Standing) -> Result<()> {
 /// Compares this member's history with the committed keys of the older logs that it has not seen yet.
 pub(super) async fn compare_keys(own: &mut Standing, others: &[Standing], stopped: &Arc<Stopped>) -> Result<()> {
     own.evidence.compared.retain(|state, _| others.iter().any(|other| other.log.state == *state));
-    for Standing { log, evidence, .. } in others.iter().filter(|other| other.counts() && other.log.last < own.log.last)
-    {
-        if own.evidence.compared.contains_key(&log.state) {
+
+    for other in others {
+        let log = &other.log;
+        let is_older_voter = other.counts() && log.last < own.log.last;
+        if !is_older_voter || own.evidence.compared.contains_key(&log.state) {
             continue;
         }
-        let (keys, stopped) = (evidence.committed.or((log.commit == log.last.1).then_some(log.keys)), stopped.clone());
+
+        let keys = committed_keys(other);
+        let stopped = stopped.clone();
         let has_had = spawn_blocking(move || stopped.has_had(keys?)).await?;
         if has_had == Some(false) {
-            let (other, revision) = (log.label(log.member), keys.map(|(revision, _)| revision));
+            let other = log.label(log.member);
+            let revision = keys.map(|(revision, _sum)| revision);
             tracing::warn!(other, revision, "etcd's members had diverged: this one never had the other's keys");
         }
         own.evidence.compared.insert(log.state, has_had);
     }
     Ok(())
+}
+
+/// The revision and the sum of a member's live keys after its committed entries, if its standing tells them.
+fn committed_keys(standing: &Standing) -> Option<(i64, u64)> {
+    // Version 0.2.0 publishes only the keys after its last entry.
+    let is_all_committed = standing.log.commit == standing.log.last_index();
+    standing.evidence.committed.or(is_all_committed.then_some(standing.log.keys))
 }
 
 /// Compares this member's users, roles, leases and alarms with those of the logs that are no newer, once their members
@@ -74,23 +89,29 @@ pub(super) async fn compare_items(
     stopped: &Arc<Stopped>,
     wal_dir: &Path,
 ) -> Result<()> {
-    let answers = || heard.iter().filter_map(|((_, url), answer)| Some((url, &answer.as_ref().ok()?.standing)));
+    let answers = || heard.iter().filter_map(|(peer, answer)| Some((&peer.url, &answer.as_ref().ok()?.standing)));
     own.evidence.matched.retain(|state, _| answers().any(|(_, other)| other.log.state == *state));
 
     for (url, other) in answers() {
-        let is_older = other.cluster == own.cluster && other.log.last <= own.log.last;
-        let has_state = other.counts() && other.stage >= Stage::Converted && other.decided.is_none();
-        if !is_older || !has_state || own.evidence.matched.contains_key(&other.log.state) {
+        let is_no_newer = other.cluster == own.cluster && other.log.last <= own.log.last;
+        let can_send_state = other.counts() && other.stage >= Stage::Converted && other.decided.is_none();
+        let is_comparable = is_no_newer && can_send_state;
+        if !is_comparable || own.evidence.matched.contains_key(&other.log.state) {
             continue;
         }
-        // The next step asks again.
+
+        // After a failure, the next step asks again.
         let Ok(manifest) = asker.manifest(url, other.log.state).await else { continue };
 
-        let (stopped, wal_dir) = (stopped.clone(), wal_dir.to_owned());
-        let (commit, open) = (other.log.commit, other.evidence.open_items.clone());
-        let compare =
-            move || items::difference(&stopped.meta, &wal_dir, &Older { meta: &manifest.meta, commit, open: &open });
+        let stopped = stopped.clone();
+        let wal_dir = wal_dir.to_owned();
+        let commit = other.log.commit;
+        let open = other.evidence.open_items.clone();
+        let compare = move || {
+            compare_buckets::difference(&stopped.meta, &wal_dir, &Older { meta: &manifest.meta, commit, open: &open })
+        };
         let difference = spawn_blocking(compare).await??;
+
         if let Some(item) = &difference {
             let other = other.log.label(other.log.member);
             tracing::warn!(other, ?item, "etcd's members had diverged in users, roles, leases or alarms");

@@ -32,10 +32,11 @@ pub(super) const AUDIT_DELAY: Duration = Duration::from_secs(8);
 /// The time between two questions to a peer.
 pub(super) const ASK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The same while writes may be paused, and the time between two steps of this member.
+/// The time between two questions to a peer while writes may be paused, and between two steps of this member.
 pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a peer that was in the middle of the switch is still asked that often: it binds its listeners again.
+/// How long a peer that was in the middle of the switch is still asked at [`STEP_INTERVAL`]. It may be binding its
+/// listeners again.
 pub(super) const HURRY_TIME: Duration = Duration::from_secs(1);
 
 /// The time after which an unchanged state is logged again.
@@ -60,10 +61,10 @@ pub(super) const HASH_ATTEMPTS_MAX: usize = 5;
 /// Reads of a running etcd's files, since a compaction or a write spoils one; then `mechi prepare` fails.
 pub(super) const READ_ATTEMPTS_MAX: usize = 2;
 
-/// The time between two such comparisons, or two such reads.
+/// The time between two comparisons of etcd's members, or two reads of a running etcd's files.
 pub(super) const HASH_PAUSE: Duration = Duration::from_secs(2);
 
-/// How long a member waits for a majority before it prepares itself: a late member must not convert anything.
+/// How long a member waits before it prepares. A late member hears of the decision by then, and converts nothing.
 pub(super) const PREPARE_DELAY: Duration = Duration::from_millis(500);
 
 /// The part of the pause that does not depend on the data: the agreement, an election, and clients that reconnect.

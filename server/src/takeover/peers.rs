@@ -1,58 +1,39 @@
-//! Asks the other members for their standings and states over HTTP on their peer URLs, and answers them.
+//! Asks the other members for their standings and for the files of their states, over HTTP on their peer URLs.
+//!
+//! Members send each other no messages. Each one publishes its standing (see [`super::routes`]) and polls the others,
+//! so a lost or late response only delays a step. Polling is fast while writes may be paused, and slow otherwise.
 
-use super::converter::Converter;
 use super::decide::{Log, Stage, Standing};
-use super::directory::{Directory, STATES, retained_file, state_file};
-use super::limits::{
-    ASK_INTERVAL, FETCHES_MAX, FILE_BYTES_MAX, FILE_TIME_MAX, HURRY_TIME, OWN_URL_TIME_MAX, STEP_INTERVAL,
-};
-use super::prepared::{self, Wanted};
-use crate::api::current::CurrentMember;
-use crate::backup::stopped::state_id;
+use super::directory::state_file;
+use super::limits::{ASK_INTERVAL, FILE_BYTES_MAX, FILE_TIME_MAX, HURRY_TIME, OWN_URL_TIME_MAX, STEP_INTERVAL};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::limits::KNOWN_ANSWER_BYTES_MAX;
-use crate::member::cluster;
-use crate::member::survey::{self, Found, IS_ETCDS};
+use crate::member::peer_probe::{self, Found};
+use crate::member::{peer_client, peer_info};
 use crate::peer::Transport;
-use crate::storage::recovery::identity::Identity;
 use crate::tls::Tls;
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use axum::Router;
-use axum::extract::Path;
-use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use bytes::Bytes;
 use futures_util::future::join_all;
-use futures_util::{StreamExt, stream};
-use http::{HeaderMap, StatusCode, header};
-use mechi_core::disk::{self, join};
-use mechi_core::snapshot::chunk::{self, Chunk};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_proto::etcdserverpb as pb;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The path of a member's [`Answer`]; below it are the files of its states.
-const PATH: &str = "/mechi/takeover";
+pub(super) const PATH: &str = "/mechi/takeover";
 
 /// The host in the requests of members. A web page cannot make a browser send it to this port.
-const HOST: &str = "peer";
+pub(super) const HOST: &str = "peer";
 
-/// Why a member has no standing yet.
-const READS: &str = "it reads etcd's files";
-
-/// Why a member has none at all.
-pub(super) const ETCD_RUNS: &str = "an etcd runs there";
-
-/// The path at which a waiting member tells its process.
-const PROCESS_PATH: &str = "/mechi/takeover-process";
+/// The path at which a waiting member tells the id of its process.
+pub(super) const PROCESS_PATH: &str = "/mechi/takeover-process";
 
 /// What a member answers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -62,56 +43,35 @@ pub(super) struct Answer {
     pub(super) started: Option<Vec<u64>>,
 }
 
-/// The newest answer from each peer URL, or why there is none; with the member that is expected there.
-pub(super) type Heard = BTreeMap<(u64, Url), Result<Answer, String>>;
-
-/// The routes of the peer URLs during a takeover. etcd's requests get 404: it takes 403 for its removal.
-pub(super) fn router(directory: &Directory, own: Arc<Mutex<Option<Standing>>>) -> Router {
-    let folder = directory.path(STATES);
-    let file = move |Path(name): Path<String>, headers: HeaderMap| async move {
-        let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-        if !is_plain || headers.get(header::HOST).is_none_or(|host| host != HOST) {
-            return Err(StatusCode::NOT_FOUND);
-        }
-        let read = spawn_blocking(move || std::fs::read(folder.join(name))).await;
-        read.ok().and_then(Result::ok).ok_or(StatusCode::NOT_FOUND)
-    };
-    let standing = move || async move {
-        let standing = own.lock().clone();
-        standing.map(|standing| json(&Answer { standing, started: None })).ok_or(StatusCode::SERVICE_UNAVAILABLE)
-    };
-    Router::new()
-        .route(PATH, get(standing))
-        .route(PROCESS_PATH, get(|| async { cluster::PROCESS.to_string() }))
-        .route(&format!("{PATH}/{{name}}"), get(file))
-        .route(cluster::PATH, get(|| async { StatusCode::from_u16(IS_ETCDS).expect("it has three digits") }))
+/// Why a peer URL has given no [`Answer`].
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub(super) enum NoAnswer {
+    #[error("it reads etcd's files")]
+    StillReading,
+    #[error("an etcd runs there")]
+    EtcdRuns,
+    #[error("a mechi runs there that has not taken over from etcd")]
+    UnrelatedMechi,
+    #[error("it knows of no takeover")]
+    UnknownProgram,
+    #[error("{0}")]
+    Failed(String),
 }
 
-/// The peer route of a member that has taken over from etcd, where late members learn the decision.
-pub fn announce(config: &Config, current: &CurrentMember) -> Router {
-    let directory = Directory::new(config);
-    let standing = directory.record().ok().flatten().and_then(|record| record.standing);
-    let owner = Identity::load(&directory.disk).ok().flatten().map(|owner| (owner.cluster_id, owner.member_id));
-    let Some(standing) = standing.filter(|it| owner == Some((it.cluster, it.log.member))) else { return Router::new() };
-    let info = current.for_http().cluster;
-    current.set_not_new();
-    let decision = move || async move {
-        let info = info().ok();
-        if info.as_ref().is_some_and(|info| info.cluster_id != standing.cluster) {
-            return Err(StatusCode::NOT_FOUND);
-        }
-        let started = info.map(|info| info.members.iter().filter(|it| it.boot > 0).map(|it| it.id).collect());
-        Ok(json(&Answer { standing, started }))
-    };
-    Router::new().route(PATH, get(decision))
+/// A peer URL, with the member that is expected there.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Peer {
+    pub(super) member: u64,
+    pub(super) url: Url,
 }
 
-fn json(answer: &Answer) -> Response {
-    let text = serde_json::to_string(answer).expect("it has no map");
-    ([(header::CONTENT_TYPE, "application/json")], text).into_response()
-}
+/// The newest answer from each peer URL, or why there is none.
+pub(super) type Heard = BTreeMap<Peer, Result<Answer, NoAnswer>>;
 
-/// The client side.
+/// The standing that this member tells its peers; `None` while it reads etcd's files.
+pub(super) type Published = Arc<Mutex<Option<Standing>>>;
+
+/// Sends requests to peer URLs.
 #[derive(Clone)]
 pub(super) struct Asker {
     pub(super) config: Arc<Config>,
@@ -119,39 +79,54 @@ pub(super) struct Asker {
 }
 
 impl Asker {
-    /// Keeps `heard` up to date for the other members of `log`; never ends if there is one.
-    pub(super) async fn listen(self, log: Log, own: Arc<Mutex<Option<Standing>>>, heard: Arc<Mutex<Heard>>) {
-        let named = self.config.initial_cluster.clone().unwrap_or_default();
-        let mut places = Vec::new();
+    /// Keeps `heard` up to date for the other members of `log`. It never returns, unless there is no other member.
+    pub(super) async fn listen(self, log: Log, published: Published, heard: Arc<Mutex<Heard>>) {
+        let peers = self.peers(&log);
+        if let Some(tls) = &self.tls {
+            tls.set_members(peers.iter().map(|peer| &peer.url));
+        }
+
+        let mut polls = Vec::new();
+        for peer in peers {
+            polls.push(self.poll(peer, &published, &heard));
+        }
+        join_all(polls).await;
+    }
+
+    /// The URLs of the other members: those that `log` lists, and those that `--initial-cluster` has for their names.
+    fn peers(&self, log: &Log) -> BTreeSet<Peer> {
+        let initial_cluster = self.config.initial_cluster.clone().unwrap_or_default();
+
+        let mut peers = BTreeSet::new();
         for seat in log.members.iter().filter(|seat| seat.id != log.member) {
             let listed = seat.peer_urls.iter().filter_map(|url| Url::parse(url).ok());
-            places.extend(listed.chain(named.get(&seat.name).into_iter().flatten().cloned()).map(|url| (seat.id, url)));
-        }
-        places.sort();
-        places.dedup();
-        if let Some(tls) = &self.tls {
-            tls.set_members(places.iter().map(|(_, url)| url));
-        }
-        let follow = |place: (u64, Url)| {
-            let (asker, own, heard) = (&self, &own, &heard);
-            async move {
-                let (mut stranger, mut hurry_ends) = (None, Instant::now());
-                loop {
-                    let answer = asker.ask(&place.1, &mut stranger).await;
-                    let has_begun = |it: &Standing| it.stage >= Stage::Converted && it.decided.is_none();
-                    let is_urgent = match &answer {
-                        Ok(it) => has_begun(&it.standing) || own.lock().as_ref().is_some_and(has_begun),
-                        Err(why) => why == READS,
-                    };
-                    if is_urgent {
-                        hurry_ends = Instant::now() + HURRY_TIME;
-                    }
-                    heard.lock().insert(place.clone(), answer);
-                    sleep(if Instant::now() < hurry_ends { STEP_INTERVAL } else { ASK_INTERVAL }).await;
-                }
+            let from_flag = initial_cluster.get(&seat.name).into_iter().flatten().cloned();
+            for url in listed.chain(from_flag) {
+                peers.insert(Peer { member: seat.id, url });
             }
-        };
-        join_all(places.into_iter().map(follow)).await;
+        }
+        peers
+    }
+
+    /// Asks one peer again and again, and puts each answer into `heard`.
+    async fn poll(&self, peer: Peer, published: &Published, heard: &Mutex<Heard>) {
+        let mut known_program = None;
+        let mut hurries_until = Instant::now();
+        loop {
+            let answer = self.ask(&peer.url, &mut known_program).await;
+
+            let is_urgent = match &answer {
+                Ok(answer) => is_switching(&answer.standing) || published.lock().as_ref().is_some_and(is_switching),
+                Err(why) => *why == NoAnswer::StillReading,
+            };
+            if is_urgent {
+                hurries_until = Instant::now() + HURRY_TIME;
+            }
+            heard.lock().insert(peer.clone(), answer);
+
+            let interval = if Instant::now() < hurries_until { STEP_INTERVAL } else { ASK_INTERVAL };
+            sleep(interval).await;
+        }
     }
 
     /// Refuses a directory whose member the others look for elsewhere. It may be a copy, which would call the members
@@ -159,93 +134,63 @@ impl Asker {
     pub(super) async fn refuse_copy(&self, log: &Log) -> Result<()> {
         const ADVICE: &str = "If this is a copy, it must not reach its original: rehearse with a cluster that is \
             restored from a snapshot. If the member has moved, start etcd here, and run `etcdctl member update` first";
-        let own = log.members.iter().filter(|seat| seat.id == log.member && log.members.len() > 1);
-        let urls: Vec<_> = own.flat_map(|seat| &seat.peer_urls).filter_map(|url| Url::parse(url).ok()).collect();
+
+        if log.members.len() <= 1 {
+            return Ok(());
+        }
+
+        let own_seats = log.members.iter().filter(|seat| seat.id == log.member);
+        let urls: Vec<_> = own_seats.flat_map(|seat| &seat.peer_urls).filter_map(|url| Url::parse(url).ok()).collect();
         let is_advertised = urls.iter().any(|url| self.config.advertise_peer_urls.contains(url));
         let ask = async |url| {
             let patience = if is_advertised { OWN_URL_TIME_MAX } else { self.transport().timeouts.first_response(url) };
             timeout(patience, self.get(url, PROCESS_PATH, KNOWN_ANSWER_BYTES_MAX, patience)).await.ok()?.ok()
         };
-        // A machine may be unable to reach its own public address.
+
+        // A machine may be unable to reach its own public address, so an advertised URL need not respond.
         let mut is_here = is_advertised;
         for (url, response) in urls.iter().zip(join_all(urls.iter().map(ask)).await) {
             match response {
-                Some((200, process)) if process == cluster::PROCESS.to_string() => is_here = true,
+                Some((200, process)) if process == peer_info::PROCESS.to_string() => is_here = true,
                 Some((200 | 404, _)) => bail!("another process runs at {url}, the peer URL of this member. {ADVICE}"),
                 _ => {}
             }
         }
+
         match urls.first() {
             Some(url) if !is_here => bail!("this member's peer URL is {url}, which does not lead here. {ADVICE}"),
             _ => Ok(()),
         }
     }
 
-    /// Asks once. `stranger` remembers what runs at a URL that knows of no takeover.
-    async fn ask(&self, url: &Url, stranger: &mut Option<&'static str>) -> Result<Answer, String> {
-        let (known, patience) = (stranger.take(), self.transport().timeouts.first_response(url));
-        match self.get(url, PATH, KNOWN_ANSWER_BYTES_MAX, patience).await.map_err(|why| format!("{why:#}"))? {
-            (200, body) => serde_json::from_slice(&body).map_err(|why| format!("its response cannot be read: {why}")),
-            (503, _) => Err(READS.into()),
-            (404, _) => {
-                *stranger = if known.is_some() { known } else { self.identify(url).await };
-                Err(stranger.unwrap_or("it knows of no takeover").into())
+    /// Asks for a standing once. `known_program` remembers what runs at a URL that keeps responding with 404.
+    async fn ask(&self, url: &Url, known_program: &mut Option<NoAnswer>) -> Result<Answer, NoAnswer> {
+        let earlier_program = known_program.take();
+        let patience = self.transport().timeouts.first_response(url);
+        let response = self.get(url, PATH, KNOWN_ANSWER_BYTES_MAX, patience).await;
+        let (status, body) = response.map_err(|why| NoAnswer::Failed(format!("{why:#}")))?;
+
+        match status {
+            200 => serde_json::from_slice(&body)
+                .map_err(|why| NoAnswer::Failed(format!("its response cannot be read: {why}"))),
+            503 => Err(NoAnswer::StillReading),
+            404 => {
+                *known_program = if earlier_program.is_some() { earlier_program } else { self.identify(url).await };
+                Err(known_program.clone().unwrap_or(NoAnswer::UnknownProgram))
             }
-            (code, body) => Err(crate::member::ask::unexpected(code, &body)),
+            _ => Err(NoAnswer::Failed(peer_client::unexpected(status, &body))),
         }
     }
 
-    async fn identify(&self, url: &Url) -> Option<&'static str> {
+    /// Finds out which program runs at a URL that knows of no takeover; `None` if the probe fails.
+    async fn identify(&self, url: &Url) -> Option<NoAnswer> {
         let member = pb::Member::default();
-        match survey::survey([(&member, vec![url.clone()])], &self.config, self.tls.as_deref()).await.pop()?.found {
-            Found::Etcd => Some(ETCD_RUNS),
+        let mut probes = peer_probe::survey([(&member, vec![url.clone()])], &self.config, self.tls.as_deref()).await;
+        match probes.pop()?.found {
+            Found::Etcd => Some(NoAnswer::EtcdRuns),
             Found::Failed(_) => None,
-            _ => Some("a mechi runs there that has not taken over from etcd"),
+            _ => Some(NoAnswer::UnrelatedMechi),
         }
-    }
-
-    /// Copies a state from the member at `url`: what the preparation lacks, or else all chunks. Its manifest comes
-    /// last.
-    pub(super) async fn fetch(
-        &self,
-        url: &Url,
-        state: u64,
-        (to, converter): (&Directory, &Converter),
-        progress: impl Fn(u64, u64),
-    ) -> Result<()> {
-        let (name, list_name) = (state_file(state), retained_file(state));
-        let bytes = self.file(url, &name).await?;
-        let manifest = Manifest::decode(&bytes, &name)?;
-        // Version 0.2.0 has no such list, and no garbage in its chunks.
-        let list = self.file(url, &list_name).await.ok();
-        let retained = list.as_deref().map(prepared::decode);
-        let tally = retained.as_deref().map_or(manifest.tally, prepared::tally);
-        ensure!(state_id(&manifest.meta, tally) == state, "{name} has another state");
-        let wanted = retained.as_deref().map(|retained| Wanted { meta: &manifest.meta, retained });
-        let begun = wanted.map_or(Ok(None), |wanted| block_in_place(|| converter.begins(wanted)))?;
-        let after = begun.as_ref().map(|(last, _)| *last);
-        let lacking = Vec::from_iter(manifest.chunks.iter().copied().filter(|chunk| Some(chunk.last) > after));
-        let copy = |chunk: Chunk| async move {
-            let (disk, path) = (to.disk.clone(), join(STATES, &chunk.name()));
-            if !to.has(&path)? {
-                let file = self.file(url, &chunk.name()).await?;
-                chunk::check(&chunk, &file, &path)?;
-                spawn_blocking(move || disk::write_atomic(&disk, &path, &file)).await??;
-            }
-            anyhow::Ok(())
-        };
-        let mut copies = stream::iter(lacking.iter().copied()).map(copy).buffer_unordered(FETCHES_MAX);
-        let mut done = 0;
-        while let Some(copied) = copies.next().await {
-            copied?;
-            done += 1;
-            progress(done, lacking.len() as u64);
-        }
-        if let Some((wanted, (_, tombstones))) = wanted.zip(begun) {
-            return block_in_place(|| converter.adopt((state, wanted), tombstones, &manifest));
-        }
-        list.iter().try_for_each(|list| disk::write_atomic(&to.disk, &join(STATES, &list_name), list))?;
-        Ok(disk::write_atomic(&to.disk, &join(STATES, &name), &bytes)?)
     }
 
     /// Fetches the manifest of a state from the member at `url`.
@@ -254,17 +199,20 @@ impl Asker {
         Ok(Manifest::decode(&self.file(url, &name).await?, &name)?)
     }
 
-    async fn file(&self, url: &Url, name: &str) -> Result<Bytes> {
+    /// Fetches a file of a state from the member at `url`.
+    pub(super) async fn file(&self, url: &Url, name: &str) -> Result<Bytes> {
         let (code, body) = self.get(url, &format!("{PATH}/{name}"), FILE_BYTES_MAX, FILE_TIME_MAX).await?;
         ensure!(code == 200, "it responds with status {code} for {name}");
         Ok(body)
     }
 
+    /// Sends a GET on a new connection, and returns the status and the body of the response.
     async fn get(&self, url: &Url, path: &str, bytes_max: usize, patience: Duration) -> Result<(u16, Bytes)> {
         let stream = self.transport().dial(url, b"http/1.1").await.map_err(|error| match error.kind() {
             ErrorKind::ConnectionRefused => anyhow!("connection refused"),
             _ => error.into(),
         })?;
+
         let response = mechi_net::http::send(stream, mechi_net::http::request(HOST, path), String::new(), bytes_max);
         let response = timeout(patience, response).await.ok();
         response.with_context(|| format!("no response within {patience:?}"))?.map_err(anyhow::Error::from_boxed)
@@ -273,4 +221,9 @@ impl Asker {
     pub(super) fn transport(&self) -> Transport<'_> {
         Transport::brief(&self.config, self.tls.as_deref())
     }
+}
+
+/// Whether a member is in the middle of the switch, while writes may be paused.
+fn is_switching(standing: &Standing) -> bool {
+    standing.stage >= Stage::Converted && standing.decided.is_none()
 }

@@ -16,11 +16,13 @@ use tokio::time::{Instant, sleep};
 
 /// What the member does or waits for.
 #[derive(Clone, Default)]
-pub(super) struct Report(Arc<Mutex<String>>);
+pub(super) struct Report {
+    state: Arc<Mutex<String>>,
+}
 
 impl Report {
     pub(super) fn set(&self, state: String) {
-        *self.0.lock() = state;
+        *self.state.lock() = state;
     }
 
     /// Sets the progress of some `work`, in steps of a tenth.
@@ -30,12 +32,14 @@ impl Report {
 
     /// Logs the state when it changes, and from time to time; never ends.
     pub(super) async fn log(self) {
-        let mut last = (String::new(), Instant::now());
+        let mut logged_state = String::new();
+        let mut logged_at = Instant::now();
         loop {
-            let state = self.0.lock().clone();
-            if state != last.0 || last.1.elapsed() >= REPEAT_INTERVAL {
+            let state = self.state.lock().clone();
+            if state != logged_state || logged_at.elapsed() >= REPEAT_INTERVAL {
                 tracing::info!(state, "takeover from etcd");
-                last = (state, Instant::now());
+                logged_state = state;
+                logged_at = Instant::now();
             }
             sleep(ASK_INTERVAL).await;
         }
@@ -47,19 +51,24 @@ impl Report {
         routes.layer(from_fn(move |request: Request, next: Next| report.clone().answer(request, next)))
     }
 
+    /// Serves only health probes and metrics, and puts the state into each response that says "unavailable".
     async fn answer(self, request: Request, next: Next) -> Response {
         let route = request.uri().path().split('/').nth(1).unwrap_or_default().to_owned();
         if !["health", "livez", "readyz", "metrics"].contains(&route.as_str()) {
             // A failing body closes the connection. Clients of the gateway stay with an endpoint that responds at all.
             return Body::from_stream(stream::iter([Err::<Bytes, _>(io::Error::other("not served"))])).into_response();
         }
-        // kubeadm's liveness probe before etcd had `/livez`.
-        let is_liveness = request.uri().query().unwrap_or_default().split('&').any(|it| it == "serializable=true");
+
+        // This is kubeadm's liveness probe from before etcd had `/livez`.
+        let query = request.uri().query().unwrap_or_default();
+        let is_liveness = query.split('&').any(|pair| pair == "serializable=true");
+
         let response = next.run(request).await;
         if response.status() != StatusCode::SERVICE_UNAVAILABLE {
             return response;
         }
-        let state = self.0.lock().clone();
+        let state = self.state.lock().clone();
+
         let body = match route.as_str() {
             "health" if is_liveness => return r#"{"health":"true","reason":""}"#.into_response(),
             "health" => {

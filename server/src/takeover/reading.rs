@@ -1,11 +1,15 @@
-//! Reads etcd's files at a start: only what has changed since the preparation if that is anchored, or else everything.
+//! Reads etcd's files at a start.
+//!
+//! Reading the whole database would make the pause grow with the data. So if the preparation has an
+//! [anchor](crate::etcd_files::anchor), a start reads only what has changed since. That would miss damage in the older
+//! records of etcd's database, so a thread compares them later: the *audit*.
 
 use super::converter::Converter;
 use super::directory::{Directory, KEPT};
 use super::limits::AUDIT_DELAY;
 use super::prepared::{self, Verify};
-use crate::backup::since::Since;
-use crate::backup::stopped::Stopped;
+use crate::etcd_files::incremental::Since;
+use crate::etcd_files::stopped_member::Stopped;
 use crate::storage::recovery::WAL_DIR;
 use anyhow::{Context, Result, anyhow};
 use std::sync::Arc;
@@ -21,15 +25,19 @@ pub(super) struct Reading {
 
 /// Reads the member, and opens its preparation meanwhile. It blocks.
 ///
-/// - Errors: etcd's files are damaged or incomplete.
+/// # Errors
+///
+/// etcd's files are damaged or incomplete.
 pub(super) fn read(directory: &Directory, converter: &Converter) -> Result<Reading> {
-    let (data_dir, wal_dir) = (directory.disk.root(), directory.disk.resolve(WAL_DIR));
+    let data_dir = directory.disk.root();
+    let wal_dir = directory.disk.resolve(WAL_DIR);
     let read_all = || Stopped::read(data_dir, &wal_dir);
 
     let Some(anchor) = prepared::anchor(&directory.disk) else {
         let stopped = while_opening(converter, Verify::All, read_all)??;
         return Ok(Reading { stopped: Arc::new(stopped), is_anchored: false });
     };
+
     let since = while_opening(converter, Verify::Changed, || Since::read(&anchor, data_dir, &wal_dir))?;
     match since.and_then(|since| converter.read(since)) {
         Ok(stopped) => Ok(Reading { stopped: Arc::new(stopped), is_anchored: true }),
@@ -40,6 +48,7 @@ pub(super) fn read(directory: &Directory, converter: &Converter) -> Result<Readi
     }
 }
 
+/// Does `work` while another thread opens the preparation.
 fn while_opening<T>(converter: &Converter, verify: Verify, work: impl FnOnce() -> T) -> Result<T> {
     thread::scope(|scope| {
         let opening = scope.spawn(|| converter.open(verify));
@@ -49,8 +58,8 @@ fn while_opening<T>(converter: &Converter, verify: Verify, work: impl FnOnce() -
     })
 }
 
-/// Starts the thread that makes up for an anchored reading: it compares each record with etcd's database, which stays
-/// open when it is moved. Logs the result; the receiver gets a difference too.
+/// Starts the audit: a thread compares each record with etcd's database, which stays open when the fence moves it.
+/// The thread logs its result, and also sends a difference to the returned receiver.
 pub(super) fn audit(stopped: Arc<Stopped>) -> Result<oneshot::Receiver<anyhow::Error>> {
     let (found, difference) = oneshot::channel();
     let audit = move || {
@@ -63,11 +72,12 @@ pub(super) fn audit(stopped: Arc<Stopped>) -> Result<oneshot::Receiver<anyhow::E
                     "etcd's database was damaged or replaced after the preparation. A takeover keeps the prepared \
                      records: do not delete {KEPT} before you know why"
                 );
-                // After the switch, nothing waits for it.
+                // The receiver is gone after the switch.
                 drop(found.send(anyhow!("etcd's database differs from the preparation: {why:#}")));
             }
         }
     };
+
     thread::Builder::new().name("takeover-audit".into()).spawn(audit).context("start a thread")?;
     Ok(difference)
 }

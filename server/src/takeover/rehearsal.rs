@@ -7,17 +7,18 @@ use super::budget::Budget;
 use super::checks::{check_flags, check_member};
 use super::converter::{Converter, Work};
 use super::directory::{Directory, KEPT, STATES};
-use super::hashes::{self, Hash};
+use super::hashes::{self, Hash, NEWEST_REVISION};
 use super::limits::{HASH_PAUSE, KUBELET_TIME, READ_ATTEMPTS_MAX, SWITCH_TIME};
+use super::own_standing::first_standing;
 use super::peers::Asker;
 use super::prepared::Verify;
-use super::standing;
-use crate::backup::stopped::Stopped;
 use crate::config::{Config, Quota};
+use crate::etcd_files::stopped_member::Stopped;
 use crate::storage::recovery::WAL_DIR;
 use crate::tls::Sides;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::mvcc::{HashJob, Mvcc};
+use mechi_etcd::database::Database;
 use mechi_etcd::directory::DATABASE;
 use mechi_etcd::{snapshot, wal};
 use mechi_proto::etcdserverpb::AlarmType;
@@ -29,64 +30,103 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Prepares the member of `config` from a snapshot of its cluster. `say` gets the progress; returns the findings.
+/// Prepares the member of `config` from the snapshot of its cluster in `file`. `report` gets lines about the progress.
+/// Returns the findings, a line for each.
 ///
-/// - Errors: a start would be refused, or the result is not what etcd has; with what to do.
-pub async fn prepare(config: &Config, file: &Path, say: &dyn Fn(&str)) -> Result<Vec<String>> {
-    let (directory, shown) = (Directory::new(config), config.data_dir.display());
-    ensure!(directory.current_record()?.is_none(), "mechi has taken {shown} over, or has begun to: start the member");
-    ensure!(directory.is_etcds()?, "{shown} is no data directory of etcd: give etcd's flags and variables");
-    let user = etcds_user(&directory)?;
-    ensure!(
-        user == rustix::process::geteuid().as_raw(),
-        "etcd runs as user {user}, and a start would have that user's permissions: run this as that user"
-    );
+/// # Errors
+///
+/// A start would be refused, or the result is not what etcd has. The message says what to do.
+pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Result<Vec<String>> {
+    let directory = Directory::new(config);
+    check_directory(config, &directory)?;
     let _lock = directory.lock()?;
     check_flags(config, &directory)?;
     let asker = Asker { config: Arc::new(config.clone()), tls: Sides::load(config)?.peers };
 
-    say(&format!("reads {} and etcd's WAL", file.display()));
-    let (stopped, hash, read_time) = read(&asker, &directory, file).await?;
-    let budget = check_member(config, &directory, &stopped).and_then(|budget| budget.beside_etcd());
-    let budget = budget.or_else(|why| {
-        // An earlier preparation must not keep the space that etcd lacks.
-        if Budget::of_switch(&directory, stopped.tally).and_then(|budget| budget.beside_etcd()).is_err() {
-            directory.remove_states()?;
-        }
-        Err(why)
-    })?;
+    report(&format!("reads {} and etcd's WAL", file.display()));
+    let Running { stopped, hash, read_time } = read(&asker, &directory, file).await?;
+    let budget = check_member_and_space(config, &directory, &stopped)?;
     if let Some(obstacle) = &stopped.obstacle {
         bail!("a start would not count this member, since {obstacle}");
     }
-    // Before an earlier preparation is replaced. At a compaction's own revision, the index may have that one's hash.
-    if hash.newest != hash.sum.1 {
+
+    // A wrong snapshot must be refused before it replaces an earlier preparation. At the revision of a compaction, the
+    // index may have that compaction's hash instead, so only the result is compared then.
+    if hash.newest != hash.compact_revision {
         compare(stopped.keys(), hash)?;
     }
 
     let converter = Converter::new(&directory);
-    let made = make(&converter, &stopped, hash, &budget, say).or_else(|why| {
-        converter.discard()?;
-        directory.remove_states()?;
-        Err(why.context("the preparation has failed and was removed, and etcd's files are unchanged"))
-    })?;
+    let made = match make(&converter, &stopped, hash, &budget, report) {
+        Ok(made) => made,
+        Err(why) => {
+            converter.discard()?;
+            directory.remove_states()?;
+            return Err(why.context("the preparation has failed and was removed, and etcd's files are unchanged"));
+        }
+    };
 
     let mut lines = vec![format!(
         "prepared {} keys at revision {} in {}; HashKV {} equals etcd's",
         made.keys,
         hash.newest,
         directory.path(STATES).display(),
-        hash.sum.0
+        hash.value
     )];
     lines.extend(notes(config, &stopped));
-    // A start opens the preparation, and sorts out what has changed. Then the member loads its index.
+
+    // A start with an anchor reads only what has changed since the preparation.
     let read_time = if stopped.anchor(hash.newest).is_some() { 2 * made.open_time } else { read_time };
-    let pause = SWITCH_TIME + read_time.max(made.open_time) + made.open_time + made.index_time;
-    lines.push(format!(
+    lines.push(estimate_pause(&made, read_time));
+    Ok(lines)
+}
+
+/// Checks that the data directory is still etcd's, and that this process has etcd's user.
+fn check_directory(config: &Config, directory: &Directory) -> Result<()> {
+    let shown = config.data_dir.display();
+    ensure!(directory.current_record()?.is_none(), "mechi has taken {shown} over, or has begun to: start the member");
+    ensure!(directory.is_etcds()?, "{shown} is no data directory of etcd: give etcd's flags and variables");
+
+    let user = etcds_user(directory)?;
+    ensure!(
+        user == rustix::process::geteuid().as_raw(),
+        "etcd runs as user {user}, and a start would have that user's permissions: run this as that user"
+    );
+    Ok(())
+}
+
+/// Runs a start's checks of the data, and returns the budget of a preparation.
+fn check_member_and_space(config: &Config, directory: &Directory, stopped: &Stopped) -> Result<Budget> {
+    let budget = check_member(config, directory, stopped).and_then(|budget| budget.beside_etcd());
+    if budget.is_err() {
+        // An earlier preparation must not keep the space that etcd lacks.
+        let lacks_space = Budget::of_switch(directory, stopped.tally).and_then(|budget| budget.beside_etcd()).is_err();
+        if lacks_space {
+            directory.remove_states()?;
+        }
+    }
+    budget
+}
+
+/// Says for how long writes would pause, if a start needs `read_time` for etcd's files.
+fn estimate_pause(made: &Made, read_time: Duration) -> String {
+    // A start opens the preparation while it reads. After the switch, the member opens it again and builds its index.
+    let before_switch = read_time.max(made.open_time);
+    let after_switch = made.open_time + made.index_time;
+    let pause = before_switch + SWITCH_TIME + after_switch;
+    format!(
         "a start would be accepted; writes would pause for about {:.1} s, or {:.1} s if a kubelet restarts the member",
         pause.as_secs_f64(),
         (pause + KUBELET_TIME).as_secs_f64()
-    ));
-    Ok(lines)
+    )
+}
+
+/// The files of a running etcd, with the hash that it has told before they were read.
+struct Running {
+    stopped: Stopped,
+    hash: Hash,
+    /// How long a start would read without an anchor.
+    read_time: Duration,
 }
 
 /// A preparation that is verified, and how long its loading took.
@@ -97,25 +137,28 @@ struct Made {
 }
 
 /// Makes or extends the preparation, reads it back, and anchors it if it has etcd's `hash`.
-fn make(converter: &Converter, stopped: &Stopped, hash: Hash, budget: &Budget, say: &dyn Fn(&str)) -> Result<Made> {
-    let tenths = Cell::new(None);
+fn make(converter: &Converter, stopped: &Stopped, hash: Hash, budget: &Budget, report: &dyn Fn(&str)) -> Result<Made> {
+    let reported_tenths = Cell::new(None);
     let progress = |done: u64, all: u64| {
-        let now = done * 10 / all.max(1);
-        if tenths.replace(Some(now)) != Some(now) {
-            say(&format!("converts: {}%", now * 10));
+        let tenths = done * 10 / all.max(1);
+        if reported_tenths.get() != Some(tenths) {
+            reported_tenths.set(Some(tenths));
+            report(&format!("converts: {}%", tenths * 10));
         }
     };
+
     converter.open(Verify::All)?;
     converter.prepare(stopped, hash.newest, Work { budget, progress: &progress })?;
     converter.close()?;
 
     // Each new chunk was read back when it was written.
-    say("checks the result");
+    report("checks the result");
     let began = Instant::now();
     converter.open(Verify::Changed)?;
     let heads = converter.close()?;
     let open_time = began.elapsed();
-    let mvcc = Mvcc::restore(hash.newest, hash.sum.1, heads)?.mvcc;
+
+    let mvcc = Mvcc::restore(hash.newest, hash.compact_revision, heads)?.mvcc;
     let index_time = began.elapsed() - open_time;
     compare(&mvcc, hash).context("the result is wrong")?;
 
@@ -127,75 +170,99 @@ fn make(converter: &Converter, stopped: &Stopped, hash: Hash, budget: &Budget, s
 /// may be another one, since etcd can write there by its group.
 fn etcds_user(directory: &Directory) -> Result<u32> {
     let database = directory.path(DATABASE).metadata().context("look at etcd's database")?;
-    let file = format!("{:02x}:{:02x}:{}", major(database.dev() as _), minor(database.dev() as _), database.ino());
-    let locks = fs::read_to_string("/proc/locks").unwrap_or_default();
+    Ok(user_of_lock_holder(&database).unwrap_or(database.uid()))
+}
 
-    let holder = locks.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, "FLOCK", _, "WRITE", process, locked, ..] if locked == file => Some(process),
+/// The effective user of the process that has locked a file, as far as `/proc` shows it.
+fn user_of_lock_holder(file: &fs::Metadata) -> Option<u32> {
+    // A line of this list is like `1: FLOCK  ADVISORY  WRITE 4242 fd:01:1234 0 EOF`, with a process, device and inode.
+    let locks = fs::read_to_string("/proc/locks").ok()?;
+    let file_id = format!("{:02x}:{:02x}:{}", major(file.dev() as _), minor(file.dev() as _), file.ino());
+    let process = locks.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, "FLOCK", _, "WRITE", process, locked, ..] if locked == file_id => Some(process),
         _ => None,
-    });
-    let status = holder.and_then(|process| fs::read_to_string(format!("/proc/{process}/status")).ok());
-    let ids = status.as_deref().and_then(|status| status.lines().find_map(|line| line.strip_prefix("Uid:")));
-    let effective = ids.and_then(|ids| ids.split_whitespace().nth(1)?.parse().ok());
-    Ok(effective.unwrap_or(database.uid()))
+    })?;
+
+    // This line has the real user first, and then the effective one.
+    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let users = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+    users.split_whitespace().nth(1)?.parse().ok()
 }
 
 /// Checks that these keys have etcd's hash.
 fn compare(keys: &Mvcc, etcds: Hash) -> Result<()> {
-    let mut job = HashJob::new(keys, if keys.revision() == etcds.newest { 0 } else { etcds.newest })?;
+    let revision = if keys.revision() == etcds.newest { NEWEST_REVISION } else { etcds.newest };
+    let mut job = HashJob::new(keys, revision)?;
     while job.step(keys)? {}
     let own = job.finish()?.hash;
+
     ensure!(
-        u64::from(own) == etcds.sum.0,
+        u64::from(own) == etcds.value,
         "the data has HashKV {own} at revision {}, and this member's etcd has {}. The snapshot is of another cluster, \
          or of a member with other keys: run `mechictl migrate check`",
         etcds.newest,
-        etcds.sum.0
+        etcds.value
     );
     Ok(())
 }
 
-/// Asks this member's etcd for its hash, and reads the files up to that revision at least. Also returns how long a
-/// start would read without an anchor.
-async fn read(asker: &Asker, directory: &Directory, file: &Path) -> Result<(Stopped, Hash, Duration)> {
-    let (root, wal_dir) = (directory.disk.root(), directory.disk.resolve(WAL_DIR));
-    let open = || snapshot::open(file).with_context(|| format!("read snapshot {}", file.display()));
-    let (mut database, has_sum) = open()?;
-    ensure!(has_sum, "{} has no checksum: save a snapshot with `mechictl snapshot save`", file.display());
+/// Asks this member's etcd for its hash, and reads the snapshot in `file` and the WAL up to that revision at least.
+async fn read(asker: &Asker, directory: &Directory, file: &Path) -> Result<Running> {
+    let wal_dir = directory.disk.resolve(WAL_DIR);
+    let open_snapshot = || snapshot::open(file).with_context(|| format!("read snapshot {}", file.display()));
+    let (mut database, has_checksum) = open_snapshot()?;
+    ensure!(has_checksum, "{} has no checksum: save a snapshot with `mechictl snapshot save`", file.display());
+
     let mut attempt = 1;
     loop {
-        let hash = own_hash(asker, wal::owner(&wal_dir).context("read etcd's WAL")?.cluster_id).await?;
-        let began = Instant::now();
-        // etcd may have compacted, or have been in the middle of a write to its WAL.
-        let read = Stopped::read_beside(database, root, &wal_dir).and_then(|stopped| {
-            let (revision, compact) = (stopped.meta.revision, stopped.meta.compact_revision);
-            ensure!(
-                revision >= hash.newest && compact.max(0) == hash.sum.1.max(0),
-                "they give revision {revision}, compacted up to {}, and etcd has revision {}, compacted up to {}",
-                compact.max(0),
-                hash.newest,
-                hash.sum.1.max(0)
-            );
-            Ok((Hash { sum: (hash.sum.0, compact), ..hash }, stopped))
-        });
-        match read {
-            Ok((hash, stopped)) => return Ok((stopped, hash, began.elapsed())),
+        let cluster = wal::owner(&wal_dir).context("read etcd's WAL")?.cluster_id;
+        let hash = own_hash(asker, cluster).await?;
+
+        match read_once(database, directory.disk.root(), &wal_dir, hash) {
+            Ok(running) => return Ok(running),
+            // etcd may have compacted, or have been in the middle of a write to its WAL.
             Err(_) if attempt < READ_ATTEMPTS_MAX => tokio::time::sleep(HASH_PAUSE).await,
             Err(why) => {
                 let file = file.display();
                 bail!("read {file} with this member's WAL: {why:#}. If it is old or of another cluster, save a new one")
             }
         }
-        (database, attempt) = (open()?.0, attempt + 1);
+
+        (database, _) = open_snapshot()?;
+        attempt += 1;
     }
 }
 
-/// Asks only at the URLs that this member's flags have for itself.
+/// Reads the files, and checks that they reach the revision of `hash` and have its compaction.
+fn read_once(snapshot: Database, data_dir: &Path, wal_dir: &Path, hash: Hash) -> Result<Running> {
+    let began = Instant::now();
+    let stopped = Stopped::read_beside(snapshot, data_dir, wal_dir)?;
+
+    // Before the first compaction, its revision may be given as 0 or as -1.
+    let revision = stopped.meta.revision;
+    let own_compaction = stopped.meta.compact_revision.max(0);
+    let etcds_compaction = hash.compact_revision.max(0);
+    ensure!(
+        revision >= hash.newest && own_compaction == etcds_compaction,
+        "they give revision {revision}, compacted up to {own_compaction}, and etcd has revision {}, compacted up to \
+         {etcds_compaction}",
+        hash.newest
+    );
+
+    let hash = Hash { compact_revision: stopped.meta.compact_revision, ..hash };
+    Ok(Running { stopped, hash, read_time: began.elapsed() })
+}
+
+/// Asks this member's etcd for its hash, only at the URLs that the flags advertise for this member.
 async fn own_hash(asker: &Asker, cluster: u64) -> Result<Hash> {
-    let (urls, mut errors) = (&asker.config.advertise_peer_urls, Vec::new());
-    asker.tls.iter().for_each(|tls| tls.set_members(urls));
+    let urls = &asker.config.advertise_peer_urls;
+    if let Some(tls) = &asker.tls {
+        tls.set_members(urls);
+    }
+
+    let mut errors = Vec::new();
     for url in urls {
-        match hashes::ask(asker, cluster, url, 0).await {
+        match hashes::ask(asker, cluster, url, NEWEST_REVISION).await {
             Ok(hash) => return Ok(hash),
             Err(why) => errors.push(format!("{url}: {why:#}")),
         }
@@ -209,23 +276,43 @@ async fn own_hash(asker: &Asker, cluster: u64) -> Result<Hash> {
 
 /// What a takeover would lose, and the warnings of a start.
 fn notes(config: &Config, stopped: &Stopped) -> Vec<String> {
-    let (meta, log) = (&stopped.meta, standing(stopped).log);
-    let own = log.members.iter().filter(|seat| seat.id == log.member && log.members.len() > 1);
-    let is_advertised = |url: &String| config.advertise_peer_urls.iter().any(|it| it.to_string() == *url);
-    let moved = own.map(|seat| &seat.peer_urls).find(|urls| !urls.iter().any(is_advertised));
-    let is_alarmed = meta.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace);
-    let is_above_quota = matches!(config.quota, Quota::Bytes(quota) if stopped.keys().live_bytes() >= quota as u64);
-    let notes = [
-        is_alarmed.then(|| "warning: puts are refused, as under etcd, until the alarm NOSPACE is disarmed".to_owned()),
-        is_above_quota.then(|| "warning: puts would be refused, since the data exceeds --quota-backend-bytes".into()),
-        stopped.has_v2_keys.then(|| format!("lost: the keys of the v2 API, which stay only in {KEPT}")),
-        meta.auth.as_ref().is_some_and(|auth| auth.enabled).then(|| "lost: simple tokens; clients log in again".into()),
-        (!meta.leases.is_empty()).then(|| "lost: the remaining time of leases, which get their full TTL".to_owned()),
-        moved.map(|urls| format!("warning: a start is refused unless the peer URL {} leads here", urls.join(","))),
-    ];
+    let meta = &stopped.meta;
+    let mut notes = Vec::new();
+
+    if meta.alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
+        notes.push("warning: puts are refused, as under etcd, until the alarm NOSPACE is disarmed".to_owned());
+    }
+    if matches!(config.quota, Quota::Bytes(quota) if stopped.keys().live_bytes() >= quota as u64) {
+        notes.push("warning: puts would be refused, since the data exceeds --quota-backend-bytes".to_owned());
+    }
+
+    if stopped.has_v2_keys {
+        notes.push(format!("lost: the keys of the v2 API, which stay only in {KEPT}"));
+    }
+    if meta.auth.as_ref().is_some_and(|auth| auth.enabled) {
+        notes.push("lost: simple tokens; clients log in again".to_owned());
+    }
+    if !meta.leases.is_empty() {
+        notes.push("lost: the remaining time of leases, which get their full TTL".to_owned());
+    }
+
+    if let Some(urls) = unadvertised_peer_urls(config, stopped) {
+        notes.push(format!("warning: a start is refused unless the peer URL {} leads here", urls.join(",")));
+    }
+    for warning in crate::tls::warnings(config) {
+        notes.push(format!("warning: {warning}"));
+    }
     notes
-        .into_iter()
-        .flatten()
-        .chain(crate::tls::warnings(config).into_iter().map(|it| format!("warning: {it}")))
-        .collect()
+}
+
+/// The peer URLs that the other members have for this one, if its flags advertise none of them.
+fn unadvertised_peer_urls(config: &Config, stopped: &Stopped) -> Option<Vec<String>> {
+    let log = first_standing(stopped).log;
+    if log.members.len() <= 1 {
+        return None;
+    }
+
+    let listed = &log.members.iter().find(|seat| seat.id == log.member)?.peer_urls;
+    let is_advertised = config.advertise_peer_urls.iter().any(|url| listed.contains(&url.to_string()));
+    if is_advertised { None } else { Some(listed.clone()) }
 }

@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// Seconds above which an entry counts as slowly applied (etcd: 100 ms).
 const SLOW_APPLY_SECONDS: f64 = 0.1;
 
-/// Counts the bytes that one entry put, and whether it was slow.
+/// Counts the bytes that one entry put, and whether it was slow. `from` is the first revision that it can have made.
 pub fn entry(metrics: &Metrics, mvcc: &Mvcc, from: i64, seconds: f64) {
     if seconds > SLOW_APPLY_SECONDS {
         metrics.server.slow_apply_total.inc();
@@ -19,6 +19,7 @@ pub fn entry(metrics: &Metrics, mvcc: &Mvcc, from: i64, seconds: f64) {
     if mvcc.revision() < from {
         return;
     }
+
     let bytes: usize =
         mvcc.changes(from).filter(|change| !change.tombstone).map(|change| change.head.wire().len()).sum();
     metrics.mvcc.total_put_size_in_bytes.add(i64::try_from(bytes).unwrap_or(i64::MAX));
@@ -31,14 +32,18 @@ pub fn outcomes(metrics: &Metrics, out: &Outcomes, seconds: f64) {
     metrics.mvcc.put_total.inc_by(*puts);
     metrics.mvcc.delete_total.inc_by(*deletes);
     metrics.mvcc.txn_total.inc_by(*txns);
-    // Entries are applied together: each command counts with its share.
+
+    // Entries are applied together: each command counts with its share. A run of equal commands needs only one lookup.
     let share = seconds / commands.len().max(1) as f64;
-    for same in commands.chunk_by(|a, b| a == b) {
-        let (name, succeeded) = same[0];
+    for run in commands.chunk_by(|a, b| a == b) {
+        let (name, succeeded) = run[0];
         let success = if succeeded { "true" } else { "false" };
         let histogram = metrics.server.apply_duration_seconds.with_label_values(&["v3", name, success]);
-        same.iter().for_each(|_| histogram.observe(share));
+        for _ in run {
+            histogram.observe(share);
+        }
     }
+
     for event in &out.lease_events {
         match event {
             LeaseEvent::Granted { ttl, .. } => {
@@ -49,6 +54,7 @@ pub fn outcomes(metrics: &Metrics, out: &Outcomes, seconds: f64) {
             LeaseEvent::Checkpointed { .. } => {}
         }
     }
+
     if out.compaction.is_some() {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         metrics.mvcc.db_compaction_last.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));

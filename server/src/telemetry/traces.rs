@@ -31,6 +31,8 @@ impl Traces {
         let resource = Resource::builder()
             .with_service_name(config.service.clone())
             .with_attribute(KeyValue::new("service.instance.id", config.instance.clone()));
+
+        // The client's decision to sample a call counts. The ratio is for calls without one.
         let ratio = Sampler::TraceIdRatioBased(f64::from(config.per_million) / 1e6);
         let provider = SdkTracerProvider::builder()
             .with_span_processor(batches.build())
@@ -42,7 +44,7 @@ impl Traces {
 
     /// Checks that [`Traces::start`] would accept the configuration. It must not be called within a runtime.
     pub fn check(config: &config::Traces) -> Result<()> {
-        // The exporter needs one, which never runs.
+        // The exporter needs a runtime, even if that never runs.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let _inside = runtime.enter();
         exporter(config).map(drop)
@@ -52,12 +54,19 @@ impl Traces {
     pub fn begin(&self, path: &str, headers: &HeaderMap, client: Option<SocketAddr>) -> Option<Span> {
         let name = path.strip_prefix('/')?;
         let (service, method) = name.split_once('/')?;
+
         let parent = TraceContextPropagator::new().extract(&Headers(headers));
         let builder = self.tracer.span_builder(name.to_owned()).with_kind(SpanKind::Server);
-        let mut span = Some(builder.start_with_context(&self.tracer, &parent)).filter(trace::Span::is_recording)?;
+        let mut span = builder.start_with_context(&self.tracer, &parent);
+        if !span.is_recording() {
+            return None;
+        }
+
         let call = [("rpc.system", "grpc"), ("rpc.service", service), ("rpc.method", method)];
         span.set_attributes(call.map(|(name, value)| KeyValue::new(name, value.to_owned())));
-        span.set_attributes(client.map(|client| KeyValue::new("client.address", client.ip().to_string())));
+        if let Some(client) = client {
+            span.set_attribute(KeyValue::new("client.address", client.ip().to_string()));
+        }
         Some(Span(Box::new(span)))
     }
 
@@ -84,6 +93,7 @@ impl Span {
     }
 }
 
+/// Lets the library read the trace's context from a call's headers, except from oversized ones.
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {

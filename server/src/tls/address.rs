@@ -8,22 +8,27 @@ use mechi_pki::Certificate;
 use std::net::IpAddr;
 use tokio::task::spawn_blocking;
 
-/// Checks it as etcd does; a certificate without names passes.
+/// Checks, as etcd does, that a certificate is for the address `from`. A certificate without names passes.
 ///
-/// A name passes if it resolves to the address, or the address to it. A wildcard also stands for the members' host names
-/// that it covers, since many networks have no reverse DNS.
+/// A name passes if it resolves to the address, or the address to it. A wildcard also stands for those host names of
+/// `members` that it covers, since many networks have no reverse DNS.
 ///
-/// - Errors: a sentence with the address and the names.
+/// # Errors
+///
+/// No name passes. The message has the address and the names.
 pub(super) async fn check(owner: &Certificate, from: IpAddr, members: &[String]) -> Result<(), String> {
-    let (from, hosts) = (from.to_canonical(), owner.hosts());
+    let from = from.to_canonical();
+    let hosts = owner.hosts();
     if hosts.is_empty() || owner.addresses().any(|address| address.to_canonical() == from) {
         return Ok(());
     }
+
     let is_covered = |host: &str| owner.host_names().any(|name| covers(name, host));
     let plain = owner.host_names().filter(|name| !name.starts_with("*.")).map(str::to_owned);
     let covered = members.iter().filter(|member| is_covered(member)).cloned();
     let names: Vec<String> = plain.chain(covered).take(CERTIFICATE_HOSTS_MAX).collect();
-    // Side by side, so that a name whose lookup hangs does not hide the others. A failed lookup proves nothing.
+
+    // All lookups run at once, so that one that hangs does not hide the others. A failed lookup proves nothing.
     let forward =
         stream::iter(names).map(move |name| resolves_to(name, from)).buffer_unordered(CERTIFICATE_LOOKUPS_MAX);
     let reverse = match owner.host_names().next() {
@@ -33,22 +38,24 @@ pub(super) async fn check(owner: &Certificate, from: IpAddr, members: &[String])
             names.iter().any(|name| is_covered(name))
         }),
     };
-    match stream::select(forward, stream::once(reverse)).boxed().any(ready).await {
-        true => Ok(()),
-        false => Err(format!("the member connects from {from}, and its certificate is for {}", hosts.join(", "))),
+
+    let is_confirmed = stream::select(forward, stream::once(reverse)).boxed().any(ready).await;
+    if !is_confirmed {
+        return Err(format!("the member connects from {from}, and its certificate is for {}", hosts.join(", ")));
     }
+    Ok(())
 }
 
 async fn resolves_to(name: String, wanted: IpAddr) -> bool {
-    mechi_net::lookup(&name, 0)
-        .await
-        .is_ok_and(|found| found.iter().any(|address| address.ip().to_canonical() == wanted))
+    let Ok(addresses) = mechi_net::lookup(&name, 0).await else { return false };
+    addresses.iter().any(|address| address.ip().to_canonical() == wanted)
 }
 
-/// Whether `name` is the host name, or a wildcard for a domain above it. Only in this check does etcd let a wildcard stand
-/// for several labels.
+/// Whether `name` is the host name, or a wildcard for a domain above it. Only in this check does etcd let a wildcard
+/// stand for several labels.
 fn covers(name: &str, host: &str) -> bool {
-    let (name, host) = (name.to_ascii_lowercase(), host.trim_end_matches('.').to_ascii_lowercase());
+    let name = name.to_ascii_lowercase();
+    let host = host.trim_end_matches('.').to_ascii_lowercase();
     name == host || (name.starts_with("*.") && host.ends_with(&name[1..]))
 }
 

@@ -26,15 +26,18 @@ impl Validity {
     }
 }
 
-/// The certificates in use, the one that expires first at the front.
+/// The certificates in use.
 #[derive(Debug, Default)]
-pub(super) struct ClientCertificates(Mutex<BTreeMap<(Validity, String), Use>>);
+pub(super) struct ClientCertificates {
+    /// By validity and common name, so the certificate that expires first is at the front.
+    uses: Mutex<BTreeMap<(Validity, String), Use>>,
+}
 
 #[derive(Debug)]
 struct Use {
     /// Each open connection holds a clone.
     connections: Arc<()>,
-    /// Unix time of the last handshake, or of the last look at which a connection was open.
+    /// Unix time of the last handshake, or of the last poll at which a connection was open.
     seen: i64,
 }
 
@@ -48,7 +51,7 @@ impl ClientCertificates {
     /// Notes a new connection, which counts as open until the result is dropped.
     pub(super) fn connected(&self, common_name: &str, validity: Validity, now: i64) -> Arc<()> {
         let name: String = common_name.chars().take(CERTIFICATE_NAME_CHARS_MAX).collect();
-        let mut uses = self.0.lock();
+        let mut uses = self.uses.lock();
 
         let own = uses.entry((validity, name)).or_insert_with(|| Use { connections: Arc::default(), seen: now });
         own.seen = now;
@@ -62,28 +65,28 @@ impl ClientCertificates {
 
     /// Forgets the certificates that are no longer used. Returns for each name the one that expires first.
     pub(super) fn first_to_expire(&self, now: i64) -> BTreeMap<String, Validity> {
-        let mut uses = self.0.lock();
+        let mut uses = self.uses.lock();
 
         // From the last to expire, so that each certificate meets its successors first.
         let mut last_use_of_name = BTreeMap::<String, i64>::new();
         let mut first = BTreeMap::new();
         let mut unused = Vec::new();
-        for ((validity, name), one) in uses.iter_mut().rev() {
-            if one.is_open() {
-                one.seen = now;
+        for ((validity, name), usage) in uses.iter_mut().rev() {
+            if usage.is_open() {
+                usage.seen = now;
             }
 
             // A short-lived certificate must be forgotten before it would be reported as about to expire.
             let idle_seconds_max = (CLIENT_CERTIFICATE_IDLE_MAX.as_secs() as i64).min(validity.lifetime_seconds() / 10);
-            let is_idle = now - one.seen > idle_seconds_max;
-            let is_renewed = last_use_of_name.get(name).is_some_and(|successor_seen| *successor_seen > one.seen);
+            let is_idle = now - usage.seen > idle_seconds_max;
+            let is_renewed = last_use_of_name.get(name).is_some_and(|successor_seen| *successor_seen > usage.seen);
 
-            if !one.is_open() && (is_idle || is_renewed) {
+            if !usage.is_open() && (is_idle || is_renewed) {
                 unused.push((*validity, name.clone()));
             } else {
                 first.insert(name.clone(), *validity);
-                let last_use = last_use_of_name.entry(name.clone()).or_insert(one.seen);
-                *last_use = one.seen.max(*last_use);
+                let last_use = last_use_of_name.entry(name.clone()).or_insert(usage.seen);
+                *last_use = usage.seen.max(*last_use);
             }
         }
 

@@ -7,8 +7,15 @@ use std::io::Read;
 use std::path::Path;
 use x509_parser::parse_x509_crl;
 
-/// Revoked certificates: issuer and serial number.
-pub(super) type Revoked = BTreeSet<(String, Vec<u8>)>;
+/// Identifies a certificate, as a revocation list does.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct CertificateId {
+    pub(super) issuer: String,
+    pub(super) serial: Vec<u8>,
+}
+
+/// The revoked certificates.
+pub(super) type Revoked = BTreeSet<CertificateId>;
 
 /// Adds flag and path to what is wrong with a file.
 pub(super) fn fault(file: &File, reason: impl std::fmt::Display) -> Fault {
@@ -20,6 +27,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path).map_err(|error| error.to_string())?;
     file.take(TLS_FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
+
     match bytes.len() as u64 {
         0 => Err("the file is empty".into()),
         1..=TLS_FILE_BYTES_MAX => Ok(bytes),
@@ -39,7 +47,9 @@ pub(super) fn revoked(bytes: &[u8]) -> Result<Revoked, String> {
     for der in &mechi_pki::file::revocation_lists(bytes)? {
         let (_, list) = parse_x509_crl(der).map_err(|error| format!("the revocation list is damaged: {error}"))?;
         let issuer = list.issuer().to_string();
-        revoked.extend(list.iter_revoked_certificates().map(|one| (issuer.clone(), one.raw_serial().to_vec())));
+        for entry in list.iter_revoked_certificates() {
+            revoked.insert(CertificateId { issuer: issuer.clone(), serial: entry.raw_serial().to_vec() });
+        }
     }
     Ok(revoked)
 }

@@ -1,10 +1,9 @@
 //! Certificates that a member makes for itself (`--auto-tls`): they encrypt, and do not authenticate.
 
 use super::files::fault;
-use super::now;
-use super::setup::key_pair;
+use super::setup::Identity;
+use super::{now, warning_horizon};
 use crate::config::tls::{Fault, File, Generated, Pair};
-use crate::limits::CERTIFICATE_WARNING;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, date_time_ymd};
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -17,45 +16,60 @@ const DAY: u64 = 86_400;
 
 /// Makes the pair unless a usable one is there that is valid for a while.
 ///
-/// - Errors: the files cannot be written.
+/// # Errors
+///
+/// The files cannot be written.
 pub(super) fn ensure(pair: &Pair, wanted: &Generated) -> Result<(), Fault> {
-    let mut found = Vec::new();
-    let soon = now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
-    if key_pair(pair, &mut found).is_ok() && found.iter().all(|one| one.end > soon) {
+    if Identity::read(pair).is_ok_and(|identity| identity.leaf().not_after > warning_horizon()) {
         return Ok(());
     }
-    let (certificate, key) = make(wanted).map_err(|error| fault(&pair.certificate, error))?;
+
     // After a crash between the two writes, key and certificate do not match, and the next start makes new ones.
-    write(&pair.key, &key).and_then(|()| write(&pair.certificate, &certificate))?;
+    let made = make(wanted).map_err(|error| fault(&pair.certificate, error))?;
+    write(&pair.key, &made.key)?;
+    write(&pair.certificate, &made.certificate)?;
+
     tracing::info!(file = %pair.certificate.path.display(), hosts = wanted.hosts.join(","), "made a certificate");
     Ok(())
 }
 
-fn make(wanted: &Generated) -> Result<(String, String), rcgen::Error> {
+/// A certificate and its key, as PEM.
+struct PemPair {
+    certificate: String,
+    key: String,
+}
+
+/// Makes a self-signed certificate for both ends of a connection.
+fn make(wanted: &Generated) -> Result<PemPair, rcgen::Error> {
     let mut params = CertificateParams::new(wanted.hosts.clone())?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "mechi");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let (epoch, now) = (date_time_ymd(1970, 1, 1), now().unsigned_abs());
-    let at = |seconds| epoch + Duration::from_secs(seconds);
+
+    let now = now().unsigned_abs();
+    let at = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
     // Clocks of clients may be behind.
     params.not_before = at(now.saturating_sub(DAY));
     params.not_after = at(now + u64::from(wanted.years) * 365 * DAY);
+
     let key = KeyPair::generate()?;
-    Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))
+    Ok(PemPair { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
 }
 
 fn write(file: &File, text: &str) -> Result<(), Fault> {
-    let folder = file.path.parent().unwrap_or(Path::new("."));
-    let written = || -> io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        let new = file.path.with_extension("new");
-        let mut out = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&new)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        std::fs::rename(&new, &file.path)
-    };
-    written().map_err(|error| fault(file, error))
+    write_privately(&file.path, text).map_err(|error| fault(file, error))
+}
+
+/// Atomically writes a file that only its owner can read, and creates its folder.
+fn write_privately(path: &Path, text: &str) -> io::Result<()> {
+    let folder = path.parent().unwrap_or(Path::new("."));
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+
+    let temporary = path.with_extension("new");
+    let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    std::fs::rename(&temporary, path)
 }
 
 #[cfg(test)]
@@ -75,13 +89,12 @@ mod tests {
         ensure(&pair, &wanted).unwrap();
         assert_eq!(read(), first);
         assert_eq!(std::fs::metadata(&pair.key.path).unwrap().permissions().mode() & 0o777, 0o600);
-        let mut made = Vec::new();
-        key_pair(&pair, &mut made).unwrap();
-        assert!((made[0].end - now()).unsigned_abs().abs_diff(365 * DAY) < 60);
+        let made = Identity::read(&pair).unwrap();
+        assert!((made.leaf().not_after - now()).unsigned_abs().abs_diff(365 * DAY) < 60);
 
         std::fs::write(&pair.key.path, "").unwrap();
         ensure(&pair, &wanted).unwrap();
         assert_ne!(read(), first);
-        assert!(key_pair(&pair, &mut made).is_ok());
+        assert!(Identity::read(&pair).is_ok());
     }
 }

@@ -1,7 +1,8 @@
 //! TLS for a machine that joins without a certificate.
 //!
-//! The machine asks for `PROTOCOL` on a peer URL. A member with the CA's key then needs no client certificate, and appends
-//! the CA's certificate to its own. The machine recognises the CA by the hash in its token, before it sends the secret.
+//! The machine asks for `PROTOCOL` on a peer URL. A member with the CA's key then needs no client certificate, and
+//! appends the CA's certificate to its own. The machine recognises the CA by the hash in its token, before it sends the
+//! secret.
 
 use super::Tls;
 use super::issue::certificate::{Period, Role};
@@ -26,7 +27,10 @@ use tokio_rustls::rustls::{ClientConfig, Error};
 pub(super) const PROTOCOL: &[u8] = b"mechi-join";
 
 /// How long the certificates of a new member are valid.
-const DAYS: u32 = 365;
+const VALIDITY_DAYS: u32 = 365;
+
+/// Bytes of DER in one line of PEM, which has 64 characters.
+const PEM_LINE_BYTES: usize = 48;
 
 /// SHA-256 of a CA's public key, which a renewal of its certificate keeps.
 pub type CaHash = [u8; 32];
@@ -37,9 +41,11 @@ fn ca_hash(ca: &Certificate) -> CaHash {
 
 /// Trusts those CAs in the member's own chain that have one of these hashes.
 #[derive(Debug)]
-struct Hashes(Vec<CaHash>);
+struct PinnedCas {
+    hashes: Vec<CaHash>,
+}
 
-impl Check for Hashes {
+impl Check for PinnedCas {
     fn check(
         &self,
         leaf: &Certificate,
@@ -47,7 +53,7 @@ impl Check for Hashes {
         host: Option<&ServerName<'_>>,
         now: i64,
     ) -> Result<(), Error> {
-        let known = others.iter().filter(|ca| self.0.contains(&ca_hash(ca)));
+        let known = others.iter().filter(|ca| self.hashes.contains(&ca_hash(ca)));
         Roots(known.cloned().collect()).check(leaf, others, host, now)
     }
 }
@@ -89,7 +95,10 @@ impl Tls {
         let mut pem = String::new();
         for ca in &self.current.borrow().authorities {
             pem += "-----BEGIN CERTIFICATE-----\n";
-            pem.extend(ca.der.chunks(48).map(|line| STANDARD.encode(line) + "\n"));
+            for line in ca.der.chunks(PEM_LINE_BYTES) {
+                pem += &STANDARD.encode(line);
+                pem += "\n";
+            }
             pem += "-----END CERTIFICATE-----\n";
         }
         pem
@@ -100,16 +109,20 @@ impl Tls {
         let setup = self.current.borrow().clone();
         let signer = setup.signer.as_ref().context("this member was started without --ca-key-file")?;
         let request = CertificateSigningRequestParams::from_pem(request).context("read the signing request")?;
-        Ok(role.certificate(name, hosts, Period::days(DAYS))?.signed_by(&request.public_key, &signer.issuer)?.pem())
+
+        let unsigned = role.certificate(name, hosts, Period::days(VALIDITY_DAYS))?;
+        Ok(unsigned.signed_by(&request.public_key, &signer.issuer)?.pem())
     }
 }
 
 /// Begins TLS without a certificate. The member at `host` must have one from a CA with one of these hashes.
 pub async fn connect(host: &str, socket: TcpStream, hashes: &[CaHash]) -> Result<TlsStream<TcpStream>> {
     let provider = Arc::new(default_provider());
-    let verifier = Verifier::new(Arc::new(Hashes(hashes.to_vec())));
+    let verifier = Verifier::new(Arc::new(PinnedCas { hashes: hashes.to_vec() }));
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
     config.alpn_protocols = vec![PROTOCOL.to_vec()];
-    Ok(TlsConnector::from(Arc::new(config)).connect(mechi_pki::server_name(host)?, socket).await?)
+
+    let server_name = mechi_pki::server_name(host)?;
+    Ok(TlsConnector::from(Arc::new(config)).connect(server_name, socket).await?)
 }

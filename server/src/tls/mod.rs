@@ -1,7 +1,13 @@
-//! TLS for every listener and for the connections between members. All of them are made here, so that none lacks a check.
+//! TLS for every listener and for the connections between members.
 //!
-//! In reading order: [`Tls`], `setup` (what handshakes use), `files`, `rules` (what the other end needs),
-//! `address`, `self_check`, `generated`, `clients`, [`reload`], [`join`], `issue`.
+//! All handshakes are made here, so that none lacks a check. A member has two *sides*, one for clients and one for
+//! other members, and each has a [`Tls`]. That holds a `Setup`: the configurations from one reading of the side's
+//! files. A reload replaces the setup as a whole, so a handshake never sees a mix of two readings.
+//!
+//! The modules, in reading order:
+//! - a handshake: `files`, `rules` (what the other end needs), `setup`, `address` (where a member connects from);
+//! - the member's own certificates: `self_check`, `generated`, [`reload`];
+//! - those of others: `clients` (when they expire), [`join`] (a machine without one), `issue`.
 
 mod address;
 mod clients;
@@ -22,6 +28,7 @@ use crate::config::limits::FAREWELL_TIMEOUT;
 use crate::config::tls as settings;
 use crate::config::tls::Fault;
 use crate::config::urls::Url;
+use crate::limits::CERTIFICATE_WARNING;
 use clients::{ClientCertificates, Validity};
 use mechi_pki::{Certificate, Check};
 use parking_lot::RwLock;
@@ -37,9 +44,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tokio_rustls::rustls::HandshakeKind;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::server::Acceptor;
+use tokio_rustls::rustls::{HandshakeKind, ServerConnection};
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tokio_rustls::{client, server};
 use tokio_util::either::Either;
@@ -55,6 +62,7 @@ pub struct Tls {
     hosts: Vec<String>,
     /// Host names of the cluster's members, for certificates with a wildcard.
     members: RwLock<Vec<String>>,
+    /// The setup for new handshakes. Open connections watch it for revocations.
     current: watch::Sender<Arc<Setup>>,
     prefers_http1: AtomicBool,
     /// `None` between members, which report their own certificates.
@@ -73,16 +81,23 @@ pub struct Sides {
 impl Sides {
     /// Reads all files, and makes the certificates that the member makes itself.
     ///
-    /// - Errors: the same as [`check`].
+    /// # Errors
+    ///
+    /// Those of [`check`].
     pub fn load(config: &Config) -> anyhow::Result<Self> {
         let members = config.initial_cluster.iter().flat_map(BTreeMap::values).flatten();
         let members: Vec<_> = members.map(|url| url.host().to_owned()).collect();
-        let load = |settings: &Option<settings::Tls>, advertised: &[Url]| {
-            let hosts = secure_hosts(advertised);
-            let loaded = settings.as_ref().map(|settings| Tls::load(settings, hosts, members.clone())).transpose();
-            loaded.map_err(|(_, reason)| anyhow::Error::msg(reason))
+        let load = |settings: &Option<settings::Tls>, advertised: &[Url]| -> anyhow::Result<Option<Arc<Tls>>> {
+            let Some(settings) = settings else { return Ok(None) };
+            match Tls::load(settings, secure_hosts(advertised), members.clone()) {
+                Ok(tls) => Ok(Some(tls)),
+                Err((_, reason)) => Err(anyhow::Error::msg(reason)),
+            }
         };
-        self_check::shared_authority(config).inspect(Warning::log);
+
+        if let Some(warning) = self_check::shared_authority(config) {
+            warning.log();
+        }
         Ok(Self {
             clients: load(&config.client_tls, &config.advertise_client_urls)?,
             peers: load(&config.peer_tls, &config.advertise_peer_urls)?,
@@ -92,7 +107,9 @@ impl Sides {
 
 /// Reads the files of the settings, as a start does; it makes no certificate.
 ///
-/// - Errors: a flag, its file, and what is wrong with it.
+/// # Errors
+///
+/// Names a flag, its file, and what is wrong with that.
 pub fn check(settings: &settings::Tls) -> Result<(), Fault> {
     // A generated certificate is made when the member starts.
     if settings.generated.is_some() && !settings.pair.certificate.path.exists() {
@@ -104,6 +121,7 @@ pub fn check(settings: &settings::Tls) -> Result<(), Fault> {
 /// The warnings that a start would log. Files that cannot be read are errors of [`check`].
 pub fn warnings(config: &Config) -> Vec<String> {
     let sides = [(&config.client_tls, &config.advertise_client_urls), (&config.peer_tls, &config.advertise_peer_urls)];
+
     let mut texts = Vec::new();
     for (settings, advertised) in sides {
         let Some(settings) = settings else { continue };
@@ -111,10 +129,14 @@ pub fn warnings(config: &Config) -> Vec<String> {
         let side = Side { settings, hosts: &secure_hosts(advertised) };
         texts.extend(side.warnings(&setup).iter().map(Warning::text));
     }
-    texts.extend(self_check::shared_authority(config).as_ref().map(Warning::text));
+
+    if let Some(warning) = self_check::shared_authority(config) {
+        texts.push(warning.text());
+    }
     texts
 }
 
+/// The hosts of the URLs that use TLS over TCP.
 fn secure_hosts(advertised: &[Url]) -> Vec<String> {
     let secure = advertised.iter().filter(|url| url.is_secure() && url.socket_path().is_none());
     secure.map(|url| url.host().to_owned()).collect()
@@ -125,55 +147,53 @@ impl Tls {
         if let Some(generated) = &settings.generated {
             generated::ensure(&settings.pair, generated)?;
         }
-        let current = watch::Sender::new(Arc::new(Setup::read(settings, &[])?));
-        let prefers_http1 = AtomicBool::default();
+        let setup = Setup::read(settings, &[])?;
+
         let is_for_peers = settings.pair.certificate.flag.starts_with("peer-");
-        let client_certificates = (!is_for_peers).then(ClientCertificates::default);
-        let members = RwLock::new(members);
-        let tls = Self { settings: settings.clone(), hosts, members, current, prefers_http1, client_certificates };
+        let tls = Self {
+            settings: settings.clone(),
+            hosts,
+            members: RwLock::new(members),
+            current: watch::Sender::new(Arc::new(setup)),
+            prefers_http1: AtomicBool::default(),
+            client_certificates: if is_for_peers { None } else { Some(ClientCertificates::default()) },
+        };
         tls.warn_of_refusals();
         Ok(Arc::new(tls))
     }
 
     /// Answers a handshake.
     ///
-    /// - Errors: [`io::ErrorKind::InvalidData`] with the reason if one end refuses the other; I/O errors of the
-    ///   connection.
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::InvalidData`] with the reason if one end refuses the other, or an error of the connection.
     pub async fn accept<I>(&self, io: I) -> io::Result<server::TlsStream<I>>
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {
         let setup = self.current.borrow().clone();
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), io).await?;
-        let joins = handshake.client_hello().alpn().is_some_and(|names| names.eq([join::PROTOCOL]));
-        let config = setup.signer.as_ref().filter(|_| joins).map_or(&setup.accepting, |signer| &signer.accepting);
-        let mut config = config.clone();
+
+        let asks_to_join = handshake.client_hello().alpn().is_some_and(|names| names.eq([join::PROTOCOL]));
+        let mut config = match &setup.signer {
+            Some(signer) if asks_to_join => signer.accepting.clone(),
+            _ => setup.accepting.clone(),
+        };
         if self.prefers_http1.load(Relaxed) {
-            // HTTP/2 is the first.
+            // This moves HTTP/2 from the first place to the last.
             Arc::make_mut(&mut config).alpn_protocols.rotate_left(1);
         }
+
         let stream = match handshake.into_stream(config).into_fallible().await {
             Ok(stream) => stream,
-            Err((refusal, mut io)) => {
-                // Closing with unread bytes would send a TCP reset, which may overtake the TLS alert.
-                let read = async {
-                    io.shutdown().await?;
-                    tokio::io::copy(&mut io, &mut tokio::io::sink()).await
-                };
-                let _ = timeout(FAREWELL_TIMEOUT, read).await;
+            Err((refusal, io)) => {
+                let _ = timeout(FAREWELL_TIMEOUT, close_gracefully(io)).await;
                 return Err(refusal);
             }
         };
-        // The chain of a resumed session was checked when the session began, and may have expired since.
-        let connection = stream.get_ref().1;
-        if let (Some(HandshakeKind::Resumed), Some(chain)) =
-            (connection.handshake_kind(), connection.peer_certificates())
-        {
-            let chain = chain.iter().map(|der| Certificate::parse(der)).collect::<Result<Vec<_>, _>>();
-            if let [leaf, others @ ..] = &chain.map_err(|why| refusal(&why))?[..] {
-                setup.rules.check(leaf, others, None, now()).map_err(|error| refusal(&error.to_string()))?;
-            }
-        }
+
+        let (_, connection) = stream.get_ref();
+        check_resumed_session(&setup, connection)?;
         Ok(stream)
     }
 
@@ -193,14 +213,17 @@ impl Tls {
     pub async fn revoked(&self, chain: &[CertificateDer<'static>]) {
         let _in_use = self.note_use(chain);
 
+        // A certificate that cannot be parsed counts as revoked, unless nothing is revoked.
         let is_revoked = |setup: &Arc<Setup>| {
-            let is_listed =
-                |der: &CertificateDer<'_>| Certificate::parse(der).ok().is_none_or(|one| setup.rules.is_revoked(&one));
+            let is_listed = |der: &CertificateDer<'_>| {
+                Certificate::parse(der).ok().is_none_or(|parsed| setup.rules.is_revoked(&parsed))
+            };
             !setup.rules.revoked.is_empty() && chain.iter().any(is_listed)
         };
         self.current.subscribe().wait_for(is_revoked).await.expect("`self` holds the sender");
     }
 
+    /// Counts a client's certificate as in use until the result is dropped.
     fn note_use(&self, chain: &[CertificateDer<'static>]) -> Option<Arc<()>> {
         let client_certificates = self.client_certificates.as_ref()?;
         let leaf = Certificate::parse(chain.first()?).ok()?;
@@ -216,42 +239,78 @@ impl Tls {
     /// The user that a client's certificate names: its common name, which may be empty, if the settings take that for a
     /// user.
     pub fn user<I>(&self, stream: &server::TlsStream<I>) -> Option<String> {
-        let certificate = stream.get_ref().1.peer_certificates()?.first()?;
-        self.settings.names_users.then(|| Some(Certificate::parse(certificate).ok()?.common_name)).flatten()
+        if !self.settings.names_users {
+            return None;
+        }
+        Some(Certificate::parse(peer_leaf(stream)?).ok()?.common_name)
     }
 
     /// Checks that the names in the other end's certificate resolve to its remote address, as etcd does between
     /// members.
     ///
-    /// - Errors: a sentence with both.
+    /// # Errors
+    ///
+    /// They do not. The message has the address and the names.
     pub async fn check_address<I>(
         &self,
         stream: &server::TlsStream<I>,
         from: Option<SocketAddr>,
     ) -> Result<(), String> {
-        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        match (certificate, from) {
-            (Some(certificate), Some(from)) if self.settings.checks_address => {
-                let members = self.members.read().clone();
-                address::check(&Certificate::parse(certificate)?, from.ip(), &members).await
-            }
-            _ => Ok(()),
+        if !self.settings.checks_address {
+            return Ok(());
         }
+        let Some(certificate) = peer_leaf(stream) else { return Ok(()) };
+        let Some(from) = from else { return Ok(()) };
+
+        let members = self.members.read().clone();
+        address::check(&Certificate::parse(certificate)?, from.ip(), &members).await
     }
 
     /// Begins a handshake with the member at `host`; `protocol` is the ALPN protocol name.
     ///
-    /// - Errors: the same as [`Tls::accept`].
+    /// # Errors
+    ///
+    /// Those of [`Tls::accept`].
     pub async fn connect<I>(&self, host: &str, io: I, protocol: &[u8]) -> io::Result<client::TlsStream<I>>
     where
         I: AsyncRead + AsyncWrite + Unpin,
     {
         let dialling = self.current.borrow().dialling.clone();
-        let connector =
-            TlsConnector::from(dialling.ok_or_else(|| refusal("these TLS settings are for listeners alone"))?);
+        let config = dialling.ok_or_else(|| refusal("these TLS settings are for listeners alone"))?;
         let name = mechi_pki::server_name(host).map_err(|_| refusal(&format!("{host:?} is no host's name")))?;
+
+        let connector = TlsConnector::from(config);
         connector.with_alpn(vec![protocol.to_vec()]).connect(name, io).await
     }
+}
+
+/// Ends a connection after a refused handshake, and reads what the other end still sends. Closing with unread bytes
+/// would send a TCP reset, which may overtake the TLS alert.
+async fn close_gracefully(mut io: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<()> {
+    io.shutdown().await?;
+    tokio::io::copy(&mut io, &mut tokio::io::sink()).await?;
+    Ok(())
+}
+
+/// Checks the chain of a resumed session again. It was checked when the session began, and may have expired since.
+fn check_resumed_session(setup: &Setup, connection: &ServerConnection) -> io::Result<()> {
+    if connection.handshake_kind() != Some(HandshakeKind::Resumed) {
+        return Ok(());
+    }
+
+    let mut chain = Vec::new();
+    for der in connection.peer_certificates().unwrap_or_default() {
+        chain.push(Certificate::parse(der).map_err(|why| refusal(&why))?);
+    }
+
+    let Some((leaf, others)) = chain.split_first() else { return Ok(()) };
+    setup.rules.check(leaf, others, None, now()).map_err(|error| refusal(&error.to_string()))
+}
+
+/// The other end's own certificate, if it has shown one.
+fn peer_leaf<I>(stream: &server::TlsStream<I>) -> Option<&CertificateDer<'static>> {
+    let (_, connection) = stream.get_ref();
+    connection.peer_certificates()?.first()
 }
 
 fn refusal(reason: &str) -> io::Error {
@@ -264,8 +323,13 @@ fn now() -> i64 {
     i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }
 
+/// The Unix time before which a certificate counts as about to expire.
+fn warning_horizon() -> i64 {
+    now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs())
+}
+
 /// Formats a Unix time.
-fn shown(seconds: i64) -> String {
+fn format_time(seconds: i64) -> String {
     jiff::Timestamp::from_second(seconds).map_or_else(|_| format!("{seconds} s"), |time| time.to_string())
 }
 

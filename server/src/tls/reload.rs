@@ -1,10 +1,12 @@
 //! Reloads certificates, keys, CAs and revocation lists while the member serves, and warns before they expire.
 //!
-//! Files are replaced one after the other. Until all that belong together are there, the former ones stay in use; and the CAs
-//! that a new file lacks are accepted for a while, since other members still have certificates of theirs.
+//! An operator replaces the files one after the other, and one member after the other. No handshake may fail meanwhile:
+//! - Files are read only when two polls have seen the same content.
+//! - Until all files that belong together are there, the former ones stay in use.
+//! - The CAs that a new file lacks are accepted for a while, since other members still have certificates of theirs.
 
 use super::setup::Setup;
-use super::{Tls, generated, now, shown};
+use super::{Tls, format_time, generated, now, warning_horizon};
 use crate::limits::{CERTIFICATE_WARNING, CERTIFICATE_WARNING_PAUSE, FORMER_CA_TIME, TLS_LOOK_INTERVAL};
 use crate::telemetry::metrics::certificates::Expiry;
 use mechi_pki::Certificate;
@@ -19,14 +21,17 @@ pub async fn run(sides: Vec<Arc<Tls>>, expiry: Expiry) {
     let mut watched: Vec<_> = sides.into_iter().map(Watched::new).collect();
     while !watched.is_empty() {
         let gauges = expiry.clone();
-        // Disks can be slow, and parsing takes time: not on a thread that serves.
-        let looked = spawn_blocking(move || {
-            watched.iter_mut().for_each(|side| side.look(&gauges));
+        // Disks can be slow, and parsing takes time, so this does not run on a thread that serves.
+        let polling = spawn_blocking(move || {
+            for side in &mut watched {
+                side.poll(&gauges);
+            }
             watched
         });
-        // It ends with the runtime.
-        let Ok(looked) = looked.await else { return };
-        watched = looked;
+
+        // The task is cancelled when the runtime ends.
+        let Ok(polled) = polling.await else { return };
+        watched = polled;
         tokio::time::sleep(TLS_LOOK_INTERVAL).await;
     }
 }
@@ -35,88 +40,113 @@ pub async fn run(sides: Vec<Arc<Tls>>, expiry: Expiry) {
 struct Watched {
     tls: Arc<Tls>,
     /// The checksum of the files at the last poll.
-    seen: u64,
-    /// Their checksum when they were last loaded.
-    read: u64,
-    /// CAs that were replaced, and until when they are accepted.
-    former: Vec<(Instant, Certificate)>,
-    warned: Option<Instant>,
+    polled_sum: u64,
+    /// Their checksum at the last attempt to load them.
+    loaded_sum: u64,
+    /// The CAs that were replaced, and are still accepted.
+    former: Vec<FormerCa>,
+    /// When it has last warned that a certificate in the files expires.
+    last_warning: Option<Instant>,
     /// The clients that have gauges, each with the time of the last warning about it.
     clients: BTreeMap<String, Option<Instant>>,
 }
 
+#[derive(Clone)]
+struct FormerCa {
+    certificate: Certificate,
+    accepted_until: Instant,
+}
+
 impl Watched {
     fn new(tls: Arc<Tls>) -> Self {
-        let sum = tls.sum();
-        Self { tls, seen: sum, read: sum, former: Vec::new(), warned: None, clients: BTreeMap::new() }
+        let sum = tls.files_sum();
+        Self { tls, polled_sum: sum, loaded_sum: sum, former: Vec::new(), last_warning: None, clients: BTreeMap::new() }
     }
 
-    fn look(&mut self, expiry: &Expiry) {
-        self.renew();
-        let sum = self.tls.sum();
+    fn poll(&mut self, expiry: &Expiry) {
+        self.renew_generated();
+
+        let sum = self.tls.files_sum();
         let now = Instant::now();
-        let is_over = self.former.iter().any(|(until, _)| *until <= now);
-        self.former.retain(|(until, _)| *until > now);
+        let has_former_expired = self.former.iter().any(|ca| ca.accepted_until <= now);
+        self.former.retain(|ca| ca.accepted_until > now);
+
         // Files that still change are read at the next poll.
-        if is_over || (sum == self.seen && sum != self.read) {
-            self.read = sum;
+        let has_new_files = sum == self.polled_sum && sum != self.loaded_sum;
+        if has_new_files || has_former_expired {
+            self.loaded_sum = sum;
             self.reload(now);
         }
-        self.seen = sum;
-        self.tell(expiry);
+        self.polled_sum = sum;
+
+        self.report_files(expiry);
         self.report_clients(expiry);
     }
 
+    /// Reads the files, and takes them into use if they can be used.
     fn reload(&mut self, now: Instant) {
+        // Each current CA counts as a former one, until the new file turns out to have it.
         let mut former = self.former.clone();
         let current = self.tls.current.borrow().clone();
-        former.extend(current.authorities.iter().map(|authority| (now + FORMER_CA_TIME, authority.clone())));
-        let accepted: Vec<_> = former.iter().map(|(_, authority)| authority.clone()).collect();
-        match Setup::read(&self.tls.settings, &accepted) {
-            Ok(setup) => {
-                former.retain(|(_, authority)| setup.authorities.iter().all(|one| one.der != authority.der));
-                let owners: Vec<_> = setup.certificates.iter().map(|one| one.owner.as_str()).collect();
-                tracing::info!(
-                    certificates = owners.join("; "),
-                    former_cas = former.len(),
-                    "took new TLS files into use"
-                );
-                self.former = former;
-                self.tls.current.send_replace(Arc::new(setup));
-                self.tls.warn_of_refusals();
-            }
-            Err((_, error)) => tracing::warn!(error, "new TLS files cannot be used: the former ones stay in use"),
+        for authority in &current.authorities {
+            former.push(FormerCa { certificate: authority.clone(), accepted_until: now + FORMER_CA_TIME });
         }
+
+        let accepted: Vec<_> = former.iter().map(|ca| ca.certificate.clone()).collect();
+        let setup = match Setup::read(&self.tls.settings, &accepted) {
+            Ok(setup) => setup,
+            Err((_, error)) => {
+                tracing::warn!(error, "new TLS files cannot be used: the former ones stay in use");
+                return;
+            }
+        };
+        former.retain(|ca| setup.authorities.iter().all(|authority| authority.der != ca.certificate.der));
+
+        let owners: Vec<_> = setup.certificates.iter().map(|certificate| certificate.owner.as_str()).collect();
+        tracing::info!(certificates = owners.join("; "), former_cas = former.len(), "took new TLS files into use");
+        self.former = former;
+        self.tls.current.send_replace(Arc::new(setup));
+        self.tls.warn_of_refusals();
     }
 
     /// Replaces a generated certificate before it expires.
-    fn renew(&self) {
+    fn renew_generated(&self) {
         let Some(wanted) = &self.tls.settings.generated else { return };
-        let soon = now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
-        if self.tls.current.borrow().certificates.iter().any(|one| one.end <= soon)
-            && let Err((_, error)) = generated::ensure(&self.tls.settings.pair, wanted)
-        {
+
+        let horizon = warning_horizon();
+        let expires_soon = self.tls.current.borrow().certificates.iter().any(|certificate| certificate.end <= horizon);
+        if expires_soon && let Err((_, error)) = generated::ensure(&self.tls.settings.pair, wanted) {
             tracing::warn!(error, "a new certificate cannot be made");
         }
     }
 
-    /// Shows when certificates expire, and warns of those that do soon.
-    fn tell(&mut self, expiry: &Expiry) {
+    /// Shows when the certificates in the files expire, and warns of those that do soon.
+    fn report_files(&mut self, expiry: &Expiry) {
         let current = self.tls.current.borrow().clone();
-        let mut first = BTreeMap::new();
-        for one in &current.certificates {
-            let end = first.entry(one.file.flag).or_insert(one.end);
-            *end = one.end.min(*end);
+
+        // A file may have several certificates, and its gauge shows the first to expire.
+        let mut first_end_by_flag = BTreeMap::new();
+        for certificate in &current.certificates {
+            let end = first_end_by_flag.entry(certificate.file.flag).or_insert(certificate.end);
+            *end = certificate.end.min(*end);
         }
-        first.into_iter().for_each(|(flag, end)| expiry.files.with_label_values(&[flag]).set(end));
-        if self.warned.is_some_and(|warned| warned.elapsed() < CERTIFICATE_WARNING_PAUSE) {
+        for (flag, end) in first_end_by_flag {
+            expiry.files.with_label_values(&[flag]).set(end);
+        }
+
+        if self.last_warning.is_some_and(|warned| warned.elapsed() < CERTIFICATE_WARNING_PAUSE) {
             return;
         }
-        let soon = now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs());
-        for one in current.certificates.iter().filter(|one| one.end <= soon) {
-            self.warned = Some(Instant::now());
-            let (file, expires) = (one.file.path.display(), shown(one.end));
-            tracing::warn!(flag = one.file.flag, %file, owner = one.owner, expires, "a certificate expires soon");
+        let horizon = warning_horizon();
+        for certificate in current.certificates.iter().filter(|certificate| certificate.end <= horizon) {
+            self.last_warning = Some(Instant::now());
+            tracing::warn!(
+                flag = certificate.file.flag,
+                file = %certificate.file.path.display(),
+                owner = certificate.owner,
+                expires = format_time(certificate.end),
+                "a certificate expires soon"
+            );
         }
     }
 
@@ -143,7 +173,7 @@ impl Watched {
             let is_due = warned.is_none_or(|warned| warned.elapsed() >= CERTIFICATE_WARNING_PAUSE);
             if validity.end - now < notice_seconds && is_due {
                 *warned = Some(Instant::now());
-                tracing::warn!(name, expires = shown(validity.end), "a client's certificate expires soon");
+                tracing::warn!(name, expires = format_time(validity.end), "a client's certificate expires soon");
             }
         }
     }
@@ -151,10 +181,11 @@ impl Watched {
 
 impl Tls {
     /// A sum over the contents of all files; those that cannot be read count, too.
-    fn sum(&self) -> u64 {
+    fn files_sum(&self) -> u64 {
         let settings = &self.settings;
         let pairs = std::iter::once(&settings.pair).chain(&settings.dialling);
         let files = pairs.flat_map(|pair| [&pair.certificate, &pair.key]);
+
         let mut sum = DefaultHasher::new();
         for file in files.chain(&settings.authorities).chain(&settings.revoked).chain(&settings.ca_key) {
             super::files::read(&file.path).hash(&mut sum);
@@ -170,8 +201,8 @@ mod tests {
 
     /// Two polls: one sees a change, the next one reads the files.
     fn look(side: &mut Watched) {
-        side.look(&Expiry::default());
-        side.look(&Expiry::default());
+        side.poll(&Expiry::default());
+        side.poll(&Expiry::default());
     }
 
     #[tokio::test]
@@ -202,7 +233,7 @@ mod tests {
         shake(&renewed, &mine).await.unwrap();
 
         // Once the time of the old CA is over, its certificates are refused.
-        side.former[0].0 = Instant::now();
+        side.former[0].accepted_until = Instant::now();
         look(&mut side);
         let refused = shake(&mine, &other).await.unwrap_err();
         assert!(refused.starts_with("server: Err") && refused.contains("UnknownIssuer"), "{refused}");
@@ -230,7 +261,7 @@ mod tests {
         let ends = Ends::peer(&authority);
         ends.write("ca.pem", &(authority.pem() + &Authority::until("other", 2100).pem()));
         let gauges = Expiry::default();
-        Watched::new(ends.load()).look(&gauges);
+        Watched::new(ends.load()).poll(&gauges);
         let end = Certificate::parse(&Authority::until("other", 2100).der()).unwrap().not_after;
         assert_eq!(gauges.files.with_label_values(&["peer-trusted-ca-file"]).get(), end);
         assert!(gauges.files.with_label_values(&["peer-cert-file"]).get() > end);

@@ -2,7 +2,7 @@
 //!
 //! The rules act inside the handshake, so that the refused end receives an alert.
 
-use super::files::Revoked;
+use super::files::{CertificateId, Revoked};
 use mechi_pki::{Certificate, Check, Refusal, Roots};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{CertificateError, Error};
@@ -10,13 +10,13 @@ use tokio_rustls::rustls::{CertificateError, Error};
 /// The rules of one side.
 #[derive(Debug)]
 pub(super) struct Rules {
-    /// Without them no client is asked for a certificate, and a called member may have any: the connection is encrypted,
-    /// and its other end unknown.
+    /// The trusted CAs. Without them no client is asked for a certificate, and a called member may have any: the
+    /// connection is encrypted, and its other end unknown.
     pub(super) roots: Option<Roots>,
     pub(super) revoked: Revoked,
-    /// Any if empty.
+    /// The allowed common names; all are allowed if it is empty.
     pub(super) common_names: Vec<String>,
-    /// Any if empty.
+    /// The allowed host names; all are allowed if it is empty.
     pub(super) host_names: Vec<String>,
 }
 
@@ -31,7 +31,7 @@ impl Check for Rules {
         if let Some(roots) = &self.roots {
             roots.check(leaf, others, host, now)?;
         }
-        if std::iter::once(leaf).chain(others).any(|one| self.is_revoked(one)) {
+        if std::iter::once(leaf).chain(others).any(|certificate| self.is_revoked(certificate)) {
             return Err(CertificateError::Revoked.into());
         }
         Ok(self.check_name(leaf)?)
@@ -39,6 +39,7 @@ impl Check for Rules {
 }
 
 impl Rules {
+    /// Fails unless the certificate has an allowed common name and an allowed host name.
     pub(super) fn check_name(&self, leaf: &Certificate) -> Result<(), Refusal> {
         let name = &leaf.common_name;
         if !self.common_names.is_empty() && !self.common_names.contains(name) {
@@ -51,6 +52,6 @@ impl Rules {
     }
 
     pub(super) fn is_revoked(&self, certificate: &Certificate) -> bool {
-        self.revoked.contains(&(certificate.issuer.clone(), certificate.serial.clone()))
+        self.revoked.contains(&CertificateId { issuer: certificate.issuer.clone(), serial: certificate.serial.clone() })
     }
 }

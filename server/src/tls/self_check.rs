@@ -29,11 +29,16 @@ impl Warning<'_> {
 
 /// Warns if both sides trust one CA, and the peer port accepts any name.
 pub(super) fn shared_authority(config: &Config) -> Option<Warning<'_>> {
-    let peers = config.peer_tls.as_ref().filter(|tls| tls.common_names.is_empty() && tls.host_names.is_empty())?;
+    let peers = config.peer_tls.as_ref()?;
+    if !peers.common_names.is_empty() || !peers.host_names.is_empty() {
+        return None;
+    }
     let file = peers.authorities.as_ref()?;
-    let trusted = |side| Setup::read(side, &[]).ok().map(|setup| setup.authorities);
-    let of_clients = trusted(config.client_tls.as_ref()?)?;
-    let shared = trusted(peers)?.into_iter().find(|ca| of_clients.iter().any(|other| other.der == ca.der))?;
+
+    let client_cas = Setup::read(config.client_tls.as_ref()?, &[]).ok()?.authorities;
+    let peer_cas = Setup::read(peers, &[]).ok()?.authorities;
+    let shared = peer_cas.into_iter().find(|ca| client_cas.iter().any(|other| other.der == ca.der))?;
+
     let reason = format!(
         "{shared} is also in --trusted-ca-file; use separate CAs, or list the common names of all members in \
          --peer-cert-allowed-cn"
@@ -49,37 +54,43 @@ pub(super) struct Side<'a> {
 }
 
 impl Tls {
+    /// Logs the warnings about the files that are in use.
     pub(super) fn warn_of_refusals(&self) {
         let setup = self.current.borrow().clone();
         let side = Side { settings: &self.settings, hosts: &self.hosts };
-        side.warnings(&setup).iter().for_each(Warning::log);
+        for warning in side.warnings(&setup) {
+            warning.log();
+        }
     }
 }
 
 impl<'a> Side<'a> {
+    /// The reasons for which handshakes with these files will fail, each once.
     pub(super) fn warnings(&self, setup: &Setup) -> Vec<Warning<'a>> {
-        let mut warnings = Vec::new();
         // No CA knows a generated certificate, so the other end does not check it.
         if self.settings.generated.is_some() {
-            return warnings;
+            return Vec::new();
         }
+
         let others = if self.is_between_members() { "other members" } else { "clients" };
+        let mut warnings = Vec::new();
         let mut warn = |file: &'a File, consequence: &str, reason: String| {
             let warning = Warning { file, consequence: format!("{others} {consequence}"), reason };
             if !warnings.contains(&warning) {
                 warnings.push(warning);
             }
         };
-        let (listening, dialling) = &setup.chains;
-        let mut judge = |file, chain, usage| {
-            for reason in self.refusals(setup, chain, usage) {
-                warn(file, "will refuse this member's certificate", reason);
-            }
-        };
-        judge(&self.settings.pair.certificate, listening, Usage::Server);
-        if let (Some(pair), Some(chain)) = (&self.settings.dialling, dialling) {
-            judge(&pair.certificate, chain, Usage::Client);
+
+        let will_refuse = "will refuse this member's certificate";
+        for reason in self.refusals(setup, &setup.listening_chain, Usage::Server) {
+            warn(&self.settings.pair.certificate, will_refuse, reason);
         }
+        if let (Some(pair), Some(chain)) = (&self.settings.dialling, &setup.dialling_chain) {
+            for reason in self.refusals(setup, chain, Usage::Client) {
+                warn(&pair.certificate, will_refuse, reason);
+            }
+        }
+
         if let (Some(file), Some(reason)) = (&self.settings.authorities, unusable_authorities(setup)) {
             warn(file, "will be refused unless the CA file has their own certificates", reason.to_string());
         }
@@ -90,38 +101,55 @@ impl<'a> Side<'a> {
         self.settings.dialling.is_some()
     }
 
+    /// The reasons for which the other end will refuse one of this member's chains.
     fn refusals(&self, setup: &Setup, chain: &[Certificate], usage: Usage) -> Vec<String> {
         let (leaf, others) = chain.split_first().expect("a file of certificates is not empty");
+        let mut reasons = Vec::new();
+
         let verify = |roots: &[Certificate]| Roots(roots.to_vec()).verify(leaf, others, usage, now());
         let verdict = match verify(&setup.authorities) {
-            // The CAs of clients need not have signed the server's certificate. Without its CA, the rest can be checked.
+            // The CAs of clients need not have signed the server's certificate. The rest is checked without its CA.
             Err(Refusal::UnknownIssuer(_) | Refusal::BadSignature(_)) if !self.is_between_members() => {
                 verify(&chain[..1])
             }
             verdict => verdict,
         };
-        let mut reasons = Vec::from_iter(verdict.err().map(|refusal| refusal.to_string()));
-        if self.is_between_members() {
-            reasons.extend(setup.rules.check_name(leaf).err().map(|refusal| refusal.to_string()));
-            let revoked = chain.iter().filter(|one| setup.rules.is_revoked(one));
-            reasons.extend(revoked.map(|one| format!("{one} is revoked")));
+        if let Err(refusal) = verdict {
+            reasons.push(refusal.to_string());
         }
-        for host in self.hosts.iter().filter(|host| usage == Usage::Server && !leaf.is_for(host)) {
-            reasons.push(match leaf.hosts().join(", ").as_str() {
-                "" => {
-                    format!("{leaf} needs the advertised host {host} in subjectAltName: a common name does not count")
-                }
-                hosts => format!("{leaf} is not for the advertised host {host}, only for {hosts}"),
-            });
+
+        // Other members are assumed to have this member's rules.
+        if self.is_between_members() {
+            if let Err(refusal) = setup.rules.check_name(leaf) {
+                reasons.push(refusal.to_string());
+            }
+            for revoked in chain.iter().filter(|certificate| setup.rules.is_revoked(certificate)) {
+                reasons.push(format!("{revoked} is revoked"));
+            }
+        }
+
+        if usage == Usage::Server {
+            for host in self.hosts.iter().filter(|host| !leaf.is_for(host)) {
+                reasons.push(describe_missing_host(leaf, host));
+            }
         }
         reasons
+    }
+}
+
+fn describe_missing_host(leaf: &Certificate, host: &str) -> String {
+    let hosts = leaf.hosts().join(", ");
+    if hosts.is_empty() {
+        format!("{leaf} needs the advertised host {host} in subjectAltName: a common name does not count")
+    } else {
+        format!("{leaf} is not for the advertised host {host}, only for {hosts}")
     }
 }
 
 /// Why the first certificate of the CA file cannot sign, if none can. A file that has the member's own certificate is
 /// meant as a list of certificates.
 fn unusable_authorities(setup: &Setup) -> Option<Refusal> {
-    let is_usable = |one: &Certificate| one.check_signer(now()).is_ok() || one.der == setup.chains.0[0].der;
+    let is_usable = |ca: &Certificate| ca.check_signer(now()).is_ok() || ca.der == setup.listening_chain[0].der;
     if setup.authorities.iter().any(is_usable) {
         return None;
     }

@@ -3,7 +3,7 @@
 use super::files::{self, fault};
 use super::join;
 use super::rules::Rules;
-use super::{now, shown};
+use super::{format_time, now};
 use crate::config::tls::{Fault, File, Pair, Protocol, Tls as Settings};
 use mechi_pki::{Certificate, Roots, Verifier};
 use rcgen::{Issuer, KeyPair};
@@ -21,6 +21,7 @@ const PROTOCOLS: [&[u8]; 3] = [b"h2", b"http/1.1", b"http/1.0"];
 
 /// The TLS configurations from one reading of the files.
 pub(super) struct Setup {
+    /// For the listeners.
     pub(super) accepting: Arc<ServerConfig>,
     /// For machines that join, if this member has the CA's key.
     pub(super) signer: Option<Signer>,
@@ -29,8 +30,10 @@ pub(super) struct Setup {
     pub(super) dialling: Option<Arc<ClientConfig>>,
     /// The CAs of the other end, from their file.
     pub(super) authorities: Vec<Certificate>,
-    /// The member's own certificates, each followed by its intermediates: for its listeners, and for its calls.
-    pub(super) chains: (Vec<Certificate>, Option<Vec<Certificate>>),
+    /// The member's certificate for its listeners, followed by its intermediates.
+    pub(super) listening_chain: Vec<Certificate>,
+    /// The chain for its connections to others, if it makes any.
+    pub(super) dialling_chain: Option<Vec<Certificate>>,
     /// All certificates in use.
     pub(super) certificates: Vec<InUse>,
 }
@@ -63,8 +66,49 @@ impl fmt::Debug for Setup {
     }
 }
 
-/// What both ends of a handshake are checked with.
-struct Checks {
+/// A chain of this member's certificates, with the key of the first.
+#[derive(Clone)]
+pub(super) struct Identity {
+    /// Never empty.
+    chain: Vec<Certificate>,
+    presented: CertifiedKey,
+}
+
+impl Identity {
+    /// Reads a chain and its key.
+    ///
+    /// # Errors
+    ///
+    /// A file cannot be used, the two do not belong together, or the certificate has expired.
+    pub(super) fn read(Pair { certificate, key }: &Pair) -> Result<Self, Fault> {
+        let chain = files::load(certificate, mechi_pki::file::certificates)?;
+        let private = files::load(key, mechi_pki::file::private_key)?;
+
+        let is_key_in_chain = chain.iter().any(|link| link.key == *private.public());
+        let Some(presented) = mechi_pki::certified_key(&chain, private) else {
+            return Err(if is_key_in_chain {
+                fault(certificate, "the certificate of the key must be the first in the file, before those of CAs")
+            } else {
+                fault(key, format!("the key does not belong to the certificate of --{}", certificate.flag))
+            });
+        };
+
+        let Certificate { subject, not_after, .. } = &chain[0];
+        if *not_after < now() {
+            let expiry = format_time(*not_after);
+            return Err(fault(certificate, format!("the certificate of {subject} has expired on {expiry}")));
+        }
+        Ok(Self { chain, presented })
+    }
+
+    /// The member's own certificate.
+    pub(super) fn leaf(&self) -> &Certificate {
+        &self.chain[0]
+    }
+}
+
+/// Makes the configurations of rustls, so that all of them have the same versions, suites and rules.
+struct Builder {
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     rules: Arc<Rules>,
@@ -73,49 +117,66 @@ struct Checks {
 impl Setup {
     /// Reads all files of the settings. Certificates of `former` CAs are accepted as well.
     ///
-    /// - Errors: the first file that cannot be used.
+    /// # Errors
+    ///
+    /// Names the first file that cannot be used.
     pub(super) fn read(settings: &Settings, former: &[Certificate]) -> Result<Self, Fault> {
-        let provider = Arc::new(provider(&settings.protocol));
-        let mut certificates = Vec::new();
-        let (chain, presented) = key_pair(&settings.pair, &mut certificates)?;
-        let (dialling_chain, dialling) = match &settings.dialling {
-            Some(pair) if *pair != settings.pair => Some(key_pair(pair, &mut certificates)?),
-            same => same.as_ref().map(|_| (chain.clone(), presented.clone())),
-        }
-        .unzip();
-        let (mut authorities, mut roots) = (Vec::new(), None);
+        // The member's own certificates.
+        let listening = Identity::read(&settings.pair)?;
+        let mut certificates = vec![InUse::new(&settings.pair.certificate, listening.leaf())];
+        let dialling = match &settings.dialling {
+            None => None,
+            Some(pair) if *pair == settings.pair => Some(listening.clone()),
+            Some(pair) => {
+                let identity = Identity::read(pair)?;
+                certificates.push(InUse::new(&pair.certificate, identity.leaf()));
+                Some(identity)
+            }
+        };
+
+        // What it demands of the other end.
+        let mut authorities = Vec::new();
+        let mut roots = None;
         if let Some(file) = &settings.authorities {
             authorities = files::load(file, mechi_pki::file::certificates)?;
             certificates.extend(authorities.iter().map(|authority| InUse::new(file, authority)));
-            let replaced = former.iter().filter(|one| authorities.iter().all(|current| current.der != one.der));
+
+            let replaced = former.iter().filter(|old| authorities.iter().all(|current| current.der != old.der));
             roots = Some(Roots(authorities.iter().chain(replaced).cloned().collect()));
         }
         let rules = Arc::new(rules(settings, roots)?);
-        let checks = Checks { provider, versions: versions(&settings.protocol), rules };
+
+        // The configurations.
+        let provider = Arc::new(provider(&settings.protocol));
+        let builder = Builder { provider, versions: versions(&settings.protocol), rules };
         let unusable = |error: String| fault(&settings.pair.certificate, error);
-        let dialling = dialling.map(|presented| checks.client(presented)).transpose().map_err(unusable)?;
-        let signer = match &settings.ca_key {
+        let client_config = match &dialling {
+            Some(identity) => Some(builder.client(identity.presented.clone()).map_err(unusable)?),
             None => None,
-            Some(file) => Some(Signer {
-                issuer: join::read_issuer(&file.path, &authorities)
-                    .map_err(|error| fault(file, format!("{error:#}")))?,
-                accepting: checks.join_server(presented.clone(), &authorities).map_err(unusable)?,
-            }),
         };
-        let accepting = checks.server(presented).map_err(unusable)?;
+        let mut signer = None;
+        if let Some(file) = &settings.ca_key {
+            let issuer = join::read_issuer(&file.path, &authorities).map_err(|why| fault(file, format!("{why:#}")))?;
+            let accepting = builder.join_server(listening.presented.clone(), &authorities).map_err(unusable)?;
+            signer = Some(Signer { accepting, issuer });
+        }
+        let accepting = builder.server(listening.presented).map_err(unusable)?;
+
         Ok(Self {
             accepting,
             signer,
-            rules: checks.rules,
-            dialling,
+            rules: builder.rules,
+            dialling: client_config,
             authorities,
-            chains: (chain, dialling_chain),
+            listening_chain: listening.chain,
+            dialling_chain: dialling.map(|identity| identity.chain),
             certificates,
         })
     }
 }
 
-impl Checks {
+impl Builder {
+    /// The configuration of the listeners.
     fn server(&self, presented: CertifiedKey) -> Result<Arc<ServerConfig>, String> {
         let config = ServerConfig::builder_with_provider(self.provider.clone());
         let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
@@ -124,12 +185,14 @@ impl Checks {
             Some(roots) => config.with_client_cert_verifier(Arc::new(Verifier::new(self.rules.clone()).naming(roots))),
         };
         let mut config = config.with_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
+
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         // Each setup has its own session ticket keys: no session outlives the files that allowed it.
         config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
         Ok(Arc::new(config))
     }
 
+    /// The configuration for a machine that joins. It asks for no certificate, and shows the CAs behind its own chain.
     fn join_server(
         &self,
         mut presented: CertifiedKey,
@@ -143,18 +206,21 @@ impl Checks {
         Ok(Arc::new(config))
     }
 
+    /// The configuration for connections to other members.
     fn client(&self, presented: CertifiedKey) -> Result<Arc<ClientConfig>, String> {
         let verifier = Verifier::new(self.rules.clone());
         let config = ClientConfig::builder_with_provider(self.provider.clone());
         let config = config.with_protocol_versions(&self.versions).map_err(|error| error.to_string())?;
         let config = config.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
+
         // A resumed session would skip the check of a certificate that has expired since.
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
     }
 }
 
+/// The cryptography, with the cipher suites that the settings allow. They restrict only those of TLS 1.2.
 fn provider(protocol: &Protocol) -> CryptoProvider {
     let mut provider = default_provider();
     if !protocol.suites.is_empty() {
@@ -165,30 +231,21 @@ fn provider(protocol: &Protocol) -> CryptoProvider {
 }
 
 fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
-    let versions = [(protocol.tls13, &TLS13), (protocol.tls12, &TLS12)];
-    versions.into_iter().filter_map(|(is_spoken, version)| is_spoken.then_some(version)).collect()
-}
-
-/// Reads a chain with its key, and notes its first certificate.
-pub(super) fn key_pair(pair: &Pair, certificates: &mut Vec<InUse>) -> Result<(Vec<Certificate>, CertifiedKey), Fault> {
-    let Pair { certificate, key } = pair;
-    let chain = files::load(certificate, mechi_pki::file::certificates)?;
-    let private = files::load(key, mechi_pki::file::private_key)?;
-    let is_misplaced = chain.iter().any(|one| one.key == *private.public());
-    let made = mechi_pki::certified_key(&chain, private).ok_or_else(|| match is_misplaced {
-        true => fault(certificate, "the certificate of the key must be the first in the file, before those of CAs"),
-        false => fault(key, format!("the key does not belong to the certificate of --{}", certificate.flag)),
-    })?;
-    let Certificate { subject, not_after, .. } = &chain[0];
-    if *not_after < now() {
-        return Err(fault(certificate, format!("the certificate of {subject} has expired on {}", shown(*not_after))));
+    let mut versions = Vec::new();
+    if protocol.tls13 {
+        versions.push(&TLS13);
     }
-    certificates.push(InUse::new(certificate, &chain[0]));
-    Ok((chain, made))
+    if protocol.tls12 {
+        versions.push(&TLS12);
+    }
+    versions
 }
 
+/// Reads the revocation lists, and gathers all that the other end must meet.
 fn rules(settings: &Settings, roots: Option<Roots>) -> Result<Rules, Fault> {
-    let revoked = settings.revoked.as_ref().map(|file| files::load(file, files::revoked)).transpose()?;
-    let (common_names, host_names) = (settings.common_names.clone(), settings.host_names.clone());
-    Ok(Rules { roots, revoked: revoked.unwrap_or_default(), common_names, host_names })
+    let revoked = match &settings.revoked {
+        Some(file) => files::load(file, files::revoked)?,
+        None => files::Revoked::new(),
+    };
+    Ok(Rules { roots, revoked, common_names: settings.common_names.clone(), host_names: settings.host_names.clone() })
 }

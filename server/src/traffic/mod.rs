@@ -1,5 +1,9 @@
 //! Accounts requests to clients, connections and prefixes, in windows of time and in memory of fixed size.
 //!
+//! An operator asks who loads a member, and there may be any number of clients and prefixes. So each request is added
+//! to three [`Sketch`]es, which keep only the heaviest names. Requests go into the open window. Reports come from the
+//! last complete one, so that their figures cover a known time.
+//!
 //! The two functions that each request calls are never inlined, so that `benches/usage.py` finds them in a profile.
 
 mod sketch;
@@ -25,7 +29,7 @@ pub struct Address {
     /// The name in its certificate, which stands for calls without a user; it may be empty.
     certified: Arc<str>,
     host: String,
-    /// With its colon.
+    /// The port with its colon; empty for a unix socket.
     port: String,
     host_hash: u64,
     port_hash: u64,
@@ -34,11 +38,19 @@ pub struct Address {
 impl Address {
     /// Names a connection; one without an address came over a unix socket.
     pub fn new(address: Option<SocketAddr>, certified: Option<Arc<str>>) -> Self {
-        let text = address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()).to_string());
-        let mut host = text.unwrap_or_else(|| "unix".to_owned());
+        let mut host = match address {
+            Some(address) => SocketAddr::new(address.ip().to_canonical(), address.port()).to_string(),
+            None => "unix".to_owned(),
+        };
         let port = host.split_off(host.rfind(':').unwrap_or(host.len()));
-        let (host_hash, port_hash) = (hash(0, host.as_bytes()), hash(0, port.as_bytes()));
-        Self { certified: certified.unwrap_or_default(), host, port, host_hash, port_hash }
+
+        Self {
+            certified: certified.unwrap_or_default(),
+            host_hash: hash(0, host.as_bytes()),
+            port_hash: hash(0, port.as_bytes()),
+            host,
+            port,
+        }
     }
 
     /// The name of this connection when `caller` uses it.
@@ -46,6 +58,7 @@ impl Address {
         String::from_utf8_lossy(&self.parts(caller).concat()).into_owned()
     }
 
+    /// The pieces of `user@host:port`: the user, the `@`, the host and the port. The first two may be empty.
     fn parts<'a>(&'a self, caller: &'a Caller) -> [&'a [u8]; 4] {
         let user: &str = match caller {
             Caller::User { name, .. } | Caller::Remote { name, .. } => name,
@@ -58,7 +71,9 @@ impl Address {
 /// The first two folders of a request's first key. It is a copy, so that it keeps no request in memory.
 #[derive(Debug, Default)]
 pub struct Folders {
+    /// The key up to the end of its second folder, or of its first if it has only one.
     path: Box<[u8]>,
+    /// The end of the first folder in `path`.
     first_end: usize,
 }
 
@@ -72,7 +87,8 @@ impl Folders {
             let (Access::Read(keys) | Access::Write(keys)) = access else { return Ok(()) };
             let key = &keys.from[..keys.from.len().min(LOAD_NAME_BYTES_MAX)];
             if let Some(first_end) = folder_end(key, 0) {
-                folders = Self { path: key[..folder_end(key, first_end).unwrap_or(first_end)].into(), first_end };
+                let second_end = folder_end(key, first_end).unwrap_or(first_end);
+                folders = Self { path: key[..second_end].into(), first_end };
             }
             Err(Error::Stopped)
         });
@@ -89,8 +105,10 @@ pub struct Traffic {
 
 #[derive(Default)]
 struct Window {
+    /// The duration, and the revisions that were made in it. Both are set when the window ends.
     length: Duration,
     revisions: Range<i64>,
+
     total: Cost,
     /// As in [`LoadResponse::latencies`].
     latencies: Vec<u64>,
@@ -99,51 +117,85 @@ struct Window {
     prefixes: Sketch,
 }
 
+impl Window {
+    /// Counts a duration in its bucket. The buckets grow by the square root of 2.
+    fn count_latency(&mut self, micros: u64) {
+        let bucket = micros.saturating_mul(micros).ilog2() as usize;
+        if self.latencies.len() <= bucket {
+            self.latencies.resize(bucket + 1, 0);
+        }
+        self.latencies[bucket] += 1;
+    }
+
+    /// Empties the accounts, and keeps their memory.
+    fn clear(&mut self) {
+        self.total = Cost::default();
+        self.latencies.clear();
+        self.clients.clear();
+        self.connections.clear();
+        self.prefixes.clear();
+    }
+}
+
 impl Traffic {
     /// Accounts a finished request, or a message of a stream.
     #[inline(never)]
     pub fn record(&self, address: &Address, caller: &Caller, folders: &Folders, cost: Cost) {
-        let name = address.parts(caller);
-        let client = hash(address.host_hash, name[0]);
-        let (first, second) = (&folders.path[..folders.first_end], &folders.path[..]);
-        let levels = [(hash(0, first), first), (hash(0, second), second)];
-        let levels = &levels[..usize::from(!first.is_empty()) + usize::from(second.len() > first.len())];
+        // Hash the names before the lock is taken. A client is a connection without its port.
+        let connection_name = address.parts(caller);
+        let client_name = &connection_name[..3];
+        let client_hash = hash(address.host_hash, connection_name[0]);
+        let connection_hash = client_hash ^ address.port_hash;
+
+        let first = &folders.path[..folders.first_end];
+        let second = &folders.path[..];
+        let depth = usize::from(!first.is_empty()) + usize::from(second.len() > first.len());
+        let prefixes = [(hash(0, first), first), (hash(0, second), second)];
+        let prefixes = &prefixes[..depth];
+
         let window = &mut *self.open.lock();
         window.total.add(cost);
         if cost.micros > 0 {
-            let bucket = cost.micros.saturating_mul(cost.micros).ilog2() as usize;
-            if window.latencies.len() <= bucket {
-                window.latencies.resize(bucket + 1, 0);
+            window.count_latency(cost.micros);
+        }
+        for (hash, prefix) in prefixes {
+            window.prefixes.add(*hash, &[prefix], cost);
+        }
+
+        // Each client and each connection also votes on the prefixes that it uses most.
+        let connection = window.connections.add(connection_hash, &connection_name, cost);
+        let client = window.clients.add(client_hash, client_name, cost);
+        for entry in [client, connection].into_iter().flatten() {
+            for (vote, (hash, prefix)) in entry.votes.iter_mut().zip(prefixes) {
+                vote.cast(*hash, prefix);
             }
-            window.latencies[bucket] += 1;
-        }
-        for (hash, folder) in levels {
-            window.prefixes.add(*hash, &[folder], cost);
-        }
-        let connection = window.connections.add(client ^ address.port_hash, &name, cost);
-        for entry in [window.clients.add(client, &name[..3], cost), connection].into_iter().flatten() {
-            entry.votes.iter_mut().zip(levels).for_each(|(vote, (hash, folder))| vote.cast(*hash, folder));
         }
     }
 
-    /// Ends one window after the other, for ever; `revision` returns the store's.
+    /// Ends one window after the other, until it is dropped; `revision` returns the store's.
     pub async fn keep_time(&self, revision: impl Fn() -> i64) {
-        let (mut began, mut from) = (Instant::now(), revision());
+        let mut began = Instant::now();
+        let mut revision_before = revision();
         loop {
             tokio::time::sleep(LOAD_WINDOW).await;
-            let (now, to) = (Instant::now(), revision());
-            self.end_window(now - began, from + 1..to + 1);
-            (began, from) = (now, to);
+
+            let now = Instant::now();
+            let last_revision = revision();
+            self.end_window(now - began, revision_before + 1..last_revision + 1);
+
+            began = now;
+            revision_before = last_revision;
         }
     }
 
+    /// Makes the open window the last one. The former last one is emptied, and becomes the open one.
     fn end_window(&self, length: Duration, revisions: Range<i64>) {
         let last = &mut *self.last.lock();
-        last.total = Cost::default();
-        last.latencies.clear();
-        [&mut last.clients, &mut last.connections, &mut last.prefixes].into_iter().for_each(Sketch::clear);
+        last.clear();
         std::mem::swap(last, &mut *self.open.lock());
-        (last.length, last.revisions) = (length, revisions);
+
+        last.length = length;
+        last.revisions = revisions;
     }
 
     /// The accounts of the last complete window, and the revisions that were made in it.

@@ -10,6 +10,7 @@ use mechi_proto::mechi::v1::Load;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+/// The number of slots among which a name can be placed.
 const BUCKET_SLOTS: usize = 4;
 
 /// A client's prefix is reported if it leads all others together by this part (1/n) of the client's requests.
@@ -49,18 +50,34 @@ pub(super) fn hash(seed: u64, name: &[u8]) -> u64 {
         let product = u128::from(hash ^ word) * 0x9e37_79b9_7f4a_7c15;
         (product >> 64) as u64 ^ product as u64
     };
+
     let (words, rest) = name.as_chunks::<8>();
-    let last = rest.iter().fold(1, |word, byte| word << 8 | u64::from(*byte));
-    mix(words.iter().fold(mix(seed, 1), |hash, word| mix(hash, u64::from_le_bytes(*word))), last)
+    let mut hash = mix(seed, 1);
+    for word in words {
+        hash = mix(hash, u64::from_le_bytes(*word));
+    }
+
+    // The leading 1 tells apart names that differ only in their number of zero bytes.
+    let last_word = rest.iter().fold(1, |word, byte| (word << 8) | u64::from(*byte));
+    mix(hash, last_word)
 }
 
 /// The heaviest names.
 pub struct Sketch {
-    /// The hash and the score of each slot; a free one has the score 0.
-    slots: Box<[(u64, u64)]>,
+    slots: Box<[Slot]>,
+    /// The entry of each slot, at the same index. The entry of a free slot is stale.
     entries: Box<[Entry]>,
 }
 
+#[derive(Clone, Copy, Default)]
+struct Slot {
+    /// The hash of the name that holds the slot.
+    hash: u64,
+    /// The name's weight, less that of the names that have competed for the slot. 0 if the slot is free.
+    score: u64,
+}
+
+/// The account of one name.
 #[derive(Default)]
 pub(super) struct Entry {
     name: Vec<u8>,
@@ -69,11 +86,34 @@ pub(super) struct Entry {
     pub(super) votes: [Vote; 2],
 }
 
-/// Boyer and Moore's majority vote.
+impl Entry {
+    /// Gives the entry to the name with these `parts`, and keeps its memory.
+    fn reset(&mut self, parts: &[&[u8]], cost: Cost) {
+        self.name.clear();
+        for part in parts {
+            self.name.extend_from_slice(&part[..part.len().min(LOAD_NAME_BYTES_MAX)]);
+        }
+
+        self.cost = cost;
+        for vote in &mut self.votes {
+            vote.lead = 0;
+        }
+    }
+
+    /// The entry's row in a report, with the deepest prefix that clearly leads its vote.
+    fn load(&self) -> Load {
+        let winner = self.votes.iter().rev().find(|vote| vote.lead > self.cost.requests / LEAD_DIVISOR);
+        let prefix = winner.map_or_else(Bytes::new, |vote| vote.name.clone().into());
+        Load { name: self.name.clone().into(), prefix, ..self.cost.load() }
+    }
+}
+
+/// Boyer and Moore's majority vote: if one name has most of the votes, it ends as the candidate.
 #[derive(Default)]
 pub(super) struct Vote {
     hash: u64,
     name: Vec<u8>,
+    /// The candidate's votes since it became the candidate, less those for other names.
     lead: u64,
 }
 
@@ -84,7 +124,8 @@ impl Vote {
         } else if self.lead > 0 {
             self.lead -= 1;
         } else {
-            (self.hash, self.lead) = (hash, 1);
+            self.hash = hash;
+            self.lead = 1;
             name.clone_into(&mut self.name);
         }
     }
@@ -93,7 +134,7 @@ impl Vote {
 impl Default for Sketch {
     fn default() -> Self {
         let entries = std::iter::repeat_with(Entry::default).take(SKETCH_SLOTS_MAX).collect();
-        Self { slots: vec![(0, 0); SKETCH_SLOTS_MAX].into(), entries }
+        Self { slots: vec![Slot::default(); SKETCH_SLOTS_MAX].into(), entries }
     }
 }
 
@@ -107,49 +148,45 @@ impl Sketch {
     #[inline]
     pub(super) fn add(&mut self, hash: u64, parts: &[&[u8]], cost: Cost) -> Option<&mut Entry> {
         let first = hash as usize % (SKETCH_SLOTS_MAX / BUCKET_SLOTS) * BUCKET_SLOTS;
-        let (bucket, weight) = (&mut self.slots[first..first + BUCKET_SLOTS], cost.weight());
-        if let Some(at) = bucket.iter().position(|(known, score)| *known == hash && *score > 0) {
-            bucket[at].1 += weight;
-            let entry = &mut self.entries[first + at];
+        let bucket = &mut self.slots[first..first + BUCKET_SLOTS];
+        let weight = cost.weight();
+
+        if let Some(position) = bucket.iter().position(|slot| slot.hash == hash && slot.score > 0) {
+            bucket[position].score += weight;
+            let entry = &mut self.entries[first + position];
             entry.cost.add(cost);
             return Some(entry);
         }
-        let (at, lightest) = bucket.iter_mut().enumerate().min_by_key(|(_, (_, score))| *score)?;
-        if lightest.1 >= weight {
-            lightest.1 -= weight;
+
+        // The name is new, and competes for the lightest slot.
+        let (position, lightest) = bucket.iter_mut().enumerate().min_by_key(|(_, slot)| slot.score)?;
+        if lightest.score >= weight {
+            lightest.score -= weight;
             return None;
         }
-        *lightest = (hash, weight - lightest.1);
-        let entry = &mut self.entries[first + at];
-        entry.name.clear();
-        for part in parts {
-            entry.name.extend_from_slice(&part[..part.len().min(LOAD_NAME_BYTES_MAX)]);
-        }
-        entry.cost = cost;
-        entry.votes.iter_mut().for_each(|vote| vote.lead = 0);
+
+        *lightest = Slot { hash, score: weight - lightest.score };
+        let entry = &mut self.entries[first + position];
+        entry.reset(parts, cost);
         Some(entry)
     }
 
     pub(super) fn clear(&mut self) {
-        self.slots.fill((0, 0));
+        self.slots.fill(Slot::default());
     }
 
     /// The entries that are among the heaviest by requests, bytes or time.
     pub fn heaviest(&self) -> Vec<Load> {
-        let mut used: Vec<usize> = (0..SKETCH_SLOTS_MAX).filter(|slot| self.slots[*slot].1 > 0).collect();
+        let mut used: Vec<usize> = (0..SKETCH_SLOTS_MAX).filter(|&index| self.slots[index].score > 0).collect();
+
         let measures: [fn(Cost) -> u64; 3] = [|cost| cost.requests, |cost| cost.bytes, |cost| cost.micros];
         let mut chosen = BTreeSet::<usize>::new();
         for measure in measures {
-            used.sort_by_key(|slot| Reverse(measure(self.entries[*slot].cost)));
+            used.sort_by_key(|&index| Reverse(measure(self.entries[index].cost)));
             chosen.extend(used.iter().take(LOAD_ROWS_MAX));
         }
-        let load = |slot: usize| {
-            let Entry { name, cost, votes } = &self.entries[slot];
-            let leader = votes.iter().rev().find(|vote| vote.lead > cost.requests / LEAD_DIVISOR);
-            let prefix = leader.map_or_else(Bytes::new, |vote| vote.name.clone().into());
-            Load { name: name.clone().into(), prefix, ..cost.load() }
-        };
-        chosen.into_iter().map(load).collect()
+
+        chosen.into_iter().map(|index| self.entries[index].load()).collect()
     }
 
     #[cfg(test)]

@@ -1,7 +1,9 @@
 //! The hub's thread with a state in memory.
 
 use super::*;
+use crate::admission::response_budget::BUDGET;
 use mechi_core::store::AllInMemory;
+use mechi_proto::etcdserverpb as pb;
 use parking_lot::RwLock;
 use pb::watch_request::RequestUnion;
 use prost::Message;

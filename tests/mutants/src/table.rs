@@ -29,13 +29,13 @@ pub const TABLE: &[Mutant] = &[
         "the log is cut at the first damage, wherever that is",
         &[Simulator(4, "D2"), Damage("acknowledged up to")],
         &[
-            instead("wal/recover.rs", "head && at >= self.log.vouched", "true"),
+            instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "true"),
             // These bugs take everything that is read for durable.
             always("wal/recover.rs", "    hard_state_seen: bool,", "    hard_state_seen: bool, end: Position,"),
             always(
                 "wal/recover.rs",
-                "self.sum = Some(header.chain);",
-                "self.sum = Some(header.chain); self.end = expected;",
+                "self.chain_sum = Some(header.chain);",
+                "self.chain_sum = Some(header.chain); self.end = header.end();",
             ),
             always(
                 "wal/recover.rs",
@@ -45,7 +45,7 @@ pub const TABLE: &[Mutant] = &[
                     .iter()
                     .any(|name| crate::mutants::active(name))
                 {
-                    (self.log.vouched, self.log.chain) = (self.end, self.sum.unwrap_or_default());
+                    (self.log.vouched, self.log.chain) = (self.end, self.chain_sum.unwrap_or_default());
                 }
                 Ok(self.log)
                 "#,
@@ -56,7 +56,7 @@ pub const TABLE: &[Mutant] = &[
         "midlog_damage_as_tail",
         "damage amid the newest segment is taken for a torn tail",
         &[Simulator(3, "D2"), Damage("acknowledged up to")],
-        &[instead("wal/recover.rs", "head && at >= self.log.vouched", "head")],
+        &[instead("wal/recover.rs", "is_in_head && at >= self.log.vouched", "is_in_head")],
     ),
     mutant(
         "conflict_kept_at_open",
@@ -65,7 +65,7 @@ pub const TABLE: &[Mutant] = &[
         &[instead(
             "wal/recover.rs",
             "entries.truncate(place);",
-            "if place < entries.len() { entries[place] = (entry.clone(), at); return Ok(()); }",
+            "if place < entries.len() { entries[place] = PlacedEntry { entry: entry.clone(), at }; return Ok(()); }",
         )],
     ),
     mutant(
@@ -78,11 +78,7 @@ pub const TABLE: &[Mutant] = &[
         "unsynced_tail_taken_for_durable",
         "what an open reads back counts as synced",
         &[Simulator(10, "D1"), Images("second open: corrupt WAL")],
-        &[before(
-            "wal/takeover.rs",
-            "let (mut first, mut bytes) = (log.entries.len(), First::RECORDS_BYTES);",
-            "return most;",
-        )],
+        &[before("wal/carry_over.rs", "let mut payload_bytes = OTHER_RECORDS_BYTES_MAX;", "return plan;")],
     ),
     mutant(
         "snapshot_not_synced",
@@ -95,14 +91,14 @@ pub const TABLE: &[Mutant] = &[
         "checkpoint_without_seal",
         "a checkpoint names generations that are not sealed",
         &[Simulator(0, "D2"), Lives("is damaged")],
-        &[instead("store/checkpoint.rs", "self.unsealed.iter().try_for_each(|id| store.seal(*id))?;", "")],
+        &[instead("store/checkpoint.rs", "store.seal(*id)?;", "")],
     ),
     mutant(
         "applied_above_commit_at_open",
         "raft starts with an applied index above its commit index",
         &[Simulator(1, "R9"), Lives("above the commit index")],
         &[before(
-            "recovery.rs",
+            "recovery/replay.rs",
             "hard_state.commit = hard_state.commit.max(index);",
             "return Ok(Tail { before, entries, hard_state });",
         )],
@@ -112,7 +108,7 @@ pub const TABLE: &[Mutant] = &[
         "an open calls applied what is only committed",
         &[Simulator(0, "A6")],
         &[before(
-            "recovery.rs",
+            "recovery/replay.rs",
             "let base = state.applied_index;",
             "state.applied_index = state.applied_index.max(commit);",
         )],
@@ -121,7 +117,7 @@ pub const TABLE: &[Mutant] = &[
         "sled_ahead_of_commit_at_open",
         "a store is used that is ahead of the log",
         &[Simulator(36, "R6")],
-        &[instead("store/usable.rs", "applied > last", "false")],
+        &[instead("store/usable_checkpoint.rs", "applied > last", "false")],
     ),
     mutant(
         "snapshot_conf_ignored",
@@ -174,20 +170,20 @@ pub const TABLE: &[Mutant] = &[
         "conf_change_after_advance",
         "raft hears of a change after the applied index has passed it",
         &[Simulator(0, "R10")],
-        &[before("raft/mod.rs", "conf_changes.iter().for_each(|change| self.follow(change));", "self.advance(index);")],
+        &[before("raft/mod.rs", "for change in conf_changes {", "self.advance(index);")],
     ),
     mutant(
         "two_changes_at_once",
         "a membership change is proposed while another one is open",
         &[Simulator(57, "raft takes a change that was checked before")],
-        &[instead("raft/members.rs", "raft.has_pending_conf()", "false")],
+        &[instead("raft/conf_changes.rs", "raft.has_pending_conf()", "false")],
     ),
     mutant(
         "removed_member_counts",
         "a removed member counts towards the quorum",
         &[Simulator(1, "raft and the replicated state agree on the configuration")],
         &[instead(
-            "conf.rs",
+            "membership.rs",
             "after.voters.remove(&member);\n                    after.learners.remove(&member);",
             "after.learners.remove(&member);",
         )],
@@ -196,7 +192,7 @@ pub const TABLE: &[Mutant] = &[
         "removed_leader_leads",
         "a leader goes on after it was removed",
         &[Simulator(23, "R11")],
-        &[instead("raft/members.rs", "!applied.now.members().any(|member| member == own)", "false")],
+        &[instead("raft/conf_changes.rs", "!applied.now.members().any(|member| member == own)", "false")],
     ),
     mutant(
         "snapshot_report_dropped",
@@ -208,7 +204,7 @@ pub const TABLE: &[Mutant] = &[
         "repaired_votes_early",
         "a repaired member votes with a snapshot that lacks what it has acknowledged",
         &[Simulator(4, "R7")],
-        &[instead("repair.rs", "newest.index() >= barrier", "newest.index() > 0")],
+        &[instead("recovery/repair.rs", "newest.index() >= barrier", "newest.index() > 0")],
     ),
     // Forwarding and reading.
     mutant(
@@ -221,19 +217,19 @@ pub const TABLE: &[Mutant] = &[
         "read_context_reused",
         "a read round is asked again under the same context",
         &[Simulator(6, "K3")],
-        &[instead("raft/reads.rs", "self.attempts += 1;", "self.attempts = 1;")],
+        &[instead("raft/read_index.rs", "self.attempts += 1;", "self.attempts = 1;")],
     ),
     mutant(
         "read_context_shared",
         "two members ask read rounds under the same context",
         &[Simulator(2, "K3")],
-        &[instead("raft/reads.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
+        &[instead("raft/read_index.rs", "[self.member.0, self.boot, self.attempts]", "[0, 0, self.attempts]")],
     ),
     mutant(
         "read_before_applied",
         "a read is served before its read point is applied",
         &[Simulator(0, "K7")],
-        &[instead("member/readers.rs", "*at <= applied", "true")],
+        &[instead("member/readers.rs", "oldest.read_point <= applied", "true")],
     ),
     mutant(
         "compacted_read_by_sweep",
@@ -271,15 +267,19 @@ pub const TABLE: &[Mutant] = &[
         &[Simulator(34, "K1")],
         &[
             instead("apply/lease.rs", "expiry.term == term", "true"),
-            before("propose/mod.rs", "let refused = self.own.drain()", "return;"),
-            instead("propose/open.rs", "batch.bound.is_some() && batch.bound != leads", "false"),
+            before("propose/mod.rs", "for command in self.own_commands.drain() {", "return;"),
+            instead(
+                "propose/open_batches.rs",
+                "batch.only_in_term.is_some() && batch.only_in_term != leading_term",
+                "false",
+            ),
         ],
     ),
     mutant(
         "lingers_without_end",
         "a leader waits for the commands that it expects, however long that takes",
         &[Simulator(0, "V2")],
-        &[instead("pace.rs", "self.now < self.end(self.appended_at)", "true")],
+        &[instead("member/pace.rs", "self.now < self.delay_end(self.appended_at)", "true")],
     ),
     mutant(
         "keep_alive_without_round",
@@ -299,7 +299,11 @@ pub const TABLE: &[Mutant] = &[
         &[Simulator(14, "W5")],
         &[
             instead("mvcc/key_index.rs", "self.main < compact", "self.main <= compact"),
-            always("mvcc/log.rs", "filter(|change| change.tombstone)", "filter(|change| change.tombstone && !ACTIVE)"),
+            always(
+                "mvcc/revision_log.rs",
+                "filter(|change| change.tombstone)",
+                "filter(|change| change.tombstone && !ACTIVE)",
+            ),
         ],
     ),
     mutant(
@@ -332,7 +336,7 @@ pub const TABLE: &[Mutant] = &[
         "prompt_before_events",
         "a progress notification that was not requested overtakes the events of a watcher that lags",
         &[Simulator(39, "W7")],
-        &[instead("watch/prompt.rs", "watcher.takes_progress(cursor)", "watcher.progress_notify")],
+        &[instead("watch/early_progress.rs", "watcher.takes_progress(cursor)", "watcher.progress_notify")],
     ),
     mutant(
         "quota_rules_not_stored",
@@ -344,7 +348,7 @@ pub const TABLE: &[Mutant] = &[
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
         &[Simulator(22, "K1")],
-        &[instead("quota/growth.rs", "used.keys + keys - freed.keys > rule.keys", "used.keys >= rule.keys")],
+        &[instead("quota/growth.rs", "used.keys + added_keys > rule.keys", "used.keys >= rule.keys")],
     ),
     mutant(
         "revision_split",
@@ -403,13 +407,37 @@ pub const TABLE: &[Mutant] = &[
         &[Simulator(3, "V7")],
         &[instead("keeper/mod.rs", "self.is_snapshot_overdue(&usage)", "false")],
     ),
+    mutant(
+        "free_space_ignored",
+        "a member paces itself by the bound on its files alone",
+        &[Simulator(4, "D7")],
+        &[instead("keeper/free_space.rs", "space.data.unwrap_or(u64::MAX)", "u64::MAX")],
+    ),
+    mutant(
+        "ballast_kept",
+        "the keeper gets none of the ballast, so freeing space needs free space",
+        &[Simulator(4, "V9")],
+        &[instead("keeper/ballast.rs", "space.ballast.checked_sub(missing)", "None")],
+    ),
+    mutant(
+        "followers_room_ignored",
+        "a leader takes growth that its followers have no room for",
+        &[Simulator(4, "V9")],
+        &[instead("raft/disk_room.rs", "self.read_report(message)", "()")],
+    ),
+    mutant(
+        "short_follower_left_behind",
+        "a follower that has run out of room never gets past the puts before a delete",
+        &[Simulator(4, "V9")],
+        &[instead("raft/disk_room.rs", "self.rescue_followers();", "")],
+    ),
     // The guards against an operator's slips. These patches name files from the top of the repository.
     mutant(
         "failed_handshake_counts_as_stopped",
         "a member whose TLS handshake fails is taken for stopped",
         &[Operator(&["(Recover, FlagForgotten)"], &["O1"])],
         &[always(
-            "server/src/member/survey.rs",
+            "server/src/member/peer_probe.rs",
             "Found::Failed(_) => census",
             "Found::Failed(_) if ACTIVE => None, Found::Failed(_) => census",
         )],
@@ -418,14 +446,18 @@ pub const TABLE: &[Mutant] = &[
         "predecessor_not_fenced",
         "a recovered cluster does not stop the members that it replaced",
         &[Operator(&["members: 3", "(Force, None)"], &["O1"])],
-        &[always("server/core/src/apply/member.rs", "|id| !self.is_unproven()", "|id| !ACTIVE && !self.is_unproven()")],
+        &[always(
+            "server/core/src/apply/members.rs",
+            "|id| !self.is_unproven()",
+            "|id| !ACTIVE && !self.is_unproven()",
+        )],
     ),
     mutant(
         "force_acts_at_each_start",
         "--force-new-cluster begins a new cluster at every start",
         &[Operator(&["(Force, FlagLeftIn)"], &["O1", "O2"])],
         &[always(
-            "server/src/member/recover.rs",
+            "server/src/member/recover/mod.rs",
             "    if Note::Forced.is_in(",
             "    if !ACTIVE && Note::Forced.is_in(",
         )],
@@ -436,7 +468,7 @@ pub const TABLE: &[Mutant] = &[
         &[Operator(&["members: 3", "(Import, WrongMember)"], &["O3"])],
         &[
             always(
-                "server/src/backup/import.rs",
+                "server/src/etcd_files/import.rs",
                 "if wanted.allows_fewer_members {",
                 "if ACTIVE || wanted.allows_fewer_members {",
             ),
@@ -451,14 +483,14 @@ pub const TABLE: &[Mutant] = &[
         "removal_acknowledged_before_its_effect",
         "a removal is acknowledged while the quorum still needs the member",
         &[Operator(&["members: 2", "steps: [(Remove"], &["O4"])],
-        &[instead("server/src/member/changes.rs", "self.in_effect(id, State::left).await", "Ok(())")],
+        &[instead("server/src/member/membership_changes.rs", "self.in_effect(id, State::left).await", "Ok(())")],
     ),
     mutant(
         "removal_under_way_not_counted",
         "two concurrent removals each count the other member as staying",
         &[Operator(&["members: 4", "(Remove, StepRepeated)"], &["O4"])],
         &[always(
-            "server/core/src/apply/member.rs",
+            "server/core/src/apply/members.rs",
             "        self.conf.all_voters().any(|voter|",
             "        !ACTIVE && self.conf.all_voters().any(|voter|",
         )],
@@ -472,7 +504,7 @@ pub const TABLE: &[Mutant] = &[
             "            Quota::FromDisk =>",
             "Quota::FromDisk if ACTIVE && {
                 static WAS_FULL: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-                *WAS_FULL.get_or_init(|| !self.0.space.has_room(3 * FROM_DISK_MIN))
+                *WAS_FULL.get_or_init(|| self.0.space.measure().data.is_some_and(|free| free < 3 * FROM_DISK_MIN))
             } => FROM_DISK_MIN,
             Quota::FromDisk =>",
         )],
@@ -502,7 +534,7 @@ pub const TABLE: &[Mutant] = &[
         "a takeover begins with the oldest of etcd's logs",
         &[Operator(&["members: 3", "TakeOver"], &["O6"])],
         &[always(
-            "server/src/takeover/decide.rs",
+            "server/src/takeover/decide/mod.rs",
             ".max_by_key(|log| log.last)",
             ".max_by_key(|log| if ACTIVE { (!log.last.0, !log.last.1) } else { log.last })",
         )],
@@ -518,7 +550,7 @@ pub const TABLE: &[Mutant] = &[
         "a preparation is used if its records have etcd's revisions, whatever they hold",
         &[Operator(&["members: 3", "TakeOver"], &["O3", "O6"])],
         &[instead(
-            "server/src/takeover/prepared.rs",
+            "server/src/takeover/prepared/mod.rs",
             "retained.next_if_eq(&summary)",
             "retained.next_if(|record| { record.revision } == at)",
         )],

@@ -83,6 +83,7 @@ pub const TABLE: &[SeededTest] = &[
     row("backup histories",   "it",           "every_proven_moment_restores",                  Processes,     1, 24),
     row("salvage",            "it",           "after_two_random_damages",                      Processes,     1, 66),
     row("damaged stores",     "it",           "no_start_and_no_export_takes_a_damaged",        Processes,     0, 3),
+    row("small disks",        "it",           "a_cluster_on_small_disks",                      Processes,     0, 0),
     row("zeroed pages",       "it",           "a_member_killed_under_load_notices",            Processes,     0, 0),
     row("generations",        "failpoints",   "kills_and_power_cuts_under_readers",            Processes,     0, 0),
     row("etcd's responses",   "it",           "differential::responses_equal_etcds",           Processes,     1, 1),

@@ -146,8 +146,8 @@ fn wrong(
 mod tests {
     use super::*;
     use crate::tested_core::disk::{self, File as _, ensure_dir};
-    use crate::tested_core::entry::Entry;
     use crate::tested_core::outcome::Fatal;
+    use crate::tested_core::types::entry::Entry;
     use crate::tested_core::wal::record::Record;
     use crate::tested_core::wal::{Wal, WalOptions};
 

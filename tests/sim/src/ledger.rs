@@ -2,9 +2,9 @@
 
 use super::shadow::Image;
 use crate::tested_core::apply::state::State;
-use crate::tested_core::conf::Configuration;
-use crate::tested_core::entry::{Entry, EntryKind};
+use crate::tested_core::membership::Configuration;
 use crate::tested_core::raft::decode_change;
+use crate::tested_core::types::entry::{Entry, EntryKind};
 use crate::tested_core::types::{Index, MemberId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,8 +2,9 @@
 
 use super::damage::Damage;
 use super::shadow::Shadow;
+use super::volume::Volume;
 use crate::tested_core::disk::sim::{Fate, Pending, SimDisk};
-use crate::tested_core::store::mem::MemStore;
+use crate::tested_core::store::in_memory::MemStore;
 use mechi_harness::rng::Rng;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -33,6 +34,8 @@ pub(super) enum StoreLoss {
 pub(super) struct Machine {
     /// The disk.
     pub(super) disk: SimDisk,
+    /// The space on it.
+    pub(super) volume: Rc<Volume>,
     /// The database, if there is one.
     pub(super) store: Option<Rc<MemStore>>,
     /// Whether a fault has damaged or replaced it since the last open.
@@ -48,12 +51,13 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// A machine whose disk is empty.
-    pub(super) fn new() -> Self {
+    /// A machine whose disk is empty, and has `disk_bytes` or no size.
+    pub(super) fn new(disk_bytes: Option<u64>) -> Self {
         let disk = SimDisk::new();
         disk.keep_overwritten();
         Self {
             disk,
+            volume: Rc::new(Volume::new(disk_bytes)),
             store: None,
             is_store_spoilt: false,
             shadow: Shadow::default(),
@@ -76,7 +80,7 @@ impl Machine {
             self.disk.heal();
         }
         if self.full.remove(&fault) && self.full.is_empty() {
-            self.disk.set_capacity(None);
+            self.volume.clear(&self.disk);
         }
     }
 

@@ -55,6 +55,8 @@ pub struct Options {
     pub is_full_for_peers: bool,
     /// Bytes at which a generation of the database is full.
     pub generation_bytes: u64,
+    /// For each member, how many times the keeper's upkeep its disk has for data; empty for disks without a size.
+    pub disk_rooms: Vec<u64>,
     /// How long a message takes.
     pub latency: Span,
     /// Messages lost, in a thousand, while nothing is wrong.
@@ -122,6 +124,7 @@ impl Options {
             density,
             weights,
             generation_bytes: *store.pick(&[512, 2 << 10, 16 << 10]),
+            disk_rooms: disk_rooms(seed, members),
             tick_ms,
             election_ticks: *rng.pick(&[8, 10, 10]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10, 64 << 10]),
@@ -195,8 +198,21 @@ impl Options {
             segment_bytes: self.segment_bytes,
             disk_fixed_bytes: spare + 6 * (self.segment_bytes + self.snapshot_log_bytes) + 2 * self.generation_bytes,
             disk_spare_bytes: spare,
+            generation_bytes: self.generation_bytes,
+            store_spare_bytes: STORE_SPARE_BYTES,
+            // A transaction has two values, and its batch two sectors.
+            upkeep_bytes: 2 * self.segment_bytes + self.clients * (2 * self.value_bytes + 1_024) + (16 << 10),
+            ballast_bytes: (self.segment_bytes + 2 * STORE_SPARE_BYTES, self.segment_bytes + (64 << 10)),
+            patience: election * 2,
             ..Policy::default()
         }
+    }
+
+    /// The size of a member's disk, if it has one.
+    pub(super) fn disk_bytes(&self, member: u64) -> Option<u64> {
+        let room = self.disk_rooms.get(member as usize - 1)?;
+        let Policy { upkeep_bytes, ballast_bytes: (_, ballast), .. } = self.policy();
+        Some(3 * self.segment_bytes + ballast + (1 + room) * upkeep_bytes)
     }
 
     /// The time between two readings of a keeper's clock. On a busy CPU, its slices shrink to one key.
@@ -223,6 +239,19 @@ impl Options {
         let common = common.into_iter().filter(|(_, amount)| *amount > 0).map(|(name, _)| name);
         self.classes().into_iter().map(|(name, _)| name).chain(common).collect()
     }
+}
+
+/// Free bytes that a write to the database needs beside its records.
+pub(super) const STORE_SPARE_BYTES: u64 = 4 << 10;
+
+/// Every fifth run has small disks, which are equal in a third of these.
+fn disk_rooms(seed: u64, members: u64) -> Vec<u64> {
+    if seed % 5 != 4 {
+        return Vec::new();
+    }
+    let mut rng = Rng::new(seed ^ 0x6469_736b_5f73_697a);
+    let rooms: &[u64] = if rng.chance(33) { &[3] } else { &[3, 4, 8] };
+    (0..members).map(|_| *rng.pick(rooms)).collect()
 }
 
 /// Names of permanent faults, which have no beginning and end.
@@ -294,6 +323,8 @@ impl fmt::Display for Options {
             "  clients     {} with {} operations in all on {} keys, values up to {} bytes; {} watch",
             self.clients, self.operations, self.keys, self.value_bytes, self.watchers
         )?;
+        let sizes: Vec<u64> = (1..=self.members).filter_map(|member| self.disk_bytes(member)).collect();
+        writeln!(f, "  disk sizes  {sizes:?}")?;
         writeln!(f, "  leases      up to {} s; noted every {} ms", self.ttl_max, self.checkpoint_ms)?;
         writeln!(f, "  flags       drawn again at each start: {}", self.varies_flags)?;
         writeln!(f, "  leadership  is avoided by {:?}", self.avoider)?;

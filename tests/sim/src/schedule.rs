@@ -2,11 +2,11 @@
 
 use super::chaos::EFFECTS_MIN;
 use super::process::Process;
-use super::work::{Ask, Outcome};
+use super::work::{Ask, Op, Outcome};
 use super::world::World;
-use super::{TOO_QUIET, avoidance, judge, stats};
-use crate::tested_core::conf::Step;
+use super::{TOO_QUIET, avoidance, judge, overflow, stats};
 use crate::tested_core::effect::RoleKind;
+use crate::tested_core::membership::Step;
 use crate::tested_core::outcome::Error;
 use mechi_proto::etcdserverpb::PutRequest;
 use mechi_proto::mechipb::command::Request;
@@ -47,6 +47,11 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
     world.run(world.now + election * 5)?;
     serve(world)?;
     reconfigure(world)?;
+    // Its clients are refused on purpose.
+    let before_overflow = stats(world);
+    if !world.options.disk_rooms.is_empty() {
+        overflow::run(world)?;
+    }
     quiet(world)?;
     let begun = world.now;
     while let Err(why) = agree(world).and_then(|()| watched(world)) {
@@ -62,7 +67,7 @@ pub(super) fn run(world: &mut World) -> Result<(), String> {
     }
     let stats = stats(world);
     if stats.operations < OPERATIONS_MIN
-        || stats.ok * 100 < stats.operations * OK_PERCENT_MIN
+        || before_overflow.ok * 100 < before_overflow.operations * OK_PERCENT_MIN
         || stats.faults < EFFECTS_MIN
         || stats.watched == 0
     {
@@ -86,10 +91,12 @@ fn converge(world: &mut World) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether too few operations have succeeded only because members were down. The clients then send more.
+/// Whether too few operations have succeeded only because members were down or short of room. The clients then send
+/// more.
 fn downtime_cost_too_much(world: &World) -> bool {
     let stats = stats(world);
-    let stopped = world.ops.iter().filter(|op| op.outcome == Some(Outcome::Refused(Error::Stopped))).count() as u64;
+    let was_stopped = |op: &&Op| matches!(op.outcome, Some(Outcome::Refused(Error::Stopped | Error::NoSpace)));
+    let stopped = world.ops.iter().filter(was_stopped).count() as u64;
     let is_enough_of = |operations: u64| stats.ok * 100 >= operations * OK_PERCENT_MIN;
     world.plan.is_whole() && !is_enough_of(stats.operations) && is_enough_of(stats.operations - stopped)
 }
@@ -116,6 +123,9 @@ fn agree(world: &World) -> Result<(), String> {
         let Some(process) = &node.process else { return Err(format!("{id} is down")) };
         if node.role.leader.map(|leader| leader.0) != Some(leader) {
             return Err(format!("{id} does not follow {leader}: {:?}", node.role));
+        }
+        if process.is_short() {
+            return Err(format!("{id} is short of disk space"));
         }
         let state = &process.state;
         if state.applied_index != last || last != world.ledger.last() {

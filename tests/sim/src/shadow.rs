@@ -1,7 +1,7 @@
 //! A model of a member's log, which follows the records that the log was asked to store, and is compared with it after
 //! each crash.
 
-use crate::tested_core::entry::{Entry, HardState};
+use crate::tested_core::types::entry::{Entry, HardState};
 use crate::tested_core::types::{Index, Term};
 use crate::tested_core::wal::Recovered;
 use crate::tested_core::wal::record::Record;

@@ -3,12 +3,15 @@
 //!
 //! The member is then stopped and opened again as usual, and finds a snapshot that is newer than its log.
 
-use super::machine::{SNAP_DIR, StoreLoss};
+use super::machine::{Machine, SNAP_DIR, StoreLoss};
 use super::network::Link;
+use super::options::STORE_SPARE_BYTES;
 use super::process::{Process, say_io};
+use super::volume::Volume;
 use super::world::{End, Event, World};
 use crate::tested_core::disk;
 use crate::tested_core::disk::sim::SimDisk;
+use crate::tested_core::keeper::bytes_to_install;
 use crate::tested_core::snapshot::manifest::Manifest;
 use crate::tested_core::snapshot::{self, chunk};
 use crate::tested_core::types::{Index, Term};
@@ -32,6 +35,13 @@ impl Fetch {
     /// The transfer of the snapshot at `index` from the process `life` of member `from`.
     pub(super) fn new(from: u64, life: u64, index: Index) -> Self {
         Self { from, life, index, manifest: None, done: 0 }
+    }
+
+    /// Makes room for the rest of the snapshot and for its database; returns whether there is enough.
+    fn make_room(&self, source: &Process, own: &SimDisk, volume: &Volume) -> bool {
+        let Some(manifest) = self.manifest.as_ref().or(source.snapshot_at(self.index)) else { return true };
+        let missing = manifest.chunks[self.done..].iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
+        volume.make_way(own, bytes_to_install(manifest.bytes(), missing, volume.database()) + STORE_SPARE_BYTES)
     }
 
     /// Fetches the next file; returns whether it was the last one, or `None` if it is not available.
@@ -98,8 +108,9 @@ impl World {
                 && !self.network.is_cut(link)
                 && !self.network.is_cut(Link { from: member, to: from })
         });
-        let own = self.nodes[&member].machine.disk.clone();
-        let done = source.map_or(Ok(None), |source| fetch.next(source, &own));
+        let Machine { disk: own, volume, .. } = &self.nodes[&member].machine;
+        let source = source.filter(|source| fetch.make_room(source, own, volume));
+        let done = source.map_or(Ok(None), |source| fetch.next(source, own));
         let done = match done {
             // Without disk space the transfer is canceled, and its files are removed as garbage.
             Err(error) if disk::is_full(&error) => Ok(None),

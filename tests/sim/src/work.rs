@@ -3,7 +3,7 @@
 
 use super::options::Options;
 use super::trace::Done;
-use crate::tested_core::conf;
+use crate::tested_core::membership;
 use crate::tested_core::outcome::{Error, Response};
 use crate::tested_core::types::{Index, LeaseId};
 use bytes::Bytes;
@@ -23,7 +23,7 @@ pub(super) enum Ask {
     Range(pb::RangeRequest),
     KeepAlive(LeaseId),
     /// A request of the operator.
-    Configure(Vec<conf::Step>),
+    Configure(Vec<membership::Step>),
 }
 
 /// The answer to a request.

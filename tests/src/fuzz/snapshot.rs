@@ -7,17 +7,17 @@ use mechi_core::disk::sim::SimDisk;
 use mechi_core::disk::{Disk, File, join};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
-use mechi_core::record::Record;
-use mechi_core::restore;
+use mechi_core::recovery::restore;
 use mechi_core::snapshot;
 use mechi_core::snapshot::build;
 use mechi_core::snapshot::chunk::{self, Chunk};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::entry::Entry;
-use mechi_core::store::mem::MemStore;
+use mechi_core::store::in_memory::MemStore;
 use mechi_core::store::tally::Tally;
 use mechi_core::types::Revision;
+use mechi_core::types::record::Record;
 
 /// The largest number of chunks in one input.
 const CHUNKS_MAX: usize = 6;

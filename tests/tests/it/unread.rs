@@ -1,6 +1,6 @@
 //! Clients that do not read their responses hold a bounded amount of memory, and stall no other client.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::future::join_all;
 use h2::client::{ResponseFuture, SendRequest};
 use mechi_harness::client::revision;
@@ -37,18 +37,57 @@ struct Unread {
 
 async fn unread(server: &Server, path: &str, request: &impl Message) -> Unread {
     let socket = TcpStream::connect(server.endpoint()).await.expect("connects");
-    let (mut send, connection) = h2::client::handshake(socket).await.expect("speaks HTTP/2");
+    let (send, connection) = h2::client::handshake(socket).await.expect("speaks HTTP/2");
     tokio::spawn(connection);
     let mut responses = Vec::new();
     for _ in 0..STREAMS {
-        let head = http::Request::post(format!("http://localhost/etcdserverpb.{path}"));
-        let head = head.header("content-type", "application/grpc").body(()).expect("well formed");
-        send = send.ready().await.expect("takes a call");
-        let (response, mut stream) = send.send_request(head, false).expect("takes a call");
-        stream.send_data(wire::frame(&request.encode_to_vec(), false), true).expect("takes its message");
-        responses.push(response);
+        responses.push(call(&send, path, request).await);
     }
     Unread { send, responses }
+}
+
+async fn call(send: &SendRequest<Bytes>, path: &str, request: &impl Message) -> ResponseFuture {
+    let head = http::Request::post(format!("http://localhost/etcdserverpb.{path}"));
+    let head = head.header("content-type", "application/grpc").body(()).expect("well formed");
+    let mut send = send.clone().ready().await.expect("takes a call");
+    let (response, mut stream) = send.send_request(head, false).expect("takes a call");
+    stream.send_data(wire::frame(&request.encode_to_vec(), false), true).expect("takes its message");
+    response
+}
+
+/// Connects as gRPC's libraries do: an unread stream fills its own window, and not that of the connection.
+async fn connect(server: &Server, stream_window: u32) -> SendRequest<Bytes> {
+    let socket = TcpStream::connect(server.endpoint()).await.expect("connects");
+    socket.set_nodelay(true).expect("it is TCP");
+    let mut builder = h2::client::Builder::new();
+    builder.initial_window_size(stream_window).initial_connection_window_size(1 << 30);
+    let (send, connection) = builder.handshake(socket).await.expect("speaks HTTP/2");
+    tokio::spawn(connection);
+    send
+}
+
+/// The messages of a call that succeeds.
+async fn read_messages<M: Message + Default>(response: ResponseFuture) -> Vec<M> {
+    let read = async {
+        let mut body = response.await.expect("responds").into_body();
+        let mut bytes = Vec::new();
+        while let Some(data) = body.data().await {
+            let data = data.expect("is not reset");
+            body.flow_control().release_capacity(data.len()).expect("it was received");
+            bytes.extend_from_slice(&data);
+        }
+        assert_eq!(body.trailers().await.expect("ends").expect("has trailers")["grpc-status"], "0");
+        Bytes::from(bytes)
+    };
+    let mut bytes = tokio::time::timeout(SOON, read).await.expect("arrives in time");
+
+    let mut messages = Vec::new();
+    while !bytes.is_empty() {
+        bytes.advance(1);
+        let length = bytes.get_u32() as usize;
+        messages.push(M::decode(bytes.split_to(length)).expect("decodes"));
+    }
+    messages
 }
 
 async fn flood(server: &Server, path: &str, request: &impl Message) -> Vec<Unread> {
@@ -133,6 +172,92 @@ async fn a_stalled_client_that_reads_again_gets_every_response() {
         let response = pb::RangeResponse::decode(message).expect("decodes");
         assert_eq!(response.kvs[0].value.len(), LARGE_BYTES);
     }
+}
+
+/// Ranges that take every path of a read: one key, pages, many small values, no values, and other orders.
+fn ranges() -> Vec<pb::RangeRequest> {
+    let list = |key: &'static str, range_end: &'static str| pb::RangeRequest {
+        key: key.into(),
+        range_end: range_end.into(),
+        ..Default::default()
+    };
+    vec![
+        get(),
+        list("large/18", "small0"),
+        pb::RangeRequest { limit: 2, ..list("large/", "large0") },
+        pb::RangeRequest { limit: 900, ..list("small/", "small0") },
+        pb::RangeRequest { keys_only: true, ..list("large/", "small0") },
+        pb::RangeRequest { sort_order: 2, ..list("large/18", "small/0100") },
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_reads_gets_the_same_responses_beside_its_own_unread_streams() {
+    let server = Server::mechi(&["--memory-limit=64MiB"]).started();
+    fill_large(&server).await;
+    let mut client = server.client().await;
+    let small = (0..3_000).map(|n| (format!("small/{n:04}"), Bytes::from(vec![b'v'; n % 200])));
+    wire::put_all(&mut client, small).await.expect("puts");
+
+    for stream_window in [65_535, 9_000] {
+        let send = connect(&server, stream_window).await;
+        let large = pb::RangeRequest { range_end: "large0".into(), ..get() };
+        let mut unread = Vec::new();
+        for (path, request) in [("KV/RangeStream", &large), ("KV/Range", &large), ("KV/Range", &get())] {
+            for _ in 0..10 {
+                unread.push(call(&send, path, request).await.await.expect("each one begins"));
+            }
+        }
+
+        for request in ranges() {
+            let wanted = client.kv.clone().max_decoding_message_size(usize::MAX).range(request.clone()).await;
+            let wanted = wanted.expect("reads").into_inner();
+            let whole: Vec<pb::RangeResponse> = read_messages(call(&send, "KV/Range", &request).await).await;
+            assert!(whole == [wanted.clone()], "{request:?}");
+            if request.sort_order != 0 {
+                continue;
+            }
+
+            let chunks = read_messages::<pb::RangeStreamResponse>(call(&send, "KV/RangeStream", &request).await).await;
+            let mut joined = pb::RangeResponse::default();
+            for chunk in chunks.into_iter().filter_map(|chunk| chunk.range_response) {
+                assert_eq!(joined.header, None, "only the last chunk has a header");
+                joined.merge(&chunk.encode_to_vec()[..]).expect("decodes");
+            }
+            assert!(joined == wanted, "{request:?}");
+        }
+
+        let read = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(get())) };
+        let txn = pb::TxnRequest { success: vec![read], ..Default::default() };
+        let done: Vec<pb::TxnResponse> = read_messages(call(&send, "KV/Txn", &txn).await).await;
+        assert!(done[0].encoded_len() > LARGE_BYTES);
+        assert!(unsent_mib(&server) < BUDGET_MIB / 2, "the unread streams keep to their connection's share");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_kernel_holds_little_for_a_frozen_watcher() {
+    let server = Server::mechi(&["--memory-limit=64MiB"]).started();
+    let socket = TcpStream::connect(server.endpoint()).await.expect("connects");
+    let port = socket.local_addr().expect("it is bound").port();
+    let mut builder = h2::client::Builder::new();
+    builder.initial_window_size(1 << 30).initial_connection_window_size(1 << 30);
+    let (send, mut connection) = builder.handshake::<_, Bytes>(socket).await.expect("speaks HTTP/2");
+    let watch = async { call(&send, "Watch/Watch", &wire::create(wire::prefix("large/"))).await.await };
+    // Nothing polls the connection after this.
+    let _watch = tokio::select! {
+        watch = watch => watch.expect("begins"),
+        ended = &mut connection => panic!("{ended:?}"),
+    };
+    wire::counts(&server.endpoint(), "etcd_debugging_mvcc_watcher_total", 1.0).await;
+
+    fill_large(&server).await;
+    wire::counts(&server.endpoint(), "etcd_debugging_mvcc_slow_watcher_total", 1.0).await;
+    let sockets = std::fs::read_to_string("/proc/net/tcp").expect("the kernel lists its sockets");
+    let mut rows = sockets.lines().map(|line| Vec::from_iter(line.split_whitespace()));
+    let row = rows.find(|row| row[2].ends_with(&format!(":{port:04X}")) && row[3] == "01").expect("it is open");
+    let queued = u64::from_str_radix(&row[4][..8], 16).expect("a number");
+    assert!((1..256 << 10).contains(&queued), "{queued} bytes wait in the member's socket");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

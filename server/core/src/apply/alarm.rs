@@ -2,7 +2,8 @@
 //!
 //! An alarm names the member that has the problem, but it restricts the whole cluster until it is lowered.
 
-use crate::outcome::{Error, Fatal, Response};
+use super::Outcomes;
+use crate::outcome::Fatal;
 use mechi_proto::etcdserverpb as pb;
 use pb::AlarmType;
 use pb::alarm_request::AlarmAction;
@@ -56,11 +57,11 @@ impl Alarms {
         Ok(Self { raised })
     }
 
-    /// Raises, lowers or lists alarms. Returns the response, and whether an alarm has changed.
+    /// Raises, lowers or lists alarms.
     ///
     /// The response lists the alarms concerned, as `Alarm` in etcd's `apply/backend.go` and `api/v3alarm/alarms.go` do.
     /// Raising an alarm lists it even if it was raised already. Lowering one lists it only if it was raised.
-    pub(super) fn apply(&mut self, request: &pb::AlarmRequest) -> (Result<Response, Error>, bool) {
+    pub(super) fn apply(&mut self, request: &pb::AlarmRequest, out: &mut Outcomes) -> pb::AlarmResponse {
         let member_id = request.member_id;
         let action = AlarmAction::try_from(request.action);
         let kind = AlarmType::try_from(request.alarm);
@@ -83,8 +84,8 @@ impl Alarms {
             }
         }
 
-        let response = pb::AlarmResponse { header: Some(pb::ResponseHeader::default()), alarms };
-        (Ok(Response::Alarm(response)), has_changed)
+        out.alarms_changed |= has_changed;
+        pb::AlarmResponse { header: Some(pb::ResponseHeader::default()), alarms }
     }
 }
 
@@ -98,8 +99,9 @@ mod tests {
 
     fn ask(alarms: &mut Alarms, action: AlarmAction, member_id: u64, kind: AlarmType) -> (Vec<u64>, bool) {
         let request = pb::AlarmRequest { action: action.into(), member_id, alarm: kind.into() };
-        let (Ok(Response::Alarm(response)), changed) = alarms.apply(&request) else { panic!("not an alarm answer") };
-        (response.alarms.iter().map(|alarm| alarm.member_id).collect(), changed)
+        let mut out = Outcomes::default();
+        let response = alarms.apply(&request, &mut out);
+        (response.alarms.iter().map(|alarm| alarm.member_id).collect(), out.alarms_changed)
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::types::Index;
 use mechi_proto::mechipb;
 
 /// Applies a `change` of users or roles that leaves all tokens valid.
-pub(super) fn changed(
+pub(super) fn apply_change(
     state: &mut State,
     change: impl FnOnce(&mut Auth) -> Result<(), Error>,
 ) -> Result<Response, Error> {
@@ -21,7 +21,7 @@ pub(super) fn changed(
 }
 
 /// Applies a `change` that deletes the user `name` or replaces its password, and voids that user's tokens.
-pub(super) fn changed_user(
+pub(super) fn apply_credential_change(
     state: &mut State,
     name: &str,
     out: &mut Outcomes,

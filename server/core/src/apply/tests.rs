@@ -2,14 +2,14 @@
 
 use super::*;
 use crate::command::{RequestLimits, check, encode, is_read_only};
-use crate::conf::ConfChange;
-use crate::conf::{Author, Configuration, Step};
 use crate::lessor::deadlines::{Deadlines, Renewal};
+use crate::membership::{AppliedChange, Author, ConfChange, Configuration, Step};
+use crate::outcome::Response;
 use crate::raft::encode_change;
 use crate::store::AllInMemory;
-use crate::types::{MemberId, MonoMillis};
+use crate::types::{LeaseId, MemberId, MonoMillis};
 use goldenscript::{Argument, Command, Context as Line, Runner};
-use mechi_proto::mechipb::{Batch, ClusterInit, Command as Cmd, LeaseExpire, MemberPublish};
+use mechi_proto::mechipb::{ClusterInit, Command as Cmd, LeaseExpire, MemberPublish, command::Request};
 use mechi_proto::mvccpb::KeyValue;
 use pb::compare::TargetUnion;
 use pb::request_op::Request as Op;

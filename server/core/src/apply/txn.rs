@@ -7,7 +7,7 @@
 //! 2. The steps of the plan are checked: their leases, keys and revisions, and then the quota rules.
 //! 3. The steps run. None of them can be refused any more.
 
-use super::check::Before;
+use super::evaluate::Before;
 use super::state::State;
 use super::{Answered, header, kv, quota};
 use crate::lease::Leases;

@@ -73,7 +73,7 @@ macro_rules! declare {
 
 declare! {
     Never, None => HealthCheckRequest, pb::AuthStatusRequest, pb::AuthenticateRequest;
-    // The hub checks each watch of the stream.
+    // The watch hub checks each watch of the stream.
     WithData, None => pb::WatchRequest;
     // The server turns these into reads and writes by the same caller, and those are checked.
     WithData, None => lock::LockRequest, lock::UnlockRequest, election::CampaignRequest, election::ProclaimRequest,
@@ -83,7 +83,7 @@ declare! {
         mechipb::FeatureLevel, mechipb::ClusterReset, mechipb::Join, mechipb::JoinExpire, pb::LeaseCheckpointRequest;
     OnArrival, Some(Access::User) => pb::StatusRequest, pb::MemberListRequest;
     WithData, Some(Access::User) => pb::LeaseGrantRequest;
-    // Each slice of their work is also checked, as a read of its keys.
+    // These work in slices, and each slice is also checked as a read of its keys.
     WithData, Some(Access::User) => SpaceRequest, QuotaListRequest;
     OnArrival, Some(Access::Admin) => pb::HashRequest, pb::HashKvRequest, pb::SnapshotRequest, pb::DefragmentRequest,
         pb::MoveLeaderRequest, pb::DowngradeRequest, pb::MemberAddRequest, pb::MemberRemoveRequest,

@@ -10,9 +10,9 @@
 use super::access::Access;
 use super::users::{Auth, Role, User};
 use super::{Caller, ROOT};
-use crate::key_set::KeySet;
 use crate::lease::Leases;
 use crate::outcome::Error;
+use crate::types::key_set::KeySet;
 use crate::types::{Bound, KeyRange, LeaseId};
 use bytes::Bytes;
 use mechi_proto::authpb::permission::Type;

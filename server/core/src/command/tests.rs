@@ -172,7 +172,7 @@ fn ops_of(inner: BoxedStrategy<Vec<pb::RequestOp>>) -> BoxedStrategy<Vec<pb::Req
 proptest! {
     #[test]
     fn the_duplicate_rule_is_etcds(branch in ops_of(ops_of(ops_of(Just(vec![]).boxed())))) {
-        prop_assert_eq!(intervals::check(&branch), naive(&branch).map(|_| ()));
+        prop_assert_eq!(duplicate_keys::check(&branch), naive(&branch).map(|_| ()));
     }
 }
 
@@ -185,7 +185,7 @@ fn a_long_txn_is_checked_quickly() {
     });
     let puts =
         keys.iter().map(|key| op(Op::RequestPut(pb::PutRequest { key: key.clone().into(), ..Default::default() })));
-    assert_eq!(intervals::check(&deletes.chain(puts).collect::<Vec<_>>()), Ok(()));
+    assert_eq!(duplicate_keys::check(&deletes.chain(puts).collect::<Vec<_>>()), Ok(()));
 }
 
 #[test]

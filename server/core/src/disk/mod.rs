@@ -1,6 +1,6 @@
 //! The disk as the core uses it: files and directories below one root.
 //!
-//! The log and the snapshots are generic over [`Disk`], so the crash images test the production code. The real disk is
+//! The WAL and the snapshots are generic over [`Disk`], so the crash images test the production code. The real disk is
 //! in the server, the simulated one in [`sim`].
 //!
 //! Both give these guarantees after a power cut:
@@ -17,8 +17,8 @@
 use crate::outcome::Fatal;
 use std::io::{self, ErrorKind};
 
-pub mod images;
-pub mod own;
+pub mod crash_images;
+pub mod own_files;
 pub mod sectors;
 pub mod sim;
 
@@ -32,22 +32,38 @@ pub trait Disk: Clone {
     /// An exclusive lock, released when dropped.
     type Lock;
 
-    /// Creates an empty file for reading and writing; errors: `AlreadyExists`.
+    /// Creates an empty file for reading and writing.
+    ///
+    /// # Errors
+    ///
+    /// `AlreadyExists` if the name is taken.
     fn create(&self, path: &str) -> io::Result<Self::File>;
 
-    /// Opens an existing file for reading and writing; errors: `NotFound`.
+    /// Opens an existing file for reading and writing.
+    ///
+    /// # Errors
+    ///
+    /// `NotFound` if there is no such file.
     fn open(&self, path: &str) -> io::Result<Self::File>;
 
-    /// Renames a file, replacing what `to` names; durable after both directories' [`Disk::sync_dir`].
+    /// Renames a file, and replaces any file at `to`. This is durable after a [`Disk::sync_dir`] of both directories.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file's name; durable after [`Disk::sync_dir`].
+    /// Removes a file's name. This is durable after [`Disk::sync_dir`].
     fn unlink(&self, path: &str) -> io::Result<()>;
 
-    /// Creates a directory below an existing one; errors: `AlreadyExists`.
+    /// Creates a directory below an existing one.
+    ///
+    /// # Errors
+    ///
+    /// `AlreadyExists` if the name is taken.
     fn create_dir(&self, path: &str) -> io::Result<()>;
 
-    /// Removes an empty directory; errors: `DirectoryNotEmpty`.
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    ///
+    /// `DirectoryNotEmpty` if it has any name.
     fn remove_dir(&self, path: &str) -> io::Result<()>;
 
     /// Makes the names in a directory durable.
@@ -56,8 +72,11 @@ pub trait Disk: Clone {
     /// Lists the names of files and directories in a directory, ascending.
     fn list(&self, path: &str) -> io::Result<Vec<String>>;
 
-    /// Takes the exclusive lock that the file `path` stands for, creating it; errors: `WouldBlock` if another
-    /// process holds it.
+    /// Takes an exclusive lock on the file at `path`, which it creates if necessary.
+    ///
+    /// # Errors
+    ///
+    /// `WouldBlock` if another process holds the lock.
     fn lock(&self, path: &str) -> io::Result<Self::Lock>;
 
     /// Called often while a large file is made or decoded, so that the server can let other threads run.
@@ -66,19 +85,19 @@ pub trait Disk: Clone {
     /// Drops a synced file from the page cache, so that its next read comes from the disk. Errors are ignored.
     fn uncache(&self, _path: &str) {}
 
-    /// Called when [`own::remove`] cannot delete something, so that the server can log it.
+    /// Called when [`own_files::remove`] cannot delete something, so that the server can log it.
     fn report_failed_cleanup(&self, _error: &io::Error) {}
 }
 
 /// An open file.
 pub trait File {
-    /// Reads into `buffer` from `offset`; returns how much, short only at the end of the file.
+    /// Reads into `buffer` from `offset`. Returns the number of bytes, which is short only at the end of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
 
-    /// Writes all of `bytes` at `offset`; after an error any part of it may have been written.
+    /// Writes all of `bytes` at `offset`. After an error, any part of them may have been written.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
-    /// Makes all bytes and the length durable; after an error nothing may be assumed, and retrying proves nothing.
+    /// Makes all bytes and the length durable. After an error the content is unknown, and a retry proves nothing.
     fn sync(&self) -> io::Result<()>;
 
     /// Returns the length in bytes.
@@ -89,7 +108,11 @@ pub trait File {
         Ok(self.len()? == 0)
     }
 
-    /// Grows the file to `bytes`, zero-filled, with its space reserved; never shrinks. Errors: `StorageFull`.
+    /// Grows the file to `bytes` with zeros, and reserves their space. It never shrinks a file.
+    ///
+    /// # Errors
+    ///
+    /// `StorageFull` if the space is not there.
     fn allocate(&self, bytes: u64) -> io::Result<()>;
 }
 
@@ -108,7 +131,7 @@ pub fn fatal(context: impl Into<String>) -> impl FnOnce(io::Error) -> Fatal {
     |source| Fatal::Io { context: context.into(), source }
 }
 
-/// Reads a whole file; errors: `NotFound`, and those of reading.
+/// Reads a whole file. A missing file or an unreadable sector is an error.
 pub fn read<D: Disk>(disk: &D, path: &str) -> io::Result<Vec<u8>> {
     read_open(&disk.open(path)?)
 }
@@ -120,23 +143,29 @@ pub fn read_open(file: &impl File) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Reads a whole file, with zeros in place of its unreadable sectors; errors: see [`sectors::read_into`].
+/// Reads a whole file, with zeros in place of its unreadable sectors.
+///
+/// # Errors
+///
+/// Those of opening the file, and of [`sectors::read_into`].
 pub fn read_around_holes<D: Disk>(disk: &D, path: &str) -> io::Result<(Vec<u8>, sectors::Holes)> {
     let mut bytes = Vec::new();
     let holes = sectors::read_into(&disk.open(path)?, &mut bytes)?;
     Ok((bytes, holes))
 }
 
-/// Writes a file atomically: temporary name, sync, rename, directory sync.
+/// Replaces a file atomically and durably. It overwrites `<path>.tmp` on the way.
 ///
-/// - Shape: `path` has a parent; `<path>.tmp` is overwritten.
-/// - Errors: the disk's; the old file then still exists, unless the last step failed.
+/// # Errors
+///
+/// Those of the disk. The old file then still exists, unless only the final sync of the directory has failed.
 pub fn write_atomic<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = format!("{path}.tmp");
     remove(disk, &temporary)?;
     let file = disk.create(&temporary)?;
     file.write_at(bytes, 0)?;
     file.sync()?;
+
     disk.rename(&temporary, path)?;
     disk.sync_dir(parent(path))
 }
@@ -151,11 +180,14 @@ pub fn remove<D: Disk>(disk: &D, path: &str) -> io::Result<()> {
 
 /// Creates a directory if it is missing, and makes its name durable either way.
 pub fn ensure_dir<D: Disk>(disk: &D, path: &str) -> io::Result<()> {
-    match disk.create_dir(path) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-        // A killed process may have created an existing one without a sync.
-        _ => disk.sync_dir(parent(path)),
+    if let Err(error) = disk.create_dir(path)
+        && error.kind() != ErrorKind::AlreadyExists
+    {
+        return Err(error);
     }
+
+    // An existing directory is synced too, since a killed process may have created it without a sync.
+    disk.sync_dir(parent(path))
 }
 
 /// The directory part of a path; `""` is the root.

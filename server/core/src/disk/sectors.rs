@@ -11,17 +11,17 @@ use std::ops::Range;
 /// The number of EIO on Linux and macOS.
 const EIO: i32 = 5;
 
-/// The parts of a file that could not be read.
+/// The *holes* of a file: the parts that could not be read.
 #[derive(Debug, Default)]
 pub struct Holes {
-    /// Offsets, ascending.
+    /// Ascending, and not adjacent.
     ranges: Vec<Range<u64>>,
-    sectors: usize,
+    sector_count: usize,
     first_error: Option<io::Error>,
 }
 
 impl Holes {
-    /// Their offsets, ascending.
+    /// The offsets of the holes, ascending.
     pub fn ranges(&self) -> &[Range<u64>] {
         &self.ranges
     }
@@ -36,9 +36,10 @@ impl Holes {
         self.first_error.map_or(Ok(()), Err)
     }
 
+    /// Adds a sector behind all earlier ones. Returns its `error` if the file now has too many.
     fn add(&mut self, sector: Range<u64>, error: io::Error) -> io::Result<()> {
-        self.sectors += 1;
-        if self.sectors > UNREADABLE_SECTORS_MAX {
+        self.sector_count += 1;
+        if self.sector_count > UNREADABLE_SECTORS_MAX {
             return Err(error);
         }
 
@@ -51,57 +52,71 @@ impl Holes {
     }
 }
 
-/// Whether the drive itself has failed. Other errors, such as a lack of permission, say nothing about the data.
+/// Whether the drive has failed to read a sector. Other errors, such as a lack of permission, say nothing about the
+/// data.
 pub fn is_unreadable(error: &io::Error) -> bool {
-    // The disk's errors have the system's text, but no longer its number.
+    // `disk::context` keeps the system's text at the end of an error, but drops its number.
     error.to_string().ends_with(&io::Error::from_raw_os_error(EIO).to_string())
 }
 
 /// Replaces `bytes` with those of an open file, and returns its holes. A buffer that is used again costs no page
 /// faults.
 ///
-/// - Errors: all but the drive's own; those too, if the file has more than [`UNREADABLE_SECTORS_MAX`].
+/// # Errors
+///
+/// Those of reading. An unreadable sector is an error only if the file has more than [`UNREADABLE_SECTORS_MAX`].
 pub fn read_into(file: &impl File, bytes: &mut Vec<u8>) -> io::Result<Holes> {
     let length = usize::try_from(file.len()?).map_err(|_| ErrorKind::FileTooLarge)?;
     bytes.reserve_exact(length.saturating_sub(bytes.len()));
 
+    // The buffer grows in pieces, since no other thread gets the core while megabytes are filled with zeros.
     let mut holes = Holes::default();
     let mut at = 0;
-    // In pieces, since no other thread gets the core while megabytes are filled with zeros.
     while at < length {
         let end = length.min(at + FILE_PIECE_BYTES);
         bytes.resize(end.max(bytes.len()), 0);
-        match read_at(file, &mut bytes[at..end], at as u64, &mut holes)? {
-            0 => break,
-            read => at += read,
+        let read_bytes = read_at(file, &mut bytes[at..end], at as u64, &mut holes)?;
+        if read_bytes == 0 {
+            break;
         }
+        at += read_bytes;
     }
+
     bytes.truncate(at);
     Ok(holes)
 }
 
-/// Like [`File::read_at`], with zeros for the sectors that it adds to `holes`; errors: see [`read_into`].
+/// Like [`File::read_at`], but fills unreadable sectors with zeros, and adds them to `holes`.
+///
+/// # Errors
+///
+/// As for [`read_into`].
 pub fn read_at(file: &impl File, buffer: &mut [u8], offset: u64, holes: &mut Holes) -> io::Result<usize> {
     match file.read_at(buffer, offset) {
-        Err(error) if is_unreadable(&error) => {}
-        read => return read,
+        Err(error) if is_unreadable(&error) => read_by_sector(file, buffer, offset, holes),
+        read => read,
     }
+}
 
+fn read_by_sector(file: &impl File, buffer: &mut [u8], offset: u64, holes: &mut Holes) -> io::Result<usize> {
     let end = file.len()?.clamp(offset, offset + buffer.len() as u64);
-    let mut at = offset;
-    while at < end {
-        let sector = at..end.min((at + 1).next_multiple_of(SECTOR_BYTES as u64));
-        let bytes = &mut buffer[(sector.start - offset) as usize..(sector.end - offset) as usize];
-        match file.read_at(bytes, at) {
-            Ok(read) if read < bytes.len() => return Ok((at - offset) as usize + read),
+
+    let mut start = offset;
+    while start < end {
+        let sector_end = end.min((start + 1).next_multiple_of(SECTOR_BYTES as u64));
+        let filled_bytes = (start - offset) as usize;
+        let sector = &mut buffer[filled_bytes..(sector_end - offset) as usize];
+
+        match file.read_at(sector, start) {
+            Ok(read_bytes) if read_bytes < sector.len() => return Ok(filled_bytes + read_bytes),
             Ok(_) => {}
             Err(error) if is_unreadable(&error) => {
-                bytes.fill(0);
-                holes.add(sector.clone(), error)?;
+                sector.fill(0);
+                holes.add(start..sector_end, error)?;
             }
             Err(error) => return Err(error),
         }
-        at = sector.end;
+        start = sector_end;
     }
     Ok((end - offset) as usize)
 }

@@ -1,17 +1,16 @@
 //! Enforces the bounds on a member's files that docs/operate/sizing.md states: a fixed part plus a multiple of the peak
 //! of the live data, for all files and for the WAL alone.
 //!
-//! The keeper reports how many bytes of entries still fit, and the member's throttle spends them ever more slowly. Near
-//! the bound the keeper frees all that it can, without pauses.
+//! The keeper reports how many bytes of entries still fit, below the bounds and into the disk's
+//! [free space](super::free_space). The member's throttle spends them ever more slowly. Near a bound the keeper frees
+//! all that it can, without pauses.
 
 use super::{Event, Host, Keeper, Usage};
 use crate::disk::Disk;
-use crate::limits::{DISK_LIVE_MULTIPLE, WAL_LIVE_MULTIPLE};
+use crate::input::Room;
+use crate::limits::{BALLAST_BYTES_USUAL, DISK_COPIES, DISK_LIVE_MULTIPLE, WAL_LIVE_MULTIPLE};
 use crate::snapshot::manifest::Manifest;
 use std::time::Duration;
-
-/// A byte of an entry may take this many on disk: in the WAL, in the database, and in the next snapshot.
-const COPIES: u64 = 3;
 
 /// The files are near their bound if less than this part of it (1/n) is left.
 const NEAR_FRACTION: u64 = 10;
@@ -29,7 +28,7 @@ pub(super) struct DiskBound {
     /// The most live bytes so far.
     peak: u64,
     /// The last report, and its time.
-    reported: Option<(u64, Duration)>,
+    reported: Option<(Room, Duration)>,
 }
 
 impl DiskBound {
@@ -40,7 +39,7 @@ impl DiskBound {
 }
 
 /// What is left of the bounds.
-pub(super) struct Room {
+pub(super) struct Left {
     /// Bytes of entries that may still be appended.
     writable: u64,
     /// Whether one of the two bounds is near.
@@ -50,7 +49,7 @@ pub(super) struct Room {
 }
 
 impl<D: Disk> Keeper<D> {
-    pub(super) fn room(&mut self, host: &impl Host, usage: &Usage) -> Room {
+    pub(super) fn left_of_bounds(&mut self, host: &impl Host, usage: &Usage) -> Left {
         // Revisions that an open view keeps from the sweep count as live: a slow reader must not stop writes.
         let held = if self.sweeping.is_held_back { usage.unreclaimed } else { 0 };
         self.bound.peak = self.bound.peak.max(usage.live + held);
@@ -68,23 +67,34 @@ impl<D: Disk> Keeper<D> {
         };
         let database = host.catalog().disk_bytes_max() + usage.unflushed;
         let wal = host.wal_bytes() + self.policy.disk_spare_bytes;
-        let all_left = all_max.saturating_sub(wal + kept + next - removable + database + database / 8);
+        let ballast = self.policy.ballast_for(self.bound.peak).saturating_sub(BALLAST_BYTES_USUAL);
+        let all_left = all_max.saturating_sub(wal + ballast + kept + next - removable + database + database / 8);
         let wal_left = wal_max.saturating_sub(wal);
-        Room {
-            writable: (all_left / COPIES).min(wal_left),
+        Left {
+            writable: (all_left / DISK_COPIES).min(wal_left),
             is_near: all_left < all_max / NEAR_FRACTION || wal_left < wal_max / NEAR_FRACTION,
             lacks_third_snapshot: all_left.saturating_sub(removable) < all_max / NEAR_FRACTION,
         }
     }
 
     /// Tells the member how much it may write. `is_reclaiming` says that work is under way which will free space.
-    pub(super) fn report_writable(&mut self, host: &impl Host, is_idle: bool, is_reclaiming: bool) {
+    pub(super) fn report_room(&mut self, host: &impl Host, is_idle: bool, is_reclaiming: bool) {
+        let usage = self.sizes(host);
         let least = if is_reclaiming { 0 } else { self.policy.segment_bytes / STUCK_FRACTION };
-        let (writable, now) = (self.room(host, &self.sizes(host)).writable.max(least), host.now());
-        let interval = |last| if is_idle && writable == last { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL };
-        if self.bound.reported.is_none_or(|(last, at)| now >= at + interval(last) || writable < last - last / 4) {
-            self.bound.reported = Some((writable, now));
-            host.report(Event::Writable(writable));
+        let below_bounds = self.left_of_bounds(host, &usage).writable.max(least);
+        let now = host.now();
+        let free = self.free_room(host, &usage, is_reclaiming, now);
+        let room = Room { writable: free.writable.min(below_bounds), ..free };
+
+        let is_due = |(last, at): (Room, Duration)| {
+            let is_same = is_idle && room.writable == last.writable;
+            now >= at + if is_same { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL }
+                || room.writable < last.writable - last.writable / 4
+                || room.is_short != last.is_short
+        };
+        if self.bound.reported.is_none_or(is_due) {
+            self.bound.reported = Some((room, now));
+            host.report(Event::Room(room));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Appends changes to the database, and makes checkpoints.
 
+use super::free_space::stored;
 use super::{Event, Host, Keeper, Usage};
 use crate::disk::Disk;
 use crate::flush::Flush;
@@ -49,7 +50,11 @@ impl<D: Disk> Keeper<D> {
                 let catalog = host.catalog();
                 catalog.wants_checkpoint() || self.repairs.generations.iter().any(|id| catalog.is_open(*id))
             };
-            if !(self.is_flush_due(host, usage) || with_checkpoint) || !self.begin_flush(host, with_checkpoint) {
+            // The ballast is for a checkpoint, which frees space, and is not spent on records that a sweep removes.
+            let is_swept = usage.unreclaimed == 0 || self.sweeping.is_held_back;
+            let may_use_ballast = with_checkpoint && is_swept;
+            let is_due = self.is_flush_due(host, usage) || with_checkpoint;
+            if !is_due || !self.begin_flush(host, with_checkpoint, may_use_ballast) {
                 return Ok(false);
             }
         }
@@ -63,7 +68,6 @@ impl<D: Disk> Keeper<D> {
 
     fn is_flush_due(&mut self, host: &impl Host, usage: &Usage) -> bool {
         if !usage.is_dirty {
-            host.report(Event::NothingToFlush);
             return false;
         }
         let now = host.now();
@@ -73,14 +77,14 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Begins a flush if the disk has room for it; returns whether it has.
-    fn begin_flush(&mut self, host: &impl Host, with_checkpoint: bool) -> bool {
-        let unflushed = host.state().mvcc.unflushed_bytes();
-        self.flushing.lacks_room = !host.has_room(unflushed);
+    fn begin_flush(&mut self, host: &impl Host, with_checkpoint: bool, may_use_ballast: bool) -> bool {
+        let bytes = stored(host.state().mvcc.unflushed_bytes());
+        let has_room = if may_use_ballast { self.make_way(host, bytes) } else { self.fits(host, bytes) };
+        self.flushing.lacks_room = !has_room;
         if self.flushing.lacks_room {
             self.snapshotting.wanted_at = None;
             return false;
         }
-        host.report(Event::FlushBegins);
         let state = host.state();
         self.flushing.flush = Some(Flush::begin(&state.mvcc, with_checkpoint.then(|| state.to_meta())));
         (self.flushing.dirty_since, self.flushing.has_flushed_or_swept) = (None, true);
@@ -90,6 +94,12 @@ impl<D: Disk> Keeper<D> {
     /// Writes one slice of the flush in progress. Returns its checkpoint once that is committed.
     fn flush_slice(&mut self, host: &impl Host) -> Result<Option<Checkpoint>, Fatal> {
         let Some(mut flush) = self.flushing.flush.take() else { return Ok(None) };
+        // Another program has taken the space. The flush cannot wait for more, since no sweep runs meanwhile.
+        if host.free_space().data.is_some_and(|free| free < self.policy.store_spare_bytes / 2) {
+            flush.cut_short();
+            self.give_up_ballast(host, 0);
+        }
+
         let (store, began) = (host.store(), host.now());
         let slice = flush.slice(&host.state().mvcc);
         if let Some(entries) = slice {
@@ -108,7 +118,6 @@ impl<D: Disk> Keeper<D> {
         }
         host.report(Event::Written(host.now() - began));
         host.with_mvcc(|mvcc| mvcc.set_flushed(revision));
-        host.report(Event::Flushed);
         Ok(checkpoint)
     }
 
@@ -121,7 +130,7 @@ impl<D: Disk> Keeper<D> {
         if self.is_flushing() {
             return Ok(None);
         }
-        self.begin_flush(host, true);
+        self.begin_flush(host, true, false);
         Ok(self.finish_flush(host, deadline)?.map(|checkpoint| checkpoint.meta.applied_index))
     }
 

@@ -1,6 +1,8 @@
 //! What the keeper needs of the member around it, and what it reports.
 
+use super::FreeSpace;
 use crate::apply::state::State;
+use crate::input::Room;
 use crate::mvcc::Mvcc;
 use crate::outcome::Fatal;
 use crate::snapshot::Damage;
@@ -44,11 +46,14 @@ pub trait Host {
     /// Bytes of WAL since the newest snapshot, which is at `index`.
     fn wal_bytes_since(&self, index: Index) -> u64;
 
-    /// Whether the disk has room for so many more bytes of records.
-    fn has_room(&self, bytes: u64) -> bool;
+    /// Measures the free space of the member's disks.
+    fn free_space(&self) -> FreeSpace;
 
-    /// Whether the disk is almost full.
-    fn is_disk_tight(&self) -> bool;
+    /// Grows or shrinks the ballast to so many `bytes`. Returns false only if the disk says that it is full.
+    fn resize_ballast(&self, bytes: u64) -> bool;
+
+    /// Deletes the files that are kept only for operators, such as a database that was set aside.
+    fn delete_evidence(&self);
 
     /// Whether another thread may have deleted an older snapshot to free space.
     fn may_have_deleted_snapshots(&self) -> bool;
@@ -66,14 +71,8 @@ pub trait Host {
 /// What the keeper has done, or asks for.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// No change waits for a flush.
-    NothingToFlush,
-    /// A flush of all changes so far begins.
-    FlushBegins,
     /// A write to the database took this long.
     Written(Duration),
-    /// The flush is complete.
-    Flushed,
     /// A slice of a merge was copied.
     Merged,
     /// A slice of a sweep has removed revisions from the index.
@@ -120,6 +119,13 @@ pub enum Event<'a> {
     Unrepairable(&'a str, &'a io::Error),
     /// This file is repaired.
     Repaired(&'a str),
-    /// The host must pass this to the member as [`Input::Writable`](crate::input::Input::Writable).
-    Writable(u64),
+    /// The member begins or ends to refuse growth for lack of disk space.
+    Short {
+        /// Whether it refuses from now on.
+        is_short: bool,
+        /// The measurement that has decided it.
+        space: FreeSpace,
+    },
+    /// The host must pass this to the member as [`Input::Room`](crate::input::Input::Room).
+    Room(Room),
 }

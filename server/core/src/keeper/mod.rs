@@ -8,6 +8,8 @@
 mod host;
 mod pacing;
 mod policy;
+mod free_space;
+mod ballast;
 mod disk_bound;
 mod flushing;
 mod snapshots;
@@ -16,6 +18,7 @@ mod sweeping;
 mod merging;
 mod caching;
 
+pub use free_space::{FreeSpace, bytes_to_grow, bytes_to_install};
 pub use host::{Event, Host};
 pub use pacing::Pause;
 pub use policy::{MemoryBudget, Policy};
@@ -24,9 +27,11 @@ use crate::disk::Disk;
 use crate::outcome::Fatal;
 use crate::snapshot::manifest::Manifest;
 use crate::types::Index;
+use ballast::Ballast;
 use caching::Caching;
 use disk_bound::DiskBound;
 use flushing::Flushing;
+use free_space::{Pressure, Shortage};
 use repairs::Repairs;
 use snapshots::Snapshotting;
 use std::time::Duration;
@@ -85,9 +90,13 @@ pub struct Keeper<D> {
     snapshotting: Snapshotting<D>,
     sweeping: Sweeping,
     merge_pause: Pause,
+    /// The last merge that was due has found no room on the disk.
+    merge_lacks_room: bool,
     caching: Caching,
     repairs: Repairs,
     bound: DiskBound,
+    shortage: Shortage,
+    ballast: Ballast,
 }
 
 /// The measurements at the beginning of a step.
@@ -109,6 +118,9 @@ struct Usage {
     is_idle: bool,
     /// The files are near their [bound](disk_bound).
     is_near_bound: bool,
+    /// The disk's free space, and what follows from it.
+    space: FreeSpace,
+    pressure: Pressure,
     /// The first flush after the start waits for the sweep.
     sweeps_first: bool,
     /// A caller, a peer or the flush waits, or memory or disk space runs short: the keeper must not pause.
@@ -126,9 +138,12 @@ impl<D: Disk> Keeper<D> {
             snapshotting: Snapshotting::default(),
             sweeping: Sweeping::new(&policy),
             merge_pause: Pause::default(),
+            merge_lacks_room: false,
             caching: Caching::new(&policy),
             repairs: Repairs::default(),
             bound: DiskBound::new(&snapshots),
+            shortage: Shortage::default(),
+            ballast: Ballast::default(),
             files,
             policy,
             snapshots,
@@ -140,6 +155,8 @@ impl<D: Disk> Keeper<D> {
     /// - Errors: the member's state or disk can no longer be trusted.
     pub fn step(&mut self, host: &impl Host, awaited: Awaited) -> Result<Step, Fatal> {
         let usage = self.measure(host, awaited);
+        self.economize(host, &usage);
+        self.probe_disk(host, &usage);
         self.plan_snapshot(host, &usage, awaited.snapshot);
         let mut has_more = self.step_flush(host, &usage)?;
         self.finish_repairs(host, &usage)?;
@@ -151,7 +168,8 @@ impl<D: Disk> Keeper<D> {
         has_more |= self.step_merge(host, &usage, swept.is_complete)?;
         let is_reclaiming = has_more || !swept.is_complete || self.snapshotting.is_building();
         has_more |= self.step_cache(host, &usage)?;
-        self.report_writable(host, usage.is_idle, is_reclaiming);
+        self.tend_ballast(host, &usage, is_reclaiming);
+        self.report_room(host, usage.is_idle, is_reclaiming);
         let now = host.now();
         let pauses = [&self.snapshotting.pause, &self.sweeping.pause, &self.caching.pause, &self.merge_pause];
         let is_done = usage.is_idle && !usage.is_dirty && !is_reclaiming && self.caching.is_at_rest(host);
@@ -187,6 +205,11 @@ impl<D: Disk> Keeper<D> {
         self.snapshots.last().map_or(0, Manifest::index)
     }
 
+    /// Changes the memory budget. The next step evicts what exceeds it.
+    pub fn set_budget(&mut self, budget: MemoryBudget) {
+        self.policy.budget = budget;
+    }
+
     /// The memory budget in force, which allows for an index that cannot be evicted.
     pub fn budget(&self) -> MemoryBudget {
         self.policy.budget.above(self.caching.floor)
@@ -199,14 +222,16 @@ impl<D: Disk> Keeper<D> {
             self.applied = (usage.applied, now);
         }
         usage.is_idle = now >= self.applied.1 + self.policy.idle_after;
-        usage.is_near_bound = self.room(host, &usage).is_near;
+        usage.is_near_bound = self.left_of_bounds(host, &usage).is_near;
+        usage.space = host.free_space();
+        usage.pressure = self.headroom(host, &usage, usage.space).pressure;
         usage.is_overdue = self.is_snapshot_overdue(&usage);
         usage.sweeps_first = self.sweeps_first(host, &usage);
         usage.is_urgent = awaited.is_any
             || usage.sweeps_first
             || self.is_peer_waiting()
             || usage.is_near_bound
-            || host.is_disk_tight()
+            || usage.pressure >= Pressure::Tight
             || usage.resident > self.budget().limit;
         usage
     }

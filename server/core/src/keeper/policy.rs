@@ -36,6 +36,16 @@ pub struct Policy {
     pub disk_fixed_bytes: u64,
     /// The part of that which the keeper does not see coming: the ballast, small files, and the WAL's next segment.
     pub disk_spare_bytes: u64,
+    /// Bytes of a full generation while the database is small; the host passes it to its catalog.
+    pub generation_bytes: u64,
+    /// Free bytes that a write to the database needs beside its records.
+    pub store_spare_bytes: u64,
+    /// Free bytes that growth leaves for the WAL's next segments, for entries under way, and for deletes.
+    pub upkeep_bytes: u64,
+    /// The smallest and the largest size of the ballast.
+    pub ballast_bytes: (u64, u64),
+    /// How long writes wait for disk space before growth is refused.
+    pub patience: Duration,
 }
 
 impl Default for Policy {
@@ -56,11 +66,60 @@ impl Default for Policy {
             segment_bytes: limits::WAL_SEGMENT_BYTES,
             disk_fixed_bytes: limits::DISK_FIXED_BYTES,
             disk_spare_bytes: limits::WAL_SEGMENT_BYTES * 3 + limits::FLUSH_BYTES,
+            generation_bytes: limits::GENERATION_BYTES_MIN,
+            store_spare_bytes: limits::STORE_SPARE_BYTES,
+            upkeep_bytes: upkeep_bytes(limits::WAL_SEGMENT_BYTES),
+            ballast_bytes: (limits::BALLAST_BYTES_MIN, limits::GENERATION_BYTES_MAX),
+            patience: limits::DISK_PATIENCE,
         }
     }
 }
 
+/// A new segment also makes the WAL allocate its reserve anew.
+fn upkeep_bytes(segment_bytes: u64) -> u64 {
+    (limits::WAL_RESERVE_SEGMENTS as u64 + 1) * segment_bytes
+        + limits::STORE_SPARE_BYTES
+        + limits::ENTRY_BYTES_MAX as u64
+}
+
 impl Policy {
+    /// The thresholds for a disk of `total` bytes, if it has a size, and a WAL with segments of `segment_bytes`.
+    ///
+    /// On a small disk, flushes and generations are small enough for its ballast.
+    pub fn for_disk(total: Option<u64>, segment_bytes: u64) -> Self {
+        let usual = Self::default();
+        let (least, most) = usual.ballast_bytes;
+        let most = total.map_or(most, |total| (total / limits::BALLAST_DISK_FRACTION).clamp(2 * least, most));
+        // The smallest disks would have no room for data beside the ballast.
+        let most = total.map_or(most, |total| most.min(total / 8));
+        Self {
+            flush_bytes: usual.flush_bytes.min(most.max(least) / 4),
+            generation_bytes: usual.generation_bytes.min(most.max(least) / 2),
+            segment_bytes,
+            upkeep_bytes: total.map_or(u64::MAX, |total| total / 8).min(upkeep_bytes(segment_bytes)),
+            ballast_bytes: (least, most),
+            ..usual
+        }
+    }
+
+    /// The ballast's size with `live` bytes of data: enough to copy all of them, or the largest generation.
+    pub(super) fn ballast_for(&self, live: u64) -> u64 {
+        let (least, most) = self.ballast_bytes;
+        let for_merges = (live / limits::GENERATION_FRACTION).max(limits::BALLAST_BYTES_USUAL);
+        let bytes = live.saturating_add(least).min(for_merges).next_multiple_of(self.ballast_step());
+        bytes.min(most - most % self.ballast_step())
+    }
+
+    /// A short wait for the disk's free space to change.
+    pub(super) fn moment(&self) -> Duration {
+        self.patience / 8
+    }
+
+    /// The ballast's size is a multiple of this.
+    pub(super) fn ballast_step(&self) -> u64 {
+        self.store_spare_bytes / 2
+    }
+
     /// The WAL that grows between two snapshots of `live` bytes.
     pub(super) fn log_between(&self, live: u64) -> u64 {
         (live / limits::SNAPSHOT_LOG_FRACTION).max(self.snapshot_log_bytes)
@@ -125,6 +184,13 @@ mod tests {
         for live in [280 * MIB, 400 * MIB, 450 * MIB, 1 << 30, 4 << 30, 100 << 30] {
             assert!(most(live) < 8, "{} halves of {} MiB", most(live), live / MIB);
         }
+    }
+
+    #[test]
+    fn the_ballast_grows_with_the_data_up_to_a_part_of_the_disk() {
+        let ballast = |disk: u64, live: u64| Policy::for_disk(Some(disk * MIB), MIB).ballast_for(live * MIB) / MIB;
+        assert_eq!([0, 3, 100, 1_024, 10_240].map(|live| ballast(102_400, live)), [4, 7, 64, 128, 256]);
+        assert_eq!([16, 100, 256, 2_048].map(|disk| ballast(disk, 100)), [2, 8, 16, 64]);
     }
 
     #[test]

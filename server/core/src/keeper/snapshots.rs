@@ -1,7 +1,9 @@
 //! Takes snapshots from checkpoints of the database, and removes old ones.
 
-use super::{Event, Files, Host, Keeper, Pause, Usage};
+use super::free_space::stored;
+use super::{Event, Files, Host, Keeper, Pause, Pressure, Usage};
 use crate::disk::{self, Disk};
+use crate::limits::{SNAPSHOT_CHUNK_BYTES, STORE_SLICE_BYTES};
 use crate::outcome::Fatal;
 use crate::snapshot::build::Builder;
 use crate::snapshot::manifest::Manifest;
@@ -15,8 +17,8 @@ use std::time::Duration;
 /// A snapshot waits for merges until the WAL has this multiple of the size that triggers it.
 const MERGE_DELAY: u64 = 3;
 
-/// On a disk that is almost full, a snapshot is taken for this part of a segment of WAL (1/n).
-const TIGHT_LOG_FRACTION: u64 = 8;
+/// On a tight disk, a snapshot is taken once this part of the live data (1/n) was deleted since the last one.
+const TIGHT_DELETED_FRACTION: u64 = 8;
 
 /// The pause after a slice of a snapshot, as a multiple of the slice's time, so that members on the same machine or
 /// with few cores can serve. There is none if the snapshot is overdue.
@@ -33,6 +35,8 @@ pub(super) struct Snapshotting<D> {
     pub(super) wanted_at: Option<Index>,
     /// The snapshot in progress, and when it began.
     builder: Option<(Builder<D>, Duration)>,
+    /// The bytes that it was expected to write.
+    expected_bytes: u64,
     /// When the last attempt failed, and whether a full disk was the cause.
     failed: Option<(Duration, bool)>,
     /// A peer needs a snapshot that reaches this index.
@@ -45,13 +49,26 @@ pub(super) struct Snapshotting<D> {
 impl<D> Default for Snapshotting<D> {
     fn default() -> Self {
         let pause = Pause::default();
-        Self { wanted_at: None, builder: None, failed: None, needed_by_peer: 0, log_between: None, pause }
+        Self {
+            wanted_at: None,
+            builder: None,
+            expected_bytes: 0,
+            failed: None,
+            needed_by_peer: 0,
+            log_between: None,
+            pause,
+        }
     }
 }
 
 impl<D: Disk> Snapshotting<D> {
     pub(super) fn is_building(&self) -> bool {
         self.builder.is_some()
+    }
+
+    /// Bytes that the snapshot in progress has written.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.builder.as_ref().map_or(0, |(builder, _)| builder.written_bytes())
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -80,7 +97,7 @@ impl<D: Disk> Keeper<D> {
     pub(super) fn is_snapshot_overdue(&self, usage: &Usage) -> bool {
         let (trigger, minimum) = (self.policy.log_between(usage.live), self.policy.snapshot_log_bytes);
         let late = trigger.saturating_add(trigger / 4).max(minimum.saturating_add(minimum / 2));
-        usage.is_near_bound || usage.log_since >= late && !usage.is_idle
+        usage.is_near_bound || usage.pressure == Pressure::Exhausted || usage.log_since >= late && !usage.is_idle
     }
 
     /// Decides whether the next checkpoint becomes a snapshot. Callers wait for one that reaches `awaited`.
@@ -91,15 +108,28 @@ impl<D: Disk> Keeper<D> {
         let is_wanted = usage.applied > newest && (is_needed || is_due())
             || usage.applied > 0 && self.repairs.is_due(usage.applied);
         // A snapshot in progress may be enough: whether another is needed is decided when it has ended.
-        if is_wanted && !self.snapshotting.is_building() && self.may_retry(host, usage) {
+        if !is_wanted || self.snapshotting.is_building() || !self.may_retry(host) {
+            return;
+        }
+
+        // The removal of the older snapshot comes first, and may make the room.
+        let has_room = usage.pressure == Pressure::None
+            || self.snapshots.len() > 1
+            || self.could_fit(host, self.unshared_bytes(host, usage) + stored(usage.unflushed));
+        if has_room {
             self.snapshotting.wanted_at.get_or_insert(usage.applied);
+        } else {
+            self.flushing.lacks_room = true;
         }
     }
 
-    fn may_retry(&self, host: &impl Host, usage: &Usage) -> bool {
+    fn may_retry(&self, host: &impl Host) -> bool {
         self.snapshotting.failed.is_none_or(|(at, was_full)| {
             let (since, pause) = (host.now() - at, self.policy.retry_pause);
-            since >= pause || was_full && since >= pause / FULL_RETRY_FRACTION && host.has_room(usage.live)
+            since >= pause
+                || was_full
+                    && since >= pause / FULL_RETRY_FRACTION
+                    && self.could_fit(host, self.snapshotting.expected_bytes)
         })
     }
 
@@ -123,10 +153,25 @@ impl<D: Disk> Keeper<D> {
 
     /// Whether a new snapshot would free much space on a disk that is almost full: by the WAL that is trimmed after it,
     /// or because much was deleted since the last one.
-    fn frees_space(&self, host: &impl Host, &Usage { live, log_since, .. }: &Usage) -> bool {
+    fn frees_space(&self, host: &impl Host, usage: &Usage) -> bool {
+        let log_min = match usage.pressure {
+            Pressure::None => return false,
+            Pressure::Tight | Pressure::Pressed => self.tight_log_bytes(usage),
+            Pressure::Exhausted => self.policy.segment_bytes,
+        };
         let held = self.snapshots.last().map_or(0, |manifest| manifest.tally.bytes);
-        let log_min = (self.policy.segment_bytes / TIGHT_LOG_FRACTION).max(live / 8);
-        host.is_disk_tight() && (log_since >= log_min || held > live.saturating_add(live / 8))
+        let deleted = held.saturating_sub(usage.live);
+        if usage.log_since < log_min && deleted <= usage.live / TIGHT_DELETED_FRACTION {
+            return false;
+        }
+
+        // The snapshot would copy what is not swept yet, and no merge runs during it.
+        let awaits_sweep = usage.unreclaimed > usage.live / TIGHT_DELETED_FRACTION && !self.sweeping.is_held_back;
+        let catalog = host.catalog();
+        let dead: u64 = catalog.generations().map(Generation::dead_bytes).sum();
+        let can_merge = !self.merge_lacks_room && catalog.wants_merge(true, &self.repairs.generations);
+        let awaits_merge = can_merge && dead > usage.log_since;
+        !awaits_sweep && !awaits_merge
     }
 
     /// Bytes of WAL since the oldest snapshot.
@@ -143,6 +188,7 @@ impl<D: Disk> Keeper<D> {
         (self.snapshotting.wanted_at, self.snapshotting.failed) = (None, None);
         self.restore_folder(&self.files.snapshots);
         self.make_room(host, usage)?;
+        self.snapshotting.expected_bytes = self.unshared_bytes(host, &self.sizes(host));
         self.repairs.snapshot_begins(checkpoint.meta.applied_index);
         host.report(Event::SnapshotBegins);
         let Files { disk, snapshots, member, .. } = &self.files;
@@ -158,7 +204,14 @@ impl<D: Disk> Keeper<D> {
             return Ok(false);
         }
         let Some((mut builder, since)) = self.snapshotting.builder.take() else { return Ok(false) };
-        let stepped = builder.step(host.store());
+        // The database must never find the disk full, so the snapshot ends before its next chunk would fill it.
+        let remaining = self.snapshotting.expected_bytes.saturating_sub(builder.written_bytes());
+        let next = remaining.min((SNAPSHOT_CHUNK_BYTES + STORE_SLICE_BYTES) as u64);
+        let flush = if self.is_flushing() { stored(usage.unflushed) } else { 0 };
+        let stepped = match self.make_way(host, next + flush) {
+            true => builder.step(host.store()),
+            false => Err(Error::Full(ErrorKind::StorageFull.into())),
+        };
         builder.take_damaged().into_iter().for_each(|damage| self.replaced_by_builder(host, damage));
         let now = host.now();
         self.snapshotting.pause.end();
@@ -180,7 +233,7 @@ impl<D: Disk> Keeper<D> {
             Ok(manifest) => {
                 let ended = host.now();
                 host.report(Event::SnapshotDurable { manifest: &manifest, took: ended - since, commit: ended - now });
-                self.snapshot_made(host, manifest)?;
+                self.snapshot_made(host, manifest, usage.pressure)?;
             }
             Err(Error::Fatal(error)) => self.snapshot_failed(host, error)?,
             Err(Error::Full(error)) => {
@@ -219,7 +272,8 @@ impl<D: Disk> Keeper<D> {
     fn make_room(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
         if let [older, newest] = &self.snapshots[..] {
             let used = older.bytes() + 2 * newest.bytes() + self.kept_log(host, usage);
-            if !self.policy.keeps_older(used, 0, usage.live) || self.room(host, usage).lacks_third_snapshot {
+            let may_keep = self.policy.keeps_older(used, 0, usage.live) && usage.pressure == Pressure::None;
+            if !may_keep || self.left_of_bounds(host, usage).lacks_third_snapshot {
                 self.remove_older(host)?;
             }
         }
@@ -230,9 +284,11 @@ impl<D: Disk> Keeper<D> {
     /// Removes the older snapshot and its WAL if space is short: while writes are refused or wait, there may never be
     /// another snapshot that does it.
     pub(super) fn free_older(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
-        let is_short = usage.is_near_bound || host.is_disk_tight();
-        let may_remove =
-            self.snapshots.len() > 1 && !self.snapshotting.is_building() && !self.repairs.is_due(Index::MAX);
+        let is_short = usage.is_near_bound || usage.pressure >= Pressure::Tight;
+        // An earlier process may have ended before its trim, or have installed a peer's snapshot.
+        let has_older =
+            self.snapshots.len() > 1 || self.snapshots.len() == 1 && self.snapshotting.log_between.is_none();
+        let may_remove = has_older && !self.snapshotting.is_building() && !self.repairs.is_due(Index::MAX);
         if is_short && may_remove { self.remove_older(host) } else { Ok(()) }
     }
 
@@ -248,7 +304,7 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Keeps the new snapshot and, if the disk has room and nothing is damaged, the one before; removes all others.
-    fn snapshot_made(&mut self, host: &impl Host, manifest: Manifest) -> Result<(), Fatal> {
+    fn snapshot_made(&mut self, host: &impl Host, manifest: Manifest, pressure: Pressure) -> Result<(), Fatal> {
         let (live, log) = (host.state().mvcc.live_bytes(), host.wal_bytes_since(self.snapshot_index()));
         let used: u64 = self.snapshots.last().map_or(0, Manifest::bytes) + manifest.bytes() + log;
         self.snapshotting.log_between = Some(log);
@@ -258,7 +314,8 @@ impl<D: Disk> Keeper<D> {
         self.snapshots.retain(|older| older.index() < manifest.index());
         self.snapshots.push(manifest);
         let is_repair = self.repairs.is_building();
-        let keep = if self.policy.keeps_older(used, self.policy.log_between(live), live) && !is_repair { 2 } else { 1 };
+        let has_room = pressure == Pressure::None && self.policy.keeps_older(used, self.policy.log_between(live), live);
+        let keep = if has_room && !is_repair { 2 } else { 1 };
         self.snapshots.drain(..self.snapshots.len().saturating_sub(keep));
         self.collect_garbage(host)?;
         if let (Some(oldest), Some(manifest)) = (self.snapshots.first(), self.snapshots.last()) {

@@ -70,11 +70,18 @@ struct Clearing {
     keep_alives: Vec<Token>,
 }
 
-/// A keep-alive and its outcome: the lease's new time to live in seconds, or 0 if there is no such lease.
-pub(crate) type Renewed = (Token, Result<i64, Error>);
+/// A keep-alive and its outcome.
+pub(crate) struct Renewed {
+    pub(crate) token: Token,
+    /// The lease's new time to live in seconds, or 0 if there is no such lease.
+    pub(crate) outcome: Result<i64, Error>,
+}
 
-/// A command that the member itself proposes, and its id.
-pub(crate) type OwnCommand = (u64, Request);
+/// A command that the member itself proposes.
+pub(crate) struct OwnCommand {
+    pub(crate) id: u64,
+    pub(crate) request: Request,
+}
 
 impl Lessor {
     /// Makes an idle lessor with the leases of the applied state.
@@ -172,11 +179,11 @@ impl Lessor {
     /// Gives an id to a command that this member proposes itself.
     pub(crate) fn own_command(&mut self, request: Request) -> OwnCommand {
         self.command_count += 1;
-        (OWN_COMMANDS + self.command_count, request)
+        OwnCommand { id: OWN_COMMANDS + self.command_count, request }
     }
 
     /// Notes that one of the member's own commands was refused or lost.
-    pub(crate) fn undone(&mut self, command_id: u64, now: MonoMillis) {
+    pub(crate) fn command_failed(&mut self, command_id: u64, now: MonoMillis) {
         if let Some(expiry) = self.proposed_expiries.remove(&command_id) {
             self.deadlines.expire_failed(&expiry, MonoMillis(now.0 + LEASE_EXPIRE_RETRY_MS));
         }
@@ -247,7 +254,7 @@ impl Lessor {
     }
 
     /// Whether the lessor is active, or waits for the read point that makes it active.
-    pub(crate) fn is_promoted(&self) -> bool {
+    pub(crate) fn is_active_or_promoting(&self) -> bool {
         self.promoting.is_some() || self.is_active()
     }
 }
@@ -260,7 +267,7 @@ impl Lessor {
     /// If the lease has a checkpoint, this returns the command that clears it, and the outcome waits for that command.
     pub(crate) fn keep_alive(&mut self, id: LeaseId, now: MonoMillis, token: Token) -> Option<OwnCommand> {
         if !self.is_active() {
-            self.renewed.push((token, Err(Error::NotLeader)));
+            self.renewed.push(Renewed { token, outcome: Err(Error::NotLeader) });
             return None;
         }
 
@@ -269,7 +276,7 @@ impl Lessor {
             Renewal::Gone => 0,
             Renewal::NeedsClear(checkpoint) => return self.wait_for_clearing(id, checkpoint, token),
         };
-        self.renewed.push((token, Ok(ttl)));
+        self.renewed.push(Renewed { token, outcome: Ok(ttl) });
         None
     }
 
@@ -298,14 +305,14 @@ impl Lessor {
             if clearing.keep_alives.len() < PENDING_REQUESTS_MAX {
                 clearing.keep_alives.push(token);
             } else {
-                self.renewed.push((token, Err(Error::TooManyRequests)));
+                self.renewed.push(Renewed { token, outcome: Err(Error::TooManyRequests) });
             }
             return None;
         }
 
-        let (command_id, request) = self.checkpoint_command(vec![clear]);
-        self.clearing.insert(id, Clearing { command_id, keep_alives: vec![token] });
-        Some((command_id, request))
+        let command = self.checkpoint_command(vec![clear]);
+        self.clearing.insert(id, Clearing { command_id: command.id, keep_alives: vec![token] });
+        Some(command)
     }
 
     /// Answers the keep-alives that wait for a lease, once its checkpoint is cleared or the lease has ended.
@@ -323,7 +330,7 @@ impl Lessor {
 
     fn answer_waiting(&mut self, clearing: Clearing, outcome: &Result<i64, Error>) {
         for token in clearing.keep_alives {
-            self.renewed.push((token, outcome.clone()));
+            self.renewed.push(Renewed { token, outcome: outcome.clone() });
         }
     }
 }
@@ -332,7 +339,7 @@ impl Lessor {
 impl Lessor {
     /// Begins a check for expired leases if one is due. Returns the term for which the caller must then request a read
     /// point for [`Lessor::expire`]. Only one check runs at a time.
-    pub(crate) fn wants_expiry_check(&mut self, now: MonoMillis) -> Option<Term> {
+    pub(crate) fn begin_expiry_check(&mut self, now: MonoMillis) -> Option<Term> {
         let term = self.deadlines.term()?;
         if self.is_checking_expiry || now < self.paused_until {
             return None;
@@ -356,9 +363,9 @@ impl Lessor {
         let expiries = self.deadlines.expired(asked, LEASE_EXPIRE_BATCH_MAX);
         let mut commands = Vec::with_capacity(expiries.len());
         for expiry in expiries {
-            let (command_id, request) = self.own_command(Request::LeaseExpire(expiry));
-            self.proposed_expiries.insert(command_id, expiry);
-            commands.push((command_id, request));
+            let command = self.own_command(Request::LeaseExpire(expiry));
+            self.proposed_expiries.insert(command.id, expiry);
+            commands.push(command);
         }
         commands
     }
@@ -375,7 +382,7 @@ impl Lessor {
     }
 
     /// The number of leases that this member's expiries have ended.
-    pub(crate) fn expired(&self) -> u64 {
+    pub(crate) fn expired_count(&self) -> u64 {
         self.expired_count
     }
 }

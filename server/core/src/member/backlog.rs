@@ -1,14 +1,22 @@
-//! Committed entries that are not yet applied; while they are many, new commands are refused.
+//! Counts the committed entries that are not yet applied. If apply falls too far behind, new commands are refused.
 
-use crate::entry::Entry;
 use crate::limits::APPLY_BACKLOG_BYTES_MAX;
 use crate::types::Index;
+use crate::types::entry::Entry;
 use std::collections::VecDeque;
 
 /// The entries that the apply thread has received and not reported as applied.
 #[derive(Default)]
 pub(super) struct Backlog {
-    waiting: VecDeque<(Index, usize)>,
+    /// Oldest first.
+    handovers: VecDeque<Handover>,
+    /// The bytes of all handovers.
+    bytes: usize,
+}
+
+/// Entries that went to the apply thread together. They count until the last of them is applied.
+struct Handover {
+    last_index: Index,
     bytes: usize,
 }
 
@@ -16,22 +24,23 @@ impl Backlog {
     /// Adds entries that go to the apply thread.
     pub(super) fn add(&mut self, entries: &[Entry]) {
         let Some(last) = entries.last() else { return };
+
         let bytes = entries.iter().map(|entry| entry.data.len()).sum();
         self.bytes += bytes;
-        self.waiting.push_back((last.index, bytes));
+        self.handovers.push_back(Handover { last_index: last.index, bytes });
     }
 
-    /// Everything up to `index` is applied.
+    /// Removes the entries up to `index`, which are applied.
     pub(super) fn applied(&mut self, index: Index) {
-        while let Some((last, bytes)) = self.waiting.front()
-            && *last <= index
+        while let Some(oldest) = self.handovers.front()
+            && oldest.last_index <= index
         {
-            self.bytes -= bytes;
-            self.waiting.pop_front();
+            self.bytes -= oldest.bytes;
+            self.handovers.pop_front();
         }
     }
 
-    /// Bytes of the entries.
+    /// The bytes of the entries that wait.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes as u64
     }

@@ -1,8 +1,11 @@
 //! Raises the cluster's feature level as soon as every member supports a higher one.
+//!
+//! Each member announces the level that its version supports. The leader proposes the lowest of them, and until that is
+//! applied, every member refuses the commands that need it. See [`crate::feature_level`].
 
-use crate::conf::Configuration;
 use crate::effect::{Role, RoleKind};
-use crate::feature;
+use crate::feature_level;
+use crate::membership::Configuration;
 use crate::types::MemberId;
 use mechi_proto::mechipb::{Command, command::Request};
 use std::collections::BTreeMap;
@@ -10,73 +13,89 @@ use std::collections::BTreeMap;
 /// The cluster's feature level, and those that its members support.
 pub(super) struct Levels {
     own: MemberId,
-    /// As of the applied entries.
-    cluster: u32,
-    /// The levels that other members have announced since this process began; 0 for a member that announced none.
+    /// The cluster's level as of the applied index.
+    cluster_level: u32,
+    /// The levels that other members have announced since this process began.
     supported: BTreeMap<MemberId, u32>,
-    /// The id of the open proposal to raise the level.
-    proposal: Option<u64>,
-    /// An operator has lowered the level, and only an operator raises it again.
-    is_held: bool,
+    /// The id of this leader's open command to raise the level.
+    open_raise: Option<u64>,
+    /// Whether an operator has lowered the level. Only an operator raises it again then.
+    is_downgraded: bool,
 }
 
 impl Levels {
-    pub(super) fn new(own: MemberId, cluster: u32) -> Self {
-        Self { own, cluster, supported: BTreeMap::new(), proposal: None, is_held: false }
+    pub(super) fn new(own: MemberId, cluster_level: u32) -> Self {
+        Self { own, cluster_level, supported: BTreeMap::new(), open_raise: None, is_downgraded: false }
     }
 
-    /// Takes the level that another member supports. It may be lower than before, after a downgrade.
-    pub(super) fn told(&mut self, member: MemberId, level: u32) {
+    /// Notes the level that another member supports. After a downgrade, it may be lower than before.
+    pub(super) fn set_supported(&mut self, member: MemberId, level: u32) {
         self.supported.insert(member, level);
     }
 
-    /// The cluster's level has risen.
-    pub(super) fn rose(&mut self, level: u32) {
-        (self.cluster, self.proposal, self.is_held) = (self.cluster.max(level), None, false);
+    /// Notes that an applied entry has raised the cluster's level.
+    pub(super) fn raised(&mut self, level: u32) {
+        self.cluster_level = self.cluster_level.max(level);
+        self.open_raise = None;
+        self.is_downgraded = false;
     }
 
-    /// The cluster's level was lowered.
-    pub(super) fn fell(&mut self, level: u32) {
-        (self.cluster, self.proposal, self.is_held) = (level, None, true);
+    /// Notes that an applied entry has lowered the cluster's level.
+    pub(super) fn lowered(&mut self, level: u32) {
+        self.cluster_level = level;
+        self.open_raise = None;
+        self.is_downgraded = true;
     }
 
     /// Whether every member can apply a client's command.
-    pub(super) fn permit(&self, command: &Command, conf: &Configuration) -> bool {
+    pub(super) fn permits(&self, command: &Command, conf: &Configuration) -> bool {
         match &command.request {
-            Some(Request::FeatureLevel(raise)) => self.common(conf) >= Some(raise.level),
-            request => request.as_ref().is_none_or(|request| feature::needed(request) <= self.cluster),
+            Some(Request::FeatureLevel(raise)) => self.common_level(conf).is_some_and(|common| common >= raise.level),
+            Some(request) => feature_level::needed(request) <= self.cluster_level,
+            None => true,
         }
     }
 
     /// The level to propose, if this member leads and all members support more than the cluster's level.
-    pub(super) fn wanted(&self, conf: &Configuration, role: Role) -> Option<u32> {
-        if self.cluster >= feature::LEVEL || self.proposal.is_some() || !role.settled || role.kind != RoleKind::Leader {
+    pub(super) fn level_to_propose(&self, conf: &Configuration, role: Role) -> Option<u32> {
+        let is_at_highest = self.cluster_level >= feature_level::LEVEL;
+        if is_at_highest || self.is_downgraded {
             return None;
         }
-        self.common(conf).filter(|level| *level > self.cluster && !self.is_held)
+
+        let leads = role.kind == RoleKind::Leader && role.settled;
+        if !leads || self.open_raise.is_some() {
+            return None;
+        }
+
+        self.common_level(conf).filter(|&level| level > self.cluster_level)
+    }
+
+    /// Notes the id of the proposed command that raises the level.
+    pub(super) fn proposed(&mut self, id: u64) {
+        self.open_raise = Some(id);
+    }
+
+    /// Notes that one of the member's own commands was refused or lost. If it was the raise, a tick proposes it again.
+    pub(super) fn command_failed(&mut self, id: u64) {
+        if self.open_raise == Some(id) {
+            self.open_raise = None;
+        }
     }
 
     /// The highest level that all members support.
-    fn common(&self, conf: &Configuration) -> Option<u32> {
-        conf.members().map(|member| self.supports(member)).min()
+    fn common_level(&self, conf: &Configuration) -> Option<u32> {
+        conf.members().map(|member| self.supported_by(member)).min()
     }
 
-    /// The command that raises the level is on its way.
-    pub(super) fn proposed(&mut self, id: u64) {
-        self.proposal = Some(id);
-    }
-
-    /// This command of the leader was refused, or its outcome is unknown.
-    pub(super) fn undone(&mut self, id: u64) {
-        self.proposal.take_if(|proposal| *proposal == id);
-    }
-
-    fn supports(&self, member: MemberId) -> u32 {
+    fn supported_by(&self, member: MemberId) -> u32 {
         if member == self.own {
-            return feature::LEVEL;
+            return feature_level::LEVEL;
         }
-        // Levels that this version does not know cannot be proposed by it.
-        self.supported.get(&member).map_or(0, |level| (*level).min(feature::LEVEL))
+
+        // This version must not propose a level that it does not know itself.
+        let announced = self.supported.get(&member).copied().unwrap_or(0);
+        announced.min(feature_level::LEVEL)
     }
 }
 
@@ -92,42 +111,42 @@ mod tests {
         let mut conf = Configuration::founding([1, 2].map(MemberId));
         conf.learners.insert(MemberId(3));
         let mut levels = Levels::new(MemberId(1), 0);
-        levels.told(MemberId(2), 1);
-        assert_eq!(levels.wanted(&conf, LEADER), None, "the learner has said nothing");
-        levels.told(MemberId(3), 7);
-        assert_eq!(levels.wanted(&conf, LEADER), Some(1));
-        assert_eq!(levels.wanted(&conf, Role { settled: false, ..LEADER }), None);
-        assert_eq!(levels.wanted(&conf, Role { kind: RoleKind::Follower, ..LEADER }), None);
-        levels.told(MemberId(2), 0);
-        assert_eq!(levels.wanted(&conf, LEADER), None, "it was downgraded");
-        levels.told(MemberId(2), 1);
+        levels.set_supported(MemberId(2), 1);
+        assert_eq!(levels.level_to_propose(&conf, LEADER), None, "the learner has said nothing");
+        levels.set_supported(MemberId(3), 7);
+        assert_eq!(levels.level_to_propose(&conf, LEADER), Some(1));
+        assert_eq!(levels.level_to_propose(&conf, Role { settled: false, ..LEADER }), None);
+        assert_eq!(levels.level_to_propose(&conf, Role { kind: RoleKind::Follower, ..LEADER }), None);
+        levels.set_supported(MemberId(2), 0);
+        assert_eq!(levels.level_to_propose(&conf, LEADER), None, "it was downgraded");
+        levels.set_supported(MemberId(2), 1);
         levels.proposed(9);
-        assert_eq!(levels.wanted(&conf, LEADER), None);
-        levels.undone(9);
-        assert_eq!(levels.wanted(&conf, LEADER), Some(1), "again");
-        levels.rose(1);
-        assert_eq!(levels.wanted(&conf, LEADER), None);
+        assert_eq!(levels.level_to_propose(&conf, LEADER), None);
+        levels.command_failed(9);
+        assert_eq!(levels.level_to_propose(&conf, LEADER), Some(1), "again");
+        levels.raised(1);
+        assert_eq!(levels.level_to_propose(&conf, LEADER), None);
     }
 
     #[test]
     fn a_new_command_is_refused_until_the_cluster_has_its_level() {
         let (conf, mut levels) = (Configuration::founding([MemberId(1)]), Levels::new(MemberId(1), 0));
         let enable = command(Request::AuthEnable(Default::default()));
-        assert!(levels.permit(&command(Request::Put(Default::default())), &conf));
-        assert!(!levels.permit(&enable, &conf));
-        levels.rose(1);
-        assert!(levels.permit(&enable, &conf));
+        assert!(levels.permits(&command(Request::Put(Default::default())), &conf));
+        assert!(!levels.permits(&enable, &conf));
+        levels.raised(1);
+        assert!(levels.permits(&enable, &conf));
     }
 
     #[test]
     fn a_lowered_level_rises_only_on_request_and_if_all_members_support_it() {
         let (conf, mut levels) = (Configuration::founding([1, 2].map(MemberId)), Levels::new(MemberId(1), 5));
         let raise = command(Request::FeatureLevel(mechipb::FeatureLevel { level: 5 }));
-        levels.fell(0);
-        assert!(!levels.permit(&raise, &conf));
-        levels.told(MemberId(2), 5);
-        assert!(levels.permit(&raise, &conf));
-        assert_eq!(levels.wanted(&conf, LEADER), None);
+        levels.lowered(0);
+        assert!(!levels.permits(&raise, &conf));
+        levels.set_supported(MemberId(2), 5);
+        assert!(levels.permits(&raise, &conf));
+        assert_eq!(levels.level_to_propose(&conf, LEADER), None);
     }
 
     fn command(request: Request) -> Command {

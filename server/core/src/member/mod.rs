@@ -1,33 +1,43 @@
-//! One member: consensus, reads, leases and the comparison of digests, in one state machine without a clock.
+//! One member of the cluster, as a state machine without a clock, a thread or any I/O.
 //!
-//! Feed it any number of inputs, then settle it until it says that nothing is left, and begin its effects in their
-//! order. The driver's thread does so in production, the simulator in simulated time.
+//! The caller feeds the [`Member`] any number of inputs. It then settles the member until nothing is left, and begins
+//! the returned effects in their order. The server's driver thread does so in production, and the simulator in
+//! simulated time.
+//!
+//! At the centre is the [`replica`], which replicates the log and confirms reads. The member adds the duties that use
+//! the log: timing leases, comparing digests, raising the feature level and changing the configuration. These duties
+//! propose commands and request reads of their own. Their ids lie above those of clients, so the member can tell their
+//! answers apart, and does not pass those on to the server.
 
+mod pace;
+pub mod replica;
+mod divergence;
 mod backlog;
-mod changes;
+mod membership_changes;
 mod levels;
 mod readers;
 #[cfg(test)]
 mod tests;
 
-use crate::agree::{Agreement, Verdict};
-use crate::conf::{Configuration, Roster};
 use crate::effect::{Answer, Effect, Role, RoleKind};
-use crate::entry::LogTail;
 use crate::input::{Input, Token};
-use crate::lessor::Lessor;
+use crate::lease::LeaseEvent;
+use crate::lessor::{Lessor, OwnCommand, Renewed};
 use crate::limits::{ALERT_MS, DRIVER_TICK_MS, DRIVER_TICK_MS_MAX, LEASE_PAUSE_MS};
+use crate::membership::{AppliedChange, Configuration, Roster};
 use crate::outcome::{Error, Fatal};
 use crate::propose::OWN_COMMANDS;
-use crate::raft::ReplicaConfig;
-use crate::replica::Replica;
-use crate::types::{Index, LeaseId, MemberId, MonoMillis, Term};
+use crate::raft::{BEST_SUCCESSOR, ReplicaConfig};
+use crate::types::entry::LogTail;
+use crate::types::{Index, LeaseId, MonoMillis, Term};
 use backlog::Backlog;
-use changes::{Changes, Move};
+use divergence::{Agreement, Verdict};
 use levels::Levels;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, Command, command::Request};
-use readers::{Reader, Readers};
+use membership_changes::{Changes, Move};
+use readers::{ConfirmedRead, Reader, Readers};
+use replica::Replica;
 
 /// The id of the configuration changes that this member proposes by itself; its commands have higher ones.
 const OWN_CHANGE: u64 = OWN_COMMANDS;
@@ -56,9 +66,16 @@ pub struct MemberConfig {
 impl MemberConfig {
     /// A member without data, at the highest feature level.
     pub fn empty(replica: ReplicaConfig) -> Self {
-        let (tail, leases, roster) = Default::default();
-        let (lease_checkpoint_ms, feature_level) = (300_000, crate::feature::LEVEL);
-        Self { replica, tail, applied: 0, snapshot: (0, 0), leases, lease_checkpoint_ms, feature_level, roster }
+        Self {
+            replica,
+            tail: LogTail::default(),
+            applied: 0,
+            snapshot: (0, 0),
+            leases: Vec::new(),
+            lease_checkpoint_ms: crate::lessor::deadlines::CHECKPOINT_INTERVAL_MS,
+            feature_level: crate::feature_level::LEVEL,
+            roster: Roster::default(),
+        }
     }
 }
 
@@ -71,148 +88,151 @@ pub struct Member {
     agreement: Agreement,
     levels: Levels,
     changes: Changes,
+    /// The applied index of the replicated state.
     applied: Index,
+
     now: MonoMillis,
-    ticked: Option<MonoMillis>,
-    /// Ticks follow each other closely until then, since they drive elections, changes of members and feature levels.
-    alert_until: MonoMillis,
-    /// The replica has received something since it last settled.
-    fed: bool,
-    /// Effects since the last settle.
+    last_tick: Option<MonoMillis>,
+    /// Until this time the member ticks as often as it may, because the cluster has changed. Ticks drive the reactions
+    /// to that: elections, configuration changes and raises of the feature level.
+    fast_ticks_until: MonoMillis,
+
+    /// Whether the replica has been given work since its last settle began.
+    needs_settle: bool,
+    /// The effects for the server since the last settle.
     out: Vec<Effect>,
-    /// The replica's effects of one settle, kept for its memory.
+    /// The buffer for the replica's effects. It is empty between two settles, and only saves an allocation.
     settled: Vec<Effect>,
 }
 
 impl Member {
     /// Restores a member from its log and state.
     ///
-    /// - Errors: [`Fatal::Bug`] if log, leases and applied index contradict each other, which recovery excludes.
+    /// # Errors
+    ///
+    /// [`Fatal::Bug`] if log, leases and applied index contradict each other. Recovery rules that out.
     pub fn new(config: MemberConfig) -> Result<Self, Fatal> {
-        let MemberConfig { replica, tail, applied, snapshot, leases, lease_checkpoint_ms, feature_level, roster } =
-            config;
-        let extend_ms = replica.tick_ms * replica.election_ticks as u64;
-        let agreement = Agreement::new(replica.member, replica.conf.clone());
-        let levels = Levels::new(replica.member, feature_level);
-        let changes = Changes::new(replica.member, extend_ms, roster);
-        let mut replica = Replica::new(replica, tail, applied)?;
-        if snapshot.0 > 0 {
-            replica.snapshot_made(snapshot.0, snapshot.1);
+        let own = config.replica.member;
+        let election_timeout_ms = config.replica.election_timeout_ms();
+        let agreement = Agreement::new(own, config.replica.conf.clone());
+
+        let mut replica = Replica::new(config.replica, config.tail, config.applied)?;
+        let (snapshot_index, snapshot_term) = config.snapshot;
+        if snapshot_index > 0 {
+            replica.snapshot_made(snapshot_index, snapshot_term);
         }
+
         Ok(Self {
             replica,
-            lessor: Lessor::new(leases, extend_ms, lease_checkpoint_ms)?,
+            lessor: Lessor::new(config.leases, election_timeout_ms, config.lease_checkpoint_ms)?,
             readers: Readers::default(),
             backlog: Backlog::default(),
             agreement,
-            levels,
-            changes,
-            applied,
+            levels: Levels::new(own, config.feature_level),
+            changes: Changes::new(own, election_timeout_ms, config.roster),
+            applied: config.applied,
             now: MonoMillis::default(),
-            ticked: None,
-            alert_until: MonoMillis::default(),
-            fed: false,
+            last_tick: None,
+            fast_ticks_until: MonoMillis::default(),
+            needs_settle: false,
             out: Vec::new(),
             settled: Vec::new(),
         })
     }
 
-    /// Takes an input; its effects come with the next [`Member::settle`].
+    /// Takes an input. Its effects come with the next [`Member::settle`].
     ///
-    /// - Shape: `now` is this boot's monotonic clock, read when the input is handed in, not when it was queued; it may
-    ///   stand still. A tick comes after all other waiting inputs: after a pause, the leader's heartbeats must be
-    ///   handled before the election timeout fires.
+    /// `now` is this boot's monotonic clock at the time of the call, not at the time when the input was queued. A tick
+    /// must be fed after all other waiting inputs: after a pause, the leader's heartbeats must be handled before the
+    /// election timeout fires.
     pub fn feed(&mut self, now: MonoMillis, input: Input) {
         self.now = self.now.max(now);
-        self.fed = true;
+        self.needs_settle = true;
         self.replica.set_time(self.now);
         if input.changes_cluster() {
-            self.alert();
+            self.begin_fast_ticks();
         }
+
         match input {
-            Input::Deadline => {}
+            // Time.
             Input::Tick { wall_ms } => self.tick(wall_ms),
             Input::Paused => self.lessor.paused(self.now),
-            Input::Propose(command) if self.backlog.is_full() => {
-                self.out.push(Effect::Refuse { id: command.id, why: Error::TooManyRequests });
-            }
-            Input::Propose(command) if !self.levels.permit(&command, self.replica.configuration()) => {
-                self.out.push(Effect::Refuse { id: command.id, why: Error::NotCapable });
-            }
-            Input::Propose(command) => self.replica.propose(command),
-            // Its author sends it again.
+            Input::Deadline => {}
+
+            // Writes. A forwarded batch may be dropped, since its author sends it again.
+            Input::Propose(command) => self.propose_for_client(command),
             Input::Forwarded { .. } if self.backlog.is_full() => {}
             Input::Forwarded { from, batch } => self.replica.forwarded(from, batch),
             Input::BatchRefused { boot, number } => self.replica.batch_refused(boot, number),
+            Input::Configure { id, .. } if self.backlog.is_full() => self.refuse(id, Error::TooManyRequests),
+            Input::Configure { id, steps } => self.replica.configure(id, &steps),
+
+            // Questions of clients.
             Input::Read(token) => self.read(Reader::Client(token)),
             Input::KeepAlive { token, id } if self.leads() => self.read(Reader::KeepAlive { id, token }),
-            // A follower may have acknowledged a grant that the leader has not applied yet: the leader reads up to
-            // there.
-            Input::TimeToLive { token, id } if self.leads() => self.read(Reader::TimeToLive { id, token }),
             Input::KeepAlive { token, .. } => self.answer(token, Err(Error::NotLeader)),
+            // The leader needs a read point, since a follower may have acknowledged a grant that is not applied here.
+            Input::TimeToLive { token, id } if self.leads() => self.read(Reader::TimeToLive { id, token }),
             Input::TimeToLive { token, id } => self.answer_remaining(token, id),
-            Input::Leases(token) => {
-                let leases = self.lessor.list();
-                self.answer(token, Ok(Answer::Leases(leases)));
+            Input::Leases(token) => self.answer(token, Ok(Answer::Leases(self.lessor.list()))),
+            Input::Reached { token, member } => {
+                let reached = self.replica.reached(member).ok_or(Error::NotLeader);
+                self.answer(token, reached.map(Answer::Reached));
             }
-            Input::Configure { id, .. } if self.backlog.is_full() => {
-                self.out.push(Effect::Refuse { id, why: Error::TooManyRequests });
-            }
-            Input::Configure { id, steps } => self.replica.configure(id, &steps),
+
+            // The results of apply.
             Input::Applied { index, lease_events, digests, conf_changes } => {
-                self.applied = self.applied.max(index);
-                self.backlog.applied(index);
-                if let Some(newest) = conf_changes.last() {
-                    self.agreement.configure(newest.now.clone());
-                }
-                self.replica.applied(index, &conf_changes);
-                self.lessor.applied(&lease_events, self.now);
-                self.answer_renewed();
-                self.digested(digests);
-                self.serve_applied();
+                self.follow_applied(index, &conf_changes, &lease_events);
+                self.share_digests(digests);
+                self.serve_applied_reads();
             }
+            Input::Members(roster) => self.changes.set_roster(roster),
+            Input::FeatureLevel(level) => self.levels.raised(level),
+            Input::Downgraded(level) => self.levels.lowered(level),
+
+            // The disk.
             Input::Persisted(ticket) => self.replica.persisted(ticket),
+            Input::SnapshotMade { index, term } => self.replica.snapshot_made(index, term),
+            // The keeper's report does not count the entries that wait for apply.
+            Input::Room(room) => self.replica.set_room(room.after(self.backlog.bytes())),
+
+            // The other members.
             Input::Peer(message) => self.replica.peer(&message),
             Input::Unreachable(member) => self.replica.unreachable(member),
             Input::Reset(member) => self.replica.reset(member),
             Input::Leaderless => self.replica.leaderless(self.now),
             Input::Transfer(to) => self.replica.transfer(to),
-            Input::SnapshotMade { index, term } => self.replica.snapshot_made(index, term),
-            // The keeper has not seen the entries that wait for apply.
-            Input::Writable(bytes) => self.replica.set_writable(bytes.saturating_sub(self.backlog.bytes())),
             Input::SnapshotSent { to, ok } => self.replica.snapshot_sent(to, ok),
-            Input::Members(roster) => self.changes.want(roster),
-            Input::Reached { token, member } => {
-                let reached = self.replica.reached(member).map(Answer::Reached);
-                self.answer(token, reached.ok_or(Error::NotLeader));
-            }
-            Input::FeatureLevel(level) => self.levels.rose(level),
-            Input::Downgraded(level) => self.levels.fell(level),
-            Input::Supports { member, level } => self.levels.told(member, level),
+            Input::Supports { member, level } => self.levels.set_supported(member, level),
             Input::Digest { from, index, chain } => {
-                let verdict = self.agreement.told(from, index, chain);
-                self.conclude(verdict);
+                if let Some(verdict) = self.agreement.add_peer_digest(from, index, chain) {
+                    self.act_on_verdict(verdict);
+                }
             }
         }
     }
 
-    /// Takes the wall clock, as [`Input::Tick`] does. Set after the inputs, it dates no command before its arrival.
+    /// Sets the wall clock for the next batches, as [`Input::Tick`] does. Call it after feeding the inputs, so that no
+    /// command is dated before its arrival.
     pub fn set_wall_clock(&mut self, wall_ms: i64) {
         self.replica.set_wall_clock(wall_ms);
     }
 
-    /// Appends the effects of all inputs to `effects`, in the order in which they must be begun. Returns whether
-    /// something is left; then settle again.
+    /// Appends the effects of all inputs to `effects`, in the order in which they must be begun. Returns whether the
+    /// caller must settle again.
     pub fn settle(&mut self, effects: &mut Vec<Effect>) -> bool {
-        self.fed = false;
+        self.needs_settle = false;
+
         let mut settled = std::mem::take(&mut self.settled);
-        let more = self.replica.settle(&mut settled);
+        let is_replica_unsettled = self.replica.settle(&mut settled);
         for effect in settled.drain(..) {
-            self.pass_on(effect);
+            self.handle_effect(effect);
         }
         self.settled = settled;
+
+        // Handling an effect may have given the replica a new command or read.
         effects.append(&mut self.out);
-        more || self.fed
+        is_replica_unsettled || self.needs_settle
     }
 
     /// Leadership as this member sees it now.
@@ -225,22 +245,26 @@ impl Member {
         self.replica.gathers()
     }
 
-    /// Whether a tick should follow the inputs at `now`. That costs no wake-up, unlike one at [`Member::next_tick`].
+    /// Whether a caller that is awake anyway should feed a tick at `now`. That may save the wake-up for
+    /// [`Member::next_tick`].
     pub fn takes_tick(&self, now: MonoMillis) -> bool {
-        self.ticked.is_none_or(|ticked| now.0 >= ticked.0 + DRIVER_TICK_MS)
+        self.last_tick.is_none_or(|last_tick| now.0 >= last_tick.0 + DRIVER_TICK_MS)
     }
 
-    /// When the member needs its next [`Input::Tick`]. Healthy reads and writes need none between raft's.
+    /// When the member needs its next [`Input::Tick`]. In a healthy cluster, that is raft's next tick.
     pub fn next_tick(&self) -> MonoMillis {
-        let Some(ticked) = self.ticked else { return self.now };
-        let (soonest, latest) = (MonoMillis(ticked.0 + DRIVER_TICK_MS), MonoMillis(ticked.0 + DRIVER_TICK_MS_MAX));
-        if ticked < self.alert_until {
+        let Some(last_tick) = self.last_tick else { return self.now };
+        let soonest = MonoMillis(last_tick.0 + DRIVER_TICK_MS);
+        let latest = MonoMillis(last_tick.0 + DRIVER_TICK_MS_MAX);
+        if last_tick < self.fast_ticks_until {
             return soonest;
         }
-        self.replica.next_tick().min(self.lessor.next_due().unwrap_or(latest)).clamp(soonest, latest)
+
+        let leases_due = self.lessor.next_due().unwrap_or(latest);
+        self.replica.next_tick().min(leases_due).clamp(soonest, latest)
     }
 
-    /// Bytes of the log's entries in memory.
+    /// The bytes of the log's entries in memory.
     pub fn log_bytes(&self) -> usize {
         self.replica.log_bytes()
     }
@@ -260,56 +284,205 @@ impl Member {
         self.replica.configuration()
     }
 
-    /// Counts the leases that ended by this member's expiries, since its start.
+    /// The number of leases that this member's expiries have ended since its start.
     pub fn leases_expired(&self) -> u64 {
-        self.lessor.expired()
+        self.lessor.expired_count()
     }
+}
 
-    fn alert(&mut self) {
-        self.alert_until = MonoMillis(self.now.0 + ALERT_MS);
+/// Ticks, and the duties that they drive.
+impl Member {
+    fn begin_fast_ticks(&mut self) {
+        self.fast_ticks_until = MonoMillis(self.now.0 + ALERT_MS);
     }
 
     fn tick(&mut self, wall_ms: i64) {
         let now = self.now;
+
         // A long gap between two ticks is a pause too, even without an input that says so.
-        if self.ticked.is_some_and(|ticked| now.0 - ticked.0 >= LEASE_PAUSE_MS) {
+        if self.last_tick.is_some_and(|last_tick| now.0 - last_tick.0 >= LEASE_PAUSE_MS) {
             self.lessor.paused(now);
         }
-        self.ticked = Some(now);
+        self.last_tick = Some(now);
         self.replica.tick(now, wall_ms);
+
         if let Some(command) = self.lessor.checkpoints(now) {
             self.propose(command);
         }
-        if let Some(level) = self.levels.wanted(self.replica.configuration(), self.replica.role()) {
-            let command = self.lessor.own_command(Request::FeatureLevel(mechipb::FeatureLevel { level }));
-            self.levels.proposed(command.0);
-            self.propose(command);
-        }
-        self.change_members();
-        if let Some(term) = self.lessor.wants_expiry_check(now) {
+        self.raise_feature_level();
+        self.change_configuration();
+        if let Some(term) = self.lessor.begin_expiry_check(now) {
             self.read(Reader::Expiry { asked: now, term });
         }
     }
 
-    /// Lets a leader propose the next step towards the listed members.
-    fn change_members(&mut self) {
+    /// Lets a leader propose a higher feature level, if all members support one.
+    fn raise_feature_level(&mut self) {
+        let Some(level) = self.levels.level_to_propose(self.replica.configuration(), self.replica.role()) else {
+            return;
+        };
+
+        let command = self.lessor.own_command(Request::FeatureLevel(mechipb::FeatureLevel { level }));
+        self.levels.proposed(command.id);
+        self.propose(command);
+    }
+
+    /// Lets a leader take the next step from the configuration towards the list of members.
+    fn change_configuration(&mut self) {
         if !self.replica.may_configure() {
             return;
         }
+
         let replica = &self.replica;
-        let reached = |member| replica.reached(member).and_then(|reached| reached.member);
-        let Some(last) = replica.reached(MemberId(0)).map(|reached| reached.leader) else { return };
-        match self.changes.next(replica.configuration(), self.now, last, reached) {
-            None => return,
-            Some(Move::Change(step)) => self.replica.configure(OWN_CHANGE, &[step]),
-            Some(Move::HandOver) => self.replica.transfer(MemberId(0)),
+        let matched = |member| replica.reached(member).and_then(|reached| reached.member);
+        let next_move = self.changes.next(replica.configuration(), self.now, replica.last_index(), matched);
+        let Some(next_move) = next_move else { return };
+
+        match next_move {
+            Move::Change(step) => self.replica.configure(OWN_CHANGE, &[step]),
+            Move::HandOver => self.replica.transfer(BEST_SUCCESSOR),
         }
-        self.fed = true;
+        self.needs_settle = true;
+    }
+}
+
+/// Commands and their results.
+impl Member {
+    fn propose_for_client(&mut self, command: Command) {
+        if self.backlog.is_full() {
+            self.refuse(command.id, Error::TooManyRequests);
+        } else if !self.levels.permits(&command, self.replica.configuration()) {
+            self.refuse(command.id, Error::NotCapable);
+        } else {
+            self.replica.propose(command);
+        }
     }
 
-    /// Whether this member answers questions about leases, perhaps only once its lessor is active: no other member can.
+    /// Proposes a command of this member itself.
+    fn propose(&mut self, OwnCommand { id, request }: OwnCommand) {
+        self.needs_settle = true;
+        self.replica.propose(Command { id, internal: true, request: Some(request), ..Command::default() });
+    }
+
+    fn refuse(&mut self, id: u64, why: Error) {
+        self.out.push(Effect::Refuse { id, why });
+    }
+
+    /// Handles an effect of the replica, and passes it on to the server unless it concerns only this member.
+    fn handle_effect(&mut self, effect: Effect) {
+        match effect {
+            Effect::Refuse { id, .. } | Effect::Unknown { id, .. } if id >= OWN_COMMANDS => {
+                self.lessor.command_failed(id, self.now);
+                self.levels.command_failed(id);
+                self.answer_renewed();
+            }
+
+            // A read point is answered only once it is applied.
+            Effect::Answered { token, answer: Ok(Answer::ReadAt(read_point)) } => {
+                self.readers.confirm(token, read_point);
+                self.serve_applied_reads();
+            }
+            Effect::Answered { token, answer: Err(why) } => self.read_refused(token, why),
+
+            Effect::Apply(entries) => {
+                self.backlog.add(&entries);
+                self.out.push(Effect::Apply(entries));
+            }
+            Effect::Role(role) => {
+                self.follow_role(role);
+                self.out.push(Effect::Role(role));
+            }
+            other => self.out.push(other),
+        }
+    }
+
+    fn follow_role(&mut self, role: Role) {
+        self.begin_fast_ticks();
+
+        let needs_promotion = self.lessor.role_changed(role);
+        if needs_promotion {
+            self.read(Reader::Promotion { term: role.term });
+        }
+        self.answer_renewed();
+    }
+
+    /// Tells the parts of this member that all entries up to `index` are applied.
+    fn follow_applied(&mut self, index: Index, conf_changes: &[AppliedChange], lease_events: &[LeaseEvent]) {
+        self.applied = self.applied.max(index);
+        self.backlog.applied(index);
+
+        if let Some(newest) = conf_changes.last() {
+            self.agreement.configure(newest.now.clone());
+        }
+        self.replica.applied(index, conf_changes);
+
+        self.lessor.applied(lease_events, self.now);
+        self.answer_renewed();
+    }
+}
+
+/// Reads, and the questions about leases that need one.
+impl Member {
+    /// Requests a read point for `reader`.
+    fn read(&mut self, reader: Reader) {
+        self.needs_settle = true;
+        let token = self.readers.register(reader);
+        self.replica.read(token);
+    }
+
+    fn read_refused(&mut self, token: Token, why: Error) {
+        let Some(reader) = self.readers.take(token) else { return };
+        match reader {
+            Reader::Client(token) | Reader::KeepAlive { token, .. } | Reader::TimeToLive { token, .. } => {
+                self.answer(token, Err(why));
+            }
+            Reader::Expiry { .. } => self.lessor.check_refused(),
+            // The lessor cannot become active without this read point, so it is requested again.
+            Reader::Promotion { term } if self.lessor.is_promoting(term) => self.read(reader),
+            Reader::Promotion { .. } => {}
+        }
+    }
+
+    /// Serves the readers whose read points are applied, in the order of their arrival.
+    fn serve_applied_reads(&mut self) {
+        while let Some(confirmed) = self.readers.pop_applied(self.applied) {
+            self.serve_read(confirmed);
+        }
+    }
+
+    fn serve_read(&mut self, ConfirmedRead { read_point, reader }: ConfirmedRead) {
+        match reader {
+            Reader::Client(token) => self.answer(token, Ok(Answer::ReadAt(read_point))),
+
+            // A new leader's lessor still waits for the read point that makes it active. The question waits for
+            // another round, which comes after that one.
+            Reader::KeepAlive { .. } | Reader::TimeToLive { .. } if !self.lessor.is_active() && self.leads() => {
+                self.read(reader);
+            }
+            Reader::TimeToLive { id, token } => self.answer_remaining(token, id),
+            Reader::KeepAlive { id, token } => {
+                if let Some(command) = self.lessor.keep_alive(id, self.now, token) {
+                    self.propose(command);
+                }
+                self.answer_renewed();
+            }
+
+            Reader::Promotion { term } => {
+                if self.lessor.promote(term, self.now) {
+                    self.out.push(Effect::LessorActive(term));
+                }
+            }
+            Reader::Expiry { asked, term } => {
+                for command in self.lessor.expire(asked, term) {
+                    self.propose(command);
+                }
+            }
+        }
+    }
+
+    /// Whether questions about leases belong to this member, even if its lessor is not active yet.
     fn leads(&self) -> bool {
-        self.lessor.is_promoted() || self.replica.role().kind == RoleKind::Leader
+        self.lessor.is_active_or_promoting() || self.replica.role().kind == RoleKind::Leader
     }
 
     fn answer_remaining(&mut self, token: Token, id: LeaseId) {
@@ -317,120 +490,50 @@ impl Member {
         self.answer(token, answer);
     }
 
-    fn answer(&mut self, token: Token, answer: Result<Answer, Error>) {
-        self.out.push(Effect::Answered { token, answer });
-    }
-
-    fn propose(&mut self, (id, request): (u64, Request)) {
-        self.fed = true;
-        self.replica.propose(Command { id, internal: true, request: Some(request), ..Command::default() });
-    }
-
-    fn read(&mut self, reader: Reader) {
-        self.fed = true;
-        let token = self.readers.ask(reader);
-        self.replica.read(token);
-    }
-
-    /// Passes an effect of the replica on to the server, except for the answers to this member's own commands and
-    /// reads, and for read points, which wait here until they are applied.
-    fn pass_on(&mut self, effect: Effect) {
-        match effect {
-            Effect::Refuse { id, .. } | Effect::Unknown { id, .. } if id >= OWN_COMMANDS => {
-                self.lessor.undone(id, self.now);
-                self.levels.undone(id);
-                return self.answer_renewed();
-            }
-            Effect::Answered { token, answer: Ok(Answer::ReadAt(at)) } => {
-                self.readers.confirmed(token, at);
-                return self.serve_applied();
-            }
-            Effect::Answered { token, answer: Err(why) } => return self.read_refused(token, why),
-            Effect::Apply(ref entries) => self.backlog.add(entries),
-            Effect::Role(role) => {
-                self.alert();
-                if self.lessor.role_changed(role) {
-                    self.read(Reader::Promotion { term: role.term });
-                }
-                self.answer_renewed();
-            }
-            _ => {}
-        }
-        self.out.push(effect);
-    }
-
-    fn read_refused(&mut self, token: Token, why: Error) {
-        match self.readers.take(token) {
-            Some(Reader::Client(token) | Reader::KeepAlive { token, .. } | Reader::TimeToLive { token, .. }) => {
-                self.answer(token, Err(why));
-            }
-            Some(Reader::Expiry { .. }) => self.lessor.check_refused(),
-            Some(reader @ Reader::Promotion { term }) if self.lessor.is_promoting(term) => self.read(reader),
-            Some(Reader::Promotion { .. }) | None => {}
-        }
-    }
-
-    /// Serves the reads whose read point is applied, in the order of their arrival.
-    fn serve_applied(&mut self) {
-        while let Some((at, reader)) = self.readers.next_served(self.applied) {
-            match reader {
-                Reader::Client(token) => self.answer(token, Ok(Answer::ReadAt(at))),
-                // The read point that makes the lessor active was requested before, so the next round finds it active.
-                Reader::KeepAlive { .. } | Reader::TimeToLive { .. } if !self.lessor.is_active() && self.leads() => {
-                    self.read(reader);
-                }
-                Reader::TimeToLive { id, token } => self.answer_remaining(token, id),
-                Reader::KeepAlive { id, token } => {
-                    if let Some(command) = self.lessor.keep_alive(id, self.now, token) {
-                        self.propose(command);
-                    }
-                    self.answer_renewed();
-                }
-                Reader::Promotion { term } => {
-                    if self.lessor.promote(term, self.now) {
-                        self.out.push(Effect::LessorActive(term));
-                    }
-                }
-                Reader::Expiry { asked, term } => {
-                    for command in self.lessor.expire(asked, term) {
-                        self.propose(command);
-                    }
-                }
-            }
-        }
-    }
-
+    /// Answers the keep-alives for which the lessor has an outcome.
     fn answer_renewed(&mut self) {
-        for (token, outcome) in self.lessor.take_renewed() {
+        for Renewed { token, outcome } in self.lessor.take_renewed() {
             self.answer(token, outcome.map(Answer::Renewed));
         }
     }
 
-    /// Sends the digests of applied entries to all other members, and compares.
-    fn digested(&mut self, digests: Vec<(Index, u64)>) {
+    fn answer(&mut self, token: Token, answer: Result<Answer, Error>) {
+        self.out.push(Effect::Answered { token, answer });
+    }
+}
+
+/// The comparison of digests.
+impl Member {
+    /// Sends this member's digests to all other members, and compares them with those that it has received.
+    fn share_digests(&mut self, digests: Vec<(Index, u64)>) {
         for (index, chain) in digests {
-            let others: Vec<MemberId> = self.agreement.others().collect();
-            self.out.extend(others.into_iter().map(|to| Effect::Digest { to, index, chain }));
-            let verdict = self.agreement.applied(index, chain);
-            self.conclude(verdict);
+            for to in self.agreement.others() {
+                self.out.push(Effect::Digest { to, index, chain });
+            }
+
+            if let Some(verdict) = self.agreement.add_own_digest(index, chain) {
+                self.act_on_verdict(verdict);
+            }
         }
     }
 
-    fn conclude(&mut self, verdict: Option<Verdict>) {
+    fn act_on_verdict(&mut self, verdict: Verdict) {
         match verdict {
-            None => {}
-            Some(Verdict::Diverged { index }) => self.out.push(Effect::Diverged { index }),
-            // No majority agrees, so no member can be fenced: all members refuse writes, as in etcd.
-            Some(Verdict::Split { .. }) if self.replica.role().settled => {
-                let alarm = pb::AlarmRequest {
-                    action: pb::alarm_request::AlarmAction::Activate.into(),
-                    member_id: 0,
-                    alarm: pb::AlarmType::Corrupt.into(),
-                };
-                let command = self.lessor.own_command(Request::Alarm(alarm));
-                self.propose(command);
-            }
-            Some(Verdict::Split { .. }) => {}
+            Verdict::Diverged { index } => self.out.push(Effect::Diverged { index }),
+            // It is unknown which member is wrong. So the leader raises the alarm that makes all of them refuse writes,
+            // as in etcd.
+            Verdict::Split { .. } if self.replica.role().settled => self.raise_corrupt_alarm(),
+            Verdict::Split { .. } => {}
         }
+    }
+
+    fn raise_corrupt_alarm(&mut self) {
+        let alarm = pb::AlarmRequest {
+            action: pb::alarm_request::AlarmAction::Activate.into(),
+            member_id: 0,
+            alarm: pb::AlarmType::Corrupt.into(),
+        };
+        let command = self.lessor.own_command(Request::Alarm(alarm));
+        self.propose(command);
     }
 }

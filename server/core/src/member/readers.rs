@@ -1,4 +1,7 @@
-//! Readers that wait for a read point, and until it is applied.
+//! Remembers what each read point was requested for, until this member has applied it.
+//!
+//! A *read point* is a commit index that a quorum has confirmed. Clients need one for a linearizable read, and the
+//! lessor for its decisions. Each such reader first waits for the confirmation, and then for apply to reach that index.
 
 use crate::input::Token;
 use crate::types::{Index, LeaseId, MonoMillis, Term};
@@ -25,44 +28,54 @@ pub(super) enum Reader {
 /// The waiting readers. The replica bounds their number.
 #[derive(Default)]
 pub(super) struct Readers {
-    last: u64,
-    /// Readers without a read point, except for plain reads, which are known by their token alone.
-    asked: BTreeMap<Token, Reader>,
-    /// Readers with their read points, which ascend: rounds follow each other, and commit does not go back.
-    confirmed: VecDeque<(Index, Reader)>,
+    /// The number of tokens that were given out for the member's own reads.
+    own_count: u64,
+    /// The readers without a read point. A [`Reader::Client`] is not stored, since its token says all about it.
+    unconfirmed: BTreeMap<Token, Reader>,
+    /// The readers with a read point. These ascend, since rounds follow each other and a commit index never falls.
+    confirmed: VecDeque<ConfirmedRead>,
+}
+
+/// A reader that has its read point.
+pub(super) struct ConfirmedRead {
+    pub(super) read_point: Index,
+    pub(super) reader: Reader,
 }
 
 impl Readers {
-    /// Returns the token with which `reader` requests a read point.
+    /// Returns the token with which to request a read point for `reader`.
     ///
-    /// - Panics: if a client's token is not below 2^63, which would be a bug in the server.
-    pub(super) fn ask(&mut self, reader: Reader) -> Token {
+    /// # Panics
+    ///
+    /// If a client's token is not below 2^63, which would be a bug in the server.
+    pub(super) fn register(&mut self, reader: Reader) -> Token {
         if let Reader::Client(token) = reader {
             assert!(token.0 < OWN_READS, "tokens count up from 1");
             return token;
         }
-        self.last += 1;
-        let token = Token(OWN_READS + self.last);
-        self.asked.insert(token, reader);
+
+        self.own_count += 1;
+        let token = Token(OWN_READS + self.own_count);
+        self.unconfirmed.insert(token, reader);
         token
     }
 
-    /// The reader of `token` has its read point, and waits until that is applied.
-    pub(super) fn confirmed(&mut self, token: Token, at: Index) {
-        let reader = self.take(token);
-        self.confirmed.extend(reader.map(|reader| (at, reader)));
-    }
-
-    /// Takes out the reader of `token`.
-    pub(super) fn take(&mut self, token: Token) -> Option<Reader> {
-        if token.0 < OWN_READS { Some(Reader::Client(token)) } else { self.asked.remove(&token) }
-    }
-
-    /// Takes out the next reader whose read point is applied.
-    pub(super) fn next_served(&mut self, applied: Index) -> Option<(Index, Reader)> {
-        match self.confirmed.front() {
-            Some((at, _)) if *at <= applied => self.confirmed.pop_front(),
-            _ => None,
+    /// Gives the reader of `token` its read point. It then waits until that is applied.
+    pub(super) fn confirm(&mut self, token: Token, read_point: Index) {
+        if let Some(reader) = self.take(token) {
+            self.confirmed.push_back(ConfirmedRead { read_point, reader });
         }
+    }
+
+    /// Takes out the unconfirmed reader of `token`.
+    pub(super) fn take(&mut self, token: Token) -> Option<Reader> {
+        if token.0 < OWN_READS { Some(Reader::Client(token)) } else { self.unconfirmed.remove(&token) }
+    }
+
+    /// Takes out the oldest confirmed reader, if its read point is applied.
+    pub(super) fn pop_applied(&mut self, applied: Index) -> Option<ConfirmedRead> {
+        let oldest = self.confirmed.front()?;
+        let is_applied = oldest.read_point <= applied;
+        if is_applied { self.confirmed.pop_front() } else { None }
     }
 }

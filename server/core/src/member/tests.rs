@@ -2,11 +2,10 @@
 
 use super::*;
 use crate::command::decode;
-use crate::conf::{AppliedChange, Step};
-use crate::entry::Entry;
-use crate::lease::LeaseEvent;
 use crate::limits::{DIGEST_EVERY, LEASE_PAUSE_GRACE_MS};
-use crate::types::LeaseId;
+use crate::membership::Step;
+use crate::types::MemberId;
+use crate::types::entry::Entry;
 use mechi_proto::etcdserverpb::LeaseCheckpoint;
 
 /// A member whose disk and state machine finish at once; a test moves its clock.

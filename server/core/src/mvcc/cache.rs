@@ -20,10 +20,10 @@
 
 use super::Mvcc;
 use super::key_index::{KeyEntry, Version, allocated_bytes};
-use super::log::Row;
-use crate::record::Record;
+use super::revision_log::Row;
 use crate::store::entry::Head;
 use crate::types::Revision;
+use crate::types::record::Record;
 use std::collections::VecDeque;
 use std::mem::size_of;
 

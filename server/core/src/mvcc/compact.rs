@@ -17,9 +17,9 @@ use super::Mvcc;
 use super::hash::HashJob;
 use super::key_index::{Version, revision_bytes};
 use crate::outcome::Error;
-use crate::record::Record;
 use crate::store::entry::Summary;
 use crate::types::Revision;
+use crate::types::record::Record;
 
 /// The result of one call of [`Mvcc::sweep`].
 #[derive(Default)]

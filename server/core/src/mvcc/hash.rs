@@ -12,8 +12,8 @@
 //! sweep. They are those of etcd's `server/storage/mvcc/hash.go`, and of `keep` in `key_index.go` beside it.
 
 use super::Mvcc;
+use super::counted_tree::Entry;
 use super::key_index::{KeyEntry, Version};
-use super::tree::Entry;
 use crate::limits::{COMPACTION_HASH_BYTES_MAX, COMPACTION_HASHES_MAX, SLICE_KEYS_MAX};
 use crate::outcome::{Error, Fatal};
 use crate::store::entry::Summary;

@@ -4,14 +4,14 @@
 //! keys have a single version, and most reads want the newest. So a [`KeyEntry`] holds the newest version inline, and
 //! allocates a list only for older ones.
 
-use super::tree::Entry;
+use super::counted_tree::Entry;
 use super::{Change, Item, Totals};
-use crate::digest;
-use crate::record::Record;
-use crate::shared::HEADER_BYTES;
-use crate::stamp::Stamp;
+use crate::checksum::digest;
 use crate::store::entry::Summary;
 use crate::types::Revision;
+use crate::types::record::Record;
+use crate::types::shared_bytes::HEADER_BYTES;
+use crate::types::stamp::Stamp;
 use std::collections::VecDeque;
 
 /// The length of etcd's revision key on disk: an 8-byte main revision, `_`, and an 8-byte sub revision.

@@ -23,11 +23,11 @@ mod cache;
 mod compact;
 mod hash;
 mod key_index;
-mod log;
+mod revision_log;
 mod read;
 mod restore;
 mod retained;
-mod tree;
+mod counted_tree;
 mod unflushed;
 mod write;
 
@@ -42,18 +42,18 @@ pub use retained::Retained;
 pub use write::Write;
 
 use crate::outcome::Fatal;
-use crate::record::Record;
-use crate::stamp::Stamp;
 use crate::store::Values;
 use crate::store::tally::Tally;
 use crate::types::Revision;
+use crate::types::record::Record;
+use crate::types::stamp::Stamp;
 use cache::Cache;
 use compact::Sweeper;
+use counted_tree::Tree;
 use hash::CompactionHashes;
 use key_index::KeyEntry;
-use log::Log;
+use revision_log::Log;
 use std::ops::{Add, Sub};
-use tree::Tree;
 use unflushed::Unflushed;
 
 /// One version of a key, as a reader sees it.
@@ -158,7 +158,7 @@ pub struct Mvcc {
     // Running totals. Each write, compaction, sweep and eviction updates them, so that no query walks the index.
     /// The tally of all versions in the index.
     tally: Tally,
-    /// The sum of [`crate::digest::content`] over the newest versions of the live keys.
+    /// The sum of [`crate::checksum::digest::content`] over the newest versions of the live keys.
     content_sum: u64,
     /// The bytes of the versions that are not compacted.
     live_bytes: u64,

@@ -3,12 +3,12 @@
 //! A parameter `at` is the revision to read at. The caller has checked it with [`Mvcc::readable`], or holds a view that
 //! keeps the sweep from passing it.
 
+use super::counted_tree::Entry;
 use super::key_index::{KeyEntry, Version};
-use super::tree::Entry;
 use super::{Change, Item, Mvcc, Totals};
 use crate::limits::{COUNT_CORRECTION_MAX, SLICE_KEYS_MAX};
 use crate::outcome::Error;
-use crate::stamp::Stamp;
+use crate::types::stamp::Stamp;
 use crate::types::{Bound, KeyRange, Revision};
 use bytes::Bytes;
 use std::cmp::Ordering;

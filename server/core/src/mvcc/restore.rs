@@ -10,11 +10,11 @@
 
 use super::Mvcc;
 use super::compact::Sweeper;
+use super::counted_tree::Tree;
 use super::key_index::{Generation, KeyEntry, Version};
-use super::tree::Tree;
 use crate::outcome::Fatal;
-use crate::record::Fields;
 use crate::store::entry::{Head, Summary};
+use crate::types::record::Fields;
 use crate::types::{LeaseId, Revision};
 use bytes::Bytes;
 

@@ -5,13 +5,13 @@
 //! Later compactions do not either, as long as the caller holds the sweep back.
 
 use super::Mvcc;
+use super::counted_tree::Entry as _;
 use super::key_index::KeyEntry;
-use super::tree::Entry as _;
 use crate::limits::SLICE_KEYS_MAX;
 use crate::outcome::Error;
-use crate::record::Record;
 use crate::store::entry::Summary;
 use crate::types::Revision;
+use crate::types::record::Record;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 

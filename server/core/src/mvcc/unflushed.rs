@@ -7,9 +7,9 @@
 
 use super::Mvcc;
 use crate::limits::SLICE_KEYS_MAX;
-use crate::stamp::Stamp;
 use crate::store::entry::Entry;
 use crate::types::Revision;
+use crate::types::stamp::Stamp;
 use std::collections::VecDeque;
 
 /// The transactions above the flushed revision.

@@ -7,8 +7,8 @@
 use super::key_index::{Generation, KeyEntry, Version};
 use super::{Mvcc, Queue};
 use crate::limits::AGING_RECORD_BYTES_MIN;
-use crate::record::{Fields, Record};
-use crate::stamp::Stamp;
+use crate::types::record::{Fields, Record};
+use crate::types::stamp::Stamp;
 
 /// Each new change drops up to this many obsolete ones from the log, which thus shrinks without a long pause.
 const TRIM_PER_CHANGE: usize = 4;

@@ -1,29 +1,36 @@
-//! From waiting commands to batches, and from batches to the log. Each settle makes one new batch at most. Its author
-//! keeps it, and sends it to each new leader, until its fate is known.
+//! Takes commands from a member's queue into the log, exactly once, whichever member leads.
 //!
-//! A batch may reach the log more than once, through several leaders or through one that received it twice. Apply takes
-//! each number once ([`crate::apply::dedupe`]). So a batch is sent again unchanged, under its own number, and a command
-//! is refused, which means "nothing changed", only if it was never in a batch.
-mod admit;
+//! Waiting commands are packed into a *batch*, which becomes the data of one entry. The member that made a batch, its
+//! *author*, appends it if it leads, and otherwise forwards it to the leader. A message can be lost, and a new leader
+//! can drop an entry. So the author keeps the batch *open*, and sends it to each new leader, until it is committed or
+//! overdue.
+//!
+//! A batch may therefore reach the log more than once. Two rules make that safe:
+//!
+//! - A batch is sent again unchanged, under its own number. Apply takes each number once ([`crate::apply::dedupe`]).
+//! - A refusal promises that nothing has changed. So a command is refused only if its batch was never appended or sent.
+//!   Any other command that is given up has an unknown outcome.
+
+mod waiting;
 mod forwarded;
-mod open;
+mod open_batches;
 
 use crate::command::{self, BatchId};
 use crate::effect::Effect;
-use crate::entry::{Entry, EntryKind};
 use crate::limits::PENDING_REQUESTS_MAX;
 use crate::outcome::Error;
+use crate::types::entry::{Entry, EntryKind};
 use crate::types::{MemberId, MonoMillis, Term};
-use admit::Queue;
 use bytes::Bytes;
 use forwarded::Forwarded;
 use mechi_proto::mechipb::{Batch, Command};
-use open::Open;
+use open_batches::{OpenBatches, OwnBatch};
+use waiting::Queue;
 
-/// Ids of the leader's own commands begin here; clients' ids count up from 1.
+/// The first id of the commands that a leader proposes by itself. The ids of clients' commands count up from 1.
 ///
-/// Own commands expire leases or make checkpoints, and are valid only in the leader's term: a checkpoint that reached
-/// the log through the next leader could end a lease that was renewed meanwhile.
+/// Such commands, like the expiry or the checkpoint of a lease, are valid only in their leader's term. A checkpoint
+/// that reached the log through the next leader could end a lease that was renewed meanwhile.
 pub(crate) const OWN_COMMANDS: u64 = 1 << 63;
 
 /// The member that appends to the log now, as this member sees it.
@@ -39,40 +46,59 @@ pub(crate) enum Leader {
     None,
 }
 
-/// The commands of this member until their fate is known, and the batches that other members forward to it.
+/// This member's commands until they are committed or given up, and the batches that other members forward to it.
 pub(crate) struct Proposals {
     member: MemberId,
     boot: u64,
     timeout_ms: u64,
     now: MonoMillis,
-    /// The wall clock at the last tick, in milliseconds since 1970.
+    /// The wall clock for new batches, in milliseconds since 1970.
     wall_ms: i64,
-    clients: Queue,
-    /// The leader's own commands.
-    own: Queue,
-    /// The term in which this member leads, as of the last [`Proposals::lead`].
-    leads: Option<Term>,
-    open: Open,
+    /// The term in which this member leads, as of the last [`Proposals::set_leader`].
+    leading_term: Option<Term>,
+
+    /// The commands of clients that are in no batch yet.
+    client_commands: Queue,
+    /// This leader's own commands that are in no batch yet.
+    own_commands: Queue,
+    open: OpenBatches,
     forwarded: Forwarded,
+
+    /// The refusals and unknown outcomes since the last settle.
     answers: Vec<Effect>,
 }
 
 /// The batches that this leader appends in one settle.
 #[derive(Default)]
 pub(crate) struct ForLog {
-    /// The data of their entries.
+    /// The encoded batches, one for each entry.
     pub(crate) data: Vec<Bytes>,
-    /// The numbers of own batches; those from `fresh` on are new.
-    own: Vec<u64>,
-    fresh: usize,
-    others: Vec<BatchId>,
+    /// The numbers of this member's batches: first those that were open before, then the new ones.
+    own_numbers: Vec<u64>,
+    /// How many of those were open before.
+    repeated_count: usize,
+    /// The batches of other members.
+    forwarded: Vec<BatchId>,
 }
 
 impl ForLog {
     /// The other members that have forwarded some of the batches.
     pub(crate) fn forwarders(&self) -> impl Iterator<Item = MemberId> {
-        self.others.iter().map(|id| MemberId(id.member))
+        self.forwarded.iter().map(|id| MemberId(id.member))
     }
+
+    fn push_own(&mut self, batch: OwnBatch) {
+        self.own_numbers.push(batch.number);
+        self.data.push(batch.data);
+    }
+}
+
+/// Which commands a new batch takes. The two kinds never share a batch, since only one may go to a later leader.
+#[derive(Clone, Copy)]
+enum Source {
+    Clients,
+    /// This member's own commands as the leader of this term.
+    Leader(Term),
 }
 
 impl Proposals {
@@ -84,177 +110,224 @@ impl Proposals {
             timeout_ms,
             now: MonoMillis::default(),
             wall_ms: 0,
-            clients: Queue::default(),
-            own: Queue::default(),
-            leads: None,
-            open: Open::default(),
+            leading_term: None,
+            client_commands: Queue::default(),
+            own_commands: Queue::default(),
+            open: OpenBatches::default(),
             forwarded: Forwarded::default(),
             answers: Vec::new(),
         }
     }
 
-    /// Takes the time from which the next commands count as waiting.
+    /// Advances the time from which the next commands count as waiting.
     pub(crate) fn set_time(&mut self, now: MonoMillis) {
         self.now = self.now.max(now);
     }
 
-    /// Takes the time for the next batches.
+    /// Sets the wall clock for the next batches.
     pub(crate) fn set_wall_clock(&mut self, wall_ms: i64) {
         self.wall_ms = wall_ms;
     }
 
-    /// Takes the time, and gives up overdue commands.
+    /// Advances both clocks, and gives up overdue commands.
     pub(crate) fn tick(&mut self, now: MonoMillis, wall_ms: i64, leader: Leader) {
         self.set_time(now);
         self.wall_ms = wall_ms;
-        let why = if leader == Leader::None { Error::NoLeader } else { Error::Timeout };
-        for id in self.clients.overdue(self.now, self.timeout_ms) {
-            self.answers.push(Effect::Refuse { id, why: why.clone() });
+
+        for id in self.client_commands.take_overdue(self.now, self.timeout_ms) {
+            let why = if leader == Leader::None { Error::NoLeader } else { Error::Timeout };
+            self.answers.push(Effect::Refuse { id, why });
         }
-        for id in self.open.overdue(self.now, self.timeout_ms) {
+        for id in self.open.remove_overdue(self.now, self.timeout_ms) {
             self.answers.push(Effect::Unknown { id, why: Error::Timeout });
         }
     }
 
-    /// Queues a command; above a bound it is refused with `too many requests`.
+    /// Queues a command, or refuses it if too many commands or bytes are pending.
     pub(crate) fn offer(&mut self, command: Command) {
         let id = command.id;
-        let queue = if id >= OWN_COMMANDS { &mut self.own } else { &mut self.clients };
-        let full = queue.len() + self.open.commands() >= PENDING_REQUESTS_MAX;
-        if full || !queue.push(command, self.now) {
+        let queue = if id >= OWN_COMMANDS { &mut self.own_commands } else { &mut self.client_commands };
+
+        let has_room = queue.len() + self.open.command_count() < PENDING_REQUESTS_MAX;
+        let is_queued = has_room && queue.try_push(command, self.now);
+        if !is_queued {
             self.answers.push(Effect::Refuse { id, why: Error::TooManyRequests });
         }
     }
 
-    /// Takes in a batch that another member asks this leader to append. A batch that could not be applied is refused:
-    /// it is decoded here for this check alone, since apply decodes it only after its commit. A known batch, and one
-    /// without room, is dropped before that.
+    /// Takes in a batch that another member asks this leader to append. Refuses one that could not be applied.
     pub(crate) fn forwarded(&mut self, from: MemberId, batch: Bytes) {
         let id = command::peek(&batch).unwrap_or_default();
-        if !self.forwarded.wants(&id, batch.len()) {
+        if !self.forwarded.accepts(&id, batch.len()) {
             return;
         }
+
+        // The batch is decoded only for this check. Apply decodes it after its commit, when it is too late to refuse.
         match command::check_foreign(&batch, from) {
-            Ok(commands) => self.forwarded.offer(id, batch, commands),
-            Err(unfit) => {
+            Ok(command_count) => self.forwarded.offer(id, batch, command_count),
+            Err(reason) => {
                 let BatchId { boot, number, .. } = id;
-                self.answers.push(Effect::RefuseBatch { to: from, boot, number, why: unfit.to_string() });
+                self.answers.push(Effect::RefuseBatch { to: from, boot, number, why: reason.to_string() });
             }
         }
     }
 
-    /// Gives up a batch that a leader has refused. Its outcome is unknown, since an earlier leader may have appended
-    /// it. It is not sent again: the next leader would most likely refuse it too.
+    /// Gives up a batch that a leader has refused, since the next leader would most likely refuse it too. Its outcome
+    /// is unknown, because an earlier leader may have appended it.
     pub(crate) fn batch_refused(&mut self, boot: u64, number: u64) {
-        if boot == self.boot {
-            let given_up = self.open.remove(number);
-            self.answers.extend(given_up.into_iter().map(|id| Effect::Unknown { id, why: Error::BatchRefused }));
+        if boot != self.boot {
+            return;
+        }
+
+        for id in self.open.remove(number) {
+            self.answers.push(Effect::Unknown { id, why: Error::BatchRefused });
         }
     }
 
-    /// Takes the current leader, and gives up what is valid only in a term that this member no longer leads.
-    pub(crate) fn lead(&mut self, leader: Leader) {
-        let leads = match leader {
+    /// Notes the current leader. If this member's term as leader has ended, gives up what was valid only in that term.
+    pub(crate) fn set_leader(&mut self, leader: Leader) {
+        let leading_term = match leader {
             Leader::Own(term) | Leader::Leaving(term) => Some(term),
             Leader::Other(..) | Leader::None => None,
         };
-        self.forwarded.lead(leads);
-        if leads.is_none() {
-            let refused = self.own.drain().map(|command| Effect::Refuse { id: command.id, why: Error::NotLeader });
-            self.answers.extend(refused);
+        self.forwarded.set_leading_term(leading_term);
+
+        if leading_term.is_none() {
+            for command in self.own_commands.drain() {
+                self.answers.push(Effect::Refuse { id: command.id, why: Error::NotLeader });
+            }
         }
-        if self.leads != leads {
-            self.leads = leads;
-            let lost = self.open.unbind(leads);
-            self.answers.extend(lost.into_iter().map(|id| Effect::Unknown { id, why: Error::LeaderChanged }));
+
+        if self.leading_term != leading_term {
+            self.leading_term = leading_term;
+            for id in self.open.remove_of_other_terms(leading_term) {
+                self.answers.push(Effect::Unknown { id, why: Error::LeaderChanged });
+            }
         }
     }
 
-    /// Commands of clients that wait to be appended or sent.
+    /// The number of clients' commands that wait to be appended or sent, including forwarded ones.
     pub(crate) fn waiting_commands(&self) -> usize {
-        self.clients.len() + self.forwarded.commands()
+        self.client_commands.len() + self.forwarded.command_count()
     }
 
-    /// Bytes that wait to be appended or sent.
+    /// The bytes of those commands.
     pub(crate) fn waiting_bytes(&self) -> usize {
-        self.clients.bytes() + self.forwarded.bytes()
+        self.client_commands.bytes() + self.forwarded.bytes()
     }
 
-    /// Takes the batches that this leader appends now: own ones that its log lacks, those of other members, and a new
-    /// one.
-    pub(crate) fn for_log(&mut self, term: Term) -> ForLog {
+    /// Keeps the commands that need more disk space out of the log. Only those that are in no batch yet are refused.
+    pub(crate) fn refuse_growth(&mut self, leader: Leader) {
+        for id in self.client_commands.take_growth() {
+            self.answers.push(Effect::Refuse { id, why: Error::NoSpace });
+        }
+
+        self.forwarded.drop_growth();
+
+        if let Leader::Own(term) = leader {
+            for batch in self.open.due_to_append(term, self.member, self.now) {
+                if command::has_growth(&batch.data) {
+                    self.open.postpone(batch.number, term, self.member, self.now);
+                }
+            }
+        }
+    }
+
+    /// Takes the batches that this leader appends now. The caller reports the result with [`Proposals::appended`] or
+    /// [`Proposals::not_appended`].
+    ///
+    /// `bytes_max` is a soft limit on forwarded and new batches: the first command of a new batch is always taken.
+    pub(crate) fn take_for_log(&mut self, term: Term, bytes_max: u64) -> ForLog {
         let mut taken = ForLog::default();
-        for (number, data) in self.open.append(term, self.member, self.now) {
-            taken.own.push(number);
-            taken.data.push(data);
+
+        // This member's open batches that the log of this term lacks.
+        for batch in self.open.due_to_append(term, self.member, self.now) {
+            taken.push_own(batch);
         }
-        for (id, data) in self.forwarded.take() {
-            taken.others.push(id);
-            taken.data.push(data);
+        taken.repeated_count = taken.own_numbers.len();
+
+        // The batches of other members.
+        let mut bytes_left = usize::try_from(bytes_max).unwrap_or(usize::MAX);
+        for batch in self.forwarded.take(bytes_left) {
+            bytes_left = bytes_left.saturating_sub(batch.data.len());
+            taken.forwarded.push(batch.id);
+            taken.data.push(batch.data);
         }
-        taken.fresh = taken.own.len();
-        for bound in [Some(term), None] {
-            if let Some((number, data)) = self.open_next(bound) {
-                taken.own.push(number);
-                taken.data.push(data);
+
+        // New batches of the waiting commands.
+        for source in [Source::Leader(term), Source::Clients] {
+            if let Some(batch) = self.open_batch(source, bytes_left) {
+                taken.push_own(batch);
             }
         }
         taken
     }
 
-    /// Records that the batches of `taken` are in this leader's log.
+    /// Notes that the batches of `taken` are in this leader's log.
     pub(crate) fn appended(&mut self, taken: &ForLog, term: Term) {
-        for number in &taken.own {
-            self.open.appended(*number, term, self.member, None);
+        for &number in &taken.own_numbers {
+            self.open.mark_appended(number, term, self.member);
         }
     }
 
-    /// None of these batches was appended: too many bytes are uncommitted. New ones are refused. Known ones are tried
-    /// again later, by this member and by the other authors.
-    pub(crate) fn refused(&mut self, taken: &ForLog, term: Term) {
-        for id in &taken.others {
+    /// Notes that raft took none of the batches of `taken`, because too many bytes are uncommitted.
+    pub(crate) fn not_appended(&mut self, taken: &ForLog, term: Term) {
+        // The authors of forwarded batches will send them again.
+        for id in &taken.forwarded {
             self.forwarded.forget(id);
         }
-        let (known, fresh) = taken.own.split_at(taken.fresh);
-        for number in known {
-            self.open.appended(*number, term, self.member, Some(self.now));
+
+        // A repeated batch may be in another leader's log, so only the new ones can be refused.
+        let (repeated, new) = taken.own_numbers.split_at(taken.repeated_count);
+        for &number in repeated {
+            self.open.postpone(number, term, self.member, self.now);
         }
-        for number in fresh {
-            let refused = self.open.remove(*number);
-            self.answers.extend(refused.into_iter().map(|id| Effect::Refuse { id, why: Error::TooManyRequests }));
+        for &number in new {
+            for id in self.open.remove(number) {
+                self.answers.push(Effect::Refuse { id, why: Error::TooManyRequests });
+            }
         }
     }
 
-    /// Sends the leader one new batch, and those that it has not received, or received long ago.
+    /// Sends the leader one new batch, and the open ones that were not sent to it yet, or were sent long ago.
     pub(crate) fn forward(&mut self, term: Term, leader: MemberId, effects: &mut Vec<Effect>) {
-        if self.open.has_way() {
-            self.open_next(None);
+        if self.open.has_bytes_left() {
+            self.open_batch(Source::Clients, usize::MAX);
         }
-        let batches = self.open.ask(term, leader, self.now);
-        effects.extend(batches.into_iter().map(|batch| Effect::Forward { to: leader, batch }));
+
+        for batch in self.open.send_due(term, leader, self.now) {
+            effects.push(Effect::Forward { to: leader, batch });
+        }
     }
 
-    /// Makes a batch of waiting commands.
-    fn open_next(&mut self, bound: Option<Term>) -> Option<(u64, Bytes)> {
-        let queue = if bound.is_some() { &mut self.own } else { &mut self.clients };
-        if !self.open.has_room() {
+    /// Packs waiting commands into a new open batch. Returns `None` if none wait, or if too many batches are open.
+    fn open_batch(&mut self, source: Source, bytes_max: usize) -> Option<OwnBatch> {
+        if !self.open.has_numbers_left() {
             return None;
         }
-        let (commands, since) = queue.take_batch()?;
+
+        let (queue, only_in_term) = match source {
+            Source::Clients => (&mut self.client_commands, None),
+            Source::Leader(term) => (&mut self.own_commands, Some(term)),
+        };
+        let oldest_arrival = queue.oldest_arrival()?;
+        let commands = queue.take_batch(bytes_max);
+
         let number = self.open.next_number();
-        let ids = commands.iter().map(|command| command.id).collect();
+        let command_ids = commands.iter().map(|command| command.id).collect();
         let batch = Batch { member: self.member.0, boot: self.boot, number, wall_ms: self.wall_ms, commands };
         let data = command::encode(&batch);
-        self.open.push(data.clone(), ids, since, bound);
-        Some((number, data))
+
+        self.open.push(data.clone(), command_ids, oldest_arrival, only_in_term);
+        Some(OwnBatch { number, data })
     }
 
-    /// These entries are committed, and so the fate of their batches is known.
+    /// Stops tracking the batches of these committed entries. Apply will answer their commands.
     pub(crate) fn committed(&mut self, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
             let Some(id) = command::peek(&entry.data) else { continue };
             self.forwarded.forget(&id);
-            if (id.member, id.boot) == (self.member.0, self.boot) {
+            if id.member == self.member.0 && id.boot == self.boot {
                 self.open.remove(id.number);
             }
         }
@@ -265,23 +338,23 @@ impl Proposals {
         effects.append(&mut self.answers);
     }
 
-    /// Whether another settle would do something; a leader that `gathers` appends nothing now.
-    pub(crate) fn is_unsettled(&self, leader: Leader, gathers: bool) -> bool {
-        let work = match leader {
-            Leader::Own(_) if gathers => false,
-            Leader::Own(term) => {
-                let waits = self.clients.len() + self.own.len() > 0;
-                self.forwarded.is_waiting()
-                    || waits && self.open.has_room()
-                    || self.open.wants_append(term, self.member, self.now)
-            }
-            Leader::Other(term, leader) => {
-                let waits = self.clients.len() > 0;
-                waits && self.open.has_room() && self.open.has_way() || self.open.wants(term, leader, self.now)
-            }
-            Leader::Leaving(_) | Leader::None => false,
-        };
-        work || !self.answers.is_empty()
+    /// Whether answers wait for the next settle.
+    pub(crate) fn has_answers(&self) -> bool {
+        !self.answers.is_empty()
+    }
+
+    /// Whether [`Proposals::take_for_log`] has a batch for this leader of `term`.
+    pub(crate) fn can_append(&self, term: Term) -> bool {
+        let has_commands = !self.client_commands.is_empty() || !self.own_commands.is_empty();
+        let can_open_batch = has_commands && self.open.has_numbers_left();
+        self.forwarded.is_waiting() || can_open_batch || self.open.has_due_to_append(term, self.member, self.now)
+    }
+
+    /// Whether [`Proposals::forward`] would make or send a batch.
+    pub(crate) fn can_forward(&self, term: Term, leader: MemberId) -> bool {
+        let can_open_batch =
+            !self.client_commands.is_empty() && self.open.has_numbers_left() && self.open.has_bytes_left();
+        can_open_batch || self.open.has_due_to_send(term, leader, self.now)
     }
 }
 
@@ -309,7 +382,7 @@ mod tests {
 
     fn forward(proposals: &mut Proposals, term: Term) -> usize {
         let mut effects = Vec::new();
-        proposals.lead(Leader::Other(term, OTHER));
+        proposals.set_leader(Leader::Other(term, OTHER));
         proposals.forward(term, OTHER, &mut effects);
         effects.len()
     }
@@ -317,10 +390,10 @@ mod tests {
     #[test]
     fn own_commands_end_with_their_term_and_clients_commands_go_to_the_next_leader() {
         let mut proposals = proposals();
-        proposals.lead(Leader::Own(4));
+        proposals.set_leader(Leader::Own(4));
         proposals.offer(command(OWN_COMMANDS + 1));
         proposals.offer(command(1));
-        let taken = proposals.for_log(4);
+        let taken = proposals.take_for_log(4, u64::MAX);
         assert_eq!(taken.data.len(), 2, "own commands have a batch of their own");
         proposals.appended(&taken, 4);
         proposals.offer(command(OWN_COMMANDS + 2));
@@ -337,16 +410,16 @@ mod tests {
         proposals.offer(command(1));
         assert_eq!(forward(&mut proposals, 3), 1);
         proposals.offer(command(2));
-        proposals.lead(Leader::Own(4));
+        proposals.set_leader(Leader::Own(4));
         proposals.forwarded(OTHER, command::encode(&Batch { member: 2, boot: 1, number: 1, ..Default::default() }));
-        let taken = proposals.for_log(4);
+        let taken = proposals.take_for_log(4, u64::MAX);
         assert_eq!(taken.data.len(), 3);
-        proposals.refused(&taken, 4);
+        proposals.not_appended(&taken, 4);
         let settled = settled(&mut proposals);
         assert!(settled.len() == 1 && settled[0].starts_with("Refuse { id: 2"), "{settled:?}");
-        assert!(!proposals.is_unsettled(Leader::Own(4), false), "it is tried again later");
+        assert!(!proposals.can_append(4) && !proposals.has_answers(), "it is tried again later");
         proposals.tick(MonoMillis(crate::limits::FORWARD_RESEND_MS), 0, Leader::Own(4));
-        assert_eq!(proposals.for_log(4).data.len(), 1);
+        assert_eq!(proposals.take_for_log(4, u64::MAX).data.len(), 1);
     }
 
     #[test]
@@ -354,12 +427,12 @@ mod tests {
         let mut proposals = proposals();
         proposals.forwarded(OTHER, Bytes::new());
         assert_eq!(settled(&mut proposals), [""; 0]);
-        proposals.lead(Leader::Own(4));
+        proposals.set_leader(Leader::Own(4));
         proposals
             .forwarded(MemberId(3), command::encode(&Batch { member: 2, boot: 1, number: 1, ..Default::default() }));
         proposals.forwarded(OTHER, Bytes::new());
         proposals.forwarded(OTHER, vec![1, 2, 3].into());
-        assert!(proposals.for_log(4).data.is_empty());
+        assert!(proposals.take_for_log(4, u64::MAX).data.is_empty());
         assert_eq!(
             settled(&mut proposals),
             [

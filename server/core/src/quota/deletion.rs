@@ -1,26 +1,46 @@
 //! Recognises the puts by which Kubernetes deletes.
 //!
 //! kube-apiserver deletes an object that has finalizers by first adding a `deletionTimestamp` to it. If a quota refused
-//! that put, nobody could delete their way out.
+//! that put, a full scope could not be emptied.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
-/// The field numbers of `runtime.Unknown.raw`, of an object's `metadata`, and of its `deletionTimestamp`.
-const PROTOBUF_PATH: [u32; 3] = [2, 1, 9];
+/// The first bytes of an object in Kubernetes' protobuf encoding. A `runtime.Unknown` message follows.
+const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 
-/// The field's name in JSON and CBOR.
-const NAME: &[u8] = b"deletionTimestamp";
+/// The first bytes of an object in CBOR.
+const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
+
+/// The first bytes of an encrypted value, and of a compressed one.
+const OPAQUE_MAGICS: [&[u8]; 2] = [b"k8s:enc:", b"\0k8s"];
+
+// The numbers of the protobuf fields on the way from `runtime.Unknown` to the timestamp.
+const UNKNOWN_RAW: u32 = 2;
+const OBJECT_METADATA: u32 = 1;
+const METADATA_DELETION_TIMESTAMP: u32 = 9;
+
+/// The timestamp's name in JSON and CBOR.
+const TIMESTAMP_NAME: &[u8] = b"deletionTimestamp";
 
 /// Whether a value is an object that is being deleted, or is encrypted or compressed and so may be one.
 pub(super) fn may_be_terminating(value: &[u8]) -> bool {
-    match value {
-        [b'k', b'8', b's', 0, message @ ..] => PROTOBUF_PATH.into_iter().try_fold(message, field).is_some(),
-        [b'{', ..] | [0xd9, 0xd9, 0xf7, ..] => value.windows(NAME.len()).any(|window| window == NAME),
-        _ => value.starts_with(b"k8s:enc:") || value.starts_with(b"\0k8s"),
+    if let Some(unknown) = value.strip_prefix(PROTOBUF_MAGIC) {
+        return deletion_timestamp(unknown).is_some();
     }
+    if value.starts_with(b"{") || value.starts_with(CBOR_MAGIC) {
+        return value.windows(TIMESTAMP_NAME.len()).any(|window| window == TIMESTAMP_NAME);
+    }
+    OPAQUE_MAGICS.iter().any(|magic| value.starts_with(magic))
 }
 
-/// The content of a message's first field with this number.
+/// The encoded `deletionTimestamp` of the object in a `runtime.Unknown` message.
+fn deletion_timestamp(unknown: &[u8]) -> Option<&[u8]> {
+    let object = field(unknown, UNKNOWN_RAW)?;
+    let metadata = field(object, OBJECT_METADATA)?;
+    field(metadata, METADATA_DELETION_TIMESTAMP)
+}
+
+/// The content of the first length-delimited field of `message` with the `wanted` number.
 fn field(mut message: &[u8], wanted: u32) -> Option<&[u8]> {
     loop {
         let (number, kind) = decode_key(&mut message).ok()?;

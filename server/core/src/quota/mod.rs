@@ -1,14 +1,22 @@
 //! Quotas by prefix: the replicated rules, and which of them apply to a key.
 //!
-//! A rule limits the keys, the bytes and the write rate of a *scope*: its prefix, or each folder at some depth below
-//! it. Keys and bytes are totals of the index, so apply checks them exactly and stores no counter ([`growth`]). A rate
-//! needs a clock, so each member meters the writes that it applies, and refuses before the log ([`meter`]).
-//! `deletion` recognises the writes by which Kubernetes deletes; [`survey`] reports the use.
+//! A rule limits the keys, the bytes and the write rate of a *scope*. A rule of depth 0 has one scope, its prefix. A
+//! deeper rule has a scope for each folder at that depth below its prefix, such as each namespace.
+//!
+//! - The index knows the keys and bytes of any range. So apply checks those limits exactly, and stores no counter
+//!   ([`growth`]).
+//! - A rate needs a clock, which apply lacks. So each member meters the writes that it applies, and refuses requests
+//!   before they reach the log ([`write_rate`]).
+//! - Kubernetes needs puts to delete an object (`deletion`). They may exceed a limit, but only within the budgets that
+//!   [`write_rate`] and `overdraft` keep.
+//! - [`usage`] reports how much of each limit is used.
 
 mod deletion;
 pub mod growth;
-pub mod meter;
-pub mod survey;
+mod limits;
+pub mod write_rate;
+mod overdraft;
+pub mod usage;
 
 use crate::limits::QUOTA_RULES_MAX;
 use crate::outcome::Error;
@@ -18,21 +26,43 @@ use mechi_proto::mechi::v1::QuotaRule;
 use std::sync::Arc;
 
 /// All rules.
+///
+/// The rules form trees by their prefixes. The rules for a key are found with one binary search, and a walk from there
+/// towards the root.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
     /// Ascending by prefix, then by depth.
     sorted: Vec<Arc<QuotaRule>>,
-    /// For each rule, the last one before it whose prefix begins its own.
+    /// For each rule, the position of its parent: the last rule before it whose prefix is a prefix of its own.
     parents: Vec<Option<usize>>,
 }
 
+/// A rule that applies to a key.
+#[derive(Clone, Copy)]
+struct Match<'a> {
+    rule: &'a Arc<QuotaRule>,
+    /// The key's first so many bytes are its scope under this rule.
+    scope_end: usize,
+}
+
+impl Match<'_> {
+    /// Whether this rule takes the place of one with a shorter prefix. It does if both have the same scope, except that
+    /// a rule which only reports never replaces one that refuses.
+    fn replaces(&self, shorter: &Match<'_>) -> bool {
+        let is_weaker = self.rule.only_reports && !shorter.rule.only_reports;
+        self.scope_end == shorter.scope_end && !is_weaker
+    }
+}
+
 impl Rules {
-    /// Takes the stored form.
-    pub fn from_meta(rules: Vec<QuotaRule>) -> Self {
-        let mut this = Self { sorted: rules.into_iter().map(Arc::new).collect(), parents: Vec::new() };
-        this.sorted.sort_by(|one, other| (&one.prefix, one.depth).cmp(&(&other.prefix, other.depth)));
-        this.link();
-        this
+    /// Decodes the stored form.
+    pub fn from_meta(meta: Vec<QuotaRule>) -> Self {
+        let mut sorted: Vec<_> = meta.into_iter().map(Arc::new).collect();
+        sorted.sort_by(|a, b| (&a.prefix, a.depth).cmp(&(&b.prefix, b.depth)));
+
+        let mut rules = Self { sorted, parents: Vec::new() };
+        rules.rebuild_parents();
+        rules
     }
 
     /// The stored form.
@@ -47,62 +77,90 @@ impl Rules {
     }
 
     /// Adds a rule, or replaces the one with the same prefix and depth.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::TooManyQuotaRules`] for a new rule if there are [`QUOTA_RULES_MAX`] already.
     pub fn set(&mut self, rule: &QuotaRule) -> Result<(), Error> {
-        // The prefix is a slice of an entry, which it would keep alive.
+        // The prefix is copied, since it is a slice of an entry and would keep all of that alive.
         let rule = Arc::new(QuotaRule { prefix: Bytes::copy_from_slice(&rule.prefix), ..*rule });
-        match self.find(&rule.prefix, rule.depth) {
-            Ok(at) => self.sorted[at] = rule,
+
+        match self.search(&rule.prefix, rule.depth) {
+            Ok(position) => self.sorted[position] = rule,
             Err(_) if self.sorted.len() >= QUOTA_RULES_MAX => return Err(Error::TooManyQuotaRules),
-            Err(at) => self.sorted.insert(at, rule),
+            Err(position) => self.sorted.insert(position, rule),
         }
-        self.link();
+        self.rebuild_parents();
         Ok(())
     }
 
     /// Deletes a rule.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::QuotaRuleNotFound`] if there is none with this prefix and depth.
     pub fn delete(&mut self, prefix: &[u8], depth: u32) -> Result<(), Error> {
-        self.sorted.remove(self.find(prefix, depth).map_err(|_| Error::QuotaRuleNotFound)?);
-        self.link();
+        let position = self.search(prefix, depth).map_err(|_| Error::QuotaRuleNotFound)?;
+        self.sorted.remove(position);
+        self.rebuild_parents();
         Ok(())
     }
 
-    fn find(&self, prefix: &[u8], depth: u32) -> Result<usize, usize> {
+    /// Whether `rule` is in force: it has been neither deleted nor set again.
+    fn contains(&self, rule: &Arc<QuotaRule>) -> bool {
+        self.search(&rule.prefix, rule.depth).is_ok_and(|position| Arc::ptr_eq(&self.sorted[position], rule))
+    }
+
+    /// The position of a rule, or else the position at which it would be inserted.
+    fn search(&self, prefix: &[u8], depth: u32) -> Result<usize, usize> {
         self.sorted.binary_search_by(|rule| (&rule.prefix[..], rule.depth).cmp(&(prefix, depth)))
     }
 
-    fn link(&mut self) {
+    fn rebuild_parents(&mut self) {
         self.parents.clear();
-        for (at, rule) in self.sorted.iter().enumerate() {
-            let parent = self.nearest(at.checked_sub(1), &rule.prefix);
+        for (position, rule) in self.sorted.iter().enumerate() {
+            let parent = self.last_prefix_of(&rule.prefix, position);
             self.parents.push(parent);
         }
     }
 
-    /// The first of rule `from` and its ancestors whose prefix begins `key`.
-    fn nearest(&self, from: Option<usize>, key: &[u8]) -> Option<usize> {
-        std::iter::successors(from, |at| self.parents[*at]).find(|at| key.starts_with(&self.sorted[*at].prefix))
+    /// The position of the last rule before `end` whose prefix is a prefix of `key`. No prefix before `end` may sort
+    /// after `key`; the wanted rule is then the one just before `end`, or an ancestor of it.
+    fn last_prefix_of(&self, key: &[u8], end: usize) -> Option<usize> {
+        self.path_to_root(end.checked_sub(1)).find(|&position| key.starts_with(&self.sorted[position].prefix))
     }
 
-    /// The rules that apply to `key`, the longest prefix first, each with the length of its scope.
-    ///
-    /// Of the rules for one scope, that with the longest prefix replaces the others. One that only reports replaces
-    /// none that refuses.
-    fn matching<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = (&'a Arc<QuotaRule>, usize)> {
-        let first = self.nearest(self.sorted.partition_point(|rule| rule.prefix <= key).checked_sub(1), key);
-        let all = std::iter::successors(first, |at| self.parents[*at])
-            .filter_map(|at| Some((&self.sorted[at], scope_end(&self.sorted[at], key)?)));
-        all.clone().enumerate().filter_map(move |(place, (rule, end))| {
-            let replaces = |(other, its_end): (&Arc<QuotaRule>, usize)| {
-                its_end == end && (rule.only_reports || !other.only_reports)
-            };
-            (rule.depth == 0 || !all.clone().take(place).any(replaces)).then_some((rule, end))
+    /// The position `first`, and then those of that rule's ancestors.
+    fn path_to_root(&self, first: Option<usize>) -> impl Iterator<Item = usize> + Clone {
+        std::iter::successors(first, move |&position| self.parents[position])
+    }
+
+    /// The rules that apply to `key`, the longest prefix first. Replaced ones are left out; see [`Match::replaces`].
+    fn matching<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = Match<'a>> {
+        let end = self.sorted.partition_point(|rule| rule.prefix <= key);
+        let longest = self.last_prefix_of(key, end);
+        let candidates = self.path_to_root(longest).filter_map(move |position| {
+            let rule = &self.sorted[position];
+            Some(Match { rule, scope_end: scope_end(rule, key)? })
+        });
+
+        candidates.clone().enumerate().filter_map(move |(longer_count, candidate)| {
+            // The scope of a rule of depth 0 is its prefix, which no rule with a longer prefix can have as its scope.
+            let mut longer_ones = candidates.clone().take(longer_count);
+            let is_replaced = candidate.rule.depth > 0 && longer_ones.any(|longer| longer.replaces(&candidate));
+            (!is_replaced).then_some(candidate)
         })
     }
 }
 
-/// The length of the scope of `key`, which begins with the rule's prefix; `None` if it is in no folder of that depth.
+/// The length of the scope of `key`, which must begin with the rule's prefix. Returns `None` if the key lies in no
+/// folder at the rule's depth.
 fn scope_end(rule: &QuotaRule, key: &[u8]) -> Option<usize> {
-    (0..rule.depth).try_fold(rule.prefix.len(), |from, _| folder_end(key, from))
+    let mut end = rule.prefix.len();
+    for _ in 0..rule.depth {
+        end = folder_end(key, end)?;
+    }
+    Some(end)
 }
 
 /// A rule's name in metrics and logs, such as `/registry/*/`.

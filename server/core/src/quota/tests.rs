@@ -1,13 +1,13 @@
 //! The meter, the survey and deletions. `tests/model.rs` compares the limits on keys and bytes with a model.
 
 use super::growth::{Change, Event};
-use super::meter::Meter;
-use super::survey::{Sources, Survey};
+use super::usage::{Sources, Survey};
+use super::write_rate::Meter;
 use super::*;
-use crate::excess::{Excess, Limit};
 use crate::lease::Leases;
 use crate::limits::{QUOTA_BUCKETS_MAX, QUOTA_DELETION_PUTS_MAX};
 use crate::mvcc::Mvcc;
+use crate::outcome::quota_excess::{Excess, Limit};
 use mechi_proto::etcdserverpb::PutRequest;
 
 const TERMINATING: &str = r#"{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
@@ -29,7 +29,7 @@ impl Member {
         let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
         let mut events: Vec<Event> = Vec::new();
         let checked = self.rules.check((&self.mvcc, &Leases::default()), &[Change::Put(&put)], &mut events);
-        if self.meter.precheck_until() >= Some(now)
+        if self.meter.needs_precheck(now)
             && let Some((_, excess)) = self.meter.refusal(events.clone(), now)
         {
             return Err(excess.kind);
@@ -56,6 +56,26 @@ fn a_flood_gets_its_burst_and_its_rate_and_leaves_other_folders_alone() {
     assert_eq!(member.put("/r/a/k", &value, 99_999), Err(Limit::WriteRate));
     assert_eq!(member.put("/r/b/k", &value, 99_999), Ok(()));
     assert_eq!(member.put("/r/a/k", &value, 101_000), Ok(()), "the refusal ends by itself");
+}
+
+#[test]
+fn a_debt_is_paid_at_the_raised_rate() {
+    let mut member = Member::new([QuotaRule { write_rate: 1_000, ..rule("a", 0) }]);
+    member.put("a", &"v".repeat(1_400_000), 0).unwrap();
+    member.rules.set(&QuotaRule { write_rate: 20_000, ..rule("a", 0) }).unwrap();
+    assert_eq!(member.put("a", "", 10_000), Err(Limit::WriteRate));
+    assert_eq!(member.put("a", "", 11_000), Ok(()));
+}
+
+#[test]
+fn a_key_can_borrow_again_once_its_scope_has_paid() {
+    let mut member = Member::new([QuotaRule { write_rate: 10, ..rule("a/", 0) }]);
+    member.put("a/object", TERMINATING, 0).unwrap();
+    for now in [0, 1_000_000] {
+        member.put("a/flood", &"v".repeat(1_000), now).unwrap();
+        let passed = (0..100).take_while(|_| member.put("a/object", TERMINATING, now).is_ok()).count();
+        assert_eq!(passed as u64, QUOTA_DELETION_PUTS_MAX);
+    }
 }
 
 #[test]

@@ -1,19 +1,22 @@
 //! The identity and timing of a raft node.
 
-use crate::conf::Configuration;
+use crate::limits::{LOG_MEMORY_BYTES_MAX, REQUEST_TIMEOUT_MS};
+use crate::membership::Configuration;
 use crate::types::MemberId;
 
-/// The settings of a [`crate::replica::Replica`].
+/// The settings of a [`crate::member::replica::Replica`].
 #[derive(Clone, Debug)]
 pub struct ReplicaConfig {
     /// This member; not 0.
     pub member: MemberId,
     /// The applied configuration, or that of the new cluster.
     pub conf: Configuration,
-    /// The boot counter, which is durable.
+    /// The number of this start of the member. It must already be durable.
     pub boot: u64,
-    /// Spreads election timeouts; the same seed and inputs give the same effects. It is XORed with the member's id, so
-    /// it must not contain that: all members would time out together.
+    /// Spreads the election timeouts; the same seed and inputs give the same effects.
+    ///
+    /// It must not be the member's id XORed with a constant. The timeouts XOR the id in again, which would cancel it,
+    /// and all members would time out together.
     pub seed: u64,
     /// Milliseconds per raft tick.
     pub tick_ms: u64,
@@ -22,7 +25,7 @@ pub struct ReplicaConfig {
     /// The minimum of the election timeout in ticks; the maximum is just below twice that.
     pub election_ticks: usize,
     /// Bytes of applied entries kept in memory for members that lag a little; at most
-    /// [`crate::limits::LOG_MEMORY_BYTES_MAX`].
+    /// [`LOG_MEMORY_BYTES_MAX`].
     pub log_memory_bytes: usize,
     /// How long a leader may delay an entry or a commit notice; [`crate::limits::LINGER_MS`] in production.
     pub linger_ms: u64,
@@ -31,9 +34,8 @@ pub struct ReplicaConfig {
 }
 
 impl ReplicaConfig {
-    /// The first boot of a member, with an election timeout of ten ticks. It does not linger.
+    /// The settings for a member's first boot, with an election timeout of ten ticks and no delay of entries.
     pub fn new(member: MemberId, conf: Configuration, tick_ms: u64) -> Self {
-        let log_memory_bytes = crate::limits::LOG_MEMORY_BYTES_MAX;
         Self {
             member,
             conf,
@@ -42,10 +44,20 @@ impl ReplicaConfig {
             tick_ms,
             heartbeat_ticks: 1,
             election_ticks: 10,
-            log_memory_bytes,
+            log_memory_bytes: LOG_MEMORY_BYTES_MAX,
             linger_ms: 0,
             avoids_leadership: false,
         }
+    }
+
+    /// The minimum of the election timeout in milliseconds.
+    pub(crate) fn election_timeout_ms(&self) -> u64 {
+        self.tick_ms * self.election_ticks as u64
+    }
+
+    /// How long a proposal may wait for its commit. The time includes the longest election timeout.
+    pub(crate) fn proposal_timeout_ms(&self) -> u64 {
+        REQUEST_TIMEOUT_MS + 2 * self.election_timeout_ms()
     }
 
     /// The ticks that this member adds to its election timeout. If it avoids leadership, its shortest timeout is

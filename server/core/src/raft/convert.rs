@@ -1,10 +1,10 @@
 //! Conversions between raft-rs's protobuf types and the core's.
 
-use crate::conf::{Author, ConfChange, Configuration, Step};
 use crate::effect::RoleKind;
-use crate::entry::{Entry, EntryKind, HardState};
+use crate::membership::{Author, ConfChange, Configuration, Step};
 use crate::outcome::Fatal;
 use crate::types::MemberId;
+use crate::types::entry::{Entry, EntryKind, HardState};
 use bytes::Bytes;
 use mechi_proto::mechipb::MoveContext;
 use prost::Message as _;
@@ -24,16 +24,15 @@ pub(super) fn entry(entry: &pb::Entry) -> Entry {
 
 /// Converts an entry to raft's form.
 pub(super) fn raft_entry(entry: Entry) -> pb::Entry {
-    let mut made = pb::Entry::default();
-    made.set_entry_type(match entry.kind {
+    let entry_type = match entry.kind {
         EntryKind::Normal => pb::EntryType::EntryNormal,
         EntryKind::ConfChange => pb::EntryType::EntryConfChange,
         EntryKind::ConfChangeV2 => pb::EntryType::EntryConfChangeV2,
-    });
-    made.index = entry.index;
-    made.term = entry.term;
-    made.data = entry.data;
-    made
+    };
+
+    let mut converted = pb::Entry { index: entry.index, term: entry.term, data: entry.data, ..Default::default() };
+    converted.set_entry_type(entry_type);
+    converted
 }
 
 /// Converts raft's hard state.
@@ -46,7 +45,7 @@ pub(super) fn raft_hard_state(state: HardState) -> pb::HardState {
     pb::HardState { term: state.term, vote: state.vote, commit: state.commit, ..Default::default() }
 }
 
-/// Converts a configuration to raft's form. The leader ends a joint one by itself.
+/// Converts a configuration to raft's form, in which the leader ends a joint configuration by itself.
 pub(super) fn raft_conf_state(conf: &Configuration) -> pb::ConfState {
     let meta = conf.to_meta();
     pb::ConfState {
@@ -73,23 +72,34 @@ pub(super) fn configuration(state: &pb::ConfState) -> Configuration {
 /// Converts a configuration change to raft's form. raft takes one step at once, and several steps through a joint
 /// configuration that it leaves by itself. A change without steps ends a joint configuration.
 pub(super) fn raft_change(steps: &[Step], context: Vec<u8>) -> pb::ConfChangeV2 {
-    let single = |step: &Step| {
-        let kind = match step {
-            Step::Promote(_) => pb::ConfChangeType::AddNode,
-            Step::Learn(_) => pb::ConfChangeType::AddLearnerNode,
-            Step::Remove(_) => pb::ConfChangeType::RemoveNode,
-        };
-        let mut single = pb::ConfChangeSingle { node_id: step.member().0, ..Default::default() };
-        single.set_change_type(kind);
-        single
-    };
     let mut change = pb::ConfChangeV2::default();
-    change.set_changes(steps.iter().map(single).collect());
+    change.set_changes(steps.iter().map(raft_step).collect());
     change.context = context.into();
     change
 }
 
-/// Encodes a configuration change as the data of its entry; `wall_ms` is the leader's wall clock, for dumps.
+fn raft_step(step: &Step) -> pb::ConfChangeSingle {
+    let change_type = match step {
+        Step::Promote(_) => pb::ConfChangeType::AddNode,
+        Step::Learn(_) => pb::ConfChangeType::AddLearnerNode,
+        Step::Remove(_) => pb::ConfChangeType::RemoveNode,
+    };
+
+    let mut single = pb::ConfChangeSingle { node_id: step.member().0, ..Default::default() };
+    single.set_change_type(change_type);
+    single
+}
+
+fn step_from_raft(single: &pb::ConfChangeSingle) -> Step {
+    let member = MemberId(single.node_id);
+    match single.get_change_type() {
+        pb::ConfChangeType::AddNode => Step::Promote(member),
+        pb::ConfChangeType::AddLearnerNode => Step::Learn(member),
+        pb::ConfChangeType::RemoveNode => Step::Remove(member),
+    }
+}
+
+/// Encodes a configuration change as the data of its entry. `wall_ms` is the leader's wall clock, for dumps of the log.
 pub fn encode_change(change: &ConfChange, wall_ms: i64) -> Bytes {
     let Author { member, boot, id } = change.author;
     let context = MoveContext { member, boot, id, wall_ms }.encode_to_vec();
@@ -98,27 +108,23 @@ pub fn encode_change(change: &ConfChange, wall_ms: i64) -> Bytes {
 
 /// Decodes the configuration change of an entry; `None` if the entry holds none.
 ///
-/// - Errors: [`Fatal::Bug`] for one that this version does not know: a member that cannot apply an entry must stop.
+/// # Errors
+///
+/// [`Fatal::Bug`] for a change that this version does not know. A member that cannot apply an entry must stop.
 pub fn decode_change(entry: &Entry) -> Result<Option<ConfChange>, Fatal> {
     if entry.kind == EntryKind::Normal {
         return Ok(None);
     }
     let unknown = || Fatal::Bug(format!("entry {} holds a membership change unknown to this version", entry.index));
+
     // Mechi writes only version 2, with automatic transitions.
     let change = pb::ConfChangeV2::parse_from_bytes(&entry.data).map_err(|_| unknown())?;
     if entry.kind != EntryKind::ConfChangeV2 || change.get_transition() != pb::ConfChangeTransition::Auto {
         return Err(unknown());
     }
-    let step = |single: &pb::ConfChangeSingle| {
-        let member = MemberId(single.node_id);
-        match single.get_change_type() {
-            pb::ConfChangeType::AddNode => Step::Promote(member),
-            pb::ConfChangeType::AddLearnerNode => Step::Learn(member),
-            pb::ConfChangeType::RemoveNode => Step::Remove(member),
-        }
-    };
+
     let MoveContext { member, boot, id, .. } = MoveContext::decode(change.get_context()).map_err(|_| unknown())?;
-    let steps = change.get_changes().iter().map(step).collect();
+    let steps = change.get_changes().iter().map(step_from_raft).collect();
     Ok(Some(ConfChange { author: Author { member, boot, id }, steps }))
 }
 

@@ -1,50 +1,58 @@
-//! Campaigns after the leader's connections broke: one member at a time, long before the election timeout.
+//! Lets the voters campaign one at a time when the leader's connections break, long before the election timeout.
 //!
 //! If all voters campaigned at once, each would vote for itself and none would win. So a hash of term and member gives
-//! each remaining voter a rank, and it waits that many times [`FAILOVER_RANK_MS`]; if there is a leader by then, it
-//! stays a follower. A round without a winner is followed by another one with other ranks. A member that avoids
-//! leadership lets the others have two rounds before each of its turns.
+//! each remaining voter a *rank*, and the voter waits that many times [`FAILOVER_RANK_MS`]. If there is a leader by
+//! then, it stays a follower. A round without a winner is followed by another one with other ranks. A member that
+//! avoids leadership lets the others have two rounds before each of its turns.
 
-use crate::digest::mix;
+use crate::checksum::digest::mix;
 use crate::limits::{FAILOVER_RANK_MS, FAILOVER_ROUNDS_MAX};
 use crate::types::{MemberId, MonoMillis, Term};
 
-/// The failover after a lost leader, until there is another one.
+/// This member's part in a failover, from the loss of a leader until there is a new one.
 #[derive(Default)]
 pub(super) struct Failover {
     avoids_leadership: bool,
+    /// `None` unless a failover is under way.
     turn: Option<Turn>,
 }
 
+/// This member's next turn to campaign.
 struct Turn {
     member: MemberId,
     avoids_leadership: bool,
-    /// The voters but the lost leader.
-    rivals: Vec<MemberId>,
+    /// All voters except the lost leader.
+    candidates: Vec<MemberId>,
     term: Term,
     round: u32,
+    /// When the turn comes.
     at: MonoMillis,
 }
 
 impl Turn {
+    /// The number of turns that come before this one in its round.
     fn rank(&self) -> u64 {
         if self.avoids_leadership {
-            return 2 * self.rivals.len() as u64;
+            return 2 * self.candidates.len() as u64;
         }
 
-        let key = |member: MemberId| (mix(mix(self.term ^ u64::from(self.round) << 48) ^ member.0), member);
-        let own = key(self.member);
-        self.rivals.iter().filter(|rival| key(**rival) < own).count() as u64
+        let round_seed = mix(self.term ^ (u64::from(self.round) << 48));
+        let sort_key = |member: MemberId| (mix(round_seed ^ member.0), member);
+        let own_key = sort_key(self.member);
+        self.candidates.iter().filter(|&&candidate| sort_key(candidate) < own_key).count() as u64
     }
 
-    /// Begins another round, once all voters have had their turn.
-    fn again(mut self, term: Term, now: MonoMillis) -> Option<Self> {
+    /// The turn in the next round, which begins once all candidates have had time for theirs. Returns `None` after the
+    /// last round.
+    fn next_round(mut self, term: Term, now: MonoMillis) -> Option<Self> {
         self.round += 1;
         if self.round >= FAILOVER_ROUNDS_MAX {
             return None;
         }
+
         self.term = term;
-        self.at = MonoMillis(now.0 + (self.rivals.len() as u64 + self.rank()) * FAILOVER_RANK_MS);
+        let turns_before = self.candidates.len() as u64 + self.rank();
+        self.at = MonoMillis(now.0 + turns_before * FAILOVER_RANK_MS);
         Some(self)
     }
 }
@@ -55,25 +63,36 @@ impl Failover {
         Self { avoids_leadership, turn: None }
     }
 
-    /// The leader of `term` was lost just now.
-    pub(super) fn begin(&mut self, member: MemberId, lost: MemberId, term: Term, voters: &[MemberId], now: MonoMillis) {
-        let rivals = voters.iter().copied().filter(|voter| *voter != lost).collect();
-        let mut turn = Turn { member, avoids_leadership: self.avoids_leadership, rivals, term, round: 0, at: now };
+    /// Begins a failover for `member`, which has just lost its leader of `term`.
+    pub(super) fn begin(
+        &mut self,
+        member: MemberId,
+        lost_leader: MemberId,
+        term: Term,
+        voters: &[MemberId],
+        now: MonoMillis,
+    ) {
+        let candidates = voters.iter().copied().filter(|&voter| voter != lost_leader).collect();
+        let mut turn = Turn { member, avoids_leadership: self.avoids_leadership, candidates, term, round: 0, at: now };
         turn.at = MonoMillis(now.0 + turn.rank() * FAILOVER_RANK_MS);
         self.turn = Some(turn);
     }
 
-    /// Whether it is this member's turn to campaign. A leader ends the failover. A newer term shows that another member
-    /// campaigns, which gets the time of another round.
-    pub(super) fn is_due(&mut self, led: bool, term: Term, now: MonoMillis) -> bool {
-        if led {
-            self.turn = None;
+    /// Ends the failover, because there is a leader.
+    pub(super) fn end(&mut self) {
+        self.turn = None;
+    }
+
+    /// Whether it is this member's turn to campaign.
+    ///
+    /// A new `term` shows that another member is campaigning. To give that one time, the turn moves to the next round.
+    pub(super) fn is_due(&mut self, term: Term, now: MonoMillis) -> bool {
+        if let Some(overtaken) = self.turn.take_if(|turn| turn.term != term) {
+            self.turn = overtaken.next_round(term, now);
+            return false;
         }
-        let Some(turn) = self.turn.take_if(|turn| turn.term != term) else {
-            return self.turn.as_ref().is_some_and(|turn| turn.at <= now);
-        };
-        self.turn = turn.again(term, now);
-        false
+
+        self.turn.as_ref().is_some_and(|turn| turn.at <= now)
     }
 
     /// Whether this member waits for its turn.
@@ -81,12 +100,12 @@ impl Failover {
         self.turn.is_some()
     }
 
-    /// This member campaigns now.
+    /// Notes that this member campaigns now, and plans its next turn in case it does not win.
     pub(super) fn took_turn(&mut self, now: MonoMillis) {
-        self.turn = self.turn.take().and_then(|turn| {
+        if let Some(turn) = self.turn.take() {
             let term = turn.term;
-            turn.again(term, now)
-        });
+            self.turn = turn.next_round(term, now);
+        }
     }
 }
 
@@ -122,11 +141,12 @@ mod tests {
         let voters = [MemberId(1), MemberId(2)];
         let mut failover = Failover::default();
         failover.begin(MemberId(2), MemberId(1), 7, &voters, MonoMillis(0));
-        assert!(failover.is_due(false, 7, MonoMillis(0)));
-        assert!(!failover.is_due(false, 8, MonoMillis(0)));
-        assert!(failover.is_due(false, 8, MonoMillis(FAILOVER_RANK_MS)));
-        assert!(!failover.is_due(true, 8, MonoMillis(FAILOVER_RANK_MS)));
-        assert!(!failover.is_due(false, 8, MonoMillis(u64::MAX)));
+        assert!(failover.is_due(7, MonoMillis(0)));
+        assert!(!failover.is_due(8, MonoMillis(0)));
+        assert!(failover.is_due(8, MonoMillis(FAILOVER_RANK_MS)));
+        failover.end();
+        assert!(!failover.is_due(8, MonoMillis(FAILOVER_RANK_MS)));
+        assert!(!failover.is_due(8, MonoMillis(u64::MAX)));
     }
 
     #[test]
@@ -136,7 +156,7 @@ mod tests {
         failover.begin(MemberId(2), MemberId(1), 7, &voters, MonoMillis(0));
         let mut rounds = 0;
         for now in 0..60_000 {
-            if failover.is_due(false, 7, MonoMillis(now)) {
+            if failover.is_due(7, MonoMillis(now)) {
                 failover.took_turn(MonoMillis(now));
                 rounds += 1;
             }

@@ -1,7 +1,8 @@
 //! The log as raft reads it: the newest entries, in memory.
 //!
-//! It holds entries that were handed to the write-ahead log, durable or not; raft itself tracks which are durable.
-//! Applied entries above the bound on bytes are dropped from the front. To raft they are compacted then.
+//! It holds the entries that were handed to the write-ahead log, durable or not; raft itself tracks which are durable.
+//! Applied entries are dropped from the front to bound the memory. raft then takes them for compacted, and sends a
+//! snapshot to a member that needs them.
 
 use crate::types::{Index, Term};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
@@ -12,60 +13,79 @@ use std::collections::VecDeque;
 /// Bytes that an entry costs beside its data.
 const ENTRY_OVERHEAD_BYTES: usize = 48;
 
-/// Entries `first_index()..=last_index()`, contiguous, and the place of the entry before them.
+/// The newest entries, without a gap.
 pub(super) struct Log {
-    before: (Index, Term),
+    /// The entry just before the first one in `entries`.
+    before: EntryId,
     entries: VecDeque<Entry>,
+    /// The sum of [`memory_bytes`] over `entries`.
     bytes: usize,
-    initial: RaftState,
-    /// The newest durable snapshot's index and term; (0, 0) if there is none.
-    snapshot: (Index, Term),
-    /// Raft needed a snapshot and there was none.
-    missed: Cell<bool>,
+    initial_state: RaftState,
+    /// The last entry of the newest durable snapshot. Its index is 0 if there is none.
+    snapshot: EntryId,
+    /// Whether raft has asked for a snapshot in vain. It is a `Cell` because raft asks through `&self`.
+    is_snapshot_needed: Cell<bool>,
+}
+
+/// Identifies an entry. Ids are ordered by index first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct EntryId {
+    index: Index,
+    term: Term,
 }
 
 impl Log {
-    /// Makes the log of `entries` that follow the entry `before` (index, term).
-    ///
-    /// - Shape: contiguous, from `before.0 + 1` on; the caller checked it.
+    /// Makes a log of `entries`. They must follow the entry with `before_index` and `before_term` without a gap.
     pub(super) fn new(
-        before: (Index, Term),
+        (before_index, before_term): (Index, Term),
         entries: Vec<Entry>,
         hard_state: HardState,
         conf_state: ConfState,
     ) -> Self {
-        let bytes = entries.iter().map(cost).sum();
-        let initial = RaftState { hard_state, conf_state };
-        Self { before, entries: entries.into(), bytes, initial, snapshot: (0, 0), missed: Cell::new(false) }
+        Self {
+            before: EntryId { index: before_index, term: before_term },
+            bytes: entries.iter().map(memory_bytes).sum(),
+            entries: entries.into(),
+            initial_state: RaftState { hard_state, conf_state },
+            snapshot: EntryId::default(),
+            is_snapshot_needed: Cell::new(false),
+        }
     }
 
-    /// A durable snapshot ends with this entry.
+    /// Notes a durable snapshot that ends with this entry.
     pub(super) fn snapshot_made(&mut self, index: Index, term: Term) {
-        self.snapshot = self.snapshot.max((index, term));
-        self.missed.set(false);
+        self.snapshot = self.snapshot.max(EntryId { index, term });
+        self.is_snapshot_needed.set(false);
     }
 
-    /// Whether raft needed a missing snapshot since the last call.
-    pub(super) fn take_missed(&self) -> bool {
-        self.missed.take()
+    /// The index and term at which the newest durable snapshot ends; (0, 0) if there is none.
+    pub(super) fn newest_snapshot(&self) -> (Index, Term) {
+        (self.snapshot.index, self.snapshot.term)
     }
 
-    /// Bytes of the entries.
+    /// Whether raft has asked for a snapshot in vain since the last call.
+    pub(super) fn take_snapshot_needed(&self) -> bool {
+        self.is_snapshot_needed.take()
+    }
+
+    /// The bytes that the entries take in memory.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
     fn first(&self) -> Index {
-        self.before.0 + 1
+        self.before.index + 1
     }
 
     fn last(&self) -> Index {
-        self.before.0 + self.entries.len() as u64
+        self.before.index + self.entries.len() as u64
     }
 
     /// Appends entries. An entry with a known index replaces the old one and all after it.
     ///
-    /// - Panics: on a gap and on an index before the tail, which would be bugs in raft.
+    /// # Panics
+    ///
+    /// If the entries leave a gap, or begin before the first entry in memory. Either would be a bug in raft.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         assert!(
@@ -75,46 +95,45 @@ impl Log {
             self.first(),
             self.last()
         );
+
         self.truncate(first.index);
         for entry in entries {
             assert_eq!(entry.index, self.last() + 1, "the entries of one ready are contiguous");
-            self.bytes += cost(entry);
+            self.bytes += memory_bytes(entry);
             self.entries.push_back(entry.clone());
         }
     }
 
+    /// Drops the entry at `from` and all after it.
     fn truncate(&mut self, from: Index) {
         while self.last() >= from {
-            let gone = self.entries.pop_back().expect("last() counts the entries");
-            self.bytes -= cost(&gone);
+            let dropped = self.entries.pop_back().expect("last() counts the entries");
+            self.bytes -= memory_bytes(&dropped);
         }
     }
 
-    /// Drops the oldest entries up to `index` while the log is above `bytes_max`.
-    pub(super) fn shrink(&mut self, index: Index, bytes_max: usize) {
-        while self.bytes > bytes_max && self.first() <= index && self.drop_first() {}
+    /// Drops the oldest entries until the log has at most `bytes_max` bytes, but none after `last_droppable`.
+    pub(super) fn shrink(&mut self, last_droppable: Index, bytes_max: usize) {
+        while self.bytes > bytes_max && self.first() <= last_droppable {
+            let Some(dropped) = self.entries.pop_front() else { break };
+            self.bytes -= memory_bytes(&dropped);
+            self.before = EntryId { index: dropped.index, term: dropped.term };
+        }
     }
 
-    fn drop_first(&mut self) -> bool {
-        let Some(gone) = self.entries.pop_front() else { return false };
-        self.bytes -= cost(&gone);
-        self.before = (gone.index, gone.term);
-        true
-    }
-
-    /// The place of an entry in `entries`.
+    /// The position in `entries` of the entry at `index`.
     fn slot(&self, index: Index) -> usize {
         usize::try_from(index - self.first()).expect("the tail fits in memory")
     }
 }
 
-fn cost(entry: &Entry) -> usize {
+fn memory_bytes(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + ENTRY_OVERHEAD_BYTES
 }
 
 impl Storage for Log {
     fn initial_state(&self) -> Result<RaftState> {
-        Ok(self.initial.clone())
+        Ok(self.initial_state.clone())
     }
 
     fn entries(
@@ -133,12 +152,13 @@ impl Storage for Log {
         if low >= high {
             return Ok(Vec::new());
         }
+
         let max_size = max_size.into().unwrap_or(u64::MAX);
         let mut bytes = 0u64;
         let mut taken = Vec::new();
         for entry in self.entries.range(self.slot(low)..self.slot(high)) {
-            bytes = bytes.saturating_add(cost(entry) as u64);
-            // At least one: an entry above the bound could never be sent.
+            bytes = bytes.saturating_add(memory_bytes(entry) as u64);
+            // The first entry is always taken, or one above the bound could never be sent.
             if bytes > max_size && !taken.is_empty() {
                 break;
             }
@@ -148,12 +168,13 @@ impl Storage for Log {
     }
 
     fn term(&self, index: Index) -> Result<Term> {
-        if index == self.before.0 {
-            return Ok(self.before.1);
+        if index == self.before.index {
+            return Ok(self.before.term);
         }
-        if index < self.before.0 {
+        if index < self.before.index {
             return Err(Error::Store(StorageError::Compacted));
         }
+
         match self.entries.get(self.slot(index)) {
             Some(entry) => Ok(entry.term),
             None => Err(Error::Store(StorageError::Unavailable)),
@@ -171,14 +192,16 @@ impl Storage for Log {
     /// Returns index and term of the newest snapshot, if the log continues after it. Data and configuration stay empty:
     /// the receiver fetches the files, and its raft never sees this.
     fn snapshot(&self, _request_index: Index, _to: u64) -> Result<Snapshot> {
-        let (index, term) = self.snapshot;
-        if index == 0 || index < self.before.0 {
-            self.missed.set(true);
+        let EntryId { index, term } = self.snapshot;
+        if index == 0 || index < self.before.index {
+            self.is_snapshot_needed.set(true);
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
+
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (index, term);
+        metadata.index = index;
+        metadata.term = term;
         Ok(snapshot)
     }
 }
@@ -266,14 +289,14 @@ mod tests {
     #[test]
     fn a_snapshot_is_offered_only_if_the_log_continues_after_it() {
         let mut log = log((4, 2), &[(5, 2), (6, 3)]);
-        assert!(log.snapshot(0, 0).is_err() && log.take_missed());
-        assert!(!log.take_missed());
+        assert!(log.snapshot(0, 0).is_err() && log.take_snapshot_needed());
+        assert!(!log.take_snapshot_needed());
         log.snapshot_made(3, 2);
-        assert!(log.snapshot(0, 0).is_err() && log.take_missed(), "entry 4 is gone");
+        assert!(log.snapshot(0, 0).is_err() && log.take_snapshot_needed(), "entry 4 is gone");
         log.snapshot_made(4, 2);
         log.snapshot_made(3, 2);
         let named = log.snapshot(0, 0).unwrap();
         assert_eq!((named.get_metadata().index, named.get_metadata().term), (4, 2));
-        assert!(!log.take_missed());
+        assert!(!log.take_snapshot_needed());
     }
 }

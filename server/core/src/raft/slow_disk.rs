@@ -1,7 +1,9 @@
-//! A leader whose disk is slow or hangs hands over to a faster member.
+//! Lets a leader whose disk is slow or hangs hand over to a faster member.
 //!
-//! It compares its own write of an entry with the time that a quorum of the others needs for the same entry. If all
-//! disks are slow, or every quorum needs this member, no other leader would be faster, and it stays.
+//! The leader times one entry at a time, in a *probe*. It compares its own write of that entry with the time that a
+//! quorum of the other members needs for it. It hands over after several slow writes in a row, or when one write hangs
+//! for an election timeout. If all disks are slow, or every quorum needs this member, no other leader would be faster,
+//! and it stays.
 
 use super::Node;
 use crate::effect::Effect;
@@ -12,70 +14,113 @@ use crate::types::{Index, MemberId, MonoMillis};
 #[derive(Default)]
 pub(super) struct SlowDisk {
     probe: Option<Probe>,
-    /// The slow writes since the last fast one: their number, and their milliseconds.
-    slow: (u32, u64),
+    /// The number of slow writes since the last fast one.
+    slow_count: u32,
+    /// The time that those writes took in all.
+    slow_total_ms: u64,
 }
 
-/// An entry that is being written here.
+/// The timing of an entry that this leader is writing.
 #[derive(Clone, Copy)]
 struct Probe {
     index: Index,
-    since: MonoMillis,
-    /// The milliseconds until a quorum of the others had it, and one of them.
-    others: Option<(u64, MemberId)>,
+    began_at: MonoMillis,
+    /// `None` until a quorum of the other members has the entry.
+    others: Option<Others>,
+}
+
+/// How a quorum of the other members did with the entry of a probe.
+#[derive(Clone, Copy)]
+struct Others {
+    took_ms: u64,
+    /// The voter among them that would take over.
+    successor: MemberId,
+}
+
+impl Probe {
+    fn elapsed_ms(&self, now: MonoMillis) -> u64 {
+        now.0 - self.began_at.0
+    }
+
+    /// Whether the write has taken long by `now`, and much longer than that of the other members.
+    fn is_slow(&self, now: MonoMillis) -> bool {
+        let Some(others) = self.others else { return false };
+        let own_ms = self.elapsed_ms(now);
+        own_ms >= SLOW_WRITE_MS && own_ms >= others.took_ms * SLOW_WRITE_RATIO
+    }
 }
 
 impl Node {
-    /// Measures after each settle; hands over if a write hangs for an election timeout.
+    /// Begins or updates the probe, and hands over if its write hangs. Each settle calls this.
     pub(super) fn probe_disk(&mut self) {
         if !self.takes_proposals() {
             self.slow_disk = SlowDisk::default();
             return;
         }
-        let (raft, own) = (&self.raw.raft, self.config.member);
-        let last = raft.raft_log.last_index();
-        if self.slow_disk.probe.is_none() && self.writes.is_open() && raft.raft_log.persisted < last {
-            self.slow_disk.probe = Some(Probe { index: last, since: self.now, others: None });
+
+        let last_index = self.last_index();
+        let is_writing_entry = self.writes.is_open() && self.raw.raft.raft_log.persisted < last_index;
+        if self.slow_disk.probe.is_none() && is_writing_entry {
+            self.slow_disk.probe = Some(Probe { index: last_index, began_at: self.now, others: None });
         }
         let Some(mut probe) = self.slow_disk.probe else { return };
-        let (index, took) = (probe.index, self.now.0 - probe.since.0);
-        let has = |member: MemberId| member != own && raft.prs().get(member.0).is_some_and(|it| it.matched >= index);
-        if probe.others.is_none() && self.members.conf.has_quorum(has) {
-            let faster = self.members.conf.voters.iter().copied().filter(|voter| has(*voter));
-            probe.others = faster.min_by_key(|voter| self.avoids_leadership(*voter)).map(|voter| (took, voter));
+
+        if probe.others.is_none() {
+            probe.others = self.time_other_members(probe);
+            self.slow_disk.probe = Some(probe);
         }
-        self.slow_disk.probe = Some(probe);
-        if took > self.config.tick_ms * self.config.election_ticks as u64 && self.is_slow(probe) {
-            self.hand_over(probe);
+
+        let hangs = probe.elapsed_ms(self.now) > self.config.election_timeout_ms();
+        if hangs && probe.is_slow(self.now) {
+            self.hand_over_to_faster(probe);
         }
     }
 
-    /// A write has become durable; hands over after several slow ones.
-    pub(super) fn judge_disk(&mut self) {
+    /// Returns the result of the other members, if a quorum of them has the entry of `probe` by now.
+    fn time_other_members(&self, probe: Probe) -> Option<Others> {
+        let is_other_with_entry = |member: MemberId| {
+            let progress = self.raw.raft.prs().get(member.0);
+            member != self.config.member && progress.is_some_and(|progress| progress.matched >= probe.index)
+        };
+        if !self.members.conf.has_quorum(is_other_with_entry) {
+            return None;
+        }
+
+        // Prefer a voter that does not avoid leadership.
+        let faster_voters = self.members.conf.voters.iter().copied().filter(|&voter| is_other_with_entry(voter));
+        let successor = faster_voters.min_by_key(|&voter| self.avoids_leadership(voter))?;
+        Some(Others { took_ms: probe.elapsed_ms(self.now), successor })
+    }
+
+    /// Ends the probe if its entry has become durable, and hands over after several slow writes in a row.
+    pub(super) fn finish_disk_probe(&mut self) {
         let persisted = self.raw.raft.raft_log.persisted;
-        match self.slow_disk.probe {
-            Some(probe) if probe.index > persisted => {}
-            Some(probe) if self.is_slow(probe) => {
-                let (count, ms) = self.slow_disk.slow;
-                let slow = (count + 1, ms + self.now.0 - probe.since.0);
-                self.slow_disk = SlowDisk { probe: None, slow };
-                if slow.0 >= SLOW_WRITES_MAX && slow.1 >= SLOW_WRITES_MS {
-                    self.hand_over(probe);
-                }
-            }
-            _ => self.slow_disk = SlowDisk::default(),
+        if self.slow_disk.probe.is_some_and(|probe| probe.index > persisted) {
+            return;
+        }
+
+        let slow_probe = self.slow_disk.probe.take().filter(|probe| probe.is_slow(self.now));
+        let Some(probe) = slow_probe else {
+            self.slow_disk = SlowDisk::default();
+            return;
+        };
+
+        self.slow_disk.slow_count += 1;
+        self.slow_disk.slow_total_ms += probe.elapsed_ms(self.now);
+        if self.slow_disk.slow_count >= SLOW_WRITES_MAX && self.slow_disk.slow_total_ms >= SLOW_WRITES_MS {
+            self.hand_over_to_faster(probe);
         }
     }
 
-    fn is_slow(&self, probe: Probe) -> bool {
-        let took = self.now.0 - probe.since.0;
-        took >= SLOW_WRITE_MS && probe.others.is_some_and(|(others, _)| took >= others * SLOW_WRITE_RATIO)
-    }
-
-    fn hand_over(&mut self, probe: Probe) {
+    fn hand_over_to_faster(&mut self, probe: Probe) {
         self.slow_disk = SlowDisk::default();
-        let Some((others_ms, to)) = probe.others.filter(|_| self.takes_proposals()) else { return };
-        self.transfer(to);
-        self.due.push(Effect::SlowDisk { to, own_ms: self.now.0 - probe.since.0, others_ms });
+        if !self.takes_proposals() {
+            return;
+        }
+        let Some(others) = probe.others else { return };
+
+        self.transfer(others.successor);
+        let own_ms = probe.elapsed_ms(self.now);
+        self.due.push(Effect::SlowDisk { to: others.successor, own_ms, others_ms: others.took_ms });
     }
 }

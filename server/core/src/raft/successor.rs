@@ -17,6 +17,9 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, StateRole};
 use std::collections::BTreeSet;
 
+/// As the target of [`Node::transfer`], lets the leader choose its successor.
+pub(crate) const BEST_SUCCESSOR: MemberId = MemberId(raft::INVALID_ID);
+
 /// The priority in the messages of a member that avoids leadership. Members of older releases ignore it.
 const AVOIDING_PRIORITY: i64 = -1;
 
@@ -36,23 +39,25 @@ pub(super) struct Successors {
 }
 
 impl Node {
-    /// Transfers leadership to `to`, or, if that is 0, to the best successor. Does nothing without one.
+    /// Transfers leadership to the voter `to`, or to the [`BEST_SUCCESSOR`]. Does nothing if there is no such voter.
     pub(crate) fn transfer(&mut self, to: MemberId) {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
             return;
         }
 
-        let successor = match to.0 {
-            raft::INVALID_ID => self.best_successor(),
-            _ => self.other_voters().map(|(voter, _)| voter).find(|voter| *voter == to),
+        let successor = if to == BEST_SUCCESSOR {
+            self.best_successor()
+        } else {
+            self.other_voters().map(|(voter, _)| voter).find(|&voter| voter == to)
         };
         if let Some(successor) = successor {
             self.raw.transfer_leader(successor.0);
         }
     }
 
-    /// The live voter with the longest log. One that avoids leadership is chosen only if no other has caught up.
+    /// The live voter with the longest log. One that avoids leadership, or is short of disk space, is chosen only if no
+    /// other has caught up.
     fn best_successor(&self) -> Option<MemberId> {
         // Right after a check of the quorum, no member counts as active, and the logs alone decide.
         let merit = |(voter, progress): &(MemberId, &Progress)| {
@@ -70,7 +75,7 @@ impl Node {
     fn is_ready_to_lead(&self, voter: MemberId, progress: &Progress) -> bool {
         // A new leader counts 0 for each voter that has not answered it yet.
         let has_caught_up = progress.matched >= self.successors.caught_up_index.max(1);
-        has_caught_up && !self.avoids_leadership(voter)
+        has_caught_up && !self.avoids_leadership(voter) && !self.is_short_follower(voter)
     }
 
     /// Whether another member has said that it avoids leadership.

@@ -1,44 +1,54 @@
 //! Backpressure from the disk: paces a member's appends so that its files stay within their bound.
 //!
-//! The keeper says how many bytes still fit. Each append delays the next by its share of them, so the rate falls with
-//! the room that is left. While the keeper keeps up, the delays stay below the burst, and nothing waits.
+//! The keeper, which makes snapshots and deletes old files, reports how many bytes may still be written. The throttle
+//! allows the rate that would use up those bytes in [`THROTTLE_HORIZON_MS`], so the rate falls with the room that is
+//! left. Appends may be ahead of that rate by [`THROTTLE_BURST_MS`]. While the keeper keeps up, they stay within that
+//! burst, and nothing waits.
 
 use crate::disk::SECTOR_BYTES;
 use crate::limits::{THROTTLE_BURST_MS, THROTTLE_HORIZON_MS};
 use crate::types::MonoMillis;
 
-/// What an append takes beside its data: the header and padding of its batch, and a mark.
+/// The bytes that an append takes in the WAL beside its data: the header and padding of its batch, and a mark.
 const OVERHEAD_BYTES: u64 = 2 * SECTOR_BYTES as u64;
 
+const MICROS_PER_MS: u64 = 1_000;
+
+/// Limits the rate of one member's appends.
 #[derive(Debug)]
 pub(super) struct Throttle {
-    writable: u64,
-    /// The time up to which earlier appends have used the rate, in microseconds.
-    used_until: u64,
+    /// The keeper's last report, less the appends since.
+    writable_bytes: u64,
+    /// The time at which the earlier appends would be done at the allowed rate.
+    busy_until_micros: u64,
 }
 
 impl Default for Throttle {
     fn default() -> Self {
-        Self { writable: u64::MAX, used_until: 0 }
+        Self { writable_bytes: u64::MAX, busy_until_micros: 0 }
     }
 }
 
 impl Throttle {
+    /// Takes the keeper's report of the bytes that may still be written.
     pub(super) fn set_writable(&mut self, bytes: u64) {
-        self.writable = bytes;
+        self.writable_bytes = bytes;
     }
 
     /// Whether entries may be appended now.
     pub(super) fn admits(&self, now: MonoMillis) -> bool {
-        self.writable > 0 && self.used_until <= (now.0 + THROTTLE_BURST_MS) * 1_000
+        let burst_end_micros = (now.0 + THROTTLE_BURST_MS) * MICROS_PER_MS;
+        self.writable_bytes > 0 && self.busy_until_micros <= burst_end_micros
     }
 
-    /// Counts an append of entries with so many bytes of `data`.
-    pub(super) fn spend(&mut self, now: MonoMillis, data: usize) {
-        let bytes = data as u64 + OVERHEAD_BYTES;
-        let delay = bytes * THROTTLE_HORIZON_MS * 1_000 / self.writable.max(bytes);
-        self.used_until = self.used_until.max(now.0 * 1_000) + delay;
-        self.writable = self.writable.saturating_sub(bytes);
+    /// Counts an append of entries with `data_bytes` of data.
+    pub(super) fn spend(&mut self, now: MonoMillis, data_bytes: usize) {
+        let bytes = data_bytes as u64 + OVERHEAD_BYTES;
+
+        // The append takes the same share of the horizon as of the writable bytes, and at most all of it.
+        let delay_micros = bytes * THROTTLE_HORIZON_MS * MICROS_PER_MS / self.writable_bytes.max(bytes);
+        self.busy_until_micros = self.busy_until_micros.max(now.0 * MICROS_PER_MS) + delay_micros;
+        self.writable_bytes = self.writable_bytes.saturating_sub(bytes);
     }
 }
 

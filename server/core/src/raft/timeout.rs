@@ -1,53 +1,56 @@
 //! Raft ticks from milliseconds, and election timeouts that a seed reproduces.
 
-use crate::digest::mix;
+use crate::checksum::digest::mix;
 use crate::types::{MemberId, MonoMillis, Term};
 
 /// Turns monotonic time into ticks.
 pub(super) struct Clock {
     tick_ms: u64,
     ticks_max: usize,
-    counted: Option<MonoMillis>,
+    /// The time up to which ticks have been returned; `None` before the first call.
+    counted_until: Option<MonoMillis>,
 }
 
 impl Clock {
-    /// Makes a clock of `tick_ms` that returns at most `ticks_max` ticks at once.
+    /// Makes a clock that ticks every `tick_ms`, and returns at most `ticks_max` ticks at once.
     pub(super) fn new(tick_ms: u64, ticks_max: usize) -> Self {
-        Self { tick_ms, ticks_max, counted: None }
+        Self { tick_ms, ticks_max, counted_until: None }
     }
 
     /// When the next tick is due.
     pub(super) fn next(&self) -> MonoMillis {
-        self.counted.map_or_else(MonoMillis::default, |counted| MonoMillis(counted.0 + self.tick_ms))
+        match self.counted_until {
+            Some(counted_until) => MonoMillis(counted_until.0 + self.tick_ms),
+            None => MonoMillis::default(),
+        }
     }
 
-    /// Returns how many ticks are due at `now`.
+    /// Returns how many ticks have become due since the last call.
     ///
-    /// After a pause of the process excess ticks are dropped: the member could not hear its leader in that time, so the
-    /// pause must not cause a campaign.
+    /// After a pause of the process, the ticks above `ticks_max` are dropped. The member could not hear its leader in
+    /// that time, so the pause must not cause a campaign.
     pub(super) fn due(&mut self, now: MonoMillis) -> usize {
-        let Some(counted) = self.counted else {
-            self.counted = Some(now);
+        let Some(counted_until) = self.counted_until else {
+            self.counted_until = Some(now);
             return 0;
         };
-        let ticks = now.0.saturating_sub(counted.0) / self.tick_ms;
-        match usize::try_from(ticks) {
-            Ok(ticks) if ticks <= self.ticks_max => {
-                self.counted = Some(MonoMillis(counted.0 + ticks as u64 * self.tick_ms));
-                ticks
-            }
-            _ => {
-                self.counted = Some(now);
-                self.ticks_max
-            }
+
+        let ticks = now.0.saturating_sub(counted_until.0) / self.tick_ms;
+        if ticks > self.ticks_max as u64 {
+            self.counted_until = Some(now);
+            return self.ticks_max;
         }
+
+        // The time since the last whole tick counts towards the next one.
+        self.counted_until = Some(MonoMillis(counted_until.0 + ticks * self.tick_ms));
+        ticks as usize
     }
 }
 
 /// Chooses a randomized election timeout in ticks: within `[election_ticks, 2 * election_ticks)`.
 ///
-/// raft-rs draws it from the thread's random numbers, so no run could be reproduced. This is a hash of the values that
-/// differ between members and between attempts.
+/// raft-rs would draw it from the thread's random numbers, and no run could be reproduced. So it is a hash of the
+/// values that differ between members and between attempts.
 pub(super) fn election_timeout(
     seed: u64,
     member: MemberId,

@@ -1,13 +1,18 @@
 //! Chunks: immutable, compressed files of consecutive records, named by their content.
+//!
+//! A file is a header and a payload. The payload is the encoded records, the *raw* bytes, compressed if that makes them
+//! shorter. docs/reference/formats.md has the byte table.
+//!
+//! Encoding or decoding a chunk takes long enough to delay other threads. So the functions that do it call `give_way`
+//! often; see [`Disk::give_way`].
 
-use crate::disk::{self, Disk, File, SECTOR_BYTES};
-use crate::flipped;
+use crate::disk::{self, Disk, File};
 use crate::limits::{ENTRY_HEAD_BYTES_MAX, FILE_PIECE_BYTES, LZ4_RATIO_MAX};
 use crate::outcome::Fatal;
-use crate::store::entry::{self, Entry};
-use crate::store::frame;
+use crate::store::entry::{Entry, Stamps, decode_entry, encode_entry};
 use crate::store::tally::Tally;
 use crate::types::Revision;
+use std::borrow::Cow;
 
 /// The suffix of a chunk's file name.
 pub const SUFFIX: &str = ".chunk";
@@ -16,12 +21,29 @@ pub const SUFFIX: &str = ".chunk";
 pub const DESCRIPTION_BYTES: usize = 56;
 
 const MAGIC: &[u8; 4] = b"MCHK";
+
+pub(super) const HEADER_BYTES: usize = 32;
+
+// The offsets of the header's fields, which follow the magic. Bytes 11 to 15 are zeros.
+const CRC_AT: usize = 4;
+const FORMAT_AT: usize = 8;
+pub(super) const COMPRESSION_AT: usize = 9;
+/// The encryption envelope, which is always [`PLAIN`].
+const ENVELOPE_AT: usize = 10;
+const RECORD_COUNT_AT: usize = 16;
+pub(super) const RAW_BYTES_AT: usize = 20;
+pub(super) const PAYLOAD_BYTES_AT: usize = 24;
+
+/// The CRC covers the file from this offset on.
+pub(super) const CHECKED_FROM: usize = 8;
+
 const FORMAT: u8 = 1;
-/// The format of records with stamps, which readers below [`feature::STAMPS`](crate::feature::STAMPS) refuse.
+/// The format of records with stamps, which readers below [`crate::feature_level::STAMPS`] refuse.
 const FORMAT_STAMPS: u8 = 2;
-const LZ4: u8 = 1;
+
+// The kinds of compression.
 const PLAIN: u8 = 0;
-const HEADER_BYTES: usize = 32;
+pub(super) const LZ4: u8 = 1;
 
 /// The description of a chunk in a manifest.
 ///
@@ -29,9 +51,9 @@ const HEADER_BYTES: usize = 32;
 /// equal range with an equal tally is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chunk {
-    /// Its first record.
+    /// The revision of its first record.
     pub first: Revision,
-    /// Its last record.
+    /// The revision of its last record.
     pub last: Revision,
     /// The tally of its records.
     pub tally: Tally,
@@ -44,10 +66,11 @@ pub struct Chunk {
 impl Chunk {
     /// The file's name.
     pub fn name(&self) -> String {
-        let Self { first, tally, crc, .. } = self;
-        format!("{:016x}-{:08x}-{:016x}-{crc:08x}{SUFFIX}", { first.main }, first.sub, tally.sum)
+        let Revision { main, sub } = self.first;
+        format!("{main:016x}-{sub:08x}-{:016x}-{:08x}{SUFFIX}", self.tally.sum, self.crc)
     }
 
+    /// Appends the description to a manifest.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         for revision in [self.first, self.last] {
             out.extend_from_slice(&revision.main.to_le_bytes());
@@ -60,207 +83,257 @@ impl Chunk {
         out.extend_from_slice(&self.crc.to_le_bytes());
     }
 
-    /// Decodes a description of exactly [`DESCRIPTION_BYTES`]; the manifest's CRC was right.
+    /// Decodes a description from a manifest whose CRC was right.
     pub(super) fn decode(bytes: &[u8]) -> Self {
-        let u32_at = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
-        let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+        debug_assert_eq!(bytes.len(), DESCRIPTION_BYTES);
         Self {
-            first: Revision::new(u64_at(0) as i64, u32_at(8)),
-            last: Revision::new(u64_at(12) as i64, u32_at(20)),
-            tally: Tally { records: u64_at(24), bytes: u64_at(32), sum: u64_at(40) },
-            file_bytes: u32_at(48),
-            crc: u32_at(52),
+            first: Revision::new(u64_at(bytes, 0) as i64, u32_at(bytes, 8)),
+            last: Revision::new(u64_at(bytes, 12) as i64, u32_at(bytes, 20)),
+            tally: Tally { records: u64_at(bytes, 24), bytes: u64_at(bytes, 32), sum: u64_at(bytes, 40) },
+            file_bytes: u32_at(bytes, 48),
+            crc: u32_at(bytes, 52),
         }
     }
 }
 
-/// Encodes the file of these records, at least one, in ascending order.
+/// Encodes ascending records. Returns the chunk's description and its file.
+///
+/// # Panics
+///
+/// If there is no record.
 pub fn encode(entries: &[Entry]) -> (Chunk, Vec<u8>) {
     encode_with(entries, || {})
 }
 
-/// Like [`encode`]; calls `between` often.
-pub(super) fn encode_with(entries: &[Entry], between: impl Fn()) -> (Chunk, Vec<u8>) {
-    let (first, last) = match entries {
-        [first, .., last] => (first.revision, last.revision),
-        [one] => (one.revision, one.revision),
-        [] => panic!("a chunk holds at least one record"),
-    };
-    let room: usize = entries.iter().map(|entry| ENTRY_HEAD_BYTES_MAX + entry.record.wire().len()).sum();
-    let mut file = Vec::with_capacity(HEADER_BYTES + room);
+/// Like [`encode`], and calls `give_way` often.
+pub(super) fn encode_with(entries: &[Entry], give_way: impl Fn()) -> (Chunk, Vec<u8>) {
+    assert!(!entries.is_empty(), "a chunk holds at least one record");
+    let first = entries[0].revision;
+    let last = entries[entries.len() - 1].revision;
+
+    // Without stamps, the chunk has the older format, which every version reads.
+    let has_stamps = entries.iter().any(|entry| entry.stamp.is_known());
+    let stamps = if has_stamps { Stamps::Included } else { Stamps::Omitted };
+
+    let raw_bytes_max: usize = entries.iter().map(|entry| ENTRY_HEAD_BYTES_MAX + entry.record.wire().len()).sum();
+    let mut file = Vec::with_capacity(HEADER_BYTES + raw_bytes_max);
     file.resize(HEADER_BYTES, 0);
     let mut tally = Tally::default();
-    let is_stamped = entries.iter().any(|entry| entry.stamp.is_known());
     for entry in entries {
-        between();
+        give_way();
         tally.add(entry.summary());
-        entry::encode_entry(first, entry, is_stamped, &mut file);
+        encode_entry(first, entry, stamps, &mut file);
     }
+
     let raw_bytes = file.len() - HEADER_BYTES;
-    let packed = lz4_flex::block::compress(&file[HEADER_BYTES..]);
-    let compression = if packed.len() < raw_bytes { LZ4 } else { PLAIN };
-    if compression == LZ4 {
-        file.truncate(HEADER_BYTES);
-        file.extend_from_slice(&packed);
-    }
-    let payload_bytes = (file.len() - HEADER_BYTES) as u64;
-    file[..4].copy_from_slice(MAGIC);
-    // Format, compression, encryption envelope. A spare byte and the tenant stay 0.
-    let format = if is_stamped { FORMAT_STAMPS } else { FORMAT };
-    file[8..11].copy_from_slice(&[format, compression, PLAIN]);
-    file[16..20].copy_from_slice(&(entries.len() as u32).to_le_bytes());
-    file[20..24].copy_from_slice(&(raw_bytes as u32).to_le_bytes());
-    file[24..32].copy_from_slice(&payload_bytes.to_le_bytes());
-    let crc = crc_of(&file, &between);
-    file[4..8].copy_from_slice(&crc.to_le_bytes());
+    let compression = compress_payload(&mut file);
+    let payload_bytes = file.len() - HEADER_BYTES;
+
+    put(&mut file, 0, MAGIC);
+    file[FORMAT_AT] = if has_stamps { FORMAT_STAMPS } else { FORMAT };
+    file[COMPRESSION_AT] = compression;
+    file[ENVELOPE_AT] = PLAIN;
+    put(&mut file, RECORD_COUNT_AT, &(entries.len() as u32).to_le_bytes());
+    put(&mut file, RAW_BYTES_AT, &(raw_bytes as u32).to_le_bytes());
+    put(&mut file, PAYLOAD_BYTES_AT, &(payload_bytes as u64).to_le_bytes());
+
+    let crc = crc_of(&file, &give_way);
+    put(&mut file, CRC_AT, &crc.to_le_bytes());
     (Chunk { first, last, tally, file_bytes: file.len() as u32, crc }, file)
 }
 
-fn crc_of(file: &[u8], between: impl Fn()) -> u32 {
-    file[8..].chunks(FILE_PIECE_BYTES).inspect(|_| between()).fold(0, crc32c::crc32c_append)
-}
-
-/// Checks that `file` is the file that `chunk` describes; errors: [`Fatal::Corrupt`].
-pub fn check(chunk: &Chunk, file: &[u8], path: &str) -> Result<(), Fatal> {
-    check_length(chunk, file.len() as u64, path)?;
-    check_header(chunk, file, crc_of(file, || {}), path)
-}
-
-/// Like [`check`], for the file at `path`, which it reads in small pieces; also fails with [`Fatal::Io`].
-pub fn check_file(chunk: &Chunk, disk: &impl Disk, path: &str) -> Result<(), Fatal> {
-    let unread = |error| disk::fatal(format!("read {path}"))(error);
-    let file = disk.open(path).map_err(unread)?;
-    check_length(chunk, file.len().map_err(unread)?, path)?;
-    let length = chunk.file_bytes as usize;
-    let (mut buffer, mut header, mut crc) = (vec![0; length.min(FILE_PIECE_BYTES)], [0; HEADER_BYTES], 0);
-    for at in (0..length).step_by(FILE_PIECE_BYTES) {
-        let piece = &mut buffer[..FILE_PIECE_BYTES.min(length - at)];
-        let read = file.read_at(piece, at as u64).map_err(unread)?;
-        if read < piece.len() {
-            return check_length(chunk, (at + read) as u64, path);
-        }
-        if at == 0 {
-            header.copy_from_slice(&piece[..HEADER_BYTES]);
-        }
-        crc = crc32c::crc32c_append(crc, if at == 0 { &piece[8..] } else { piece });
+/// Compresses the bytes behind the header, if that makes them shorter. Returns the kind of compression.
+fn compress_payload(file: &mut Vec<u8>) -> u8 {
+    let packed = lz4_flex::block::compress(&file[HEADER_BYTES..]);
+    if packed.len() >= file.len() - HEADER_BYTES {
+        return PLAIN;
     }
-    check_header(chunk, &header, crc, path)
+    file.truncate(HEADER_BYTES);
+    file.extend_from_slice(&packed);
+    LZ4
 }
 
-/// Like [`check_file`] without a manifest: the file's name ends with its CRC.
-pub(super) fn check_named(disk: &impl Disk, path: &str) -> Result<(), Fatal> {
-    let crc = path.strip_suffix(SUFFIX).and_then(|rest| u32::from_str_radix(rest.rsplit('-').next()?, 16).ok());
-    let crc = crc.ok_or_else(|| corrupt(path, 0, "a name with a crc wanted".into()))?;
-    let length = disk.open(path).and_then(|file| file.len()).map_err(disk::fatal(format!("read {path}")))?;
-    let file_bytes = u32::try_from(length).unwrap_or(u32::MAX).max(HEADER_BYTES as u32);
-    let (unknown, tally) = (Revision::default(), Tally::default());
-    check_file(&Chunk { first: unknown, last: unknown, tally, file_bytes, crc }, disk, path)
-}
-
-/// Checks that the file at `path` exists and has the chunk's length; errors: see [`check_file`].
-pub(super) fn check_presence(chunk: &Chunk, disk: &impl Disk, path: &str) -> Result<(), Fatal> {
-    let found = disk.open(path).and_then(|file| file.len());
-    check_length(chunk, found.map_err(disk::fatal(format!("read {path}")))?, path)
-}
-
-fn check_length(chunk: &Chunk, found: u64, path: &str) -> Result<(), Fatal> {
-    if found != u64::from(chunk.file_bytes) || found < HEADER_BYTES as u64 {
-        return Err(corrupt(path, 0, format!("{} bytes wanted, {found} found", chunk.file_bytes)));
-    }
-    Ok(())
-}
-
-/// Checks the beginning of a file whose content has the CRC `found`.
-fn check_header(chunk: &Chunk, file: &[u8], found: u32, path: &str) -> Result<(), Fatal> {
-    if found != chunk.crc || file[..4] != *MAGIC || file[4..8] != chunk.crc.to_le_bytes() {
-        return Err(corrupt(path, 4, format!("crc {:08x} wanted, {found:08x} found", chunk.crc)));
-    }
-    if ![FORMAT, FORMAT_STAMPS].contains(&file[8]) || file[9] > LZ4 || file[10] != PLAIN {
-        let detail = format!("format {}, compression {}, envelope {} is not known", file[8], file[9], file[10]);
-        return Err(corrupt(path, 8, detail));
-    }
-    Ok(())
-}
-
-/// Checks the file and decodes its records.
+/// Checks the `file` that was read from `path`, and decodes its records.
+///
+/// # Errors
+///
+/// [`Fatal::Corrupt`] unless the file and its records are those that `chunk` describes.
 pub fn decode(chunk: &Chunk, file: &[u8], path: &str) -> Result<Vec<Entry>, Fatal> {
     decode_with(chunk, file, path, || {})
 }
 
-/// Like [`decode`]; calls `between` often.
-pub(super) fn decode_with(chunk: &Chunk, file: &[u8], path: &str, between: impl Fn()) -> Result<Vec<Entry>, Fatal> {
+/// Like [`decode`], and calls `give_way` often.
+pub(super) fn decode_with(chunk: &Chunk, file: &[u8], path: &str, give_way: impl Fn()) -> Result<Vec<Entry>, Fatal> {
     check_length(chunk, file.len() as u64, path)?;
-    check_header(chunk, file, crc_of(file, &between), path)?;
-    let u32_at = |at: usize| u32::from_le_bytes(file[at..at + 4].try_into().expect("four bytes"));
-    let (records, raw_bytes) = (u32_at(16), u32_at(20) as usize);
-    let payload = &file[HEADER_BYTES..];
-    let unpacked;
-    let raw = match file[9] {
-        // The header decides how much is allocated, so its number must be possible.
-        LZ4 if raw_bytes > payload.len().saturating_mul(LZ4_RATIO_MAX) => {
-            return Err(corrupt(path, 20, format!("{} bytes do not unpack to {raw_bytes}", payload.len())));
-        }
-        LZ4 => {
-            unpacked = lz4_flex::block::decompress(payload, raw_bytes)
-                .map_err(|error| corrupt(path, HEADER_BYTES, error.to_string()))?;
-            &unpacked[..]
-        }
-        _ => payload,
-    };
-    let (mut entries, mut at, mut tally) = (Vec::new(), 0, Tally::default());
+    check_header(chunk, file, crc_of(file, &give_way), path)?;
+    let raw = unpack(file, path)?;
+
+    let mut entries = Vec::new();
+    let mut tally = Tally::default();
+    let mut at = 0;
     while at < raw.len() {
-        between();
-        let (entry, next) = entry::decode_entry(chunk.first, raw, at, file[8] == FORMAT_STAMPS)
-            .ok_or_else(|| corrupt(path, HEADER_BYTES, format!("no record at raw byte {at}")))?;
-        let entry = entry.entry();
+        give_way();
+        let Some((encoded, next)) = decode_entry(chunk.first, &raw, at, stamps(file)) else {
+            return Err(corrupt(path, HEADER_BYTES, format!("no record at raw byte {at}")));
+        };
+        let entry = encoded.entry();
         tally.add(entry.summary());
         entries.push(entry);
         at = next;
     }
-    if entries.len() != records as usize || tally != chunk.tally {
+
+    if entries.len() != u32_at(file, RECORD_COUNT_AT) as usize || tally != chunk.tally {
         return Err(corrupt(path, HEADER_BYTES, format!("{:?} wanted, {tally:?} found", chunk.tally)));
     }
     Ok(entries)
 }
 
-/// Decodes as much as possible of the chunk with this file name, without a manifest. Also returns whether it is intact.
-pub(crate) fn carve(name: &str, file: &[u8]) -> (Vec<Entry>, bool) {
-    let (Some([main, sub, _, crc]), Some((header, payload))) =
-        (numbers(name), file.split_first_chunk::<HEADER_BYTES>())
-    else {
-        return (Vec::new(), false);
+/// The raw bytes of a `file` whose header has been checked.
+fn unpack<'a>(file: &'a [u8], path: &str) -> Result<Cow<'a, [u8]>, Fatal> {
+    let payload = &file[HEADER_BYTES..];
+    if file[COMPRESSION_AT] != LZ4 {
+        return Ok(Cow::Borrowed(payload));
+    }
+
+    // The header decides how much is allocated, so its number must be possible.
+    let raw_bytes = u32_at(file, RAW_BYTES_AT) as usize;
+    if raw_bytes > payload.len().saturating_mul(LZ4_RATIO_MAX) {
+        return Err(corrupt(path, RAW_BYTES_AT, format!("{} bytes do not unpack to {raw_bytes}", payload.len())));
+    }
+    match lz4_flex::block::decompress(payload, raw_bytes) {
+        Ok(raw) => Ok(Cow::Owned(raw)),
+        Err(error) => Err(corrupt(path, HEADER_BYTES, error.to_string())),
+    }
+}
+
+/// Checks length, CRC and format of the `file` that was read from `path`.
+///
+/// # Errors
+///
+/// [`Fatal::Corrupt`] unless it is the file that `chunk` describes.
+pub fn check(chunk: &Chunk, file: &[u8], path: &str) -> Result<(), Fatal> {
+    check_length(chunk, file.len() as u64, path)?;
+    check_header(chunk, file, crc_of(file, || {}), path)
+}
+
+/// Like [`check`], for the file at `path`, which it reads in small pieces.
+///
+/// # Errors
+///
+/// [`Fatal::Corrupt`] or [`Fatal::Io`].
+pub fn check_file(chunk: &Chunk, disk: &impl Disk, path: &str) -> Result<(), Fatal> {
+    let read_error = |error| disk::fatal(format!("read {path}"))(error);
+    let file = disk.open(path).map_err(read_error)?;
+    check_length(chunk, file.len().map_err(read_error)?, path)?;
+
+    let length = chunk.file_bytes as usize;
+    let mut buffer = vec![0; length.min(FILE_PIECE_BYTES)];
+    let mut header = [0; HEADER_BYTES];
+    let mut crc = 0;
+    for at in (0..length).step_by(FILE_PIECE_BYTES) {
+        let piece = &mut buffer[..FILE_PIECE_BYTES.min(length - at)];
+        let read_bytes = file.read_at(piece, at as u64).map_err(read_error)?;
+        if read_bytes < piece.len() {
+            return Err(wrong_length(chunk, (at + read_bytes) as u64, path));
+        }
+
+        if at == 0 {
+            header.copy_from_slice(&piece[..HEADER_BYTES]);
+            crc = crc32c::crc32c(&piece[CHECKED_FROM..]);
+        } else {
+            crc = crc32c::crc32c_append(crc, piece);
+        }
+    }
+    check_header(chunk, &header, crc, path)
+}
+
+/// Like [`check_file`], without a manifest. The CRC comes from the end of the file's name.
+pub(super) fn check_named(disk: &impl Disk, path: &str) -> Result<(), Fatal> {
+    let digits = path.strip_suffix(SUFFIX).and_then(|stem| stem.rsplit('-').next());
+    let Some(crc) = digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()) else {
+        return Err(corrupt(path, 0, "a name with a crc wanted".into()));
     };
-    let raw_bytes = u32::from_le_bytes([header[20], header[21], header[22], header[23]]) as usize;
-    let raw = if header[9] == LZ4 { frame::unpack_partly(payload, raw_bytes) } else { payload.to_vec() };
-    let entries = entry::decode_entries(Revision::new(main as i64, sub as u32), &raw, header[8] == FORMAT_STAMPS);
-    (entries, u64::from(crc_of(file, || {})) == crc && [FORMAT, FORMAT_STAMPS].contains(&header[8]))
+
+    // The check reads only the length and the CRC of a description. Any length that a chunk can have is accepted.
+    let file_bytes = u32::try_from(file_length(disk, path)?).unwrap_or(u32::MAX).max(HEADER_BYTES as u32);
+    let unknown = Revision::default();
+    check_file(&Chunk { first: unknown, last: unknown, tally: Tally::default(), file_bytes, crc }, disk, path)
 }
 
-/// The first revision, the sum and the CRC in a chunk's file name.
-fn numbers(name: &str) -> Option<[u64; 4]> {
-    name.split(['-', '.']).map_while(|part| u64::from_str_radix(part, 16).ok()).collect::<Vec<_>>().try_into().ok()
+/// Checks only that the file of each chunk exists in `dir`, and has the right length.
+pub(super) fn check_lengths(chunks: &[Chunk], disk: &impl Disk, dir: &str) -> Result<(), Fatal> {
+    for chunk in chunks {
+        let path = disk::join(dir, &chunk.name());
+        check_length(chunk, file_length(disk, &path)?, &path)?;
+    }
+    Ok(())
 }
 
-/// The records of a chunk in which one bit has flipped; the sum in its name confirms them.
-pub(crate) fn carve_corrected(name: &str, mut file: Vec<u8>) -> Option<Vec<Entry>> {
-    let [.., sum, crc] = numbers(name).filter(|_| file.len() >= HEADER_BYTES)?;
-    let difference = crc_of(&file, || {}) ^ crc as u32;
-    flipped::correct(&mut file[8..], flipped::CASTAGNOLI, difference).then_some(())?;
-    let (entries, mut tally) = (carve(name, &file).0, Tally::default());
-    entries.iter().for_each(|entry| tally.add(entry.summary()));
-    (tally.sum == sum).then_some(entries)
+fn file_length(disk: &impl Disk, path: &str) -> Result<u64, Fatal> {
+    disk.open(path).and_then(|file| file.len()).map_err(disk::fatal(format!("read {path}")))
 }
 
-/// The records before the first sector of zeros in a chunk, or before its premature end. Nothing confirms them.
-pub(crate) fn carve_beginning(name: &str, file: &[u8]) -> Vec<Entry> {
-    let payload_bytes = file.get(24..).and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes));
-    let is_cut = (file.len().saturating_sub(HEADER_BYTES) as u64) < payload_bytes;
-    let zeros = file.chunks_exact(SECTOR_BYTES).position(|sector| sector.iter().all(|byte| *byte == 0));
-    let end = zeros.map(|sector| sector * SECTOR_BYTES).or(is_cut.then_some(file.len()));
-    let mut entries = carve(name, &file[..end.unwrap_or(0)]).0;
-    // Zeros complete the last one.
-    entries.pop();
-    entries
+fn check_length(chunk: &Chunk, found: u64, path: &str) -> Result<(), Fatal> {
+    if found != u64::from(chunk.file_bytes) || found < HEADER_BYTES as u64 {
+        return Err(wrong_length(chunk, found, path));
+    }
+    Ok(())
+}
+
+/// Checks the `header` of a file whose content has the CRC `found`.
+fn check_header(chunk: &Chunk, header: &[u8], found: u32, path: &str) -> Result<(), Fatal> {
+    // The CRC covers neither the magic nor itself, so both are compared.
+    let is_prefix_intact = header.starts_with(MAGIC) && u32_at(header, CRC_AT) == chunk.crc;
+    if found != chunk.crc || !is_prefix_intact {
+        return Err(corrupt(path, CRC_AT, format!("crc {:08x} wanted, {found:08x} found", chunk.crc)));
+    }
+
+    let compression = header[COMPRESSION_AT];
+    let envelope = header[ENVELOPE_AT];
+    let is_readable = has_known_format(header) && [PLAIN, LZ4].contains(&compression) && envelope == PLAIN;
+    if !is_readable {
+        let detail =
+            format!("format {}, compression {compression}, envelope {envelope} is not known", header[FORMAT_AT]);
+        return Err(corrupt(path, FORMAT_AT, detail));
+    }
+    Ok(())
+}
+
+pub(super) fn has_known_format(header: &[u8]) -> bool {
+    [FORMAT, FORMAT_STAMPS].contains(&header[FORMAT_AT])
+}
+
+/// Whether the records behind this `header` have stamps.
+pub(super) fn stamps(header: &[u8]) -> Stamps {
+    if header[FORMAT_AT] == FORMAT_STAMPS { Stamps::Included } else { Stamps::Omitted }
+}
+
+/// Computes the CRC of a `file` that has at least a header.
+pub(super) fn crc_of(file: &[u8], give_way: impl Fn()) -> u32 {
+    let mut crc = 0;
+    for piece in file[CHECKED_FROM..].chunks(FILE_PIECE_BYTES) {
+        give_way();
+        crc = crc32c::crc32c_append(crc, piece);
+    }
+    crc
+}
+
+fn put(file: &mut [u8], at: usize, bytes: &[u8]) {
+    file[at..at + bytes.len()].copy_from_slice(bytes);
+}
+
+/// Reads a little-endian number. The caller has checked the length of `bytes`.
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+}
+
+/// Like [`u32_at`], for eight bytes.
+pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+}
+
+fn wrong_length(chunk: &Chunk, found: u64, path: &str) -> Fatal {
+    corrupt(path, 0, format!("{} bytes wanted, {found} found", chunk.file_bytes))
 }
 
 fn corrupt(path: &str, offset: usize, detail: String) -> Fatal {
@@ -271,7 +344,7 @@ fn corrupt(path: &str, offset: usize, detail: String) -> Fatal {
 mod tests {
     use super::*;
     use crate::disk::sim::SimDisk;
-    use crate::record::Record;
+    use crate::types::record::Record;
 
     #[test]
     fn a_file_of_several_pieces_passes_only_while_it_is_unchanged() {

@@ -1,7 +1,10 @@
 //! The manifest of a snapshot: its chunks, the state beside keys and values, and the sums over both.
+//!
+//! The file is a header, the state as a protobuf message, a description of each chunk, and a CRC-32C of all that.
+//! docs/reference/formats.md has the byte table.
 
-use super::chunk::{Chunk, DESCRIPTION_BYTES};
-use crate::feature;
+use super::chunk::{Chunk, DESCRIPTION_BYTES, u32_at, u64_at};
+use crate::feature_level;
 use crate::outcome::Fatal;
 use crate::store::tally::Tally;
 use crate::types::{Index, Term};
@@ -15,7 +18,21 @@ const MAGIC: &[u8; 8] = b"MECHISNP";
 const FORMAT: u32 = 1;
 /// The format of a state with a feature level above 0, which readers without levels refuse.
 const FORMAT_LEVELS: u32 = 2;
+
 const HEADER_BYTES: usize = 72;
+const CRC_BYTES: usize = 4;
+
+// The offsets of the header's fields, which follow the magic.
+const FORMAT_AT: usize = 8;
+/// The feature level that a reader must have.
+const LEVEL_AT: usize = 12;
+/// Eight zeros, which are reserved for a tenant and an encryption envelope.
+const RESERVED_AT: usize = 16;
+const AUTHOR_AT: usize = 24;
+/// Three numbers: records, bytes and sum.
+const TALLY_AT: usize = 32;
+const STATE_BYTES_AT: usize = 56;
+const CHUNK_COUNT_AT: usize = 64;
 
 /// The file name of the manifest of a snapshot with this last entry.
 pub fn name(index: Index, term: Term) -> String {
@@ -56,14 +73,20 @@ impl Manifest {
         name(self.index(), self.term())
     }
 
-    /// Encodes it; docs/reference/formats.md has the byte table.
+    /// The names of all files of the snapshot: the chunks, and then the manifest.
+    pub(super) fn file_names(&self) -> impl Iterator<Item = String> {
+        self.chunks.iter().map(Chunk::name).chain([self.name()])
+    }
+
+    /// Encodes the file.
     pub fn encode(&self) -> Vec<u8> {
         let state = self.meta.encode_to_vec();
-        let mut out = Vec::with_capacity(HEADER_BYTES + state.len() + self.chunks.len() * DESCRIPTION_BYTES + 4);
-        out.extend_from_slice(MAGIC);
         let format = if self.meta.feature_level > 0 { FORMAT_LEVELS } else { FORMAT };
+        let mut out =
+            Vec::with_capacity(HEADER_BYTES + state.len() + self.chunks.len() * DESCRIPTION_BYTES + CRC_BYTES);
+
+        out.extend_from_slice(MAGIC);
         out.extend_from_slice(&format.to_le_bytes());
-        // The feature level that a reader must have, the tenant, and the encryption envelope.
         out.extend_from_slice(&self.meta.feature_level.to_le_bytes());
         out.extend_from_slice(&[0; 8]);
         out.extend_from_slice(&self.author.to_le_bytes());
@@ -73,55 +96,83 @@ impl Manifest {
         out.extend_from_slice(&(state.len() as u64).to_le_bytes());
         out.extend_from_slice(&(self.chunks.len() as u64).to_le_bytes());
         debug_assert_eq!(out.len(), HEADER_BYTES);
+
         out.extend_from_slice(&state);
-        self.chunks.iter().for_each(|chunk| chunk.encode(&mut out));
+        for chunk in &self.chunks {
+            chunk.encode(&mut out);
+        }
+
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
     }
 
-    /// Decodes it.
+    /// Decodes the `bytes` of the file at `path`.
     ///
-    /// - Errors: [`Fatal::Corrupt`] with the expected and the found content.
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] with the expected and the found content, or [`Fatal::TooOld`] if the snapshot needs a higher
+    /// feature level than this version has.
     pub fn decode(bytes: &[u8], path: &str) -> Result<Self, Fatal> {
-        let corrupt = |offset: usize, detail: String| Fatal::Corrupt {
-            what: "snapshot manifest",
-            file: path.to_string(),
-            offset: offset as u64,
-            detail,
+        let body = check_crc(bytes, path)?;
+        check_format(body, path)?;
+
+        let state_bytes = u64_at(body, STATE_BYTES_AT) as usize;
+        let Some((state, descriptions)) = body[HEADER_BYTES..].split_at_checked(state_bytes) else {
+            return Err(corrupt(path, STATE_BYTES_AT, format!("a state of {state_bytes} bytes does not fit")));
         };
-        if bytes.len() < HEADER_BYTES + 4 || &bytes[..8] != MAGIC {
-            return Err(corrupt(0, format!("a header wanted, {} bytes of something else found", bytes.len())));
+
+        let chunk_count = u64_at(body, CHUNK_COUNT_AT) as usize;
+        if chunk_count.checked_mul(DESCRIPTION_BYTES) != Some(descriptions.len()) {
+            let detail = format!("{chunk_count} chunks wanted, {} bytes found", descriptions.len());
+            return Err(corrupt(path, CHUNK_COUNT_AT, detail));
         }
-        let (body, crc) = bytes.split_at(bytes.len() - 4);
-        let (wanted, found) = (u32::from_le_bytes(crc.try_into().expect("four bytes")), crc32c::crc32c(body));
-        if wanted != found {
-            return Err(corrupt(body.len(), format!("crc {wanted:08x} wanted, {found:08x} found")));
-        }
-        let u32_at = |at: usize| u32::from_le_bytes(body[at..at + 4].try_into().expect("four bytes"));
-        let u64_at = |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"));
-        if ![FORMAT, FORMAT_LEVELS].contains(&u32_at(8)) || body[16..24] != [0; 8] {
-            return Err(corrupt(8, format!("format {} is not known to this version", u32_at(8))));
-        }
-        if u32_at(12) > feature::LEVEL {
-            return Err(Fatal::TooOld { needed: u32_at(12) });
-        }
-        let (state_bytes, chunks) = (u64_at(56) as usize, u64_at(64) as usize);
-        let state_end = HEADER_BYTES.checked_add(state_bytes).filter(|end| *end <= body.len());
-        let state_end = state_end.ok_or_else(|| corrupt(56, format!("a state of {state_bytes} bytes does not fit")))?;
-        let descriptions = &body[state_end..];
-        if chunks.checked_mul(DESCRIPTION_BYTES) != Some(descriptions.len()) {
-            return Err(corrupt(64, format!("{chunks} chunks wanted, {} bytes found", descriptions.len())));
-        }
-        let meta = StateMeta::decode(&body[HEADER_BYTES..state_end])
-            .map_err(|error| corrupt(HEADER_BYTES, error.to_string()))?;
+
         Ok(Self {
-            meta,
-            author: u64_at(24),
-            tally: Tally { records: u64_at(32), bytes: u64_at(40), sum: u64_at(48) },
+            meta: StateMeta::decode(state).map_err(|error| corrupt(path, HEADER_BYTES, error.to_string()))?,
+            tally: Tally {
+                records: u64_at(body, TALLY_AT),
+                bytes: u64_at(body, TALLY_AT + 8),
+                sum: u64_at(body, TALLY_AT + 16),
+            },
+            author: u64_at(body, AUTHOR_AT),
             chunks: descriptions.chunks_exact(DESCRIPTION_BYTES).map(Chunk::decode).collect(),
         })
     }
+}
+
+/// Checks the magic and the CRC. Returns the file without its CRC, which is at least a header.
+fn check_crc<'a>(bytes: &'a [u8], path: &str) -> Result<&'a [u8], Fatal> {
+    if bytes.len() < HEADER_BYTES + CRC_BYTES || !bytes.starts_with(MAGIC) {
+        return Err(corrupt(path, 0, format!("a header wanted, {} bytes of something else found", bytes.len())));
+    }
+
+    let body = &bytes[..bytes.len() - CRC_BYTES];
+    let wanted = u32_at(bytes, body.len());
+    let found = crc32c::crc32c(body);
+    if wanted != found {
+        return Err(corrupt(path, body.len(), format!("crc {wanted:08x} wanted, {found:08x} found")));
+    }
+    Ok(body)
+}
+
+/// Checks that this version can read a manifest with this header.
+fn check_format(header: &[u8], path: &str) -> Result<(), Fatal> {
+    let format = u32_at(header, FORMAT_AT);
+    if ![FORMAT, FORMAT_LEVELS].contains(&format) || u64_at(header, RESERVED_AT) != 0 {
+        return Err(corrupt(path, FORMAT_AT, format!("format {format} is not known to this version")));
+    }
+
+    let needed = u32_at(header, LEVEL_AT);
+    if needed > feature_level::LEVEL {
+        return Err(Fatal::TooOld { needed });
+    }
+    Ok(())
+}
+
+/// The error for a damaged manifest.
+pub(super) fn corrupt(path: &str, offset: usize, detail: String) -> Fatal {
+    Fatal::Corrupt { what: "snapshot manifest", file: path.to_string(), offset: offset as u64, detail }
 }
 
 #[cfg(test)]

@@ -1,18 +1,22 @@
-//! Snapshot files: the durable base below the log.
+//! Snapshots: the durable copy of the state that allows the WAL to be trimmed.
 //!
-//! A snapshot is a [`manifest`] with immutable, compressed [`chunk`]s in revision order. [`build`] makes one from a
-//! checkpoint of the database, while writes go on. Unchanged chunks are shared with the predecessor after a check. Every
-//! file is written under a temporary name, synced, renamed and read back; the manifest comes last.
+//! A snapshot is a [`manifest`] that lists immutable, compressed [`chunk`]s in revision order. [`build`] makes one from
+//! a checkpoint of the database, while writes go on. Most old records do not change between two snapshots, so a
+//! snapshot shares those chunks with its predecessor. This file reads, checks and removes the snapshots in a folder.
+//!
+//! Invariant: a manifest exists only while all its chunks do. It is written after them, and removed before them.
 
-pub mod build;
 pub mod chunk;
 pub mod manifest;
+pub mod build;
+pub(crate) mod carve;
 
-use crate::disk::own::{self, Folder};
+use crate::disk::own_files::{self, Folder};
 use crate::disk::{self, Disk, File, join};
 use crate::outcome::Fatal;
 use crate::store::entry::Entry;
 use crate::types::{Index, Revision, Term};
+use chunk::Chunk;
 use manifest::Manifest;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -32,9 +36,10 @@ pub enum Error {
 
 impl From<std::io::Error> for Error {
     fn from(source: std::io::Error) -> Self {
-        match disk::is_full(&source) {
-            true => Self::Full(source),
-            false => Self::Fatal(Fatal::Io { context: "write a snapshot".into(), source }),
+        if disk::is_full(&source) {
+            Self::Full(source)
+        } else {
+            Self::Fatal(Fatal::Io { context: "write a snapshot".into(), source })
         }
     }
 }
@@ -48,48 +53,75 @@ pub struct Damage {
     pub error: Fatal,
 }
 
-/// Reads all manifests of `dir`, oldest first. Also returns an error for each that is damaged.
+/// Reads all manifests in `dir`, oldest first. Also returns an error for each damaged one.
 ///
-/// - Errors: [`Fatal::Io`] if the directory cannot be listed.
+/// # Errors
+///
+/// [`Fatal::Io`] if the directory cannot be listed.
 pub fn list<D: Disk>(disk: &D, dir: &str) -> Result<(Vec<Manifest>, Vec<Fatal>), Fatal> {
-    let (mut manifests, mut damaged) = (Vec::new(), Vec::new());
     let names = disk.list(dir).map_err(disk::fatal(format!("list {dir}")))?;
-    for name in names.iter().filter(|name| own::is_manifest(name)) {
-        let path = join(dir, name);
-        match read_manifest(disk, &path) {
+
+    let mut manifests = Vec::new();
+    let mut damaged = Vec::new();
+    for name in names.iter().filter(|name| own_files::is_manifest(name)) {
+        match read_manifest(disk, &join(dir, name)) {
             Ok(manifest) => manifests.push(manifest),
             Err(error) => damaged.push(error),
         }
     }
+
     manifests.sort_by_key(|manifest| (manifest.index(), manifest.term()));
     Ok((manifests, damaged))
 }
 
-/// Reads one manifest; errors: [`Fatal::Io`], and those of [`Manifest::decode`].
+/// Reads one manifest.
+///
+/// # Errors
+///
+/// [`Fatal::Io`], and those of [`Manifest::decode`].
 pub fn read_manifest<D: Disk>(disk: &D, path: &str) -> Result<Manifest, Fatal> {
-    Manifest::decode(&disk::read(disk, path).map_err(disk::fatal(format!("read {path}")))?, path)
+    let bytes = disk::read(disk, path).map_err(disk::fatal(format!("read {path}")))?;
+    Manifest::decode(&bytes, path)
 }
 
-/// Checks every manifest of `dir` and each of their chunks, and returns all damage. `recorded` is the snapshot that the log has
-/// recorded last, whose manifest must be there unless a newer one is.
+/// Checks every manifest in `dir` and each of their chunks, and returns all damage.
 ///
-/// - Errors: [`Fatal::Io`] if the directory exists and cannot be listed.
+/// `recorded` is the snapshot that the WAL has recorded last. Its manifest must be there, unless a newer one is.
+///
+/// # Errors
+///
+/// [`Fatal::Io`] if the directory exists and cannot be listed.
 pub fn all_damage<D: Disk>(disk: &D, dir: &str, recorded: Option<(Index, Term)>) -> Result<Vec<Damage>, Fatal> {
     let mut names = match disk.list(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         listed => listed.map_err(disk::fatal(format!("list {dir}")))?,
     };
-    names.retain(|name| own::is_manifest(name));
-    names.extend(missing_manifest(&names, recorded));
-    let (mut damaged, mut checked) = (Vec::new(), BTreeSet::new());
-    for path in names.iter().map(|name| join(dir, name)) {
-        let chunks = read_manifest(disk, &path).map(|manifest| manifest.chunks).unwrap_or_else(|error| {
-            damaged.push(Damage { path, error });
-            Vec::new()
-        });
-        for chunk in chunks.iter().filter(|chunk| checked.insert(chunk.name())) {
+    names.retain(|name| own_files::is_manifest(name));
+
+    // The attempt to read a missing manifest gives its error.
+    if let Some(missing) = missing_manifest(&names, recorded) {
+        names.push(missing);
+    }
+
+    let mut damaged = Vec::new();
+    let mut checked_chunks = BTreeSet::new();
+    for name in &names {
+        let path = join(dir, name);
+        let manifest = match read_manifest(disk, &path) {
+            Ok(manifest) => manifest,
+            Err(error) => {
+                damaged.push(Damage { path, error });
+                continue;
+            }
+        };
+
+        for chunk in &manifest.chunks {
+            // Snapshots share chunks, and each is checked once.
+            let is_new = checked_chunks.insert(chunk.name());
             let path = join(dir, &chunk.name());
-            damaged.extend(chunk::check_file(chunk, disk, &path).err().map(|error| Damage { path, error }));
+            if is_new && let Err(error) = chunk::check_file(chunk, disk, &path) {
+                damaged.push(Damage { path, error });
+            }
         }
     }
     Ok(damaged)
@@ -97,28 +129,41 @@ pub fn all_damage<D: Disk>(disk: &D, dir: &str, recorded: Option<(Index, Term)>)
 
 /// The name of the `recorded` snapshot's manifest, if neither it nor a newer one is among the file `names`.
 pub fn missing_manifest(names: &[String], recorded: Option<(Index, Term)>) -> Option<String> {
-    let wanted = recorded.map(|(index, term)| manifest::name(index, term))?;
-    names.iter().all(|name| !own::is_manifest(name) || *name < wanted).then_some(wanted)
+    let (index, term) = recorded?;
+    let wanted = manifest::name(index, term);
+
+    // The names of manifests sort by age.
+    let is_covered = names.iter().any(|name| own_files::is_manifest(name) && *name >= wanted);
+    if is_covered { None } else { Some(wanted) }
 }
 
-/// Checks a chunk's file as the disk has it, not as the page cache does; errors: see [`verify`].
-pub fn scrub_chunk<D: Disk>(disk: &D, dir: &str, chunk: &chunk::Chunk) -> Result<(), Fatal> {
+/// Checks a chunk's file as the disk has it, and not as the page cache does.
+///
+/// # Errors
+///
+/// [`Fatal::Corrupt`] or [`Fatal::Io`].
+pub fn scrub_chunk<D: Disk>(disk: &D, dir: &str, chunk: &Chunk) -> Result<(), Fatal> {
     let path = join(dir, &chunk.name());
     disk.uncache(&path);
     chunk::check_file(chunk, disk, &path)
 }
 
-/// Checks a chunk or a manifest by its own CRC; errors: see [`verify`].
+/// Checks a chunk or a manifest by its own CRC.
+///
+/// # Errors
+///
+/// [`Fatal::Io`], [`Fatal::Corrupt`], and those of [`Manifest::decode`].
 pub fn check_file<D: Disk>(disk: &D, path: &str) -> Result<(), Fatal> {
     if path.ends_with(chunk::SUFFIX) { chunk::check_named(disk, path) } else { read_manifest(disk, path).map(drop) }
 }
 
-/// Finds the newest snapshot without a damaged chunk. Also returns an error for each damaged file.
+/// Finds the newest snapshot without a damaged chunk. Also returns an error for each damaged manifest, and for each
+/// newer snapshot.
 pub fn newest_verified<D: Disk>(disk: &D, dir: &str) -> Result<(Option<Manifest>, Vec<Fatal>), Fatal> {
     newest_verified_above(disk, dir, 0)
 }
 
-/// Like [`newest_verified`], but of a snapshot at or below `index` it checks only that the files exist.
+/// Like [`newest_verified`]. But of a snapshot at or below `index`, it checks only the lengths of the files.
 pub(crate) fn newest_verified_above<D: Disk>(
     disk: &D,
     dir: &str,
@@ -126,8 +171,12 @@ pub(crate) fn newest_verified_above<D: Disk>(
 ) -> Result<(Option<Manifest>, Vec<Fatal>), Fatal> {
     let (manifests, mut damaged) = list(disk, dir)?;
     for manifest in manifests.into_iter().rev() {
-        let check = if manifest.index() > index { verify } else { verify_lengths };
-        match check(disk, dir, &manifest) {
+        let verdict = if manifest.index() > index {
+            verify(disk, dir, &manifest)
+        } else {
+            chunk::check_lengths(&manifest.chunks, disk, dir)
+        };
+        match verdict {
             Ok(()) => return Ok((Some(manifest), damaged)),
             Err(error) => damaged.push(error),
         }
@@ -137,14 +186,14 @@ pub(crate) fn newest_verified_above<D: Disk>(
 
 /// Reads every chunk of a snapshot and checks its CRC.
 ///
-/// - Errors: [`Fatal::Corrupt`] or [`Fatal::Io`] for the first damaged chunk.
+/// # Errors
+///
+/// [`Fatal::Corrupt`] or [`Fatal::Io`] for the first damaged chunk.
 pub fn verify<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(), Fatal> {
-    manifest.chunks.iter().try_for_each(|chunk| chunk::check_file(chunk, disk, &join(dir, &chunk.name())))
-}
-
-/// Like [`verify`], but checks only that each file exists with its length.
-fn verify_lengths<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(), Fatal> {
-    manifest.chunks.iter().try_for_each(|chunk| chunk::check_presence(chunk, disk, &join(dir, &chunk.name())))
+    for chunk in &manifest.chunks {
+        chunk::check_file(chunk, disk, &join(dir, &chunk.name()))?;
+    }
+    Ok(())
 }
 
 /// Makes an existing snapshot durable: its files and their names.
@@ -152,10 +201,12 @@ fn verify_lengths<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(
 /// A process that was killed between a rename and the sync of the directory leaves a snapshot that may be only in the
 /// page cache: it can be read, and is lost with the next power cut.
 ///
-/// - Errors: [`Fatal::Io`]; the snapshot may then be lost.
+/// # Errors
+///
+/// [`Fatal::Io`]. The snapshot may then be lost.
 pub fn make_durable<D: Disk>(disk: &D, dir: &str, manifest: &Manifest) -> Result<(), Fatal> {
-    let names = manifest.chunks.iter().map(chunk::Chunk::name).chain([manifest.name()]);
-    for path in names.map(|name| join(dir, &name)) {
+    for name in manifest.file_names() {
+        let path = join(dir, &name);
         let synced = disk.open(&path).and_then(|file| file.sync());
         synced.map_err(disk::fatal(format!("sync {path}")))?;
     }
@@ -177,7 +228,11 @@ impl<'a, D: Disk> Reader<'a, D> {
         Self { disk, dir, manifest, next: 0 }
     }
 
-    /// Returns the next chunk's records, `None` at the end; errors: see [`verify`].
+    /// Returns the next chunk's records; `None` at the end.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`read_chunk`].
     pub fn next_chunk(&mut self) -> Result<Option<Vec<Entry>>, Fatal> {
         let Some(chunk) = self.manifest.chunks.get(self.next) else { return Ok(None) };
         self.next += 1;
@@ -185,67 +240,94 @@ impl<'a, D: Disk> Reader<'a, D> {
     }
 }
 
-/// Reads the records of one chunk; errors: see [`verify`].
-pub fn read_chunk<D: Disk>(disk: &D, dir: &str, chunk: &chunk::Chunk) -> Result<Vec<Entry>, Fatal> {
+/// Reads the records of one chunk.
+///
+/// # Errors
+///
+/// [`Fatal::Corrupt`] or [`Fatal::Io`].
+pub fn read_chunk<D: Disk>(disk: &D, dir: &str, chunk: &Chunk) -> Result<Vec<Entry>, Fatal> {
     let path = join(dir, &chunk.name());
     let bytes = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")))?;
     chunk::decode_with(chunk, &bytes, &path, || disk.give_way())
 }
 
-/// Reads the records among `revisions` from the newest snapshot that has them intact; none if there is no such snapshot.
+/// Reads the records among `revisions` from the newest snapshot whose chunks for them are intact. Returns none if there
+/// is no such snapshot.
 pub fn salvage<D: Disk>(disk: &D, dir: &str, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
-    let read = |manifest: &Manifest| {
-        let chunks = manifest.chunks.iter();
-        let chunks = chunks.filter(|chunk| chunk.first <= *revisions.end() && *revisions.start() <= chunk.last);
-        chunks.map(|chunk| read_chunk(disk, dir, chunk)).collect::<Result<Vec<_>, _>>().ok()
-    };
-    let manifests = list(disk, dir).map(|(manifests, _)| manifests).unwrap_or_default();
-    let entries = manifests.iter().rev().find_map(read).into_iter().flatten().flatten();
-    entries.filter(|entry| revisions.contains(&entry.revision)).collect()
+    let (manifests, _) = list(disk, dir).unwrap_or_default();
+    manifests.iter().rev().find_map(|manifest| read_range(disk, dir, manifest, &revisions).ok()).unwrap_or_default()
 }
 
-/// Removes the files of snapshots in `dir` that no manifest in `keep` needs, temporary ones included.
+/// Reads the records among `revisions` from one snapshot.
+fn read_range<D: Disk>(
+    disk: &D,
+    dir: &str,
+    manifest: &Manifest,
+    revisions: &RangeInclusive<Revision>,
+) -> Result<Vec<Entry>, Fatal> {
+    let mut entries = Vec::new();
+    for chunk in &manifest.chunks {
+        let overlaps = chunk.first <= *revisions.end() && *revisions.start() <= chunk.last;
+        if overlaps {
+            let all = read_chunk(disk, dir, chunk)?;
+            entries.extend(all.into_iter().filter(|entry| revisions.contains(&entry.revision)));
+        }
+    }
+    Ok(entries)
+}
+
+/// Removes the files of snapshots in `dir` that no manifest in `keep` needs, temporary ones included. The removal is
+/// durable. Returns the freed bytes.
 ///
-/// - Returns: the freed bytes. The removal is durable.
-/// - Errors: a failed sync. A file that cannot be removed stays.
+/// # Errors
+///
+/// A failed sync. It is no error if a file cannot be removed.
 pub fn collect_garbage<D: Disk>(disk: &D, dir: &str, keep: &[&Manifest]) -> Result<u64, Fatal> {
     collect_garbage_but(disk, dir, keep, &|_| false)
 }
 
-/// Like [`collect_garbage`], but keeps `pinned` files: another member fetches them, or this one does. `pinned` is
-/// called right before each removal, since a file may be pinned at any time.
+/// Like [`collect_garbage`], but keeps `pinned` files: another member fetches them, or this one does.
+///
+/// `pinned` is called right before each removal, since a file may be pinned at any time.
 pub fn collect_garbage_but<D: Disk>(
     disk: &D,
     dir: &str,
     keep: &[&Manifest],
     pinned: &dyn Fn(&str) -> bool,
 ) -> Result<u64, Fatal> {
-    let mut kept: BTreeSet<String> = keep.iter().map(|manifest| manifest.name()).collect();
-    kept.extend(keep.iter().flat_map(|manifest| manifest.chunks.iter().map(chunk::Chunk::name)));
+    let sync_dir = || disk.sync_dir(dir).map_err(disk::fatal(format!("sync {dir}")));
 
-    let mut names = disk.list(dir).inspect_err(|error| disk.report_failed_cleanup(error)).unwrap_or_default();
-    names.retain(|name| Folder::Snapshots.owns(name) && !kept.contains(name));
-    let (manifests, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| own::is_manifest(name));
+    let mut kept: BTreeSet<String> = keep.iter().flat_map(|manifest| manifest.file_names()).collect();
+    let mut garbage = disk.list(dir).inspect_err(|error| disk.report_failed_cleanup(error)).unwrap_or_default();
+    garbage.retain(|name| Folder::Snapshots.owns(name) && !kept.contains(name));
+    let (manifests, others): (Vec<_>, Vec<_>) = garbage.into_iter().partition(|name| own_files::is_manifest(name));
 
-    // Manifests first, and durably: a manifest must not exist without its chunks.
-    let mut freed = 0;
-    for names in [manifests, others] {
-        for name in &names {
-            if kept.contains(name) || pinned(name) {
-                continue;
-            }
-            let removal = own::remove(disk, Folder::Snapshots, dir, name);
-            freed += removal.bytes;
-            if removal.has_failed
-                && own::is_manifest(name)
-                && let Ok(left) = read_manifest(disk, &join(dir, name))
-            {
-                kept.extend(left.chunks.iter().map(chunk::Chunk::name));
-            }
+    // A manifest must not exist without its chunks. So the manifests go first, and durably, and one that cannot be
+    // removed keeps its chunks.
+    let mut freed_bytes = 0;
+    for name in &manifests {
+        if pinned(name) {
+            continue;
         }
-        if !names.is_empty() {
-            disk.sync_dir(dir).map_err(disk::fatal(format!("sync {dir}")))?;
+        let removal = own_files::remove(disk, Folder::Snapshots, dir, name);
+        freed_bytes += removal.bytes;
+        if removal.has_failed
+            && let Ok(remaining) = read_manifest(disk, &join(dir, name))
+        {
+            kept.extend(remaining.chunks.iter().map(Chunk::name));
         }
     }
-    Ok(freed)
+    if !manifests.is_empty() {
+        sync_dir()?;
+    }
+
+    for name in &others {
+        if !kept.contains(name) && !pinned(name) {
+            freed_bytes += own_files::remove(disk, Folder::Snapshots, dir, name).bytes;
+        }
+    }
+    if !others.is_empty() {
+        sync_dir()?;
+    }
+    Ok(freed_bytes)
 }

@@ -1,16 +1,33 @@
-//! Finds the frames of a damaged generation in raw bytes, without the engine and without a checkpoint.
+//! *Carves* a generation: finds its frames in raw bytes, without the engine and without a checkpoint.
 //!
-//! A frame's CRC covers its block number, which the bytes do not have. So the numbers near the last one are tried.
+//! The engine may refuse a damaged file, though most frames in it are intact. So the search looks for a plausible
+//! header at every offset. A frame's CRC covers its block number, which is not stored with it. So the search tries the
+//! numbers near that of the last frame, and a matching CRC tells both that the frame is intact and where it belongs.
+//!
+//! [`Carved`] collects all records, for a salvage. [`Newest`] finds only the last one, with bounded memory, for a
+//! start.
 
-use super::entry::{Entry, Head, decode_entries, decode_head};
-use super::frame::{self, HEADER_BYTES, Kind};
-use super::generation::Generation;
+use super::entry::{Entry, Head, Stamps, decode_entries, decode_head};
+use super::frame::{self, HEADER_BYTES, Kind, Place};
+use super::generation::{Generation, records_in};
 use crate::disk::File;
 use crate::disk::sectors::{self, Holes};
 use crate::limits::{BLOCK_BYTES_MAX, CARVE_SEARCH_BLOCKS_MAX, CARVE_SEARCH_BYTES_MAX, EVIDENCE_WINDOW_BYTES};
 use crate::types::Revision;
 use std::collections::BTreeMap;
 use std::io;
+
+/// The revisions in each intact frame of a generation, by the frame's first block.
+pub(crate) type FrameRevisions = BTreeMap<u32, Vec<Revision>>;
+
+/// How the blocks of a generation lie in the bytes that are searched.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Layout {
+    /// As in the engine's file, between other bytes. Only frames of one block can be found.
+    Scattered,
+    /// One after the other.
+    Adjacent,
+}
 
 /// What is left of a generation.
 #[derive(Default)]
@@ -19,41 +36,38 @@ pub(crate) struct Carved {
     pub(crate) entries: Vec<Entry>,
     /// The heads of intact key frames.
     pub(crate) heads: Vec<Head>,
-    /// What damaged value frames seem to hold. Only a head can confirm such a record.
+    /// The records that damaged value frames seem to have. Only a head can confirm such a record.
     pub(crate) doubtful: Vec<Entry>,
-    /// The revisions in each intact frame, by its first block.
-    pub(crate) frames: BTreeMap<u32, Vec<Revision>>,
-    /// Whether a frame of several blocks was skipped.
-    pub(crate) has_skipped: bool,
+    pub(crate) frames: FrameRevisions,
+    /// Whether a search of [`Layout::Scattered`] blocks has met the header of a frame of several blocks.
+    pub(crate) has_skipped_long_frame: bool,
 }
 
 impl Carved {
-    /// Adds the frames in `bytes` of generation `id`. Frames of several blocks are found only if the blocks
-    /// `are_adjacent`.
-    pub(crate) fn scan(&mut self, id: u64, bytes: &[u8], are_adjacent: bool) {
-        let (mut at, mut next) = (0, 0u32);
+    /// Adds the frames in `bytes`, which are of generation `id`.
+    pub(crate) fn scan(&mut self, id: u64, bytes: &[u8], layout: Layout) {
+        let mut at = 0;
+        let mut next_block = 0;
         while at < bytes.len() {
-            let Some((kind, length)) = frame::sniff(&bytes[at..]) else {
+            let Some((kind, frame)) = self.candidate(&bytes[at..], layout) else {
                 at += 1;
                 continue;
             };
-            let is_split = length > BLOCK_BYTES_MAX && !are_adjacent;
-            self.has_skipped |= is_split;
-            let Some(found) = bytes.get(at..at + length).filter(|_| !is_split) else {
-                at += 1;
-                continue;
-            };
-            let Some(block) = find_block(kind, id, found, next) else {
-                if kind == Kind::Values {
-                    self.doubtful.extend(decode_entries(Revision::default(), &frame::unpack_unchecked(found), true));
+
+            match find_block(kind, id, frame, next_block) {
+                Some(block) => {
+                    self.add_intact(kind, block, frame);
+                    next_block = block.saturating_add(frame.len().div_ceil(BLOCK_BYTES_MAX) as u32);
+                    at += frame.len();
                 }
-                at += HEADER_BYTES;
-                continue;
-            };
-            if !self.frames.contains_key(&block) {
-                self.add(kind, block, &frame::unpack_unchecked(found));
+                None => {
+                    if kind == Kind::Values {
+                        self.doubtful.extend(unpack_values(frame));
+                    }
+                    // The length in a damaged header may be wrong, so the search goes on right behind the header.
+                    at += HEADER_BYTES;
+                }
             }
-            (at, next) = (at + length, block.saturating_add(length.div_ceil(BLOCK_BYTES_MAX) as u32));
         }
     }
 
@@ -62,105 +76,172 @@ impl Carved {
         self.frames.values().flatten().map(|revision| revision.main).max().unwrap_or(0)
     }
 
-    fn add(&mut self, kind: Kind, block: u32, raw: &[u8]) {
-        let revisions = self.frames.entry(block).or_default();
+    /// The kind and the bytes of the frame that `bytes` seem to begin with.
+    fn candidate<'a>(&mut self, bytes: &'a [u8], layout: Layout) -> Option<(Kind, &'a [u8])> {
+        let (kind, length) = frame::sniff(bytes)?;
+        if length > BLOCK_BYTES_MAX && layout == Layout::Scattered {
+            self.has_skipped_long_frame = true;
+            return None;
+        }
+        Some((kind, bytes.get(..length)?))
+    }
+
+    /// Adds an intact frame, unless one has been found at this `block` before.
+    fn add_intact(&mut self, kind: Kind, block: u32, frame: &[u8]) {
+        if self.frames.contains_key(&block) {
+            return;
+        }
+
+        let mut revisions = Vec::new();
         if kind == Kind::Values {
-            let entries = decode_entries(Revision::default(), raw, true);
-            revisions.extend(entries.iter().map(|entry| entry.revision));
-            return self.entries.extend(entries);
+            for entry in unpack_values(frame) {
+                revisions.push(entry.revision);
+                self.entries.push(entry);
+            }
+        } else {
+            let raw = frame::unpack_unchecked(frame);
+            let mut at = 0;
+            while let Some((head, next)) = decode_head(&raw, at) {
+                revisions.push(head.summary.revision);
+                self.heads.push(head);
+                at = next;
+            }
         }
-        let mut at = 0;
-        while let Some((head, next)) = decode_head(raw, at) {
-            revisions.push(head.summary.revision);
-            self.heads.push(head);
-            at = next;
-        }
+        self.frames.insert(block, revisions);
     }
 }
 
-/// The block at which a frame of generation `id` is intact, if it is one near `next`.
-fn find_block(kind: Kind, id: u64, frame: &[u8], next: u32) -> Option<u32> {
+/// The records of a value frame, as far as they can be decoded.
+fn unpack_values(frame: &[u8]) -> Vec<Entry> {
+    decode_entries(Revision::default(), &frame::unpack_unchecked(frame), Stamps::Included)
+}
+
+/// Finds the block number, near `expected`, for which a frame of generation `id` has the right CRC.
+fn find_block(kind: Kind, id: u64, frame: &[u8], expected: u32) -> Option<u32> {
     let tries = (CARVE_SEARCH_BYTES_MAX / frame.len()).clamp(1, CARVE_SEARCH_BLOCKS_MAX);
-    let mut numbers = (next..u32::MAX).take(tries).chain((0..next).rev().take(tries));
-    numbers.find(|block| frame::is_intact(kind, (id, *block), frame))
+    let upwards = (expected..u32::MAX).take(tries);
+    let downwards = (0..expected).rev().take(tries);
+    upwards.chain(downwards).find(|&block| frame::is_intact(kind, Place { generation: id, block }, frame))
 }
 
 /// The newest record in the file of a generation.
 #[derive(Default)]
 pub(crate) struct Newest {
-    /// Its main revision; 0 if the file has no intact frame.
+    /// The record's main revision; 0 if the file has no intact frame.
     pub(crate) revision: i64,
-    /// The bytes of its frame.
+    /// The bytes of the record's frame.
     pub(crate) frame: Vec<u8>,
-    /// Whether the search has passed through a frame of several blocks. A client's value in it can look like a frame.
+    /// Whether the search has looked into a frame that is damaged, or has several blocks. A client's value in that
+    /// frame can itself look like a frame.
     pub(crate) has_searched_values: bool,
 }
 
 impl Newest {
     /// Searches the `file` of generation `id`, one window at a time. It decodes only the last frame of each kind.
     pub(crate) fn find(id: u64, file: &impl File) -> io::Result<Self> {
-        let mut newest = Self::default();
-        let mut last_values: Option<(u32, Vec<u8>)> = None;
-        let mut last_keys = None;
-        let mut window = vec![0; EVIDENCE_WINDOW_BYTES + BLOCK_BYTES_MAX];
+        // The buffer is one block longer than a window, so that it has all of a frame that begins in the window.
+        let mut buffer = vec![0; EVIDENCE_WINDOW_BYTES + BLOCK_BYTES_MAX];
         let mut holes = Holes::default();
+        let mut search = LastFrames { id, ..LastFrames::default() };
         let mut offset = 0;
-        let mut next = 0u32;
-
         loop {
-            let read = sectors::read_at(file, &mut window, offset, &mut holes)?;
-            if read == 0 {
+            let read_bytes = sectors::read_at(file, &mut buffer, offset, &mut holes)?;
+            if read_bytes == 0 {
                 break;
             }
-
-            let bytes = &window[..read];
-            let mut at = 0;
-            while at < read.min(EVIDENCE_WINDOW_BYTES) {
-                let Some((kind, length)) = frame::sniff(&bytes[at..]) else {
-                    at += 1;
-                    continue;
-                };
-                let found = bytes.get(at..at + length).filter(|_| length <= BLOCK_BYTES_MAX);
-                let Some((found, block)) = found.and_then(|found| Some((found, find_block(kind, id, found, next)?)))
-                else {
-                    newest.has_searched_values = true;
-                    at += 1;
-                    continue;
-                };
-
-                let last = if kind == Kind::Values { &mut last_values } else { &mut last_keys };
-                if last.as_ref().is_none_or(|(known, _)| *known < block) {
-                    *last = Some((block, found.to_vec()));
-                }
-                at += length;
-                next = block.saturating_add(1);
-            }
-            offset += at as u64;
+            offset += search.search_window(&buffer[..read_bytes]) as u64;
         }
 
-        for (kind, last) in [(Kind::Values, last_values), (Kind::Keys, last_keys)] {
-            let Some((block, bytes)) = last else { continue };
-            let mut carved = Carved::default();
-            carved.add(kind, block, &frame::unpack_unchecked(&bytes));
-            if carved.newest_revision() > newest.revision {
-                newest.revision = carved.newest_revision();
-                newest.frame = bytes;
+        let mut newest = Self { has_searched_values: search.has_searched_values, ..Self::default() };
+        for frame in [search.values, search.keys].into_iter().flatten() {
+            let revision = frame.newest_revision();
+            if revision > newest.revision {
+                newest.revision = revision;
+                newest.frame = frame.bytes;
             }
         }
         Ok(newest)
     }
 }
 
+/// A search for the intact frame of each kind with the highest block number.
+#[derive(Default)]
+struct LastFrames {
+    /// The generation.
+    id: u64,
+    values: Option<FoundFrame>,
+    keys: Option<FoundFrame>,
+    next_block: u32,
+    has_searched_values: bool,
+}
+
+struct FoundFrame {
+    kind: Kind,
+    block: u32,
+    bytes: Vec<u8>,
+}
+
+impl LastFrames {
+    /// Searches the frames that begin in the first window of `bytes`. Returns the offset at which to go on.
+    fn search_window(&mut self, bytes: &[u8]) -> usize {
+        let mut at = 0;
+        while at < bytes.len().min(EVIDENCE_WINDOW_BYTES) {
+            at += self.take_frame(&bytes[at..]).unwrap_or(1);
+        }
+        at
+    }
+
+    /// If `bytes` begin with an intact frame of one block, notes that frame and returns its length.
+    fn take_frame(&mut self, bytes: &[u8]) -> Option<usize> {
+        let (kind, length) = frame::sniff(bytes)?;
+        let is_whole_block = length <= BLOCK_BYTES_MAX && length <= bytes.len();
+        let block = if is_whole_block { find_block(kind, self.id, &bytes[..length], self.next_block) } else { None };
+        let Some(block) = block else {
+            self.has_searched_values = true;
+            return None;
+        };
+
+        let last = if kind == Kind::Values { &mut self.values } else { &mut self.keys };
+        if last.as_ref().is_none_or(|last| last.block < block) {
+            *last = Some(FoundFrame { kind, block, bytes: bytes[..length].to_vec() });
+        }
+        self.next_block = block.saturating_add(1);
+        Some(length)
+    }
+}
+
+impl FoundFrame {
+    fn newest_revision(&self) -> i64 {
+        let mut carved = Carved::default();
+        carved.add_intact(self.kind, self.block, &self.bytes);
+        carved.newest_revision()
+    }
+}
+
+/// One of the records that a checkpoint or a manifest counts.
+#[derive(Clone, Copy)]
+pub(crate) struct Slot {
+    /// `None` if no intact frame or chunk tells the revision.
+    pub(crate) revision: Option<Revision>,
+    pub(crate) is_live: bool,
+}
+
 impl Generation {
-    /// For each record of a generation in a loaded checkpoint: its revision, if one of the intact `frames` has it, and
-    /// whether it is live.
-    pub(crate) fn slots(&self, frames: Option<&BTreeMap<u32, Vec<Revision>>>) -> Vec<(Option<Revision>, bool)> {
-        let count = self.values.last().map_or(0, |frame| frame.records.end);
-        let mut slots: Vec<_> = (0..count).map(|number| (None, !self.is_dead(number))).collect();
+    /// A slot for each record of this generation, which is from a loaded checkpoint. The revisions come from the intact
+    /// frames that were `carved`.
+    pub(crate) fn slots(&self, carved: Option<&FrameRevisions>) -> Vec<Slot> {
+        let numbers = 0..records_in(&self.values);
+        let mut slots: Vec<Slot> =
+            numbers.map(|number| Slot { revision: None, is_live: !self.is_dead(number) }).collect();
+        let Some(carved) = carved else { return slots };
+
         for frame in self.values.iter().chain(&self.keys) {
-            let found = frames.and_then(|frames| frames.get(&frame.blocks.start));
-            let revisions = found.filter(|found| found.len() == frame.records.len()).into_iter().flatten();
-            frame.records.clone().zip(revisions).for_each(|(number, at)| slots[number as usize].0 = Some(*at));
+            let Some(revisions) = carved.get(&frame.blocks.start) else { continue };
+            if revisions.len() == frame.records.len() {
+                for (number, revision) in frame.records.clone().zip(revisions) {
+                    slots[number as usize].revision = Some(*revision);
+                }
+            }
         }
         slots
     }

@@ -1,4 +1,9 @@
-//! All generations of the database in revision order: appends records, finds them, and marks them as dead.
+//! The catalog lists all generations of the database. It appends records, finds them, and marks them as dead.
+//!
+//! Generations have disjoint ranges of revisions, and are kept in that order. So a binary search leads from a revision
+//! to its generation, and the database needs no index of its own.
+//!
+//! The catalog also says when a checkpoint is due, since only a checkpoint seals a generation or removes one.
 
 use super::checkpoint::Checkpoint;
 use super::entry::{Entry, Head, Summary};
@@ -9,8 +14,8 @@ use super::writer::Writer;
 use super::{Store, Values};
 use crate::limits::{BLOCK_BYTES_MAX, GENERATION_BYTES_MAX, GENERATION_BYTES_MIN, GENERATION_FRACTION};
 use crate::outcome::Fatal;
-use crate::record::Record;
 use crate::types::Revision;
+use crate::types::record::Record;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,18 +41,22 @@ impl Default for Sizes {
 }
 
 /// The directory of the database.
+///
+/// Invariant: every generation has at least one record, and all its revisions are above those of the one before it.
 #[derive(Debug)]
 pub struct Catalog {
     pub(super) sizes: Sizes,
     /// The generations that take no more records.
     pub(super) closed: Vec<Generation>,
-    /// The generation that takes new records; it has at least one.
+    /// The generation that takes new records.
     open: Option<Writer>,
     pub(super) merge: Option<Merge>,
     /// The closed generations that the next checkpoint seals.
     pub(super) unsealed: Vec<u64>,
     /// Bytes of the generations that merges have replaced, which the next checkpoint removes.
     pub(super) replaced_bytes: u64,
+    /// Whether disk space is so scarce that generations with few dead records are merged, too.
+    pub(super) is_frugal: bool,
     next_id: u64,
 }
 
@@ -60,7 +69,21 @@ impl Catalog {
     /// Makes the catalog of a store that has exactly these sealed generations.
     pub fn of(sizes: Sizes, closed: Vec<Generation>) -> Self {
         let next_id = closed.iter().map(Generation::id).max().unwrap_or(0) + 1;
-        Self { sizes, closed, open: None, merge: None, unsealed: Vec::new(), replaced_bytes: 0, next_id }
+        Self {
+            sizes,
+            closed,
+            open: None,
+            merge: None,
+            unsealed: Vec::new(),
+            replaced_bytes: 0,
+            is_frugal: false,
+            next_id,
+        }
+    }
+
+    /// Sets the bytes of a full generation while the database is small.
+    pub fn set_generation_bytes(&mut self, bytes: u64) {
+        self.sizes.generation_bytes = bytes;
     }
 
     /// All generations, oldest records first.
@@ -73,11 +96,13 @@ impl Catalog {
         if entries.is_empty() {
             return Ok(());
         }
-        // Usually a checkpoint has closed it long before.
+
+        // Usually a checkpoint closes a generation when it is full. This bounds it if no checkpoint comes.
         if self.open_bytes() >= 2 * self.full_bytes() {
             self.close(store)?;
         }
-        let writer = self.open.take().unwrap_or_else(|| self.writer());
+
+        let writer = self.open.take().unwrap_or_else(|| self.new_writer());
         self.open.insert(writer).append(store, entries)
     }
 
@@ -88,32 +113,57 @@ impl Catalog {
 
     /// Seals the closed generations at once, instead of at the next checkpoint.
     pub fn seal_closed(&mut self, store: &impl Store) -> Result<(), Fatal> {
-        self.unsealed.drain(..).try_for_each(|id| store.seal(id))
+        for id in self.unsealed.drain(..) {
+            store.seal(id)?;
+        }
+        Ok(())
     }
 
-    /// Marks records as dead that a sweep has removed from the index. Those that were never flushed are ignored.
+    /// Marks the records that a sweep has removed from the index as dead. It ignores those that were never flushed.
     pub fn remove(&mut self, records: &[Summary]) {
         for record in records {
-            let at = self.closed.partition_point(|generation| generation.last() < record.revision);
-            let open = self.open.as_mut().map(|writer| &mut writer.generation);
+            let place = self.place_of(record.revision);
+            if let Some(generation) = self.closed.get_mut(place) {
+                generation.remove(record);
+            } else if let Some(writer) = &mut self.open {
+                writer.generation.remove(record);
+            }
+
+            // A merge may have copied the record already.
             let copy = self.merge.as_mut().map(|merge| &mut merge.writer.generation);
-            self.closed.get_mut(at).or(open).into_iter().chain(copy).for_each(|generation| generation.remove(record));
+            if let Some(copy) = copy {
+                copy.remove(record);
+            }
         }
     }
 
-    /// Whether a checkpoint is due: the open generation is full or mostly dead, or merges have left generations to remove.
+    /// Whether a checkpoint is due, to close the open generation or to remove those that merges have replaced.
     pub fn wants_checkpoint(&self) -> bool {
-        let dead_min = self.sizes.generation_bytes / DEAD_FRACTION;
-        let is_mostly_dead = |open: &Generation| open.dead_bytes() > open.live_bytes().max(dead_min);
-        self.open_bytes() >= self.full_bytes()
-            || self.open.as_ref().is_some_and(|writer| is_mostly_dead(&writer.generation))
-            || self.replaced_bytes > 0 && self.closed.iter().all(|generation| generation.live_records() > 0)
+        let is_open_full = self.open_bytes() >= self.full_bytes();
+        let is_open_worth_merging = self.open.as_ref().is_some_and(|writer| self.is_worth_merging(&writer.generation));
+
+        // Generations without a live record are merged away first, so that one checkpoint removes them all.
+        let can_free_space =
+            self.replaced_bytes > 0 && self.closed.iter().all(|generation| generation.live_records() > 0);
+        is_open_full || is_open_worth_merging || can_free_space
+    }
+
+    fn is_worth_merging(&self, open: &Generation) -> bool {
+        let is_mostly_dead = open.dead_bytes() > open.live_bytes().max(self.dead_bytes_min());
+        is_mostly_dead || self.is_wasteful(open)
+    }
+
+    /// The fewest dead bytes that are worth sealing the open generation, or a frugal merge.
+    pub(super) fn dead_bytes_min(&self) -> u64 {
+        self.sizes.generation_bytes / DEAD_FRACTION
     }
 
     /// Bytes of all blocks in the store, and of the copy that the current or the next merge adds.
     pub fn disk_bytes_max(&self) -> u64 {
-        let sum = |of: fn(&Generation) -> u64| self.generations().map(of).sum::<u64>();
-        sum(Generation::stored_bytes) + self.replaced_bytes + self.full_bytes().min(sum(Generation::live_bytes))
+        let stored_bytes: u64 = self.generations().map(Generation::stored_bytes).sum();
+        let live_bytes: u64 = self.generations().map(Generation::live_bytes).sum();
+        let copy_bytes = live_bytes.min(self.full_bytes());
+        stored_bytes + self.replaced_bytes + copy_bytes
     }
 
     /// Whether this generation still takes records, so that only a checkpoint lets a merge replace it.
@@ -121,70 +171,107 @@ impl Catalog {
         self.open.as_ref().is_some_and(|writer| writer.generation.id() == id)
     }
 
-    /// Closes the open generation, and returns the checkpoint to commit. `meta` and `tally` belong to the state whose
-    /// records are exactly the live ones.
+    /// Closes the open generation, and returns the checkpoint to commit.
+    ///
+    /// `meta` and `tally` must belong to the state whose records are exactly the live ones.
     pub fn checkpoint(&mut self, store: &impl Store, meta: StateMeta, tally: Tally) -> Result<Checkpoint, Fatal> {
         self.close(store)?;
         self.replaced_bytes = 0;
-        let (generations, unsealed) = (self.closed.clone(), std::mem::take(&mut self.unsealed));
-        let merging = self.merge.as_ref().map(|merge| merge.writer.generation.id());
-        Ok(Checkpoint { meta, tally, generations, unsealed, merging })
+        Ok(Checkpoint {
+            meta,
+            tally,
+            generations: self.closed.clone(),
+            unsealed: std::mem::take(&mut self.unsealed),
+            merging: self.merge.as_ref().map(|merge| merge.writer.generation.id()),
+        })
     }
 
-    /// Reads the heads of the first live records at or above `from`; none if there are none.
+    /// Reads the heads of the first live records at or above `from`, as many as one frame has. Returns none if there is
+    /// no such record.
     pub fn heads_from(&self, store: &impl Store, from: Revision) -> Result<Vec<Head>, Fatal> {
-        let first_live = |generation: &Generation| {
-            (generation.count_below(from)..generation.records()).find(|number| !generation.is_dead(*number))
-        };
-        let found = self.generations().find_map(|generation| Some((generation, first_live(generation)?)));
-        let Some((generation, first)) = found else { return Ok(Vec::new()) };
+        let Some((generation, first)) = self.first_live_from(from) else { return Ok(Vec::new()) };
+
         if let Some(frame) = frame_of(&generation.keys, first)
             && let Some(heads) = generation.read_keys(store, frame)?
         {
-            let heads = frame.records.clone().zip(heads);
-            return Ok(heads
-                .filter(|(at, _)| *at >= first && !generation.is_dead(*at))
-                .map(|(_, head)| head)
-                .collect());
+            let numbered = frame.records.clone().zip(heads);
+            let wanted = numbered.filter(|(number, _)| *number >= first && !generation.is_dead(*number));
+            return Ok(wanted.map(|(_, head)| head).collect());
         }
-        // The scrubber repairs a damaged key frame.
+
+        // The key frame is damaged or not written yet, so the value frame serves. The scrubber repairs any damage.
         let Some(frame) = frame_of(&generation.values, first) else { return Ok(Vec::new()) };
-        Ok(generation.read_values(store, frame, |number| number >= first)?.into_iter().map(Head::from).collect())
+        let entries = generation.read_values(store, frame, |number| number >= first)?;
+        Ok(entries.into_iter().map(Head::from).collect())
     }
 
-    /// The generation, the value frame and the number of the record at `revision`.
-    fn locate(&self, revision: Revision) -> Option<(&Generation, &Frame, u32)> {
-        let generation = self.generations().nth(self.closed.partition_point(|closed| closed.last() < revision))?;
+    /// The generation and the number of the first live record at or above `from`.
+    fn first_live_from(&self, from: Revision) -> Option<(&Generation, u32)> {
+        self.generations().find_map(|generation| {
+            let mut numbers = generation.count_below(from)..generation.records();
+            let first_live = numbers.find(|number| !generation.is_dead(*number))?;
+            Some((generation, first_live))
+        })
+    }
+
+    /// Finds the record at `revision`, if it is in a written frame.
+    fn locate(&self, revision: Revision) -> Option<Location<'_>> {
+        let generation = self.generations().nth(self.place_of(revision))?;
         let number = generation.find(revision)?;
-        Some((generation, frame_of(&generation.values, number)?, number))
+        let frame = frame_of(&generation.values, number)?;
+        Some(Location { generation, frame, number })
+    }
+
+    /// The place among [`Catalog::generations`] of the only one that may have `revision`.
+    fn place_of(&self, revision: Revision) -> usize {
+        self.closed.partition_point(|generation| generation.last() < revision)
     }
 
     /// The bytes at which a generation is full. They grow with the database, so that it has few generations.
     pub(super) fn full_bytes(&self) -> u64 {
-        let live: u64 = self.closed.iter().map(Generation::live_bytes).sum();
-        (live / GENERATION_FRACTION).min(GENERATION_BYTES_MAX).max(self.sizes.generation_bytes)
+        let live_bytes: u64 = self.closed.iter().map(Generation::live_bytes).sum();
+        (live_bytes / GENERATION_FRACTION).min(GENERATION_BYTES_MAX).max(self.sizes.generation_bytes)
     }
 
-    pub(super) fn writer(&mut self) -> Writer {
+    /// Begins a generation with a new number.
+    pub(super) fn new_writer(&mut self) -> Writer {
+        let id = self.next_id;
         self.next_id += 1;
-        Writer::new(self.next_id - 1, self.sizes.frame_bytes)
+        Writer::new(id, self.sizes.frame_bytes)
     }
 
+    /// How full the open generation is, by its records or by its number of blocks.
     fn open_bytes(&self) -> u64 {
-        self.open.as_ref().map_or(0, |Writer { generation, .. }| {
-            let blocks = u64::from(generation.blocks()) * self.sizes.frame_bytes as u64 / BLOCK_FRACTION;
-            blocks.max(generation.live_bytes() + generation.dead_bytes())
-        })
+        let Some(Writer { generation, .. }) = &self.open else { return 0 };
+        let record_bytes = generation.live_bytes() + generation.dead_bytes();
+        let block_bytes = u64::from(generation.blocks()) * self.sizes.frame_bytes as u64 / BLOCK_FRACTION;
+        record_bytes.max(block_bytes)
     }
 
     fn close(&mut self, store: &impl Store) -> Result<(), Fatal> {
         self.end_frames(store)?;
         if let Some(Writer { generation, .. }) = self.open.take() {
+            debug_assert!(generation.records() > 0, "a generation is opened for a record");
             self.unsealed.push(generation.id());
             self.closed.push(generation);
         }
         Ok(())
     }
+}
+
+/// Where a record is stored.
+struct Location<'a> {
+    generation: &'a Generation,
+    /// The value frame.
+    frame: &'a Frame,
+    number: u32,
+}
+
+/// The records to read from one value frame.
+struct FrameRead<'a> {
+    generation: &'a Generation,
+    frame: &'a Frame,
+    numbers: BTreeSet<u32>,
 }
 
 /// The values in a store, found by its catalog.
@@ -193,14 +280,18 @@ pub struct Stored<'a, S>(pub &'a Catalog, pub &'a S);
 impl<S: Store> Values for Stored<'_, S> {
     fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
         let Self(catalog, store) = *self;
-        let mut frames = BTreeMap::new();
+
+        // Group the records by their frames, so that each frame is read once.
+        let mut reads = BTreeMap::new();
         for revision in revisions {
-            let Some((generation, frame, number)) = catalog.locate(*revision) else { continue };
+            let Some(Location { generation, frame, number }) = catalog.locate(*revision) else { continue };
             let place = (generation.id(), frame.blocks.start);
-            frames.entry(place).or_insert((generation, frame, BTreeSet::new())).2.insert(number);
+            let read = reads.entry(place).or_insert(FrameRead { generation, frame, numbers: BTreeSet::new() });
+            read.numbers.insert(number);
         }
+
         let mut found = BTreeMap::new();
-        for (generation, frame, numbers) in frames.into_values() {
+        for FrameRead { generation, frame, numbers } in reads.into_values() {
             let entries = generation.read_values(store, frame, |number| numbers.contains(&number))?;
             found.extend(entries.into_iter().map(|entry| (entry.revision, entry.record)));
         }
@@ -208,8 +299,9 @@ impl<S: Store> Values for Stored<'_, S> {
     }
 
     fn neighbours(&self, revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
-        let Some((generation, frame, _)) = self.0.locate(revision) else { return Ok(Vec::new()) };
-        let entries = generation.read_values(self.1, frame, |_| true)?;
+        let Self(catalog, store) = *self;
+        let Some(Location { generation, frame, .. }) = catalog.locate(revision) else { return Ok(Vec::new()) };
+        let entries = generation.read_values(store, frame, |_| true)?;
         Ok(entries.into_iter().map(|entry| (entry.revision, entry.record)).collect())
     }
 }

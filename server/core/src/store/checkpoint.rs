@@ -1,21 +1,28 @@
-//! A checkpoint: the state at one applied index, as sealed generations and the rest of the state.
+//! A checkpoint: the state at one applied index, as a list of sealed generations and the rest of the state.
 //!
 //! A start trusts nothing else in the store. It removes every other generation and replays the WAL from the checkpoint
 //! on, so a kill and a power cut are the same to the database.
+//!
+//! Invariant: the generations that the stored checkpoint lists are durable. So a commit seals the new generations
+//! first, then replaces the checkpoint, and only then removes the generations that the old checkpoint needed.
 
 use super::Store;
 use super::entry::{Entry, Head};
 use super::frame::{self, Kind, Place};
-use super::generation::{Frame, Generation};
+use super::generation::{Frame, Generation, records_in};
 use super::tally::Tally;
-use crate::feature;
+use crate::feature_level;
 use crate::limits::{STATE_BYTES_MAX, STORE_SLICE_BYTES};
 use crate::outcome::Fatal;
 use crate::types::Revision;
 use mechi_proto::mechipb::StateMeta;
 use prost::Message;
 
-const PLACE: Place = (0, 0);
+/// The checkpoint is one frame outside of all generations, which are numbered from 1.
+const PLACE: Place = Place { generation: 0, block: 0 };
+
+/// A [`Scan`] rounds the records of each frame up to a multiple of this, since reading a frame has a cost of its own.
+const FRAME_COST_BYTES: usize = 4 << 10;
 
 /// The database at one applied index.
 #[derive(Debug)]
@@ -26,9 +33,9 @@ pub struct Checkpoint {
     pub tally: Tally,
     /// The generations, in revision order.
     pub generations: Vec<Generation>,
-    /// Those that [`Checkpoint::commit`] seals.
+    /// The generations that [`Checkpoint::commit`] must seal.
     pub(super) unsealed: Vec<u64>,
-    /// The generation that a merge is filling.
+    /// The generation that a merge is filling. It is not listed, but must not be removed.
     pub(super) merging: Option<u64>,
 }
 
@@ -37,12 +44,14 @@ pub struct Checkpoint {
 struct File {
     #[prost(message, optional, tag = "1")]
     meta: Option<StateMeta>,
+    /// Records, bytes and sum.
     #[prost(fixed64, repeated, tag = "2")]
     tally: Vec<u64>,
     #[prost(message, repeated, tag = "3")]
     generations: Vec<Directory>,
 }
 
+/// The stored form of a [`Generation`].
 #[derive(Message)]
 struct Directory {
     #[prost(uint64, tag = "1")]
@@ -61,41 +70,56 @@ struct Directory {
 impl Checkpoint {
     /// Seals the new generations, stores the checkpoint, and removes the generations that it does not need.
     ///
-    /// - Errors: the store's; [`Fatal::Bug`] if it has more than [`STATE_BYTES_MAX`].
+    /// # Errors
+    ///
+    /// Those of the store, and [`Fatal::Bug`] if the checkpoint has more than [`STATE_BYTES_MAX`].
     pub fn commit(&self, store: &impl Store) -> Result<(), Fatal> {
-        self.unsealed.iter().try_for_each(|id| store.seal(*id))?;
+        for id in &self.unsealed {
+            store.seal(*id)?;
+        }
+
         let Tally { records, bytes, sum } = self.tally;
-        let generations = self.generations.iter().map(Directory::of).collect();
+        let generations = self.generations.iter().map(Directory::from_generation).collect();
         let raw = File { meta: Some(self.meta.clone()), tally: vec![records, bytes, sum], generations }.encode_to_vec();
         if raw.len() > STATE_BYTES_MAX {
             return Err(Fatal::Bug(format!("the state beside keys and values has {} bytes", raw.len())));
         }
         store.set_checkpoint(&frame::encode(Kind::Checkpoint, PLACE, &raw))?;
+
         self.remove_others(store)
     }
 
     /// Removes the generations that do not belong to this checkpoint.
     pub fn remove_others(&self, store: &impl Store) -> Result<(), Fatal> {
-        store.retain(&self.generations.iter().map(Generation::id).chain(self.merging).collect::<Vec<_>>())
+        let mut kept: Vec<u64> = self.generations.iter().map(Generation::id).collect();
+        if let Some(id) = self.merging {
+            kept.push(id);
+        }
+        store.retain(&kept)
     }
 
     /// Reads the store's checkpoint. Its generations know their records only after [`Checkpoint::read_keys`].
     ///
-    /// - Errors: [`Fatal::EngineLost`] if it is damaged, or of a newer version.
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if it is damaged, or of a newer version.
     pub fn load(store: &impl Store) -> Result<Option<Self>, Fatal> {
         let Some(bytes) = store.checkpoint()? else { return Ok(None) };
-        let checkpoint = Self::from_bytes(bytes);
-        checkpoint.map(Some).ok_or_else(|| Fatal::EngineLost("the checkpoint is damaged or of a newer version".into()))
+        match Self::from_bytes(bytes) {
+            Some(checkpoint) => Ok(Some(checkpoint)),
+            None => Err(Fatal::EngineLost("the checkpoint is damaged or of a newer version".into())),
+        }
     }
 
     /// Decodes the stored form; `None` if it is damaged, or of a newer version.
     pub fn from_bytes(bytes: Vec<u8>) -> Option<Self> {
-        let File { meta, tally, generations } = File::decode(&*frame::decode(Kind::Checkpoint, PLACE, bytes)?).ok()?;
+        let raw = frame::decode(Kind::Checkpoint, PLACE, bytes)?;
+        let File { meta, tally, generations } = File::decode(raw.as_slice()).ok()?;
         let [records, bytes, sum] = tally.try_into().ok()?;
         Some(Self {
-            meta: meta.filter(|meta| meta.feature_level <= feature::LEVEL)?,
+            meta: meta.filter(|meta| meta.feature_level <= feature_level::LEVEL)?,
             tally: Tally { records, bytes, sum },
-            generations: generations.into_iter().map(Directory::generation).collect::<Option<_>>()?,
+            generations: generations.into_iter().map(Directory::into_generation).collect::<Option<_>>()?,
             unsealed: Vec::new(),
             merging: None,
         })
@@ -103,73 +127,95 @@ impl Checkpoint {
 
     /// Reads all key frames of a loaded checkpoint, and visits the heads of the live records in revision order.
     ///
-    /// - Errors: [`Fatal::EngineLost`] if a frame is damaged, or the records do not have the checkpoint's tally.
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if a frame is damaged, or the records do not have the checkpoint's tally.
     pub fn read_keys(
         &mut self,
         store: &impl Store,
         visit: &mut dyn FnMut(Head) -> Result<(), Fatal>,
     ) -> Result<(), Fatal> {
-        let (mut tally, mut last) = (Tally::default(), Revision::default());
+        let mut tally = Tally::default();
+        let mut previous = Revision::default();
         for generation in &mut self.generations {
             for frame in generation.keys.clone() {
                 let heads = generation.read_keys(store, &frame)?.ok_or_else(|| generation.damaged(&frame))?;
                 for (number, head) in frame.records.clone().zip(heads) {
-                    if std::mem::replace(&mut last, head.summary.revision) >= last {
+                    let summary = head.summary;
+                    if summary.revision <= previous {
                         return Err(generation.damaged(&frame));
                     }
-                    generation.push(last, head.summary.wire_len);
+                    previous = summary.revision;
+
+                    generation.push(summary.revision, summary.wire_len);
                     if !generation.is_dead(number) {
-                        tally.add(head.summary);
+                        tally.add(summary);
                         visit(head)?;
                     }
                 }
             }
         }
+
         if tally != self.tally {
-            return Err(Fatal::EngineLost(format!(
-                "the database holds {tally:?}, its checkpoint wants {:?}",
-                self.tally
-            )));
+            let detail = format!("the database holds {tally:?}, its checkpoint wants {:?}", self.tally);
+            return Err(Fatal::EngineLost(detail));
         }
         Ok(())
     }
 }
 
 impl Directory {
-    fn of(generation: &Generation) -> Self {
-        let numbers = |frames: &[Frame]| {
-            let numbers = |Frame { records, blocks }: &Frame| [records.len() as u32, blocks.start, blocks.len() as u32];
-            frames.iter().flat_map(numbers).collect()
-        };
-        let Generation { id, stored_bytes, values, keys, dead, .. } = generation;
-        Self { id: *id, stored_bytes: *stored_bytes, values: numbers(values), keys: numbers(keys), dead: dead.clone() }
+    fn from_generation(generation: &Generation) -> Self {
+        Self {
+            id: generation.id,
+            stored_bytes: generation.stored_bytes,
+            values: encode_frames(&generation.values),
+            keys: encode_frames(&generation.keys),
+            dead: generation.dead.clone(),
+        }
     }
 
-    /// `None` unless both kinds of frames cover the same records, at least one.
-    fn generation(self) -> Option<Generation> {
-        let frames = |numbers: &[u32]| {
-            let mut next = 0u32;
-            let frame = |numbers: &[u32]| {
-                let [records, first, blocks] = numbers.try_into().ok()?;
-                let records = next..next.checked_add(records)?;
-                next = records.end;
-                Some(Frame { records, blocks: first..first.checked_add(blocks)? })
-            };
-            let frames = numbers.chunks(3).map(frame).collect::<Option<Vec<_>>>()?;
-            Some((frames, next))
-        };
-        let ((values, records), (keys, heads)) = (frames(&self.values)?, frames(&self.keys)?);
+    /// Returns `None` unless the frames of both kinds cover the same records, and at least one.
+    fn into_generation(self) -> Option<Generation> {
+        let values = decode_frames(&self.values)?;
+        let keys = decode_frames(&self.keys)?;
+        if records_in(&values) == 0 || records_in(&values) != records_in(&keys) {
+            return None;
+        }
+
         let mut generation = Generation::new(self.id);
-        (generation.values, generation.keys) = (values, keys);
-        (generation.stored_bytes, generation.dead) = (self.stored_bytes, self.dead);
-        (records > 0 && records == heads).then_some(generation)
+        generation.values = values;
+        generation.keys = keys;
+        generation.stored_bytes = self.stored_bytes;
+        generation.dead = self.dead;
+        Some(generation)
     }
 }
 
-/// A position in the value frames of some generations.
+fn encode_frames(frames: &[Frame]) -> Vec<u32> {
+    let encode = |Frame { records, blocks }: &Frame| [records.len() as u32, blocks.start, blocks.len() as u32];
+    frames.iter().flat_map(encode).collect()
+}
+
+fn decode_frames(numbers: &[u32]) -> Option<Vec<Frame>> {
+    let mut frames = Vec::new();
+    for triple in numbers.chunks(3) {
+        let [record_count, first_block, block_count] = *triple else { return None };
+        let first_record = records_in(&frames);
+        frames.push(Frame {
+            records: first_record..first_record.checked_add(record_count)?,
+            blocks: first_block..first_block.checked_add(block_count)?,
+        });
+    }
+    Some(frames)
+}
+
+/// A cursor that reads the live records of some generations in slices, for a snapshot or a merge.
 #[derive(Debug, Default)]
 pub struct Scan {
+    /// The place of the current generation in the list.
     generation: usize,
+    /// The place of the next value frame in that generation.
     frame: usize,
     /// Records below this revision are skipped.
     from: Revision,
@@ -182,20 +228,26 @@ impl Scan {
     }
 
     /// Returns the next live records, about [`STORE_SLICE_BYTES`] of them; `None` at the end.
+    ///
+    /// Every call must get the same list of `generations`.
     pub fn next_slice(&mut self, generations: &[Generation], store: &impl Store) -> Result<Option<Vec<Entry>>, Fatal> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
-        while let Some(generation) = generations.get(self.generation).filter(|_| bytes < STORE_SLICE_BYTES) {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        while bytes < STORE_SLICE_BYTES {
+            let Some(generation) = generations.get(self.generation) else { break };
             let Some(frame) = generation.values.get(self.frame) else {
-                (self.generation, self.frame) = (self.generation + 1, 0);
+                self.generation += 1;
+                self.frame = 0;
                 continue;
             };
             self.frame += 1;
-            let skipped = generation.count_below(self.from);
-            let live = generation.read_values(store, frame, |number| number >= skipped)?;
-            // A frame counts as a few KiB at least, since reading it has a cost of its own.
-            bytes += live.iter().map(|entry| entry.record.wire().len()).sum::<usize>().next_multiple_of(4 << 10);
+
+            let skipped_count = generation.count_below(self.from);
+            let live = generation.read_values(store, frame, |number| number >= skipped_count)?;
+            let live_bytes: usize = live.iter().map(|entry| entry.record.wire().len()).sum();
+            bytes += live_bytes.next_multiple_of(FRAME_COST_BYTES);
             entries.extend(live);
         }
-        Ok(Some(entries).filter(|entries| !entries.is_empty()))
+        Ok(if entries.is_empty() { None } else { Some(entries) })
     }
 }

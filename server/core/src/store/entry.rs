@@ -1,8 +1,11 @@
-//! One record with its revision, whole or without its value, and the encodings of both (docs/reference/formats.md).
+//! One record with its revision, in three sizes, and the encodings of these (docs/reference/formats.md).
+//!
+//! An [`Entry`] is the whole record. Its [`Head`] is what the index needs, which is all but the value. Its [`Summary`]
+//! has only the numbers that sums need.
 
-use crate::record::{Fields, Record, put_varint, read_varint};
-use crate::stamp::Stamp;
 use crate::types::Revision;
+use crate::types::record::{Fields, Record, put_varint, read_varint};
+use crate::types::stamp::Stamp;
 
 /// One record of the database or of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +26,7 @@ impl Entry {
         Self { revision, tombstone, record, stamp: Stamp::default() }
     }
 
-    /// The entry's numbers.
+    /// Computes the entry's summary.
     pub fn summary(&self) -> Summary {
         let wire = self.record.wire();
         let wire_len = u32::try_from(wire.len()).expect("a record is far below 4 GiB");
@@ -47,7 +50,7 @@ pub struct Summary {
 /// What the index needs of a record.
 #[derive(Clone, Debug)]
 pub struct Head {
-    /// The numbers of the whole record.
+    /// The summary of the whole record.
     pub summary: Summary,
     /// The record, or its [stub](Record::stub).
     pub record: Record,
@@ -68,13 +71,22 @@ impl Head {
     /// Drops the value.
     #[must_use]
     pub fn without_value(self) -> Self {
-        // The index refuses a malformed record, or one of another revision.
-        let is_put = self.record.fields().is_some_and(|fields| fields.mod_revision == { self.summary.revision.main });
-        Self { record: if is_put { self.record.stub() } else { self.record }, ..self }
+        // Only a well-formed put of this revision becomes a stub. Any other record stays as it is, so that the index
+        // can still refuse a malformed one.
+        let main = self.summary.revision.main;
+        let is_valid_put = self.record.fields().is_some_and(|fields| fields.mod_revision == main);
+        if is_valid_put { Self { record: self.record.stub(), ..self } } else { self }
     }
 }
 
-/// An encoded entry, borrowed.
+/// Whether the entries in a payload have stamps. Those in frames always do; those in chunks may not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stamps {
+    Included,
+    Omitted,
+}
+
+/// An entry whose record is still in the payload.
 pub(crate) struct Encoded<'a> {
     pub(crate) revision: Revision,
     tombstone: bool,
@@ -83,46 +95,49 @@ pub(crate) struct Encoded<'a> {
 }
 
 impl Encoded<'_> {
-    /// Copies the record.
+    /// Copies the record out of the payload.
     pub(crate) fn entry(&self) -> Entry {
         let Self { revision, tombstone, stamp, wire } = *self;
         Entry { revision, tombstone, record: Record::from_wire(wire), stamp }
     }
 }
 
-/// Appends one record to the payload of a frame or a chunk, with its revision relative to `base`.
-pub(crate) fn encode_entry(base: Revision, entry: &Entry, is_stamped: bool, out: &mut Vec<u8>) {
+/// Appends an entry to the payload of a frame or a chunk, with its revision relative to `base`.
+pub(crate) fn encode_entry(base: Revision, entry: &Entry, stamps: Stamps, out: &mut Vec<u8>) {
+    let wire = entry.record.wire();
     put_varint(out, (entry.revision.main - base.main) as u64);
     put_varint(out, u64::from(entry.revision.sub));
-    put_varint(out, (entry.record.wire().len() as u64) << 1 | u64::from(entry.tombstone));
-    if is_stamped {
+    put_varint(out, pack_length(wire.len() as u64, entry.tombstone));
+    if stamps == Stamps::Included {
         out.extend_from_slice(&entry.stamp.to_bytes());
     }
-    out.extend_from_slice(entry.record.wire());
+    out.extend_from_slice(wire);
 }
 
-/// Reads the record at `at`; returns it with the place of the next one, or `None` if there is no valid record.
-pub(crate) fn decode_entry(
-    base: Revision,
-    payload: &[u8],
-    at: usize,
-    is_stamped: bool,
-) -> Option<(Encoded<'_>, usize)> {
+/// Decodes the entry at the offset `at`. Returns it with the offset of the next one, or `None` if it is malformed.
+pub(crate) fn decode_entry(base: Revision, payload: &[u8], at: usize, stamps: Stamps) -> Option<(Encoded<'_>, usize)> {
     let mut input = Input { payload, at };
-    let (revision, length) = (input.revision(base)?, input.number()?);
-    let stamp = if is_stamped { Stamp::from_bytes(input.array()?) } else { Stamp::default() };
-    let wire = input.bytes(length >> 1)?;
-    Some((Encoded { revision, tombstone: length & 1 == 1, stamp, wire }, input.at))
+    let revision = input.revision(base)?;
+    let (wire_len, tombstone) = unpack_length(input.number()?);
+    let stamp = match stamps {
+        Stamps::Included => Stamp::from_bytes(input.array()?),
+        Stamps::Omitted => Stamp::default(),
+    };
+    let wire = input.bytes(wire_len)?;
+    Some((Encoded { revision, tombstone, stamp, wire }, input.at))
 }
 
-/// Reads records up to the first place that holds none.
-pub(crate) fn decode_entries(base: Revision, payload: &[u8], is_stamped: bool) -> Vec<Entry> {
-    let (mut entries, mut at) = (Vec::new(), 0);
-    // Zeros would read as any number of empty records.
-    let is_new = |(found, _): &(Encoded<'_>, usize)| !found.wire.is_empty() || found.revision != base;
-    while let Some((found, next)) = decode_entry(base, payload, at, is_stamped).filter(|found| at == 0 || is_new(found))
-    {
-        entries.push(found.entry());
+/// Decodes the entries of a payload that may be damaged, up to the first malformed one.
+pub(crate) fn decode_entries(base: Revision, payload: &[u8], stamps: Stamps) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    let mut at = 0;
+    while let Some((encoded, next)) = decode_entry(base, payload, at, stamps) {
+        // Zeros would decode as any number of empty records at `base`. Only the first entry can really be one.
+        let is_zeros = encoded.wire.is_empty() && encoded.revision == base;
+        if is_zeros && at > 0 {
+            break;
+        }
+        entries.push(encoded.entry());
         at = next;
     }
     entries
@@ -132,30 +147,47 @@ pub(crate) fn decode_entries(base: Revision, payload: &[u8], is_stamped: bool) -
 pub(super) fn encode_head(entry: &Entry, out: &mut Vec<u8>) {
     let Summary { revision, tombstone, crc, wire_len } = entry.summary();
     let Fields { key, create_revision, version, lease, .. } = entry.record.fields().unwrap_or_default();
-    let length = u64::from(wire_len) << 1 | u64::from(tombstone);
+
     put_varint(out, revision.main as u64);
-    for number in [revision.sub.into(), length, create_revision as u64, version as u64, lease as u64, key.len() as u64]
-    {
-        put_varint(out, number);
-    }
+    put_varint(out, u64::from(revision.sub));
+    put_varint(out, pack_length(u64::from(wire_len), tombstone));
+    put_varint(out, create_revision as u64);
+    put_varint(out, version as u64);
+    put_varint(out, lease as u64);
+    put_varint(out, key.len() as u64);
     out.extend_from_slice(key);
     out.extend_from_slice(&entry.stamp.to_bytes());
     out.extend_from_slice(&crc.to_le_bytes());
 }
 
-/// Reads the head at `at`; returns it with the place of the next one, or `None` if there is no valid head.
+/// Decodes the head at the offset `at`. Returns it with the offset of the next one, or `None` if it is malformed.
 pub(super) fn decode_head(payload: &[u8], at: usize) -> Option<(Head, usize)> {
     let mut input = Input { payload, at };
-    let (revision, length) = (input.revision(Revision::default())?, input.number()?);
-    let (create_revision, version, lease) = (input.number()? as i64, input.number()? as i64, input.number()? as i64);
+    let revision = input.revision(Revision::default())?;
+    let (wire_len, tombstone) = unpack_length(input.number()?);
+    let create_revision = input.number()? as i64;
+    let version = input.number()? as i64;
+    let lease = input.number()? as i64;
     let key_len = input.number()?;
-    let record = Record::encode(&Fields { key: input.bytes(key_len)?, create_revision, version, ..Fields::default() });
-    let (stamp, crc) = (Stamp::from_bytes(input.array()?), u32::from_le_bytes(input.array()?));
-    let summary = Summary { revision, tombstone: length & 1 == 1, crc, wire_len: u32::try_from(length >> 1).ok()? };
+    let key = input.bytes(key_len)?;
+    let stamp = Stamp::from_bytes(input.array()?);
+    let crc = u32::from_le_bytes(input.array()?);
+
+    let summary = Summary { revision, tombstone, crc, wire_len: u32::try_from(wire_len).ok()? };
+    let record = Record::encode(&Fields { key, create_revision, version, ..Fields::default() });
     Some((Head { summary, record, lease, stamp }, input.at))
 }
 
-/// A place in a payload.
+/// The length of a record and its tombstone flag share one number. The flag is the lowest bit.
+fn pack_length(wire_len: u64, tombstone: bool) -> u64 {
+    (wire_len << 1) | u64::from(tombstone)
+}
+
+fn unpack_length(number: u64) -> (u64, bool) {
+    (number >> 1, number & 1 == 1)
+}
+
+/// A cursor in a payload. Each method returns `None` if the payload ends too early, or a number is out of range.
 struct Input<'a> {
     payload: &'a [u8],
     at: usize,
@@ -169,8 +201,9 @@ impl<'a> Input<'a> {
     }
 
     fn revision(&mut self, base: Revision) -> Option<Revision> {
-        let main = base.main.checked_add(i64::try_from(self.number()?).ok()?)?;
-        Some(Revision::new(main, u32::try_from(self.number()?).ok()?))
+        let distance = i64::try_from(self.number()?).ok()?;
+        let sub = u32::try_from(self.number()?).ok()?;
+        Some(Revision::new(base.main.checked_add(distance)?, sub))
     }
 
     fn bytes(&mut self, len: u64) -> Option<&'a [u8]> {

@@ -1,27 +1,31 @@
 //! One generation: which revisions it holds, in which blocks, and which of them are dead.
 //!
-//! Its records are numbered from 0 in revision order. Each is stored twice: whole in a value frame, and without its
-//! value in a key frame. A start reads only the key frames.
+//! The records are numbered from 0, in revision order. Each is stored twice: whole in a *value frame*, and without its
+//! value in a *key frame*. So a start reads only the key frames.
+//!
+//! A [`Generation`] is the directory in memory that leads from a revision to a record's number, and from there to a
+//! frame. It takes little memory: most revisions follow each other, so it stores only the *spans* of such revisions,
+//! and one bit for each record that tells whether the record is dead.
 
 use super::Store;
-use super::entry::{Encoded, Entry, Head, Summary, decode_entry, decode_head};
-use super::frame::{self, Kind};
+use super::entry::{Entry, Head, Stamps, Summary, decode_entry, decode_head};
+use super::frame::{self, Kind, Place};
 use crate::limits::BLOCK_BYTES_MAX;
 use crate::outcome::Fatal;
 use crate::types::Revision;
 use std::ops::Range;
 
-/// Bytes that a record takes beside its wire form, roughly; so records without a value count, too.
+/// Bytes that a record takes beside its wire form, roughly. So records without a value count, too.
 const RECORD_OVERHEAD_BYTES: u64 = 32;
 
-/// The place of consecutive records.
+/// The numbers of the records in one frame, and of its blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) records: Range<u32>,
     pub(super) blocks: Range<u32>,
 }
 
-/// From record `number` on, each record has the next main revision and sub-revision 0.
+/// A run of records, given by its first. Each later one has the next main revision, and sub-revision 0.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     revision: Revision,
@@ -29,20 +33,27 @@ struct Span {
 }
 
 /// The directory of one generation.
+///
+/// Invariant: the frames of each kind, and the spans, ascend and cover the records from 0 on without a gap.
 #[derive(Clone, Debug, Default)]
 pub struct Generation {
     pub(super) id: u64,
+    /// The value frames.
     pub(super) values: Vec<Frame>,
+    /// The key frames.
     pub(super) keys: Vec<Frame>,
     /// Bytes of all blocks.
     pub(super) stored_bytes: u64,
-    /// One bit for each record that compaction has removed.
+    /// One bit for each record, which is set once compaction has removed the record.
     pub(super) dead: Vec<u64>,
+
+    // A checkpoint does not store the other fields. A start computes them from the key frames.
     spans: Vec<Span>,
     records: u32,
     dead_records: u32,
-    /// Bytes of all records and of the dead ones, before compression.
+    /// Bytes of all records, before compression.
     bytes: u64,
+    /// The part of `bytes` that is in dead records.
     dead_bytes: u64,
 }
 
@@ -72,6 +83,12 @@ impl Generation {
         self.stored_bytes
     }
 
+    /// The live records' share of [`Generation::stored_bytes`].
+    pub fn stored_live_bytes(&self) -> u64 {
+        let product = u128::from(self.stored_bytes) * u128::from(self.live_bytes());
+        (product / u128::from(self.bytes.max(1))) as u64
+    }
+
     /// Bytes of the live records, before compression.
     pub fn live_bytes(&self) -> u64 {
         self.bytes - self.dead_bytes
@@ -82,7 +99,7 @@ impl Generation {
         self.dead_bytes
     }
 
-    /// The revision of the first record; a generation has at least one.
+    /// The revision of the first record. A generation has at least one.
     pub fn first(&self) -> Revision {
         self.revision(0)
     }
@@ -94,28 +111,32 @@ impl Generation {
 
     /// The number of blocks.
     pub(super) fn blocks(&self) -> u32 {
-        [self.values.last(), self.keys.last()].into_iter().flatten().map(|frame| frame.blocks.end).max().unwrap_or(0)
+        let end_of = |frames: &[Frame]| frames.last().map_or(0, |frame| frame.blocks.end);
+        end_of(&self.values).max(end_of(&self.keys))
     }
 
-    /// Adds the next record. It counts as dead if its bit is set already, as at a start.
+    /// Adds the next record. At a start, its bit may be set already, and then it counts as dead.
     pub(super) fn push(&mut self, revision: Revision, wire_len: u32) {
-        let continues = |last: Revision| revision == Revision::new(last.main + 1, 0);
-        if self.records == 0 || !continues(self.last()) {
-            self.spans.push(Span { revision, number: self.records });
+        let number = self.records;
+        let continues_span = number > 0 && revision == Revision::new(self.last().main + 1, 0);
+        if !continues_span {
+            self.spans.push(Span { revision, number });
         }
-        if self.dead.len() * 64 <= self.records as usize {
+        if self.dead.len() * 64 <= number as usize {
             self.dead.push(0);
         }
+
+        self.records += 1;
         self.bytes += weight(wire_len);
-        if self.is_dead(self.records) {
+        if self.is_dead(number) {
             self.count_dead(wire_len);
         }
-        self.records += 1;
     }
 
     /// Marks a record as dead, if this generation has it.
     pub(super) fn remove(&mut self, record: &Summary) {
-        if let Some(number) = self.find(record.revision).filter(|number| !self.is_dead(*number)) {
+        let Some(number) = self.find(record.revision) else { return };
+        if !self.is_dead(number) {
             self.dead[number as usize / 64] |= 1 << (number % 64);
             self.count_dead(record.wire_len);
         }
@@ -124,12 +145,15 @@ impl Generation {
     fn count_dead(&mut self, wire_len: u32) {
         self.dead_records += 1;
         self.dead_bytes += weight(wire_len);
+        debug_assert!(self.dead_records <= self.records, "a record dies only once");
     }
 
     pub(super) fn is_dead(&self, number: u32) -> bool {
-        self.dead[number as usize / 64] >> (number % 64) & 1 == 1
+        let word = self.dead[number as usize / 64];
+        (word >> (number % 64)) & 1 == 1
     }
 
+    /// The revision of the record with this `number`.
     fn revision(&self, number: u32) -> Revision {
         let span = self.spans[self.spans.partition_point(|span| span.number <= number) - 1];
         match number - span.number {
@@ -138,116 +162,175 @@ impl Generation {
         }
     }
 
+    /// The number of the record at `revision`.
+    pub(super) fn find(&self, revision: Revision) -> Option<u32> {
+        let number = self.count_below(revision);
+        (number < self.records && self.revision(number) == revision).then_some(number)
+    }
+
     /// The number of records below `revision`.
     pub(super) fn count_below(&self, revision: Revision) -> u32 {
-        let next = self.spans.partition_point(|span| span.revision < revision);
-        let Some(span) = next.checked_sub(1).map(|at| self.spans[at]) else { return 0 };
-        let end = self.spans.get(next).map_or(self.records, |span| span.number);
-        let within = (revision.main - span.revision.main).saturating_add(i64::from(revision.sub > 0)).max(1);
-        span.number + u32::try_from(within).unwrap_or(u32::MAX).min(end - span.number)
+        // Find the last span that begins below the revision. All records before that span count.
+        let span_count = self.spans.partition_point(|span| span.revision < revision);
+        let Some(span) = self.spans[..span_count].last() else { return 0 };
+        let span_end = self.spans.get(span_count).map_or(self.records, |next| next.number);
+
+        // The span has one record for each main revision. The one with the same main revision counts if it is lower.
+        let lower_mains = revision.main - span.revision.main;
+        let count = if revision.sub > 0 { lower_mains.saturating_add(1) } else { lower_mains };
+        span.number + u32::try_from(count).unwrap_or(u32::MAX).min(span_end - span.number)
     }
 
     /// The number of live records among `revisions`.
     pub fn count_live(&self, revisions: Range<Revision>) -> u64 {
-        let numbers = self.count_below(revisions.start)..self.count_below(revisions.end);
-        numbers.filter(|number| !self.is_dead(*number)).count() as u64
+        let mut number = self.count_below(revisions.start);
+        let end = self.count_below(revisions.end);
+
+        // This takes one word of bits at a time, since the keeper often counts all records of a nearly full disk.
+        let mut live_count = 0;
+        while number < end {
+            let first_bit = number % 64;
+            let bit_count = (64 - first_bit).min(end - number);
+            let mask = u64::MAX >> (64 - bit_count);
+            let dead_bits = (self.dead[number as usize / 64] >> first_bit) & mask;
+
+            live_count += u64::from(bit_count - dead_bits.count_ones());
+            number += bit_count;
+        }
+        live_count
     }
 
-    /// The number of the record at `revision`.
-    pub(super) fn find(&self, revision: Revision) -> Option<u32> {
-        Some(self.count_below(revision)).filter(|number| *number < self.records && self.revision(*number) == revision)
-    }
-
-    /// Reads the live records of a value frame that are `wanted`. If the frame is damaged, they come from a snapshot.
+    /// Reads those live records of a value frame whose numbers `is_wanted` accepts. If the frame is damaged, they come
+    /// from a snapshot.
     ///
-    /// - Errors: [`Fatal::EngineLost`] if the snapshot lacks one, too.
+    /// # Errors
+    ///
+    /// [`Fatal::EngineLost`] if the snapshot lacks one of them, too.
     pub(super) fn read_values(
         &self,
         store: &impl Store,
         frame: &Frame,
-        wanted: impl Fn(u32) -> bool,
+        is_wanted: impl Fn(u32) -> bool,
     ) -> Result<Vec<Entry>, Fatal> {
-        let numbers = frame.records.clone().filter(|number| !self.is_dead(*number) && wanted(*number));
-        let revisions: Vec<Revision> = numbers.map(|number| self.revision(number)).collect();
-        let (Some(first), Some(last)) = (revisions.first(), revisions.last()) else { return Ok(Vec::new()) };
-        let is_wanted = |revision: Revision| revisions.binary_search(&revision).is_ok();
-        let is_complete =
-            |entries: &Vec<Entry>| entries.iter().map(|entry| entry.revision).eq(revisions.iter().copied());
-        let raw = read_frame(store, Kind::Values, self.id, frame.blocks.clone())?;
-        if let Some(entries) = raw.and_then(|raw| entries(&raw, is_wanted)).filter(is_complete) {
+        let numbers = frame.records.clone().filter(|number| !self.is_dead(*number) && is_wanted(*number));
+        let wanted: Vec<Revision> = numbers.map(|number| self.revision(number)).collect();
+        let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else { return Ok(Vec::new()) };
+        let is_listed = |revision: Revision| wanted.binary_search(&revision).is_ok();
+
+        if let Some(raw) = read_frame(store, Kind::Values, self.id, frame.blocks.clone())?
+            && let Some(entries) = decode_values(&raw, is_listed)
+            && has_revisions(&entries, &wanted)
+        {
             return Ok(entries);
         }
+
         let mut salvaged = store.salvage(self.id, *first..=*last);
-        salvaged.retain(|entry| is_wanted(entry.revision));
-        Some(salvaged).filter(is_complete).ok_or_else(|| self.damaged(frame))
+        salvaged.retain(|entry| is_listed(entry.revision));
+        if has_revisions(&salvaged, &wanted) { Ok(salvaged) } else { Err(self.damaged(frame)) }
     }
 
-    /// Reads all heads of a key frame; `None` if it is damaged.
+    /// Reads all heads of a key frame, also those of dead records. Returns `None` if the frame is damaged.
     pub(super) fn read_keys(&self, store: &impl Store, frame: &Frame) -> Result<Option<Vec<Head>>, Fatal> {
         let Some(raw) = read_frame(store, Kind::Keys, self.id, frame.blocks.clone())? else { return Ok(None) };
-        let (mut heads, mut at) = (Vec::new(), 0);
+
+        let mut heads = Vec::new();
+        let mut at = 0;
         while let Some((head, next)) = decode_head(&raw, at) {
             heads.push(head);
             at = next;
         }
-        Ok(Some(heads).filter(|heads| at == raw.len() && heads.len() == frame.records.len()))
+
+        let is_complete = at == raw.len() && heads.len() == frame.records.len();
+        Ok(is_complete.then_some(heads))
     }
 
-    /// Checks the CRC of frame `number`, counting value frames first. Returns its bytes, or `None` after the last frame.
+    /// Checks the CRC of frame `number`. The value frames are numbered first, and the key frames after them.
     ///
-    /// - Errors: the outer one is the store's; the inner one names a damaged frame.
+    /// Returns `None` after the last frame. Otherwise it returns the verdict: the length of an intact frame, or the
+    /// error that names a damaged one.
+    ///
+    /// # Errors
+    ///
+    /// Those of the store.
     pub fn check(&self, store: &impl Store, number: usize) -> Result<Option<Result<u64, Fatal>>, Fatal> {
-        let (kind, frame) = match number.checked_sub(self.values.len()) {
-            None => (Kind::Values, self.values.get(number)),
-            Some(number) => (Kind::Keys, self.keys.get(number)),
+        let (kind, frame) = if number < self.values.len() {
+            (Kind::Values, self.values.get(number))
+        } else {
+            (Kind::Keys, self.keys.get(number - self.values.len()))
         };
         let Some(frame) = frame else { return Ok(None) };
-        let bytes = store.read(self.id, frame.blocks.clone())?;
-        let intact = bytes.filter(|bytes| frame::is_intact(kind, (self.id, frame.blocks.start), bytes));
-        Ok(Some(intact.map(|bytes| bytes.len() as u64).ok_or_else(|| self.damaged(frame))))
+
+        let place = Place { generation: self.id, block: frame.blocks.start };
+        let verdict = match store.read(self.id, frame.blocks.clone())? {
+            Some(bytes) if frame::is_intact(kind, place, &bytes) => Ok(bytes.len() as u64),
+            _ => Err(self.damaged(frame)),
+        };
+        Ok(Some(verdict))
     }
 
+    /// The error for a damaged frame.
     pub(super) fn damaged(&self, frame: &Frame) -> Fatal {
         Fatal::EngineLost(format!("block {} of generation {} is damaged", frame.blocks.start, self.id))
     }
 }
 
-/// The frame that has record `number`, if it is written.
+/// The frame that has record `number`, if that frame has been written.
 pub(super) fn frame_of(frames: &[Frame], number: u32) -> Option<&Frame> {
     frames.get(frames.partition_point(|frame| frame.records.end <= number))
+}
+
+/// The number of records in all `frames` of one kind.
+pub(super) fn records_in(frames: &[Frame]) -> u32 {
+    frames.last().map_or(0, |frame| frame.records.end)
 }
 
 /// Visits the records of a generation that no checkpoint describes, up to its first unreadable frame.
 pub fn visit_unsealed(store: &impl Store, id: u64, visit: &mut dyn FnMut(Entry)) -> Result<(), Fatal> {
     let mut start = 0u32;
-    while let Some(bytes) = store.read(id, start..start + 1)?.and_then(|block| frame::claimed_bytes(&block)) {
-        let end = start.saturating_add(bytes.div_ceil(BLOCK_BYTES_MAX) as u32);
-        if read_frame(store, Kind::Keys, id, start..end)?.is_none() {
+    loop {
+        // Without a directory, only a frame's header tells how many blocks it has.
+        let Some(first_block) = store.read(id, start..start + 1)? else { return Ok(()) };
+        let Some(frame_bytes) = frame::claimed_bytes(&first_block) else { return Ok(()) };
+        let end = start.saturating_add(frame_bytes.div_ceil(BLOCK_BYTES_MAX) as u32);
+
+        let is_key_frame = read_frame(store, Kind::Keys, id, start..end)?.is_some();
+        if !is_key_frame {
             let raw = read_frame(store, Kind::Values, id, start..end)?;
-            let Some(entries) = raw.and_then(|raw| entries(&raw, |_| true)) else { break };
-            entries.into_iter().for_each(&mut *visit);
+            let Some(entries) = raw.and_then(|raw| decode_values(&raw, |_| true)) else { return Ok(()) };
+            for entry in entries {
+                visit(entry);
+            }
         }
         start = end;
     }
-    Ok(())
 }
 
+/// Reads the raw bytes of a frame; `None` if it is missing, damaged, or of another kind.
 fn read_frame(store: &impl Store, kind: Kind, id: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
-    let place = (id, blocks.start);
+    let place = Place { generation: id, block: blocks.start };
     Ok(store.read(id, blocks)?.and_then(|bytes| frame::decode(kind, place, bytes)))
 }
 
-/// Decodes the `wanted` records of a value frame; `None` if it is malformed.
-fn entries(raw: &[u8], wanted: impl Fn(Revision) -> bool) -> Option<Vec<Entry>> {
-    let (mut entries, mut at) = (Vec::new(), 0);
+/// Decodes the records of a value frame that `is_wanted` accepts; `None` if the frame is malformed.
+fn decode_values(raw: &[u8], is_wanted: impl Fn(Revision) -> bool) -> Option<Vec<Entry>> {
+    let mut entries = Vec::new();
+    let mut at = 0;
     while at < raw.len() {
-        let (encoded, next) = decode_entry(Revision::default(), raw, at, true)?;
-        entries.extend(Some(&encoded).filter(|encoded| wanted(encoded.revision)).map(Encoded::entry));
+        let (encoded, next) = decode_entry(Revision::default(), raw, at, Stamps::Included)?;
+        if is_wanted(encoded.revision) {
+            entries.push(encoded.entry());
+        }
         at = next;
     }
     Some(entries)
 }
 
+/// Whether `entries` have exactly these `revisions`.
+fn has_revisions(entries: &[Entry], revisions: &[Revision]) -> bool {
+    entries.iter().map(|entry| entry.revision).eq(revisions.iter().copied())
+}
+
+/// The bytes that a record counts for.
 fn weight(wire_len: u32) -> u64 {
     u64::from(wire_len) + RECORD_OVERHEAD_BYTES
 }
@@ -258,6 +341,23 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
+        #[test]
+        fn the_live_records_of_any_range_are_counted(
+            is_dead in prop::collection::vec(any::<bool>(), 1..200),
+            start in 0i64..210,
+            end in 0i64..210,
+        ) {
+            let mut generation = Generation::new(1);
+            for (main, is_dead) in (1..).zip(&is_dead) {
+                generation.push(Revision::new(main, 0), 0);
+                let number = main as usize - 1;
+                generation.dead[number / 64] |= u64::from(*is_dead) << (number % 64);
+            }
+
+            let live = (1..).zip(&is_dead).filter(|(main, is_dead)| (start..end).contains(main) && !**is_dead).count();
+            prop_assert_eq!(generation.count_live(Revision::new(start, 0)..Revision::new(end, 0)), live as u64);
+        }
+
         #[test]
         fn revisions_with_gaps_and_transactions_keep_their_numbers(
             revisions in prop::collection::btree_set((1i64..40, prop_oneof![4 => Just(0u32), 1 => 0u32..3]), 1..60),

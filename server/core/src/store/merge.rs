@@ -1,6 +1,12 @@
 //! Merges: the live records of neighbouring generations are copied into a new one, which replaces them.
 //!
+//! A generation never shrinks, so only a merge frees the space of dead records. It also joins small generations, and
+//! replaces a damaged one. One merge runs at a time, in slices. A record that dies meanwhile is marked as dead in the
+//! copy, too.
+//!
 //! The store keeps the replaced generations until the next checkpoint, so a crash during a merge changes nothing.
+//!
+//! While disk space is scarce, the catalog is *frugal*: it also merges generations with few dead records.
 
 use super::Store;
 use super::catalog::Catalog;
@@ -11,82 +17,167 @@ use crate::outcome::Fatal;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// A generation is small below this part of the smallest full one (1/n); as many small neighbours are merged.
-const SMALL_FRACTION: usize = 4;
+/// A generation is small below this part (1/n) of the smallest full one.
+const SMALL_FRACTION: u64 = 4;
 
-/// Below this part (1/n) even two are merged: each start adds a generation, and an empty one takes 0.5 MB.
+/// Small neighbours are merged once there are this many.
+const SMALL_RUN_MIN: usize = 4;
+
+/// Neighbours are tiny if together they stay below this part (1/n) of the smallest full generation.
 const TINY_FRACTION: u64 = 32;
+
+/// Even two tiny neighbours are merged, since each start adds a generation, and an empty one takes 0.5 MB.
+const TINY_RUN_MIN: usize = 2;
+
+/// A frugal catalog merges a generation once its dead records are this part (1/n) of its live ones.
+const FRUGAL_FRACTION: u64 = 8;
 
 /// A merge in progress.
 #[derive(Debug)]
 pub(super) struct Merge {
-    /// Positions among the closed generations.
+    /// The places of the sources among the closed generations. They stay valid, since other generations are only added
+    /// behind them.
     sources: Range<usize>,
     scan: Scan,
+    /// The writer of the copy.
     pub(super) writer: Writer,
 }
 
 impl Catalog {
-    /// Whether a merge is in progress, or is due and `may_begin`.
-    pub fn wants_merge(&self, may_begin: bool, damaged: &BTreeSet<u64>) -> bool {
-        self.merge.is_some() || may_begin && self.next_merge(damaged).is_some()
+    /// Whether [`Catalog::set_frugal`] is in force.
+    pub fn is_frugal(&self) -> bool {
+        self.is_frugal
     }
 
-    /// Begins a merge if one is due. Returns whether one is in progress, and the disk `has_room` for its remaining bytes.
+    /// Sets whether disk space is scarce. Generations with few dead records are then merged too, one at a time and the
+    /// smallest copy first: each merge frees the space for the next.
+    pub fn set_frugal(&mut self, is_frugal: bool) {
+        self.is_frugal = is_frugal;
+    }
+
+    /// Whether a merge is in progress, or one is due and `may_begin`. The `damaged` generations are due, too.
+    pub fn wants_merge(&self, may_begin: bool, damaged: &BTreeSet<u64>) -> bool {
+        if self.merge.is_some() {
+            return true;
+        }
+        may_begin && self.next_merge(damaged).is_some()
+    }
+
+    /// Begins a merge if one is due and none is in progress. The `damaged` generations are due, too.
     ///
-    /// Generations that are `damaged` are merged, too.
+    /// Returns whether [`Catalog::step_merge`] may be called: there is a merge, and `has_room` accepts the bytes that
+    /// are left to copy.
     pub fn begin_merge(&mut self, damaged: &BTreeSet<u64>, has_room: impl FnOnce(u64) -> bool) -> bool {
         if let Some(merge) = &self.merge {
-            let live: u64 = self.closed[merge.sources.clone()].iter().map(Generation::live_bytes).sum();
-            return has_room(live.saturating_sub(merge.writer.generation.live_bytes()));
+            let source_bytes = live_bytes(&self.closed[merge.sources.clone()]);
+            return has_room(source_bytes.saturating_sub(merge.writer.generation.live_bytes()));
         }
-        if let Some(sources) = self.next_merge(damaged)
-            && has_room(self.closed[sources.clone()].iter().map(Generation::live_bytes).sum())
-        {
-            self.merge = Some(Merge { sources, scan: Scan::default(), writer: self.writer() });
+
+        let Some(sources) = self.next_merge(damaged) else { return false };
+        debug_assert!(!sources.is_empty(), "a merge has a source");
+        if !has_room(live_bytes(&self.closed[sources.clone()])) {
+            return false;
         }
-        self.merge.is_some()
+        self.merge = Some(Merge { sources, scan: Scan::default(), writer: self.new_writer() });
+        true
     }
 
-    /// Copies one slice of the merge in progress; after the last one, the copy replaces its sources.
+    /// Copies one slice of the merge in progress. After the last slice, the copy replaces its sources.
     ///
-    /// No [`Scan`] of a checkpoint may be in progress: the next checkpoint would remove its generations.
+    /// No [`Scan`] of a checkpoint may be in progress, since the next checkpoint would remove its generations.
     pub fn step_merge(&mut self, store: &impl Store) -> Result<(), Fatal> {
         let Some(merge) = &mut self.merge else { return Ok(()) };
         if let Some(entries) = merge.scan.next_slice(&self.closed[merge.sources.clone()], store)? {
             return merge.writer.append(store, &entries);
         }
+
         merge.writer.end_frames(store)?;
-        let Some(Merge { sources, writer, .. }) = self.merge.take() else { return Ok(()) };
-        let copy = Some(writer.generation).filter(|copy| copy.records() > 0);
-        self.unsealed.extend(copy.as_ref().map(Generation::id));
-        for source in self.closed.splice(sources, copy) {
-            self.replaced_bytes += source.stored_bytes();
-            self.unsealed.retain(|id| *id != source.id());
-        }
+        let merge = self.merge.take().expect("a merge is in progress");
+        self.replace_sources(merge);
         Ok(())
     }
 
-    /// The generations to merge next. Those without a live record go first, since removing them needs no disk space.
-    fn next_merge(&self, damaged: &BTreeSet<u64>) -> Option<Range<usize>> {
-        if let Some(at) = self.closed.iter().position(|generation| generation.live_records() == 0) {
-            return Some(at..at + 1);
+    /// Gives up the merge in progress, if there is one. The next checkpoint removes its copy.
+    pub fn abandon_merge(&mut self) {
+        if let Some(merge) = self.merge.take() {
+            self.replaced_bytes += merge.writer.generation.stored_bytes();
         }
-        let must_go = |one: &Generation| one.dead_bytes() > one.live_bytes() || damaged.contains(&one.id());
-        let is_small = |one: &Generation| one.live_bytes() < self.sizes.generation_bytes / SMALL_FRACTION as u64;
-        let full = self.full_bytes();
-        (0..self.closed.len()).find_map(|start| {
-            let mut live = 0;
-            let joins = |one: &&Generation| {
-                let fits = live == 0 || live + one.live_bytes() <= full;
-                live += one.live_bytes();
-                fits && (must_go(one) || is_small(one))
-            };
-            let run = start..start + self.closed[start..].iter().take_while(joins).count();
-            let sources = &self.closed[run.clone()];
-            let bytes: u64 = sources.iter().map(Generation::live_bytes).sum();
-            let enough = if bytes < self.sizes.generation_bytes / TINY_FRACTION { 2 } else { SMALL_FRACTION };
-            (sources.len() >= enough || sources.iter().any(must_go)).then_some(run)
-        })
     }
+
+    /// Whether the catalog is frugal, and this generation has enough dead records for a frugal merge.
+    pub(super) fn is_wasteful(&self, generation: &Generation) -> bool {
+        let tolerated_bytes = (generation.live_bytes() / FRUGAL_FRACTION).max(self.dead_bytes_min());
+        self.is_frugal && generation.dead_bytes() > tolerated_bytes
+    }
+
+    /// Puts the copy of a finished merge in the place of its sources. Sources without a live record leave no copy.
+    fn replace_sources(&mut self, merge: Merge) {
+        let first_place = merge.sources.start;
+        for source in self.closed.drain(merge.sources) {
+            self.replaced_bytes += source.stored_bytes();
+            self.unsealed.retain(|id| *id != source.id());
+        }
+
+        let copy = merge.writer.generation;
+        if copy.records() > 0 {
+            self.unsealed.push(copy.id());
+            self.closed.insert(first_place, copy);
+        }
+    }
+
+    /// The places of the generations to merge next.
+    fn next_merge(&self, damaged: &BTreeSet<u64>) -> Option<Range<usize>> {
+        // A generation without a live record goes first, since removing it needs no disk space.
+        if let Some(place) = self.closed.iter().position(|generation| generation.live_records() == 0) {
+            return Some(place..place + 1);
+        }
+
+        let wasteful = self.closed.iter().enumerate().filter(|(_, generation)| self.is_wasteful(generation));
+        if let Some((place, _)) = wasteful.min_by_key(|(_, generation)| generation.live_bytes()) {
+            return Some(place..place + 1);
+        }
+
+        let full_bytes = self.full_bytes();
+        for start in 0..self.closed.len() {
+            let run = start..start + self.count_mergeable(start, full_bytes, damaged);
+            if self.is_run_due(&self.closed[run.clone()], damaged) {
+                return Some(run);
+            }
+        }
+        None
+    }
+
+    /// Counts the generations from `start` on that are small or must be replaced, as far as they fit into `full_bytes`.
+    /// The first of them always fits.
+    fn count_mergeable(&self, start: usize, full_bytes: u64, damaged: &BTreeSet<u64>) -> usize {
+        let mut count = 0;
+        let mut bytes = 0;
+        for generation in &self.closed[start..] {
+            let is_small = generation.live_bytes() < self.sizes.generation_bytes / SMALL_FRACTION;
+            let is_candidate = is_small || must_be_replaced(generation, damaged);
+            let fits = bytes == 0 || bytes + generation.live_bytes() <= full_bytes;
+            if !is_candidate || !fits {
+                break;
+            }
+            count += 1;
+            bytes += generation.live_bytes();
+        }
+        count
+    }
+
+    /// Whether a run of mergeable generations is long enough for a merge, or has one that must be replaced.
+    fn is_run_due(&self, run: &[Generation], damaged: &BTreeSet<u64>) -> bool {
+        let is_tiny = live_bytes(run) < self.sizes.generation_bytes / TINY_FRACTION;
+        let length_min = if is_tiny { TINY_RUN_MIN } else { SMALL_RUN_MIN };
+        run.len() >= length_min || run.iter().any(|generation| must_be_replaced(generation, damaged))
+    }
+}
+
+/// Whether a generation is mostly dead, or is damaged.
+fn must_be_replaced(generation: &Generation, damaged: &BTreeSet<u64>) -> bool {
+    generation.dead_bytes() > generation.live_bytes() || damaged.contains(&generation.id())
+}
+
+fn live_bytes(generations: &[Generation]) -> u64 {
+    generations.iter().map(Generation::live_bytes).sum()
 }

@@ -1,25 +1,32 @@
 //! The database: every retained revision, in append-only generations. The server keeps each generation in sled.
 //!
-//! It can be rebuilt from snapshot and WAL at any time. In reading order: [`entry`] (a record), [`tally`] (a sum over
-//! records), `frame` (records in blocks), [`generation`] (where a record is), `writer` (fills a generation), [`catalog`]
-//! (all generations), `merge` (frees space), [`checkpoint`] (what survives the process), [`usable`] (whether a
-//! checkpoint fits the WAL), `carve` (frames in a damaged generation), [`mem`] (a store in memory, for tests).
+//! A *generation* has the records of a range of revisions. New records go to the one *open* generation. Once that is
+//! full it is *closed*, and the next checkpoint *seals* it: it is synced, and never changes again. Compaction only
+//! marks records as *dead*. A *merge* frees their space, by copying the live records into a new generation.
+//!
+//! Invariants:
+//!
+//! - A start trusts only the checkpoint and the sealed generations that it lists. So nothing here depends on what the
+//!   engine keeps through a crash.
+//! - The database can be rebuilt from snapshot and WAL at any time.
+//!
+//! The modules are listed in reading order.
 
-pub(crate) mod carve;
-pub mod catalog;
-pub mod checkpoint;
 pub mod entry;
+pub mod tally;
 pub(crate) mod frame;
 pub mod generation;
-pub mod mem;
-mod merge;
-pub mod tally;
-pub mod usable;
 mod writer;
+pub mod checkpoint;
+pub mod catalog;
+mod merge;
+pub mod usable_checkpoint;
+pub(crate) mod carve;
+pub mod in_memory;
 
 use crate::outcome::Fatal;
-use crate::record::Record;
 use crate::types::Revision;
+use crate::types::record::Record;
 use entry::Entry;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -34,7 +41,7 @@ pub trait Store {
     /// Returns the blocks, concatenated; `None` if one is missing or unreadable.
     fn read(&self, generation: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal>;
 
-    /// Passes what is buffered of a generation to the operating system, without an fsync.
+    /// Passes the buffered blocks of a generation to the operating system, without an fsync.
     fn flush(&self, _generation: u64) -> Result<(), Fatal> {
         Ok(())
     }
@@ -60,7 +67,8 @@ pub trait Values {
     /// Returns the records written at `revisions`, in the same order; `None` for one that compaction has removed.
     fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal>;
 
-    /// Returns the records that one read yields together with that of `revision`, itself included. It may return none.
+    /// Returns the record at `revision` together with those that the same read yields, for a cache. A source may return
+    /// none.
     fn neighbours(&self, _revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
         Ok(Vec::new())
     }
@@ -94,7 +102,7 @@ impl Values for AllInMemory {
     }
 }
 
-/// Values that were loaded before the state was locked, in front of their source.
+/// Values that were loaded before the state was locked. It asks its source only for a value that it lacks.
 pub struct Prefetched<'a> {
     records: BTreeMap<Revision, Record>,
     source: &'a dyn Values,
@@ -104,7 +112,8 @@ impl<'a> Prefetched<'a> {
     /// Loads `revisions` from `source`.
     pub fn new(source: &'a dyn Values, revisions: &[Revision]) -> Result<Self, Fatal> {
         let found = revisions.iter().zip(source.find_all(revisions)?);
-        Ok(Self { records: found.filter_map(|(revision, record)| Some((*revision, record?))).collect(), source })
+        let records = found.filter_map(|(revision, record)| Some((*revision, record?))).collect();
+        Ok(Self { records, source })
     }
 
     /// The records that were loaded.

@@ -1,6 +1,7 @@
 //! A sum over records that does not depend on their order.
 
 use super::entry::Summary;
+use crate::checksum::digest::mix;
 
 /// Equal tallies mean equal sets of records.
 ///
@@ -19,14 +20,14 @@ pub struct Tally {
 impl Tally {
     /// Adds a record.
     pub fn add(&mut self, record: Summary) {
-        self.merge(&Self { records: 1, bytes: record.wire_len.into(), sum: mixed(record) });
+        self.merge(&Self { records: 1, bytes: record.wire_len.into(), sum: hash(record) });
     }
 
     /// Removes a record.
     pub fn remove(&mut self, record: Summary) {
         self.records = self.records.wrapping_sub(1);
         self.bytes = self.bytes.wrapping_sub(record.wire_len.into());
-        self.sum = self.sum.wrapping_sub(mixed(record));
+        self.sum = self.sum.wrapping_sub(hash(record));
     }
 
     /// Adds the records of another tally.
@@ -37,9 +38,9 @@ impl Tally {
     }
 }
 
-/// A hash of revision, tombstone flag and record.
-fn mixed(Summary { revision, tombstone, crc, .. }: Summary) -> u64 {
-    let parts = [u64::from(revision.sub) << 1 | u64::from(tombstone), u64::from(crc)];
-    let start = (revision.main as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    parts.into_iter().fold(start, |hash, part| crate::digest::mix(hash ^ part))
+/// Hashes a record's revision, tombstone flag and CRC. Tallies are stored, so the formula must not change.
+fn hash(Summary { revision, tombstone, crc, .. }: Summary) -> u64 {
+    let main = (revision.main as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let sub_and_flag = (u64::from(revision.sub) << 1) | u64::from(tombstone);
+    mix(mix(main ^ sub_and_flag) ^ u64::from(crc))
 }

@@ -1,20 +1,27 @@
 //! Appends records to a generation.
+//!
+//! Each record goes into a value frame, and its head into a key frame. The writer fills one frame of each kind in
+//! memory, and writes a frame once the next record does not fit. So frames of both kinds share one sequence of blocks.
 
 use super::Store;
-use super::entry::{Entry, encode_entry, encode_head};
-use super::frame::{self, Kind};
-use super::generation::{Frame, Generation};
+use super::entry::{Entry, Stamps, encode_entry, encode_head};
+use super::frame::{self, Kind, Place};
+use super::generation::{Frame, Generation, records_in};
 use crate::limits::{BLOCK_BYTES_MAX, ENTRY_HEAD_BYTES_MAX};
 use crate::outcome::Fatal;
 use crate::types::Revision;
 
 /// A generation that is being filled.
+///
+/// Invariant: each record of `generation` is either in a written frame or in the unfinished one, for both kinds.
 #[derive(Debug)]
 pub(super) struct Writer {
     pub(super) generation: Generation,
+    /// The size at which a frame is full, before compression.
     frame_bytes: usize,
-    /// The raw bytes of the unfinished frames.
+    /// The raw bytes of the unfinished value frame.
     values: Vec<u8>,
+    /// The raw bytes of the unfinished key frame.
     keys: Vec<u8>,
 }
 
@@ -26,57 +33,78 @@ impl Writer {
 
     /// Adds records above all earlier ones, and writes the frames that become full.
     pub(super) fn append(&mut self, store: &impl Store, entries: &[Entry]) -> Result<(), Fatal> {
-        let (first, mut blocks) = (self.generation.blocks(), Vec::new());
+        let first_block = self.generation.blocks();
+        let mut blocks = Vec::new();
+
         for entry in entries {
-            let fits = |raw: &[u8], more: usize| {
-                frame::HEADER_BYTES + raw.len() + 2 * ENTRY_HEAD_BYTES_MAX + more <= self.frame_bytes
-            };
-            let (wire, key) = (entry.record.wire(), entry.record.key());
-            for (kind, fits) in
-                [(Kind::Values, fits(&self.values, wire.len())), (Kind::Keys, fits(&self.keys, key.len()))]
-            {
-                if !fits {
-                    self.end_frame(kind, &mut blocks);
-                }
+            let wire_len = entry.record.wire().len();
+            if !self.fits(&self.values, wire_len) {
+                self.end_frame(Kind::Values, &mut blocks);
             }
-            encode_entry(Revision::default(), entry, true, &mut self.values);
+            if !self.fits(&self.keys, entry.record.key().len()) {
+                self.end_frame(Kind::Keys, &mut blocks);
+            }
+
+            encode_entry(Revision::default(), entry, Stamps::Included, &mut self.values);
             encode_head(entry, &mut self.keys);
-            self.generation.push(entry.revision, wire.len() as u32);
+            self.generation.push(entry.revision, wire_len as u32);
         }
-        self.write(store, first, blocks)
+        self.write(store, first_block, blocks)
     }
 
     /// Writes the unfinished frames, so that every record can be read.
     pub(super) fn end_frames(&mut self, store: &impl Store) -> Result<(), Fatal> {
-        let (first, mut blocks) = (self.generation.blocks(), Vec::new());
+        let first_block = self.generation.blocks();
+        let mut blocks = Vec::new();
+
         self.end_frame(Kind::Values, &mut blocks);
         self.end_frame(Kind::Keys, &mut blocks);
-        self.write(store, first, blocks)
+        debug_assert_eq!(records_in(&self.generation.values), self.generation.records());
+        debug_assert_eq!(records_in(&self.generation.keys), self.generation.records());
+
+        self.write(store, first_block, blocks)
     }
 
+    /// Whether the `unfinished` frame has room for `bytes` more, and for the numbers that are encoded with them.
+    fn fits(&self, unfinished: &[u8], bytes: usize) -> bool {
+        frame::HEADER_BYTES + unfinished.len() + 2 * ENTRY_HEAD_BYTES_MAX + bytes <= self.frame_bytes
+    }
+
+    /// Encodes the unfinished frame of this `kind`, lists it in the generation, and appends its blocks to `blocks`.
     fn end_frame(&mut self, kind: Kind, blocks: &mut Vec<Vec<u8>>) {
         let generation = &mut self.generation;
-        let (start, end_record) = (generation.blocks(), generation.records());
+        let place = Place { generation: generation.id, block: generation.blocks() };
+        let record_count = generation.records();
         let (raw, frames) = match kind {
             Kind::Values => (&mut self.values, &mut generation.values),
-            _ => (&mut self.keys, &mut generation.keys),
+            Kind::Keys => (&mut self.keys, &mut generation.keys),
+            Kind::Checkpoint => unreachable!("a checkpoint is not part of a generation"),
         };
         if raw.is_empty() {
             return;
         }
-        let bytes = frame::encode(kind, (generation.id, start), raw);
+
+        let bytes = frame::encode(kind, place, raw);
         raw.clear();
         raw.shrink_to(BLOCK_BYTES_MAX);
-        let records = frames.last().map_or(0, |frame| frame.records.end)..end_record;
-        frames.push(Frame { records, blocks: start..start + bytes.len().div_ceil(BLOCK_BYTES_MAX) as u32 });
+
+        let block_count = bytes.len().div_ceil(BLOCK_BYTES_MAX) as u32;
+        let records = records_in(frames)..record_count;
+        frames.push(Frame { records, blocks: place.block..place.block + block_count });
         generation.stored_bytes += bytes.len() as u64;
-        match bytes.len() <= BLOCK_BYTES_MAX {
-            true => blocks.push(bytes),
-            false => blocks.extend(bytes.chunks(BLOCK_BYTES_MAX).map(<[u8]>::to_vec)),
+
+        // The usual frame is one block, and needs no copy.
+        if block_count == 1 {
+            blocks.push(bytes);
+        } else {
+            blocks.extend(bytes.chunks(BLOCK_BYTES_MAX).map(<[u8]>::to_vec));
         }
     }
 
-    fn write(&self, store: &impl Store, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal> {
-        if blocks.is_empty() { Ok(()) } else { store.append(self.generation.id, first, blocks) }
+    fn write(&self, store: &impl Store, first_block: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal> {
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        store.append(self.generation.id, first_block, blocks)
     }
 }

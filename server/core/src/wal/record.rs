@@ -1,7 +1,10 @@
 //! The records of the WAL: entries, hard states, and facts that recovery needs.
+//!
+//! The payload of a batch is a sequence of records. Each has a prefix with its type and length, and a body of
+//! little-endian numbers. In an entry, the data follows the numbers. docs/reference/formats.md has the byte tables.
 
-use super::segment::Position;
-use crate::entry::{Entry, EntryKind, HardState};
+use super::position::Position;
+use crate::types::entry::{Entry, EntryKind, HardState};
 use crate::types::{Index, Term};
 use bytes::Bytes;
 
@@ -31,18 +34,16 @@ pub enum Record {
     },
 }
 
-/// The first record of each segment: how the WAL goes on from an older one.
+/// The first record of each segment. It links the segment to an older one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Start {
-    /// The whole WAL is the WAL up to this place, followed by this segment. Segment 0 stands for the place before the first
-    /// one.
+    /// The WAL consists of the batches before this position, followed by this segment.
     pub(super) base: Position,
-    /// Bytes of this segment's file. They are durable before its first batch is written, so a shorter file was truncated. 0 in
-    /// segments of version 1, which do not contain the length.
+    /// The length of this segment's file, so that recovery notices a truncated file. It is 0 in segments of version 1.
     pub(super) length: u64,
 }
 
-/// What a batch's payload holds.
+/// A record of either kind, as it is found in a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Logged {
     /// The first record of a segment, and of no other batch.
@@ -51,9 +52,23 @@ pub(super) enum Logged {
     Record(Record),
 }
 
-/// Bytes in front of each record's body: type, kind, two reserved zeros, length.
+impl Logged {
+    /// The entry, if this record is one.
+    pub(super) fn entry(&self) -> Option<&Entry> {
+        match self {
+            Logged::Record(record) => record.entry(),
+            Logged::Start(_) => None,
+        }
+    }
+}
+
+/// Bytes in front of each record's body: type, entry kind, two reserved zeros, length.
 const PREFIX_BYTES: usize = 8;
 
+/// Bytes of each number in a body.
+const NUMBER_BYTES: usize = 8;
+
+// The types of records.
 const ENTRY: u8 = 1;
 const HARD_STATE: u8 = 2;
 const SNAPSHOT: u8 = 3;
@@ -65,133 +80,147 @@ const START: u8 = 6;
 pub(super) const FORMAT_VERSION: u64 = 2;
 
 impl Record {
-    /// The largest size of a record that is no entry.
-    pub(super) const FIXED_BYTES: usize = PREFIX_BYTES + 24;
+    /// The largest size of a record that is not an entry.
+    pub(super) const FIXED_BYTES_MAX: usize = PREFIX_BYTES + 3 * NUMBER_BYTES;
 
     /// Bytes that this record takes in a batch.
     pub fn encoded_bytes(&self) -> usize {
-        PREFIX_BYTES
-            + match self {
-                Record::Entry(entry) => return Self::entry_bytes(entry),
-                Record::HardState(_) => 24,
-                Record::Snapshot { .. } => 16,
-                Record::Boot { .. } | Record::Clean { .. } => 8,
-            }
+        match self {
+            Record::Entry(entry) => Self::entry_bytes(entry),
+            Record::HardState(_) => PREFIX_BYTES + 3 * NUMBER_BYTES,
+            Record::Snapshot { .. } => PREFIX_BYTES + 2 * NUMBER_BYTES,
+            Record::Boot { .. } | Record::Clean { .. } => PREFIX_BYTES + NUMBER_BYTES,
+        }
     }
 
     /// Bytes that an entry's record takes in a batch.
     pub(super) fn entry_bytes(entry: &Entry) -> usize {
-        PREFIX_BYTES + 16 + entry.data.len()
+        PREFIX_BYTES + 2 * NUMBER_BYTES + entry.data.len()
+    }
+
+    /// The entry, if this record is one.
+    pub(super) fn entry(&self) -> Option<&Entry> {
+        match self {
+            Record::Entry(entry) => Some(entry),
+            _ => None,
+        }
     }
 
     /// Appends the record's bytes to `out`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Record::Entry(entry) => {
-                let kind = match entry.kind {
-                    EntryKind::Normal => 0,
-                    EntryKind::ConfChange => 1,
-                    EntryKind::ConfChangeV2 => 2,
-                };
-                prefix(out, ENTRY, kind, 16 + entry.data.len());
-                numbers(out, &[entry.index, entry.term]);
-                out.extend_from_slice(&entry.data);
-            }
-            Record::HardState(state) => fixed(out, HARD_STATE, &[state.term, state.vote, state.commit]),
-            Record::Snapshot { index, term } => fixed(out, SNAPSHOT, &[*index, *term]),
-            Record::Boot { counter } => fixed(out, BOOT, &[*counter]),
-            Record::Clean { applied } => fixed(out, CLEAN, &[*applied]),
+            Record::Entry(entry) => encode_entry(out, entry),
+            Record::HardState(state) => encode_fixed(out, HARD_STATE, &[state.term, state.vote, state.commit]),
+            Record::Snapshot { index, term } => encode_fixed(out, SNAPSHOT, &[*index, *term]),
+            Record::Boot { counter } => encode_fixed(out, BOOT, &[*counter]),
+            Record::Clean { applied } => encode_fixed(out, CLEAN, &[*applied]),
         }
     }
 }
 
 impl Start {
-    /// Bytes that a start takes in a batch.
-    pub(super) const ENCODED_BYTES: usize = PREFIX_BYTES + 32;
+    /// Bytes that this record takes in a batch.
+    pub(super) const ENCODED_BYTES: usize = PREFIX_BYTES + 4 * NUMBER_BYTES;
 
-    /// Appends the start's bytes to `out`.
+    /// Appends the record's bytes to `out`.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        fixed(out, START, &[FORMAT_VERSION, self.base.segment, self.base.offset, self.length]);
+        encode_fixed(out, START, &[FORMAT_VERSION, self.base.segment, self.base.offset, self.length]);
     }
 }
 
-/// Decodes a payload with the right CRC; `None` if it contains anything that this version does not know.
-pub(super) fn decode(mut payload: &[u8]) -> Option<Vec<Logged>> {
-    let mut logged = Vec::new();
-    while !payload.is_empty() {
-        let (prefix, rest) = payload.split_at_checked(PREFIX_BYTES)?;
-        let length = u32::from_le_bytes(prefix[4..].try_into().ok()?) as usize;
-        let (body, rest) = rest.split_at_checked(length)?;
-        payload = rest;
-        logged.push(match prefix[0] {
-            ENTRY => {
-                let (fixed, data) = body.split_at_checked(16)?;
-                let [index, term] = read(fixed)?;
-                let kind = match prefix[1] {
-                    0 => EntryKind::Normal,
-                    1 => EntryKind::ConfChange,
-                    2 => EntryKind::ConfChangeV2,
-                    _ => return None,
-                };
-                // A copy, so that one entry does not keep the whole segment in memory.
-                Logged::Record(Record::Entry(Entry { index, term, kind, data: Bytes::copy_from_slice(data) }))
-            }
-            HARD_STATE => {
-                let [term, vote, commit] = read(body)?;
-                Logged::Record(Record::HardState(HardState { term, vote, commit }))
-            }
-            SNAPSHOT => {
-                let [index, term] = read(body)?;
-                Logged::Record(Record::Snapshot { index, term })
-            }
-            BOOT => {
-                let [counter] = read(body)?;
-                Logged::Record(Record::Boot { counter })
-            }
-            CLEAN => {
-                let [applied] = read(body)?;
-                Logged::Record(Record::Clean { applied })
-            }
-            START => {
-                let [version] = read(body.get(..8)?)?;
-                let [segment, offset, length] = match version {
-                    1 => {
-                        let [segment, offset] = read(&body[8..])?;
-                        [segment, offset, 0]
-                    }
-                    FORMAT_VERSION => read(&body[8..])?,
-                    _ => return None,
-                };
-                Logged::Start(Start { base: Position { segment, offset }, length })
-            }
-            _ => return None,
-        });
-    }
-    Some(logged)
+fn encode_entry(out: &mut Vec<u8>, entry: &Entry) {
+    let entry_kind = match entry.kind {
+        EntryKind::Normal => 0,
+        EntryKind::ConfChange => 1,
+        EntryKind::ConfChangeV2 => 2,
+    };
+    put_prefix(out, ENTRY, entry_kind, 2 * NUMBER_BYTES + entry.data.len());
+    put_numbers(out, &[entry.index, entry.term]);
+    out.extend_from_slice(&entry.data);
 }
 
-fn prefix(out: &mut Vec<u8>, kind: u8, detail: u8, length: usize) {
-    out.extend_from_slice(&[kind, detail, 0, 0]);
-    out.extend_from_slice(&(length as u32).to_le_bytes());
+/// Appends a record whose body has only numbers.
+fn encode_fixed(out: &mut Vec<u8>, record_type: u8, numbers: &[u64]) {
+    put_prefix(out, record_type, 0, NUMBER_BYTES * numbers.len());
+    put_numbers(out, numbers);
 }
 
-fn numbers(out: &mut Vec<u8>, numbers: &[u64]) {
+fn put_prefix(out: &mut Vec<u8>, record_type: u8, entry_kind: u8, body_bytes: usize) {
+    out.extend_from_slice(&[record_type, entry_kind, 0, 0]);
+    out.extend_from_slice(&(body_bytes as u32).to_le_bytes());
+}
+
+fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
     for number in numbers {
         out.extend_from_slice(&number.to_le_bytes());
     }
 }
 
-fn fixed(out: &mut Vec<u8>, kind: u8, values: &[u64]) {
-    prefix(out, kind, 0, 8 * values.len());
-    numbers(out, values);
+/// Decodes a payload whose CRC is right. Returns `None` if it contains anything that this version does not know.
+pub(super) fn decode(mut payload: &[u8]) -> Option<Vec<Logged>> {
+    let mut records = Vec::new();
+    while !payload.is_empty() {
+        let (prefix, rest) = payload.split_first_chunk::<PREFIX_BYTES>()?;
+        let [record_type, entry_kind, _, _, length @ ..] = *prefix;
+        let (body, rest) = rest.split_at_checked(u32::from_le_bytes(length) as usize)?;
+
+        let logged = match record_type {
+            START => Logged::Start(decode_start(body)?),
+            ENTRY => Logged::Record(Record::Entry(decode_entry(entry_kind, body)?)),
+            _ => Logged::Record(decode_fixed(record_type, body)?),
+        };
+        records.push(logged);
+        payload = rest;
+    }
+    Some(records)
 }
 
-fn read<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
-    if body.len() != 8 * N {
+fn decode_start(body: &[u8]) -> Option<Start> {
+    let (version, rest) = body.split_at_checked(NUMBER_BYTES)?;
+    let [version] = read_numbers(version)?;
+    match version {
+        1 => read_numbers(rest).map(|[segment, offset]| Start { base: Position { segment, offset }, length: 0 }),
+        FORMAT_VERSION => {
+            read_numbers(rest).map(|[segment, offset, length]| Start { base: Position { segment, offset }, length })
+        }
+        _ => None,
+    }
+}
+
+fn decode_entry(entry_kind: u8, body: &[u8]) -> Option<Entry> {
+    let (numbers, data) = body.split_at_checked(2 * NUMBER_BYTES)?;
+    let [index, term] = read_numbers(numbers)?;
+    let kind = match entry_kind {
+        0 => EntryKind::Normal,
+        1 => EntryKind::ConfChange,
+        2 => EntryKind::ConfChangeV2,
+        _ => return None,
+    };
+
+    // The data is copied, so that one entry does not keep the whole segment in memory.
+    Some(Entry { index, term, kind, data: Bytes::copy_from_slice(data) })
+}
+
+fn decode_fixed(record_type: u8, body: &[u8]) -> Option<Record> {
+    match record_type {
+        HARD_STATE => {
+            read_numbers(body).map(|[term, vote, commit]| Record::HardState(HardState { term, vote, commit }))
+        }
+        SNAPSHOT => read_numbers(body).map(|[index, term]| Record::Snapshot { index, term }),
+        BOOT => read_numbers(body).map(|[counter]| Record::Boot { counter }),
+        CLEAN => read_numbers(body).map(|[applied]| Record::Clean { applied }),
+        _ => None,
+    }
+}
+
+/// Reads a `body` of exactly `N` numbers.
+fn read_numbers<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
+    if body.len() != NUMBER_BYTES * N {
         return None;
     }
+
     let mut numbers = [0; N];
-    for (number, bytes) in numbers.iter_mut().zip(body.chunks_exact(8)) {
+    for (number, bytes) in numbers.iter_mut().zip(body.chunks_exact(NUMBER_BYTES)) {
         *number = u64::from_le_bytes(bytes.try_into().ok()?);
     }
     Some(numbers)
@@ -200,8 +229,8 @@ fn read<const N: usize>(body: &[u8]) -> Option<[u64; N]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conf::{Author, ConfChange, Step};
     use crate::disk::sim::SimDisk;
+    use crate::membership::{Author, ConfChange, Step};
     use crate::raft::{decode_change, encode_change};
     use crate::types::MemberId;
     use crate::wal::{Wal, WalOptions};

@@ -1,65 +1,84 @@
-//! Computes the WAL, or the place of its damage, from the segments on disk. Does no I/O.
+//! Computes the WAL from the segments on disk, and tells a torn write from damage. It does no I/O.
 //!
-//! Each header records the place up to which the WAL was durable when it was written; the file `vouched` beside the segments
-//! does, too. Everything before the highest of these places is known to be durable (`vouched` in the code). Damage behind it is
-//! a torn tail: nothing there was acknowledged, and it is cut. Damage before it is corruption, which is tolerated only if a
-//! verified snapshot and a later, intact HardState cover everything that it may hide.
+//! A power cut may leave any part of the writes since the last sync. None of those was acknowledged, so recovery may
+//! drop them. A disk that damages a synced batch leaves the same picture, a wrong CRC, but dropping that batch would
+//! lose acknowledged entries.
 //!
-//! A newest segment that is shorter than its header says is corruption, too: the lost part may have contained the record that
-//! it was durable. So is an unreadable sector where the next batch would be: no crash leaves one.
+//! So the WAL records how far it is durable: in each header, and in the file `vouched`. The highest of these positions
+//! is the *vouched* position.
+//!
+//! - Damage at or behind the vouched position is a *torn tail*, and is cut.
+//! - Damage before it is corruption. Recovery tolerates that only if a verified snapshot and a later, intact hard state
+//!   cover everything that the damage may hide.
+//! - A newest segment that is shorter than it was made is corruption: the lost part may have vouched for more.
+//! - An unreadable sector where the next batch would be is corruption, since no crash leaves one.
+//!
+//! Not every file belongs to the WAL. Each segment names its *base*, the position in an older segment from which it
+//! continues. Recovery follows the bases back from the newest segment, the *head*, and replays that chain forwards.
 
+use super::position::Position;
 use super::record::{Logged, Record, Start};
-use super::segment::{self, Batch, Position};
+use super::scanned::{Kept, Scanned, recorded_snapshot};
+use super::segment::{self, Batch, Header, corrupt};
 use crate::disk::SECTOR_BYTES;
-use crate::disk::sectors::Holes;
-use crate::entry::{Entry, HardState};
 use crate::limits::WAL_COUNTER_MAX;
 use crate::outcome::Fatal;
+use crate::types::entry::{Entry, HardState};
 use crate::types::{Index, Term};
 
-/// A segment that was read.
+/// The end of the head, which no other segment continues.
+pub(super) const OPEN_END: u64 = u64::MAX;
+
+/// The content of the WAL.
+#[derive(Debug, Default)]
+pub(super) struct Log {
+    /// The entries, without a gap. Their positions ascend, too.
+    pub(super) entries: Vec<PlacedEntry>,
+    /// The last entry, or the snapshot's if there is none.
+    pub(super) last: (Index, Term),
+    /// The last entry by the segments alone, without the snapshot.
+    pub(super) last_logged: (Index, Term),
+    pub(super) hard_state: HardState,
+    /// The highest boot counter in any intact header.
+    pub(super) boot: u64,
+    /// The applied index, if the last record is that of a clean stop.
+    pub(super) clean: Option<Index>,
+    pub(super) cut: Option<Cut>,
+    /// Everything before this position is known to be durable.
+    pub(super) vouched: Position,
+    /// The chain sum at `vouched`.
+    pub(super) chain: u32,
+    /// The newest segment that cannot be replaced by a copy, or 0. Either a snapshot covers damage in it, or its
+    /// entries are not in memory, or all of it was cut. It stays on disk, with all segments before it.
+    pub(super) newest_uncopyable: u64,
+    /// The segments that make up the WAL, ascending.
+    pub(super) segments: Vec<Segment>,
+}
+
+impl Log {
+    /// The index of the last entry, or the snapshot's if there is none.
+    pub(super) fn last_index(&self) -> Index {
+        let (index, _) = self.last;
+        index
+    }
+
+    /// The index of the first entry, or the one after [`Log::last_index`] if there is none.
+    pub(super) fn first_index(&self) -> Index {
+        self.entries.first().map_or(self.last_index() + 1, |first| first.entry.index)
+    }
+
+    fn term_at(&self, index: Index) -> Option<Term> {
+        let first_index = self.entries.first()?.entry.index;
+        let place = usize::try_from(index.checked_sub(first_index)?).ok()?;
+        self.entries.get(place).map(|placed| placed.entry.term)
+    }
+}
+
+/// An entry with the position of its batch.
 #[derive(Debug)]
-pub(super) struct Scanned {
-    pub(super) id: u64,
-    /// The file's length in bytes.
-    pub(super) length: u64,
-    pub(super) batches: Vec<Batch>,
-    /// Which of its entries are in memory.
-    pub(super) kept: Kept,
-    /// The parts of its file that could not be read.
-    pub(super) holes: Holes,
-}
-
-impl Scanned {
-    /// Refuses a hole that may hide a batch at `offset`, where the WAL seems to end.
-    fn check_end(&self, offset: u64) -> Result<(), Fatal> {
-        let damaged = self.batches.iter().find(|batch| batch.header.at.offset == offset);
-        let end = damaged.map_or(offset + SECTOR_BYTES as u64, |batch| batch.header.end().offset);
-        if self.holes.overlap(offset..end) {
-            let detail = "wanted the end of the WAL, found a sector that cannot be read".into();
-            return Err(corrupt(Position { segment: self.id, offset }, detail));
-        }
-        Ok(())
-    }
-
-    /// Frees all records but the start.
-    pub(super) fn drop_records(&mut self) {
-        for logged in self.batches.iter_mut().filter_map(|batch| batch.logged.as_mut()) {
-            logged.retain(|logged| matches!(logged, Logged::Start(_)));
-            logged.shrink_to_fit();
-        }
-    }
-}
-
-/// Which of a segment's entries are in memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kept {
-    /// All of them.
-    All,
-    /// Index, term and kind of each, without data, which is read when the entry is applied.
-    Places,
-    /// None: a snapshot covers them.
-    Nothing,
+pub(super) struct PlacedEntry {
+    pub(super) entry: Entry,
+    pub(super) at: Position,
 }
 
 /// The torn tail that was cut, for the server's log.
@@ -67,106 +86,126 @@ pub(super) enum Kept {
 pub struct Cut {
     /// The segment's file name.
     pub file: String,
-    /// Where the WAL ends now.
+    /// The offset at which the WAL ends now.
     pub offset: u64,
-    /// Batches with intact headers that were cut with it.
+    /// How many batches with intact headers were cut.
     pub batches: usize,
 }
 
-/// A segment of the WAL, as far as trimming needs it.
+/// What trimming and scrubbing need to know of a segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Segment {
     pub(super) id: u64,
     /// The file's length in bytes.
     pub(super) length: u64,
-    /// The highest entry index in it, 0 for none.
+    /// The highest index of an entry in the segment, or 0.
     pub(super) last_index: Index,
-    /// The offset at which the next segment takes over; `u64::MAX` in the newest.
+    /// The offset from which the next segment continues, or [`OPEN_END`].
     pub(super) end: u64,
 }
 
-/// The WAL in the segments.
-#[derive(Debug, Default)]
-pub(super) struct Log {
-    /// Each entry with the place of its batch.
-    pub(super) entries: Vec<(Entry, Position)>,
-    pub(super) last: (Index, Term),
-    /// The last entry by the segments alone, without the snapshot.
-    pub(super) last_logged: (Index, Term),
-    pub(super) hard_state: HardState,
-    /// The highest boot counter in any intact header.
-    pub(super) boot: u64,
-    pub(super) clean: Option<Index>,
-    pub(super) cut: Option<Cut>,
-    /// Everything before this place is known to be durable.
-    pub(super) vouched: Position,
-    /// The chain sum at `vouched`.
-    pub(super) chain: u32,
-    /// The newest segment that a new one must not copy, so that it stays with all before it: a snapshot covers damage in it,
-    /// its entries are not in memory, or all of it was cut. 0 if there is none.
-    pub(super) stays: u64,
-    /// The segments that make up the WAL, ascending.
-    pub(super) segments: Vec<Segment>,
+/// A segment in the chain that makes up the WAL.
+#[derive(Clone, Copy)]
+pub(super) struct Link<'a> {
+    pub(super) scanned: &'a Scanned,
+    /// The offset from which the next segment continues, or [`OPEN_END`].
+    pub(super) end: u64,
 }
 
-/// Computes the WAL from all segments, ascending by id. `said` is the place in the file `vouched`.
+/// Computes the WAL from all `segments`, which ascend. `vouched_by_file` is the position in the file `vouched`.
 ///
-/// - Errors: [`Fatal::Corrupt`] with the file and offset of the first damage or gap, or if the WAL records that it lacks
-///   acknowledged entries.
-pub(super) fn recover(found: &[Scanned], said: Position, snapshot: Option<(Index, Term)>) -> Result<Log, Fatal> {
-    let headers = || found.iter().flat_map(|segment| segment.batches.iter().map(|batch| &batch.header));
-    let vouched = headers().map(|header| header.durable).max().unwrap_or_default().max(said);
+/// # Errors
+///
+/// [`Fatal::Corrupt`] with the file and offset of the first damage or gap, or if the WAL records that it lacks
+/// acknowledged entries.
+pub(super) fn recover(
+    segments: &[Scanned],
+    vouched_by_file: Position,
+    snapshot: Option<(Index, Term)>,
+) -> Result<Log, Fatal> {
+    let headers = || segments.iter().flat_map(Scanned::headers);
+    let vouched_by_headers = headers().map(|header| header.durable).max().unwrap_or_default();
+    let mut vouched = vouched_by_headers.max(vouched_by_file);
     let boot = headers().map(|header| header.boot).max().unwrap_or_default();
+    check_files(segments, vouched)?;
 
-    for header in headers() {
-        check_counter("a boot counter", header.boot, header.at)?;
-        check_counter("an entry index", header.last.0, header.at)?;
+    // A segment newer than the head counts as never written, unless its first batch is merely unreadable.
+    let chain = find_chain(segments, vouched);
+    let head_id = chain.last().map_or(0, |head| head.scanned.id);
+    for ignored in segments.iter().filter(|scanned| scanned.id > head_id) {
+        check_readable_end(ignored, 0)?;
     }
-    if let Some(newest) = found.last() {
-        check_counter("a segment number", newest.id, Position { segment: newest.id, offset: 0 })?;
-        is_whole(newest)?;
-    }
-    // The name of a segment is durable before any of its batches is.
-    if found.last().map_or(0, |newest| newest.id) < vouched.segment {
-        return Err(missing(vouched));
-    }
-    let (chain, base_missing) = chain_of(found, vouched);
-    let head_id = chain.last().map_or(0, |(head, _)| head.id);
-    for ignored in found.iter().filter(|scanned| scanned.id > head_id) {
-        ignored.check_end(0)?;
-    }
-    let Some(&(head, _)) = chain.last() else {
-        if let Some((index, _)) = snapshot {
-            let detail = format!("wanted a WAL that goes on from the snapshot at entry {index}, found none");
-            return Err(corrupt(Position { segment: found.last().map_or(1, |last| last.id), offset: 0 }, detail));
-        }
-        return Ok(Log { boot, ..Log::default() });
+
+    let (Some(oldest), Some(head)) = (chain.first(), chain.last()) else {
+        let Some((index, _)) = snapshot else { return Ok(Log { boot, ..Log::default() }) };
+        let at = Position::start_of(segments.last().map_or(1, |newest| newest.id));
+        return Err(corrupt(at, format!("wanted a WAL that goes on from the snapshot at entry {index}, found none")));
     };
 
-    // The newest segment replaces everything behind its base in older segments, even if that was durable: a version that did
-    // not read the file `vouched` has begun it.
-    let vouched = match start(head) {
-        Some(start) if vouched.segment < head.id => vouched.min(start.base),
-        _ => vouched,
-    };
-    let mut replay = Replay { log: Log { boot, vouched, ..Log::default() }, ..Replay::default() };
-    for &(scanned, limit) in &chain {
-        replay.segment(scanned, limit, scanned.id == head.id)?;
+    // The head replaces everything behind its base, even batches that are vouched for. Only a version of Mechi that did
+    // not read the file `vouched` makes such a head.
+    if let Some(start) = head.scanned.start()
+        && vouched.segment < head_id
+    {
+        vouched = vouched.min(start.base);
     }
-    // With the snapshot that the WAL was trimmed for, a gap is no result of trimming.
-    if recorded_snapshot(found) <= snapshot {
-        replay.lost = start(chain[0].0).map(|start| start.base).filter(|base| base.segment > 0);
+
+    let mut replay = Replay { log: Log { boot, vouched, ..Log::default() }, head_id, ..Replay::default() };
+    for link in &chain {
+        replay.replay_segment(*link)?;
     }
-    replay.finish(snapshot, base_missing)
+
+    replay.check_damage_is_covered(snapshot)?;
+    if !replay.meets(snapshot) {
+        return Err(explain_gap(segments, oldest.scanned, &replay.log, snapshot));
+    }
+    replay.finish(snapshot)
 }
 
-/// The snapshot that was recorded last in any intact batch.
-pub(super) fn recorded_snapshot(found: &[Scanned]) -> Option<(Index, Term)> {
-    let batches = found.iter().flat_map(|scanned| &scanned.batches);
-    batches.filter_map(|batch| batch.logged.as_ref()).flatten().rev().find_map(|logged| match logged {
-        Logged::Record(Record::Snapshot { index, term }) => Some((*index, *term)),
-        _ => None,
-    })
+/// Finds the segments that make up the WAL, ascending, by following the bases back from the head.
+pub(super) fn find_chain(segments: &[Scanned], vouched: Position) -> Vec<Link<'_>> {
+    // A segment with a damaged first batch contains nothing acknowledged, unless it is vouched for.
+    let head = segments.iter().rfind(|scanned| scanned.start().is_some() || vouched > Position::start_of(scanned.id));
+
+    let mut chain = Vec::new();
+    let mut next = head.map(|scanned| Link { scanned, end: OPEN_END });
+    while let Some(link) = next {
+        chain.push(link);
+        next = find_predecessor(segments, link.scanned);
+    }
+    chain.reverse();
+    chain
+}
+
+/// The segment that has the base of `successor`.
+fn find_predecessor<'a>(segments: &'a [Scanned], successor: &Scanned) -> Option<Link<'a>> {
+    let base = successor.start()?.base;
+
+    // No writer makes a base in the same or a later segment. Following one could loop for ever.
+    if base.segment == 0 || base.segment >= successor.id {
+        return None;
+    }
+    let scanned = segments.iter().find(|scanned| scanned.id == base.segment)?;
+    Some(Link { scanned, end: base.offset })
+}
+
+/// Checks that no counter can overflow, and that the newest file is neither truncated nor missing.
+fn check_files(segments: &[Scanned], vouched: Position) -> Result<(), Fatal> {
+    for header in segments.iter().flat_map(Scanned::headers) {
+        check_counter("a boot counter", header.boot, header.at)?;
+        check_counter("an entry index", header.last_index(), header.at)?;
+    }
+    if let Some(newest) = segments.last() {
+        check_counter("a segment number", newest.id, Position::start_of(newest.id))?;
+        check_length(newest)?;
+    }
+
+    // The name of a segment is durable before any of its batches is, so no crash removes a file that is vouched for.
+    let newest_id = segments.last().map_or(0, |newest| newest.id);
+    if newest_id < vouched.segment {
+        return Err(missing_segment(vouched));
+    }
+    Ok(())
 }
 
 fn check_counter(name: &str, value: u64, at: Position) -> Result<(), Fatal> {
@@ -176,185 +215,186 @@ fn check_counter(name: &str, value: u64, at: Position) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// The error for a missing segment that had batches up to `end`.
-fn missing(end: Position) -> Fatal {
-    corrupt(Position { offset: 0, ..end }, format!("wanted a file with batches up to byte {}, found none", end.offset))
-}
-
-/// Refuses a newest segment that was truncated. A file has its full length durably before the first byte is written, so a crash
-/// does not truncate it. The lost part may have contained the record that it was durable.
-fn is_whole(newest: &Scanned) -> Result<(), Fatal> {
-    let first = newest.batches.first().filter(|first| first.header.at.offset == 0);
-    let made = match (start(newest), first) {
+/// Refuses a truncated file. No crash truncates one, since its length is durable before its first byte is written.
+fn check_length(newest: &Scanned) -> Result<(), Fatal> {
+    let first_header = newest.headers().next().filter(|header| header.at.offset == 0);
+    let length_min = match (newest.start(), first_header) {
         (Some(start), _) => start.length,
-        (None, Some(first)) => first.header.end().offset,
+        (None, Some(header)) => header.end().offset,
         (None, None) => newest.length.next_multiple_of(SECTOR_BYTES as u64),
     };
-    if newest.length < made {
+
+    if newest.length < length_min {
         let at = Position { segment: newest.id, offset: newest.length };
-        return Err(corrupt(at, format!("wanted a file of {made} bytes or more, found one that ends here")));
+        return Err(corrupt(at, format!("wanted a file of {length_min} bytes or more, found one that ends here")));
     }
     Ok(())
 }
 
-/// Finds the segments that make up the WAL, ascending, each with the offset at which the next one takes over. The flag tells
-/// whether the segment before the oldest one is missing.
-pub(super) fn chain_of(found: &[Scanned], vouched: Position) -> (Vec<(&Scanned, u64)>, bool) {
-    // A segment with a damaged first batch contains nothing acknowledged, unless it is known to be durable.
-    let counts = |scanned: &&Scanned| start(scanned).is_some() || vouched > Position { segment: scanned.id, offset: 0 };
-    let mut chain = Vec::new();
-    let mut next = found.iter().rev().find(counts).map(|scanned| (scanned, u64::MAX));
-    let mut base_missing = false;
-    while let Some((scanned, limit)) = next {
-        chain.push((scanned, limit));
-        next = None;
-        match start(scanned) {
-            Some(Start { base, .. }) if base.segment == 0 => base_missing = false,
-            Some(Start { base, .. }) => {
-                base_missing = true;
-                // No writer makes a base in the same or a later segment; following it could loop for ever.
-                if base.segment < scanned.id {
-                    next = found.iter().find(|older| older.id == base.segment).map(|older| (older, base.offset));
-                }
-            }
-            None => base_missing = true,
-        }
+/// Refuses an unreadable sector that may hide a batch at `offset`, where the WAL seems to end.
+fn check_readable_end(scanned: &Scanned, offset: u64) -> Result<(), Fatal> {
+    let torn_header = scanned.headers().find(|header| header.at.offset == offset);
+    let end = torn_header.map_or(offset + SECTOR_BYTES as u64, |header| header.end().offset);
+
+    if scanned.holes.overlap(offset..end) {
+        let detail = "wanted the end of the WAL, found a sector that cannot be read".into();
+        return Err(corrupt(Position { segment: scanned.id, offset }, detail));
     }
-    chain.reverse();
-    (chain, base_missing)
+    Ok(())
 }
 
-/// The place at which a segment takes over, and the chain sum there; `None` if its first batch is damaged.
-pub(super) fn taken_over(found: &[Scanned], id: u64) -> Option<(Position, u32)> {
-    let scanned = found.iter().find(|scanned| scanned.id == id)?;
-    Some((start(scanned)?.base, scanned.batches.first()?.header.previous))
+/// The error for a missing segment that had batches up to `end`.
+fn missing_segment(end: Position) -> Fatal {
+    let detail = format!("wanted a file with batches up to byte {}, found none", end.offset);
+    corrupt(Position::start_of(end.segment), detail)
 }
 
-/// Whether a segment's batches take at least half of its file.
-pub(super) fn is_well_used(found: &[Scanned], id: u64) -> bool {
-    let used = |scanned: &Scanned| scanned.batches.last().map_or(0, |last| last.header.end().offset);
-    found.iter().any(|scanned| scanned.id == id && used(scanned) >= scanned.length / 2)
-}
+/// The error for entries that are missing between the snapshot and `log`, whose first segment is `oldest`.
+fn explain_gap(segments: &[Scanned], oldest: &Scanned, log: &Log, snapshot: Option<(Index, Term)>) -> Fatal {
+    let base = oldest.start().map(|start| start.base);
 
-fn start(scanned: &Scanned) -> Option<Start> {
-    let first = scanned.batches.first().filter(|first| first.header.at.offset == 0)?;
-    match first.logged.as_ref()?.first() {
-        Some(Logged::Start(start)) => Some(*start),
-        _ => None,
+    // Trimming explains the gap only if the WAL has recorded a newer snapshot. Otherwise a segment was lost.
+    if let Some(base) = base.filter(|base| base.segment > 0)
+        && recorded_snapshot(segments) <= snapshot
+    {
+        return missing_segment(base);
     }
+
+    let (snapshot_index, _) = snapshot.unwrap_or_default();
+    let had_predecessor = base.is_none_or(|base| base.segment > 0);
+    let reason = if had_predecessor { "its beginning was trimmed" } else { "it has no beginning" };
+    let detail =
+        format!("wanted entry {}, found the WAL to start at {}: {reason}", snapshot_index + 1, log.first_index());
+    corrupt(Position::start_of(oldest.id), detail)
 }
 
+/// Builds a [`Log`] from the batches of a chain of segments.
 #[derive(Default)]
 struct Replay {
     log: Log,
-    /// The chain sum of the last batch; `None` before the first one and after damage.
-    sum: Option<u32>,
-    /// The first damage in durable data.
-    damage: Option<(Position, String)>,
+    head_id: u64,
+    /// The chain sum of the last batch; `None` before the first batch, and after damage.
+    chain_sum: Option<u32>,
+    /// The error for the first damage in durable data.
+    damage: Option<Fatal>,
+    /// Whether a hard state has followed the last damage.
     hard_state_seen: bool,
-    oldest: Option<Position>,
-    /// The end of the segment before the oldest one, if its loss would explain a gap behind the snapshot.
-    lost: Option<Position>,
 }
 
 impl Replay {
-    /// Replays a segment up to the offset `limit`. In the newest segment (`head`), cuts a torn tail.
-    fn segment(&mut self, scanned: &Scanned, limit: u64, head: bool) -> Result<(), Fatal> {
-        let mut expected = Position { segment: scanned.id, offset: 0 };
-        self.oldest.get_or_insert(expected);
+    /// Replays a segment up to the base of the next one. In the head, it cuts a torn tail.
+    fn replay_segment(&mut self, link: Link<'_>) -> Result<(), Fatal> {
+        let scanned = link.scanned;
+        let next_base = Position { segment: scanned.id, offset: link.end };
+
+        let mut expected = Position::start_of(scanned.id);
         let mut last_index = 0;
-        let mut batches = scanned.batches.iter().enumerate();
-        while let Some((number, batch)) = batches.by_ref().next().filter(|(_, b)| b.header.at.offset < limit) {
-            let header = &batch.header;
-            let why = if header.at != expected {
-                Some((expected, "wanted a batch header, found none that is intact".to_owned()))
-            } else if self.sum.is_some_and(|sum| sum != header.previous) {
-                let wanted = self.sum.unwrap_or_default();
-                Some((expected, format!("wanted chain sum {wanted:08x}, found {:08x}", header.previous)))
-            } else if batch.logged.is_none() {
-                Some((expected, format!("wanted {} bytes with sum {:08x}, found others", header.length, header.chain)))
-            } else {
-                None
-            };
-            if let Some((at, detail)) = why {
-                if self.may_cut(at, head) {
-                    let batches = scanned.batches.len() - number;
-                    self.log.cut = Some(Cut { file: segment::name(at.segment), offset: at.offset, batches });
-                    if at.offset == 0 {
-                        // Nothing of this segment is left, so a new one cannot take over at its base.
-                        self.log.stays = scanned.id;
-                    }
+        for (number, batch) in scanned.batches.iter().enumerate() {
+            if batch.header.at >= next_base {
+                break;
+            }
+            if let Some(detail) = self.find_flaw(batch, expected) {
+                if self.is_torn_tail(expected) {
+                    self.cut_tail(expected, scanned.batches.len() - number);
                     break;
                 }
-                self.damaged(at, detail);
+                self.note_damage(expected, detail);
             }
-            expected = header.end();
-            let Some(logged) = &batch.logged else { continue };
-            // A base and the vouched position must be batch boundaries: a new segment needs the chain sum there.
-            for end in [Position { segment: scanned.id, offset: limit }, self.log.vouched] {
-                if header.at < end && end < expected {
-                    let detail = format!("wanted a batch that ends at byte {}, found a longer one", end.offset);
-                    return Err(corrupt(header.at, detail));
-                }
+
+            if let Some(records) = &batch.logged {
+                check_not_within(&batch.header, next_base)?;
+                check_not_within(&batch.header, self.log.vouched)?;
+                last_index = last_index.max(self.replay_batch(&batch.header, records, scanned.kept)?);
             }
-            for logged in logged {
-                last_index = last_index.max(self.logged(logged, header.at)?);
-            }
-            if scanned.kept == Kept::Nothing {
-                last_index = last_index.max(header.last.0);
-            }
-            if scanned.kept != Kept::All {
-                self.log.stays = scanned.id;
-            }
-            self.sum = Some(header.chain);
-            self.log.last = header.last;
-            if expected == self.log.vouched {
-                self.log.chain = header.chain;
-            }
+            expected = batch.header.end();
         }
-        let whole = if head { self.log.vouched } else { Position { segment: scanned.id, offset: limit } };
-        if expected < whole && !self.may_cut(expected, head) {
-            self.damaged(expected, format!("wanted batches up to byte {}, found none", whole.offset));
+
+        let is_head = scanned.id == self.head_id;
+        let durable_end = if is_head { self.log.vouched } else { next_base };
+        if expected < durable_end && !self.is_torn_tail(expected) {
+            self.note_damage(expected, format!("wanted batches up to byte {}, found none", durable_end.offset));
         }
-        // A process writes nothing but marks after it has recorded its clean stop.
-        if head && self.log.clean.is_none() {
-            scanned.check_end(expected.offset)?;
+
+        // After a clean stop, an unreadable sector can only hide a mark, which has no records.
+        if is_head && self.log.clean.is_none() {
+            check_readable_end(scanned, expected.offset)?;
         }
-        self.log.segments.push(Segment { id: scanned.id, length: scanned.length, last_index, end: limit });
+
+        self.log.segments.push(Segment { id: scanned.id, length: scanned.length, last_index, end: link.end });
         Ok(())
     }
 
-    /// Whether damage at `at` is a torn tail.
-    fn may_cut(&self, at: Position, head: bool) -> bool {
-        head && at >= self.log.vouched
+    /// Says why `batch` is not the intact next batch, which must be at `expected`.
+    fn find_flaw(&self, batch: &Batch, expected: Position) -> Option<String> {
+        let header = &batch.header;
+        if header.at != expected {
+            return Some("wanted a batch header, found none that is intact".to_owned());
+        }
+        if let Some(wanted) = self.chain_sum
+            && wanted != header.previous
+        {
+            return Some(format!("wanted chain sum {wanted:08x}, found {:08x}", header.previous));
+        }
+        if batch.logged.is_none() {
+            return Some(format!("wanted {} bytes with sum {:08x}, found others", header.length, header.chain));
+        }
+        None
     }
 
-    /// Notes corruption, and forgets everything before it: only a snapshot can replace that.
-    fn damaged(&mut self, at: Position, detail: String) {
-        self.damage.get_or_insert((at, detail));
-        self.log.stays = self.log.stays.max(at.segment);
+    /// Whether a flaw at `at` is a torn tail, and not corruption.
+    fn is_torn_tail(&self, at: Position) -> bool {
+        let is_in_head = at.segment == self.head_id;
+        is_in_head && at >= self.log.vouched
+    }
+
+    fn cut_tail(&mut self, at: Position, batches: usize) {
+        self.log.cut = Some(Cut { file: segment::name(at.segment), offset: at.offset, batches });
+
+        // If nothing of the segment is left, a new one cannot continue from its base.
+        if at.offset == 0 {
+            self.log.newest_uncopyable = at.segment;
+        }
+    }
+
+    /// Notes corruption, and forgets the entries before it. Only a snapshot can replace them.
+    fn note_damage(&mut self, at: Position, detail: String) {
+        self.damage.get_or_insert(corrupt(at, detail));
+        self.log.newest_uncopyable = self.log.newest_uncopyable.max(at.segment);
         self.log.entries.clear();
         self.log.clean = None;
-        self.sum = None;
+        self.chain_sum = None;
         self.hard_state_seen = false;
     }
 
-    /// Replays one record; returns the entry's index, or 0.
-    fn logged(&mut self, logged: &Logged, at: Position) -> Result<Index, Fatal> {
-        let record = match logged {
-            Logged::Record(record) => record,
-            // A new segment that replaces this one would inherit the base, and record it as durable.
-            Logged::Start(Start { base, .. }) if base.segment >= at.segment => {
-                return Err(corrupt(at, format!("wanted a base in an older segment, found {base}")));
+    /// Replays an intact batch. Returns the highest index of an entry in it, or 0.
+    fn replay_batch(&mut self, header: &Header, records: &[Logged], kept: Kept) -> Result<Index, Fatal> {
+        for logged in records {
+            match logged {
+                Logged::Start(start) => check_base(start, header.at)?,
+                Logged::Record(record) => self.replay_record(record, header.at)?,
             }
-            Logged::Start(_) => return Ok(0),
-        };
+        }
+
+        self.chain_sum = Some(header.chain);
+        self.log.last = header.last;
+        if header.end() == self.log.vouched {
+            self.log.chain = header.chain;
+        }
+        if kept != Kept::All {
+            self.log.newest_uncopyable = header.at.segment;
+        }
+
+        // For entries that were dropped from memory, the header has to tell.
+        let highest = records.iter().filter_map(Logged::entry).map(|entry| entry.index).max().unwrap_or(0);
+        Ok(if kept == Kept::Nothing { highest.max(header.last_index()) } else { highest })
+    }
+
+    fn replay_record(&mut self, record: &Record, at: Position) -> Result<(), Fatal> {
         let log = &mut self.log;
         match record {
             Record::Entry(entry) => {
                 log.clean = None;
-                push(&mut log.entries, entry, at)?;
-                return Ok(entry.index);
+                push_entry(&mut log.entries, entry, at)?;
             }
             Record::HardState(state) => {
                 log.clean = None;
@@ -362,91 +402,98 @@ impl Replay {
                 self.hard_state_seen = true;
             }
             Record::Snapshot { index, term } => {
-                let first = log.entries.first().map_or(Index::MAX, |(entry, _)| entry.index);
-                if *index >= first && term_at(&log.entries, *index) != Some(*term) {
+                // A snapshot whose last entry the log lacks came from a leader, and replaces the log.
+                if *index >= log.first_index() && log.term_at(*index) != Some(*term) {
                     log.entries.clear();
                 }
             }
             Record::Boot { .. } => log.clean = None,
             Record::Clean { applied } => log.clean = Some(*applied),
         }
-        Ok(0)
+        Ok(())
     }
 
-    /// Checks that the WAL and the snapshot have no gap between them.
-    fn finish(mut self, snapshot: Option<(Index, Term)>, base_missing: bool) -> Result<Log, Fatal> {
-        let (covered, _) = snapshot.unwrap_or_default();
-        let oldest = self.oldest.unwrap_or_default();
-        let first = self.log.entries.first().map(|(entry, _)| entry.index);
-        let joins = match first {
-            Some(first) => first <= covered + 1,
-            None => self.log.last.0 <= covered,
-        };
-        if let Some((at, detail)) = self.damage.take()
-            && !(joins && self.hard_state_seen && snapshot.is_some())
-        {
-            return Err(corrupt(at, detail));
+    /// Whether no entry is missing between the snapshot and the log.
+    fn meets(&self, snapshot: Option<(Index, Term)>) -> bool {
+        let (snapshot_index, _) = snapshot.unwrap_or_default();
+        self.log.first_index() <= snapshot_index + 1
+    }
+
+    /// Refuses damage, unless the snapshot has the entries that it may hide, and a later batch has the hard state.
+    fn check_damage_is_covered(&mut self, snapshot: Option<(Index, Term)>) -> Result<(), Fatal> {
+        let is_covered = snapshot.is_some() && self.meets(snapshot) && self.hard_state_seen;
+        match self.damage.take() {
+            Some(error) if !is_covered => Err(error),
+            _ => Ok(()),
         }
-        if let Some(end) = self.lost.filter(|_| !joins) {
-            return Err(missing(end));
-        }
-        if !joins {
-            let gap = if base_missing { "its beginning was trimmed" } else { "it has no beginning" };
-            let starts = first.unwrap_or(self.log.last.0 + 1);
-            let detail = format!("wanted entry {}, found the WAL to start at {starts}: {gap}", covered + 1);
-            return Err(corrupt(oldest, detail));
-        }
+    }
+
+    /// Joins the log to the snapshot, and checks that it reaches its own commit index.
+    fn finish(mut self, snapshot: Option<(Index, Term)>) -> Result<Log, Fatal> {
         self.log.last_logged = self.log.last;
+
         if let Some((index, term)) = snapshot {
-            // If the log lacks the snapshot's last entry, the snapshot came from a leader, and replaces the log.
-            let continues = first == Some(index + 1) || term_at(&self.log.entries, index) == Some(term);
+            // A snapshot whose last entry the log lacks came from a leader, and replaces the log.
+            let continues = self.log.first_index() == index + 1 || self.log.term_at(index) == Some(term);
             if !continues {
                 self.log.entries.clear();
             }
-            if self.log.entries.is_empty() {
-                self.log.last = (index, term);
-            }
+            self.log.last = (index, term);
         }
-        if let Some((entry, _)) = self.log.entries.last() {
+        if let Some(PlacedEntry { entry, .. }) = self.log.entries.last() {
             self.log.last = (entry.index, entry.term);
         }
-        // Raft has recorded that the member acknowledged entries that this WAL lacks; see `Wal::append`.
-        let (acknowledged, last) = (self.log.hard_state.commit, self.log.last.0);
+
+        // A leader's commit index has shown that this WAL lacks entries that the member has acknowledged. `Wal::append`
+        // leaves that hard state in the WAL, so that every later start is refused.
+        let acknowledged = self.log.hard_state.commit;
+        let last = self.log.last_index();
         if acknowledged > last {
-            let at = Position { segment: self.log.segments.last().map_or(1, |head| head.id), offset: 0 };
-            return Err(corrupt(at, Fatal::Outdated { acknowledged, last }.to_string()));
+            let detail = Fatal::Outdated { acknowledged, last }.to_string();
+            return Err(corrupt(Position::start_of(self.head_id), detail));
         }
         Ok(self.log)
     }
 }
 
-/// Adds an entry. One with the same index and term was written twice, by a copy or a retry.
-fn push(entries: &mut Vec<(Entry, Position)>, entry: &Entry, at: Position) -> Result<(), Fatal> {
+/// Refuses a base or a vouched position in the middle of a batch. A new segment needs the chain sum at that `boundary`.
+fn check_not_within(header: &Header, boundary: Position) -> Result<(), Fatal> {
+    if header.at < boundary && boundary < header.end() {
+        let detail = format!("wanted a batch that ends at byte {}, found a longer one", boundary.offset);
+        return Err(corrupt(header.at, detail));
+    }
+    Ok(())
+}
+
+/// Refuses a base that is not in an older segment. A copy of the segment would inherit the base, and vouch for it.
+fn check_base(start: &Start, at: Position) -> Result<(), Fatal> {
+    if start.base.segment >= at.segment {
+        return Err(corrupt(at, format!("wanted a base in an older segment, found {}", start.base)));
+    }
+    Ok(())
+}
+
+/// Adds an entry. As in raft, it replaces an entry of the same index and another term, and all later ones.
+fn push_entry(entries: &mut Vec<PlacedEntry>, entry: &Entry, at: Position) -> Result<(), Fatal> {
     check_counter("an entry index", entry.index, at)?;
-    let first = entries.first().map_or(entry.index, |(first, _)| first.index);
-    if entry.index < first {
+
+    let first_index = entries.first().map_or(entry.index, |first| first.entry.index);
+    if entry.index < first_index {
         entries.clear();
     } else {
-        let place = (entry.index - first) as usize;
-        if place > entries.len() {
-            let last = first + entries.len() as u64 - 1;
-            return Err(corrupt(at, format!("wanted an entry up to {}, found {}", last + 1, entry.index)));
+        let next_index = first_index + entries.len() as u64;
+        if entry.index > next_index {
+            return Err(corrupt(at, format!("wanted an entry up to {next_index}, found {}", entry.index)));
         }
-        if entries.get(place).is_some_and(|(old, _)| old.term == entry.term) {
+
+        // A copy or a retry writes the same entry twice, which replaces nothing.
+        let place = (entry.index - first_index) as usize;
+        if entries.get(place).is_some_and(|old| old.entry.term == entry.term) {
             return Ok(());
         }
         entries.truncate(place);
     }
-    entries.push((entry.clone(), at));
+
+    entries.push(PlacedEntry { entry: entry.clone(), at });
     Ok(())
-}
-
-fn term_at(entries: &[(Entry, Position)], index: Index) -> Option<Term> {
-    let (first, _) = entries.first()?;
-    let place = usize::try_from(index.checked_sub(first.index)?).ok()?;
-    entries.get(place).map(|(entry, _)| entry.term)
-}
-
-pub(super) fn corrupt(at: Position, detail: String) -> Fatal {
-    Fatal::Corrupt { what: "WAL", file: segment::name(at.segment), offset: at.offset, detail }
 }

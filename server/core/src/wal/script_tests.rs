@@ -4,7 +4,7 @@ use super::record::Record;
 use super::{Recovered, Wal, WalOptions, segment};
 use crate::disk::sim::{Fate, Fault, SimDisk};
 use crate::disk::{self, Disk, File};
-use crate::entry::{Entry, EntryKind, HardState};
+use crate::types::entry::{Entry, EntryKind, HardState};
 use crate::types::{Index, Term};
 use std::error::Error;
 use std::fmt::Write as _;

@@ -1,36 +1,52 @@
 //! Checks the files of an open WAL, and takes a damaged segment out of it.
 //!
-//! A segment is never repaired in place. The WAL goes on in a new one, which gets the hard state and a copy of the entries that
-//! are not committed yet. A snapshot stands for all other entries, and then the older segments are trimmed. No step removes
-//! anything before its replacement is durable.
+//! A member reads its WAL only at a start, when it is too late to repair damage from memory. So the keeper checks the
+//! segments while the member runs, with a [`SegmentCheck`] for each.
+//!
+//! A damaged segment is never repaired in place, but *retired*. The WAL goes on in a new segment, which gets the hard
+//! state and a copy of the uncommitted entries. A new snapshot covers all other entries, and then the older segments
+//! are trimmed. No step removes anything before its replacement is durable.
 
+use super::position::Position;
 use super::record::Record;
-use super::recover::corrupt;
-use super::segment::{self, HEADER_BYTES, Header, Position};
-use super::{Error, Wal, vouch};
+use super::recover::Segment;
+use super::segment::{self, HEADER_BYTES, Header, MARK_BYTES, corrupt};
+use super::{Error, Wal, vouched_file};
 use crate::disk::{self, Disk, File, SECTOR_BYTES};
-use crate::entry::Entry;
 use crate::limits::FILE_PIECE_BYTES;
 use crate::outcome::Fatal;
 use crate::types::Index;
+use crate::types::entry::Entry;
 use std::io;
 
-/// Checks one segment piece by piece. Its batches never change while it is part of the WAL, so writes may go on meanwhile.
+/// Checks one segment piece by piece. Written batches never change, so the WAL may go on writing meanwhile.
 #[derive(Clone, Debug)]
 pub struct SegmentCheck {
-    /// The next sector.
+    /// The next sector to check.
     at: Position,
     /// The offset at which the segment's batches end.
     end: u64,
     /// The length that the file must have.
     length: u64,
-    /// The batch that `at` is in, and the sum of its payload so far.
-    batch: Option<(Header, crc32fast::Hasher)>,
-    /// The chain sum of the batch before.
+    /// The batch that `at` is in the middle of.
+    batch: Option<PartialBatch>,
+    /// The chain sum of the last complete batch.
     chain: Option<u32>,
 }
 
+/// A batch of which only the first sectors have been checked.
+#[derive(Clone, Debug)]
+struct PartialBatch {
+    header: Header,
+    /// The chain sum over the payload so far.
+    hasher: crc32fast::Hasher,
+}
+
 impl SegmentCheck {
+    fn new(segment: &Segment, end: u64) -> Self {
+        Self { at: Position::start_of(segment.id), end, length: segment.length, batch: None, chain: None }
+    }
+
     /// The segment's number.
     pub fn segment(&self) -> u64 {
         self.at.segment
@@ -48,135 +64,167 @@ impl SegmentCheck {
 
     /// Checks the file's length and its next [`FILE_PIECE_BYTES`].
     ///
-    /// - Errors: [`Fatal::Corrupt`], [`Fatal::Io`]. If the segment was trimmed meanwhile, that is no damage.
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] or [`Fatal::Io`]. An error shows no damage if the segment was trimmed meanwhile.
     pub fn step(&mut self, file: &impl File) -> Result<(), Fatal> {
         let mut piece = vec![0; self.bytes_left().min(FILE_PIECE_BYTES as u64) as usize];
-        let read = file.read_at(&mut piece, self.at.offset).map_err(disk::fatal("read WAL"))?;
+        let read_bytes = file.read_at(&mut piece, self.at.offset).map_err(disk::fatal("read WAL"))?;
         let length = file.len().map_err(disk::fatal("read WAL"))?;
-        if length < self.length || read < piece.len() {
+        if length < self.length || read_bytes < piece.len() {
             let detail = format!("wanted a file of {} bytes or more, found one that ends here", self.length);
             return Err(corrupt(Position { offset: length, ..self.at }, detail));
         }
-        piece.chunks_exact(SECTOR_BYTES).try_for_each(|sector| self.sector(sector))
+
+        for sector in piece.chunks_exact(SECTOR_BYTES) {
+            self.check_sector(sector)?;
+        }
+        Ok(())
     }
 
-    fn sector(&mut self, sector: &[u8]) -> Result<(), Fatal> {
-        let (header, mut sum, body) = match self.batch.take() {
-            Some((header, sum)) => (header, sum, sector),
-            None => {
-                let header = Header::decode(sector, self.at);
-                let header = header.filter(|header| self.chain.is_none_or(|chain| chain == header.previous));
-                let header = header
-                    .ok_or_else(|| corrupt(self.at, "wanted a batch header, found none that is intact".into()))?;
-                (header, segment::chain_after(header.previous), &sector[HEADER_BYTES..])
-            }
+    fn check_sector(&mut self, sector: &[u8]) -> Result<(), Fatal> {
+        let body = if self.batch.is_some() { sector } else { &sector[HEADER_BYTES..] };
+        let PartialBatch { header, mut hasher } = match self.batch.take() {
+            Some(batch) => batch,
+            None => self.begin_batch(sector)?,
         };
         self.at.offset += SECTOR_BYTES as u64;
+
+        // Only the last sector of a batch has padding.
         let payload_end = header.at.offset + HEADER_BYTES as u64 + u64::from(header.length);
         let padding_bytes = self.at.offset.saturating_sub(payload_end) as usize;
         let (payload, padding) = body.split_at(body.len() - padding_bytes);
-        sum.update(payload);
+        hasher.update(payload);
         if self.at < header.end() {
-            self.batch = Some((header, sum));
-        } else if sum.finalize() != header.chain || padding.iter().any(|byte| *byte != 0) {
+            self.batch = Some(PartialBatch { header, hasher });
+            return Ok(());
+        }
+
+        if hasher.finalize() != header.chain || padding.iter().any(|byte| *byte != 0) {
             let detail = format!("wanted {} bytes with sum {:08x}, found others", header.length, header.chain);
             return Err(corrupt(header.at, detail));
-        } else {
-            self.chain = Some(header.chain);
         }
+        self.chain = Some(header.chain);
         Ok(())
+    }
+
+    /// Checks that `sector` begins with an intact header that continues the chain.
+    fn begin_batch(&self, sector: &[u8]) -> Result<PartialBatch, Fatal> {
+        match Header::decode(sector, self.at) {
+            Some(header) if self.chain.is_none_or(|chain| chain == header.previous) => {
+                Ok(PartialBatch { header, hasher: segment::chain_after(header.previous) })
+            }
+            _ => Err(corrupt(self.at, "wanted a batch header, found none that is intact".into())),
+        }
     }
 }
 
 impl<D: Disk> Wal<D> {
-    /// Returns a check of all that is written so far, for each segment.
+    /// Returns a check for each segment, which covers all that is written so far.
     pub fn checks(&self) -> Vec<SegmentCheck> {
-        let older = self.older.iter().map(|segment| (segment, segment.end));
-        let all = older.chain([(&self.head, self.end.offset)]);
-        all.map(|(segment, end)| SegmentCheck {
-            at: Position { segment: segment.id, offset: 0 },
-            end,
-            length: segment.length,
-            batch: None,
-            chain: None,
-        })
-        .collect()
+        let mut checks: Vec<_> = self.older.iter().map(|segment| SegmentCheck::new(segment, segment.end)).collect();
+        checks.push(SegmentCheck::new(&self.head, self.end.offset));
+        checks
     }
 
-    /// Makes the WAL independent of a `damaged` segment and all before it, but for committed entries.
+    /// Retires a `damaged` segment and all before it. Afterwards the WAL needs them only for committed entries.
     ///
-    /// - Returns: the index that a snapshot must reach so that [`Wal::trim`] removes those segments; `None` if the segment is
-    ///   no part of the WAL any more.
-    /// - Errors: as of [`Wal::append`]; after [`Error::Full`] it may be called again.
+    /// Returns the index that a snapshot must reach so that [`Wal::trim`] removes those segments. Returns `None` if the
+    /// segment is not part of the WAL any more.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Wal::append`]. After [`Error::Full`], the call may be repeated.
     pub fn retire(&mut self, damaged: u64) -> Result<Option<Index>, Error> {
         self.check_usable()?;
-        if damaged != self.head.id && self.older.iter().all(|segment| segment.id != damaged) {
+        if !self.has_segment(damaged) {
             return Ok(None);
         }
+
         if damaged >= self.retired_below {
-            self.move_on()?;
+            self.retire_all_segments()?;
         }
+        assert!(damaged < self.head.id, "the head is not retired");
+
         let retired = self.older.iter().filter(|segment| segment.id <= damaged);
         Ok(retired.map(|segment| segment.last_index).max())
     }
 
-    /// Begins a new segment with a durable copy of the entries that are not committed.
-    fn move_on(&mut self) -> Result<(), Error> {
-        if self.uncommitted.back().is_some_and(|entry| (entry.index, entry.term) != self.last) {
+    /// Begins a new segment with a durable copy of the uncommitted entries.
+    fn retire_all_segments(&mut self) -> Result<(), Error> {
+        // If these entries do not end the log, a snapshot has replaced them.
+        if self.uncommitted.back().is_some_and(|entry| (entry.index, entry.term) != self.log.last) {
             self.uncommitted.clear();
         }
-        let committed = self.uncommitted.front().map_or(self.last.0, |entry| entry.index - 1);
+        let last_committed = self.uncommitted.front().map_or(self.log.last_index(), |entry| entry.index - 1);
+
         let copy: Vec<_> = self.uncommitted.iter().cloned().map(Record::Entry).collect();
-        self.rotate(segment::batch_bytes(copy.iter().map(Record::encoded_bytes).sum()) + segment::batch_bytes(0))?;
+        self.rotate(segment::batch_bytes(segment::payload_bytes(&copy)) + MARK_BYTES)?;
         if !copy.is_empty() {
-            // One batch, however large: after damage, recovery would take a part of the copy for the end of the WAL.
+            // The copy is one batch, however large. After damage, recovery would take a part of it for the WAL's end.
             self.append_batch(&copy)?;
-            self.head.last_index = self.last.0;
+            self.head.last_index = self.log.last_index();
         }
         self.sync()?;
-        self.say_durable()?;
-        self.older.iter_mut().for_each(|segment| segment.last_index = segment.last_index.min(committed));
+        self.vouch()?;
+
+        // The head now has the uncommitted entries, so these no longer keep the older segments from being trimmed.
+        for segment in &mut self.older {
+            segment.last_index = segment.last_index.min(last_committed);
+        }
         self.retired_below = self.head.id;
         Ok(())
     }
 
-    /// Keeps `entries`, which were just written, until they are committed.
+    /// Keeps `entries`, which were just written, and forgets all entries that are committed by now.
     pub(super) fn keep_uncommitted<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
-        let committed = self.hard_state.commit.max(self.snapshot.map_or(0, |(index, _)| index));
         let kept = &mut self.uncommitted;
         for entry in entries {
-            let place = kept.partition_point(|kept| kept.index < entry.index);
-            if kept.get(place).is_some_and(|kept| (kept.index, kept.term) == (entry.index, entry.term)) {
+            let place = kept.partition_point(|old| old.index < entry.index);
+            let is_repeated = kept.get(place).is_some_and(|old| old.index == entry.index && old.term == entry.term);
+            if is_repeated {
                 continue;
             }
-            let follows = place > 0 && kept[place - 1].index + 1 == entry.index;
-            kept.truncate(if follows { place } else { 0 });
+
+            // The entry replaces all later ones. After a gap, a snapshot has replaced the earlier ones, too.
+            let has_predecessor = place > 0 && kept[place - 1].index + 1 == entry.index;
+            kept.truncate(if has_predecessor { place } else { 0 });
             kept.push_back(entry.clone());
         }
-        kept.drain(..kept.partition_point(|entry| entry.index <= committed));
+
+        let last_committed = self.log.hard_state.commit.max(self.log.snapshot_index());
+        let committed_count = kept.partition_point(|entry| entry.index <= last_committed);
+        kept.drain(..committed_count);
     }
 
     /// Checks the file `vouched`.
     ///
-    /// - Errors: [`Fatal::Corrupt`], [`Fatal::Io`]; the WAL stays usable.
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] or [`Fatal::Io`]. The WAL stays usable.
     pub fn check_vouched(&self) -> Result<(), Fatal> {
-        self.vouch.said().map_or(Ok(()), |said| vouch::check(&self.disk, &self.dir, said))
+        match self.vouched_file.last_recorded() {
+            Some(position) => vouched_file::check(&self.disk, &self.dir, position),
+            None => Ok(()),
+        }
     }
 
     /// Replaces the file `vouched` by a new one.
     ///
-    /// - Errors: the disk's; the WAL stays usable.
+    /// # Errors
+    ///
+    /// Those of the disk. The WAL stays usable.
     pub fn rewrite_vouched(&mut self) -> io::Result<()> {
-        self.vouch.rewrite(&self.disk, &self.dir, self.durable)
+        self.vouched_file.rewrite(&self.disk, &self.dir, self.durable)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::images::{Numbers, power_cuts};
+    use crate::disk::crash_images::{Numbers, power_cuts};
     use crate::disk::sim::SimDisk;
-    use crate::entry::HardState;
+    use crate::types::entry::HardState;
     use crate::wal::WalOptions;
 
     const OPTIONS: WalOptions = WalOptions { segment_bytes: 8192, reserve_segments: 1, memory_bytes: u64::MAX };
@@ -195,8 +243,9 @@ mod tests {
             wal.sync().unwrap();
         }
         wal.mark().unwrap();
-        // As after the system's next writeback. Before it, a power cut leaves no trace of a newest segment that was deleted.
-        wal.vouch.sync().unwrap();
+        // As after the system's next writeback. Before it, a power cut leaves no trace of a newest segment that was
+        // deleted.
+        wal.vouched_file.sync().unwrap();
         wal
     }
 

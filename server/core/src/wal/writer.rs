@@ -1,33 +1,40 @@
-//! Appends, syncs, rotates and trims. Recovery can read the WAL after every single step.
+//! Appends to the WAL, syncs it, begins new segments and trims old ones.
+//!
+//! The process may die after any call of the disk, so the steps are ordered such that recovery can read the WAL after
+//! each of them. The comments name the orders that matter.
+//!
+//! There are two kinds of errors. On a full disk, the WAL stays usable, and the caller tries again later. Any other
+//! failed write of a segment, and any failed sync of one, *poisons* the WAL: the file's content is unknown, so every
+//! later call fails.
 
+use super::position::Position;
 use super::record::{Record, Start};
-use super::recover::Segment;
-use super::segment::{self, Header, Position};
-use super::{Error, Wal, clean_up, create};
+use super::recover::{OPEN_END, Segment};
+use super::segment::{self, Header, MARK_BYTES};
+use super::{Error, Wal, files};
 use crate::disk::{self, Disk, File as _};
 use crate::limits;
 use crate::outcome::Fatal;
 use crate::types::{Index, Term};
-use std::collections::VecDeque;
 use std::io;
 
 impl<D: Disk> Wal<D> {
-    /// Writes `records` as one batch, or several if they exceed [`limits::WAL_BATCH_BYTES_MAX`]. They are durable once
-    /// [`Wal::sync`] returns.
+    /// Writes `records` as one batch, or as several if they exceed [`limits::WAL_BATCH_BYTES_MAX`]. They are durable
+    /// once [`Wal::sync`] returns.
     ///
-    /// - Shape: the first entry is at most one above [`Wal::last_index`], and there is no gap between entries.
-    /// - Errors: [`Error::Full`] leaves the WAL unchanged; the same records may be appended again. After [`Error::Fatal`] the
-    ///   WAL is unusable. That includes [`Fatal::Outdated`], for a commit index above the last entry.
+    /// The first entry must be at most one above [`Wal::last_index`], and the entries must have no gap.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Full`] leaves the WAL unchanged. The same records may be appended again.
+    /// - After [`Error::Fatal`] the WAL is unusable. That includes [`Fatal::Outdated`], for a commit index above the
+    ///   last entry.
     pub fn append(&mut self, records: &[Record]) -> Result<(), Error> {
         self.check_usable()?;
+
         let mut rest = records;
         while !rest.is_empty() {
-            let mut bytes = 0;
-            let fits = rest.iter().take_while(|record| {
-                bytes += record.encoded_bytes();
-                bytes <= limits::WAL_BATCH_BYTES_MAX
-            });
-            let (batch, later) = rest.split_at(fits.count().max(1));
+            let (batch, later) = rest.split_at(count_for_one_batch(rest));
             self.append_batch(batch)?;
             rest = later;
         }
@@ -36,86 +43,109 @@ impl<D: Disk> Wal<D> {
 
     /// Makes all appended records durable, and records that in the file `vouched`.
     ///
-    /// - Errors: after a failed sync the WAL is unusable, since the kernel may have dropped the pages, and the next sync would
-    ///   succeed without them (Rebello et al., ATC '20).
+    /// # Errors
+    ///
+    /// After a failed sync the WAL is unusable. The kernel may have dropped the pages, and the next sync would succeed
+    /// without them (Rebello et al., ATC '20).
     pub fn sync(&mut self) -> Result<(), Fatal> {
         self.check_usable()?;
-        if !self.dirty {
+        if !self.is_dirty {
             return Ok(());
         }
+
         if let Err(error) = self.file.sync() {
             return Err(self.poison("sync WAL", error));
         }
-        self.dirty = false;
+        self.is_dirty = false;
         self.durable = self.end;
-        self.verified = self.snapshot.map_or(0, |(index, _)| index);
-        // The next header will say the same, but one lost page could take it together with the batches before it.
+        self.verified = self.log.snapshot_index();
+
+        // The next header vouches for these batches, too. But one lost page could take both it and them.
         self.write_vouched()
     }
 
+    /// Writes the durable position to the file `vouched`. On a full disk, the WAL does without that.
     fn write_vouched(&mut self) -> Result<(), Fatal> {
-        match self.vouch.say(self.durable) {
+        match self.vouched_file.record(self.durable) {
             Err(error) if !disk::is_full(&error) => Err(self.poison("write the WAL's file `vouched`", error)),
             _ => Ok(()),
         }
     }
 
-    /// Appends an empty batch whose header says that everything synced so far is durable, in case the file `vouched` is
-    /// lost. Called when there is nothing else to write; does not wait for the disk.
+    /// Appends a *mark*: an empty batch that vouches for everything synced so far, in case the file `vouched` is lost.
+    ///
+    /// The owner calls this when it has nothing else to write. The mark is not synced.
     pub fn mark(&mut self) -> Result<(), Error> {
         self.check_usable()?;
         if self.reserve.is_short() {
             self.fill_reserve()?;
         }
-        self.say_durable()
+        self.vouch()
     }
 
-    /// Like [`Wal::mark`]; writes only if something was synced since the last record.
-    pub(super) fn say_durable(&mut self) -> Result<(), Error> {
-        let speaks_for = self.durable.min(self.records_end);
+    /// Vouches for everything synced so far: in the file `vouched`, and with a mark unless a header has done so.
+    pub(super) fn vouch(&mut self) -> Result<(), Error> {
         self.write_vouched()?;
-        let room = self.head.length - self.end.offset;
-        // A mark vouches only for batches with records, not for marks; otherwise an idle WAL would grow. It never
-        // begins a new segment, whose first batch would record the same.
-        if self.vouched >= speaks_for || room < segment::batch_bytes(0) {
-            return Ok(());
-        }
-        self.write(segment::begin(0), self.last)
-    }
 
-    /// Trims all segments whose entries are below `below`, as far as a durable [`Record::Snapshot`] covers them.
-    ///
-    /// - Errors: [`Fatal::Io`]; the WAL is still complete. Trimming can be repeated unless [`Wal::sync`] failed.
-    pub fn trim(&mut self, below: Index) -> Result<(), Fatal> {
-        self.check_usable()?;
-        let bound = self.trim_bound(below);
-        let mut trimmed = false;
-        while let Some(oldest) = self.older.front().copied().filter(|oldest| oldest.last_index < bound) {
-            // Until the head's first batch is durable, older segments have the only copy of term, vote and boot counter.
-            if self.durable.segment < self.head.id {
-                self.sync()?;
-            }
-            match oldest.id < self.retired_below {
-                true => clean_up(&self.disk, &self.path(&segment::name(oldest.id))),
-                false => self.reserve.recycle(&self.disk, &self.dir, oldest.id, oldest.length),
-            }
-            self.older.pop_front();
-            trimmed = true;
-        }
-        if trimmed {
-            // Recovery does not need this sync. It makes sure that the space is still free after a crash.
-            self.disk.sync_dir(&self.dir).map_err(disk::fatal("sync WAL directory"))?;
-            let oldest = self.notes.partition_point(|(index, _)| *index + 1 < bound);
-            self.notes.drain(..oldest.saturating_sub(1));
+        // Only batches with records need a mark. If marks needed one too, an idle WAL would grow.
+        let is_needed = self.vouched < self.durable.min(self.records_end);
+        // A mark never begins a new segment, whose first batch would vouch for the same.
+        let fits = self.free_bytes() >= MARK_BYTES;
+        if is_needed && fits {
+            self.write_batch(&[], self.log.last)?;
         }
         Ok(())
     }
 
+    /// Trims all segments whose entries are below `below`, as far as a durable [`Record::Snapshot`] covers them.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Io`]. The WAL is still complete, and trimming can be repeated unless [`Wal::sync`] has failed.
+    pub fn trim(&mut self, below: Index) -> Result<(), Fatal> {
+        self.check_usable()?;
+        let bound = self.trim_bound(below);
+        let count = self.trimmable(bound).count();
+        if count == 0 {
+            return Ok(());
+        }
+
+        // Until the head's first batch is durable, older segments have the only copy of term, vote and boot counter.
+        if self.durable.segment < self.head.id {
+            self.sync()?;
+        }
+
+        for _ in 0..count {
+            let oldest = self.older.pop_front().expect("the segment was counted");
+            if oldest.id < self.retired_below {
+                files::remove(&self.disk, &self.segment_path(oldest.id));
+            } else {
+                self.reserve.recycle(&self.disk, &self.dir, oldest.id, oldest.length);
+            }
+        }
+
+        // Recovery does not need this sync. It makes sure that the space is still free after a crash.
+        self.disk.sync_dir(&self.dir).map_err(disk::fatal("sync WAL directory"))?;
+        self.logged_bytes.trim(bound);
+        Ok(())
+    }
+
     /// Opens the segments that [`Wal::trim`] would remove, at most [`limits::WAL_TRIMMED_FILES_MAX`].
+    ///
+    /// A removed file is freed when it is closed, so the caller can leave that work to another thread.
     pub fn open_trimmable(&self, below: Index) -> Vec<D::File> {
-        let segments = self.older.iter().take_while(|segment| segment.last_index < self.trim_bound(below));
-        let open = |segment: &Segment| self.disk.open(&self.path(&segment::name(segment.id))).ok();
-        segments.take(limits::WAL_TRIMMED_FILES_MAX).filter_map(open).collect()
+        let segments = self.trimmable(self.trim_bound(below)).take(limits::WAL_TRIMMED_FILES_MAX);
+        segments.filter_map(|segment| self.disk.open(&self.segment_path(segment.id)).ok()).collect()
+    }
+
+    /// Lowers `below` to the first entry that no durably recorded snapshot covers.
+    fn trim_bound(&self, below: Index) -> Index {
+        below.min(self.verified + 1)
+    }
+
+    /// The oldest segments, as long as all their entries are below `bound`.
+    fn trimmable(&self, bound: Index) -> impl Iterator<Item = &Segment> {
+        self.older.iter().take_while(move |segment| segment.last_index < bound)
     }
 
     /// Records durably, as the last record, that the store is closed and synced with everything up to `applied`.
@@ -123,160 +153,144 @@ impl<D: Disk> Wal<D> {
         self.append(&[Record::Clean { applied }])?;
         self.sync()?;
         self.mark()?;
-        match self.vouch.sync() {
+
+        match self.vouched_file.sync() {
             Err(error) if !disk::is_full(&error) => Err(self.poison("sync the WAL's file `vouched`", error).into()),
             _ => Ok(()),
         }
     }
 
-    fn trim_bound(&self, below: Index) -> Index {
-        below.min(self.verified + 1)
-    }
-
+    /// Writes `records` as one batch, however large.
     pub(super) fn append_batch(&mut self, records: &[Record]) -> Result<(), Error> {
-        let mut last = self.last;
-        let mut terms = self.terms.clone();
-        let (mut hard_state, mut snapshot) = (self.hard_state, self.snapshot);
-        let mut highest = 0;
-        let mut payload = segment::begin(records.iter().map(Record::encoded_bytes).sum());
-        for record in records {
-            match record {
-                Record::Entry(entry) if entry.index == 0 || entry.index > last.0 + 1 => {
-                    let bug = format!("entry {} appended to a WAL that ends at {}", entry.index, last.0);
-                    return Err(Fatal::Bug(bug).into());
-                }
-                // A retry writes the same entry again, which replaces nothing.
-                Record::Entry(entry) if entry.index <= last.0 && term_at(&terms, entry.index) == Some(entry.term) => {}
-                Record::Entry(entry) => {
-                    last = (entry.index, entry.term);
-                    note_term(&mut terms, entry.index, entry.term);
-                    highest = highest.max(entry.index);
-                }
-                Record::HardState(state) => hard_state = *state,
-                Record::Snapshot { index, term } => {
-                    snapshot = Some((*index, *term));
-                    // A snapshot that covers a part of the WAL changes nothing. One whose last entry the WAL lacks replaces the
-                    // WAL.
-                    if *index > last.0 || term_at(&terms, *index).is_some_and(|held| held != *term) {
-                        last = (*index, *term);
-                        terms.clear();
-                    }
-                }
-                Record::Boot { .. } => return Err(Fatal::Bug("a boot record outside of open".into()).into()),
-                Record::Clean { .. } => {}
-            }
-            record.encode(&mut payload);
+        // The records are applied to a copy, so that a full disk leaves the WAL unchanged.
+        let mut log = self.log.clone();
+        let highest_added = log.advance(records)?;
+
+        // A mark must fit behind the batch, to vouch for it.
+        let needed_bytes = segment::batch_bytes(segment::payload_bytes(records)) + MARK_BYTES;
+        if needed_bytes > self.free_bytes() {
+            self.rotate(needed_bytes)?;
         }
-        // Behind the last batch there must be space for a mark, or it could not be recorded as durable.
-        let room = segment::batch_bytes(payload.len() - segment::HEADER_BYTES) + segment::batch_bytes(0);
-        if self.end.offset + room > self.head.length {
-            self.rotate(room)?;
-        }
-        self.write(payload, last)?;
+        self.write_batch(records, log.last)?;
+
+        self.log = log;
         self.records_end = self.end;
-        (self.last, self.terms, self.hard_state, self.snapshot) = (last, terms, hard_state, snapshot);
-        self.head.last_index = self.head.last_index.max(highest);
-        self.keep_uncommitted(records.iter().filter_map(|record| match record {
-            Record::Entry(entry) => Some(entry),
-            _ => None,
-        }));
-        // The leader's commit index shows that this log lacks entries that the member has acknowledged. The hard state stays in
-        // the WAL, so that the next start is refused, too.
-        if self.hard_state.commit > self.last.0 {
+        self.head.last_index = self.head.last_index.max(highest_added);
+        self.keep_uncommitted(records.iter().filter_map(Record::entry));
+
+        // A leader's commit index above the last entry shows that this WAL lacks entries that the member has
+        // acknowledged. The hard state is made durable, so that the next start is refused, too.
+        let acknowledged = self.log.hard_state.commit;
+        let last = self.log.last_index();
+        if acknowledged > last {
             self.sync()?;
-            self.say_durable()?;
-            return Err(Fatal::Outdated { acknowledged: self.hard_state.commit, last: self.last.0 }.into());
+            self.vouch()?;
+            return Err(Fatal::Outdated { acknowledged, last }.into());
         }
         Ok(())
     }
 
-    /// Writes one batch to the current segment, which has space for it.
-    fn write(&mut self, mut buffer: Vec<u8>, last: (Index, Term)) -> Result<(), Error> {
-        let (at, durable, previous) = (self.end, self.durable, self.chain);
-        let boot = self.boot;
-        let header = segment::finish(&mut buffer, Header { boot, at, last, durable, previous, ..Header::default() });
-        self.dirty = true;
-        if let Err(error) = self.file.write_at(&buffer, at.offset) {
+    /// Writes one batch to the head, which has space for it. `last` is the log's last entry after the batch.
+    fn write_batch(&mut self, records: &[Record], last: (Index, Term)) -> Result<(), Error> {
+        let mut buffer = segment::begin(None, records);
+        let header = segment::finish(&mut buffer, self.next_header(self.end, last));
+        debug_assert!(header.batch_bytes() <= self.free_bytes(), "a batch does not lengthen its file");
+
+        // Even a failed write may have changed the file.
+        self.is_dirty = true;
+        if let Err(error) = self.file.write_at(&buffer, header.at.offset) {
             return Err(self.full_or_poison("write WAL", error));
         }
-        self.end = header.end();
-        self.chain = header.chain;
-        self.vouched = durable;
-        self.logged += header.batch_bytes();
-        note_bytes(&mut self.notes, last.0, self.logged);
+
+        self.advance_past(&header);
+        self.logged_bytes.add(header.batch_bytes(), header.last_index());
         Ok(())
     }
 
-    /// Continues in a new segment with at least `room` free bytes.
-    pub(super) fn rotate(&mut self, room: u64) -> Result<(), Error> {
-        // Only the newest segment may contain bytes that are not durable. Otherwise a torn tail could be hidden below an intact
-        // segment.
+    /// The header of the next batch, for [`segment::finish`].
+    fn next_header(&self, at: Position, last: (Index, Term)) -> Header {
+        debug_assert!(self.vouched <= self.durable && self.durable <= at, "a batch vouches only for earlier ones");
+        Header { boot: self.boot, at, last, durable: self.durable, previous: self.chain, ..Header::default() }
+    }
+
+    /// Moves the end of the WAL behind a batch that was written.
+    fn advance_past(&mut self, header: &Header) {
+        self.end = header.end();
+        self.chain = header.chain;
+        self.vouched = header.durable;
+    }
+
+    /// Continues in a new segment with at least `free_bytes` behind its first batch.
+    pub(super) fn rotate(&mut self, free_bytes: u64) -> Result<(), Error> {
+        // Only the head may contain bytes that are not durable. Otherwise an intact segment could follow a torn tail.
         self.sync()?;
-        let base = self.end;
+
+        // The first batch repeats snapshot and hard state, so that the older segments can be trimmed.
+        let mut records = Vec::new();
+        if let Some((index, term)) = self.log.snapshot {
+            records.push(Record::Snapshot { index, term });
+        }
+        records.push(Record::HardState(self.log.hard_state));
+        let first_batch_bytes = segment::batch_bytes(Start::ENCODED_BYTES + segment::payload_bytes(&records));
+
         let id = self.next_segment;
-        let snapshot = self.snapshot.map(|(index, term)| Record::Snapshot { index, term });
-        let records: Vec<_> = snapshot.into_iter().chain([Record::HardState(self.hard_state)]).collect();
-        let payload = Start::ENCODED_BYTES + records.iter().map(Record::encoded_bytes).sum::<usize>();
-        let path = self.path(&segment::name(id));
-        let (file, length) = self.next_file(&path, segment::batch_bytes(payload) + room)?;
-        // The number is not used again: the file may contain bytes of a failed attempt.
+        assert!(id > self.head.id, "segment numbers ascend");
+        let path = self.segment_path(id);
+        let (file, length) = self.next_file(&path, first_batch_bytes + free_bytes)?;
+        // The number is used up even if a later step fails, since the file may then contain bytes of this attempt.
         self.next_segment += 1;
-        // The name must be durable before the first byte. Otherwise the file could reappear under its old name, with bytes that
-        // are valid for a reused number.
+
+        // The name must be durable before the first byte is written. Otherwise the file could reappear under its old
+        // name, with bytes that are valid for a reused number.
         if let Err(error) = self.disk.sync_dir(&self.dir) {
             return Err(self.poison("sync WAL directory", error).into());
         }
-        let mut buffer = segment::begin(payload);
-        Start { base, length }.encode(&mut buffer);
-        records.iter().for_each(|record| record.encode(&mut buffer));
-        let (durable, previous, boot) = (self.durable, self.chain, self.boot);
-        let at = Position { segment: id, offset: 0 };
-        let header =
-            segment::finish(&mut buffer, Header { boot, at, last: self.last, durable, previous, ..Header::default() });
+
+        let base = self.end;
+        let mut buffer = segment::begin(Some(Start { base, length }), &records);
+        let header = segment::finish(&mut buffer, self.next_header(Position::start_of(id), self.log.last));
         if let Err(error) = file.write_at(&buffer, 0) {
             let error = self.full_or_poison("write a new segment", error);
             // Recovery ignores a segment without a first batch. The removal only frees the space.
-            clean_up(&self.disk, &path);
+            files::remove(&self.disk, &path);
             return Err(error);
         }
+
         self.older.push_back(Segment { end: base.offset, ..self.head });
-        self.head = Segment { id, length, last_index: 0, end: u64::MAX };
+        self.head = Segment { id, length, last_index: 0, end: OPEN_END };
         self.file = file;
-        self.end = header.end();
+        self.advance_past(&header);
         self.records_end = self.end;
-        self.chain = header.chain;
-        self.vouched = durable;
-        self.dirty = true;
-        self.logged += header.batch_bytes();
+        self.is_dirty = true;
+        self.logged_bytes.add_overhead(header.batch_bytes());
+
         self.reserve.grow();
         self.fill_reserve()?;
         Ok(())
     }
 
-    /// Makes the next segment's file with at least `needed` bytes, from the reserve or new. On a disk without space for a whole
-    /// segment, the file is just long enough.
-    fn next_file(&mut self, path: &str, needed: u64) -> Result<(D::File, u64), Error> {
-        match self.reserve.take(&self.disk, path, needed) {
-            Err(error) => return Err(self.full_or_poison("recycle a segment", error)),
-            Ok(Some(length)) => {
-                let opened = self.disk.open(path);
-                let file = opened.map_err(|error| self.full_or_poison("open a segment", error))?;
-                // A spare file that was truncated is replaced: recovery would refuse a segment that is too short.
-                if file.len().is_ok_and(|found| found >= length) {
-                    return Ok((file, length));
-                }
+    /// Provides the next segment's file at `path`, from the reserve or new. Returns it with its length.
+    fn next_file(&mut self, path: &str, length_min: u64) -> Result<(D::File, u64), Error> {
+        let spare = self.reserve.take(&self.disk, path, length_min);
+        if let Some(length) = spare.map_err(|error| self.full_or_poison("recycle a segment", error))? {
+            let file = self.disk.open(path).map_err(|error| self.full_or_poison("open a segment", error))?;
+
+            // A spare file that was truncated is replaced, since recovery would refuse a segment that is too short.
+            if file.len().is_ok_and(|actual_length| actual_length >= length) {
+                return Ok((file, length));
             }
-            Ok(None) => {}
         }
-        let mut length = needed.max(self.reserve.segment_bytes());
-        let made = match create(&self.disk, path, length) {
-            Err(error) if disk::is_full(&error) && needed < length => {
-                length = needed;
-                create(&self.disk, path, length)
-            }
-            made => made,
-        };
-        made.map(|file| (file, length)).map_err(|error| self.full_or_poison("open a new segment", error))
+
+        // On a disk without space for a whole segment, the file is just long enough.
+        let mut length = length_min.max(self.reserve.segment_bytes());
+        let mut created = files::create(&self.disk, path, length);
+        if created.as_ref().is_err_and(disk::is_full) && length_min < length {
+            length = length_min;
+            created = files::create(&self.disk, path, length);
+        }
+
+        let file = created.map_err(|error| self.full_or_poison("open a new segment", error))?;
+        Ok((file, length))
     }
 
     /// Allocates files for future segments, as far as the disk has space.
@@ -284,17 +298,19 @@ impl<D: Disk> Wal<D> {
         self.reserve.fill(&self.disk, &self.dir).map_err(|error| self.poison("allocate a segment", error))
     }
 
-    fn path(&self, name: &str) -> String {
-        disk::join(&self.dir, name)
+    /// The bytes that are left in the head.
+    fn free_bytes(&self) -> u64 {
+        self.head.length - self.end.offset
     }
 
+    pub(super) fn segment_path(&self, id: u64) -> String {
+        disk::join(&self.dir, &segment::name(id))
+    }
+
+    /// Fails if the WAL is poisoned.
     pub(super) fn check_usable(&self) -> Result<(), Fatal> {
-        match &self.failed {
-            None => Ok(()),
-            Some(why) => {
-                Err(Fatal::Io { context: "use a WAL that failed before".into(), source: io::Error::other(why.clone()) })
-            }
-        }
+        let Some(failure) = &self.failure else { return Ok(()) };
+        Err(Fatal::Io { context: "use a WAL that failed before".into(), source: io::Error::other(failure.clone()) })
     }
 
     fn full_or_poison(&mut self, context: &str, error: io::Error) -> Error {
@@ -302,32 +318,19 @@ impl<D: Disk> Wal<D> {
     }
 
     fn poison(&mut self, context: &str, source: io::Error) -> Fatal {
-        self.failed = Some(format!("{context}: {source}"));
+        self.failure = Some(format!("{context}: {source}"));
         Fatal::Io { context: context.into(), source }
     }
 }
 
-/// Notes the term of a new last entry.
-pub(super) fn note_term(terms: &mut Vec<(Index, Term)>, index: Index, term: Term) {
-    terms.truncate(terms.partition_point(|(first, _)| *first < index));
-    if terms.last().is_none_or(|(_, last)| *last != term) {
-        terms.push((index, term));
+/// How many of the first `records` fit into one batch. A record that is too large for any gets a batch of its own.
+fn count_for_one_batch(records: &[Record]) -> usize {
+    let mut bytes = 0;
+    for (count, record) in records.iter().enumerate() {
+        bytes += record.encoded_bytes();
+        if bytes > limits::WAL_BATCH_BYTES_MAX {
+            return count.max(1);
+        }
     }
-}
-
-/// The term of an entry at or below the last; `None` below the first one.
-fn term_at(terms: &[(Index, Term)], index: Index) -> Option<Term> {
-    let after = terms.partition_point(|(first, _)| *first <= index);
-    after.checked_sub(1).map(|place| terms[place].1)
-}
-
-/// Notes the number of bytes up to an entry, if the last note is old enough.
-pub(super) fn note_bytes(notes: &mut VecDeque<(Index, u64)>, index: Index, logged: u64) {
-    // Replaced entries lose their notes, so that the indexes ascend.
-    while notes.back().is_some_and(|(noted, _)| *noted > index) {
-        notes.pop_back();
-    }
-    if notes.back().is_none_or(|(_, noted)| logged - noted >= limits::WAL_NOTE_BYTES) {
-        notes.push_back((index, logged));
-    }
+    records.len()
 }

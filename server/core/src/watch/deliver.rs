@@ -4,10 +4,10 @@
 //! for the hub's index. [`WatchHub::catch_up`] reads up to the cursor, for a small group of lagging watchers. A watcher
 //! whose stream runs out of room lags from the first revision that it has missed.
 
+use super::history_slice::{Match, MissingValues, Slice, SliceQuery};
 use super::hub::{Out, WatchHub};
-use super::interval::Index;
-use super::load::{HistoryLoad, Loaded};
-use super::slice::{Match, MissingValues, Slice, SliceQuery};
+use super::interval_index::Index;
+use super::load_values::{HistoryLoad, Loaded};
 use super::watcher::{Slot, Watcher};
 use crate::limits::{WATCH_GROUP_MAX, WATCH_GROUP_PER_STREAM_MAX};
 use crate::mvcc::Mvcc;
@@ -269,6 +269,9 @@ impl WatchHub {
         if !batch.is_empty() {
             self.send_events(slot, header_revision.unwrap_or(batch_revision), &batch, out);
         }
+
+        let watcher = self.watchers.get_mut(slot);
+        watcher.heard_revision = watcher.heard_revision.max(batch_revision);
         missed
     }
 

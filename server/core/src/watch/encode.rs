@@ -7,7 +7,7 @@
 
 use crate::limits::WATCH_MESSAGE_OVERHEAD_BYTES;
 use crate::mvcc::{Change, Item, Mvcc};
-use crate::record::{Fields, Record};
+use crate::types::record::{Fields, Record};
 use bytes::{BufMut, Bytes, BytesMut};
 use mechi_proto::etcdserverpb as pb;
 use prost::Message;

@@ -3,12 +3,12 @@
 //! [`WatchHub::feed`] only records an input, and needs no access to the state. [`WatchHub::settle`] reads the state,
 //! and so runs under a lock that apply also needs. Each call therefore does only a bounded piece of each kind of work.
 
+use super::early_progress::Prompts;
 use super::encode::{Header, Prefixes, WatchMessage};
 use super::filter::{DUPLICATE_ID, EMPTY_RANGE, Filter, refusal};
-use super::interval::Index;
-use super::load::{Load, Loads};
+use super::interval_index::Index;
+use super::load_values::{Load, Loads};
 use super::progress::ProgressTimers;
-use super::prompt::Prompts;
 use super::stream::{Stream, StreamId};
 use super::watcher::{NO_WATCH_ID, Slot, Watcher, Watchers};
 use crate::auth::users::Auth;
@@ -384,7 +384,7 @@ impl WatchHub {
             turn: None,
             awaited_round: None,
             is_quiet: true,
-            prompted_revision: 0,
+            heard_revision: next_revision - 1,
         });
         Ok(())
     }

@@ -24,13 +24,13 @@ mod watcher;
 mod filter;
 mod stream;
 mod deliver;
-mod slice;
-mod interval;
+mod history_slice;
+mod interval_index;
 mod encode;
-mod ring;
-mod load;
+mod catch_up_order;
+mod load_values;
 mod progress;
-mod prompt;
+mod early_progress;
 
 #[cfg(test)]
 mod script;
@@ -39,9 +39,9 @@ mod simulate;
 #[cfg(test)]
 mod testing;
 
+pub use early_progress::prompting_key;
 pub use encode::{Header, WatchMessage};
 pub use filter::refusal;
 pub use hub::{Config, Counters, Input, Out, WatchHub};
-pub use load::Load;
-pub use prompt::prompting_key;
+pub use load_values::Load;
 pub use stream::StreamId;

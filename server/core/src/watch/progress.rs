@@ -5,8 +5,9 @@
 //!
 //! - *Periodic*: to each watcher with `progress_notify` that has got no event for a whole interval.
 //! - *Requested*: one for a whole stream, as soon as all its watchers are synced.
-//! - *Prompted*: see `prompt`.
+//! - *Early*: see `early_progress`.
 
+use super::early_progress::EagerPeriod;
 use super::hub::{Out, WatchHub};
 use super::stream::{Stream, StreamId};
 use super::watcher::NO_WATCH_ID;
@@ -95,7 +96,9 @@ impl WatchHub {
 
         let wants_notifications = stream.progress_due.is_some();
         if wants_notifications {
-            self.prompts.make_eager(stream_id, self.timers.now);
+            let period = EagerPeriod::after(stream.eager_period, self.timers.now);
+            stream.eager_period = Some(period);
+            self.prompts.make_eager(stream_id, period);
         }
     }
 
@@ -114,6 +117,7 @@ impl WatchHub {
                 continue;
             }
 
+            stream.notified_revision = cursor;
             stream.progress_requests = stream.progress_requests.and_then(|requests| requests.left_after(cursor));
             if stream.progress_requests.is_none() {
                 self.awaiting_progress.remove(&stream_id);
@@ -134,6 +138,7 @@ impl WatchHub {
                 let was_quiet = std::mem::replace(&mut watcher.is_quiet, true);
                 let watch_id = watcher.watch_id;
                 if was_quiet && watcher.takes_progress(self.cursor) && self.has_room(stream_id) {
+                    self.watchers.get_mut(slot).heard_revision = self.cursor;
                     self.send_progress(stream_id, watch_id, out);
                 }
             }

@@ -8,6 +8,7 @@
 //! Many blocked streams would together still hold much memory. So the bound of each stream shrinks once the total is
 //! too large. Clients that do read then still make progress, with smaller responses.
 
+use super::early_progress::EagerPeriod;
 use super::encode::WatchMessage;
 use super::hub::{Out, WatchHub};
 use super::progress::ProgressRequests;
@@ -48,6 +49,10 @@ pub(super) struct Stream {
     pub(super) gates: BTreeSet<(i64, Slot)>,
     /// Its unanswered progress requests.
     pub(super) progress_requests: Option<ProgressRequests>,
+    /// The revision of its last notification for all watchers.
+    pub(super) notified_revision: i64,
+    /// What its last progress request has earned; `None` before the first.
+    pub(super) eager_period: Option<EagerPeriod>,
     /// When its next periodic notifications are due; `None` if no watcher has asked for them.
     pub(super) progress_due: Option<MonoMillis>,
 }

@@ -45,8 +45,8 @@ pub(super) struct Watcher {
 
     /// Whether it has got no event in the current progress interval.
     pub(super) is_quiet: bool,
-    /// The revision of its last prompted notification.
-    pub(super) prompted_revision: i64,
+    /// The revision of its last event or of its last notification; at first, the one before its start.
+    pub(super) heard_revision: i64,
 }
 
 impl Watcher {

@@ -1,14 +1,15 @@
 //! Several replicas in one thread, with a network, disks and state machines that the test drives step by step.
 
 use mechi_core::command::{decode, encode};
-use mechi_core::conf::{AppliedChange, ConfChange, Configuration, Step};
 use mechi_core::effect::{Answer, Effect};
-use mechi_core::entry::LogTail;
-use mechi_core::entry::{Entry, HardState};
+use mechi_core::input::Room;
 use mechi_core::input::{Ticket, Token};
+use mechi_core::member::replica::Replica;
+use mechi_core::membership::{AppliedChange, ConfChange, Configuration, Step};
 use mechi_core::raft::ReplicaConfig;
 use mechi_core::raft::decode_change;
-use mechi_core::replica::Replica;
+use mechi_core::types::entry::LogTail;
+use mechi_core::types::entry::{Entry, HardState};
 use mechi_core::types::{Index, MemberId, MonoMillis, Term};
 use mechi_core::wal::record::Record;
 use mechi_proto::etcdserverpb::PutRequest;
@@ -173,6 +174,12 @@ impl Net {
     /// Tells a member that it has a new snapshot.
     pub(crate) fn snapshot_made(&mut self, id: u64, index: Index, term: Term) {
         self.replica(id).snapshot_made(index, term);
+    }
+
+    /// Lets a member's keeper report that it is short of room, or that it has room again.
+    pub(crate) fn set_short(&mut self, id: u64, is_short: bool) {
+        let short = Room { growth: 0, is_short: true, usable: 1, ..Room::default() };
+        self.replica(id).set_room(if is_short { short } else { Room::default() });
     }
 
     /// Tells a member what became of a snapshot that it offered.

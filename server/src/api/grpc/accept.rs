@@ -1,11 +1,13 @@
-//! Which HTTP/2 requests are gRPC calls; all others are refused as grpc-go's server refuses them.
+//! Decides whether an HTTP/2 request is a gRPC call. Any other request is refused as grpc-go's server refuses it.
 
 use crate::api::grpc::status::Status;
 use http::{HeaderMap, HeaderValue, Method, header};
 
 /// Checks that a request is a gRPC call, before it is routed.
 ///
-/// - Errors: another content type, or another method than POST.
+/// # Errors
+///
+/// The content type is not gRPC's, or the method is not POST.
 pub fn check(method: &Method, headers: &HeaderMap) -> Result<(), Status> {
     let content_type = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
     if !is_grpc(content_type) {
@@ -17,9 +19,10 @@ pub fn check(method: &Method, headers: &HeaderMap) -> Result<(), Status> {
     Ok(())
 }
 
+/// Accepts `application/grpc`, also with a suffix such as `+proto` or with parameters.
 fn is_grpc(content_type: &[u8]) -> bool {
-    let subtype = content_type.strip_prefix(b"application/grpc");
-    subtype.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+    let Some(rest) = content_type.strip_prefix(b"application/grpc") else { return false };
+    matches!(rest.first(), None | Some(b'+' | b';'))
 }
 
 #[cfg(test)]

@@ -1,28 +1,35 @@
 //! The Auth service: users, roles, permissions and logins.
+//!
+//! Changes go through the log. A password is hashed before that, so no log entry holds one.
 
-use crate::api::grpc::Session;
-use crate::api::grpc::kv::unexpected;
-use crate::api::grpc::status::Status;
+use crate::api::grpc::session::Session;
+use crate::api::grpc::status::{Code, Status};
+use crate::auth::password_queue::Applicant;
 use crate::auth::secret::Secret;
-use crate::auth::turns::Applicant;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use mechi_core::auth::access::Accesses;
+use mechi_core::limits::AUTH_BYTES_MAX;
 use mechi_core::outcome::{Error, Response};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::command::Request;
 
-/// Defines a method that changes users or roles through the log. Its answer is only a header.
-macro_rules! changes {
-    ($($(#[$doc:meta])* $name:ident: $command:ident($request:ident) -> $answer:ident;)+) => {
-        $($(#[$doc])*
-        pub async fn $name(session: Session, request: pb::$request) -> Result<pb::$answer, Status> {
-            Ok(pb::$answer { header: change(&session, Request::$command(request)).await? })
-        })+
+/// Defines handlers that propose their request as it is, and respond with only a header.
+///
+/// Each line has the form `handler: Command(RequestMessage) -> ResponseMessage;`.
+macro_rules! change_handlers {
+    ($($(#[$doc:meta])* $handler:ident: $command:ident($request:ident) -> $response:ident;)+) => {
+        $(
+            $(#[$doc])*
+            pub async fn $handler(session: Session, request: pb::$request) -> Result<pb::$response, Status> {
+                let header = propose_change(&session, Request::$command(request)).await?;
+                Ok(pb::$response { header })
+            }
+        )+
     };
 }
 
-changes! {
+change_handlers! {
     /// `Auth.AuthEnable`.
     enable: AuthEnable(AuthEnableRequest) -> AuthEnableResponse;
     /// `Auth.AuthDisable`.
@@ -43,45 +50,64 @@ changes! {
     role_revoke_permission: RoleRevokePermission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse;
 }
 
-async fn change(session: &Session, request: Request) -> Result<Option<pb::ResponseHeader>, Status> {
-    match session.propose(request).await? {
+/// Proposes a change of users or roles, and returns the header of its response.
+async fn propose_change(session: &Session, request: Request) -> Result<Option<pb::ResponseHeader>, Status> {
+    match session.propose(request).await.map_err(reword_no_space)? {
         Response::Auth(mut header) => {
-            session.fill(&mut header);
+            session.fill_header(&mut header);
             Ok(header)
         }
-        other => Err(unexpected("change of users", &other)),
+        other => Err(Status::unexpected_response("change of users", &other)),
     }
 }
 
-/// `Auth.UserAdd`: the log gets the password's hash.
+/// Replaces the text of `NoSpace`, which would send operators to compact and defragment. Users and roles do not count
+/// against the store's quota, so here the error means that they have reached their own limit.
+fn reword_no_space(status: Status) -> Status {
+    if status.text() != Error::NoSpace.to_string() {
+        return status;
+    }
+
+    let mib = AUTH_BYTES_MAX >> 20;
+    let text = format!("users and roles would exceed their limit of {mib} MiB: delete users, roles or permissions");
+    Status::new(Code::ResourceExhausted, text)
+}
+
+/// `Auth.UserAdd`.
 pub async fn user_add(
     session: Session,
     mut request: pb::AuthUserAddRequest,
 ) -> Result<pb::AuthUserAddResponse, Status> {
     let password = Secret::new(std::mem::take(&mut request.password));
-    request.hashed_password = match request.options.unwrap_or_default().no_password {
-        true => String::new(),
-        false => hashed(&session, &request, &request.name, password).await?,
+    request.hashed_password = if request.options.unwrap_or_default().no_password {
+        String::new()
+    } else {
+        hash_password(&session, &request, &request.name, password).await?
     };
-    Ok(pb::AuthUserAddResponse { header: change(&session, Request::UserAdd(request)).await? })
+
+    let header = propose_change(&session, Request::UserAdd(request)).await?;
+    Ok(pb::AuthUserAddResponse { header })
 }
 
-/// `Auth.UserChangePassword`: takes a password, or its hash in base64 as etcd does. With neither, the user can no longer
-/// log in with a password.
+/// `Auth.UserChangePassword`. As in etcd, the request has a password, or a password's hash in base64. With neither, the
+/// user can no longer log in with a password.
 pub async fn user_change_password(
     session: Session,
     mut request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Status> {
     let password = Secret::new(std::mem::take(&mut request.password));
-    request.hashed_password = match password.expose().is_empty() {
-        true => decoded(&request.hashed_password)?,
-        false => hashed(&session, &request, &request.name, password).await?,
+    request.hashed_password = if password.expose().is_empty() {
+        decode_hash(&request.hashed_password)?
+    } else {
+        hash_password(&session, &request, &request.name, password).await?
     };
-    let header = change(&session, Request::UserChangePassword(request)).await?;
+
+    let header = propose_change(&session, Request::UserChangePassword(request)).await?;
     Ok(pb::AuthUserChangePasswordResponse { header })
 }
 
-async fn hashed(
+/// Hashes the new password of `user`, if the caller is permitted to send `request`.
+async fn hash_password(
     session: &Session,
     request: &impl Accesses,
     user: &str,
@@ -90,13 +116,14 @@ async fn hashed(
     session.server.member.hash_password(&session.caller, request, applicant(session, user), password).await
 }
 
+/// Describes this call to the queue in which passwords wait to be hashed or verified.
 fn applicant<'a>(session: &Session, user: &'a str) -> Applicant<'a> {
     Applicant { address: session.origin.address, user, request_bytes: session.request_bytes }
 }
 
-fn decoded(hash: &str) -> Result<String, Error> {
-    let hash = BASE64_STANDARD.decode(hash).ok().and_then(|hash| String::from_utf8(hash).ok());
-    hash.ok_or(Error::NoPasswordUser)
+fn decode_hash(encoded: &str) -> Result<String, Error> {
+    let hash = BASE64_STANDARD.decode(encoded).map_err(|_| Error::NoPasswordUser)?;
+    String::from_utf8(hash).map_err(|_| Error::NoPasswordUser)
 }
 
 /// `Auth.Authenticate`.
@@ -106,47 +133,51 @@ pub async fn authenticate(
 ) -> Result<pb::AuthenticateResponse, Status> {
     let pb::AuthenticateRequest { name, password } = request;
     let token = session.server.member.log_in(applicant(&session, &name), Secret::new(password)).await?;
+
     let mut response = pb::AuthenticateResponse { header: None, token };
-    session.fill(&mut response.header);
+    session.fill_header(&mut response.header);
     Ok(response)
 }
 
 /// `Auth.AuthStatus`.
 pub async fn status(session: Session, request: pb::AuthStatusRequest) -> Result<pb::AuthStatusResponse, Status> {
-    let read =
-        session.server.member.read_users(&session.caller, &request, |auth| Ok((auth.is_enabled(), auth.revision())));
-    let (header, (enabled, auth_revision)) = read.await?;
+    let member = &session.server.member;
+    let (header, (enabled, auth_revision)) =
+        member.read_users(&session.caller, &request, |auth| Ok((auth.is_enabled(), auth.revision()))).await?;
     Ok(pb::AuthStatusResponse { header, enabled, auth_revision })
 }
 
 /// `Auth.UserGet`.
 pub async fn user_get(session: Session, request: pb::AuthUserGetRequest) -> Result<pb::AuthUserGetResponse, Status> {
-    let read = session.server.member.read_users(&session.caller, &request, |auth| {
-        auth.users().get(&request.name).map(|user| user.record.roles.clone()).ok_or(Error::UserNotFound)
-    });
-    let (header, roles) = read.await?;
+    let member = &session.server.member;
+    let (header, roles) = member
+        .read_users(&session.caller, &request, |auth| {
+            let user = auth.users().get(&request.name).ok_or(Error::UserNotFound)?;
+            Ok(user.record.roles.clone())
+        })
+        .await?;
     Ok(pb::AuthUserGetResponse { header, roles })
 }
 
 /// `Auth.UserList`.
 pub async fn user_list(session: Session, request: pb::AuthUserListRequest) -> Result<pb::AuthUserListResponse, Status> {
-    let read =
-        session.server.member.read_users(&session.caller, &request, |auth| Ok(auth.users().keys().cloned().collect()));
-    let (header, users) = read.await?;
+    let member = &session.server.member;
+    let (header, users) =
+        member.read_users(&session.caller, &request, |auth| Ok(auth.users().keys().cloned().collect())).await?;
     Ok(pb::AuthUserListResponse { header, users })
 }
 
 /// `Auth.RoleGet`.
 pub async fn role_get(session: Session, request: pb::AuthRoleGetRequest) -> Result<pb::AuthRoleGetResponse, Status> {
-    let read = session.server.member.read_users(&session.caller, &request, |auth| auth.permissions(&request.role));
-    let (header, perm) = read.await?;
+    let member = &session.server.member;
+    let (header, perm) = member.read_users(&session.caller, &request, |auth| auth.permissions(&request.role)).await?;
     Ok(pb::AuthRoleGetResponse { header, perm })
 }
 
 /// `Auth.RoleList`.
 pub async fn role_list(session: Session, request: pb::AuthRoleListRequest) -> Result<pb::AuthRoleListResponse, Status> {
-    let read =
-        session.server.member.read_users(&session.caller, &request, |auth| Ok(auth.roles().keys().cloned().collect()));
-    let (header, roles) = read.await?;
+    let member = &session.server.member;
+    let (header, roles) =
+        member.read_users(&session.caller, &request, |auth| Ok(auth.roles().keys().cloned().collect())).await?;
     Ok(pb::AuthRoleListResponse { header, roles })
 }

@@ -1,314 +1,390 @@
-//! Runs one call: reads the request, calls the handler, sends the answer.
+//! Runs one call: reads and checks the request, runs the handler, and sends the response.
 //!
-//! Handlers are plain async functions from a request message to an answer message or a [`Status`]; they know neither
-//! HTTP nor this file, so that a hot method can be given another transport.
+//! A handler is a plain async function from a request message to a response or a [`Status`], and knows nothing of
+//! HTTP/2. [`Call`] has one method for each form of handler. The handler's first argument, `Ctx`, is the [`Session`],
+//! or only the [`Server`] if the handler needs no user.
+//!
+//! The connection's task polls the frequent unary calls itself. So their futures must stay small, and slow work, such
+//! as encoding a long response or reading a list, moves to a task of its own.
 
-use crate::api::grpc::answer::{self, Answer, Ended, Pieces};
+use crate::admission::response_budget::Charge;
 use crate::api::grpc::frame::{self, Body, Messages};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
 use crate::api::grpc::metadata::{Kind, Metadata};
 use crate::api::grpc::origin::Origin;
-use crate::api::grpc::range_body::{self, Piece};
-use crate::api::grpc::slow::{Answered, Watched};
+use crate::api::grpc::range_body::{self, Encoded};
+use crate::api::grpc::response::{self, Failure, Interruption, Outflow, Pieces, Prepared, Responder};
+use crate::api::grpc::server::Server;
+use crate::api::grpc::session::Session;
+use crate::api::grpc::slow_requests::{ResponseSummary, TimedRequest};
 use crate::api::grpc::status::{Code, Status};
-use crate::api::grpc::{Server, Session};
-use crate::member::handle::RangeReply;
+use crate::api::grpc::windowed_range;
+use crate::auth::Credentials;
+use crate::member::handle::{Kvs, RangeReply};
 use crate::traffic::{Cost, Folders};
-use crate::unsent::Charge;
+use bytes::Bytes;
 use futures_util::{FutureExt, TryFutureExt};
 use http::HeaderMap;
 use mechi_core::auth::Caller;
 use mechi_core::auth::access::{Accesses, Checked};
 use mechi_core::outcome::Error;
-use mechi_proto::etcdserverpb::{RangeRequest, SnapshotRequest};
+use mechi_proto::etcdserverpb::{RangeRequest, RangeResponse, SnapshotRequest};
 use prost::Message;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// A call whose method is known, not yet read.
+/// A call whose request has not been read yet.
 pub struct Call {
     server: Arc<Server>,
     headers: HeaderMap,
     body: Body,
-    answer: Answer,
+    responder: Responder,
     origin: Arc<Origin>,
 }
 
 impl Call {
-    /// Takes the request of a known method.
-    pub fn new(server: Arc<Server>, headers: HeaderMap, body: Body, answer: Answer, origin: Arc<Origin>) -> Self {
-        Self { server, headers, body, answer, origin }
+    /// Makes a call from the two sides of an HTTP/2 stream.
+    pub fn new(server: Arc<Server>, headers: HeaderMap, body: Body, responder: Responder, origin: Arc<Origin>) -> Self {
+        Self { server, headers, body, responder, origin }
     }
 
-    /// Ends the call before it is read.
+    /// Refuses the call without reading its request, and logs the refusal.
     pub fn refuse(self, status: &Status) {
-        self.answer.refuse(status);
+        self.origin.log_refusal(status);
+        self.responder.refuse(status);
     }
 
-    /// Runs a method with one message each way.
-    pub fn unary<S, Q, A, H, F>(self, handler: H) -> impl Future<Output = ()>
+    /// Runs a method with one request and one response.
+    pub fn unary<Ctx, Req, Resp, H, F>(self, handler: H) -> impl Future<Output = ()>
     where
-        S: From<Session>,
-        Q: Message + Default + Accesses,
-        A: Message + 'static,
-        H: FnOnce(S, Q) -> F,
-        F: Future<Output = Result<A, Status>>,
+        Ctx: From<Session>,
+        Req: Message + Default + Accesses,
+        Resp: Message + 'static,
+        H: FnOnce(Ctx, Req) -> F,
+        F: Future<Output = Result<Resp, Status>>,
     {
-        self.charged(|session: S, request| handler(session, request).map_ok(|answer| (answer, None)))
+        self.charged(|ctx: Ctx, request| handler(ctx, request).map_ok(|response| Prepared { response, charge: None }))
     }
 
-    /// Like [`Call::unary`], for a handler that may have charged its answer to the outbox already.
-    pub async fn charged<S, Q, A, H, F>(self, handler: H)
+    /// Like [`Call::unary`], for a handler that may itself charge its response to the budget of unsent responses.
+    pub async fn charged<Ctx, Req, Resp, H, F>(self, handler: H)
     where
-        S: From<Session>,
-        Q: Message + Default + Accesses,
-        A: Message + 'static,
-        H: FnOnce(S, Q) -> F,
-        F: Future<Output = Result<(A, Option<Charge>), Status>>,
+        Ctx: From<Session>,
+        Req: Message + Default + Accesses,
+        Resp: Message + 'static,
+        H: FnOnce(Ctx, Req) -> F,
+        F: Future<Output = Result<Prepared<Resp>, Status>>,
     {
-        let Some((session, request, mut asked)) = self.read().await else { return };
+        let Some((session, request, mut call)) = self.begin_unary::<Req>().await else { return };
+
         let work = pin!(handler(session.into(), request));
-        let done = asked.answer.unless_over(asked.deadline, work).await;
-        let bytes = asked.note(done.as_ref(), |(answer, _)| Answered::message(answer)) as usize;
-        match done {
-            None => {}
-            Some(Err(status)) => asked.answer.refuse(&status),
-            Some(Ok((answer, charge))) => match charge.or_else(|| asked.origin.outbox.try_charge(bytes)) {
-                Some(charge) if bytes <= SHARED_TASK_BYTES_MAX => asked.message(&answer, charge),
-                // Encoding a long message is slow, so it gets its own task.
-                charge => drop(tokio::spawn(asked.message_with_room(answer, bytes, charge))),
-            },
+        let result = call.responder.wait_for(call.deadline, work).await;
+        let response_bytes = call.record(&result, ResponseSummary::of_message) as usize;
+
+        match result {
+            Ok(prepared) => call.send_message(prepared, response_bytes),
+            Err(failure) => call.responder.fail(failure),
         }
     }
 
-    /// Runs `KV.Range`. One key is answered by the task that runs this, more by a task of their own.
+    /// Runs `KV.Range`. The current task reads a single key, and a list gets a task of its own.
     pub async fn range<H, F>(self, handler: H)
     where
         H: FnOnce(Session, RangeRequest) -> F,
-        F: Future<Output = Result<(RangeReply, Charge), Status>> + Send + 'static,
+        F: Future<Output = Result<Prepared<RangeReply>, Status>> + Send + 'static,
     {
-        let Some((session, request, asked)) = self.read::<RangeRequest>().await else { return };
+        let Some((session, request, call)) = self.begin_unary::<RangeRequest>().await else { return };
+
         if request.range_end.is_empty() {
-            asked.range(pin!(handler(session, request))).await;
+            call.finish_range(pin!(handler(session, request))).await;
         } else {
-            tokio::spawn(asked.range(handler(session, request)));
+            tokio::spawn(call.finish_range(handler(session, request)));
         }
     }
 
-    /// Runs a method with one request and a stream of answers, each a frame in wire form.
-    pub async fn server_stream<S, Q, H, F>(self, handler: H)
+    /// Runs a method with one request and a stream of responses, which the handler returns in wire form.
+    pub async fn server_stream<Ctx, Req, Resp, H, F>(self, handler: H)
     where
-        S: From<Session>,
-        Q: Message + Default + Accesses,
-        H: FnOnce(S, Q) -> F,
-        F: Future<Output = Result<Pieces, Status>>,
+        Ctx: From<Session>,
+        Req: Message + Default + Accesses,
+        Resp: Into<Outflow>,
+        H: FnOnce(Ctx, Req) -> F,
+        F: Future<Output = Result<Resp, Status>>,
     {
-        let one = async |mut session: Session, mut messages: Messages| {
+        let check_and_handle = async |mut session: Session, mut messages: Messages| {
             let (request, _) = messages.only().await?;
-            if Q::CHECKED != Checked::Never {
+            if Req::CHECKED != Checked::Never {
                 session.caller = session.identify().await?;
             }
             session.server.member.check_arrival(&session.caller, &request)?;
             handler(session.into(), request).await
         };
-        self.streaming(Kind::ServerStream, one).await;
+        self.run_stream(Kind::ServerStream, check_and_handle).await;
     }
 
-    /// Runs `Maintenance.Snapshot`.
+    /// Runs `Maintenance.Snapshot`: like [`Call::server_stream`], but a token that is only for backups suffices.
     pub async fn backup<H, F>(self, handler: H)
     where
         H: FnOnce(Arc<Server>, SnapshotRequest) -> F,
         F: Future<Output = Result<Pieces, Status>>,
     {
-        let one = async |session: Session, mut messages: Messages| {
+        let check_and_handle = async |session: Session, mut messages: Messages| {
             let (request, _) = messages.only::<SnapshotRequest>().await?;
             let caller = session.identify_for_backup().await?;
             session.server.member.check_arrival(&caller, &request)?;
             handler(session.server, request).await
         };
-        self.streaming(Kind::ServerStream, one).await;
+        self.run_stream(Kind::ServerStream, check_and_handle).await;
     }
 
-    /// Runs a method with a stream each way.
-    ///
-    /// The handler checks each message that it reads.
+    /// Runs a method with a stream each way. The handler must identify the user for each request that it reads.
     pub async fn bidi_stream<H, F>(self, handler: H)
     where
         H: FnOnce(Session, Messages) -> F,
         F: Future<Output = Result<Pieces, Status>>,
     {
-        self.streaming(Kind::BidiStream, handler).await;
+        self.run_stream(Kind::BidiStream, handler).await;
     }
 
-    /// Reads the one message, then checks the headers and the user, in grpc-go's order; `None` if the call is over
-    /// already.
-    async fn read<Q: Message + Default + Accesses>(mut self) -> Option<(Session, Q, Asked)> {
-        let metadata = match Metadata::read(&self.headers, Instant::now) {
-            Ok(metadata) => metadata,
-            Err(status) => {
-                self.origin.log_refusal(&status);
-                self.answer.refuse(&status);
+    /// Receives the request of a unary call. Returns the handler's two arguments, and the rest of the call.
+    ///
+    /// Returns `None` if the call is over, because it was refused or its client has canceled it.
+    async fn begin_unary<Req: Message + Default + Accesses>(mut self) -> Option<(Session, Req, UnaryCall)> {
+        let received = receive::<Req>(&self.server, &self.origin, self.headers, self.body, &mut self.responder).await;
+        let Received { request, encoded, caller, credentials, deadline } = match received {
+            Ok(received) => received,
+            Err(failure) => {
+                self.responder.fail(failure);
                 return None;
             }
         };
-        let bytes_max = self.server.options.message_bytes_max();
-        let mut messages = Messages::new(Kind::Unary, &self.headers, self.body, bytes_max)
-            .counted_by(self.answer.method().cloned(), self.origin.clone());
-        let member = &self.server.member;
-        let is_checked = Q::CHECKED != Checked::Never && member.enforces_permissions();
-        let credentials = is_checked.then(|| self.origin.credentials(&self.headers));
-        drop(self.headers);
-        let request = self.answer.unless_over(metadata.deadline, pin!(messages.only())).await?;
-        let request = request.and_then(|request| metadata.check(Kind::Unary, member).map(|()| request));
-        let caller = match &credentials {
-            Some(credentials) if request.is_ok() => {
-                let mut identified = pin!(member.identify(credentials).err_into::<Status>());
-                match identified.as_mut().now_or_never() {
-                    Some(caller) => caller,
-                    // An unknown token waits for a read point. A reset or the deadline must end that wait.
-                    None => Box::pin(self.answer.unless_over(metadata.deadline, identified)).await?,
-                }
-            }
-            _ => Ok(Caller::Anonymous),
+
+        let session = Session {
+            server: self.server.clone(),
+            caller: caller.clone(),
+            credentials,
+            origin: self.origin.clone(),
+            request_bytes: encoded.len(),
         };
-        let permitted = request.and_then(|(request, message)| {
-            let caller = self.server.admit(self.origin.address, caller?, Q::CHECKED)?;
-            member.check_arrival(&caller, &request)?;
-            Ok((caller, request, message))
-        });
-        match permitted {
-            Ok((caller, request, message)) => {
-                let request_bytes = message.len();
-                let watched = Watched::begin(self.answer.method(), message, self.origin.address);
-                let deadline = metadata.deadline;
-                let account = (caller.clone(), Folders::of(&request));
-                let (server, origin, answer) = (self.server, self.origin, self.answer);
-                let session =
-                    Session { server: server.clone(), caller, credentials, origin: origin.clone(), request_bytes };
-                Some((session, request, Asked { server, origin, deadline, answer, watched, account }))
-            }
-            Err(status) => {
-                self.answer.refuse(&status);
-                None
-            }
-        }
+        let timed_request = TimedRequest::begin(self.responder.method(), encoded, self.origin.address);
+        let call = UnaryCall {
+            server: self.server,
+            origin: self.origin,
+            deadline,
+            responder: self.responder,
+            timed_request,
+            caller,
+            folders: Folders::of(&request),
+        };
+        Some((session, request, call))
     }
 
-    async fn streaming<H, F>(self, kind: Kind, handler: H)
+    /// Checks the headers of a streaming call, runs its handler, and sends the stream that the handler returns.
+    async fn run_stream<Resp, H, F>(self, kind: Kind, handler: H)
     where
+        Resp: Into<Outflow>,
         H: FnOnce(Session, Messages) -> F,
-        F: Future<Output = Result<Pieces, Status>>,
+        F: Future<Output = Result<Resp, Status>>,
     {
-        let Self { server, headers, body, mut answer, origin } = self;
-        let method = answer.method().cloned();
-        let started = async move {
+        let Self { server, headers, body, mut responder, origin } = self;
+        let method = responder.method().cloned();
+
+        let start = async move {
             let metadata = Metadata::read(&headers, Instant::now).inspect_err(|status| origin.log_refusal(status))?;
             metadata.check(kind, &server.member)?;
+
             let messages = Messages::new(kind, &headers, body, server.options.message_bytes_max())
                 .counted_by(method, origin.clone());
-            // A stream may live for days, and its metadata may take megabytes.
             let credentials = Some(origin.credentials(&headers));
+            // A stream may live for days, and its headers may take megabytes.
             drop(headers);
+
             let session = Session { server, caller: Caller::Anonymous, credentials, origin, request_bytes: 0 };
-            let mut ended: Ended = Box::pin(ended(session.server.clone(), metadata));
-            let pieces = tokio::select! {
+            let mut interruption: Interruption = Box::pin(wait_for_interruption(session.server.clone(), metadata));
+            let outflow: Outflow = tokio::select! {
                 biased;
-                pieces = handler(session, messages) => pieces?,
-                status = &mut ended => return Err(status),
+                responses = handler(session, messages) => responses?.into(),
+                status = &mut interruption => return Err(status),
             };
-            Ok((pieces, ended))
+            Ok((outflow, interruption))
         };
-        match answer.unless_over(None, pin!(started)).await {
-            None => {}
-            // A new task frees the much larger future that has started the stream.
-            Some(Ok((pieces, ended))) => drop(tokio::spawn(answer.stream(pieces, Some(ended)))),
-            Some(Err(status)) => answer.refuse(&status),
+
+        // No deadline is passed here, because the interruption includes it.
+        match responder.wait_for(None, pin!(start)).await {
+            Ok((outflow, interruption)) => {
+                // A new task sends the stream, so that the much larger future of this task is freed.
+                tokio::spawn(responder.send_stream(outflow, Some(interruption)));
+            }
+            Err(failure) => responder.fail(failure),
         }
     }
 }
 
-/// A call whose one message was read and whose headers were checked.
-struct Asked {
+/// The request of a unary call, after it has passed the checks on arrival.
+struct Received<Req> {
+    request: Req,
+    /// The request in wire form.
+    encoded: Bytes,
+    caller: Caller,
+    credentials: Option<Arc<Credentials>>,
+    deadline: Option<Instant>,
+}
+
+/// Reads the one message of a unary call, and then checks the headers and the user. That is grpc-go's order, so a
+/// request with several faults gets the same error as from etcd.
+async fn receive<Req: Message + Default + Accesses>(
+    server: &Server,
+    origin: &Arc<Origin>,
+    headers: HeaderMap,
+    body: Body,
+    responder: &mut Responder,
+) -> Result<Received<Req>, Failure> {
+    let member = &server.member;
+    let metadata = Metadata::read(&headers, Instant::now).inspect_err(|status| origin.log_refusal(status))?;
+    let mut messages = Messages::new(Kind::Unary, &headers, body, server.options.message_bytes_max())
+        .counted_by(responder.method().cloned(), origin.clone());
+    let needs_user = Req::CHECKED != Checked::Never && member.enforces_permissions();
+    let credentials = if needs_user { Some(origin.credentials(&headers)) } else { None };
+    drop(headers);
+
+    let (request, encoded) = responder.wait_for(metadata.deadline, pin!(messages.only::<Req>())).await?;
+    metadata.check(Kind::Unary, member)?;
+
+    let caller = match &credentials {
+        Some(credentials) => {
+            let mut identifying = pin!(member.identify(credentials).err_into::<Status>());
+            match identifying.as_mut().now_or_never() {
+                Some(identified) => identified?,
+                // For an unknown token, the member first catches up. A reset or the deadline must end that wait.
+                None => Box::pin(responder.wait_for(metadata.deadline, identifying)).await?,
+            }
+        }
+        None => Caller::Anonymous,
+    };
+    let caller = server.admit(origin.address, caller, Req::CHECKED)?;
+    member.check_arrival(&caller, &request)?;
+
+    Ok(Received { request, encoded, caller, credentials, deadline: metadata.deadline })
+}
+
+/// A unary call from the start of its handler on: it records the call, and sends the response.
+struct UnaryCall {
     server: Arc<Server>,
     origin: Arc<Origin>,
     deadline: Option<Instant>,
-    answer: Answer,
-    watched: Watched,
-    /// Where its cost is accounted.
-    account: (Caller, Folders),
+    responder: Responder,
+    timed_request: TimedRequest,
+    /// The user under whom the traffic statistics record the call.
+    caller: Caller,
+    /// The key prefixes under which the traffic statistics record the call.
+    folders: Folders,
 }
 
-impl Asked {
-    /// Counts the time that the handler took, and logs the request if that was long. `done` is `None` if the client has
-    /// given up; `answered` summarizes the response. Returns the response's bytes.
-    fn note<T>(&self, done: Option<&Result<T, Status>>, answered: impl FnOnce(&T) -> Answered) -> u64 {
-        let answer = done.and_then(|done| done.as_ref().ok()).map(answered).unwrap_or_default();
-        let Some(method) = self.answer.method() else { return answer.bytes };
-        let took = self.watched.elapsed();
-        let code = match done {
-            Some(Ok(_)) => Code::Ok,
-            Some(Err(status)) => status.code(),
-            None => Code::Cancelled,
+impl UnaryCall {
+    /// Records the handler's result in the metrics, the log of slow requests and the traffic statistics. Returns the
+    /// size of the response.
+    fn record<T>(&self, result: &Result<Prepared<T>, Failure>, summarize: impl FnOnce(&T) -> ResponseSummary) -> u64 {
+        let (code, summary) = match result {
+            Ok(prepared) => (Code::Ok, summarize(&prepared.response)),
+            Err(Failure::Status(status)) => (status.code(), ResponseSummary::default()),
+            Err(Failure::Canceled) => (Code::Cancelled, ResponseSummary::default()),
         };
+        let Some(method) = self.responder.method() else { return summary.bytes };
+
+        let took = self.timed_request.elapsed();
         method.took(took, code as i32);
         if method.is_slow(took) || tracing::enabled!(tracing::Level::DEBUG) {
-            self.watched.log(method, took, answer);
+            self.timed_request.log(method, took, summary);
         }
-        // Locks and elections wait for other clients, which is no load.
-        let micros = if method.path().starts_with("/v3") { 0 } else { took.as_micros() as u64 };
-        let (caller, folders) = &self.account;
-        let cost = Cost { requests: 1, bytes: self.watched.bytes as u64 + answer.bytes, micros };
-        self.server.member.traffic().record(&self.origin.named, caller, folders, cost);
-        answer.bytes
+
+        // The time of a lock or an election is spent waiting for other clients, and is no load.
+        let is_lock_or_election = method.path().starts_with("/v3");
+        let micros = if is_lock_or_election { 0 } else { took.as_micros() as u64 };
+        let cost = Cost { requests: 1, bytes: self.timed_request.bytes as u64 + summary.bytes, micros };
+        self.server.member.traffic().record(&self.origin.traffic_address, &self.caller, &self.folders, cost);
+
+        summary.bytes
     }
 
-    /// The answer may be too big to be built: it streams then under the client's flow control.
-    async fn range(mut self, work: impl Future<Output = Result<(RangeReply, Charge), Status>>) {
-        let done = self.answer.unless_over(self.deadline, pin!(work)).await;
-        self.note(done.as_ref(), |(reply, _)| Answered::range(reply));
-        let Some(done) = done else { return };
-        let member = &self.server.member;
-        match done.and_then(|(reply, charge)| Ok((range_body::message(member.header(reply.revision), reply)?, charge)))
-        {
-            Ok((Piece::Whole(message), charge)) => self.answer.message(message, charge),
-            Ok((Piece::Stream(pieces), charge)) => {
-                tokio::spawn(self.answer.stream(answer::charged(pieces, charge), None));
+    /// Sends a response of `bytes`. If it is slow to encode or must wait for room in the budget, a new task sends it.
+    fn send_message<Resp: Message + 'static>(self, prepared: Prepared<Resp>, bytes: usize) {
+        let Prepared { response, charge } = prepared;
+        match charge.or_else(|| self.origin.outbox.try_charge(bytes)) {
+            Some(charge) if bytes <= SHARED_TASK_BYTES_MAX => self.encode_and_send(&response, charge),
+            charge => {
+                tokio::spawn(self.send_when_charged(response, bytes, charge));
             }
-            Err(status) => self.answer.refuse(&status),
         }
     }
 
-    fn message(self, message: &impl Message, charge: Charge) {
-        match frame::encode(message) {
-            Ok(message) => self.answer.message(message, charge),
-            Err(status) => self.answer.refuse(&status),
-        }
-    }
-
-    /// Encodes a message of `bytes` once it has its charge. Until then it shares its values with the store.
-    async fn message_with_room(mut self, message: impl Message, bytes: usize, charge: Option<Charge>) {
+    /// Waits for a charge if there is none yet, and only then encodes the response. Until it is encoded, the response
+    /// shares its values with the store.
+    async fn send_when_charged(mut self, response: impl Message, bytes: usize, charge: Option<Charge>) {
         let outbox = self.origin.outbox.clone();
         let charged = match charge {
-            Some(charge) => Some(Ok(charge)),
-            None => self.answer.unless_over(self.deadline, pin!(outbox.charge(bytes).map(Ok))).await,
+            Some(charge) => Ok(charge),
+            None => self.responder.wait_for(self.deadline, pin!(outbox.charge(bytes).map(Ok))).await,
         };
+
         match charged {
-            None => {}
-            Some(Ok(charge)) => self.message(&message, charge),
-            Some(Err(status)) => self.answer.refuse(&status),
+            Ok(charge) => self.encode_and_send(&response, charge),
+            Err(failure) => self.responder.fail(failure),
+        }
+    }
+
+    fn encode_and_send(self, response: &impl Message, charge: Charge) {
+        match frame::encode(response) {
+            Ok(encoded) => self.responder.send_message(encoded, charge),
+            Err(status) => self.responder.refuse(&status),
+        }
+    }
+
+    /// Waits for the handler of `KV.Range`, records the call, and sends the response.
+    async fn finish_range(mut self, work: impl Future<Output = Result<Prepared<RangeReply>, Status>>) {
+        let result = self.responder.wait_for(self.deadline, pin!(work)).await;
+        self.record(&result, ResponseSummary::of_range);
+
+        match result {
+            Ok(Prepared { response, charge }) => self.send_range(response, charge),
+            Err(failure) => self.responder.fail(failure),
+        }
+    }
+
+    /// Sends a range: in one buffer if its key-values are in memory, and otherwise as the client reads.
+    fn send_range(self, reply: RangeReply, charge: Option<Charge>) {
+        let header = self.server.member.header(reply.revision);
+        let outflow = match (reply, charge) {
+            // The budget had no room, so the range may hold no more than the client's window takes at once.
+            (RangeReply { kvs: Kvs::Lazy(reader), more, count, .. }, None) => {
+                let other_fields = RangeResponse { header: Some(header), kvs: Vec::new(), more, count };
+                windowed_range::range(reader, other_fields, self.origin.outbox.clone())
+            }
+            (reply, charge) => match range_body::encode(header, reply) {
+                Ok(Encoded::Whole(message)) => return self.responder.send_message(message, charge.unwrap_or_default()),
+                Ok(Encoded::Streamed(pieces)) => Ok(response::charged(pieces, charge.unwrap_or_default()).into()),
+                Err(status) => Err(status),
+            },
+        };
+
+        match outflow {
+            Ok(outflow) => {
+                tokio::spawn(self.responder.send_stream(outflow, None));
+            }
+            Err(status) => self.responder.refuse(&status),
         }
     }
 }
 
-/// Resolves when a stream must end whatever its handler does.
-async fn ended(server: Arc<Server>, metadata: Metadata) -> Status {
+/// Waits until a stream must end, whatever its handler does, and returns the status that ends it.
+async fn wait_for_interruption(server: Arc<Server>, metadata: Metadata) -> Status {
     let deadline = async {
         match metadata.deadline {
             Some(deadline) => tokio::time::sleep_until(deadline.into()).await,
             None => std::future::pending().await,
         }
     };
+
     tokio::select! {
         biased;
         () = server.member.stopping() => Error::Stopped.into(),

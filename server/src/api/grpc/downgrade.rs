@@ -1,54 +1,71 @@
-//! `Maintenance.Downgrade`. Its versions are feature levels.
+//! `Maintenance.Downgrade`. Where etcd's request and response have a version, Mechi's have a feature level.
 
-use super::Session;
+use super::session::Session;
 use super::status::{Code, Status};
 use crate::member::handle::MemberHandle;
-use mechi_core::feature;
+use mechi_core::feature_level;
 use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction};
 use mechi_proto::mechipb::{Downgrade, FeatureLevel, command::Request};
 
-/// Validates, enables or cancels a downgrade. The answer has the level before the call.
+/// Validates, enables or cancels a downgrade. The response has the cluster's level from before the call.
 pub async fn downgrade(session: Session, request: pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Status> {
     let action = DowngradeAction::try_from(request.action)
-        .map_err(|_| Status::unknown_choice("downgrade action", request.action))?;
+        .map_err(|_| Status::unknown_enum_value("downgrade action", request.action))?;
+
     let member = &session.server.member;
     member.linearize().await?;
-    let current = member.level().number;
-    let command = match action {
-        DowngradeAction::Validate => target(member, &request.version).map(|_| None)?,
-        DowngradeAction::Enable => Some(Request::Downgrade(Downgrade { level: target(member, &request.version)? })),
-        DowngradeAction::Cancel if current == feature::LEVEL => return Err(refused("no inflight downgrade job")),
-        DowngradeAction::Cancel => Some(Request::FeatureLevel(FeatureLevel { level: feature::LEVEL })),
-    };
-    if let Some(command) = command {
-        session.propose(command).await?;
+    let level_before = member.level().number;
+
+    match action {
+        DowngradeAction::Validate => {
+            check_target(member, &request.version)?;
+        }
+        DowngradeAction::Enable => {
+            let level = check_target(member, &request.version)?;
+            session.propose(Request::Downgrade(Downgrade { level })).await?;
+        }
+        DowngradeAction::Cancel => {
+            if level_before == feature_level::LEVEL {
+                return Err(failed_precondition("no inflight downgrade job"));
+            }
+            session.propose(Request::FeatureLevel(FeatureLevel { level: feature_level::LEVEL })).await?;
+        }
     }
-    Ok(pb::DowngradeResponse { header: Some(member.header(0)), version: current.to_string() })
+
+    Ok(pb::DowngradeResponse { header: Some(member.header(0)), version: level_before.to_string() })
 }
 
-/// Reads the target level, and checks that the cluster can go there.
-fn target(member: &MemberHandle, version: &str) -> Result<u32, Status> {
+/// Parses `version` as a feature level, and checks that the cluster can go down to it.
+fn check_target(member: &MemberHandle, version: &str) -> Result<u32, Status> {
     let current = member.level();
     if current.is_lowered {
-        return Err(refused("cluster has a downgrade job in progress"));
+        return Err(failed_precondition("cluster has a downgrade job in progress"));
     }
-    if current.number < feature::DOWNGRADE {
+    if current.number < feature_level::DOWNGRADE {
         return Err(Error::NotCapable.into());
     }
-    let Some(level) = version.parse().ok().filter(|level| *level < current.number) else {
-        // clientv3 knows an error by its exact text.
-        let is_version = !version.is_empty() && version.split('.').all(|part| part.parse::<u64>().is_ok());
-        let text =
-            if is_version { "invalid downgrade target version" } else { "wrong downgrade target version format" };
-        return Err(Status::new(Code::InvalidArgument, format!("etcdserver: {text}")));
+
+    let level = match version.parse::<u32>() {
+        Ok(level) if level < current.number => level,
+        _ => return Err(invalid_target(version)),
     };
     match member.downgrade_obstacle(level) {
-        Some(obstacle) => Err(refused(&format!("the cluster cannot go to feature level {level}: {obstacle}"))),
+        Some(obstacle) => {
+            Err(failed_precondition(&format!("the cluster cannot go to feature level {level}: {obstacle}")))
+        }
         None => Ok(level),
     }
 }
 
-fn refused(why: &str) -> Status {
+/// The error for a `version` that is not a lower level. The texts are etcd's, because clientv3 matches on them.
+fn invalid_target(version: &str) -> Status {
+    let is_well_formed = version.split('.').all(|part| part.parse::<u64>().is_ok());
+    let text =
+        if is_well_formed { "invalid downgrade target version" } else { "wrong downgrade target version format" };
+    Status::new(Code::InvalidArgument, format!("etcdserver: {text}"))
+}
+
+fn failed_precondition(why: &str) -> Status {
     Status::new(Code::FailedPrecondition, format!("etcdserver: {why}"))
 }

@@ -1,9 +1,13 @@
-//! The Election service.
+//! The Election service, built on the queue of `lock_queue`.
+//!
+//! The oldest candidate is the election's leader, which has nothing to do with raft's. It *proclaims* a value by
+//! writing it to its key.
 
-use crate::api::grpc::answer::{End, Pieces};
-use crate::api::grpc::candidates::{self, Changes, Winner};
+use crate::api::grpc::lock_queue::{self, Changes, KeyRange, Winner};
+use crate::api::grpc::response::{End, Pieces};
+use crate::api::grpc::session::Session;
 use crate::api::grpc::status::{Code, Status};
-use crate::api::grpc::{Session, frame, kv};
+use crate::api::grpc::{frame, kv};
 use bytes::Bytes;
 use mechi_proto::etcdserverpb::{self as pb, request_op::Request as Op};
 use mechi_proto::mvccpb::event::EventType;
@@ -13,27 +17,34 @@ use mechi_proto::v3electionpb::{
 };
 use std::collections::VecDeque;
 
-/// `Election.Campaign`.
+/// `Election.Campaign`: waits until the client leads.
 pub async fn campaign(session: Session, request: CampaignRequest) -> Result<CampaignResponse, Status> {
     let CampaignRequest { name, lease, value } = request;
-    let Winner { header, key, create_revision: rev, lease } = candidates::win(session, &name, lease, value).await?;
-    Ok(CampaignResponse { header, leader: Some(LeaderKey { name, key, rev, lease }) })
+    let Winner { header, key, create_revision, lease } = lock_queue::win(session, &name, lease, value).await?;
+    Ok(CampaignResponse { header, leader: Some(LeaderKey { name, key, rev: create_revision, lease }) })
 }
 
-/// `Election.Proclaim`.
+/// `Election.Proclaim`: changes the leader's value.
 pub async fn proclaim(session: Session, request: ProclaimRequest) -> Result<ProclaimResponse, Status> {
-    let LeaderKey { key, rev, lease, .. } = required(request.leader)?;
+    let LeaderKey { key, rev: create_revision, lease, .. } = require_leader_key(request.leader)?;
     let put = pb::PutRequest { key: key.clone(), value: request.value, lease, ..Default::default() };
-    match kv::txn(session, candidates::if_created(&key, rev, Op::RequestPut(put))).await? {
-        done if done.succeeded => Ok(ProclaimResponse { header: done.header }),
-        _ => Err(Status::new(Code::Unknown, "election: not leader")),
+
+    let response = kv::txn(session, lock_queue::if_created_at(&key, create_revision, Op::RequestPut(put))).await?;
+    if !response.succeeded {
+        return Err(Status::new(Code::Unknown, "election: not leader"));
     }
+    Ok(ProclaimResponse { header: response.header })
 }
 
 /// `Election.Resign`.
 pub async fn resign(session: Session, request: ResignRequest) -> Result<ResignResponse, Status> {
-    let LeaderKey { key, rev, .. } = required(request.leader)?;
-    Ok(ResignResponse { header: kv::txn(session, candidates::removal(&key, rev)).await?.header })
+    let LeaderKey { key, rev: create_revision, .. } = require_leader_key(request.leader)?;
+    let response = kv::txn(session, lock_queue::remove_candidate(&key, create_revision)).await?;
+    Ok(ResignResponse { header: response.header })
+}
+
+fn require_leader_key(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
+    leader.ok_or_else(|| Status::new(Code::Unknown, r#""leader" field must be provided"#))
 }
 
 /// `Election.Leader`.
@@ -43,22 +54,34 @@ pub async fn leader(session: Session, request: LeaderRequest) -> Result<LeaderRe
     Ok(LeaderResponse { header: found.header, kv: Some(kv) })
 }
 
-/// `Election.Observe`: the leader, its proclamations, and then the next leader.
+/// Reads the leader's key-value. The result is empty if the election has no candidate.
+async fn read_leader(session: &Session, name: &[u8]) -> Result<pb::RangeResponse, Status> {
+    let success = vec![pb::RequestOp { request: Some(Op::RequestRange(lock_queue::find_oldest(name))) }];
+    let response = kv::txn(session.clone(), pb::TxnRequest { success, ..Default::default() }).await?;
+    Ok(lock_queue::range_of_txn(response))
+}
+
+/// `Election.Observe`: streams the leader and its proclamations, then the next leader, and so on.
 pub async fn observe(session: Session, LeaderRequest { name }: LeaderRequest) -> Result<Pieces, Status> {
-    let observer = Observer { session, name, leader: None, changes: None, ready: VecDeque::new() };
+    let observer = Observer { session, name, leader_key: None, changes: None, ready: VecDeque::new() };
     Ok(Box::pin(futures_util::stream::try_unfold(observer, async |mut observer| {
-        Ok::<_, End>(Some((frame::encode(&observer.next().await?)?, observer)))
+        let response = observer.next().await?;
+        Ok::<_, End>(Some((frame::encode(&response)?, observer)))
     })))
 }
 
+/// One stream of `Election.Observe`.
+///
+/// It reads the leader, and watches all candidates from that revision on. When the leader's key is deleted or the
+/// watch is canceled, it starts over.
 struct Observer {
     session: Session,
     name: Bytes,
-    /// The leader's key, if there is one.
-    leader: Option<Bytes>,
-    /// The changes of all candidates; `None` if the leader must be read.
+    /// `None` while the election has no candidate.
+    leader_key: Option<Bytes>,
+    /// The watch on all candidates; `None` if the leader must be read.
     changes: Option<Changes>,
-    /// The answers for one response of the watch.
+    /// The responses that have not been sent yet.
     ready: VecDeque<LeaderResponse>,
 }
 
@@ -68,46 +91,53 @@ impl Observer {
             if let Some(response) = self.ready.pop_front() {
                 return Ok(response);
             }
-            self.changes = match self.changes.take() {
-                None => Some(self.read().await?),
-                Some(mut changes) => self.follow(&mut changes).await?.then_some(changes),
-            };
+            match self.changes.take() {
+                None => self.read_and_watch().await?,
+                Some(changes) => self.follow(changes).await?,
+            }
         }
     }
 
-    async fn read(&mut self) -> Result<Changes, Status> {
-        self.session.refresh().await;
+    /// Reads the leader, and starts the watch.
+    async fn read_and_watch(&mut self) -> Result<(), Status> {
+        self.session.refresh_caller().await;
         let mut found = read_leader(&self.session, &self.name).await?;
-        self.leader = found.kvs.first().map(|kv| kv.key.clone());
-        self.ready.extend(found.kvs.pop().map(|kv| LeaderResponse { header: found.header, kv: Some(kv) }));
-        let all = candidates::oldest(&self.name);
-        Ok(Changes::after(&self.session, candidates::revision(&found), &[(all.key, all.range_end)]).await?)
+
+        self.leader_key = None;
+        if let Some(kv) = found.kvs.pop() {
+            self.leader_key = Some(kv.key.clone());
+            self.ready.push_back(LeaderResponse { header: found.header, kv: Some(kv) });
+        }
+
+        let candidates = [KeyRange::of_candidates(&self.name)];
+        let changes = Changes::after(&self.session, lock_queue::header_revision(&found), &candidates).await?;
+        self.changes = Some(changes);
+        Ok(())
     }
 
-    /// Takes the next events; returns whether the leader is still known.
-    async fn follow(&mut self, changes: &mut Changes) -> Result<bool, Status> {
-        let Some(events) = changes.next().await? else { return Ok(false) };
+    /// Waits for the next events, and makes a response of each write by the leader. Keeps the watch only if the leader
+    /// is still known afterwards.
+    async fn follow(&mut self, mut changes: Changes) -> Result<(), Status> {
+        let Some(events) = changes.next().await? else { return Ok(()) };
+
         for event in events {
-            let (kind, kv) = (event.r#type(), event.kv.unwrap_or_default());
-            // The first candidate of an empty election leads.
-            if *self.leader.get_or_insert_with(|| kv.key.clone()) != kv.key {
+            let is_deletion = event.r#type() == EventType::Delete;
+            let kv = event.kv.unwrap_or_default();
+
+            // In an election without a candidate, the first new one leads.
+            let leader_key = self.leader_key.get_or_insert_with(|| kv.key.clone());
+            if kv.key != *leader_key {
                 continue;
             }
-            if kind == EventType::Delete {
-                return Ok(false);
+            if is_deletion {
+                return Ok(());
             }
+
             let header = Some(self.session.server.member.header(kv.mod_revision));
             self.ready.push_back(LeaderResponse { header, kv: Some(kv) });
         }
-        Ok(true)
+
+        self.changes = Some(changes);
+        Ok(())
     }
-}
-
-async fn read_leader(session: &Session, name: &[u8]) -> Result<pb::RangeResponse, Status> {
-    let success = vec![pb::RequestOp { request: Some(Op::RequestRange(candidates::oldest(name))) }];
-    kv::txn(session.clone(), pb::TxnRequest { success, ..Default::default() }).await.map(candidates::range_in)
-}
-
-fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
-    leader.ok_or_else(|| Status::new(Code::Unknown, r#""leader" field must be provided"#))
 }

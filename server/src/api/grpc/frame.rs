@@ -1,12 +1,18 @@
-//! gRPC's framing: five bytes of flag and length before each message, read under a limit.
+//! gRPC's framing: reads the messages of a request, and frames those of a response.
+//!
+//! A *frame* is one message behind a prefix of five bytes: a flag for compression, and the message's length. HTTP/2
+//! may cut the frames of a request anywhere, so [`Messages`] joins their fragments.
+//!
+//! A client controls these bytes. So the length in a prefix is checked before the message is buffered, decompression
+//! stops at the same limit, and an incomplete frame counts against the member's budget for incomplete input.
 
-use crate::api::grpc::limits::ANSWER_BYTES_MAX;
+use crate::admission::request_budget::{Abandoned, CLIENTS, Unfinished};
+use crate::api::grpc::limits::RESPONSE_BYTES_MAX;
 use crate::api::grpc::metadata::{ENCODING, Kind};
 use crate::api::grpc::origin::Origin;
 use crate::api::grpc::status::Status;
 use crate::config::limits::UNFINISHED_SMALL_BYTES;
 use crate::telemetry::metrics::grpc::Method;
-use crate::unfinished::{Abandoned, CLIENTS, Unfinished};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::read::MultiGzDecoder;
 use h2::{Reason, RecvStream};
@@ -18,24 +24,27 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, k
 use std::io::Read;
 use std::sync::Arc;
 
-/// The prefix's flag of a message that is compressed.
+/// The flag in the prefix of a plain message.
+const UNCOMPRESSED: u8 = 0;
+
+/// The flag in the prefix of a compressed message.
 const COMPRESSED: u8 = 1;
 
-/// A request's bytes as they come.
+/// The source of a request's bytes.
 pub enum Body {
-    /// From a client.
+    /// A client's HTTP/2 stream.
     Stream(RecvStream),
     /// Chunks that are already in memory, from a test or a fuzzer.
     Chunks(std::collections::VecDeque<Bytes>),
 }
 
 impl Body {
-    /// Waits for the next bytes and releases their flow-control capacity; `None` at the end.
+    /// Waits for the next bytes, and releases their flow-control capacity. Returns `None` at the end.
     async fn next(&mut self) -> Option<Result<Bytes, h2::Error>> {
         match self {
             Self::Stream(stream) => match stream.data().await? {
                 Ok(data) => {
-                    // A stream that is closed meanwhile has given its window back.
+                    // An error is harmless: a stream that was closed meanwhile has given its window back.
                     let _ = stream.flow_control().release_capacity(data.len());
                     Some(Ok(data))
                 }
@@ -53,71 +62,78 @@ impl Body {
 /// A message that arrived in one piece is a slice of the connection's read buffer; only a fragmented one is copied.
 pub struct Messages {
     body: Body,
-    /// Read and not yet used.
+    /// The bytes that were received last, as far as they are not used yet.
     chunk: Bytes,
-    /// The beginning of a fragmented message, prefix included; empty between messages.
-    torn: BytesMut,
+    /// The beginning of a fragmented frame; empty between frames.
+    partial: BytesMut,
+    /// The limit of one message, both before and after decompression.
     bytes_max: usize,
-    /// The compression that a message marked as compressed has; only gzip is known.
+    /// The compression that the call's headers name. Only gzip is supported.
     encoding: Option<String>,
-    /// Error texts differ between unary and streaming calls.
-    streaming: bool,
+    /// grpc-go's error texts differ between unary and streaming calls.
+    is_streaming: bool,
     /// Whether the client may be silent between messages for as long as it likes.
     may_idle: bool,
+    /// Applies the deadline and the budget of incomplete input.
     unfinished: Unfinished,
-    /// Where messages are counted.
-    counted: Option<Arc<Method>>,
-    /// Where a call that is refused or given up is counted.
+    /// Counts the messages in the metrics.
+    method: Option<Arc<Method>>,
+    /// Logs refusals, and counts abandoned calls.
     origin: Option<Arc<Origin>>,
 }
 
 impl Messages {
-    /// Reads `body` under a limit of `bytes_max` per message, compressed and not; `headers` name the compression.
+    /// Reads `body`, with a limit of `bytes_max` for each message. `headers` name the compression.
     pub fn new(kind: Kind, headers: &HeaderMap, body: Body, bytes_max: usize) -> Self {
         let encoding = headers.get(ENCODING).and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let streaming = kind != Kind::Unary;
         Self {
             body,
             chunk: Bytes::new(),
-            torn: BytesMut::new(),
+            partial: BytesMut::new(),
             bytes_max,
             encoding,
-            streaming,
+            is_streaming: kind != Kind::Unary,
             may_idle: kind == Kind::BidiStream,
             unfinished: Unfinished::within(&CLIENTS),
-            counted: None,
+            method: None,
             origin: None,
         }
     }
 
-    /// Counts the messages that are read, and the call if it is given up.
+    /// Counts the messages in `method`, and reports a refused or abandoned call to `origin`.
     pub fn counted_by(self, method: Option<Arc<Method>>, origin: Arc<Origin>) -> Self {
-        Self { counted: method, origin: Some(origin), ..self }
+        Self { method, origin: Some(origin), ..self }
     }
 
-    /// Waits for the next message; `None` once the client has sent its last. Safe to drop and call again.
+    /// Waits for the next message. Returns `None` once the client has sent its last. This method is cancel safe.
     ///
-    /// - Errors: a message above the limit (before it is read or while it is unpacked), one of an unknown compression,
-    ///   a cut one, one that is given up before its end, a reset stream.
+    /// # Errors
+    ///
+    /// The message exceeds the limit, has an unknown compression, or is cut short. Or its rest does not arrive within
+    /// the bounds for incomplete input, or the stream is reset.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(message) = self.take().map_err(|status| self.refused(status))? {
+            if let Some(message) = self.take_message().map_err(|status| self.log_refusal(status))? {
                 self.unfinished.finish();
                 return Ok(Some(message));
             }
-            let data = match self.torn.len() {
-                0 if self.may_idle => Ok(self.body.next().await),
-                bytes => self.unfinished.wait_for(self.body.next(), bytes).await,
+
+            let waited = if self.may_idle && self.partial.is_empty() {
+                Ok(self.body.next().await)
+            } else {
+                self.unfinished.wait_for(self.body.next(), self.partial.len()).await
             };
-            match data.map_err(|why| self.abandon(why))? {
+            let received = waited.map_err(|why| self.abandon(why))?;
+
+            match received {
                 Some(Ok(data)) => {
-                    debug_assert!(self.chunk.is_empty(), "take() leaves nothing");
+                    debug_assert!(self.chunk.is_empty(), "take_message() has used up the last chunk");
                     self.chunk = data;
                 }
-                // The client reset the stream or its connection broke.
+                // The client has reset the stream, or its connection has broken.
                 Some(Err(_)) => return Err(Status::canceled()),
-                None if self.torn.is_empty() => return Ok(None),
-                None => return Err(self.refused(Status::cut_message(self.streaming))),
+                None if self.partial.is_empty() => return Ok(None),
+                None => return Err(self.log_refusal(Status::cut_message(self.is_streaming))),
             }
         }
     }
@@ -130,105 +146,125 @@ impl Messages {
         }
     }
 
-    /// Waits for the one message of a call that has one, and decodes it; gives its bytes too.
+    /// Waits for the only message of a call. Returns it both decoded and in wire form.
     pub async fn only<M: Message + Default + Accesses>(&mut self) -> Result<(M, Bytes), Status> {
-        let bytes = self.next().await?.ok_or_else(|| self.refused(Status::missing_message(self.streaming)))?;
-        Ok((self.parse(bytes.clone())?, bytes))
+        let Some(encoded) = self.next().await? else {
+            return Err(self.log_refusal(Status::missing_message(self.is_streaming)));
+        };
+        let message = self.parse(encoded.clone())?;
+        Ok((message, encoded))
     }
 
     fn parse<M: Message + Default>(&self, message: Bytes) -> Result<M, Status> {
-        M::decode(message).map_err(|_| self.refused(Status::malformed_message(self.streaming)))
+        M::decode(message).map_err(|_| self.log_refusal(Status::malformed_message(self.is_streaming)))
     }
 
-    fn refused(&self, status: Status) -> Status {
+    /// Logs `status` as the refusal of this call, and returns it.
+    fn log_refusal(&self, status: Status) -> Status {
         if let Some(origin) = &self.origin {
             origin.log_refusal(&status);
         }
         status
     }
 
+    /// Frees the incomplete frame, and returns the status that ends the call.
     fn abandon(&mut self, why: Abandoned) -> Status {
-        let is_small = std::mem::take(&mut self.torn).len() <= UNFINISHED_SMALL_BYTES;
-        if let Some(origin) = self.origin.as_ref().filter(|_| is_small) {
+        let is_small = self.partial.len() <= UNFINISHED_SMALL_BYTES;
+        self.partial = BytesMut::new();
+
+        if is_small && let Some(origin) = &self.origin {
             origin.count_abandoned();
         }
-        self.refused(why.into())
+        self.log_refusal(why.into())
     }
 
-    /// Takes a complete message from the received bytes, or moves all of them to `torn`.
-    fn take(&mut self) -> Result<Option<Bytes>, Status> {
+    /// Takes the next message from the received bytes. If it is incomplete, moves all of them to `partial`.
+    fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
         while !self.chunk.is_empty() {
-            if self.torn.is_empty()
-                && let Some(bytes) = self.length(&self.chunk)?
-                && self.chunk.len() - PREFIX_BYTES >= bytes
+            // A frame that lies within the chunk needs no copy.
+            if self.partial.is_empty()
+                && let Some(frame_bytes) = self.check_prefix(&self.chunk)?
+                && frame_bytes <= self.chunk.len()
             {
-                let frame = self.chunk.split_to(PREFIX_BYTES + bytes);
+                let frame = self.chunk.split_to(frame_bytes);
                 return self.unframe(frame).map(Some);
             }
-            let wanted = self.length(&self.torn)?.map_or(PREFIX_BYTES, |bytes| PREFIX_BYTES + bytes);
-            let taken = self.chunk.split_to(self.chunk.len().min(wanted - self.torn.len()));
-            self.torn.extend_from_slice(&taken);
-            if self.length(&self.torn)?.is_some_and(|bytes| self.torn.len() == PREFIX_BYTES + bytes) {
-                let frame = std::mem::take(&mut self.torn).freeze();
+
+            // Any other frame is gathered in `partial`: first its prefix, and then as much as the prefix announces.
+            let wanted_bytes = self.check_prefix(&self.partial)?.unwrap_or(PREFIX_BYTES);
+            let missing_bytes = wanted_bytes - self.partial.len();
+            let fragment = self.chunk.split_to(missing_bytes.min(self.chunk.len()));
+            self.partial.extend_from_slice(&fragment);
+
+            let is_complete = self.check_prefix(&self.partial)? == Some(self.partial.len());
+            if is_complete {
+                let frame = std::mem::take(&mut self.partial).freeze();
                 return self.unframe(frame).map(Some);
             }
         }
         Ok(None)
     }
 
-    /// The length in the prefix of a frame, once the prefix is whole.
-    fn length(&self, mut frame: &[u8]) -> Result<Option<usize>, Status> {
+    /// Checks the prefix at the start of `frame`, and returns the size of the whole frame, prefix included. Returns
+    /// `None` if the prefix is incomplete.
+    fn check_prefix(&self, mut frame: &[u8]) -> Result<Option<usize>, Status> {
         if frame.len() < PREFIX_BYTES {
             return Ok(None);
         }
-        let (flag, bytes) = (frame.get_u8(), frame.get_u32());
-        match flag {
-            0 => {}
+
+        match frame.get_u8() {
+            UNCOMPRESSED => {}
             COMPRESSED if self.encoding.as_deref() == Some("gzip") => {}
-            COMPRESSED => return Err(Status::compressed(self.encoding.as_deref())),
-            other => return Err(Status::bad_frame(other)),
+            COMPRESSED => return Err(Status::unsupported_compression(self.encoding.as_deref())),
+            flag => return Err(Status::unknown_frame_flag(flag)),
         }
-        if bytes as usize > self.bytes_max {
-            return Err(Status::message_too_large(u64::from(bytes), self.bytes_max as u64));
+
+        let message_bytes = frame.get_u32() as usize;
+        if message_bytes > self.bytes_max {
+            return Err(Status::message_too_large(message_bytes as u64, self.bytes_max as u64));
         }
-        Ok(Some(bytes as usize))
+        Ok(Some(PREFIX_BYTES + message_bytes))
     }
 
-    /// The message of a whole frame whose prefix was checked.
+    /// Returns the message of a complete frame whose prefix has been checked, and counts it in the metrics.
     fn unframe(&self, mut frame: Bytes) -> Result<Bytes, Status> {
-        let flag = frame.get_u8();
-        frame.advance(PREFIX_BYTES - 1);
-        if let Some(method) = &self.counted {
+        let is_compressed = frame[0] == COMPRESSED;
+        frame.advance(PREFIX_BYTES);
+
+        if let Some(method) = &self.method {
             method.received(frame.len());
         }
-        if flag == COMPRESSED { unpack(&frame, self.bytes_max) } else { Ok(frame) }
+        if is_compressed { decompress(&frame, self.bytes_max) } else { Ok(frame) }
     }
 }
 
 /// Decompresses gzip, and stops after `bytes_max + 1` bytes: a small message may be a decompression bomb.
 ///
-/// - Source: grpc-go `rpc_util.go`, `decompress`.
-fn unpack(packed: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
-    let mut unpacked = Vec::new();
-    let mut reader = MultiGzDecoder::new(packed).take(bytes_max as u64 + 1);
-    reader.read_to_end(&mut unpacked).map_err(|error| Status::malformed_gzip(&error))?;
-    if unpacked.len() > bytes_max {
-        return Err(Status::unpacked_too_large(bytes_max));
+/// grpc-go does the same in `decompress` of `rpc_util.go`.
+fn decompress(compressed: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
+    let mut message = Vec::new();
+    let mut reader = MultiGzDecoder::new(compressed).take(bytes_max as u64 + 1);
+    reader.read_to_end(&mut message).map_err(|error| Status::malformed_gzip(&error))?;
+
+    if message.len() > bytes_max {
+        return Err(Status::decompressed_too_large(bytes_max));
     }
-    Ok(unpacked.into())
+    Ok(message.into())
 }
 
-/// Writes the prefix of a message of `bytes` bytes.
+/// Writes the prefix of a message whose size is `bytes`.
 ///
-/// - Errors: a message that no client could take.
+/// # Errors
+///
+/// The message is larger than gRPC's clients accept.
 pub fn put_prefix(buffer: &mut impl BufMut, bytes: u64) -> Result<(), Status> {
     match u32::try_from(bytes) {
-        Ok(length) if bytes <= ANSWER_BYTES_MAX => {
-            buffer.put_u8(0);
+        Ok(length) if bytes <= RESPONSE_BYTES_MAX => {
+            buffer.put_u8(UNCOMPRESSED);
             buffer.put_u32(length);
             Ok(())
         }
-        _ => Err(Status::answer_too_large(bytes)),
+        _ => Err(Status::response_too_large(bytes)),
     }
 }
 
@@ -242,16 +278,20 @@ pub fn encode<M: Message>(message: &M) -> Result<Bytes, Status> {
     Ok(buffer.into())
 }
 
-/// Encodes a message with its prefix, and `bytes` as a field that the message leaves empty; so they are copied only once.
-pub fn encode_with(message: &impl Message, field: u32, bytes: &[u8]) -> Result<Bytes, Status> {
-    let head = key_len(field) + encoded_len_varint(bytes.len() as u64);
-    let length = message.encoded_len() + head + bytes.len();
-    let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + length);
-    put_prefix(&mut buffer, length as u64)?;
+/// Encodes a message with its prefix, and appends `value` as the field with the number `field`.
+///
+/// The message must leave that field empty. This copies a large value once, instead of first into the message.
+pub fn encode_with_field(message: &impl Message, field: u32, value: &[u8]) -> Result<Bytes, Status> {
+    let field_bytes = key_len(field) + encoded_len_varint(value.len() as u64) + value.len();
+    let message_bytes = message.encoded_len() + field_bytes;
+
+    let mut buffer = BytesMut::with_capacity(PREFIX_BYTES + message_bytes);
+    put_prefix(&mut buffer, message_bytes as u64)?;
     message.encode_raw(&mut buffer);
+
     encode_key(field, WireType::LengthDelimited, &mut buffer);
-    encode_varint(bytes.len() as u64, &mut buffer);
-    buffer.extend_from_slice(bytes);
+    encode_varint(value.len() as u64, &mut buffer);
+    buffer.extend_from_slice(value);
     Ok(buffer.freeze())
 }
 
@@ -366,7 +406,7 @@ mod tests {
         let cut = Bytes::copy_from_slice(&framed(b"hello")[..7]);
         for (streaming, code) in [(false, Code::Unknown), (true, Code::Internal)] {
             let mut messages = messages(vec![cut.clone()], 40);
-            messages.streaming = streaming;
+            messages.is_streaming = streaming;
             let refused = next(&mut messages).unwrap_err();
             assert_eq!((refused.code(), refused.text()), (code, "unexpected EOF"));
         }

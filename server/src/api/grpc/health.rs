@@ -1,32 +1,37 @@
-//! The standard gRPC health service; as with etcd, the empty name stands for the server as a whole.
+//! The standard gRPC health service. As with etcd, the empty service name stands for the whole server.
 
-use crate::api::grpc::answer::{End, Pieces};
+use crate::api::grpc::frame;
+use crate::api::grpc::response::{End, Pieces};
+use crate::api::grpc::server::Server;
 use crate::api::grpc::status::Status;
-use crate::api::grpc::{Server, frame};
 use futures_util::{StreamExt, stream};
 use mechi_proto::health::health_check_response::ServingStatus;
 use mechi_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use std::sync::Arc;
 
-/// A service that is known only to a member with `--insecure-peers`. `mechictl security status` asks for it.
+/// A service name that only a member with `--insecure-peers` knows. So `mechictl security status` detects that flag.
 const INSECURE_PEERS: &str = "mechi.v1.InsecurePeers";
 
 /// `Health.Check`.
 pub async fn check(server: Arc<Server>, request: HealthCheckRequest) -> Result<HealthCheckResponse, Status> {
-    match serving(&server, &request) {
+    match serving_status(&server, &request) {
         ServingStatus::Serving => Ok(response(ServingStatus::Serving)),
         _ => Err(Status::unknown_health_service()),
     }
 }
 
-/// `Health.Watch`: the state now, then silence until the server stops or the client leaves.
+/// `Health.Watch`: sends the current status, and then nothing until the server stops or the client leaves.
 pub async fn watch(server: Arc<Server>, request: HealthCheckRequest) -> Result<Pieces, Status> {
-    let now = frame::encode(&response(serving(&server, &request))).map_err(End::from);
-    Ok(Box::pin(stream::iter([now]).chain(stream::pending())))
+    let first = frame::encode(&response(serving_status(&server, &request))).map_err(End::from);
+    Ok(Box::pin(stream::iter([first]).chain(stream::pending())))
 }
 
-fn serving(server: &Server, request: &HealthCheckRequest) -> ServingStatus {
-    let is_known = request.service.is_empty() || (request.service == INSECURE_PEERS && server.options.insecure_peers);
+fn serving_status(server: &Server, request: &HealthCheckRequest) -> ServingStatus {
+    let is_known = match request.service.as_str() {
+        "" => true,
+        INSECURE_PEERS => server.options.insecure_peers,
+        _ => false,
+    };
     if is_known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown }
 }
 

@@ -1,15 +1,19 @@
-//! The KV service: checks a request, hands it to the member, completes the answer's header.
+//! The KV service. Each handler checks its request, passes it to the member, and completes the response's header.
+//!
+//! A *list* is a range with a `range_end`, as opposed to the read of a single key. A list can be far larger than the
+//! memory. So reads wait for their turn in the fair queues, and their responses are *charged* to the budget of unsent
+//! responses.
 
-use crate::api::grpc::answer::{self, End, Pieces};
+use crate::admission::fair_queue::{Class, Overload, Queues, Seats};
 use crate::api::grpc::limits::{CHUNK_BYTES, STREAM_FIRST_CHUNK_KEYS};
 use crate::api::grpc::range_body::{self, Chunks};
+use crate::api::grpc::response::{self, End, Outflow, Pieces, Prepared};
+use crate::api::grpc::session::Session;
 use crate::api::grpc::status::Status;
-use crate::api::grpc::{Session, frame};
+use crate::api::grpc::windowed_range;
 use crate::config::limits::SEND_BUFFER_BYTES;
-use crate::fairness::{Class, Overload, Queues, Seats};
 use crate::member::handle::{Kvs, RangeReply};
 use crate::traffic::{Cost, Folders};
-use crate::unsent::Charge;
 use bytes::{Bytes, BytesMut};
 use futures_util::{TryStreamExt, stream};
 use mechi_core::command;
@@ -18,49 +22,67 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mechi_proto::mechipb::command::Request;
 use prost::Message;
-use prost::encoding::{encode_varint, encoded_len_varint};
 use std::collections::VecDeque;
 use std::time::Instant;
 
-/// `KV.Range`; the answer's bytes are `range_body`'s.
-pub async fn range(session: Session, request: pb::RangeRequest) -> Result<(RangeReply, Charge), Status> {
+/// `KV.Range`. The caller encodes the reply: with `range_body` if it has a charge, and else with `windowed_range`.
+pub async fn range(session: Session, request: pb::RangeRequest) -> Result<Prepared<RangeReply>, Status> {
     charged_range(&session, &request, CHUNK_BYTES + SEND_BUFFER_BYTES).await
 }
 
-/// Reads a range once the connection has room for it. A list that is read as it is sent holds `lazy_bytes`.
-fn charged_range(
+/// Reads a range, and charges it if the connection has room. A reply without a charge holds no values.
+///
+/// `streaming_bytes` is the memory that a list holds if it is read while it is sent.
+async fn charged_range(
     session: &Session,
     request: &pb::RangeRequest,
-    lazy_bytes: usize,
-) -> impl Future<Output = Result<(RangeReply, Charge), Status>> {
-    let read = move || async move {
-        command::check_range(request)?;
-        let (queues, is_list) = (session.queues(), !request.range_end.is_empty());
-        let _seat = admit_read(&queues, is_list).await?;
-        Ok(session.server.member.range(&session.caller, request, is_list.then_some(&queues)).await?)
-    };
-    session.origin.outbox.read(read, move |reply| match &reply.kvs {
-        Kvs::Ready(_) => range_body::kvs_bytes(reply) as usize,
-        Kvs::Lazy(reader) => lazy_bytes.max(reader.mean_bytes()).min(reader.framed_bytes() as usize),
-    })
+    streaming_bytes: usize,
+) -> Result<Prepared<RangeReply>, Status> {
+    command::check_range(request)?;
+    let member = &session.server.member;
+
+    let is_list = !request.range_end.is_empty();
+    let queues = session.queues();
+    let _seat = admit_read(&queues, is_list).await?;
+    let list_queues = is_list.then_some(&queues);
+
+    // The block drops a reply that gets no charge, and with it the values, before the second read.
+    {
+        let reply = member.range(&session.caller, request, list_queues).await?;
+        let held_bytes = match &reply.kvs {
+            Kvs::Ready(kvs) => range_body::framed_bytes(kvs) as usize,
+            Kvs::Lazy(reader) => streaming_bytes.max(reader.mean_bytes()).min(reader.framed_bytes() as usize),
+        };
+        let charge = session.origin.outbox.try_charge_range(held_bytes);
+        let holds_values = matches!(reply.kvs, Kvs::Ready(_));
+        if charge.is_some() || !holds_values {
+            return Ok(Prepared { response: reply, charge });
+        }
+    }
+
+    // Read again, and leave the values in the store. The first read has waited for the read index already.
+    let reply = Box::pin(member.reads().range_lazily(&session.caller, request, list_queues)).await?;
+    Ok(Prepared { response: reply, charge: None })
 }
 
-/// Admits a read. A point read holds its seat until it is answered; a list takes seats later, slice by slice.
+/// Admits a read to the fair queues. The read of a single key gets a seat now. A list takes seats later, one for each
+/// slice that it reads.
 async fn admit_read(queues: &Queues, is_list: bool) -> Result<Option<Seats<'_>>, Overload> {
-    match is_list {
-        true => queues.check_room(Class::List).map(|()| None),
-        false => queues.admit(Class::PointRead, 1).await.map(Some),
+    if is_list {
+        queues.check_room(Class::List)?;
+        return Ok(None);
     }
+    queues.admit(Class::PointRead, 1).await.map(Some)
 }
 
 /// `KV.Put`.
 pub async fn put(session: Session, request: pb::PutRequest) -> Result<pb::PutResponse, Status> {
     match session.propose(Request::Put(request)).await? {
         Response::Put(mut response) => {
-            session.fill(&mut response.header);
+            session.fill_header(&mut response.header);
             Ok(response)
         }
-        other => Err(unexpected("put", &other)),
+        other => Err(Status::unexpected_response("put", &other)),
     }
 }
 
@@ -71,85 +93,99 @@ pub async fn delete_range(
 ) -> Result<pb::DeleteRangeResponse, Status> {
     match session.propose(Request::DeleteRange(request)).await? {
         Response::DeleteRange(mut response) => {
-            session.fill(&mut response.header);
+            session.fill_header(&mut response.header);
             Ok(response)
         }
-        other => Err(unexpected("delete", &other)),
+        other => Err(Status::unexpected_response("delete", &other)),
     }
 }
 
-/// `KV.Txn`. One that only reads waits until its connection has room for the response.
-pub async fn charged_txn(
-    session: Session,
-    request: pb::TxnRequest,
-) -> Result<(pb::TxnResponse, Option<Charge>), Status> {
+/// `KV.Txn`. If the connection has no room for the response of a read-only txn, the txn runs again once there is.
+pub async fn charged_txn(session: Session, request: pb::TxnRequest) -> Result<Prepared<pb::TxnResponse>, Status> {
     if !command::is_read_only(&request) {
-        return Ok((txn(session, request).await?, None));
+        let response = txn(session, request).await?;
+        return Ok(Prepared { response, charge: None });
     }
+
     let read = session.origin.outbox.read(|| txn(session.clone(), request.clone()), Message::encoded_len);
-    Box::pin(read).await.map(|(response, charge)| (response, Some(charge)))
+    let (response, charge) = Box::pin(read).await?;
+    Ok(Prepared { response, charge: Some(charge) })
 }
 
-/// Runs a txn; one that only reads needs no log entry.
+/// Runs a txn. A read-only txn needs no log entry.
 pub async fn txn(session: Session, request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
     let mut response = if command::is_read_only(&request) {
         command::check_txn(&request, session.server.options.max_txn_ops)?;
-        let is_list = request.success.iter().chain(&request.failure).any(|op| {
-            matches!(&op.request, Some(pb::request_op::Request::RequestRange(range)) if !range.range_end.is_empty())
-        });
+
+        let is_list = request.success.iter().chain(&request.failure).any(reads_list);
         let queues = session.queues();
         let _seat = admit_read(&queues, is_list).await?;
-        Box::pin(session.server.member.read_txn(session.caller.clone(), request, is_list.then_some(&queues))).await?
+        let list_queues = is_list.then_some(&queues);
+
+        Box::pin(session.server.member.read_txn(session.caller.clone(), request, list_queues)).await?
     } else {
         match session.propose(Request::Txn(request)).await? {
             Response::Txn(response) => response,
-            other => return Err(unexpected("txn", &other)),
+            other => return Err(Status::unexpected_response("txn", &other)),
         }
     };
-    session.fill(&mut response.header);
+
+    session.fill_header(&mut response.header);
     Ok(response)
+}
+
+fn reads_list(op: &pb::RequestOp) -> bool {
+    matches!(&op.request, Some(pb::request_op::Request::RequestRange(range)) if !range.range_end.is_empty())
 }
 
 /// `KV.Compact`.
 pub async fn compact(session: Session, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Status> {
     let mut response = session.server.member.compact(&session.caller, request).await?;
-    session.fill(&mut response.header);
+    session.fill_header(&mut response.header);
     Ok(response)
 }
 
-/// `KV.RangeStream`: chunks of key-values; header, `more` and `count` come with the last.
-pub async fn range_stream(session: Session, request: pb::RangeRequest) -> Result<Pieces, Status> {
+/// `KV.RangeStream`: sends the key-values in several messages. Only the last one has `header`, `more` and `count`.
+pub async fn range_stream(session: Session, request: pb::RangeRequest) -> Result<Outflow, Status> {
     command::check_range(&request)?;
-    streamable(&request)?;
-    let (server, folders, began) = (&session.server, Folders::of(&request), Instant::now());
-    // One message waits in the HTTP/2 library, and the next one behind it.
-    let lazy_bytes = server.options.message_bytes_max().saturating_mul(2);
-    let (reply, charge) = charged_range(&session, &request, lazy_bytes).await?;
-    let cost = Cost { requests: 1, bytes: range_body::kvs_bytes(&reply), micros: began.elapsed().as_micros() as u64 };
-    session.account(&session.caller, &folders, cost);
-    let last = pb::RangeResponse {
+    check_streamable(&request)?;
+    let server = &session.server;
+
+    // While the stream is sent, one message waits in the HTTP/2 library, and the next one behind it.
+    let streaming_bytes = server.options.message_bytes_max().saturating_mul(2);
+    let began = Instant::now();
+    let Prepared { response: reply, charge } = charged_range(&session, &request, streaming_bytes).await?;
+
+    let kvs_bytes = range_body::kvs_bytes(&reply);
+    let cost = Cost { requests: 1, bytes: kvs_bytes, micros: began.elapsed().as_micros() as u64 };
+    session.record_traffic(&session.caller, &Folders::of(&request), cost);
+
+    let last_fields = pb::RangeResponse {
         header: Some(server.member.header(reply.revision)),
         more: reply.more,
         count: reply.count,
         kvs: Vec::new(),
     };
-    let (left, chunks): (u64, Chunks) = match reply.kvs {
-        Kvs::Ready(kvs) => {
-            let left = kvs.iter().map(|kv| range_body::framed_len(kv.len()) as u64).sum();
-            (left, Box::pin(stream::iter([Ok(kvs)])))
+    let chunks: Chunks = match reply.kvs {
+        Kvs::Ready(kvs) => Box::pin(stream::iter([Ok(kvs)])),
+        Kvs::Lazy(reader) if charge.is_none() => {
+            return Ok(windowed_range::range_stream(reader, &last_fields, session.origin.outbox.clone()));
         }
-        Kvs::Lazy(reader) => (reader.framed_bytes(), range_body::chunks(reader)),
+        Kvs::Lazy(reader) => range_body::chunks(reader),
     };
-    Ok(answer::charged(chunked(chunks, left, &last, server.options.max_request_bytes), charge))
+    let messages = cut_into_messages(chunks, kvs_bytes, &last_fields, server.options.max_request_bytes);
+    Ok(response::charged(messages, charge.unwrap_or_default()).into())
 }
 
 /// Refuses options that would need the whole result in memory, with etcd's order of checks and error texts.
-fn streamable(request: &pb::RangeRequest) -> Result<(), Status> {
-    let natural = request.sort_order == SortOrder::None as i32
-        || (request.sort_order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32);
-    if !natural {
+fn check_streamable(request: &pb::RangeRequest) -> Result<(), Status> {
+    let is_unsorted = request.sort_order == SortOrder::None as i32;
+    let ascends_by_key =
+        request.sort_order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32;
+    if !is_unsorted && !ascends_by_key {
         return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
     }
+
     let filters =
         [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
     if filters.iter().any(|revision| *revision != 0) {
@@ -158,81 +194,93 @@ fn streamable(request: &pb::RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Cuts `chunks`, `left` framed bytes in all, into `RangeStreamResponse`s of about `target_bytes`.
-fn chunked(chunks: Chunks, left: u64, last: &pb::RangeResponse, target_bytes: usize) -> Pieces {
-    let last = Some(Bytes::from(last.encode_to_vec()));
-    let cutter = Cutter { chunks, left, waiting: VecDeque::new(), keys: STREAM_FIRST_CHUNK_KEYS, target_bytes, last };
-    Box::pin(stream::try_unfold(cutter, async |mut cutter| Ok(cutter.next().await?.map(|message| (message, cutter)))))
+/// Cuts a list whose framed key-values have `kvs_bytes` into `RangeStreamResponse`s of about `target_bytes`.
+fn cut_into_messages(chunks: Chunks, kvs_bytes: u64, last_fields: &pb::RangeResponse, target_bytes: usize) -> Pieces {
+    let cutter = MessageCutter {
+        chunks,
+        buffered: VecDeque::new(),
+        remaining_bytes: kvs_bytes,
+        keys_max: STREAM_FIRST_CHUNK_KEYS,
+        target_bytes,
+        last_fields: Some(Bytes::from(last_fields.encode_to_vec())),
+    };
+    Box::pin(stream::try_unfold(cutter, async |mut cutter| {
+        let message = cutter.next_message().await?;
+        Ok(message.map(|message| (message, cutter)))
+    }))
 }
 
-/// Cuts a list into messages that grow or shrink towards a size.
-struct Cutter {
+/// Cuts a list into the messages of a RangeStream, which grow or shrink towards a target size.
+struct MessageCutter {
     chunks: Chunks,
-    /// Framed bytes not yet sent; 0 marks the last message.
-    left: u64,
-    /// Key-values that did not fit into the previous message; at most one read's worth.
-    waiting: VecDeque<Bytes>,
-    /// Key-values of the next message.
-    keys: usize,
+    /// The key-values of the last chunk that are in no message yet.
+    buffered: VecDeque<Bytes>,
+    /// The size of all framed key-values that are in no message yet. The message that brings it to 0 is the last.
+    remaining_bytes: u64,
+    /// The most key-values that the next message may have.
+    keys_max: usize,
     target_bytes: usize,
-    /// Header, `more` and `count` in wire form; `None` once they are out.
-    last: Option<Bytes>,
+    /// The fields `header`, `more` and `count` in wire form; `None` after the last message.
+    last_fields: Option<Bytes>,
 }
 
-impl Cutter {
-    async fn next(&mut self) -> Result<Option<Bytes>, End> {
-        if self.last.is_none() {
+impl MessageCutter {
+    async fn next_message(&mut self) -> Result<Option<Bytes>, End> {
+        if self.last_fields.is_none() {
             return Ok(None);
         }
+
         let mut kvs = BytesMut::new();
-        let mut keys = 0;
-        while self.left > 0 && keys < self.keys && kvs.len() < self.target_bytes {
-            while self.waiting.is_empty() {
-                let more = self.chunks.try_next().await?;
-                self.waiting = more.ok_or_else(|| Status::bug("a list ended before its length"))?.into();
+        for _ in 0..self.keys_max {
+            if self.remaining_bytes == 0 || kvs.len() >= self.target_bytes {
+                break;
             }
-            let Some(kv) = self.waiting.pop_front() else { continue };
-            let left = self.left.checked_sub(range_body::framed_len(kv.len()) as u64);
-            self.left = left.ok_or_else(|| Status::bug("a list went on past its length"))?;
+            let kv = self.next_kv().await?;
             range_body::put_kv(&mut kvs, &kv);
-            keys += 1;
         }
-        self.keys = next_keys(self.keys, kvs.len(), self.target_bytes);
-        let last = if self.left == 0 { self.last.take() } else { None };
-        Ok(Some(stream_message(&kvs, &last.unwrap_or_default())?))
+        self.keys_max = next_keys_max(self.keys_max, kvs.len(), self.target_bytes);
+
+        let last_fields = if self.remaining_bytes == 0 { self.last_fields.take() } else { None };
+        Ok(Some(stream_message(&kvs, &last_fields.unwrap_or_default())?))
+    }
+
+    /// Takes the next key-value, which must exist.
+    async fn next_kv(&mut self) -> Result<Bytes, End> {
+        loop {
+            if let Some(kv) = self.buffered.pop_front() {
+                let remaining_bytes = self.remaining_bytes.checked_sub(range_body::framed_len(kv.len()) as u64);
+                self.remaining_bytes = remaining_bytes.ok_or_else(|| Status::bug("a list went on past its length"))?;
+                return Ok(kv);
+            }
+
+            let chunk = self.chunks.try_next().await?;
+            self.buffered = chunk.ok_or_else(|| Status::bug("a list ended before its length"))?.into();
+        }
     }
 }
 
-/// The number of key-values for the next chunk, given that the last one had `keys` key-values in `bytes` bytes.
+/// Adjusts the limit of key-values after a message of `bytes`.
 ///
-/// - Source: etcd 3.7 doubles below half the target and halves above its double, so that sizes near it stay.
-fn next_keys(keys: usize, bytes: usize, target_bytes: usize) -> usize {
+/// As in etcd 3.7, it doubles below half of the target size, and halves above twice that size.
+fn next_keys_max(keys_max: usize, bytes: usize, target_bytes: usize) -> usize {
     if bytes < target_bytes / 2 {
-        keys.saturating_mul(2)
+        keys_max.saturating_mul(2)
     } else if bytes > target_bytes.saturating_mul(2) {
-        (keys / 2).max(1)
+        (keys_max / 2).max(1)
     } else {
-        keys
+        keys_max
     }
 }
 
-/// A framed `RangeStreamResponse` (its one field is the `RangeResponse`). Protobuf lets fields come in any order, so
-/// the header can be appended once the message turns out to be the last.
-fn stream_message(kvs: &[u8], last: &[u8]) -> Result<Bytes, Status> {
-    let inner = (kvs.len() + last.len()) as u64;
-    let outer = 1 + encoded_len_varint(inner) as u64 + inner;
-    let mut message = BytesMut::with_capacity(mechi_proto::PREFIX_BYTES + outer as usize);
-    frame::put_prefix(&mut message, outer)?;
-    message.extend_from_slice(&[0x0a]);
-    encode_varint(inner, &mut message);
+/// Encodes a `RangeStreamResponse` with its gRPC prefix. Protobuf accepts fields in any order, so the header may follow
+/// the key-values.
+fn stream_message(kvs: &[u8], last_fields: &[u8]) -> Result<Bytes, Status> {
+    let bytes = kvs.len() + last_fields.len();
+    let mut message = range_body::stream_head(bytes as u64)?;
+    message.reserve(bytes);
     message.extend_from_slice(kvs);
-    message.extend_from_slice(last);
+    message.extend_from_slice(last_fields);
     Ok(message.freeze())
-}
-
-/// The status for a response of the wrong type, which is a bug.
-pub fn unexpected(asked: &str, response: &Response) -> Status {
-    Status::bug(format_args!("{asked} was answered with {response:?}"))
 }
 
 #[cfg(test)]
@@ -262,7 +310,7 @@ mod tests {
             count: 12_345,
             kvs: Vec::new(),
         };
-        let pieces = chunked(Box::pin(stream::iter(chunks)), left, &last, target_bytes);
+        let pieces = cut_into_messages(Box::pin(stream::iter(chunks)), left, &last, target_bytes);
         let messages: Vec<Bytes> = pieces.try_collect().now_or_never().expect("nothing is waited for").unwrap();
         messages
             .into_iter()
@@ -308,24 +356,24 @@ mod tests {
         for response in &responses {
             assert!(response.encoded_len() < 5000 + 1100, "{} bytes", response.encoded_len());
         }
-        assert_eq!(next_keys(10, 4, 10), 20);
-        assert_eq!(next_keys(10, 5, 10), 10);
-        assert_eq!(next_keys(10, 20, 10), 10);
-        assert_eq!(next_keys(10, 21, 10), 5);
-        assert_eq!(next_keys(1, 21, 10), 1);
+        assert_eq!(next_keys_max(10, 4, 10), 20);
+        assert_eq!(next_keys_max(10, 5, 10), 10);
+        assert_eq!(next_keys_max(10, 20, 10), 10);
+        assert_eq!(next_keys_max(10, 21, 10), 5);
+        assert_eq!(next_keys_max(1, 21, 10), 1);
     }
 
     #[test]
     fn a_list_that_fails_midway_ends_with_its_status() {
         let chunks: Vec<Result<_, Error>> = vec![Ok(kvs(10, 1)), Err(Error::Compacted)];
-        let pieces = chunked(Box::pin(stream::iter(chunks)), 1 << 20, &pb::RangeResponse::default(), 1000);
+        let pieces = cut_into_messages(Box::pin(stream::iter(chunks)), 1 << 20, &pb::RangeResponse::default(), 1000);
         let end = pieces.try_collect::<Vec<_>>().now_or_never().expect("nothing is waited for").unwrap_err();
         assert!(matches!(end, End::Status(status) if status.text().ends_with("has been compacted")));
     }
 
     #[test]
     fn sorts_and_filters_do_not_stream() {
-        let refused = |request: pb::RangeRequest| streamable(&request).map_err(|status| status.text().to_owned());
+        let refused = |request: pb::RangeRequest| check_streamable(&request).map_err(|status| status.text().to_owned());
         let sort = "RangeStream does not support custom sort orders".to_owned();
         let filter = "RangeStream does not support revision filters".to_owned();
         let order = |sort_order: SortOrder, sort_target: SortTarget| pb::RangeRequest {

@@ -1,14 +1,15 @@
-//! The Lock service.
+//! The Lock service: a mutex for clients, built on the queue of `lock_queue`.
 
+use crate::api::grpc::session::Session;
 use crate::api::grpc::status::Status;
-use crate::api::grpc::{Session, candidates, kv};
+use crate::api::grpc::{kv, lock_queue};
 use bytes::Bytes;
 use mechi_proto::etcdserverpb::DeleteRangeRequest;
 use mechi_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-/// `Lock.Lock`. The revision in the header is higher for each next holder, and so serves as a fencing token.
+/// `Lock.Lock`. The header's revision grows from one holder to the next, so it serves as a fencing token.
 pub async fn lock(session: Session, request: LockRequest) -> Result<LockResponse, Status> {
-    let holder = candidates::win(session, &request.name, request.lease, Bytes::new()).await?;
+    let holder = lock_queue::win(session, &request.name, request.lease, Bytes::new()).await?;
     Ok(LockResponse { header: holder.header, key: holder.key })
 }
 

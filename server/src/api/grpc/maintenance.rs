@@ -1,14 +1,14 @@
-//! The Maintenance service: what an operator asks of one member.
+//! The Maintenance service: alarms, status, hashes, snapshots, and the transfer of leadership.
 
-use crate::api::grpc::answer::{End, Pieces};
 use crate::api::grpc::frame;
-use crate::api::grpc::kv::unexpected;
 use crate::api::grpc::limits::SNAPSHOT_PART_BYTES;
+use crate::api::grpc::response::{End, Pieces};
+use crate::api::grpc::server::Server;
+use crate::api::grpc::session::Session;
 use crate::api::grpc::status::Status;
-use crate::api::grpc::{Server, Session};
-use crate::backup::Records;
-use crate::backup::export::Export;
 use crate::config::{CLUSTER_VERSION, ETCD_VERSION};
+use crate::etcd_files::Records;
+use crate::etcd_files::export::Export;
 use crate::telemetry;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
@@ -17,43 +17,52 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::etcdserverpb::alarm_request::AlarmAction;
 use mechi_proto::mechipb::command::Request;
 use std::sync::Arc;
+use tokio::task::JoinHandle;
 
-/// `Maintenance.Alarm`: GET reads at a read point, the others go through the log.
+/// The number of the field `SnapshotResponse.blob`.
+const BLOB_FIELD: u32 = 3;
+
+/// `Maintenance.Alarm`. GET is a linearizable read, and the other actions go through the log.
 pub async fn alarm(session: Session, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
-    let action =
-        AlarmAction::try_from(request.action).map_err(|_| Status::unknown_choice("alarm action", request.action))?;
-    // An unknown alarm type matches nothing in GET and DEACTIVATE; activating it would panic every etcd member.
+    let action = AlarmAction::try_from(request.action)
+        .map_err(|_| Status::unknown_enum_value("alarm action", request.action))?;
+    // An unknown alarm type matches nothing in GET and DEACTIVATE. Activating it would panic every etcd member.
     if action == AlarmAction::Activate && pb::AlarmType::try_from(request.alarm).is_err() {
-        return Err(Status::unknown_choice("alarm type", request.alarm));
+        return Err(Status::unknown_enum_value("alarm type", request.alarm));
     }
+
     let mut response = match action {
         AlarmAction::Get => {
             let member = &session.server.member;
             member.linearize().await?;
             member.permit(&session.caller, &request)?;
-            pb::AlarmResponse { header: None, alarms: of_type(member.status().alarms, request.alarm) }
+            pb::AlarmResponse { header: None, alarms: alarms_of_type(member.status().alarms, request.alarm) }
         }
         AlarmAction::Activate | AlarmAction::Deactivate => match session.propose(Request::Alarm(request)).await? {
             Response::Alarm(response) => response,
-            other => return Err(unexpected("alarm", &other)),
+            other => return Err(Status::unexpected_response("alarm", &other)),
         },
     };
-    session.fill(&mut response.header);
+
+    session.fill_header(&mut response.header);
     Ok(response)
 }
 
-/// The alarms of one type; NONE asks for all.
-fn of_type(mut alarms: Vec<pb::AlarmMember>, alarm: i32) -> Vec<pb::AlarmMember> {
-    if alarm != pb::AlarmType::None as i32 {
-        alarms.retain(|member| member.alarm == alarm);
+/// Keeps the alarms of one type. The type NONE keeps all.
+fn alarms_of_type(mut alarms: Vec<pb::AlarmMember>, alarm_type: i32) -> Vec<pb::AlarmMember> {
+    if alarm_type != pb::AlarmType::None as i32 {
+        alarms.retain(|alarm| alarm.alarm == alarm_type);
     }
     alarms
 }
 
-/// `Maintenance.Status`; answers without a leader too.
+/// `Maintenance.Status`. It needs no leader.
 pub async fn status(server: Arc<Server>, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
     let status = server.member.status();
-    let (mut response, level) = (status_response(server.member.header(0), status), server.member.level());
+    let mut response = status_response(server.member.header(0), status);
+
+    // During a downgrade, two fields show the lowered feature level in place of a version.
+    let level = server.member.level();
     if level.is_lowered {
         response.downgrade_info = Some(pb::DowngradeInfo { enabled: true, target_version: level.number.to_string() });
     }
@@ -64,7 +73,12 @@ pub async fn status(server: Arc<Server>, _: pb::StatusRequest) -> Result<pb::Sta
 }
 
 fn status_response(header: pb::ResponseHeader, status: telemetry::status::Status) -> pb::StatusResponse {
-    let no_leader = (status.leader == 0).then(|| Error::NoLeader.to_string());
+    let mut errors = Vec::new();
+    if status.leader == 0 {
+        errors.push(Error::NoLeader.to_string());
+    }
+    errors.extend(status.alarms.iter().map(alarm_text));
+
     pb::StatusResponse {
         header: Some(header),
         version: ETCD_VERSION.to_owned(),
@@ -73,7 +87,7 @@ fn status_response(header: pb::ResponseHeader, status: telemetry::status::Status
         raft_index: status.committed_index,
         raft_term: status.term,
         raft_applied_index: status.applied_index,
-        errors: no_leader.into_iter().chain(status.alarms.iter().map(alarm_text)).collect(),
+        errors,
         db_size_in_use: status.db_size_in_use,
         is_learner: status.is_learner,
         storage_version: CLUSTER_VERSION.to_owned(),
@@ -82,87 +96,112 @@ fn status_response(header: pb::ResponseHeader, status: telemetry::status::Status
     }
 }
 
-/// An alarm as Go prints its message: fields that are zero are left out.
+/// Formats an alarm as Go prints the message: fields that are zero are left out.
 fn alarm_text(alarm: &pb::AlarmMember) -> String {
-    let kind = match alarm.alarm() {
-        pb::AlarmType::None => None,
-        kind => Some(format!("alarm:{}", kind.as_str_name())),
-    };
-    let member = (alarm.member_id != 0).then(|| format!("memberID:{}", alarm.member_id));
-    member.into_iter().chain(kind).collect::<Vec<_>>().join(" ")
+    let mut fields = Vec::new();
+    if alarm.member_id != 0 {
+        fields.push(format!("memberID:{}", alarm.member_id));
+    }
+    if alarm.alarm() != pb::AlarmType::None {
+        fields.push(format!("alarm:{}", alarm.alarm().as_str_name()));
+    }
+    fields.join(" ")
 }
 
-/// `Maintenance.Defragment`: returns at once, since space is reclaimed continuously. No header.
+/// `Maintenance.Defragment`. It returns at once and without a header, since space is reclaimed continuously.
 pub async fn defragment(_: Arc<Server>, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
     Ok(pb::DefragmentResponse { header: None })
 }
 
-/// `Maintenance.Hash`: a sum over everything, for tests; it does not equal etcd's, whose file it would describe.
+/// `Maintenance.Hash`: a checksum of the whole state, for tests. It differs from etcd's, which covers etcd's file.
 pub async fn hash(server: Arc<Server>, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
     let hash = server.member.hash().await?;
     Ok(pb::HashResponse { header: Some(server.member.header(0)), hash })
 }
 
-/// `Maintenance.HashKV`: equal to etcd's for the same history.
+/// `Maintenance.HashKV`. The hash equals etcd's for the same history.
 pub async fn hash_kv(server: Arc<Server>, request: pb::HashKvRequest) -> Result<pb::HashKvResponse, Status> {
     Ok(server.member.hash_kv(request.revision).await?)
 }
 
-/// `Maintenance.Snapshot`: etcd's database with everything in it, and its SHA-256 as the last part.
+/// `Maintenance.MoveLeader`. Only the leader accepts it, and the target must be a voter. The response has no header.
+pub async fn move_leader(
+    server: Arc<Server>,
+    request: pb::MoveLeaderRequest,
+) -> Result<pb::MoveLeaderResponse, Status> {
+    let member = &server.member;
+    let is_leader = member.status().leader == member.header(0).member_id;
+    if !is_leader {
+        return Err(Error::NotLeader.into());
+    }
+    check_transferee(&member.members(), request.target_id)?;
+
+    member.move_leader(request.target_id).await?;
+    Ok(pb::MoveLeaderResponse { header: None })
+}
+
+fn check_transferee(members: &[pb::Member], target: u64) -> Result<(), Error> {
+    let is_voter = members.iter().any(|member| member.id == target && !member.is_learner);
+    if is_voter { Ok(()) } else { Err(Error::BadLeaderTransferee) }
+}
+
+/// `Maintenance.Snapshot`: streams the whole state as a database file of etcd, followed by its SHA-256.
 ///
-/// One part is made while the one before is being sent, and no thread waits for the client.
+/// A blocking thread makes the next part while the previous one is sent. No thread waits for the client.
 pub async fn snapshot(server: Arc<Server>, _: pb::SnapshotRequest) -> Result<Pieces, Status> {
     let export = server.member.export().await.map_err(|why| Status::no_snapshot(format_args!("{why:#}")))?;
-    let left = export.bytes();
-    let make = |mut export: Export<Records>, mut left| {
-        tokio::task::spawn_blocking(move || {
-            let messages = export.next(|part| messages(part, &mut left));
-            (messages, export, left)
-        })
-    };
-    let parts = stream::try_unfold(make(export, left), move |made| async move {
-        let (messages, export, left) = made.await.map_err(|_| End::from(Error::Stopped))?;
+    let exporter = Exporter { remaining_bytes: export.bytes(), export };
+
+    let parts = stream::try_unfold(exporter.spawn_next_part(), |pending: JoinHandle<Part>| async move {
+        let Part { messages, exporter } = pending.await.map_err(|_| End::from(Error::Stopped))?;
         let messages = messages.map_err(|why| End::from(Status::no_snapshot(format_args!("{why:#}"))))?;
-        Ok::<_, End>(messages.map(|messages| (stream::iter(messages), make(export, left))))
+        Ok::<_, End>(messages.map(|messages| (stream::iter(messages), exporter.spawn_next_part())))
     });
-    // Between two messages, the thread looks for requests of other clients.
+
+    // Yield before each message, so that the thread also serves other clients.
     Ok(Box::pin(parts.try_flatten().and_then(async |message| {
         tokio::task::yield_now().await;
         Ok(message)
     })))
 }
 
-/// The field of a snapshot's bytes in `SnapshotResponse`.
-const BLOB: u32 = 3;
-
-/// The messages with a part of a snapshot, of which `left` bytes are to come, without its checksum.
-fn messages(part: &[u8], left: &mut u64) -> Vec<Result<Bytes, End>> {
-    let message = |blob: &[u8]| {
-        mechi_bulk::give_way();
-        *left = left.saturating_sub(blob.len() as u64);
-        let version = CLUSTER_VERSION.to_owned();
-        let rest = pb::SnapshotResponse { remaining_bytes: *left, version, ..Default::default() };
-        frame::encode_with(&rest, BLOB, blob).map_err(End::from)
-    };
-    part.chunks(SNAPSHOT_PART_BYTES).map(message).collect()
+/// A snapshot that is being made.
+struct Exporter {
+    export: Export<Records>,
+    /// The bytes of the database file that are in no message yet. The checksum does not count.
+    remaining_bytes: u64,
 }
 
-/// `Maintenance.MoveLeader`: only the leader may be asked, and only for a voting member. No header.
-pub async fn move_leader(
-    server: Arc<Server>,
-    request: pb::MoveLeaderRequest,
-) -> Result<pb::MoveLeaderResponse, Status> {
-    if server.member.status().leader != server.member.header(0).member_id {
-        return Err(Error::NotLeader.into());
+/// The result of one step of an [`Exporter`].
+struct Part {
+    /// The messages in wire form; `None` after the end of the snapshot.
+    messages: anyhow::Result<Option<Vec<Result<Bytes, End>>>>,
+    /// The exporter, for the next step.
+    exporter: Exporter,
+}
+
+impl Exporter {
+    /// Makes the next part on a blocking thread.
+    fn spawn_next_part(mut self) -> JoinHandle<Part> {
+        tokio::task::spawn_blocking(move || {
+            let messages = self.export.next(|part| snapshot_messages(part, &mut self.remaining_bytes));
+            Part { messages, exporter: self }
+        })
     }
-    check_transferee(&server.member.members(), request.target_id)?;
-    server.member.move_leader(request.target_id).await?;
-    Ok(pb::MoveLeaderResponse { header: None })
 }
 
-fn check_transferee(members: &[pb::Member], target: u64) -> Result<(), Error> {
-    let voter = members.iter().any(|member| member.id == target && !member.is_learner);
-    if voter { Ok(()) } else { Err(Error::BadLeaderTransferee) }
+/// Cuts a part of a snapshot into encoded `SnapshotResponse`s, and subtracts it from `remaining_bytes`.
+fn snapshot_messages(part: &[u8], remaining_bytes: &mut u64) -> Vec<Result<Bytes, End>> {
+    let mut messages = Vec::new();
+    for blob in part.chunks(SNAPSHOT_PART_BYTES) {
+        mechi_bulk::give_way();
+        *remaining_bytes = remaining_bytes.saturating_sub(blob.len() as u64);
+
+        let version = CLUSTER_VERSION.to_owned();
+        let other_fields = pb::SnapshotResponse { remaining_bytes: *remaining_bytes, version, ..Default::default() };
+        messages.push(frame::encode_with_field(&other_fields, BLOB_FIELD, blob).map_err(End::from));
+    }
+    messages
 }
 
 #[cfg(test)]
@@ -184,8 +223,8 @@ mod tests {
 
     #[test]
     fn alarms_are_listed_by_type_and_none_means_all() {
-        assert_eq!(of_type(alarms(), 0), alarms());
-        assert_eq!(of_type(alarms(), 2), alarms()[1..]);
+        assert_eq!(alarms_of_type(alarms(), 0), alarms());
+        assert_eq!(alarms_of_type(alarms(), 2), alarms()[1..]);
     }
 
     #[test]

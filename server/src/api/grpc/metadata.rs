@@ -1,4 +1,4 @@
-//! What a call's request headers ask for: a leader, an API version, a deadline.
+//! Reads and checks the headers of a call: its deadline, its compression, its API version, and its need for a leader.
 
 use crate::api::grpc::limits::TIMEOUT_DIGITS_MAX;
 use crate::api::grpc::status::Status;
@@ -13,12 +13,14 @@ pub const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
-/// The shapes of gRPC calls.
+/// The kinds of gRPC calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)]
 pub enum Kind {
+    /// One request and one response.
     Unary,
+    /// One request and a stream of responses.
     ServerStream,
+    /// A stream each way.
     BidiStream,
 }
 
@@ -26,41 +28,51 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub struct Metadata {
     /// Whether `client-api-version` is valid UTF-8 or absent.
-    version_is_text: bool,
-    /// `hasleader: true`: refuse the call without a leader, and end an open stream when the leader is lost.
+    is_version_valid: bool,
+    /// Set by `hasleader: true`. The call is then refused without a leader, and a stream ends if the leader is lost.
     pub requires_leader: bool,
     /// When the client stops waiting.
     pub deadline: Option<Instant>,
 }
 
 impl Metadata {
-    /// Reads the headers of a call that came in `now`.
+    /// Reads the headers of a call. The clock `now` is read only if the call has a timeout.
     ///
-    /// - Errors: a malformed `grpc-timeout` or an unknown compression, which grpc-go refuses before it reads the
-    ///   message.
+    /// # Errors
+    ///
+    /// `grpc-timeout` is malformed, or the compression is unknown. grpc-go refuses both before it reads the message.
     pub fn read(headers: &HeaderMap, now: impl FnOnce() -> Instant) -> Result<Self, Status> {
-        let version_is_text =
-            headers.get(CLIENT_API_VERSION).is_none_or(|value| std::str::from_utf8(value.as_bytes()).is_ok());
         let deadline = match headers.get(TIMEOUT) {
             None => None,
-            // A timeout that overflows means no deadline.
-            Some(value) => now().checked_add(timeout(value.as_bytes()).map_err(Status::malformed_timeout)?),
+            Some(value) => {
+                let timeout = parse_timeout(value.as_bytes()).map_err(Status::malformed_timeout)?;
+                // A timeout that overflows means no deadline.
+                now().checked_add(timeout)
+            }
         };
-        if let Some(encoding) = headers.get(ENCODING).filter(|value| *value != "gzip" && *value != "identity") {
-            return Err(Status::compressed(Some(&String::from_utf8_lossy(encoding.as_bytes()))));
+
+        if let Some(encoding) = headers.get(ENCODING) {
+            let is_supported = encoding == "gzip" || encoding == "identity";
+            if !is_supported {
+                return Err(Status::unsupported_compression(Some(&String::from_utf8_lossy(encoding.as_bytes()))));
+            }
         }
+
+        let is_version_valid =
+            headers.get(CLIENT_API_VERSION).is_none_or(|value| std::str::from_utf8(value.as_bytes()).is_ok());
         let requires_leader = headers.get(HAS_LEADER).is_some_and(|value| value == "true");
-        Ok(Self { version_is_text, requires_leader, deadline })
+        Ok(Self { is_version_valid, requires_leader, deadline })
     }
 
-    /// Checks what etcd's interceptors check: the version's text, then that there is a leader if one is required.
+    /// Checks what etcd's interceptors check: first the API version, then that there is a leader if one is required.
     ///
-    /// A unary call without a leader is refused at once. A stream may begin during an election: a client that lost its
-    /// stream with the old leader opens another one at once.
+    /// A unary call without a leader is refused at once. A stream may begin during an election, because a client that
+    /// has lost its stream together with the old leader opens another one at once.
     pub fn check(&self, kind: Kind, member: &MemberHandle) -> Result<(), Status> {
-        if !self.version_is_text {
+        if !self.is_version_valid {
             return Err(Error::InvalidClientApiVersion.into());
         }
+
         let has_leader = match kind {
             Kind::Unary => member.has_leader(),
             Kind::ServerStream | Kind::BidiStream => member.has_leader_for_streams(),
@@ -72,31 +84,41 @@ impl Metadata {
     }
 }
 
-/// Reads a `grpc-timeout`: one to eight digits and a unit.
+/// Parses a `grpc-timeout`: one to eight digits and a unit.
 ///
-/// - Errors: what is wrong with it, in grpc-go's words.
-fn timeout(text: &[u8]) -> Result<Duration, String> {
-    let bad = |why: &str, text: &[u8]| Err(format!("{why}: {:?}", String::from_utf8_lossy(text)));
-    let Some((unit, digits)) = text.split_last().filter(|(_, digits)| !digits.is_empty()) else {
-        return bad("transport: timeout string is too short", text);
+/// # Errors
+///
+/// grpc-go's text for what is wrong.
+fn parse_timeout(text: &[u8]) -> Result<Duration, String> {
+    let malformed = |why: &str| format!("transport: timeout {why}: {:?}", String::from_utf8_lossy(text));
+
+    let (digits, unit) = match text {
+        [digits @ .., unit] if !digits.is_empty() => (digits, *unit),
+        _ => return Err(malformed("string is too short")),
     };
     if digits.len() > TIMEOUT_DIGITS_MAX {
-        return bad("transport: timeout string is too long", text);
+        return Err(malformed("string is too long"));
     }
-    let number = digits
-        .iter()
-        .try_fold(0_u64, |number, digit| digit.is_ascii_digit().then(|| number * 10 + u64::from(digit - b'0')));
-    let seconds = |seconds: u64| number.map(|number| Duration::from_secs(number * seconds));
-    let duration = match unit {
-        b'H' => seconds(3600),
-        b'M' => seconds(60),
-        b'S' => seconds(1),
-        b'm' => number.map(Duration::from_millis),
-        b'u' => number.map(Duration::from_micros),
-        b'n' => number.map(Duration::from_nanos),
-        _ => return bad("transport: timeout unit is not recognized", text),
+
+    let unit = match unit {
+        b'H' => Duration::from_secs(3600),
+        b'M' => Duration::from_secs(60),
+        b'S' => Duration::from_secs(1),
+        b'm' => Duration::from_millis(1),
+        b'u' => Duration::from_micros(1),
+        b'n' => Duration::from_nanos(1),
+        _ => return Err(malformed("unit is not recognized")),
     };
-    duration.ok_or_else(|| format!("strconv.ParseUint: parsing {:?}: invalid syntax", String::from_utf8_lossy(digits)))
+
+    // Eight digits always fit.
+    let mut count: u32 = 0;
+    for digit in digits {
+        if !digit.is_ascii_digit() {
+            return Err(format!("strconv.ParseUint: parsing {:?}: invalid syntax", String::from_utf8_lossy(digits)));
+        }
+        count = count * 10 + u32::from(digit - b'0');
+    }
+    Ok(unit * count)
 }
 
 #[cfg(test)]
@@ -113,12 +135,12 @@ mod tests {
 
     #[test]
     fn timeouts_have_up_to_eight_digits_and_a_unit() {
-        assert_eq!(timeout(b"5S"), Ok(Duration::from_secs(5)));
-        assert_eq!(timeout(b"99999999H"), Ok(Duration::from_secs(99_999_999 * 3600)));
-        assert_eq!(timeout(b"4999848u"), Ok(Duration::from_micros(4_999_848)));
-        assert_eq!(timeout(b"1n"), Ok(Duration::from_nanos(1)));
+        assert_eq!(parse_timeout(b"5S"), Ok(Duration::from_secs(5)));
+        assert_eq!(parse_timeout(b"99999999H"), Ok(Duration::from_secs(99_999_999 * 3600)));
+        assert_eq!(parse_timeout(b"4999848u"), Ok(Duration::from_micros(4_999_848)));
+        assert_eq!(parse_timeout(b"1n"), Ok(Duration::from_nanos(1)));
         for bad in [&b""[..], b"S", b"5", b"5s", b"-1S", b"+1S", b"123456789S", b" 5S"] {
-            assert!(timeout(bad).is_err(), "{bad:?}");
+            assert!(parse_timeout(bad).is_err(), "{bad:?}");
         }
     }
 
@@ -155,8 +177,8 @@ mod tests {
 
     #[test]
     fn a_version_must_be_utf8() {
-        assert!(read("client-api-version", b"3.7").unwrap().version_is_text);
-        assert!(read("other", b"").unwrap().version_is_text);
-        assert!(!read("client-api-version", b"\xff\xfe").unwrap().version_is_text);
+        assert!(read("client-api-version", b"3.7").unwrap().is_version_valid);
+        assert!(read("other", b"").unwrap().is_version_valid);
+        assert!(!read("client-api-version", b"\xff\xfe").unwrap().is_version_valid);
     }
 }

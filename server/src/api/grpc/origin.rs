@@ -1,13 +1,13 @@
-//! The client at the other end of one connection.
+//! The state that all calls of one connection share: who the client is, and what it holds of the member's resources.
 
+use crate::admission::fair_queue::{Identity, Queues, Scheduler};
+use crate::admission::response_budget::{self, Outbox};
+use crate::api::connection::{Ended, Remote};
 use crate::api::grpc::limits::ABANDONED_CALLS_MAX;
 use crate::api::grpc::status::Status;
-use crate::api::listen::{Ended, Remote};
 use crate::auth::Credentials;
 use crate::auth::certified::CertifiedName;
-use crate::fairness::{Identity, Queues, Scheduler};
 use crate::traffic::Address;
-use crate::unsent::{self, Outbox};
 use futures_util::task::AtomicWaker;
 use http::HeaderMap;
 use mechi_core::auth::Caller;
@@ -18,49 +18,46 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::task::Poll;
 
-/// What all calls of a connection share.
+/// The connection from which a call comes.
 pub struct Origin {
     /// The client's address, if it came over TCP.
     pub address: Option<SocketAddr>,
-    /// The connection in the accounts of the load.
-    pub named: Arc<Address>,
-    /// Its responses that the socket has not taken.
+    /// The name of the connection in the traffic statistics.
+    pub traffic_address: Arc<Address>,
+    /// The connection's share of the budget of unsent responses.
     pub outbox: Arc<Outbox>,
     remote: Remote,
-    /// The credentials of the last call with a token, so that it is hashed only once.
-    credentials: Mutex<Arc<Credentials>>,
+    /// The credentials of the last call with a token, so that a repeated token is hashed only once.
+    last_credentials: Mutex<Arc<Credentials>>,
+
     scheduler: Arc<Scheduler>,
-    /// The queues of calls without a user.
-    anonymous: Arc<Queues>,
-    /// The queues of the last call with a user; the next call usually has the same one.
-    last: Mutex<Arc<Queues>>,
-    /// Calls that were given up while little of their message had come.
-    abandoned: AtomicUsize,
-    /// The connection's task.
-    task: AtomicWaker,
+    /// The fair queues of calls without a user.
+    anonymous_queues: Arc<Queues>,
+    /// The fair queues of the last call with a user. The next call usually has the same user.
+    last_user_queues: Mutex<Arc<Queues>>,
+
+    /// The number of calls that count against [`ABANDONED_CALLS_MAX`].
+    abandoned_calls: AtomicUsize,
+    /// Wakes the connection's task when there are too many of them.
+    connection_waker: AtomicWaker,
 }
 
 impl Origin {
-    /// Finds the identity of a new connection.
+    /// Makes the state of a new connection.
     pub fn new(remote: Remote, scheduler: Arc<Scheduler>) -> Self {
-        let (address, certified) = (remote.address, &remote.name);
-        let anonymous = scheduler.queues(match (certified, address) {
-            (Some(CertifiedName(name)), _) if !name.is_empty() => Identity::Name(name.clone()),
-            (_, Some(address)) if address.ip().to_canonical().is_loopback() => Identity::Local(address),
-            (_, Some(address)) => Identity::Machine(address.ip().to_canonical()),
-            (_, None) => Identity::Unix,
-        });
+        let anonymous_queues = scheduler.queues(anonymous_identity(&remote));
+        let certified_name = remote.name.as_ref().map(|CertifiedName(name)| name.clone());
         Self {
-            address,
-            named: Arc::new(Address::new(address, certified.as_ref().map(|name| name.0.clone()))),
-            outbox: unsent::BUDGET.outbox(),
+            address: remote.address,
+            traffic_address: Arc::new(Address::new(remote.address, certified_name)),
+            outbox: response_budget::BUDGET.outbox_of(remote.socket.clone()),
             remote,
-            credentials: Mutex::default(),
+            last_credentials: Mutex::default(),
             scheduler,
-            last: Mutex::new(anonymous.clone()),
-            anonymous,
-            abandoned: 0.into(),
-            task: AtomicWaker::new(),
+            last_user_queues: Mutex::new(anonymous_queues.clone()),
+            anonymous_queues,
+            abandoned_calls: AtomicUsize::new(0),
+            connection_waker: AtomicWaker::new(),
         }
     }
 
@@ -69,28 +66,30 @@ impl Origin {
         self.remote.log_refusal(Ended::Stream, status);
     }
 
-    /// Counts a call that was given up while little of its message had come.
+    /// Counts a call that the server has abandoned after it had received only a small part of the request.
     pub fn count_abandoned(&self) {
-        if self.abandoned.fetch_add(1, SeqCst) == ABANDONED_CALLS_MAX {
-            self.task.wake();
+        let count = self.abandoned_calls.fetch_add(1, SeqCst) + 1;
+        if count == ABANDONED_CALLS_MAX + 1 {
+            self.connection_waker.wake();
         }
     }
 
-    /// Resolves when there are too many such calls.
+    /// Resolves when more than [`ABANDONED_CALLS_MAX`] calls have been abandoned.
     pub async fn too_many_abandoned(&self) {
         poll_fn(|cx| {
-            self.task.register(cx.waker());
-            if self.abandoned.load(SeqCst) > ABANDONED_CALLS_MAX { Poll::Ready(()) } else { Poll::Pending }
+            self.connection_waker.register(cx.waker());
+            if self.abandoned_calls.load(SeqCst) > ABANDONED_CALLS_MAX { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
 
-    /// The credentials of a call.
+    /// The credentials of a call with these headers.
     pub fn credentials(&self, headers: &HeaderMap) -> Arc<Credentials> {
-        let mut last = self.credentials.lock();
+        let mut last = self.last_credentials.lock();
         if last.are_repeated_in(headers) {
             return last.clone();
         }
+
         let credentials = Arc::new(Credentials::read(headers, self.remote.name.as_ref()));
         if credentials.token().is_some() {
             *last = credentials.clone();
@@ -98,13 +97,27 @@ impl Origin {
         credentials
     }
 
-    /// The queues in which a call of `caller` waits.
+    /// The fair queues in which a call of `caller` waits.
     pub fn queues(&self, caller: &Caller) -> Arc<Queues> {
-        let (Caller::User { name, .. } | Caller::Remote { name, .. }) = caller else { return self.anonymous.clone() };
-        let mut last = self.last.lock();
-        if !matches!(&last.identity, Identity::Name(known) if known == name) {
+        let (Caller::User { name, .. } | Caller::Remote { name, .. }) = caller else {
+            return self.anonymous_queues.clone();
+        };
+
+        let mut last = self.last_user_queues.lock();
+        let is_same_user = matches!(&last.identity, Identity::Name(last_name) if last_name == name);
+        if !is_same_user {
             *last = self.scheduler.queues(Identity::Name(name.clone()));
         }
         last.clone()
+    }
+}
+
+/// The identity under which a connection's calls without a user wait in the fair queues.
+fn anonymous_identity(remote: &Remote) -> Identity {
+    match (&remote.name, remote.address) {
+        (Some(CertifiedName(name)), _) if !name.is_empty() => Identity::Name(name.clone()),
+        (_, Some(address)) if address.ip().to_canonical().is_loopback() => Identity::Local(address),
+        (_, Some(address)) => Identity::Machine(address.ip().to_canonical()),
+        (_, None) => Identity::Unix,
     }
 }

@@ -1,8 +1,8 @@
-//! The Quota service: limits by prefix.
+//! The Quota service: sets, deletes and lists the rules that limit key prefixes.
 
-use crate::api::grpc::Session;
+use crate::admission::fair_queue::Class;
+use crate::api::grpc::session::Session;
 use crate::api::grpc::status::Status;
-use crate::fairness::Class;
 use mechi_proto::mechi::v1::{QuotaChangeResponse, QuotaDeleteRequest, QuotaListRequest, QuotaListResponse};
 use mechi_proto::mechi::v1::{QuotaSetRequest, QuotaStatus};
 use mechi_proto::mechipb::command::Request;
@@ -22,19 +22,33 @@ async fn change(session: Session, request: Request) -> Result<QuotaChangeRespons
     Ok(QuotaChangeResponse { header: Some(session.server.member.header(0)) })
 }
 
-/// `Quota.List`: linearizable; it takes seats as a list does.
+/// `Quota.List`. The read is linearizable, and waits in the fair queues as a list of keys does.
 pub async fn list(session: Session, request: QuotaListRequest) -> Result<QuotaListResponse, Status> {
-    let (member, queues) = (&session.server.member, session.queues());
+    let member = &session.server.member;
+    let queues = session.queues();
     queues.check_room(Class::List)?;
+
     member.linearize().await?;
     member.permit(&session.caller, &request)?;
     let mut rules = member.quota_rules(&session.caller, request.limit, Some(&queues)).await;
-    // Only those who may change rules see all of them.
-    if member.permit(&session.caller, &QuotaSetRequest::default()).is_err() {
-        rules.retain(|status| !status.uses.is_empty());
-        // A rule for folders counts refusals across all of them, including folders that this caller may not read.
-        let is_for_folders = |status: &&mut QuotaStatus| status.rule.as_ref().is_some_and(|rule| rule.depth > 0);
-        rules.iter_mut().filter(is_for_folders).for_each(|status| status.refusals = 0);
+
+    let may_change_rules = member.permit(&session.caller, &QuotaSetRequest::default()).is_ok();
+    if !may_change_rules {
+        hide_unreadable(&mut rules);
     }
     Ok(QuotaListResponse { header: Some(member.header(0)), rules })
+}
+
+/// Removes what the rules tell about keys that the caller may not read.
+fn hide_unreadable(rules: &mut Vec<QuotaStatus>) {
+    // `uses` has only the prefixes that the caller may read.
+    rules.retain(|status| !status.uses.is_empty());
+
+    // A rule with a depth covers many folders, and counts the refusals of all of them together.
+    for status in rules {
+        let covers_folders = status.rule.as_ref().is_some_and(|rule| rule.depth > 0);
+        if covers_folders {
+            status.refusals = 0;
+        }
+    }
 }

@@ -1,11 +1,18 @@
-//! A range's answer in wire form: in one buffer if it is small, else piece by piece, its exact length sent first.
+//! Encodes the response of a range without building a `RangeResponse`.
 //!
-//! The message is never built: key-values are in wire form already, and the fields around them are known before the
-//! first of them is read. So a list of a gigabyte costs one chunk of memory and goes as fast as its client reads.
+//! The store keeps key-values in wire form, and the other fields are known before the first key-value is read. So a
+//! response is written as a *head* (the field `header`), the key-values, and a *tail* (the fields `more` and `count`).
+//! A *framed* key-value is one with the protobuf tag and length that precede it there.
+//!
+//! Key-values that are in memory become one buffer. A longer list is read chunk by chunk while it is sent, so a list of
+//! a gigabyte costs one chunk of memory, and goes as fast as its client reads.
+//!
+//! gRPC's prefix announces the exact length before the first chunk is read. If the chunks then fail, or have another
+//! length, the stream is reset.
 
-use crate::api::grpc::answer::{End, Pieces};
 use crate::api::grpc::frame;
 use crate::api::grpc::limits::CHUNK_BYTES;
+use crate::api::grpc::response::{End, Pieces};
 use crate::api::grpc::status::Status;
 use crate::limits::COPY_BYTES_MAX;
 use crate::member::handle::{Kvs, RangeReply, Reader};
@@ -17,118 +24,114 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use std::pin::Pin;
 
-/// Tag of `RangeResponse.kvs` (field 2, length-delimited), before each key-value's length.
+/// The tag of `RangeResponse.kvs` (field 2, length-delimited).
 pub const KVS_TAG: u8 = 0x12;
 
-/// A message in wire form, with its gRPC prefix.
-pub enum Piece {
-    /// All of it.
+/// The tag of `RangeStreamResponse.range_response` (field 1, length-delimited).
+const RANGE_RESPONSE_TAG: u8 = 0x0a;
+
+/// A `RangeResponse` in wire form, with its gRPC prefix.
+pub enum Encoded {
+    /// One buffer.
     Whole(Bytes),
-    /// Its parts, as the client reads them.
-    Stream(Pieces),
-}
-
-/// Turns a reply into a `RangeResponse`.
-///
-/// - Errors: an answer longer than gRPC allows. A reader that fails once the length is out resets the stream.
-pub fn message(header: pb::ResponseHeader, reply: RangeReply) -> Result<Piece, Status> {
-    let head = pb::RangeResponse { header: Some(header), ..Default::default() }.encode_to_vec();
-    let tail = pb::RangeResponse { more: reply.more, count: reply.count, ..Default::default() }.encode_to_vec();
-    match reply.kvs {
-        Kvs::Ready(kvs) => whole(&head, &kvs, &tail).map(Piece::Whole),
-        Kvs::Lazy(reader) => {
-            let (left, tail_bytes) = (reader.framed_bytes(), tail.len());
-            let list = List { chunks: chunks(reader), left, tail: Some(tail.into()) };
-            lazy(&head, list, tail_bytes).map(Piece::Stream)
-        }
-    }
-}
-
-/// Bytes of a reply's key-values in the answer.
-pub fn kvs_bytes(reply: &RangeReply) -> u64 {
-    match &reply.kvs {
-        Kvs::Ready(kvs) => kvs.iter().map(|kv| framed_len(kv.len()) as u64).sum(),
-        Kvs::Lazy(reader) => reader.framed_bytes(),
-    }
-}
-
-/// Bytes of a key-value of `bytes` bytes with its tag and length.
-pub fn framed_len(bytes: usize) -> usize {
-    1 + encoded_len_varint(bytes as u64) + bytes
-}
-
-/// Writes the tag and the length of a key-value.
-fn put_kv_prefix(buffer: &mut impl BufMut, bytes: usize) {
-    buffer.put_u8(KVS_TAG);
-    encode_varint(bytes as u64, buffer);
-}
-
-/// Appends a key-value as a `RangeResponse` holds it.
-pub fn put_kv(buffer: &mut impl BufMut, kv: &[u8]) {
-    put_kv_prefix(buffer, kv.len());
-    buffer.put_slice(kv);
-}
-
-fn whole(head: &[u8], kvs: &[Bytes], tail: &[u8]) -> Result<Bytes, Status> {
-    let bytes = head.len() + kvs.iter().map(|kv| framed_len(kv.len())).sum::<usize>() + tail.len();
-    let mut buffer = Vec::with_capacity(mechi_proto::PREFIX_BYTES + bytes);
-    frame::put_prefix(&mut buffer, bytes as u64)?;
-    buffer.extend_from_slice(head);
-    for kv in kvs {
-        put_kv(&mut buffer, kv);
-    }
-    buffer.extend_from_slice(tail);
-    Ok(buffer.into())
+    /// Pieces, which are made as the client reads.
+    Streamed(Pieces),
 }
 
 /// The key-values of a list, chunk by chunk.
 pub type Chunks = Pin<Box<dyn Stream<Item = Result<Vec<Bytes>, Error>> + Send>>;
 
-/// The chunks of `reader`, until it ends or fails.
-pub fn chunks(reader: Reader) -> Chunks {
-    Box::pin(stream::try_unfold(reader, async |mut reader| {
-        Ok(reader.next(CHUNK_BYTES).await?.map(|chunk| (chunk.kvs, reader)))
-    }))
-}
+/// Encodes a reply as a `RangeResponse`.
+///
+/// # Errors
+///
+/// The response is longer than gRPC allows.
+pub fn encode(header: pb::ResponseHeader, reply: RangeReply) -> Result<Encoded, Status> {
+    let head = pb::RangeResponse { header: Some(header), ..Default::default() }.encode_to_vec();
+    let tail = pb::RangeResponse { more: reply.more, count: reply.count, ..Default::default() }.encode_to_vec();
 
-/// The message's prefix and head, then the chunks, then the tail.
-fn lazy(head: &[u8], list: List, tail_bytes: usize) -> Result<Pieces, Status> {
-    let mut first = BytesMut::with_capacity(mechi_proto::PREFIX_BYTES + head.len());
-    frame::put_prefix(&mut first, head.len() as u64 + list.left + tail_bytes as u64)?;
-    first.extend_from_slice(head);
-    let rest = stream::try_unfold(list, async |mut list| Ok::<_, End>(list.next().await?.map(|pieces| (pieces, list))));
-    let rest = rest.map_ok(|pieces| stream::iter(pieces.into_iter().map(Ok))).try_flatten();
-    Ok(Box::pin(stream::iter([Ok(first.freeze())]).chain(rest)))
-}
-
-/// The rest of a message whose length prefix was sent; it must match that length exactly.
-struct List {
-    chunks: Chunks,
-    /// Bytes of the key-values to come, each with tag and length.
-    left: u64,
-    /// The fields behind the key-values; `None` once they are out.
-    tail: Option<Bytes>,
-}
-
-impl List {
-    async fn next(&mut self) -> Result<Option<Vec<Bytes>>, End> {
-        match self.chunks.try_next().await {
-            Ok(Some(kvs)) => {
-                let bytes = kvs.iter().map(|kv| framed_len(kv.len()) as u64).sum::<u64>();
-                // The client would parse excess bytes as its next message: better no answer than a wrong one.
-                let left = self.left.checked_sub(bytes);
-                self.left = left.ok_or_else(|| End::Reset(format!("{bytes} bytes came with {} left", self.left)))?;
-                Ok(Some(pieces(kvs)))
-            }
-            Ok(None) if self.left > 0 => Err(End::Reset(format!("the list ended with {} bytes left", self.left))),
-            Ok(None) => Ok(self.tail.take().map(|tail| vec![tail])),
-            Err(error) => Err(End::Reset(error.to_string())),
+    match reply.kvs {
+        Kvs::Ready(kvs) => encode_whole(&head, &kvs, &tail).map(Encoded::Whole),
+        Kvs::Lazy(reader) => {
+            let remaining_bytes = reader.framed_bytes();
+            let rest = Rest { chunks: chunks(reader), remaining_bytes, tail: Some(tail.into()) };
+            encode_streamed(&head, rest).map(Encoded::Streamed)
         }
     }
 }
 
-/// Joins small key-values into one buffer and leaves big ones uncopied.
-fn pieces(kvs: Vec<Bytes>) -> Vec<Bytes> {
+fn encode_whole(head: &[u8], kvs: &[Bytes], tail: &[u8]) -> Result<Bytes, Status> {
+    let message_bytes = head.len() + framed_bytes(kvs) as usize + tail.len();
+    let mut buffer = Vec::with_capacity(mechi_proto::PREFIX_BYTES + message_bytes);
+    frame::put_prefix(&mut buffer, message_bytes as u64)?;
+
+    buffer.extend_from_slice(head);
+    for kv in kvs {
+        put_kv(&mut buffer, kv);
+    }
+    buffer.extend_from_slice(tail);
+
+    debug_assert_eq!(buffer.len(), mechi_proto::PREFIX_BYTES + message_bytes, "the prefix has the message's length");
+    Ok(buffer.into())
+}
+
+/// Returns a first piece with gRPC's prefix and `head`, followed by the pieces of `rest`.
+fn encode_streamed(head: &[u8], rest: Rest) -> Result<Pieces, Status> {
+    let tail_bytes = rest.tail.as_ref().map_or(0, Bytes::len);
+    let message_bytes = head.len() as u64 + rest.remaining_bytes + tail_bytes as u64;
+
+    let mut first_piece = BytesMut::with_capacity(mechi_proto::PREFIX_BYTES + head.len());
+    frame::put_prefix(&mut first_piece, message_bytes)?;
+    first_piece.extend_from_slice(head);
+
+    let pieces_by_chunk = stream::try_unfold(rest, async |mut rest| {
+        let pieces = rest.next().await?;
+        Ok::<_, End>(pieces.map(|pieces| (pieces, rest)))
+    });
+    let later_pieces = pieces_by_chunk.map_ok(|pieces| stream::iter(pieces.into_iter().map(Ok))).try_flatten();
+    Ok(Box::pin(stream::iter([Ok(first_piece.freeze())]).chain(later_pieces)))
+}
+
+/// The part of a streamed message that follows its head.
+struct Rest {
+    chunks: Chunks,
+    /// The bytes of framed key-values that the prefix has announced and that are still to come.
+    remaining_bytes: u64,
+    /// `None` once it has been returned.
+    tail: Option<Bytes>,
+}
+
+impl Rest {
+    /// Returns the pieces of the next chunk; after the last chunk the tail, and then `None`.
+    async fn next(&mut self) -> Result<Option<Vec<Bytes>>, End> {
+        let chunk = self.chunks.try_next().await.map_err(|error| End::Reset(error.to_string()))?;
+        let Some(kvs) = chunk else {
+            if self.remaining_bytes > 0 {
+                return Err(End::Reset(format!("the list ended with {} bytes left", self.remaining_bytes)));
+            }
+            return Ok(self.tail.take().map(|tail| vec![tail]));
+        };
+
+        // The client would parse excess bytes as its next message.
+        let bytes = framed_bytes(&kvs);
+        if bytes > self.remaining_bytes {
+            return Err(End::Reset(format!("{bytes} bytes came with {} left", self.remaining_bytes)));
+        }
+        self.remaining_bytes -= bytes;
+        Ok(Some(pieces(kvs)))
+    }
+}
+
+/// The chunks of `reader`, until it ends or fails.
+pub fn chunks(reader: Reader) -> Chunks {
+    Box::pin(stream::try_unfold(reader, async |mut reader| {
+        let chunk = reader.next(CHUNK_BYTES).await?;
+        Ok(chunk.map(|chunk| (chunk.kvs, reader)))
+    }))
+}
+
+/// Frames key-values. Small ones are joined into one piece, and a large one is a piece of its own, without a copy.
+pub fn pieces(kvs: Vec<Bytes>) -> Vec<Bytes> {
     let mut pieces = Vec::new();
     let mut buffer = BytesMut::new();
     for kv in kvs {
@@ -140,10 +143,50 @@ fn pieces(kvs: Vec<Bytes>) -> Vec<Bytes> {
             pieces.push(kv);
         }
     }
+
     if !buffer.is_empty() {
         pieces.push(buffer.freeze());
     }
     pieces
+}
+
+/// The start of a `RangeStreamResponse` that wraps a `RangeResponse` of `bytes`: gRPC's prefix, a tag and a length.
+pub fn stream_head(bytes: u64) -> Result<BytesMut, Status> {
+    let mut head = BytesMut::new();
+    frame::put_prefix(&mut head, framed_len(bytes as usize) as u64)?;
+    head.put_u8(RANGE_RESPONSE_TAG);
+    encode_varint(bytes, &mut head);
+    Ok(head)
+}
+
+/// Appends a framed key-value.
+pub fn put_kv(buffer: &mut impl BufMut, kv: &[u8]) {
+    put_kv_prefix(buffer, kv.len());
+    buffer.put_slice(kv);
+}
+
+/// Appends the tag and the length of a key-value.
+fn put_kv_prefix(buffer: &mut impl BufMut, bytes: usize) {
+    buffer.put_u8(KVS_TAG);
+    encode_varint(bytes as u64, buffer);
+}
+
+/// The size of a reply's key-values when they are framed.
+pub fn kvs_bytes(reply: &RangeReply) -> u64 {
+    match &reply.kvs {
+        Kvs::Ready(kvs) => framed_bytes(kvs),
+        Kvs::Lazy(reader) => reader.framed_bytes(),
+    }
+}
+
+/// The size of `kvs` when they are framed.
+pub fn framed_bytes(kvs: &[Bytes]) -> u64 {
+    kvs.iter().map(|kv| framed_len(kv.len()) as u64).sum()
+}
+
+/// The size of a field of `bytes` together with its length and its tag of one byte.
+pub fn framed_len(bytes: usize) -> usize {
+    1 + encoded_len_varint(bytes as u64) + bytes
 }
 
 #[cfg(test)]
@@ -178,9 +221,8 @@ mod tests {
     fn stream(chunks: Vec<Result<Vec<Bytes>, Error>>, left: u64, more: bool, count: i64) -> (Bytes, Option<End>) {
         let head = pb::RangeResponse { header: Some(header()), ..Default::default() }.encode_to_vec();
         let tail = pb::RangeResponse { more, count, ..Default::default() }.encode_to_vec();
-        let tail_bytes = tail.len();
-        let list = List { chunks: Box::pin(stream::iter(chunks)), left, tail: Some(tail.into()) };
-        let mut pieces = lazy(&head, list, tail_bytes).unwrap();
+        let rest = Rest { chunks: Box::pin(stream::iter(chunks)), remaining_bytes: left, tail: Some(tail.into()) };
+        let mut pieces = encode_streamed(&head, rest).unwrap();
         let mut sent = BytesMut::new();
         loop {
             match pieces.try_next().now_or_never().expect("nothing is waited for") {
@@ -189,10 +231,6 @@ mod tests {
                 Err(end) => return (sent.freeze(), Some(end)),
             }
         }
-    }
-
-    fn framed_bytes(kvs: &[Bytes]) -> u64 {
-        kvs.iter().map(|kv| framed_len(kv.len()) as u64).sum()
     }
 
     proptest! {
@@ -206,7 +244,7 @@ mod tests {
             let kvs: Vec<Bytes> =
                 values.iter().enumerate().map(|(i, bytes)| wire(format!("key{i}").as_bytes(), *bytes)).collect();
             let reply = RangeReply { revision: 300, count, more, kvs: Kvs::Ready(kvs.clone()) };
-            let Ok(Piece::Whole(gathered)) = message(header(), reply) else { panic!("gathered lists are one buffer") };
+            let Ok(Encoded::Whole(gathered)) = encode(header(), reply) else { panic!("gathered lists are one buffer") };
             prop_assert_eq!(decode(gathered.clone()), expected(&kvs, more, count));
 
             let chunks = kvs.chunks(chunk_keys).map(|chunk| Ok(chunk.to_vec())).collect();
@@ -250,8 +288,8 @@ mod tests {
 
     #[test]
     fn an_answer_above_two_gibibytes_is_refused_before_its_first_byte() {
-        let list = List { chunks: Box::pin(stream::empty()), left: 1 << 31, tail: Some(Bytes::new()) };
-        let refused = lazy(&[], list, 0).err().expect("no client could take it");
+        let rest = Rest { chunks: Box::pin(stream::empty()), remaining_bytes: 1 << 31, tail: Some(Bytes::new()) };
+        let refused = encode_streamed(&[], rest).err().expect("no client could take it");
         assert_eq!(refused.text(), "grpc: trying to send message larger than max (2147483648 vs. 2147483647)");
     }
 }

@@ -1,23 +1,24 @@
-//! Maps errors to gRPC status codes and texts; no other module knows the codes.
+//! The statuses with which calls fail: a gRPC code and a text for each error.
 //!
 //! Clients match on the texts byte for byte, and some on the codes too, so both are etcd's even where etcd's own
-//! documentation says otherwise (see [`code`]).
+//! documentation says otherwise (see [`code`]). For an error of the protocol, they are those of grpc-go, the library
+//! that serves etcd's calls.
 
-use crate::api::grpc::limits::ANSWER_BYTES_MAX;
-use crate::fairness::{Overload, RETRY_AFTER};
-use crate::unfinished::Abandoned;
+use crate::admission::fair_queue::{Overload, RETRY_AFTER};
+use crate::admission::request_budget::Abandoned;
+use crate::api::grpc::limits::RESPONSE_BYTES_MAX;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
-use mechi_core::outcome::Error;
+use mechi_core::outcome::{self, Error};
 use std::fmt;
 use std::sync::LazyLock;
 pub use tonic::Code;
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// How a call ended, if not with an answer: a gRPC code and a text.
+/// The error of a call: a gRPC code and a text.
 #[derive(Clone)]
 pub struct Status {
     grpc: tonic::Status,
-    /// The HTTP status of the response: 200, unless the request is no well-formed gRPC call.
+    /// The HTTP status of the response: 200, unless the request is not a well-formed gRPC call.
     http: StatusCode,
 }
 
@@ -37,13 +38,13 @@ impl Status {
         self.grpc.message()
     }
 
-    /// A request of another content type than gRPC's, in grpc-go's words.
+    /// The request's content type is not gRPC's.
     pub fn not_grpc(content_type: &[u8]) -> Self {
         let text = format!("invalid gRPC request content-type {:?}", String::from_utf8_lossy(content_type));
         Self { http: StatusCode::UNSUPPORTED_MEDIA_TYPE, ..Self::new(Code::InvalidArgument, text) }
     }
 
-    /// A call by another HTTP method than POST, in grpc-go's words.
+    /// The request's HTTP method is not POST.
     pub fn not_a_post(method: &Method) -> Self {
         let text = format!("Received a HEADERS frame with :method {:?} which should be POST", method.as_str());
         Self { http: StatusCode::METHOD_NOT_ALLOWED, ..Self::new(Code::Internal, text) }
@@ -59,61 +60,61 @@ impl Status {
         Self::new(Code::DeadlineExceeded, "context deadline exceeded")
     }
 
-    /// No such service, in grpc-go's words.
+    /// The path names an unknown service.
     pub fn unknown_service(service: &str) -> Self {
         Self::new(Code::Unimplemented, format!("unknown service {service}"))
     }
 
-    /// No such method in a known service, in grpc-go's words.
+    /// The path names an unknown method of a known service.
     pub fn unknown_method(service: &str, method: &str) -> Self {
         Self::new(Code::Unimplemented, format!("unknown method {method} for service {service}"))
     }
 
-    /// A path without a service and a method, in grpc-go's words.
+    /// The path does not consist of a service and a method.
     pub fn malformed_method(path: &str) -> Self {
         Self::new(Code::Unimplemented, format!("malformed method name: {path:?}"))
     }
 
-    /// A method or an option that is not served; `sentence` says so to a person.
-    pub fn unimplemented(sentence: &str) -> Self {
-        Self::new(Code::Unimplemented, sentence)
+    /// A method or an option is not supported; `text` says which.
+    pub fn unimplemented(text: &str) -> Self {
+        Self::new(Code::Unimplemented, text)
     }
 
-    /// The health service does not know the asked service, in grpc-go's words.
+    /// The health service was asked about an unknown service.
     pub fn unknown_health_service() -> Self {
         Self::new(Code::NotFound, "unknown service")
     }
 
-    /// A request message above the limit, refused by its length alone, in grpc-go's words.
+    /// The length in a request's prefix exceeds the limit.
     pub fn message_too_large(bytes: u64, max: u64) -> Self {
         Self::new(Code::ResourceExhausted, format!("grpc: received message larger than max ({bytes} vs. {max})"))
     }
 
-    /// An answer that no gRPC client could take, in grpc-go's words.
-    pub fn answer_too_large(bytes: u64) -> Self {
-        let text = format!("grpc: trying to send message larger than max ({bytes} vs. {ANSWER_BYTES_MAX})");
+    /// The response is larger than gRPC's clients accept.
+    pub fn response_too_large(bytes: u64) -> Self {
+        let text = format!("grpc: trying to send message larger than max ({bytes} vs. {RESPONSE_BYTES_MAX})");
         Self::new(Code::ResourceExhausted, text)
     }
 
-    /// Bytes that are not the wanted message; `streaming` calls have another wording in grpc-go.
-    pub fn malformed_message(streaming: bool) -> Self {
-        let context = if streaming {
+    /// The request does not decode as the method's message. grpc-go has another text for streaming calls.
+    pub fn malformed_message(is_streaming: bool) -> Self {
+        let context = if is_streaming {
             "grpc: failed to unmarshal the received message"
         } else {
             "grpc: error unmarshalling request"
         };
-        // protobuf-go says no more than this of broken wire data, and prost's detail would differ from it.
+        // This is protobuf-go's whole text for malformed data. prost's own text would differ from it.
         Self::new(Code::Internal, format!("{context}: proto: cannot parse invalid wire-format data"))
     }
 
-    /// The request stream ended within a message; grpc-go gives the same text two codes.
-    pub fn cut_message(streaming: bool) -> Self {
-        Self::new(if streaming { Code::Internal } else { Code::Unknown }, "unexpected EOF")
+    /// The request ended within a message. grpc-go has another code for streaming calls.
+    pub fn cut_message(is_streaming: bool) -> Self {
+        Self::new(if is_streaming { Code::Internal } else { Code::Unknown }, "unexpected EOF")
     }
 
-    /// A call without the one message that it must have; grpc-go words it by the kind of the call.
-    pub fn missing_message(streaming: bool) -> Self {
-        if streaming {
+    /// The request ended before its only message. grpc-go has another code and text for streaming calls.
+    pub fn missing_message(is_streaming: bool) -> Self {
+        if is_streaming {
             let text = "cardinality violation: received no request message from non-client-streaming RPC";
             Self::new(Code::Internal, text)
         } else {
@@ -121,21 +122,21 @@ impl Status {
         }
     }
 
-    /// A compressed message that is larger than the limit once it is decompressed, in grpc-go's words.
-    pub fn unpacked_too_large(bytes_max: usize) -> Self {
+    /// A compressed message exceeds the limit once it is decompressed.
+    pub fn decompressed_too_large(bytes_max: usize) -> Self {
         Self::new(
             Code::ResourceExhausted,
             format!("grpc: received message after decompression larger than max {bytes_max}"),
         )
     }
 
-    /// A compressed message that is not valid gzip.
+    /// A compressed message is not valid gzip.
     pub fn malformed_gzip(error: &std::io::Error) -> Self {
         Self::new(Code::Internal, format!("grpc: failed to decompress the message: {error}"))
     }
 
-    /// A compressed message with an unsupported encoding; only gzip is supported.
-    pub fn compressed(encoding: Option<&str>) -> Self {
+    /// A message is compressed, and the call's encoding is not gzip.
+    pub fn unsupported_compression(encoding: Option<&str>) -> Self {
         match encoding {
             None | Some("identity") => {
                 Self::new(Code::Internal, "grpc: compressed flag set with identity or empty encoding")
@@ -147,19 +148,19 @@ impl Status {
         }
     }
 
-    /// A frame whose first byte is neither 0 nor 1, in grpc-go's words.
-    pub fn bad_frame(flag: u8) -> Self {
+    /// The first byte of a frame is neither 0 nor 1.
+    pub fn unknown_frame_flag(flag: u8) -> Self {
         Self::new(Code::Internal, format!("grpc: received unexpected payload format {flag}"))
     }
 
-    /// A malformed `grpc-timeout`, in grpc-go's words.
+    /// The header `grpc-timeout` is malformed.
     pub fn malformed_timeout(why: impl fmt::Display) -> Self {
         let refused = Self::new(Code::Internal, format!("malformed grpc-timeout: {why}"));
         Self { http: StatusCode::BAD_REQUEST, ..refused }
     }
 
-    /// An enum's number that the request must not hold.
-    pub fn unknown_choice(field: &str, value: i32) -> Self {
+    /// An enum field of the request has an unknown value.
+    pub fn unknown_enum_value(field: &str, value: i32) -> Self {
         Self::new(Code::InvalidArgument, format!("etcdserver: unknown {field} {value}"))
     }
 
@@ -168,12 +169,17 @@ impl Status {
         Self::new(Code::ResourceExhausted, format!("etcdserver: no snapshot: {why}"))
     }
 
-    /// Something that only a bug can bring about.
+    /// An error that only a bug of the server can cause.
     pub fn bug(what: impl fmt::Display) -> Self {
         Self::new(Code::Internal, format!("bug: {what}"))
     }
 
-    /// The headers of an answer that has no message ("trailers only").
+    /// Apply has returned a `response` of the wrong type for a `request`, which is a bug.
+    pub fn unexpected_response(request: &str, response: &outcome::Response) -> Self {
+        Self::bug(format_args!("{request} was answered with {response:?}"))
+    }
+
+    /// The HTTP response of a call that ends with this status before any message ("trailers only").
     pub fn response<B: Default>(&self) -> Response<B> {
         let mut response = Response::new(B::default());
         *response.status_mut() = self.http;
@@ -182,29 +188,30 @@ impl Status {
         response
     }
 
-    /// The trailers that end an answer.
+    /// The trailers that end a response with this status.
     pub fn trailers(&self) -> HeaderMap {
         let mut trailers = HeaderMap::with_capacity(3);
         if self.grpc.add_header(&mut trailers).is_err() {
-            // Only a text that cannot be a header gets here; the code alone is still right.
+            // The text is not valid in a header, so the client gets only the code.
             trailers.insert(GRPC_STATUS, HeaderValue::from(self.code() as i32));
         }
         trailers
     }
 }
 
-/// The content type of every gRPC answer.
+/// The content type of every gRPC response.
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 
 const GRPC_STATUS: &str = "grpc-status";
 
-/// The headers of an answer that has messages.
-pub fn head() -> HeaderMap {
-    static HEAD: LazyLock<HeaderMap> = LazyLock::new(|| HeaderMap::from_iter([(header::CONTENT_TYPE, CONTENT_TYPE)]));
-    HEAD.clone()
+/// The headers of a response that has messages.
+pub fn response_headers() -> HeaderMap {
+    static HEADERS: LazyLock<HeaderMap> =
+        LazyLock::new(|| HeaderMap::from_iter([(header::CONTENT_TYPE, CONTENT_TYPE)]));
+    HEADERS.clone()
 }
 
-/// The trailers of a call that went well.
+/// The trailers of a successful call.
 pub fn ok_trailers() -> HeaderMap {
     static TRAILERS: LazyLock<HeaderMap> = LazyLock::new(|| {
         let mut trailers = HeaderMap::with_capacity(2);
@@ -226,6 +233,7 @@ impl From<Overload> for Status {
     fn from(Overload { identity, limit }: Overload) -> Self {
         let mut details = ErrorDetails::with_retry_info(Some(RETRY_AFTER));
         details.add_quota_failure_violation(identity, limit);
+
         let text = Error::TooManyRequests.to_string();
         Self { grpc: tonic::Status::with_error_details(Code::ResourceExhausted, text, details), http: StatusCode::OK }
     }
@@ -252,11 +260,11 @@ impl fmt::Debug for Status {
     }
 }
 
-/// Gives the code that etcd sends with `error`.
+/// The code that etcd sends with `error`.
 ///
-/// - Source: etcd `api/v3rpc/rpctypes/error.go` and `server/etcdserver/api/v3rpc/util.go`. In the latter's table
-///   `too many requests` and `not enough started members` stand as client-side errors, so that they leave etcd as
-///   Unknown and not as documented.
+/// etcd documents its codes in `api/v3rpc/rpctypes/error.go`, and maps errors to them in
+/// `server/etcdserver/api/v3rpc/util.go`. That mapping takes the client-side form of `too many requests` and of
+/// `not enough started members`. So etcd sends these two as `Unknown`, and not with their documented codes.
 pub fn code(error: &Error) -> Code {
     match error {
         Error::EmptyKey
@@ -399,7 +407,7 @@ mod tests {
             (Status::message_too_large(9, 4), 8, "grpc: received message larger than max (9 vs. 4)"),
             (Status::missing_message(false), 2, "EOF"),
             (
-                Status::answer_too_large(3_000_000_000),
+                Status::response_too_large(3_000_000_000),
                 8,
                 "grpc: trying to send message larger than max (3000000000 vs. 2147483647)",
             ),

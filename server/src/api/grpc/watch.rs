@@ -1,15 +1,19 @@
-//! The Watch service: requests in, responses out, neither waiting for the other.
+//! The Watch service: connects a client's stream to the watch hub.
 //!
-//! Responses come in wire form, in pieces that watchers share; they are framed here and never encoded again.
+//! Requests and responses must not wait for each other. So a task of its own forwards the client's requests to the hub,
+//! while the call's task sends the hub's responses. If the forwarding task fails, its status ends the stream. If the
+//! stream ends first, the task is aborted.
+//!
+//! The hub's responses are in wire form, in pieces that watchers share. They are only framed here, never encoded again.
 
-use crate::api::grpc::Session;
-use crate::api::grpc::answer::{End, Pieces};
+use crate::admission::response_budget;
 use crate::api::grpc::frame::{self, Messages};
 use crate::api::grpc::limits::CHUNK_BYTES;
-use crate::api::grpc::status::Status;
+use crate::api::grpc::response::{End, Pieces};
+use crate::api::grpc::session::Session;
+use crate::api::grpc::status::{Code, Status};
 use crate::limits::COPY_BYTES_MAX;
 use crate::traffic::{Cost, Folders};
-use crate::unsent;
 use crate::watch::{Queued, Requests, Taken, WatchMessage};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -26,100 +30,129 @@ use tokio::task::JoinHandle;
 
 /// `Watch.Watch`.
 ///
-/// As with etcd, a client that has sent its last request keeps its watches: the stream ends when it is reset, when the
-/// deadline passes, or with the server. A stream that the client resets is read as [`Error::WatchCanceled`].
+/// As with etcd, a client that has sent its last request keeps its watches. The stream ends when it is reset, when its
+/// deadline passes, or when the server stops. A reset by the client counts as [`Error::WatchCanceled`].
 pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Status> {
-    let stream = session.server.member.watch(session.origin.named.clone(), session.origin.outbox.clone());
-    let (failed, failure) = oneshot::channel();
-    let requests = stream.requests;
-    // The stream's bytes count for the user of its last watch.
-    let shared = Arc::new((session, Mutex::new(Caller::Anonymous)));
-    let identifying = shared.clone();
-    let identify = move || {
-        let shared = identifying.clone();
-        async move { shared.0.identify().await.inspect(|caller| *shared.1.lock() = caller.clone()) }.boxed()
+    let hub_stream = session.open_watch_stream();
+    let client = Arc::new(WatchClient { session, last_caller: Mutex::new(Caller::Anonymous) });
+
+    let identify = {
+        let client = client.clone();
+        move || client.clone().identify().boxed()
     };
-    let account = move |piece: &Bytes| {
-        let (session, caller) = &*shared;
-        session.origin.outbox.note_progress();
-        session.account(&caller.lock(), &Folders::default(), Cost { bytes: piece.len() as u64, ..Cost::default() });
-    };
-    // The stream may have ended for another reason meanwhile; then the status is not needed.
-    let reading = forward(identify, messages, requests).unwrap_or_else(|status| drop(failed.send(status)));
+    let (failure_tx, failure_rx) = oneshot::channel::<Status>();
+    let forwarding = forward_requests(identify, messages, hub_stream.requests).unwrap_or_else(move |status| {
+        // The send fails only if the stream has ended for another reason.
+        let _ = failure_tx.send(status);
+    });
+
     let outgoing = Outgoing {
-        responses: stream.responses,
-        failure: Some(failure),
+        responses: hub_stream.responses,
+        failure: Some(failure_rx),
         ready: VecDeque::new(),
-        _reading: AbortOnDrop(tokio::spawn(reading)),
+        _forwarding: AbortOnDrop { task: tokio::spawn(forwarding) },
     };
     let pieces = stream::try_unfold(outgoing, async |mut outgoing| {
-        Ok::<_, End>(outgoing.next().await?.map(|piece| (piece, outgoing)))
+        let piece = outgoing.next().await?;
+        Ok::<_, End>(piece.map(|piece| (piece, outgoing)))
     });
-    Ok(Box::pin(pieces.inspect_ok(account)))
+    Ok(Box::pin(pieces.inspect_ok(move |piece: &Bytes| client.record_sent(piece))))
 }
 
-/// Forwards the client's requests until it half-closes; the bounded channel applies backpressure. Each watch is made
-/// for the user that `identify` finds.
-async fn forward(
+/// The client of a watch stream, which both directions share.
+struct WatchClient {
+    session: Session,
+    /// The user who was identified last. The traffic statistics count the stream's bytes for this user.
+    last_caller: Mutex<Caller>,
+}
+
+impl WatchClient {
+    async fn identify(self: Arc<Self>) -> Result<Caller, Error> {
+        let caller = self.session.identify().await?;
+        *self.last_caller.lock() = caller.clone();
+        Ok(caller)
+    }
+
+    /// Records that the connection has taken `piece`.
+    fn record_sent(&self, piece: &Bytes) {
+        self.session.origin.outbox.note_progress();
+        let cost = Cost { bytes: piece.len() as u64, ..Cost::default() };
+        self.session.record_traffic(&self.last_caller.lock(), &Folders::default(), cost);
+    }
+}
+
+/// Forwards the client's requests to the hub, whose bounded queue applies backpressure.
+///
+/// A stream can outlive its token, so `identify` is called anew for each watch that the client creates.
+async fn forward_requests(
     identify: impl Fn() -> BoxFuture<'static, Result<Caller, Error>>,
     mut messages: Messages,
-    requests: Requests,
+    hub: Requests,
 ) -> Result<(), Status> {
-    let mut caller = Caller::Anonymous;
-    while let Some(request) = messages.decode::<WatchRequest>().await.map_err(canceled)? {
-        let hand_on = async {
+    // The user for whom the hub creates this stream's watches.
+    let mut hub_caller = Caller::Anonymous;
+
+    while let Some(request) = messages.decode::<WatchRequest>().await.map_err(name_cancellation)? {
+        let forward = async {
             if matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
-                match identify().await {
-                    Ok(now) if now == caller => {}
-                    Ok(now) => {
-                        caller = now;
-                        requests.identify(caller.clone()).await?;
-                    }
-                    Err(refused) => return requests.refuse(refusal(&refused)).await,
+                let caller = match identify().await {
+                    Ok(caller) => caller,
+                    Err(error) => return hub.refuse(refusal(&error)).await,
+                };
+                if caller != hub_caller {
+                    hub_caller = caller.clone();
+                    hub.identify(caller).await?;
                 }
             }
-            requests.send(request).await
+            hub.send(request).await
         };
-        // On the heap, so that an idle stream has a small future.
-        if Box::pin(hand_on).await.is_err() {
+
+        // The box keeps the future of an idle stream small.
+        let has_hub_stopped = Box::pin(forward).await.is_err();
+        if has_hub_stopped {
             return Ok(());
         }
     }
-    // The sender lives on with the stream: dropping it would say that the client has left.
-    requests.closed().await;
+
+    // The client has sent its last request. Dropping `hub` now would end its watches.
+    hub.closed().await;
     Ok(())
 }
 
-/// etcd gives a canceled watch stream a text of its own.
-fn canceled(status: Status) -> Status {
-    if status.code() == Status::canceled().code() { Error::WatchCanceled.into() } else { status }
+/// Gives the cancellation of a watch stream the special text that it has in etcd.
+fn name_cancellation(status: Status) -> Status {
+    if status.code() == Code::Cancelled { Error::WatchCanceled.into() } else { status }
 }
 
-/// Aborts the task that reads requests when the stream is dropped.
-struct AbortOnDrop(JoinHandle<()>);
+/// Aborts a task when it is dropped.
+struct AbortOnDrop {
+    task: JoinHandle<()>,
+}
 
 impl Drop for AbortOnDrop {
     fn drop(&mut self) {
-        self.0.abort();
+        self.task.abort();
     }
 }
 
-/// The response side of the stream.
+/// The response side of a watch stream.
 struct Outgoing {
     responses: mpsc::Receiver<Queued>,
-    /// Receives the error of the request reader; `None` once the reader has ended without one.
+    /// Receives the error of the forwarding task; `None` once that task has ended.
     failure: Option<oneshot::Receiver<Status>>,
-    /// Framed and not yet taken by the connection: at most one buffer and one message's pieces.
+    /// The pieces of the current batch that the connection has not taken yet.
     ready: VecDeque<Bytes>,
-    _reading: AbortOnDrop,
+    _forwarding: AbortOnDrop,
 }
 
 impl Outgoing {
+    /// Waits for the next piece. The stream ends only with an error.
     async fn next(&mut self) -> Result<Option<Bytes>, End> {
         loop {
             if let Some(piece) = self.ready.pop_front() {
                 return Ok(Some(piece));
             }
+
             let failure = async {
                 match &mut self.failure {
                     Some(failure) => failure.await,
@@ -132,61 +165,75 @@ impl Outgoing {
                     self.failure = None;
                     match failure {
                         Ok(status) => return Err(status.into()),
+                        // The forwarding task has ended without an error.
                         Err(_) => continue,
                     }
                 }
                 message = self.responses.recv() => message,
             };
+
             let Some(message) = message else { return Err(Error::Stopped.into()) };
-            let mut framer = Framer::default();
-            framer.push(*message)?;
-            while framer.bytes < CHUNK_BYTES
-                && let Ok(message) = self.responses.try_recv()
-            {
-                framer.push(*message)?;
-            }
-            self.ready = framer.finish();
+            self.ready = self.frame_batch(*message)?;
         }
+    }
+
+    /// Frames `first` together with the responses that are waiting behind it, up to about [`CHUNK_BYTES`].
+    fn frame_batch(&mut self, first: WatchMessage) -> Result<VecDeque<Bytes>, Status> {
+        let mut batch = Batch::default();
+        batch.push(first)?;
+        while batch.bytes < CHUNK_BYTES
+            && let Ok(message) = self.responses.try_recv()
+        {
+            batch.push(*message)?;
+        }
+        Ok(batch.into_pieces())
     }
 }
 
-/// Frames messages, small pieces joined and big ones left uncopied.
+/// Framed responses that are sent together. Small pieces are joined, and large ones are passed on without a copy.
 #[derive(Default)]
-struct Framer {
+struct Batch {
     pieces: VecDeque<Bytes>,
+    /// The small pieces after the last of `pieces`.
     buffer: BytesMut,
     bytes: usize,
-    /// The messages count against their stream until the last piece is sent.
+    /// The responses count against their stream's limit until these are dropped.
     taken: Vec<Taken>,
 }
 
-impl Framer {
+impl Batch {
     fn push(&mut self, message: WatchMessage) -> Result<(), Status> {
         let bytes = message.pieces.iter().map(Bytes::len).sum::<usize>();
         frame::put_prefix(&mut self.buffer, bytes as u64)?;
         self.bytes += mechi_proto::PREFIX_BYTES + bytes;
-        self.taken.extend(message.taken);
+        if let Some(taken) = message.taken {
+            self.taken.push(taken);
+        }
+
         for piece in message.pieces {
             if piece.len() <= COPY_BYTES_MAX {
                 self.buffer.extend_from_slice(&piece);
-            } else {
-                // Two big pieces in a row have nothing between them. The HTTP/2 library of Rust clients takes a hundred
-                // empty frames for an attack and ends the connection.
-                if !self.buffer.is_empty() {
-                    self.pieces.push_back(self.buffer.split().freeze());
-                }
-                self.pieces.push_back(piece);
+                continue;
             }
+
+            // The buffer is empty between two large pieces, and must not be sent then: the HTTP/2 library of Rust
+            // clients takes a hundred empty frames for an attack, and ends the connection.
+            if !self.buffer.is_empty() {
+                self.pieces.push_back(self.buffer.split().freeze());
+            }
+            self.pieces.push_back(piece);
         }
         Ok(())
     }
 
-    fn finish(mut self) -> VecDeque<Bytes> {
+    /// Ends the batch. Its last piece keeps `taken` until it has been sent.
+    fn into_pieces(mut self) -> VecDeque<Bytes> {
         if !self.buffer.is_empty() {
             self.pieces.push_back(self.buffer.freeze());
         }
-        let last = self.pieces.pop_back().map(|last| unsent::guarded(last, self.taken));
-        self.pieces.extend(last);
+        if let Some(last) = self.pieces.pop_back() {
+            self.pieces.push_back(response_budget::guarded(last, self.taken));
+        }
         self.pieces
     }
 }
@@ -207,8 +254,12 @@ mod tests {
     fn outgoing(capacity: usize) -> (mpsc::Sender<Queued>, oneshot::Sender<Status>, Outgoing) {
         let (sender, responses) = mpsc::channel(capacity);
         let (failed, failure) = oneshot::channel();
-        let reading = AbortOnDrop(tokio::spawn(std::future::pending()));
-        (sender, failed, Outgoing { responses, failure: Some(failure), ready: VecDeque::new(), _reading: reading })
+        let forwarding = AbortOnDrop { task: tokio::spawn(std::future::pending()) };
+        (
+            sender,
+            failed,
+            Outgoing { responses, failure: Some(failure), ready: VecDeque::new(), _forwarding: forwarding },
+        )
     }
 
     fn message(response: &WatchResponse, cut: usize) -> Queued {
@@ -285,13 +336,13 @@ mod tests {
             fatal,
         )
         .unwrap();
-        let mut stream = watches.open(Arc::default(), unsent::BUDGET.outbox());
+        let mut stream = watches.open(Arc::default(), response_budget::BUDGET.outbox());
         let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let body = Body::Chunks([frame::encode(&request).unwrap()].into());
         let messages = Messages::new(Kind::BidiStream, &HeaderMap::new(), body, 1000);
         let identify = || async { Ok(Caller::Anonymous) }.boxed();
-        let forwarding = tokio::spawn(forward(identify, messages, stream.requests));
+        let forwarding = tokio::spawn(forward_requests(identify, messages, stream.requests));
         let created = stream.responses.recv().await.unwrap();
         assert!(WatchResponse::decode(&created.pieces.concat()[..]).unwrap().created);
         assert!(!forwarding.is_finished(), "the client may have sent its last request and still watch");

@@ -1,8 +1,12 @@
-//! Health checks: `/health` for load balancers, `/livez` and `/readyz` for Kubernetes.
+//! Health checks: `/health` for load balancers, and the probes `/livez` and `/readyz` for Kubernetes.
 //!
-//! - Source: etcd `server/etcdserver/api/etcdhttp/health.go`.
+//! `/health` responds with JSON that has the first reason for a failure. A probe runs a list of named checks, and
+//! reports each on a line. `?exclude=NAME` skips a check, and a path such as `/readyz/NAME` runs only that check.
+//!
+//! Paths, parameters and texts follow `server/etcdserver/api/etcdhttp/health.go` of etcd.
 
-use super::{Member, Shared, error, json, only_get};
+use super::responses::{json, method_not_allowed, not_found, plain_text};
+use super::state::{Member, Shared};
 use crate::telemetry::metrics::Metrics;
 use axum::Router;
 use axum::extract::{Path, RawQuery, State};
@@ -13,7 +17,28 @@ use http::Method;
 use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb::AlarmType;
 
-/// One check of `/livez` or `/readyz`.
+/// A probe of Kubernetes.
+#[derive(Clone, Copy)]
+struct Probe {
+    /// Its path without the slash, and its label in the metrics.
+    name: &'static str,
+    checks: &'static [Check],
+}
+
+const LIVEZ: Probe = Probe { name: "livez", checks: &[Check::SerializableRead] };
+
+const READYZ: Probe = Probe {
+    name: "readyz",
+    checks: &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner],
+};
+
+impl Probe {
+    fn find_check(self, name: &str) -> Option<Check> {
+        self.checks.iter().copied().find(|check| check.name() == name)
+    }
+}
+
+/// One check of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Check {
     DataCorruption,
@@ -21,9 +46,6 @@ enum Check {
     LinearizableRead,
     NonLearner,
 }
-
-const LIVE: &[Check] = &[Check::SerializableRead];
-const READY: &[Check] = &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
 
 impl Check {
     fn name(self) -> &'static str {
@@ -35,141 +57,159 @@ impl Check {
         }
     }
 
+    /// Runs the check. The error is the reason that the response shows.
     async fn run(self, member: &Member) -> Result<(), String> {
         match self {
             Self::DataCorruption => {
-                let corrupt = |alarm: &mechi_proto::etcdserverpb::AlarmMember| alarm.alarm() == AlarmType::Corrupt;
-                match (member.status)().alarms.iter().any(corrupt) {
-                    true => Err("alarm activated: CORRUPT".into()),
-                    false => Ok(()),
-                }
+                let is_corrupt = (member.status)().alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Corrupt);
+                if is_corrupt { Err("alarm activated: CORRUPT".into()) } else { Ok(()) }
             }
-            // A restart would not help a member that loads its data or waits for its peers.
+            // A failure of `/livez` causes a restart, which would not help a member that is still starting.
             Self::SerializableRead if (member.is_starting)() => Ok(()),
-            Self::SerializableRead => read(member, true).await,
-            Self::LinearizableRead => read(member, false).await,
+            Self::SerializableRead => check_read(member, Consistency::Serializable).await,
+            Self::LinearizableRead => check_read(member, Consistency::Linearizable).await,
             Self::NonLearner if (member.status)().is_learner => Err("not supported for learner".into()),
             Self::NonLearner => Ok(()),
         }
     }
 }
 
-pub(super) fn routes() -> Router<Shared> {
-    Router::new()
-        .route("/health", any(health))
-        .route("/livez", any(|method, query, state| checks(method, "livez", LIVE, None, query, state)))
-        .route(
-            "/livez/{check}",
-            any(|method, Path(check): Path<String>, query, state| {
-                checks(method, "livez", LIVE, Some(check), query, state)
-            }),
-        )
-        .route("/readyz", any(|method, query, state| checks(method, "readyz", READY, None, query, state)))
-        .route(
-            "/readyz/{check}",
-            any(|method, Path(check): Path<String>, query, state| {
-                checks(method, "readyz", READY, Some(check), query, state)
-            }),
-        )
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Consistency {
+    Serializable,
+    Linearizable,
 }
 
+pub(super) fn routes() -> Router<Shared> {
+    Router::new().route("/health", any(health)).merge(probe_routes(LIVEZ)).merge(probe_routes(READYZ))
+}
+
+fn probe_routes(probe: Probe) -> Router<Shared> {
+    let all_checks =
+        move |method: Method, query: RawQuery, state: State<Shared>| serve_probe(probe, None, method, query, state);
+    let one_check = move |method: Method, Path(name): Path<String>, query: RawQuery, state: State<Shared>| {
+        serve_probe(probe, Some(name), method, query, state)
+    };
+
+    let path = format!("/{}", probe.name);
+    Router::new().route(&path, any(all_checks)).route(&format!("{path}/{{check}}"), any(one_check))
+}
+
+/// Serves `/health`.
 async fn health(method: Method, RawQuery(query): RawQuery, State(shared): State<Shared>) -> Response {
     if method != Method::GET {
-        return only_get().await;
+        return method_not_allowed().await;
     }
+
     let query = query.unwrap_or_default();
-    let serializable = values(&query, "serializable").first() == Some(&"true");
-    let failure = unhealthy(&shared.member, &values(&query, "exclude"), serializable).await;
-    match failure {
-        None => {
+    let excluded_alarms = query_values(&query, "exclude");
+    let is_serializable = query_values(&query, "serializable").first() == Some(&"true");
+    let consistency = if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
+
+    match check_health(&shared.member, &excluded_alarms, consistency).await {
+        Ok(()) => {
             shared.metrics.server.health_success.inc();
             json(r#"{"health":"true","reason":""}"#)
         }
-        Some(reason) => {
+        Err(reason) => {
             shared.metrics.server.health_failures.inc();
             let body = serde_json::json!({ "health": "false", "reason": reason });
-            error(StatusCode::SERVICE_UNAVAILABLE, format!("{body}\n"))
+            plain_text(StatusCode::SERVICE_UNAVAILABLE, format!("{body}\n"))
         }
     }
 }
 
-/// Returns the first reason why the member is not healthy: an alarm, no leader, or a failed read.
-async fn unhealthy(member: &Member, exclude: &[&str], serializable: bool) -> Option<String> {
+/// Fails with the first reason why the member is not healthy: an alarm, no leader, or a failed read.
+async fn check_health(member: &Member, excluded_alarms: &[&str], consistency: Consistency) -> Result<(), String> {
     let status = (member.status)();
     for alarm in &status.alarms {
         let name = alarm.alarm().as_str_name();
-        if !exclude.contains(&name) && matches!(alarm.alarm(), AlarmType::Nospace | AlarmType::Corrupt) {
-            return Some(format!("ALARM {name}"));
+        if matches!(alarm.alarm(), AlarmType::Nospace | AlarmType::Corrupt) && !excluded_alarms.contains(&name) {
+            return Err(format!("ALARM {name}"));
         }
     }
-    if !serializable && status.leader == 0 {
-        return Some("RAFT NO LEADER".into());
+
+    if consistency == Consistency::Linearizable && status.leader == 0 {
+        return Err("RAFT NO LEADER".into());
     }
-    read(member, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
+    check_read(member, consistency).await.map_err(|reason| format!("RANGE ERROR:{reason}"))
 }
 
-async fn read(member: &Member, serializable: bool) -> Result<(), String> {
-    if let Some(hang) = (member.status)().hung_disk {
-        return Err(hang);
+/// Reads one key. Fails without trying if the disk hangs.
+async fn check_read(member: &Member, consistency: Consistency) -> Result<(), String> {
+    if let Some(reason) = (member.status)().hung_disk {
+        return Err(reason);
     }
-    (member.read)(serializable).await.map_err(|error| match error {
+
+    let is_serializable = consistency == Consistency::Serializable;
+    (member.read)(is_serializable).await.map_err(|error| match error {
         Error::Stopped if (member.is_starting)() => "the member is starting".into(),
         error => error.to_string(),
     })
 }
 
-async fn checks(
+/// Serves a probe: the check that is named in the path, or else all that the query does not exclude.
+async fn serve_probe(
+    probe: Probe,
+    only_check: Option<String>,
     method: Method,
-    kind: &'static str,
-    all: &'static [Check],
-    only: Option<String>,
     RawQuery(query): RawQuery,
     State(shared): State<Shared>,
 ) -> Response {
     let query = query.unwrap_or_default();
-    let exclude = values(&query, "exclude");
-    let chosen: Vec<Check> = match &only {
-        Some(only) => match all.iter().find(|check| check.name() == only) {
-            Some(check) => vec![*check],
-            None => return super::not_found().await,
+    let excluded = query_values(&query, "exclude");
+    let checks: Vec<Check> = match &only_check {
+        Some(name) => match probe.find_check(name) {
+            Some(check) => vec![check],
+            None => return not_found().await,
         },
-        None => all.iter().copied().filter(|check| !exclude.contains(&check.name())).collect(),
+        None => probe.checks.iter().copied().filter(|check| !excluded.contains(&check.name())).collect(),
     };
     if method != Method::GET {
-        return only_get().await;
+        return method_not_allowed().await;
     }
-    for name in exclude.iter().filter(|name| !all.iter().any(|check| check.name() == **name)) {
-        tracing::warn!(check = name, "some health checks cannot be excluded");
+    for &name in &excluded {
+        if probe.find_check(name).is_none() {
+            tracing::warn!(check = name, "some health checks cannot be excluded");
+        }
     }
-    let mut lines = String::new();
-    let mut well = true;
-    for check in chosen {
+
+    let mut report = String::new();
+    let mut has_failed = false;
+    for check in checks {
         let result = check.run(&shared.member).await;
-        record(&shared.metrics, kind, check, result.is_ok());
+        record(&shared.metrics, probe, check, result.is_ok());
         match result {
-            Ok(()) => lines.push_str(&format!("[+]{} ok\n", check.name())),
+            Ok(()) => report.push_str(&format!("[+]{} ok\n", check.name())),
             Err(reason) => {
-                well = false;
-                lines.push_str(&format!("[-]{} failed: {reason}\n", check.name()));
+                has_failed = true;
+                report.push_str(&format!("[-]{} failed: {reason}\n", check.name()));
             }
         }
     }
-    if !well {
-        tracing::warn!(path = kind, reason = lines, "health check error");
-        return error(StatusCode::SERVICE_UNAVAILABLE, lines);
+
+    if has_failed {
+        tracing::warn!(path = probe.name, reason = report, "health check error");
+        return plain_text(StatusCode::SERVICE_UNAVAILABLE, report);
     }
-    let verbose = query.split('&').any(|pair| pair.split('=').next() == Some("verbose"));
-    error(StatusCode::OK, if verbose { lines + "ok\n" } else { "ok\n".into() })
+    let body = if query_has_key(&query, "verbose") { report + "ok\n" } else { "ok\n".into() };
+    plain_text(StatusCode::OK, body)
 }
 
-fn record(metrics: &Metrics, kind: &str, check: Check, ok: bool) {
-    metrics.server.healthcheck.with_label_values(&[kind, check.name()]).set(i64::from(ok));
-    let status = if ok { "success" } else { "error" };
-    metrics.server.healthchecks_total.with_label_values(&[kind, check.name(), status]).inc();
+/// Records the result of a check in the metrics.
+fn record(metrics: &Metrics, probe: Probe, check: Check, has_passed: bool) {
+    let status = if has_passed { "success" } else { "error" };
+    metrics.server.healthcheck.with_label_values(&[probe.name, check.name()]).set(i64::from(has_passed));
+    metrics.server.healthchecks_total.with_label_values(&[probe.name, check.name(), status]).inc();
 }
 
-/// All values of a query's key. The expected values need no escapes.
-fn values<'a>(query: &'a str, key: &str) -> Vec<&'a str> {
+/// All non-empty values of `key` in a query. Escapes are not decoded, since no expected value needs one.
+fn query_values<'a>(query: &'a str, key: &str) -> Vec<&'a str> {
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     pairs.filter(|(name, value)| *name == key && !value.is_empty()).map(|(_, value)| value).collect()
+}
+
+/// Whether a query has `key`, with or without a value.
+fn query_has_key(query: &str, key: &str) -> bool {
+    query.split('&').any(|pair| pair.split('=').next() == Some(key))
 }

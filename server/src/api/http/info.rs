@@ -1,8 +1,9 @@
-//! Metrics, versions, and the variables of `/debug/vars`.
+//! The routes that report on the member: its metrics, its version, `/debug/vars`, and its view of the cluster.
 
-use super::{Shared, error, json, only_get};
+use super::responses::{self, method_not_allowed, plain_text};
+use super::state::Shared;
 use crate::config::{CLUSTER_VERSION, ETCD_VERSION};
-use crate::member::cluster;
+use crate::member::peer_info;
 use crate::telemetry::metrics::process::open_files_limit;
 use axum::Router;
 use axum::extract::{Path, State};
@@ -10,60 +11,46 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use mechi_core::outcome::Error;
-use serde_json::{Value, json as value};
+use mechi_proto::etcdserverpb as pb;
+use serde_json::{Value, json};
 
 pub(super) fn metrics_route() -> Router<Shared> {
     Router::new().route("/metrics", any(metrics))
 }
 
-pub(super) fn routes() -> Router<Shared> {
-    Router::new().route("/version", get(version).fallback(only_get)).route("/debug/vars", get(vars))
+pub(super) fn client_routes() -> Router<Shared> {
+    Router::new().route("/version", get(version).fallback(method_not_allowed)).route("/debug/vars", get(debug_vars))
 }
 
 pub(super) fn peer_routes() -> Router<Shared> {
     Router::new()
-        .route("/version", get(version).fallback(only_get))
-        .route("/members", get(members).fallback(only_get))
-        .route(cluster::PATH, get(cluster_info).fallback(only_get))
-        .route(&format!("{}/{{member}}", cluster::REACHED_PATH), get(reached).fallback(only_get))
-}
-
-async fn cluster_info(State(shared): State<Shared>) -> Response {
-    answered((shared.member.cluster)())
-}
-
-async fn reached(State(shared): State<Shared>, Path(member): Path<u64>) -> Response {
-    answered((shared.member.reached)(member).await)
-}
-
-/// Encodes the answer as JSON. An error becomes 503: the caller may retry later or at another member.
-fn answered<T: serde::Serialize>(answer: Result<T, Error>) -> Response {
-    match answer.map(|answer| serde_json::to_string(&answer)) {
-        Ok(Ok(text)) => json(text),
-        Ok(Err(why)) => error(StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
-        Err(why) => error(StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
-    }
+        .route("/version", get(version).fallback(method_not_allowed))
+        .route("/members", get(members).fallback(method_not_allowed))
+        .route(peer_info::PATH, get(cluster_info).fallback(method_not_allowed))
+        .route(&format!("{}/{{member}}", peer_info::REACHED_PATH), get(progress).fallback(method_not_allowed))
 }
 
 async fn metrics(State(shared): State<Shared>) -> Response {
     (shared.refresh)();
-    let text = shared.metrics.render(&(shared.member.status)());
+    let status = (shared.member.status)();
+    let text = shared.metrics.render(&status);
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 
 async fn version() -> Response {
-    // Clients parse the versions: digits and dots only.
-    json(format!(
+    // Clients parse these versions, so they have only digits and dots.
+    responses::json(format!(
         r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{CLUSTER_VERSION}","storage":"{CLUSTER_VERSION}"}}"#
     ))
 }
 
-async fn vars(State(shared): State<Shared>) -> Response {
+async fn debug_vars(State(shared): State<Shared>) -> Response {
     let status = (shared.member.status)();
-    // Without the arguments: they may contain a password.
-    let name = std::env::args().next().unwrap_or_default();
-    let variables = value!({
-        "cmdline": [name],
+    // The arguments are left out, because they may contain a password.
+    let program = std::env::args().next().unwrap_or_default();
+
+    let variables = json!({
+        "cmdline": [program],
         "file_descriptor_limit": open_files_limit(),
         "raft.status": {
             "term": status.term,
@@ -72,24 +59,54 @@ async fn vars(State(shared): State<Shared>) -> Response {
             "lead": format!("{:x}", status.leader),
         },
     });
-    json(format!("{variables:#}\n"))
+    responses::json(format!("{variables:#}\n"))
 }
 
+/// Lists the members in etcd's form.
 async fn members(State(shared): State<Shared>) -> Response {
-    let members = match (shared.member.members)() {
-        Ok(members) => members,
-        Err(reason) => return error(StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
-    };
-    let member = |member: mechi_proto::etcdserverpb::Member| {
-        let mut shown = value!({ "id": member.id, "peerURLs": member.peer_ur_ls });
-        let fields = [("name", value!(member.name)), ("clientURLs", value!(member.client_ur_ls))];
-        let present = fields.into_iter().filter(|(_, value)| !matches!(value, Value::String(text) if text.is_empty()));
-        let object = shown.as_object_mut().expect("it was made as an object");
-        object.extend(present.map(|(name, value)| (name.to_string(), value)));
-        if member.is_learner {
-            object.insert("isLearner".into(), true.into());
+    match (shared.member.members)() {
+        Ok(members) => {
+            let list = Value::Array(members.iter().map(member_json).collect());
+            responses::json(format!("{list}\n"))
         }
-        shown
+        Err(error) => unavailable(&error),
+    }
+}
+
+fn member_json(member: &pb::Member) -> Value {
+    let mut object = json!({ "id": member.id, "peerURLs": member.peer_ur_ls });
+    if !member.name.is_empty() {
+        object["name"] = json!(member.name);
+    }
+    object["clientURLs"] = json!(member.client_ur_ls);
+    if member.is_learner {
+        object["isLearner"] = json!(true);
+    }
+    object
+}
+
+async fn cluster_info(State(shared): State<Shared>) -> Response {
+    json_or_unavailable((shared.member.cluster)())
+}
+
+/// Tells how far the leader has replicated its log to a member.
+async fn progress(State(shared): State<Shared>, Path(member_id): Path<u64>) -> Response {
+    json_or_unavailable((shared.member.reached)(member_id).await)
+}
+
+fn json_or_unavailable<T: serde::Serialize>(result: Result<T, Error>) -> Response {
+    let value = match result {
+        Ok(value) => value,
+        Err(error) => return unavailable(&error),
     };
-    json(format!("{}\n", Value::from_iter(members.into_iter().map(member))))
+
+    match serde_json::to_string(&value) {
+        Ok(text) => responses::json(text),
+        Err(error) => plain_text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+    }
+}
+
+/// The status 503, after which the caller may retry later or at another member.
+fn unavailable(error: &Error) -> Response {
+    plain_text(StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n"))
 }

@@ -1,10 +1,16 @@
 //! Requests to the routers, with their exact answers.
 
 use super::*;
-use crate::member::cluster::ClusterInfo;
+use crate::member::peer_info::ClusterInfo;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::Status;
 use axum::body::Body;
-use axum::http::{HeaderMap, Request};
+use axum::http::{HeaderMap, Request, header};
+use futures_util::future::BoxFuture;
 use http_body_util::BodyExt;
+use mechi_core::outcome::Error;
+use mechi_proto::etcdserverpb as pb;
+use std::sync::Arc;
 use tower::ServiceExt;
 
 #[derive(Default)]

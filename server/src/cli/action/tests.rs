@@ -30,6 +30,24 @@ fn texts(urls: &[Url]) -> Vec<String> {
 }
 
 #[test]
+fn edge_values_with_which_etcd_serves_set_no_limit_of_zero_and_are_not_refused() {
+    let (config, _) = config(&[
+        "--max-concurrent-streams=0",
+        "--bcrypt-cost=18446744073709551615",
+        "--grpc-keepalive-interval=-1s",
+        "--grpc-keepalive-timeout=-1s",
+        "--watch-progress-notify-interval=-1s",
+        "--warning-unary-request-duration=-1s",
+        "--raft-read-timeout=-1s",
+        "--raft-write-timeout=-1s",
+    ]);
+    assert_eq!((config.max_concurrent_streams, config.bcrypt_cost), (u32::MAX, 10));
+    assert_eq!(config.keepalive.interval, None);
+    assert_eq!(config.watch_progress_interval, Duration::from_secs(600));
+    assert_eq!(config.slow_request, Duration::from_millis(300));
+}
+
+#[test]
 fn no_arguments_start_etcds_default_member() {
     let (config, notices) = config(&[]);
     assert_eq!(config.name, "default");
@@ -156,7 +174,7 @@ fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
             "error parsing CompactionRetention: strconv.ParseInt: parsing \"1h\": invalid syntax",
         ),
         (&["--compact-hash-check-time=0"], "--compact-hash-check-time must be >0 (set to 0)"),
-        (&["--grpc-keepalive-interval=-1s"], "--grpc-keepalive-interval must not be negative (set to -1s)"),
+        (&["--store-flush-interval=-1s"], "--store-flush-interval must not be negative (set to -1s)"),
         (&["--cert-file", "a"], "--cert-file needs --key-file"),
         (
             &["--auto-tls", "--listen-client-urls=https://0.0.0.0:1", LISTEN],

@@ -1,4 +1,7 @@
 //! The two CAs of a folder, and their successors during a rotation.
+//!
+//! The files alone say how far a rotation has come: the folder `ca/next` appears with its first step, the file `signs`
+//! in it with the second, and the folder goes with the third. Each of these changes is atomic.
 
 use crate::tls::issue::certificate::{Certificate, Period, Role, ca_certificate};
 use crate::tls::issue::files;
@@ -10,16 +13,16 @@ use std::path::{Path, PathBuf};
 /// The folder of both CAs, within that of all certificates.
 pub(super) const FOLDER: &str = "ca";
 
-/// The folder of the new CAs, within that.
+/// The folder of the new CAs during a rotation.
 const NEXT: &str = "ca/next";
 
-/// The file there that makes them sign.
+/// The empty file whose existence makes the new CAs sign.
 const SIGNS: &str = "ca/next/signs";
 
 /// How far a rotation of the CAs has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// There is none.
+    /// No rotation is in progress.
     Settled,
     /// Old and new CAs are trusted, and the old ones sign.
     Trusting,
@@ -28,6 +31,7 @@ pub(super) enum Phase {
 }
 
 impl Phase {
+    /// Reads the phase from the files.
     pub(super) fn of(folder: &Path) -> Result<Self> {
         let has = |name: &str| folder.join(name).try_exists().with_context(|| format!("read {}", folder.display()));
         Ok(match (has(NEXT)?, has(SIGNS)?) {
@@ -55,10 +59,13 @@ pub(super) fn switch_signer(folder: &Path) -> Result<()> {
 
 /// Overwrites the old CAs with the new ones.
 pub(super) fn replace_old(folder: &Path) -> Result<()> {
-    [Ca::Members, Ca::Clients]
-        .into_iter()
-        .flat_map(|ca| [ca.file(), ca.key_file()])
-        .try_for_each(|file| files::replace(&folder.join(FOLDER).join(file), &read(&folder.join(NEXT).join(file))?))
+    for ca in [Ca::Members, Ca::Clients] {
+        for file in [ca.file(), ca.key_file()] {
+            let text = read(&folder.join(NEXT).join(file))?;
+            files::replace(&folder.join(FOLDER).join(file), &text)?;
+        }
+    }
+    Ok(())
 }
 
 /// Enters [`Phase::Settled`], after [`replace_old`].
@@ -79,7 +86,7 @@ pub(super) enum Ca {
 
 impl Ca {
     /// The CA that signs the certificates of a role.
-    pub(super) fn of(role: Role) -> Self {
+    fn of(role: Role) -> Self {
         match role {
             Role::Server | Role::Peer => Self::Members,
             Role::Gateway | Role::Client => Self::Clients,
@@ -116,52 +123,84 @@ impl Ca {
     }
 }
 
+/// The two CAs of a folder that sign.
+pub(super) struct Authorities {
+    members: Authority,
+    clients: Authority,
+}
+
+impl Authorities {
+    /// Reads the CAs with their keys.
+    ///
+    /// # Errors
+    ///
+    /// The folder has no CAs, or one is damaged, or other users can read its key.
+    pub(super) fn read(folder: &Path) -> Result<Self> {
+        Ok(Self { members: Authority::open(folder, Ca::Members)?, clients: Authority::open(folder, Ca::Clients)? })
+    }
+
+    pub(super) fn get(&self, ca: Ca) -> &Authority {
+        match ca {
+            Ca::Members => &self.members,
+            Ca::Clients => &self.clients,
+        }
+    }
+
+    /// The CA that signs the certificates of a role.
+    pub(super) fn signer_of(&self, role: Role) -> &Authority {
+        self.get(Ca::of(role))
+    }
+
+    pub(super) fn both(&self) -> [&Authority; 2] {
+        [&self.members, &self.clients]
+    }
+}
+
 /// A CA that can sign.
 pub(super) struct Authority {
     ca: Ca,
     pub(super) certificate: Certificate,
-    /// The file with it.
+    /// The file with that certificate.
     pub(super) path: PathBuf,
     /// The trusted CAs as PEM: this one, and during a rotation its predecessor or successor.
     pub(super) bundle: String,
+    /// The same CAs, parsed.
     trusted: Vec<Certificate>,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// Reads the two CAs of a folder that sign, in the order of [`Ca`].
-    ///
-    /// - Errors: the folder has none, or one is damaged, or other users can read its key.
-    pub(super) fn both(folder: &Path) -> Result<[Self; 2]> {
-        Ok([Self::open(folder, Ca::Members)?, Self::open(folder, Ca::Clients)?])
-    }
-
     fn open(folder: &Path, ca: Ca) -> Result<Self> {
         let shown = folder.display();
         if !folder.join(FOLDER).is_dir() {
             bail!("{shown} has no folder {FOLDER}/: `mechi certs init` makes it, and --dir names another place");
         }
-        let (signing, all) = match Phase::of(folder)? {
-            Phase::Settled => (FOLDER, &[FOLDER][..]),
-            Phase::Trusting => (FOLDER, &[NEXT, FOLDER][..]),
-            Phase::Issuing => (NEXT, &[NEXT, FOLDER][..]),
-        };
-        let (path, key_path) = (folder.join(signing).join(ca.file()), folder.join(signing).join(ca.key_file()));
+        let phase = Phase::of(folder)?;
+
+        // The CA that signs.
+        let signing_folder = folder.join(if phase == Phase::Issuing { NEXT } else { FOLDER });
+        let path = signing_folder.join(ca.file());
+        let key_path = signing_folder.join(ca.key_file());
         let certificate = Certificate::read(&path)?;
         let key = files::read_key(&key_path)?;
+
         ensure!(certificate.is_ca, "{} is not the certificate of a CA", path.display());
         if certificate.public_key != key.subject_public_key_info() {
             bail!("{} is not the key of {}", key_path.display(), path.display());
         }
         let issuer = Issuer::from_ca_cert_pem(&read(&path)?, key);
         let issuer = issuer.with_context(|| format!("{} is damaged", path.display()))?;
-        let all: Vec<PathBuf> = all.iter().map(|within| folder.join(within).join(ca.file())).collect();
-        let trusted = all.iter().map(|path| Certificate::read_all(path)).collect::<Result<Vec<_>>>()?;
-        let whole_lines = |pem: String| if pem.ends_with('\n') { pem } else { pem + "\n" };
-        let mut pems = all.iter().map(|path| read(path).map(whole_lines)).collect::<Result<Vec<_>>>()?;
-        // The last step of a rotation makes them equal.
-        pems.dedup();
-        Ok(Self { ca, certificate, path, bundle: pems.concat(), trusted: trusted.concat(), issuer })
+
+        // The CAs that are trusted.
+        let trusted_folders: &[&str] = if phase == Phase::Settled { &[FOLDER] } else { &[NEXT, FOLDER] };
+        let trusted_paths: Vec<PathBuf> =
+            trusted_folders.iter().map(|name| folder.join(name).join(ca.file())).collect();
+        let mut trusted = Vec::new();
+        for trusted_path in &trusted_paths {
+            trusted.extend(Certificate::read_all(trusted_path)?);
+        }
+
+        Ok(Self { ca, certificate, path, bundle: read_bundle(&trusted_paths)?, trusted, issuer })
     }
 
     /// Whether one of the trusted CAs has signed `certificate`.
@@ -184,7 +223,9 @@ impl Authority {
 
     /// Signs the certificate of a public key; returns it as PEM. It may end after the CA, which can be renewed.
     ///
-    /// - Errors: the CA has expired.
+    /// # Errors
+    ///
+    /// The CA has expired.
     pub(super) fn sign(
         &self,
         role: Role,
@@ -200,14 +241,39 @@ impl Authority {
         Ok(params.signed_by(key, &self.issuer)?.pem())
     }
 
+    /// Signs a certificate for `key` that has the name and the hosts of `old`, and is valid for as long from now.
+    pub(super) fn sign_again(&self, old: &Certificate, role: Role, key: &impl PublicKeyData) -> Result<String> {
+        let name = old.common_name.as_deref().unwrap_or_default();
+        self.sign(role, name, &old.hosts, old.period.again(), key)
+    }
+
     /// Renews the CA's own certificate, for as long as it was valid before. Since key and name stay the same, all
     /// certificates that it signed stay valid, also for programs that have the old one.
     ///
-    /// - Errors: another program made the CA.
+    /// # Errors
+    ///
+    /// Another program made the CA.
     pub(super) fn renew(&self) -> Result<()> {
         self.check_origin()?;
-        let renewed =
-            ca_certificate(self.ca.name(), self.certificate.period.again())?.self_signed(self.issuer.key())?;
+
+        let unsigned = ca_certificate(self.ca.name(), self.certificate.period.again())?;
+        let renewed = unsigned.self_signed(self.issuer.key())?;
         files::replace(&self.path, &renewed.pem())
     }
+}
+
+/// Joins PEM files.
+fn read_bundle(paths: &[PathBuf]) -> Result<String> {
+    let mut pems = Vec::new();
+    for path in paths {
+        let mut pem = read(path)?;
+        if !pem.ends_with('\n') {
+            pem.push('\n');
+        }
+        pems.push(pem);
+    }
+
+    // The last step of a rotation makes the old file equal to the new one.
+    pems.dedup();
+    Ok(pems.concat())
 }

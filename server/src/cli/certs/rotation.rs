@@ -3,9 +3,10 @@
 //! After each step, the files of any holder work with those of the step before. A step that was interrupted can be
 //! repeated.
 
-use super::authority::{self, Authority, Ca, Phase};
-use super::renewal::{Holder, Renewal, holders};
-use crate::tls::issue::certificate::{Certificate, Period, Role};
+use super::authority::{self, Authorities, Authority, Phase};
+use super::holder::{CertificateFile, Holder, StaleCopy};
+use super::renewal::{Change, Renewal};
+use crate::tls::issue::certificate::{Certificate, Period};
 use crate::tls::issue::files;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Subcommand;
@@ -37,51 +38,60 @@ pub(super) fn command(folder: &Path, name: &str) -> String {
 
 /// Runs a step.
 ///
-/// - Errors: it is not this step's turn, or the CAs are damaged or were made by another program.
+/// # Errors
+///
+/// It is not this step's turn, or the CAs are damaged or were made by another program.
 pub(super) fn rotate(folder: &Path, step: Step) -> Result<Renewal> {
-    let (authorities, holders) = (Authority::both(folder)?, holders(folder)?);
+    let authorities = Authorities::read(folder)?;
+    let holders = Holder::list_all(folder)?;
+    change_authorities(folder, step, &authorities, &holders)?;
+
+    // Bring the holders in line with the changed CAs.
+    let authorities = Authorities::read(folder)?;
+    let mut outcome = Renewal::default();
+    for holder in &holders {
+        outcome.update_copies(holder, &authorities);
+        if step == Step::Issue {
+            for file in holder.certificates() {
+                let change = reissue(authorities.signer_of(file.role), &file);
+                outcome.record(file.path, change);
+            }
+        }
+    }
+
+    // After a failure the rotation stays in progress, so that the step can be repeated.
+    if step == Step::Retire && outcome.failed.is_empty() {
+        authority::end_rotation(folder)?;
+    }
+    Ok(outcome)
+}
+
+/// Checks that a step may run, and makes its change in the folder of the CAs. A repeated step has made that already.
+fn change_authorities(folder: &Path, step: Step, authorities: &Authorities, holders: &[Holder]) -> Result<()> {
     let phase = Phase::of(folder)?;
     match (step, phase) {
         (Step::Trust { days }, Phase::Settled) => {
-            authorities.iter().try_for_each(Authority::check_origin)?;
-            holders.iter().try_for_each(|holder| check_holder(holder, &authorities))?;
-            authority::begin_rotation(folder, Period::days(days))?;
+            for authority in authorities.both() {
+                authority.check_origin()?;
+            }
+            check_none_locked_out(holders, authorities)?;
+            authority::begin_rotation(folder, Period::days(days))
         }
-        (Step::Trust { .. }, Phase::Trusting) => {
-            holders.iter().try_for_each(|holder| check_holder(holder, &authorities))?;
-        }
+        (Step::Trust { .. }, Phase::Trusting) => check_none_locked_out(holders, authorities),
         (Step::Issue, Phase::Trusting) => {
-            if let Some((copy, _)) = holders.iter().flat_map(|holder| holder.stale_copies(&authorities)).next() {
-                bail!("{} lacks the new CA: run {} again", copy.display(), command(folder, "trust"));
-            }
-            authority::switch_signer(folder)?;
+            check_all_trust_new(folder, holders, authorities)?;
+            authority::switch_signer(folder)
         }
-        (Step::Issue, Phase::Issuing) => {}
+        (Step::Issue, Phase::Issuing) => Ok(()),
         (Step::Retire, Phase::Issuing) => {
-            for (path, role) in holders.iter().flat_map(Holder::certificates) {
-                let is_new = Certificate::read(&path)?.is_signed_by(&authorities[Ca::of(role) as usize].certificate);
-                ensure!(is_new, "{} is not from the new CA: run {} again", path.display(), command(folder, "issue"));
-            }
-            authority::replace_old(folder)?;
+            check_all_reissued(folder, holders, authorities)?;
+            authority::replace_old(folder)
         }
-        _ => bail!("nothing was changed: {}", position(folder, phase)),
+        _ => bail!("nothing was changed: {}", describe_next_step(folder, phase)),
     }
-
-    let (authorities, mut done) = (Authority::both(folder)?, Renewal::default());
-    for holder in &holders {
-        done.update_copies(holder, &authorities);
-        for (path, role) in holder.certificates().filter(|_| step == Step::Issue) {
-            let issued = reissue(&authorities[Ca::of(role) as usize], &path, role);
-            done.note(path, issued);
-        }
-    }
-    if step == Step::Retire && done.failed.is_empty() {
-        authority::end_rotation(folder)?;
-    }
-    Ok(done)
 }
 
-fn position(folder: &Path, phase: Phase) -> String {
+fn describe_next_step(folder: &Path, phase: Phase) -> String {
     let (last, next) = match phase {
         Phase::Settled => return format!("no rotation is in progress; {} begins one", command(folder, "trust")),
         Phase::Trusting => ("trust", "issue"),
@@ -90,42 +100,70 @@ fn position(folder: &Path, phase: Phase) -> String {
     format!("once all machines have the files of `{last}`, the next step is {}", command(folder, next))
 }
 
-/// Fails if a rotation would lock this holder out, or those whom it trusts.
-fn check_holder(holder: &Holder, authorities: &[Authority; 2]) -> Result<()> {
-    for (path, role) in holder.certificates() {
-        let is_trusted = authorities[Ca::of(role) as usize].trusts(&Certificate::read(&path).context(RECREATE)?);
-        let shown = path.display();
-        ensure!(is_trusted, "no CA in ca/ has signed {shown}: restore ca/ if it has lost files; if not, {RECREATE}");
-    }
-    let is_own = |ca: &Certificate| authorities.iter().any(|authority| authority.includes(ca));
-    for (copy, _) in holder.stale_copies(authorities) {
-        ensure!(
-            !copy.try_exists()? || Certificate::read_all(&copy)?.iter().all(is_own),
-            "{} has a CA that is not in ca/, which a rotation would drop: keep it in the deployed copy instead",
-            copy.display()
-        );
+/// Fails if a rotation would lock out a holder, or those that it trusts.
+fn check_none_locked_out(holders: &[Holder], authorities: &Authorities) -> Result<()> {
+    let is_own = |ca: &Certificate| authorities.both().iter().any(|authority| authority.includes(ca));
+
+    for holder in holders {
+        for CertificateFile { path, role } in holder.certificates() {
+            let certificate = Certificate::read(&path).context(RECREATE)?;
+            ensure!(
+                authorities.signer_of(role).trusts(&certificate),
+                "no CA in ca/ has signed {}: restore ca/ if it has lost files; if not, {RECREATE}",
+                path.display()
+            );
+        }
+
+        for StaleCopy { path, .. } in holder.stale_copies(authorities) {
+            ensure!(
+                !path.try_exists()? || Certificate::read_all(&path)?.iter().all(is_own),
+                "{} has a CA that is not in ca/, which a rotation would drop: keep it in the deployed copy instead",
+                path.display()
+            );
+        }
     }
     Ok(())
 }
 
-/// Replaces a certificate by one of the new CA, unless it is one; returns whether it has.
-fn reissue(authority: &Authority, path: &Path, role: Role) -> Result<bool> {
-    let old = Certificate::read(path)?;
+/// Fails unless the first step has reached all holders.
+fn check_all_trust_new(folder: &Path, holders: &[Holder], authorities: &Authorities) -> Result<()> {
+    for holder in holders {
+        if let Some(copy) = holder.stale_copies(authorities).first() {
+            bail!("{} lacks the new CA: run {} again", copy.path.display(), command(folder, "trust"));
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless the second step has reached all holders.
+fn check_all_reissued(folder: &Path, holders: &[Holder], authorities: &Authorities) -> Result<()> {
+    for CertificateFile { path, role } in holders.iter().flat_map(Holder::certificates) {
+        let is_new = Certificate::read(&path)?.is_signed_by(&authorities.signer_of(role).certificate);
+        ensure!(is_new, "{} is not from the new CA: run {} again", path.display(), command(folder, "issue"));
+    }
+    Ok(())
+}
+
+/// Replaces a certificate by one of the new CA, unless it is one already.
+fn reissue(authority: &Authority, file: &CertificateFile) -> Result<Change> {
+    let old = Certificate::read(&file.path)?;
     if old.is_signed_by(&authority.certificate) {
-        return Ok(false);
+        return Ok(Change::Kept);
     }
     ensure!(authority.trusts(&old), "neither the old nor the new CA has signed it");
-    let (name, period) = (old.common_name.as_deref().unwrap_or_default(), old.period.again());
-    let key_path = path.with_extension("key");
-    // A key that lies beside those of the CAs may have been stolen with them.
+
+    // A key that lies beside those of the CAs may have been stolen with them, so it is replaced too.
+    let key_path = file.path.with_extension("key");
     let pem = if key_path.try_exists()? {
         let key = KeyPair::generate()?;
-        let pem = authority.sign(role, name, &old.hosts, period, &key)?;
-        // The key first: after a crash, the old certificate makes the repeated step replace both.
+        let pem = authority.sign_again(&old, file.role, &key)?;
+        // The key is written first. After a crash, the old certificate makes the repeated step replace both.
         files::replace(&key_path, &key.serialize_pem())?;
         pem
     } else {
-        authority.sign(role, name, &old.hosts, period, &SubjectPublicKeyInfo::from_der(&old.public_key)?)?
+        authority.sign_again(&old, file.role, &SubjectPublicKeyInfo::from_der(&old.public_key)?)?
     };
-    files::replace(path, &pem).map(|()| true)
+
+    files::replace(&file.path, &pem)?;
+    Ok(Change::Replaced)
 }

@@ -1,13 +1,13 @@
 //! The output of `mechi certs`: what was made, and the flags that use it, ready to paste.
 
 use super::Done;
-use super::renewal::Renewal;
+use super::renewal::{Failed, Renewal, Valid};
 use super::rotation::{RECREATE, Step, command};
 use crate::tls::issue::host::Host;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// etcd's port for clients.
 const CLIENT_PORT: u16 = 2379;
@@ -84,15 +84,16 @@ fn next(folder: &Path, step: Step) -> String {
     }
 }
 
+/// A line for each file; `verb` says what has happened to those that were replaced.
 fn listed(Renewal { renewed, kept, failed }: &Renewal, verb: &str) -> String {
     let mut text = String::new();
     for (what, certificates) in [(verb, renewed), ("kept", kept)] {
-        for (path, until) in certificates {
+        for Valid { path, until } in certificates {
             text += &format!("{what:<9}{}  valid until {}\n", path.display(), date(*until));
         }
     }
-    for (path, why) in failed {
-        text += &format!("{:<9}{}  {why}\n", "FAILED", path.display());
+    for Failed { path, reason } in failed {
+        text += &format!("{:<9}{}  {reason}\n", "FAILED", path.display());
     }
     text
 }
@@ -117,21 +118,22 @@ pub(super) fn json(done: &Done) -> String {
                 "kube-apiserver": apiserver_flags(folder, members),
             },
         }),
-        Done::Renewed(files) | Done::Rotated { files, .. } => {
-            let Renewal { renewed, kept, failed } = files;
-            let valid = |certificates: &[(PathBuf, u64)]| -> Value {
-                let object =
-                    |(path, until): &(PathBuf, u64)| json!({ "file": shown(path), "valid_until": time(*until) });
-                certificates.iter().map(object).collect()
-            };
-            let failed: Value =
-                failed.iter().map(|(path, why)| json!({ "file": shown(path), "reason": why })).collect();
-            json!({ "renewed": valid(renewed), "kept": valid(kept), "failed": failed })
-        }
+        Done::Renewed(files) | Done::Rotated { files, .. } => renewal_json(files),
     };
     format!("{object}\n")
 }
 
+fn renewal_json(renewal: &Renewal) -> Value {
+    let valid = |file: &Valid| json!({ "file": shown(&file.path), "valid_until": time(file.until) });
+    let failed = |file: &Failed| json!({ "file": shown(&file.path), "reason": file.reason });
+
+    let renewed: Value = renewal.renewed.iter().map(valid).collect();
+    let kept: Value = renewal.kept.iter().map(valid).collect();
+    let failed: Value = renewal.failed.iter().map(failed).collect();
+    json!({ "renewed": renewed, "kept": kept, "failed": failed })
+}
+
+/// The flags with which a member uses the files in its folder.
 fn member_flags(folder: &Path) -> Vec<String> {
     let flag = |(name, file): (&str, &str)| format!("--{name}={}", shown(&folder.join(file)));
     let client_port = [
@@ -143,6 +145,7 @@ fn member_flags(folder: &Path) -> Vec<String> {
     ];
     let peer_port =
         [("peer-cert-file", "peer.crt"), ("peer-key-file", "peer.key"), ("peer-trusted-ca-file", "members-ca.crt")];
+
     let mut flags: Vec<String> = client_port.map(flag).into();
     flags.push("--client-cert-auth".to_owned());
     flags.extend(peer_port.map(flag));
@@ -158,17 +161,18 @@ fn apiserver_flags(folder: &Path, members: &[Host]) -> Vec<String> {
     client("etcd-servers", ["etcd-cafile", "etcd-certfile", "etcd-keyfile"], folder, members)
 }
 
-/// A client's flags, with these names for the members' URLs and the three files.
-fn client(urls: &str, files: [&str; 3], folder: &Path, members: &[Host]) -> Vec<String> {
+/// A client's flags. `urls_flag` takes the members' URLs, and `file_flags` take the CA, the certificate and the key.
+fn client(urls_flag: &str, file_flags: [&str; 3], folder: &Path, members: &[Host]) -> Vec<String> {
     let url = |host: &Host| match host {
         Host::Address(IpAddr::V6(address)) => format!("https://[{address}]:{CLIENT_PORT}"),
         host => format!("https://{host}:{CLIENT_PORT}"),
     };
+
     let mut flags = Vec::new();
     if !members.is_empty() {
-        flags.push(format!("--{urls}={}", members.iter().map(url).collect::<Vec<_>>().join(",")));
+        flags.push(format!("--{urls_flag}={}", members.iter().map(url).collect::<Vec<_>>().join(",")));
     }
-    for (name, file) in files.into_iter().zip(["members-ca.crt", "client.crt", "client.key"]) {
+    for (name, file) in file_flags.into_iter().zip(["members-ca.crt", "client.crt", "client.key"]) {
         flags.push(format!("--{name}={}", shown(&folder.join(file))));
     }
     flags
@@ -184,6 +188,7 @@ fn shown(path: &Path) -> String {
     path.display().to_string()
 }
 
+/// Formats seconds since 1970 as RFC 3339.
 fn time(seconds: u64) -> String {
     Timestamp::from_second(seconds.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX).to_string()
 }

@@ -131,7 +131,7 @@ fn a_renewal_takes_certificates_that_end_soon_and_needs_no_private_key() {
     fs::remove_file(dir.path().join("clients/short/client.key")).expect("is moved to its client");
     let done = renewal(dir.path(), "renew");
     let path = dir.path().join("clients/short/client.crt");
-    assert_eq!((done.renewed.len(), &done.renewed[0].0, done.kept.len()), (1, &path, 6));
+    assert_eq!((done.renewed.len(), &done.renewed[0].path, done.kept.len()), (1, &path, 6));
     let done = renewal(dir.path(), "renew --within 5");
     assert_eq!(done.renewed, [], "it is valid for 20 days again");
 }
@@ -182,7 +182,7 @@ fn a_renewal_names_damaged_certificates_and_renews_the_others() {
     fs::write(own.join("server.crt"), "").expect("writes");
     fs::copy(own.join("gateway.crt"), own.join("peer.crt")).expect("copies");
     let done = renewal(dir.path(), "renew --all");
-    let why: Vec<&str> = done.failed.iter().map(|(_, why)| why.as_str()).collect();
+    let why: Vec<&str> = done.failed.iter().map(|failed| failed.reason.as_str()).collect();
     assert!(
         matches!(why[..], [damaged, foreign] if damaged.contains("is damaged") && foreign.contains("has not signed"))
     );
@@ -272,7 +272,8 @@ fn a_rotation_does_not_sign_a_certificate_of_a_foreign_ca() {
     renewal(dir.path(), STEPS[0]);
     fs::copy(other.path().join(file), dir.path().join(file)).expect("copies");
     let failed = renewal(dir.path(), STEPS[1]).failed;
-    assert_eq!(failed, [(dir.path().join(file), "neither the old nor the new CA has signed it".to_owned())]);
+    let reason = "neither the old nor the new CA has signed it".to_owned();
+    assert_eq!(failed, [renewal::Failed { path: dir.path().join(file), reason }]);
     assert!(call(dir.path(), STEPS[2]).is_err());
 }
 

@@ -1,23 +1,27 @@
 //! A read-only disk, so that a dump or an export cannot write by mistake.
 
-use super::log;
 use mechi_core::disk::{self, Disk};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+/// The WAL's folder below the member's.
+pub(super) const WAL_FOLDER: &str = "wal";
+
 /// The files below a member's folder.
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct ReadOnly {
     root: PathBuf,
-    /// Where the log is, if not in [`log::FOLDER`] below the root.
+    /// Where the log is, if not in [`WAL_FOLDER`] below the root.
     log: Option<PathBuf>,
 }
 
 /// An open file.
 #[derive(Debug)]
-pub(in crate::cli) struct ReadOnlyFile(File);
+pub(in crate::cli) struct ReadOnlyFile {
+    file: File,
+}
 
 impl ReadOnly {
     pub(in crate::cli) fn new(root: &Path, log: Option<&Path>) -> Self {
@@ -26,7 +30,7 @@ impl ReadOnly {
 
     /// The path as the operating system knows it.
     pub(in crate::cli) fn resolve(&self, path: &str) -> PathBuf {
-        match (&self.log, Path::new(path).strip_prefix(log::FOLDER)) {
+        match (&self.log, Path::new(path).strip_prefix(WAL_FOLDER)) {
             (Some(log), Ok(below)) if below.as_os_str().is_empty() => log.clone(),
             (Some(log), Ok(below)) => log.join(below),
             _ => self.root.join(path),
@@ -43,7 +47,8 @@ impl Disk for ReadOnly {
     type Lock = ();
 
     fn open(&self, path: &str) -> io::Result<ReadOnlyFile> {
-        File::open(self.resolve(path)).map(ReadOnlyFile).map_err(|error| disk::context(error, "open", path))
+        let file = File::open(self.resolve(path)).map_err(|error| disk::context(error, "open", path))?;
+        Ok(ReadOnlyFile { file })
     }
 
     fn list(&self, path: &str) -> io::Result<Vec<String>> {
@@ -88,7 +93,7 @@ impl disk::File for ReadOnlyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let mut done = 0;
         while done < buffer.len() {
-            match self.0.read_at(&mut buffer[done..], offset + done as u64) {
+            match self.file.read_at(&mut buffer[done..], offset + done as u64) {
                 Ok(0) => break,
                 Ok(read) => done += read,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -107,7 +112,7 @@ impl disk::File for ReadOnlyFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.0.metadata().map(|found| found.len())
+        self.file.metadata().map(|found| found.len())
     }
 
     fn allocate(&self, _: u64) -> io::Result<()> {

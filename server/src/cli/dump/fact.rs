@@ -30,40 +30,50 @@ impl Out {
 
     /// Prints a top-level fact.
     pub(super) fn head(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
-        self.tell(0, kind, fields)
+        self.print(0, kind, fields)
     }
 
     /// Prints a part of the last head.
     pub(super) fn part(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
-        self.tell(1, kind, fields)
+        self.print(1, kind, fields)
     }
 
     /// Prints a detail of the last part.
     pub(super) fn detail(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
-        self.tell(2, kind, fields)
+        self.print(2, kind, fields)
     }
 
     /// Prints a fact nested in the last detail.
     pub(super) fn within(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
-        self.tell(3, kind, fields)
+        self.print(3, kind, fields)
     }
 
-    /// Reports damage: its location, and the expected and actual values.
+    /// Prints and counts damage: where it is, and what is wrong there.
     pub(super) fn damage(&mut self, file: &str, offset: Option<u64>, what: &str) -> Result<()> {
         self.damages += 1;
+
         let mut fields = vec![("file", file.into())];
-        fields.extend(offset.map(|offset| ("offset", json!(offset))));
+        if let Some(offset) = offset {
+            fields.push(("offset", json!(offset)));
+        }
         fields.push(("what", what.into()));
-        self.tell(0, "DAMAGE", &fields)
+        self.print(0, "DAMAGE", &fields)
     }
 
-    fn tell(&mut self, depth: usize, kind: &str, fields: &[Field]) -> Result<()> {
-        if self.is_json {
-            let mut object = Map::new();
-            object.insert("kind".to_owned(), kind.to_lowercase().into());
-            object.extend(fields.iter().map(|(name, value)| (name.replace(' ', "_"), value.clone())));
-            return writeln!(self.to, "{}", Value::Object(object));
+    fn print(&mut self, depth: usize, kind: &str, fields: &[Field]) -> Result<()> {
+        if self.is_json { self.print_json(kind, fields) } else { self.print_line(depth, kind, fields) }
+    }
+
+    fn print_json(&mut self, kind: &str, fields: &[Field]) -> Result<()> {
+        let mut object = Map::new();
+        object.insert("kind".to_owned(), kind.to_lowercase().into());
+        for (name, value) in fields {
+            object.insert(name.replace(' ', "_"), value.clone());
         }
+        writeln!(self.to, "{}", Value::Object(object))
+    }
+
+    fn print_line(&mut self, depth: usize, kind: &str, fields: &[Field]) -> Result<()> {
         write!(self.to, "{:1$}{kind}", "", depth * 2)?;
         for (name, value) in fields {
             match value {

@@ -30,6 +30,7 @@ impl Keys {
             self.newest.remove(key);
             return;
         }
+
         if let Some(fields) = entry.record.fields() {
             let version = Version {
                 create_revision: fields.create_revision,
@@ -42,11 +43,13 @@ impl Keys {
         }
     }
 
-    /// Prints them in order.
-    pub(super) fn print(&self, arguments: &Arguments, out: &mut Out) -> Result<()> {
-        for (n, (key, version)) in self.newest.iter().enumerate() {
-            if arguments.is_enough(n as u64) {
-                out.part("keys", &[("more", json!(self.newest.len() - n))])?;
+    /// Prints the keys in order, up to the limit. `source` names where they are from.
+    pub(super) fn print(&self, source: &str, arguments: &Arguments, out: &mut Out) -> Result<()> {
+        out.head("keys", &[("of", source.into()), ("count", json!(self.newest.len()))])?;
+
+        for (printed, (key, version)) in self.newest.iter().enumerate() {
+            if arguments.is_enough(printed as u64) {
+                out.part("keys", &[("more", json!(self.newest.len() - printed))])?;
                 break;
             }
             out.part(
@@ -62,9 +65,5 @@ impl Keys {
             )?;
         }
         Ok(())
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.newest.len()
     }
 }

@@ -22,10 +22,11 @@ pub(super) fn bytes(bytes: &[u8]) -> String {
 
 /// Writes bytes as hexadecimal digits.
 pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
         let _ = write!(text, "{byte:02x}");
-        text
-    })
+    }
+    text
 }
 
 /// Shows a range of keys.
@@ -53,9 +54,9 @@ pub(super) fn command(command: &Command) -> String {
             format!("expire lease {:016x} granted at {} in term {}", request.id, request.grant_index, request.term)
         }
         Request::LeaseCheckpoint(request) => {
-            let some = request.checkpoints.iter().take(OPS_SHOWN);
-            let some: Vec<_> = some.map(|lease| format!("{:016x} {} s", lease.id, lease.remaining_ttl)).collect();
-            format!("note the time left of {} leases: {}", request.checkpoints.len(), some.join(", "))
+            let first = request.checkpoints.iter().take(OPS_SHOWN);
+            let shown: Vec<_> = first.map(|lease| format!("{:016x} {} s", lease.id, lease.remaining_ttl)).collect();
+            format!("note the time left of {} leases: {}", request.checkpoints.len(), shown.join(", "))
         }
         Request::Alarm(request) => format!(
             "alarm {} {} of member {:x}",
@@ -142,17 +143,19 @@ fn name(name: &str) -> String {
 fn put(request: &pb::PutRequest) -> String {
     let mut line = format!("put {} = {}", bytes(&request.key), bytes(&request.value));
     if request.lease != 0 {
-        let _ = write!(line, " lease {:016x}", request.lease);
+        line += &format!(" lease {:016x}", request.lease);
     }
-    line + &flag(request.ignore_value, "ignore_value")
-        + &flag(request.ignore_lease, "ignore_lease")
-        + &flag(request.prev_kv, "prev_kv")
+    line += &flag(request.ignore_value, "ignore_value");
+    line += &flag(request.ignore_lease, "ignore_lease");
+    line += &flag(request.prev_kv, "prev_kv");
+    line
 }
 
 fn delete(request: &pb::DeleteRangeRequest) -> String {
     format!("delete {}{}", keys(&request.key, &request.range_end), flag(request.prev_kv, "prev_kv"))
 }
 
+/// Shows a transaction that is nested in `depth` others.
 fn txn(request: &pb::TxnRequest, depth: usize) -> String {
     let compares = list(&request.compare, |compare| {
         let target = compare.target().as_str_name().to_lowercase();
@@ -174,6 +177,7 @@ fn op(op: &pb::RequestOp, depth: usize) -> String {
     }
 }
 
+/// Shows the operator of a comparison, and the value that it compares with.
 fn right_side(compare: &pb::Compare) -> String {
     use pb::compare::TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
     let sign = match compare.result() {
@@ -190,6 +194,7 @@ fn right_side(compare: &pb::Compare) -> String {
     }
 }
 
+/// Shows the first items, and counts the rest.
 fn list<T>(all: &[T], show: impl Fn(&T) -> String) -> String {
     let mut shown: Vec<_> = all.iter().take(OPS_SHOWN).map(show).collect();
     if all.len() > OPS_SHOWN {
@@ -198,6 +203,7 @@ fn list<T>(all: &[T], show: impl Fn(&T) -> String) -> String {
     shown.join(", ")
 }
 
+/// Shows the name of an option after a blank, if it is set.
 fn flag(is_set: bool, name: &str) -> String {
     if is_set { format!(" {name}") } else { String::new() }
 }

@@ -1,29 +1,31 @@
 //! Prints the WAL, segment by segment, and whether a member could open it.
+//!
+//! Invalid bytes are damage only if recovery needs them. In the torn tail, or in a part that the WAL has abandoned,
+//! they are harmless. So the WAL is first judged as a start would judge it, and the walk over the segments then tells
+//! these places apart.
 
 use super::arguments::Arguments;
-use super::disk::ReadOnly;
+use super::disk::{ReadOnly, WAL_FOLDER};
 use super::fact::{Field, Out};
 use super::line;
 use crate::telemetry::logs;
 use anyhow::Result;
 use mechi_core::command;
-use mechi_core::entry::{Entry, EntryKind};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest;
+use mechi_core::types::entry::{Entry, EntryKind};
 use mechi_core::types::{Index, Term};
 use mechi_core::wal::Position;
 use mechi_core::wal::inspect::{self, Judged, SeenBatch, SeenSegment};
 use mechi_core::wal::record::Record;
+use mechi_proto::mechipb::{Batch, Command};
 use prost::Message;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The WAL's folder below the member's.
-pub(super) const FOLDER: &str = "wal";
-
-/// Prints the WAL; `snapshot` is the newest intact one, the base of the WAL, and `recorded` the one that the WAL names last.
+/// Prints the WAL. `snapshot` is the newest intact snapshot, and `recorded` the one that the WAL names last.
 pub(super) fn dump(
     disk: &ReadOnly,
     arguments: &Arguments,
@@ -31,34 +33,37 @@ pub(super) fn dump(
     recorded: Option<(Index, Term)>,
     out: &mut Out,
 ) -> Result<()> {
-    let segments = match inspect::segments(disk, FOLDER) {
+    let segments = match inspect::segments(disk, WAL_FOLDER) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Ok(out.damage(FOLDER, None, &error.to_string())?);
+            return Ok(out.damage(WAL_FOLDER, None, &error.to_string())?);
         }
         segments => segments.unwrap_or_default(),
     };
     if segments.is_empty() {
         out.head("log", &[("found", "none".into())])?;
-        let newest = inspect::said(disk, FOLDER).ok().filter(|said| said.segment > 0);
-        let file = newest.map_or(FOLDER.to_owned(), |said| path(said.segment));
+        // If the file `vouched` names a segment, that one is reported as missing.
+        let newest = inspect::said(disk, WAL_FOLDER).ok().filter(|said| said.segment > 0);
+        let file = newest.map_or(WAL_FOLDER.to_owned(), |said| path(said.segment));
         return Ok(out.damage(&file, None, "the log is missing")?);
     }
+
     // The verdict comes first: the rest may be long, and the verdict explains it.
-    let judged = judge(disk, snapshot, recorded, out)?;
-    if let Err(error) = inspect::check_vouched(disk, FOLDER) {
-        out.damage(&format!("{FOLDER}/{}", inspect::VOUCHED), None, &error.to_string())?;
+    let judged = print_verdict(disk, snapshot, recorded, out)?;
+    if let Err(error) = inspect::check_vouched(disk, WAL_FOLDER) {
+        out.damage(&format!("{WAL_FOLDER}/{}", inspect::VOUCHED), None, &error.to_string())?;
     }
-    let mut walk = Walk { arguments, judged: judged.as_ref(), out, entries: 0, used: BTreeMap::new() };
+
+    // The segments are read one at a time, since the WAL may be larger than memory.
+    let mut walk = Walk { arguments, judged: judged.as_ref(), out, printed_entries: 0, used_bytes: BTreeMap::new() };
     for &id in &segments {
-        // One segment at a time: the WAL may be larger than memory.
-        match inspect::read(disk, FOLDER, id) {
+        match inspect::read(disk, WAL_FOLDER, id) {
             Ok(segment) => {
                 for hole in segment.holes.ranges() {
                     let what = format!("{} bytes cannot be read", hole.end - hole.start);
                     walk.out.damage(&path(id), Some(hole.start), &what)?;
                 }
-                walk.ends(&segment, &segments)?;
-                walk.segment(&segment)?;
+                walk.check_ends(&segment, &segments)?;
+                walk.print_segment(&segment)?;
             }
             Err(error) => walk.out.damage(&path(id), None, &error.to_string())?,
         }
@@ -67,47 +72,60 @@ pub(super) fn dump(
 }
 
 fn path(segment: u64) -> String {
-    format!("{FOLDER}/{}", inspect::name(segment))
+    format!("{WAL_FOLDER}/{}", inspect::name(segment))
 }
 
-/// Prints whether a member would start on the WAL; returns the WAL unless it is damaged itself.
-fn judge(
+/// Prints whether a member would start on the WAL. Returns the judged WAL, unless it is damaged itself.
+fn print_verdict(
     disk: &ReadOnly,
     snapshot: Option<(Index, Term)>,
     recorded: Option<(Index, Term)>,
     out: &mut Out,
 ) -> Result<Option<Judged>> {
-    let judge = |snapshot| {
-        inspect::judge(disk, FOLDER, snapshot).and_then(|judged| inspect::check_begun(disk, FOLDER).map(|()| judged))
-    };
-    let error = match (judge(snapshot), recorded.filter(|_| recorded > snapshot)) {
-        (Ok(judged), _) => {
-            verdict(&judged, out)?;
+    let mut error = match judge(disk, snapshot) {
+        Ok(judged) => {
+            print_whole(&judged, out)?;
             return Ok(Some(judged));
         }
-        (Err(error), None) => error,
-        (Err(_), Some((index, term))) => match judge(recorded) {
+        Err(error) => error,
+    };
+
+    // The WAL itself may be whole, and continue a newer snapshot that is damaged.
+    if let Some((index, term)) = recorded
+        && recorded > snapshot
+    {
+        match judge(disk, recorded) {
             Ok(judged) => {
                 out.head("log", &[("verdict", "whole, but a member would not start without its snapshot".into())])?;
                 let what = "the log goes on from this snapshot, of which a file is damaged or missing";
                 out.damage(&format!("snap/{}", manifest::name(index, term)), None, what)?;
                 return Ok(Some(judged));
             }
-            Err(error) => error,
-        },
-    };
+            Err(after_recorded) => error = after_recorded,
+        }
+    }
+
     if let Fatal::Corrupt { file, offset, detail, .. } = error {
         out.head("log", &[("verdict", "damaged, a member would not start on it".into())])?;
-        out.damage(&format!("{FOLDER}/{file}"), Some(offset), &detail)?;
+        out.damage(&format!("{WAL_FOLDER}/{file}"), Some(offset), &detail)?;
     } else {
-        out.damage(FOLDER, None, &error.to_string())?;
+        out.damage(WAL_FOLDER, None, &error.to_string())?;
     }
     Ok(None)
 }
 
-fn verdict(judged: &Judged, out: &mut Out) -> Result<()> {
+/// Judges the WAL as a start from this snapshot would.
+fn judge(disk: &ReadOnly, snapshot: Option<(Index, Term)>) -> Result<Judged, Fatal> {
+    let judged = inspect::judge(disk, WAL_FOLDER, snapshot)?;
+    inspect::check_begun(disk, WAL_FOLDER)?;
+    Ok(judged)
+}
+
+/// Prints the verdict on a WAL that a member would start on.
+fn print_whole(judged: &Judged, out: &mut Out) -> Result<()> {
     let (first, last) = judged.entries;
     let entries = if last >= first { format!("{first} to {last}") } else { format!("none behind {last}") };
+
     let mut fields: Vec<Field> = vec![
         ("verdict", "whole".into()),
         ("entries", entries.into()),
@@ -119,10 +137,13 @@ fn verdict(judged: &Judged, out: &mut Out) -> Result<()> {
         ("closed cleanly at", judged.clean.map_or("never".into(), |index| json!(index))),
     ];
     if let Some(cut) = &judged.cut {
-        let text =
-            format!("{FOLDER}/{} from byte {}, {} batches: nobody was promised it", cut.file, cut.offset, cut.batches);
+        let text = format!(
+            "{WAL_FOLDER}/{} from byte {}, {} batches: nobody was promised it",
+            cut.file, cut.offset, cut.batches
+        );
         fields.push(("torn tail", text.into()));
     }
+
     out.head("log", &fields)?;
     Ok(())
 }
@@ -130,16 +151,17 @@ fn verdict(judged: &Judged, out: &mut Out) -> Result<()> {
 /// A walk over the segments.
 struct Walk<'a> {
     arguments: &'a Arguments,
+    /// `None` if the WAL is damaged.
     judged: Option<&'a Judged>,
     out: &'a mut Out,
     /// Entries printed so far.
-    entries: u64,
-    /// Where the last intact header of each segment so far says that its batch ends.
-    used: BTreeMap<u64, u64>,
+    printed_entries: u64,
+    /// For each segment so far, the offset at which its last batch with an intact header ends.
+    used_bytes: BTreeMap<u64, u64>,
 }
 
 /// How recovery treats the bytes at a position.
-enum Worth {
+enum Region {
     /// Part of the WAL.
     Log,
     /// In the torn tail, where nothing was acknowledged.
@@ -149,31 +171,35 @@ enum Worth {
 }
 
 impl Walk<'_> {
-    fn worth(&self, at: Position) -> Worth {
-        let Some(judged) = self.judged else { return Worth::Log };
-        match judged.segments.iter().find(|(id, _)| *id == at.segment) {
-            None => Worth::GivenUp,
-            Some((_, Some(limit))) if at.offset >= *limit => Worth::GivenUp,
-            Some((_, Some(_))) => Worth::Log,
-            Some((_, None)) if at >= judged.vouched => Worth::Tail,
-            Some((_, None)) => Worth::Log,
+    /// The region that a position is in. Without a judged WAL, every position counts as a part of it.
+    fn region(&self, at: Position) -> Region {
+        let Some(judged) = self.judged else { return Region::Log };
+        let Some((_, limit)) = judged.segments.iter().find(|(id, _)| *id == at.segment) else { return Region::GivenUp };
+
+        // A segment has a limit if the WAL continues in another one from there.
+        match limit {
+            Some(limit) if at.offset >= *limit => Region::GivenUp,
+            None if at >= judged.vouched => Region::Tail,
+            _ => Region::Log,
         }
     }
 
-    /// Reports a segment that is too short, and what the segment that it goes on from lacks. `all` are the segments that exist.
-    fn ends(&mut self, segment: &SeenSegment, all: &[u64]) -> Result<()> {
+    /// Reports a segment that is too short, or that continues another one from a position which that lacks. `all` are
+    /// the segments that exist.
+    fn check_ends(&mut self, segment: &SeenSegment, all: &[u64]) -> Result<()> {
         if segment.bytes < segment.made_bytes {
             let what = format!("the file was made with {} bytes, and ends here", segment.made_bytes);
             self.out.damage(&path(segment.id), Some(segment.bytes), &what)?;
         }
-        self.used.insert(segment.id, segment.batches.last().map_or(0, |batch| batch.end.offset));
+        self.used_bytes.insert(segment.id, used_bytes(segment));
+
         let Some(base) = segment.base else { return Ok(()) };
         let what = format!("{} goes on from byte {} of this file", segment.file, base.offset);
-        match self.used.get(&base.segment) {
+        match self.used_bytes.get(&base.segment) {
             Some(&used) if used < base.offset => {
                 self.out.damage(&path(base.segment), Some(used), &format!("its batches end here, but {what}"))?;
             }
-            // Segments are trimmed from the oldest on.
+            // Segments are trimmed from the oldest on, so a missing one is damage only if an older one is still there.
             None if !all.contains(&base.segment) && all.first().is_some_and(|oldest| *oldest < base.segment) => {
                 self.out.damage(&path(base.segment), None, &format!("the file is missing, and {what}"))?;
             }
@@ -182,111 +208,126 @@ impl Walk<'_> {
         Ok(())
     }
 
-    fn segment(&mut self, segment: &SeenSegment) -> Result<()> {
+    fn print_segment(&mut self, segment: &SeenSegment) -> Result<()> {
         let mut fields: Vec<Field> = vec![
-            ("file", format!("{FOLDER}/{}", segment.file).into()),
+            ("file", format!("{WAL_FOLDER}/{}", segment.file).into()),
             ("bytes", json!(segment.bytes)),
             ("batches", json!(segment.batches.len())),
-            ("used up to", json!(segment.batches.last().map_or(0, |batch| batch.end.offset))),
+            ("used up to", json!(used_bytes(segment))),
         ];
-        fields.extend(segment.base.map(|base| ("takes over at", base.to_string().into())));
-        if matches!(self.worth(Position { segment: segment.id, offset: 0 }), Worth::GivenUp) {
+        if let Some(base) = segment.base {
+            fields.push(("takes over at", base.to_string().into()));
+        }
+        if matches!(self.region(Position { segment: segment.id, offset: 0 }), Region::GivenUp) {
             fields.push(("note", "no part of the log any more".into()));
         }
         self.out.head("segment", &fields)?;
-        let (mut expected, mut chain) = (0, None);
+
+        // Each batch must begin where the one before it ends, and have that one's sum.
+        let mut expected_offset = 0;
+        let mut last_sum: Option<u32> = None;
         for batch in &segment.batches {
-            if batch.at.offset != expected {
+            let (previous_sum, sum) = batch.chain;
+            if batch.at.offset != expected_offset {
                 let what = format!("no intact batch header up to byte {}", batch.at.offset);
-                self.wrong(segment, expected, &what)?;
-                chain = None;
+                self.report_invalid(segment, expected_offset, &what)?;
+            } else if let Some(wanted) = last_sum
+                && wanted != previous_sum
+            {
+                let what =
+                    format!("it follows a batch of sum {previous_sum:08x}, but stands behind one of {wanted:08x}");
+                self.report_invalid(segment, batch.at.offset, &what)?;
             }
-            self.batch(segment, batch, chain)?;
-            (expected, chain) = (batch.end.offset, Some(batch.chain.1));
+
+            self.print_batch(segment, batch)?;
+            expected_offset = batch.end.offset;
+            last_sum = Some(sum);
         }
         Ok(())
     }
 
     /// Reports invalid bytes: as damage within the WAL, else as a note.
-    fn wrong(&mut self, segment: &SeenSegment, offset: u64, what: &str) -> Result<()> {
-        let file = format!("{FOLDER}/{}", segment.file);
-        let note = match self.worth(Position { segment: segment.id, offset }) {
-            Worth::Log => return Ok(self.out.damage(&file, Some(offset), what)?),
-            Worth::Tail => "torn tail",
-            Worth::GivenUp => "given up",
+    fn report_invalid(&mut self, segment: &SeenSegment, offset: u64, what: &str) -> Result<()> {
+        let file = format!("{WAL_FOLDER}/{}", segment.file);
+        let note = match self.region(Position { segment: segment.id, offset }) {
+            Region::Log => return Ok(self.out.damage(&file, Some(offset), what)?),
+            Region::Tail => "torn tail",
+            Region::GivenUp => "given up",
         };
         self.out.part(note, &[("offset", json!(offset)), ("what", what.into())])?;
         Ok(())
     }
 
-    fn batch(&mut self, segment: &SeenSegment, batch: &SeenBatch, chain: Option<u32>) -> Result<()> {
-        let (previous, _) = batch.chain;
-        if let Some(wanted) = chain.filter(|wanted| *wanted != previous) {
-            let what = format!("it follows a batch of sum {previous:08x}, but stands behind one of {wanted:08x}");
-            self.wrong(segment, batch.at.offset, &what)?;
-        }
+    /// Prints a batch with its records, as far as `--from-index` and `--limit` allow.
+    fn print_batch(&mut self, segment: &SeenSegment, batch: &SeenBatch) -> Result<()> {
         let Some(records) = &batch.records else {
-            return self.wrong(segment, batch.at.offset, "the header is intact, its records are not");
+            return self.report_invalid(segment, batch.at.offset, "the header is intact, its records are not");
         };
+
+        let from_index = self.arguments.from_index;
+        let (last_index, last_term) = batch.last;
         let is_wanted = |record: &&Record| match record {
-            Record::Entry(entry) => entry.index >= self.arguments.from_index,
-            _ => self.arguments.from_index <= batch.last.0,
+            Record::Entry(entry) => entry.index >= from_index,
+            _ => last_index >= from_index,
         };
         let wanted: Vec<&Record> = records.iter().filter(is_wanted).collect();
-        let is_done = self.arguments.is_enough(self.entries);
-        let is_wanted_mark = records.is_empty() && self.arguments.from_index <= batch.last.0;
-        if is_done || (wanted.is_empty() && !is_wanted_mark) {
+
+        // A batch without records is a mark.
+        let is_mark = records.is_empty();
+        let is_shown = if is_mark { last_index >= from_index } else { !wanted.is_empty() };
+        if !is_shown || self.arguments.is_enough(self.printed_entries) {
             return Ok(());
         }
-        let kind = if records.is_empty() { "mark" } else { "batch" };
+
         let mut fields: Vec<Field> = vec![
             ("offset", json!(batch.at.offset)),
             ("bytes", json!(batch.end.offset - batch.at.offset)),
             ("boot", json!(batch.boot)),
-            ("last", format!("{} in term {}", batch.last.0, batch.last.1).into()),
+            ("last", format!("{last_index} in term {last_term}").into()),
             ("durable", batch.durable.to_string().into()),
         ];
-        match self.worth(batch.at) {
-            Worth::GivenUp => fields.push(("note", "given up".into())),
-            Worth::Tail => fields.push(("note", "not vouched for".into())),
-            Worth::Log => {}
+        match self.region(batch.at) {
+            Region::GivenUp => fields.push(("note", "given up".into())),
+            Region::Tail => fields.push(("note", "not vouched for".into())),
+            Region::Log => {}
         }
-        self.out.part(kind, &fields)?;
+        self.out.part(if is_mark { "mark" } else { "batch" }, &fields)?;
+
         for record in wanted {
-            self.record(record)?;
+            if self.arguments.is_enough(self.printed_entries) {
+                break;
+            }
+            self.print_record(record)?;
         }
         Ok(())
     }
 
-    fn record(&mut self, record: &Record) -> Result<()> {
-        if self.arguments.is_enough(self.entries) {
-            return Ok(());
-        }
+    fn print_record(&mut self, record: &Record) -> Result<()> {
         match record {
             Record::Entry(entry) => {
-                self.entries += 1;
-                self.entry(entry)
+                self.printed_entries += 1;
+                self.print_entry(entry)?;
             }
-            Record::HardState(state) => Ok(self.out.detail(
-                "hard state",
-                &[
-                    ("term", json!(state.term)),
-                    ("vote", format!("{:x}", state.vote).into()),
-                    ("commit", json!(state.commit)),
-                ],
-            )?),
+            Record::HardState(state) => {
+                let vote = format!("{:x}", state.vote);
+                let fields = [("term", json!(state.term)), ("vote", vote.into()), ("commit", json!(state.commit))];
+                self.out.detail("hard state", &fields)?;
+            }
             Record::Snapshot { index, term } => {
-                Ok(self.out.detail("snapshot", &[("index", json!(index)), ("term", json!(term))])?)
+                self.out.detail("snapshot", &[("index", json!(index)), ("term", json!(term))])?;
             }
-            Record::Boot { counter } => Ok(self.out.detail("boot", &[("counter", json!(counter))])?),
-            Record::Clean { applied } => Ok(self.out.detail("closed cleanly", &[("applied", json!(applied))])?),
+            Record::Boot { counter } => self.out.detail("boot", &[("counter", json!(counter))])?,
+            Record::Clean { applied } => self.out.detail("closed cleanly", &[("applied", json!(applied))])?,
         }
+        Ok(())
     }
 
-    fn entry(&mut self, entry: &Entry) -> Result<()> {
+    /// Prints an entry, and then its commands.
+    fn print_entry(&mut self, entry: &Entry) -> Result<()> {
+        let has_commands = entry.kind == EntryKind::Normal && !entry.data.is_empty();
         let kind = match entry.kind {
-            EntryKind::Normal if entry.data.is_empty() => "leader begins",
-            EntryKind::Normal => "commands",
+            EntryKind::Normal if has_commands => "commands",
+            EntryKind::Normal => "leader begins",
             EntryKind::ConfChange | EntryKind::ConfChangeV2 => "members change",
         };
         let mut fields: Vec<Field> = vec![
@@ -295,32 +336,49 @@ impl Walk<'_> {
             ("entry", kind.into()),
             ("bytes", json!(entry.data.len())),
         ];
-        if kind != "commands" {
-            return Ok(self.out.detail("entry", &fields)?);
-        }
-        match command::decode(&entry.data) {
-            Ok(batch) => {
-                fields.push(("member", format!("{:x}", batch.member).into()));
-                fields.push(("its boot", json!(batch.boot)));
-                fields.push(("number", json!(batch.number)));
-                let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(batch.wall_ms).unwrap_or_default());
-                fields.push(("at", logs::timestamp(at).into()));
-                self.out.detail("entry", &fields)?;
-                for command in &batch.commands {
-                    let mut fields: Vec<Field> =
-                        vec![("index", json!(entry.index)), ("does", line::command(command).into())];
-                    // The line is cut where it is long; a program that compares logs needs all of it.
-                    if self.out.is_json() {
-                        fields.push(("message", line::hex(&command.encode_to_vec()).into()));
-                    }
-                    self.out.within("command", &fields)?;
+
+        let mut commands = Vec::new();
+        if has_commands {
+            match command::decode(&entry.data) {
+                Ok(batch) => {
+                    fields.extend(batch_fields(&batch));
+                    commands = batch.commands;
                 }
-                Ok(())
-            }
-            Err(error) => {
-                fields.push(("unreadable", error.to_string().into()));
-                Ok(self.out.detail("entry", &fields)?)
+                Err(error) => fields.push(("unreadable", error.to_string().into())),
             }
         }
+
+        self.out.detail("entry", &fields)?;
+        for command in &commands {
+            self.print_command(entry.index, command)?;
+        }
+        Ok(())
     }
+
+    fn print_command(&mut self, index: Index, command: &Command) -> Result<()> {
+        let mut fields: Vec<Field> = vec![("index", json!(index)), ("does", line::command(command).into())];
+        // The line is cut where it is long; a program that compares logs needs all of it.
+        if self.out.is_json() {
+            fields.push(("message", line::hex(&command.encode_to_vec()).into()));
+        }
+
+        self.out.within("command", &fields)?;
+        Ok(())
+    }
+}
+
+/// The fields that say who has proposed a batch of commands, and when.
+fn batch_fields(batch: &Batch) -> [Field; 4] {
+    let at = UNIX_EPOCH + Duration::from_millis(u64::try_from(batch.wall_ms).unwrap_or_default());
+    [
+        ("member", format!("{:x}", batch.member).into()),
+        ("its boot", json!(batch.boot)),
+        ("number", json!(batch.number)),
+        ("at", logs::timestamp(at).into()),
+    ]
+}
+
+/// The offset at which the last batch with an intact header ends.
+fn used_bytes(segment: &SeenSegment) -> u64 {
+    segment.batches.last().map_or(0, |batch| batch.end.offset)
 }

@@ -1,4 +1,7 @@
 //! `mechi dump`: prints the contents of a stopped member's files and the location of any damage. It writes nothing.
+//!
+//! A dump is most needed when files are damaged. So damage is a fact in its output, after which it goes on, and only
+//! sets the exit code. An error ends it only if it cannot continue, as when a member runs on the files.
 
 mod arguments;
 mod disk;
@@ -11,12 +14,12 @@ mod small;
 mod snapshots;
 mod store;
 
-use crate::storage::recovery::folder;
-use crate::storage::recovery::pair::{self, Tie};
+use crate::storage::recovery::wal_pair::{self, Tie};
 use anyhow::{Context, Result, bail};
 pub(super) use arguments::Arguments;
 use clap::Parser;
 pub(super) use disk::ReadOnly;
+use disk::WAL_FOLDER;
 use fact::Out;
 use mechi_core::disk::join;
 use mechi_core::snapshot;
@@ -27,11 +30,12 @@ use std::process::ExitCode;
 
 /// Runs the dump; `args` are those after `dump`.
 ///
-/// - Shape: exit code 0 if all files are intact, 1 if something is damaged or failed. `--help` and invalid arguments
-///   (exit code 2) exit the process at once.
+/// The exit code is 0 if all files are intact, and 1 if something is damaged or failed. `--help` and invalid arguments
+/// (exit code 2) exit the process at once.
 pub fn run(args: &[OsString]) -> ExitCode {
     let arguments = Arguments::parse_from(args);
     let mut out = Out::new(arguments.is_json(), Box::new(io::BufWriter::new(io::stdout().lock())));
+
     match dump(&arguments, &mut out).and_then(|()| out.finish().context("write")) {
         Ok(()) if out.damages() == 0 => ExitCode::SUCCESS,
         Ok(()) => ExitCode::FAILURE,
@@ -46,7 +50,8 @@ pub fn run(args: &[OsString]) -> ExitCode {
 }
 
 fn is_closed_pipe(error: &anyhow::Error) -> bool {
-    error.chain().any(|cause| cause.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == ErrorKind::BrokenPipe))
+    let mut io_errors = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+    io_errors.any(|cause| cause.kind() == ErrorKind::BrokenPipe)
 }
 
 fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
@@ -58,61 +63,79 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     if let Some(holder) = running::holder(&arguments.data_dir.join("lock"))? {
         bail!("a member runs on {shown} ({holder}): stop it first, or dump a snapshot of its file system");
     }
+
     let disk = ReadOnly::new(&member, arguments.wal_dir.as_deref());
     if arguments.wal() {
-        check_log(&disk, arguments, out)?;
+        check_wal_belongs(&disk, arguments, out)?;
     }
     small::dump(&disk, out)?;
-    // If the WAL cannot be read, that is reported with the WAL.
-    let recorded = inspect::recorded_snapshot(&disk, log::FOLDER).ok().flatten();
-    // Damage is reported later, with the snapshots.
+
+    // The WAL and the snapshots are each judged by the other. The errors of these reads are reported in their sections.
+    let recorded = inspect::recorded_snapshot(&disk, WAL_FOLDER).ok().flatten();
     let newest = snapshot::newest_verified(&disk, "snap").map_or(None, |(newest, _)| newest);
+
     if arguments.wal() {
-        log::dump(&disk, arguments, newest.as_ref().map(|newest| (newest.index(), newest.term())), recorded, out)?;
+        let intact = newest.as_ref().map(|newest| (newest.index(), newest.term()));
+        log::dump(&disk, arguments, intact, recorded, out)?;
     }
     if arguments.snapshots() {
         snapshots::dump(&disk, arguments, newest.as_ref(), recorded, out)?;
     }
     if arguments.store() {
-        let stores = folder::stores(&member).unwrap_or_default();
-        for path in &stores {
-            store::dump(path, arguments, out)?;
-        }
-        if stores.is_empty() {
-            out.head("store", &[("found", "none".into())])?;
-        }
+        store::dump_all(&member, arguments, out)?;
     }
     Ok(())
 }
 
-/// Refuses the WAL of another member. If the WAL is missing, the error names its last location. Reports damage of the
-/// files `pair`.
-fn check_log(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> Result<()> {
-    let (data, log) = (arguments.data_dir.display(), disk.resolve(log::FOLDER));
-    let (here, damages) = (pair::place(&log), out.damages());
-    let mut read = |dir: &str| {
-        Tie::read(disk, dir)
-            .or_else(|error| out.damage(&join(dir, pair::FILE), None, &format!("{error:#}")).map(|()| None))
-    };
-    let (own, its) = (read("")?, read(log::FOLDER)?);
+/// Refuses the WAL of another member, and reports damage of the files `pair`, which tie a WAL to its data directory.
+///
+/// If the WAL is missing, the error names its last location.
+fn check_wal_belongs(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> Result<()> {
+    let data = arguments.data_dir.display();
+    let wal_folder = disk.resolve(WAL_FOLDER);
+    let wal_place = wal_pair::place(&wal_folder);
+
+    let damages_before = out.damages();
+    let data_tie = read_tie(disk, "", out)?;
+    let wal_tie = read_tie(disk, WAL_FOLDER, out)?;
+    let is_tie_damaged = out.damages() > damages_before;
+
     // A folder that cannot be listed is reported with the WAL.
-    if !pair::has_log(disk, log::FOLDER).unwrap_or(true) {
-        if let Some(last) = own.map(|tie| tie.other).filter(|last| *last != here) {
-            bail!("the WAL of data directory {data} was last in {last}, and is not in {here}: add --wal-dir={last}");
+    if !wal_pair::has_log(disk, WAL_FOLDER).unwrap_or(true) {
+        if let Some(Tie { other: last, .. }) = data_tie
+            && last != wal_place
+        {
+            bail!(
+                "the WAL of data directory {data} was last in {last}, and is not in {wal_place}: add --wal-dir={last}"
+            );
         }
         if arguments.wal_dir.is_some() {
-            bail!("{here} holds no log");
+            bail!("{wal_place} holds no log");
         }
         return Ok(());
     }
-    let place = pair::place(&arguments.data_dir);
-    if out.damages() > damages || Tie::fits(own.as_ref(), its.as_ref(), &place) {
+
+    let data_place = wal_pair::place(&arguments.data_dir);
+    if is_tie_damaged || Tie::fits(data_tie.as_ref(), wal_tie.as_ref(), &data_place) {
         return Ok(());
     }
-    if !Tie::may_be_damaged(own.as_ref(), its.as_ref(), &place, &here) {
-        bail!("the WAL in {} is not that of data directory {data}", log.display());
+    if !Tie::may_be_damaged(data_tie.as_ref(), wal_tie.as_ref(), &data_place, &wal_place) {
+        bail!("the WAL in {} is not that of data directory {data}", wal_folder.display());
     }
-    let what = "it does not match the file pair of the data directory: one is damaged or missing, or this is another member's log";
-    out.damage(&join(log::FOLDER, pair::FILE), None, what)?;
+
+    let what = "it does not match the file pair of the data directory: one is damaged or missing, or this is another \
+                member's log";
+    out.damage(&join(WAL_FOLDER, wal_pair::FILE), None, what)?;
     Ok(())
+}
+
+/// Reads the file `pair` in `dir`; `None` if it is missing, or if it is damaged, which is reported.
+fn read_tie(disk: &ReadOnly, dir: &str, out: &mut Out) -> Result<Option<Tie>> {
+    match Tie::read(disk, dir) {
+        Ok(tie) => Ok(tie),
+        Err(error) => {
+            out.damage(&join(dir, wal_pair::FILE), None, &format!("{error:#}"))?;
+            Ok(None)
+        }
+    }
 }

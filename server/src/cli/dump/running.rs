@@ -15,29 +15,36 @@ const TABLE: &str = "/proc/locks";
 
 /// Describes the process that holds the lock on `path`; `None` if no process does.
 pub(super) fn holder(path: &Path) -> Result<Option<String>> {
-    let found = match fs::metadata(path) {
-        Ok(found) => found,
+    let metadata = match fs::metadata(path) {
+        Ok(metadata) => metadata,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(|| format!("stat {}", path.display())),
     };
+
     if cfg!(target_os = "macos") {
-        // There, unlike on Linux, F_GETLK also reports a flock. It names no process for it.
-        let ask = || std::io::Result::Ok(fcntl_getlk(fs::File::open(path)?, &FlockType::WriteLock.into())?);
-        let lock =
-            ask().with_context(|| format!("test the lock of {}, to see whether a member runs", path.display()))?;
-        return Ok(lock.map(|_| "its lock is held".to_owned()));
+        let is_locked = is_locked_by_fcntl(path)
+            .with_context(|| format!("test the lock of {}, to see whether a member runs", path.display()))?;
+        return Ok(is_locked.then(|| "its lock is held".to_owned()));
     }
+
     let table = fs::read_to_string(TABLE).with_context(|| format!("read {TABLE}, to see whether a member runs"))?;
-    Ok(held(&table, device(path), found.ino()).map(|pid| match pid {
+    Ok(held(&table, device(path), metadata.ino()).map(|pid| match pid {
         // In a container the holder may be outside.
         0 | u32::MAX => "its lock is held".to_owned(),
         pid => format!("process {pid} holds its lock"),
     }))
 }
 
+/// Asks with `F_GETLK`. On macOS, unlike on Linux, that also reports a flock, but names no process for it.
+fn is_locked_by_fcntl(path: &Path) -> std::io::Result<bool> {
+    let lock = fcntl_getlk(fs::File::open(path)?, &FlockType::WriteLock.into())?;
+    Ok(lock.is_some())
+}
+
 /// A device's major and minor number.
 type Device = (u32, u32);
 
+/// Parses `MAJOR:MINOR`.
 fn parse_device(text: &str, radix: u32) -> Option<Device> {
     let (major, minor) = text.split_once(':')?;
     Some((u32::from_str_radix(major, radix).ok()?, u32::from_str_radix(minor, radix).ok()?))
@@ -49,19 +56,22 @@ fn device(path: &Path) -> Option<Device> {
     device_by_stat(&file).or_else(|| device_by_mount(&file))
 }
 
-/// Only where `stat` is known to report the mount's device; on Btrfs and overlayfs it does not.
+/// The device by `stat`, on the file systems where that is known to be the mount's. On Btrfs and overlayfs it is not.
 fn device_by_stat(file: &fs::File) -> Option<Device> {
     const EXT4: i128 = 0xef53;
     const XFS: i128 = 0x5846_5342;
     const TMPFS: i128 = 0x0102_1994;
+
     let device = fstat(file).ok()?.st_dev;
-    matches!(i128::from(fstatfs(file).ok()?.f_type), EXT4 | XFS | TMPFS).then(|| (major(device), minor(device)))
+    let file_system = i128::from(fstatfs(file).ok()?.f_type);
+    matches!(file_system, EXT4 | XFS | TMPFS).then(|| (major(device), minor(device)))
 }
 
-/// `None` for a mount of another namespace, as below `/proc/PID/root`.
+/// The device by the table of mounts; `None` for a mount of another namespace, as below `/proc/PID/root`.
 fn device_by_mount(file: &fs::File) -> Option<Device> {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
     let mount = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
+
     let mounts = fs::read("/proc/self/mountinfo").ok()?;
     String::from_utf8_lossy(&mounts).lines().find_map(|line| {
         // `36 35 8:1 / /var/lib rw - ext4 /dev/sda1 rw`
@@ -76,9 +86,16 @@ fn held(table: &str, device: Option<Device>, inode: u64) -> Option<u32> {
         // `1: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF`; one that waits has `->` behind the number.
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, "FLOCK", _, "WRITE", pid, place, ..] = fields[..] else { return None };
-        let (its_device, its_inode) = place.rsplit_once(':')?;
-        let elsewhere = device.zip(parse_device(its_device, 16)).is_some_and(|(ours, its)| ours != its);
-        (its_inode.parse() == Ok(inode) && !elsewhere).then(|| pid.parse().unwrap_or(0))
+        let (lock_device, lock_inode) = place.rsplit_once(':')?;
+
+        let is_other_device = match (device, parse_device(lock_device, 16)) {
+            (Some(wanted), Some(found)) => wanted != found,
+            _ => false,
+        };
+        if is_other_device || lock_inode.parse::<u64>() != Ok(inode) {
+            return None;
+        }
+        Some(pid.parse().unwrap_or(0))
     })
 }
 

@@ -5,7 +5,7 @@ use super::disk::ReadOnly;
 use super::fact::Out;
 use super::keys::Keys;
 use anyhow::Result;
-use mechi_core::disk::{self, join};
+use mechi_core::disk::{self, Disk, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::{self, Reader, chunk};
@@ -18,8 +18,9 @@ use std::io::ErrorKind;
 
 const FOLDER: &str = "snap";
 
-/// Prints all snapshots, oldest first; the keys of `newest`, which is whole, if they are asked for. `recorded` is the one
-/// that the log has recorded last.
+/// Prints all snapshots, oldest first, and the keys of `newest` if they are asked for.
+///
+/// `newest` is the newest intact snapshot, and `recorded` the one that the WAL has recorded last.
 pub(super) fn dump(
     disk: &ReadOnly,
     arguments: &Arguments,
@@ -27,7 +28,7 @@ pub(super) fn dump(
     recorded: Option<(Index, Term)>,
     out: &mut Out,
 ) -> Result<()> {
-    let names = match mechi_core::disk::Disk::list(disk, FOLDER) {
+    let names = match disk.list(FOLDER) {
         Ok(names) => names,
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         Err(error) => return Ok(out.damage(FOLDER, None, &error.to_string())?),
@@ -35,41 +36,60 @@ pub(super) fn dump(
     if let Some(name) = snapshot::missing_manifest(&names, recorded) {
         out.damage(&join(FOLDER, &name), None, "the file is missing, and the log has recorded this snapshot")?;
     }
-    let mut named = BTreeSet::new();
-    let manifests: Vec<_> = names.iter().filter(|name| disk::own::is_manifest(name)).collect();
-    if manifests.is_empty() {
-        out.head("snapshot", &[("found", "none".into())])?;
-    }
-    for name in manifests {
-        let path = join(FOLDER, name);
-        match snapshot::read_manifest(disk, &path) {
-            Ok(manifest) => {
-                self::manifest(disk, &path, &manifest, out)?;
-                named.extend(manifest.chunks.iter().map(chunk::Chunk::name));
-            }
-            Err(error) => damage(&path, &error, out)?,
-        }
-    }
-    // Left over from a snapshot that was not finished or not yet removed, or of a damaged manifest.
-    for name in names.iter().filter(|name| disk::own::is_chunk(name) && !named.contains(*name)) {
+
+    let named_chunks = print_manifests(disk, &names, out)?;
+
+    // These are left over from a snapshot that was not finished or not yet removed, or belong to a damaged manifest.
+    for name in names.iter().filter(|name| disk::own_files::is_chunk(name) && !named_chunks.contains(*name)) {
         let path = join(FOLDER, name);
         out.head("chunk", &[("file", path.clone().into()), ("note", "no manifest names it".into())])?;
         if let Err(error) = snapshot::check_file(disk, &path) {
-            damage(&path, &error, out)?;
+            report_damage(&path, &error, out)?;
         }
     }
-    if let Some(newest) = newest.filter(|_| arguments.keys) {
-        let (mut keys, mut reader) = (Keys::default(), Reader::new(disk, FOLDER, newest));
-        while let Some(entries) = reader.next_chunk()? {
-            entries.iter().for_each(|entry| keys.add(entry));
-        }
-        out.head("keys", &[("of", newest.name().into()), ("count", json!(keys.len()))])?;
-        keys.print(arguments, out)?;
+
+    if let Some(newest) = newest
+        && arguments.keys
+    {
+        read_keys(disk, newest)?.print(&newest.name(), arguments, out)?;
     }
     Ok(())
 }
 
-fn manifest(disk: &ReadOnly, path: &str, manifest: &Manifest, out: &mut Out) -> Result<()> {
+/// Prints the snapshots whose manifests are among `names`, and returns the names of their chunks.
+fn print_manifests(disk: &ReadOnly, names: &[String], out: &mut Out) -> Result<BTreeSet<String>> {
+    let manifests: Vec<_> = names.iter().filter(|name| disk::own_files::is_manifest(name)).collect();
+    if manifests.is_empty() {
+        out.head("snapshot", &[("found", "none".into())])?;
+    }
+
+    let mut chunk_names = BTreeSet::new();
+    for name in manifests {
+        let path = join(FOLDER, name);
+        match snapshot::read_manifest(disk, &path) {
+            Ok(manifest) => {
+                print_snapshot(disk, &path, &manifest, out)?;
+                chunk_names.extend(manifest.chunks.iter().map(chunk::Chunk::name));
+            }
+            Err(error) => report_damage(&path, &error, out)?,
+        }
+    }
+    Ok(chunk_names)
+}
+
+fn read_keys(disk: &ReadOnly, manifest: &Manifest) -> Result<Keys> {
+    let mut keys = Keys::default();
+    let mut reader = Reader::new(disk, FOLDER, manifest);
+    while let Some(entries) = reader.next_chunk()? {
+        for entry in &entries {
+            keys.add(entry);
+        }
+    }
+    Ok(keys)
+}
+
+/// Prints a manifest, and checks and prints each of its chunks.
+fn print_snapshot(disk: &ReadOnly, path: &str, manifest: &Manifest, out: &mut Out) -> Result<()> {
     out.head(
         "snapshot",
         &[
@@ -79,13 +99,15 @@ fn manifest(disk: &ReadOnly, path: &str, manifest: &Manifest, out: &mut Out) -> 
             ("bytes", json!(manifest.bytes())),
         ],
     )?;
-    state(&manifest.meta, out)?;
-    tally(&manifest.tally, out)?;
+    print_state(&manifest.meta, out)?;
+    print_tally(&manifest.tally, out)?;
+
     for chunk in &manifest.chunks {
         let path = join(FOLDER, &chunk.name());
         let read = disk::read(disk, &path).map_err(disk::fatal(format!("read {path}")));
         // Decode the chunk too: a valid checksum over invalid records is a bug that the dump should show.
         let found = read.and_then(|bytes| chunk::decode(chunk, &bytes, &path));
+
         out.part(
             "chunk",
             &[
@@ -98,18 +120,19 @@ fn manifest(disk: &ReadOnly, path: &str, manifest: &Manifest, out: &mut Out) -> 
             ],
         )?;
         if let Err(error) = found {
-            damage(&path, &error, out)?;
+            report_damage(&path, &error, out)?;
         }
     }
     Ok(())
 }
 
 /// Prints the state beside keys and values.
-pub(super) fn state(meta: &StateMeta, out: &mut Out) -> Result<()> {
+pub(super) fn print_state(meta: &StateMeta, out: &mut Out) -> Result<()> {
     let members: Vec<_> =
         meta.members.iter().map(|member| format!("{:x} {}", member.id, member.name.escape_debug())).collect();
     let voters: Vec<_> =
         meta.conf_state.iter().flat_map(|state| state.voters.iter().map(|id| format!("{id:x}"))).collect();
+
     out.part(
         "state",
         &[
@@ -129,13 +152,14 @@ pub(super) fn state(meta: &StateMeta, out: &mut Out) -> Result<()> {
 }
 
 /// Prints how many records there are.
-pub(super) fn tally(tally: &Tally, out: &mut Out) -> Result<()> {
+pub(super) fn print_tally(tally: &Tally, out: &mut Out) -> Result<()> {
     let sum = format!("{:016x}", tally.sum);
     out.part("records", &[("count", json!(tally.records)), ("bytes", json!(tally.bytes)), ("sum", sum.into())])?;
     Ok(())
 }
 
-fn damage(path: &str, error: &Fatal, out: &mut Out) -> Result<()> {
+/// Reports an error as damage, with its offset if it has one.
+fn report_damage(path: &str, error: &Fatal, out: &mut Out) -> Result<()> {
     match error {
         Fatal::Corrupt { file, offset, detail, .. } => out.damage(file, Some(*offset), detail)?,
         other => out.damage(path, None, &other.to_string())?,

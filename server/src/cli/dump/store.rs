@@ -11,7 +11,8 @@ use crate::storage::recovery::folder::{self, STORE_DIR};
 use crate::storage::store::SledStore;
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::Disk;
-use mechi_core::disk::own::Folder;
+use mechi_core::disk::own_files::Folder;
+use mechi_core::outcome::Fatal;
 use mechi_core::store::checkpoint::{Checkpoint, Scan};
 use mechi_core::store::entry::Entry;
 use mechi_core::store::generation::visit_unsealed;
@@ -22,97 +23,138 @@ use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// Prints the database in `path`.
-pub(super) fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
-    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let age = fs::metadata(path).and_then(|found| found.modified()).ok().and_then(|changed| changed.elapsed().ok());
-    let is_recent = age.zip(crate::platform::uptime_seconds()).is_none_or(|(age, uptime)| age.as_secs() <= uptime);
-    let boot = if is_recent { "this boot of the machine" } else { "an earlier boot of the machine" };
-    out.head(
-        "store",
-        &[("folder", name.clone().into()), ("made in", boot.into()), ("bytes", json!(folder::bytes(path)))],
-    )?;
-    if !path.ends_with(STORE_DIR) {
-        return Ok(out.part("format", &[("found", "that of another version: the next start rebuilds it".into())])?);
-    }
-    if !path.is_dir() {
-        return Ok(out.damage(&name, None, "it is not a directory")?);
-    }
-    let copy = Copy::make()?;
-    copy_own(path, &copy.0, Folder::Database, out).with_context(|| format!("copy {} to read it", path.display()))?;
-    // The copy has no snapshots, so that damage shows.
-    let store = SledStore::new(RealDisk::new(&copy.0), ".", "none");
-    let read = contents(&store, arguments, out);
-    // Ignore errors: the copy is removed anyway.
-    let _ = store.close();
-    match read {
-        // The database is rebuilt from the WAL and the snapshots: nothing is lost with it.
-        Err(error) if error.is::<mechi_core::outcome::Fatal>() => {
-            let of_original = error.to_string().replace(&*copy.0.to_string_lossy(), &path.to_string_lossy());
-            Ok(out.damage(&name, None, &of_original)?)
-        }
-        read => read,
-    }
-}
+/// The number of names that are tried for the temporary folder.
+const TEMPORARY_NAMES: usize = 1000;
 
-fn contents(store: &SledStore, arguments: &Arguments, out: &mut Out) -> Result<()> {
-    let mut keys = Keys::default();
-    let mut visit = |entry: &Entry| {
-        if arguments.keys {
-            keys.add(entry)
-        }
-    };
-    let (mut unsealed, mut tally, mut wanted, mut revision) = (store.list()?, Tally::default(), Tally::default(), 0);
-    match Checkpoint::load(store)? {
-        None => out.part("applied record", &[("found", "none: there is no checkpoint yet".into())])?,
-        Some(mut checkpoint) => {
-            unsealed.retain(|id| checkpoint.generations.iter().all(|generation| generation.id() != *id));
-            (wanted, revision) = (checkpoint.tally, checkpoint.meta.revision);
-            tally = sealed(store, &mut checkpoint, &mut visit, out)?;
-        }
+/// Prints each database in the folder `member`.
+pub(super) fn dump_all(member: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
+    let paths = folder::stores(member).unwrap_or_default();
+    if paths.is_empty() {
+        out.head("store", &[("found", "none".into())])?;
     }
-    let mut beyond = 0u64;
-    for id in unsealed {
-        let (before, first) = (beyond, revision + 1);
-        // A kill may have left a generation that sled cannot open; the next start removes it anyway.
-        let _ = visit_unsealed(store, id, &mut |entry| {
-            // Older records are copies of an unfinished merge.
-            if entry.revision.main >= first {
-                (beyond, revision) = (beyond + 1, entry.revision.main);
-                visit(&entry);
-            }
-        });
-        let facts = [("number", json!(id)), ("sealed", json!(false)), ("records", json!(beyond - before))];
-        out.part("generation", &facts)?;
-    }
-    out.part(
-        "found",
-        &[
-            ("records", json!(tally.records)),
-            ("sum", if tally == wanted { "right" } else { "WRONG" }.into()),
-            ("of a flush that did not end", json!(beyond)),
-            ("newest revision", json!(revision)),
-        ],
-    )?;
-    if tally != wanted {
-        out.damage("store", None, &format!("{wanted:?} wanted, {tally:?} found"))?;
-    }
-    if arguments.keys {
-        out.head("keys", &[("of", "the store".into()), ("count", json!(keys.len()))])?;
-        keys.print(arguments, out)?;
+
+    for path in &paths {
+        dump(path, arguments, out)?;
     }
     Ok(())
 }
 
-/// Prints a checkpoint and its generations, and visits their live records; returns the tally of those.
-fn sealed(
+/// Prints the database in `path`.
+fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let boot = if is_of_this_boot(path) { "this boot of the machine" } else { "an earlier boot of the machine" };
+    out.head(
+        "store",
+        &[("folder", name.clone().into()), ("made in", boot.into()), ("bytes", json!(folder::bytes(path)))],
+    )?;
+
+    if !path.ends_with(STORE_DIR) {
+        out.part("format", &[("found", "that of another version: the next start rebuilds it".into())])?;
+        return Ok(());
+    }
+    if !path.is_dir() {
+        out.damage(&name, None, "it is not a directory")?;
+        return Ok(());
+    }
+
+    // The copy is opened without a folder of snapshots, so that they cannot hide its damage.
+    let copy = TemporaryFolder::create()?;
+    copy_own(path, &copy.path, Folder::Database, out).with_context(|| format!("copy {} to read it", path.display()))?;
+    let store = SledStore::new(RealDisk::new(&copy.path), ".", "none");
+    let printed = print_contents(&store, arguments, out);
+    // An error does not matter, since the copy is removed anyway.
+    let _ = store.close();
+
+    match printed {
+        // The database is rebuilt from the WAL and the snapshots: nothing is lost with it.
+        Err(error) if error.is::<Fatal>() => {
+            let about_original = error.to_string().replace(&*copy.path.to_string_lossy(), &path.to_string_lossy());
+            out.damage(&name, None, &about_original)?;
+            Ok(())
+        }
+        printed => printed,
+    }
+}
+
+/// Whether a folder was last changed since the machine has started; true if that is not known.
+fn is_of_this_boot(path: &Path) -> bool {
+    let Ok(modified) = fs::metadata(path).and_then(|metadata| metadata.modified()) else { return true };
+    let Ok(age) = modified.elapsed() else { return true };
+    crate::platform::uptime_seconds().is_none_or(|uptime| age.as_secs() <= uptime)
+}
+
+/// Prints the checkpoint and all generations, compares their records with its tally, and lists the keys if wanted.
+fn print_contents(store: &SledStore, arguments: &Arguments, out: &mut Out) -> Result<()> {
+    let mut keys = Keys::default();
+    let mut visit = |entry: &Entry| {
+        if arguments.keys {
+            keys.add(entry);
+        }
+    };
+
+    // The generations that the checkpoint names are sealed.
+    let mut unsealed = store.list()?;
+    let mut wanted = Tally::default();
+    let mut found = Tally::default();
+    let mut revision = 0;
+    match Checkpoint::load(store)? {
+        None => out.part("applied record", &[("found", "none: there is no checkpoint yet".into())])?,
+        Some(mut checkpoint) => {
+            unsealed.retain(|id| checkpoint.generations.iter().all(|generation| generation.id() != *id));
+            wanted = checkpoint.tally;
+            revision = checkpoint.meta.revision;
+            found = print_sealed(store, &mut checkpoint, &mut visit, out)?;
+        }
+    }
+
+    // The other generations hold what was flushed after the checkpoint.
+    let mut unsealed_records: u64 = 0;
+    for id in unsealed {
+        let first_new_revision = revision + 1;
+        let mut records: u64 = 0;
+        // A kill may have left a generation that sled cannot open; the next start removes it anyway.
+        let _ = visit_unsealed(store, id, &mut |entry| {
+            // Older records are copies of an unfinished merge.
+            if entry.revision.main >= first_new_revision {
+                records += 1;
+                revision = entry.revision.main;
+                visit(&entry);
+            }
+        });
+
+        unsealed_records += records;
+        out.part("generation", &[("number", json!(id)), ("sealed", json!(false)), ("records", json!(records))])?;
+    }
+
+    out.part(
+        "found",
+        &[
+            ("records", json!(found.records)),
+            ("sum", if found == wanted { "right" } else { "WRONG" }.into()),
+            ("of a flush that did not end", json!(unsealed_records)),
+            ("newest revision", json!(revision)),
+        ],
+    )?;
+    if found != wanted {
+        out.damage("store", None, &format!("{wanted:?} wanted, {found:?} found"))?;
+    }
+
+    if arguments.keys {
+        keys.print("the store", arguments, out)?;
+    }
+    Ok(())
+}
+
+/// Prints a checkpoint and its generations, and visits their live records. Returns the tally of those.
+fn print_sealed(
     store: &SledStore,
     checkpoint: &mut Checkpoint,
     visit: &mut dyn FnMut(&Entry),
     out: &mut Out,
 ) -> Result<Tally> {
-    snapshots::state(&checkpoint.meta, out)?;
-    snapshots::tally(&checkpoint.tally, out)?;
+    snapshots::print_state(&checkpoint.meta, out)?;
+    snapshots::print_tally(&checkpoint.tally, out)?;
+
     checkpoint.read_keys(store, &mut |_| Ok(()))?;
     for generation in &checkpoint.generations {
         out.part(
@@ -128,7 +170,9 @@ fn sealed(
             ],
         )?;
     }
-    let (mut scan, mut tally) = (Scan::default(), Tally::default());
+
+    let mut scan = Scan::default();
+    let mut tally = Tally::default();
     while let Some(entries) = scan.next_slice(&checkpoint.generations, store)? {
         for entry in &entries {
             tally.add(entry.summary());
@@ -139,26 +183,29 @@ fn sealed(
 }
 
 /// A temporary folder for a copy; removed when dropped.
-struct Copy(PathBuf);
+struct TemporaryFolder {
+    path: PathBuf,
+}
 
-impl Copy {
-    fn make() -> Result<Self> {
-        let free = (0..).map(|n| std::env::temp_dir().join(format!("mechi-dump-{}-{n}", std::process::id())));
-        for to in free.take(1000) {
-            match DirBuilder::new().mode(0o700).create(&to) {
+impl TemporaryFolder {
+    /// Creates one that only this user can enter.
+    fn create() -> Result<Self> {
+        for number in 0..TEMPORARY_NAMES {
+            let path = std::env::temp_dir().join(format!("mechi-dump-{}-{number}", std::process::id()));
+            match DirBuilder::new().mode(0o700).create(&path) {
+                Ok(()) => return Ok(Self { path }),
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(error).with_context(|| format!("create {}", to.display())),
-                Ok(()) => return Ok(Self(to)),
+                Err(error) => return Err(error).with_context(|| format!("create {}", path.display())),
             }
         }
         bail!("the temporary folder is full of dumps")
     }
 }
 
-impl Drop for Copy {
+impl Drop for TemporaryFolder {
     fn drop(&mut self) {
         // A failed removal cannot be handled here.
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.path);
     }
 }
 

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use mechi_core::apply::state::State;
 use mechi_core::limits::SALVAGED_LEASE_TTL;
-use mechi_core::salvage::{Loss, Partial};
+use mechi_core::recovery::salvage::{Loss, Partial};
 use mechi_core::store::catalog::Catalog;
 use mechi_text::quote::quote;
 use std::fmt::Display;
@@ -11,23 +11,24 @@ use std::ops::RangeInclusive;
 
 /// Adds a line for each loss to `notes`, and returns the state.
 ///
-/// - Errors: something is missing, and that `is_allowed` is false; with the same lines.
-pub(super) fn accept(partial: Partial, is_allowed: bool, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
+/// # Errors
+///
+/// Something is missing, and `allows_loss` is false. The message has the same lines.
+pub(super) fn accept(partial: Partial, allows_loss: bool, notes: &mut Vec<String>) -> Result<(State, Catalog)> {
     let Partial { state, catalog, losses } = partial;
     let mut lines: Vec<String> = losses.iter().map(describe).collect();
-    if losses
-        .iter()
-        .any(|loss| matches!(loss, Loss::Value(..) | Loss::Revisions(_) | Loss::Entries(..) | Loss::Proof(_)))
-    {
+
+    if losses.iter().any(may_hide_change_of_key) {
         lines.push(
             "note: a key whose newest change is missing has its older state, so a deleted key can reappear".into(),
         );
     }
-    if state.auth.enforced() == 0 && losses.iter().any(|loss| matches!(loss, Loss::Metadata(_) | Loss::Entries(..))) {
+    if state.auth.enforced() == 0 && losses.iter().any(may_hide_change_of_auth) {
         lines.push("note: authentication is disabled in this state; a missing entry may have enabled it".into());
     }
+
     ensure!(
-        is_allowed || losses.is_empty(),
+        allows_loss || losses.is_empty(),
         "some data has no intact copy here, so nothing was exported:\n{}\nExport another member, or restore a backup. \
          Otherwise --allow-loss saves the other {} keys; --without-log saves the last complete state, if there is one",
         lines.join("\n"),
@@ -35,6 +36,14 @@ pub(super) fn accept(partial: Partial, is_allowed: bool, notes: &mut Vec<String>
     );
     notes.extend(lines);
     Ok((state, catalog))
+}
+
+fn may_hide_change_of_key(loss: &Loss) -> bool {
+    matches!(loss, Loss::Value(..) | Loss::Revisions(_) | Loss::Entries(..) | Loss::Proof(_))
+}
+
+fn may_hide_change_of_auth(loss: &Loss) -> bool {
+    matches!(loss, Loss::Metadata(_) | Loss::Entries(..))
 }
 
 fn describe(loss: &Loss) -> String {
@@ -68,7 +77,9 @@ fn describe(loss: &Loss) -> String {
     }
 }
 
+/// Names a range with the word for `one` or for `many`: "entry 7", or "entries 7 to 9".
 fn span<T: Display + PartialEq>(one: &str, many: &str, range: &RangeInclusive<T>) -> String {
-    let (first, last) = (range.start(), range.end());
+    let first = range.start();
+    let last = range.end();
     if first == last { format!("{one} {first}") } else { format!("{many} {first} to {last}") }
 }

@@ -11,7 +11,7 @@ use tokio_util::either::Either;
 /// How long a member may take to answer a question.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// It is displayed as a URL.
+/// The address of one listener. It is displayed as a URL.
 pub enum Address {
     /// A port of 127.0.0.1.
     Port(u16),
@@ -21,7 +21,7 @@ pub enum Address {
 }
 
 impl Address {
-    /// The body of a response with the status 200.
+    /// Sends a GET, and returns the response's body; `None` unless the status is 200.
     pub async fn get(&self, path: &str) -> Option<String> {
         let get = async {
             let stream = match self {

@@ -27,16 +27,17 @@ pub struct Member {
     /// Consecutive starts after which the member never served.
     pub failures: u32,
     /// When it is to be started again; `None` while it runs.
-    pub due: Option<Instant>,
+    pub restart_at: Option<Instant>,
     /// Whether it has served since its last start.
-    pub served: bool,
+    pub has_served: bool,
     /// Where it listens for the other members.
     pub peer: Address,
     client: Address,
     /// Whether it joins the others if it has no data, instead of founding a cluster with them.
     pub joins: bool,
-    /// The flags that say who it is, and all others.
+    /// The flags that say who it is, which an import takes too.
     identity: Vec<String>,
+    /// Its other flags.
     args: Vec<String>,
     process: Option<Child>,
 }
@@ -47,17 +48,9 @@ impl Member {
         let name = |n: usize| format!("m{}", n + 1);
         let address = |port, socket| if has_sockets { Address::Socket(socket) } else { Address::Port(port) };
         let peer = |n: usize| address(plan.members[n].peer, format!("{}.peer", name(n)));
-        let cluster: Vec<String> = (0..plan.members.len()).map(|n| format!("{}={}", name(n), peer(n))).collect();
-        let client = address(plan.members[n].client, format!("{}.sock", name(n)));
-        let (endpoint, advertised) = match &client {
-            Address::Port(port) => (format!("127.0.0.1:{port}"), client.to_string()),
-            Address::Socket(socket) => {
-                let url = format!("unix://{}", dir.join(socket).display());
-                // A list of URLs cannot hold a comma.
-                (url.clone(), if url.contains(',') { client.to_string() } else { url })
-            }
-        };
+
         let data_dir = dir.join(name(n));
+        let cluster: Vec<String> = (0..plan.members.len()).map(|n| format!("{}={}", name(n), peer(n))).collect();
         let identity = vec![
             format!("--name={}", name(n)),
             format!("--data-dir={}", data_dir.display()),
@@ -65,29 +58,35 @@ impl Member {
             format!("--initial-cluster={}", cluster.join(",")),
             "--initial-cluster-token=mechi-local".to_owned(),
         ];
+
+        let client = address(plan.members[n].client, format!("{}.sock", name(n)));
+        let endpoint = match &client {
+            Address::Port(port) => format!("127.0.0.1:{port}"),
+            Address::Socket(socket) => format!("unix://{}", dir.join(socket).display()),
+        };
+        // A socket is advertised with its absolute path, unless that has a comma, which a list of URLs cannot hold.
+        let advertised = if has_sockets && !endpoint.contains(',') { endpoint.clone() } else { client.to_string() };
         let mut args = vec![
             format!("--listen-client-urls={client}"),
             format!("--advertise-client-urls={advertised}"),
             format!("--listen-peer-urls={}", peer(n)),
         ];
         args.extend_from_slice(flags);
-        let log = dir.join(format!("{}.log", name(n)));
-        let (failures, due, served, process) = (0, None, false, None);
-        let (peer, joins) = (peer(n), false);
+
         Self {
             name: name(n),
             endpoint,
             data_dir,
-            log,
-            failures,
-            due,
-            served,
-            peer,
+            log: dir.join(format!("{}.log", name(n))),
+            failures: 0,
+            restart_at: None,
+            has_served: false,
+            peer: peer(n),
             client,
-            joins,
+            joins: false,
             identity,
             args,
-            process,
+            process: None,
         }
     }
 
@@ -99,7 +98,7 @@ impl Member {
     /// Makes its data directory from a snapshot.
     pub fn import(&self, snapshot: &Path) -> Result<()> {
         let mut command = Command::new(std::env::current_exe().context("find the own program")?);
-        // As `mechictl snapshot restore` does, so that no client takes a later revision that it knows for a current one.
+        // The revision is bumped as by `mechictl snapshot restore`, because clients may have seen later revisions.
         command.args(["import", "--bump-revision=1000000000"]).args(&self.identity).arg("--").arg(snapshot);
         let output = command.stdin(Stdio::null()).output().context("run mechi import")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim_end());
@@ -108,34 +107,52 @@ impl Member {
 
     /// The error with which its last start has ended, or else the last lines of its log.
     pub fn last_error(&self) -> String {
-        let mut tail = Vec::new();
-        let _ = File::open(&self.log).and_then(|mut log| {
-            log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(LOCAL_ANSWER_BYTES_MAX as u64)))?;
-            log.read_to_end(&mut tail)
-        });
+        let tail = self.log_tail().unwrap_or_default();
         let tail = String::from_utf8_lossy(&tail);
         let lines: Vec<&str> = tail.lines().collect();
-        let last = lines.last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-        let error = last.as_ref().and_then(|line| line["error"].as_str());
-        error.map_or_else(|| lines[lines.len().saturating_sub(5)..].join("\n"), str::to_owned)
+
+        let last_line = lines.last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+        match last_line.as_ref().and_then(|line| line["error"].as_str()) {
+            Some(error) => error.to_owned(),
+            None => lines[lines.len().saturating_sub(5)..].join("\n"),
+        }
+    }
+
+    fn log_tail(&self) -> std::io::Result<Vec<u8>> {
+        let mut log = File::open(&self.log)?;
+        let start = log.metadata()?.len().saturating_sub(LOCAL_ANSWER_BYTES_MAX as u64);
+        log.seek(SeekFrom::Start(start))?;
+
+        let mut tail = Vec::new();
+        log.read_to_end(&mut tail)?;
+        Ok(tail)
     }
 
     /// Starts the process.
     pub fn start(&mut self) -> Result<()> {
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.log);
         let log = log.with_context(|| format!("open {}", self.log.display()))?;
+
         let program = std::env::current_exe().context("find the own program")?;
         let mut command = Command::new(program);
-        command.args(&self.identity).args(self.joins.then_some("--initial-cluster-state=existing")).args(&self.args);
+        command.args(&self.identity);
+        if self.joins {
+            command.arg("--initial-cluster-state=existing");
+        }
+        command.args(&self.args);
+
         // Ctrl-C goes to the whole foreground group: members in it would stop all at once, the leader too.
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+
         // Variables that configure a single member must not reach each of several.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
             command.env_remove(name);
         }
         command.env(FOLLOWS_PARENT, std::process::id().to_string());
+
         self.process = Some(command.spawn().with_context(|| format!("start {}", self.name))?);
-        (self.due, self.served) = (None, false);
+        self.restart_at = None;
+        self.has_served = false;
         Ok(())
     }
 
@@ -164,7 +181,7 @@ impl Member {
     }
 
     /// Its list of members as JSON, if it serves clients: `/health` returns 200.
-    pub async fn serves(&self) -> Option<String> {
+    pub async fn member_list_if_serving(&self) -> Option<String> {
         self.client.get("/health").await?;
         self.peer.get("/members").await
     }
@@ -178,10 +195,12 @@ impl Member {
 /// In a member's process: asks the system for SIGTERM when the process that started it ends, however it does.
 pub fn follow_parent() {
     let Ok(parent) = std::env::var(FOLLOWS_PARENT) else { return };
-    // Without it the members live on, which is only untidy.
+
+    // If this fails, the member only outlives its parent.
     let _ = crate::platform::terminate_with_parent();
-    let now = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get().to_string());
-    if now.as_deref() != Some(&parent) {
+
+    let current_parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get().to_string());
+    if current_parent.as_deref() != Some(&parent) {
         // The parent exited before the signal was set up.
         std::process::exit(0);
     }

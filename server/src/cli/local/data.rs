@@ -17,11 +17,14 @@ pub(super) fn mark_founded(dir: &Path) -> Result<()> {
 
 /// Whether the cluster was founded by an earlier start.
 ///
-/// - Errors: it was, and so many members have lost their data that the others are no majority.
+/// # Errors
+///
+/// The cluster was founded, and so many members have lost their data that the others are no majority.
 pub(super) fn is_founded(dir: &Path, members: &[Member]) -> Result<bool> {
     if !dir.join(FOUNDED).try_exists().with_context(|| format!("list {}", dir.display()))? {
         return Ok(false);
     }
+
     let lost: Vec<&str> = members.iter().filter(|member| member.has_no_data()).map(|member| &*member.name).collect();
     ensure!(
         2 * lost.len() < members.len(),
@@ -36,14 +39,20 @@ pub(super) fn is_founded(dir: &Path, members: &[Member]) -> Result<bool> {
 pub(super) fn restore(dir: &Path, members: &[Member], snapshot: &Path) -> Result<()> {
     // Members that a kill leaves without data must not found a cluster of their own.
     mark_founded(dir)?;
+
     let Err(error) = members.iter().try_for_each(|member| member.import(snapshot)) else { return Ok(()) };
-    let undo = || {
-        let mut made = members.iter().map(|member| &member.data_dir).filter(|data| data.exists());
-        made.try_for_each(fs::remove_dir_all)?;
-        fs::remove_file(dir.join(FOUNDED)).and_then(|()| Plan::remove(dir))
-    };
-    match undo() {
+    match undo_restore(dir, members) {
         Ok(()) => Err(error),
-        Err(left) => bail!("{error:#}; {} keeps a part of the restore: {left}", dir.display()),
+        Err(why) => bail!("{error:#}; {} keeps a part of the restore: {why}", dir.display()),
     }
+}
+
+fn undo_restore(dir: &Path, members: &[Member]) -> std::io::Result<()> {
+    for member in members {
+        if member.data_dir.exists() {
+            fs::remove_dir_all(&member.data_dir)?;
+        }
+    }
+    fs::remove_file(dir.join(FOUNDED))?;
+    Plan::remove(dir)
 }

@@ -20,9 +20,9 @@ const PORTS_EACH: u16 = 2;
 /// One member's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ports {
-    /// Client port.
+    /// The port for clients.
     pub client: u16,
-    /// Where the other members come.
+    /// The port for the other members.
     pub peer: u16,
 }
 
@@ -36,46 +36,52 @@ pub struct Plan {
 impl Plan {
     /// Finds the cluster in `dir` again, or plans a new one there.
     ///
-    /// - Errors: a sentence: the folder belongs to another program, holds another number of members or other ports, or a port
-    ///   is in use.
+    /// # Errors
+    ///
+    /// The folder belongs to another program, its cluster contradicts the arguments, or a port is in use.
     pub fn find_or_make(dir: &Path, arguments: &Arguments) -> Result<Self> {
+        let path = dir.join(FILE);
+        if let Some(text) = read(&path)? {
+            let plan = Self::decode(&text).with_context(|| format!("read {}", path.display()))?;
+            plan.check_restart(dir, arguments)?;
+            return Ok(plan);
+        }
+
         let shown = dir.display();
-        let plan = match read(&dir.join(FILE))? {
-            Some(text) => {
-                let plan = Self::decode(&text).with_context(|| format!("read {}", dir.join(FILE).display()))?;
-                let members = plan.members.len();
-                ensure!(
-                    arguments.restore.is_none(),
-                    "{shown} holds a cluster: leave --restore out, or name a new folder"
-                );
-                if arguments.members.is_some_and(|arguments| arguments != members) {
-                    bail!("{shown} holds a cluster of {members} members: leave --members out, or name another folder");
-                }
-                let base = plan.members.first().map_or(0, |ports| ports.client);
-                if arguments.base_port.is_some_and(|arguments| arguments != base) {
-                    bail!(
-                        "{shown} holds a cluster that began at port {base}, and its members know each other by their \
-                         ports: leave --base-port out, or name another folder"
-                    );
-                }
-                if !arguments.sockets {
-                    plan.check_ports("its members know each other by their ports, so stop what listens there")?;
-                }
-                plan
-            }
-            None => {
-                let mut entries = fs::read_dir(dir).with_context(|| format!("list {shown}"))?;
-                let foreign = entries.find(|entry| entry.as_ref().is_ok_and(|entry| entry.file_name() != "lock"));
-                ensure!(
-                    foreign.is_none(),
-                    "{shown} is not empty and not a local cluster's, which has {FILE}: name another folder"
-                );
-                let plan = Self::make(arguments)?;
-                write(dir, &plan.encode())?;
-                plan
-            }
-        };
+        let mut entries = fs::read_dir(dir).with_context(|| format!("list {shown}"))?;
+        let has_other_files = entries.any(|entry| entry.is_ok_and(|entry| entry.file_name() != "lock"));
+        ensure!(
+            !has_other_files,
+            "{shown} is not empty and not a local cluster's, which has {FILE}: name another folder"
+        );
+
+        let plan = Self::make(arguments)?;
+        write(dir, &plan.encode())?;
         Ok(plan)
+    }
+
+    /// Checks that this cluster, which `dir` holds, can be started again with these arguments.
+    fn check_restart(&self, dir: &Path, arguments: &Arguments) -> Result<()> {
+        let shown = dir.display();
+        ensure!(arguments.restore.is_none(), "{shown} holds a cluster: leave --restore out, or name a new folder");
+
+        let members = self.members.len();
+        if arguments.members.is_some_and(|wanted| wanted != members) {
+            bail!("{shown} holds a cluster of {members} members: leave --members out, or name another folder");
+        }
+
+        let base = self.members.first().map_or(0, |ports| ports.client);
+        if arguments.base_port.is_some_and(|wanted| wanted != base) {
+            bail!(
+                "{shown} holds a cluster that began at port {base}, and its members know each other by their ports: \
+                 leave --base-port out, or name another folder"
+            );
+        }
+
+        if !arguments.sockets {
+            self.check_ports("its members know each other by their ports, so stop what listens there")?;
+        }
+        Ok(())
     }
 
     /// Undoes the planning of a new cluster.
@@ -87,14 +93,10 @@ impl Plan {
         let count = arguments.members.unwrap_or(MEMBERS);
         let members = match arguments.base_port.unwrap_or(BASE_PORT) {
             0 => free_ports(count)?,
-            base => (0..count as u16)
-                .map(|n| {
-                    let client = base.checked_add(n * PORTS_EACH)?;
-                    Some(Ports { client, peer: client.checked_add(1)? })
-                })
-                .collect::<Option<_>>()
+            base => consecutive_ports(base, count)
                 .with_context(|| format!("--base-port {base} leaves no room for the ports of {count} members"))?,
         };
+
         let plan = Self { members };
         if !arguments.sockets {
             plan.check_ports("stop what listens there (another local cluster?), or give another --base-port")?;
@@ -120,16 +122,31 @@ impl Plan {
     fn decode(text: &str) -> Result<Self> {
         let value: Value = serde_json::from_str(text)?;
         ensure!(value["format"] == 1, "its format is not known to this version");
-        let port =
-            |value: &Value| value.as_u64().and_then(|port| u16::try_from(port).ok()).context("a port is missing");
-        let members = value["members"].as_array().context("it has no members")?;
-        let ports = |member: &Value| Ok(Ports { client: port(&member["client"])?, peer: port(&member["peer"])? });
-        let members = members.iter().map(ports).collect::<Result<Vec<_>>>()?;
+
+        let mut members = Vec::new();
+        for member in value["members"].as_array().context("it has no members")? {
+            members.push(Ports { client: decode_port(&member["client"])?, peer: decode_port(&member["peer"])? });
+        }
         ensure!((1..=MEMBERS_MAX).contains(&members.len()), "it has {} members", members.len());
         Ok(Self { members })
     }
 }
 
+fn decode_port(value: &Value) -> Result<u16> {
+    value.as_u64().and_then(|port| u16::try_from(port).ok()).context("a port is missing")
+}
+
+/// The ports of `count` members from `base` on; `None` if they would exceed the highest port.
+fn consecutive_ports(base: u16, count: usize) -> Option<Vec<Ports>> {
+    let mut members = Vec::new();
+    for n in 0..count as u16 {
+        let client = base.checked_add(n * PORTS_EACH)?;
+        members.push(Ports { client, peer: client.checked_add(1)? });
+    }
+    Some(members)
+}
+
+/// Lets the system choose the ports of `count` members.
 fn free_ports(count: usize) -> Result<Vec<Ports>> {
     // Keep each port bound until all are chosen, so that they differ.
     let mut held = Vec::new();
@@ -139,6 +156,7 @@ fn free_ports(count: usize) -> Result<Vec<Ports>> {
         ports.insert(listener.local_addr()?.port());
         held.push(listener);
     }
+
     let ports: Vec<u16> = ports.into_iter().collect();
     Ok(ports.chunks_exact(2).map(|pair| Ports { client: pair[0], peer: pair[1] }).collect())
 }
@@ -155,7 +173,8 @@ fn read(path: &Path) -> Result<Option<String>> {
 
 /// Writes a temporary file and renames it, so that an interrupted start leaves no partial plan.
 fn write(dir: &Path, text: &str) -> Result<()> {
-    let (path, new) = (dir.join(FILE), dir.join(format!("{FILE}.tmp")));
+    let path = dir.join(FILE);
+    let new = dir.join(format!("{FILE}.tmp"));
     fs::write(&new, text)
         .and_then(|()| File::open(&new)?.sync_all())
         .and_then(|()| fs::rename(&new, &path))

@@ -7,7 +7,7 @@ fn changed(bytes: &[u8]) -> (Vec<(String, String)>, Vec<String>, Vec<String>) {
     let (mut flags, mut notices) = (Flags::of_file("c.yml"), Vec::new());
     let flaws = parse(bytes, &mut flags, &mut notices);
     (
-        flags.changed().map(|(flag, _, value)| (flag.name.to_string(), value.to_string())).collect(),
+        flags.changed().map(|changed| (changed.flag.name.to_string(), changed.value.to_string())).collect(),
         notices.iter().map(Notice::to_string).collect(),
         flaws.iter().map(|Flaw { line, reason }| format!("{line}: {reason}")).collect(),
     )

@@ -1,7 +1,7 @@
 //! The next steps that refused starts name. Each must be safe to follow word by word.
 
 use crate::config::Config;
-use crate::member::cluster::ClusterInfo;
+use crate::member::peer_info::ClusterInfo;
 
 /// How a member whose data is lost or outdated gets a new place in its cluster.
 pub(crate) fn replace(config: &Config, member: u64) -> String {
@@ -19,11 +19,11 @@ pub(crate) fn add(config: &Config) -> String {
         "run `mechictl member add {} --peer-urls={}` against a running member, and start this one with the initial cluster and \
          its state as that command prints them",
         config.name,
-        super::texts(&config.advertise_peer_urls).join(",")
+        super::url_texts(&config.advertise_peer_urls).join(",")
     )
 }
 
-/// The same for a machine that still has the data of a former member.
+/// How a machine that still has the data of a former member becomes a member again.
 pub(crate) fn add_again(config: &Config) -> String {
     format!(
         "move {} aside, {}. If the cluster still lists this machine, use `mechictl member replace` instead of `member add`",
@@ -34,7 +34,9 @@ pub(crate) fn add_again(config: &Config) -> String {
 
 /// Why a member without data does not bootstrap a cluster with another token at the address of `member`.
 pub(super) fn other_token(config: &Config, old: &ClusterInfo, member: u64, url: &impl std::fmt::Display) -> String {
-    let others: Vec<_> = old.members.iter().filter(|it| it.id != member).map(|it| format!("{:x}", it.id)).collect();
+    let others = old.members.iter().filter(|other| other.id != member);
+    let other_ids: Vec<String> = others.map(|other| format!("{:x}", other.id)).collect();
+
     format!(
         "member {member:x} has already been bootstrapped at this address, with another --initial-cluster-token than \
          {:?}: its cluster {:x} still runs at {url}, and these flags would bootstrap a new, empty one. To keep that \
@@ -43,7 +45,7 @@ pub(super) fn other_token(config: &Config, old: &ClusterInfo, member: u64, url: 
          this member without that, and the old members then serve their data until you stop them",
         config.cluster_token,
         old.cluster_id,
-        others.join(",")
+        other_ids.join(",")
     )
 }
 
@@ -58,14 +60,16 @@ pub(super) fn beside_etcd(config: &Config, url: &impl std::fmt::Display) -> Stri
     )
 }
 
-/// The addition to a `refusal` that would move the certificates of a member away which `mechi join` has added.
+/// The text to append to a `refusal` if `mechi join` has added this member; otherwise an empty one.
+///
+/// Such a member keeps its flags and certificates in the data directory, so it loses them by moving that aside.
 pub(crate) fn for_joined(config: &Config, refusal: &str) -> &'static str {
-    match refusal.contains(" aside") && config.data_dir.join("join").is_dir() {
-        true => {
-            ". `mechi join` has added this member, and keeps its flags and certificates in the data directory. So instead of \
-             `member add` or `member replace`, run `mechictl member remove` if the cluster lists it, move the directory aside, \
-             and run `mechi join` with a new token"
-        }
-        false => "",
+    let advises_moving_aside = refusal.contains(" aside");
+    if !advises_moving_aside || !config.data_dir.join("join").is_dir() {
+        return "";
     }
+
+    ". `mechi join` has added this member, and keeps its flags and certificates in the data directory. So instead of \
+     `member add` or `member replace`, run `mechictl member remove` if the cluster lists it, move the directory aside, \
+     and run `mechi join` with a new token"
 }

@@ -1,16 +1,23 @@
 //! `--auto-join`: a member without data founds its cluster, or has a running one add it.
 //!
-//! It founds the cluster only if every member of `--initial-cluster` is about to found the same one. A majority is not
-//! enough: the member that does not respond may hold the only copy of the data.
+//! With this flag, every member has the same flags at every start, so the flags cannot say whether the cluster exists.
+//! The member therefore surveys the others until one of two things happens:
+//!
+//! - A running cluster with a leader adds it. If that cluster knows an earlier member at the same URLs, it removes that
+//!   one first, so a member that has lost its data never returns under its old id.
+//! - Every member of `--initial-cluster` is about to found the same cluster. A majority is not enough: the member that
+//!   does not respond may hold the only copy of the data.
+//!
+//! A removed member deletes its data only after the cluster that removed it has added it again.
 
 use super::notes::Note;
-use super::{Bootstrap, COMPLAIN_INTERVAL, join, texts};
+use super::{Bootstrap, WARNING_INTERVAL, join, url_texts};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::limits::JOIN_TIMEOUT;
-use crate::member::ask;
 use crate::member::handle::MemberHandle;
-use crate::member::survey::{self, Found, Reply};
+use crate::member::peer_client;
+use crate::member::peer_probe::{Found, Reply};
 use crate::peer::Transport;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery;
@@ -18,7 +25,7 @@ use crate::tls::Tls;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::auth::Caller;
 use mechi_core::disk::Disk;
-use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::types::MemberId;
 use mechi_proto::mechipb::command::Request;
 use std::time::Duration;
@@ -40,6 +47,7 @@ const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub struct Newcomer<'a> {
     config: &'a Config,
+    /// The cluster that the flags describe.
     planned: Bootstrap,
     /// The cluster that has removed the directory's member.
     removed_from: Option<u64>,
@@ -48,14 +56,17 @@ pub struct Newcomer<'a> {
 impl<'a> Newcomer<'a> {
     /// Returns `None` without `--auto-join`, and for a directory that the usual start opens, repairs or refuses.
     ///
-    /// - Errors: `--initial-cluster` is invalid, or the directory cannot be read.
+    /// # Errors
+    ///
+    /// `--initial-cluster` is invalid, or the directory cannot be read.
     pub fn find(config: &'a Config) -> Result<Option<Self>> {
         if !config.auto_join {
             return Ok(None);
         }
+
         let removed_from = match recovery::owner(&config.data_dir) {
             Ok(None) => None,
-            // Two folders cannot be discarded in one step.
+            // With `--wal-dir` the data is in two folders, which cannot be discarded atomically.
             Ok(Some(old)) if config.wal_dir.is_none() && Note::Removed.is_in(&config.data_dir)? => Some(old.cluster_id),
             Ok(Some(_)) | Err(_) => return Ok(None),
         };
@@ -64,49 +75,65 @@ impl<'a> Newcomer<'a> {
 
     /// The id of the cluster that this member would found; `None` if it only joins.
     pub fn founds(&self) -> Option<u64> {
-        (!self.config.joins && self.removed_from.is_none()).then_some(self.planned.identity.cluster_id)
+        let may_found = !self.config.joins && self.removed_from.is_none();
+        may_found.then_some(self.planned.identity.cluster_id)
     }
 
     /// Waits until a cluster expects this member, or all members agree to found one. Returns the configuration with
     /// which the member then starts.
     ///
-    /// - Shape: [`Newcomer::founds`] must be served at [`FOUNDING_PATH`] meanwhile.
-    /// - Errors: a removed member's directory cannot be deleted.
+    /// The caller must serve [`Newcomer::founds`] at [`FOUNDING_PATH`] meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// A removed member's directory cannot be deleted.
     pub async fn wait(&self, tls: Option<&Tls>) -> Result<Config> {
-        let (config, mut complained) = (self.config, Instant::now());
+        let config = self.config;
         let transport = Transport::brief(config, tls);
+        let mut warned_at = Instant::now();
+
+        // An earlier start may have crashed before it had deleted all of it.
         self.delete_discarded();
         if self.planned.others().next().is_none() {
             return Ok(config.clone());
         }
+
         loop {
-            let others = self.planned.others().map(|other| (other, survey::listed_urls(other)));
-            let replies = survey::survey(others, config, tls).await;
-            let cluster = join::newest(config, &replies).await.map(|(info, _)| info.cluster_id);
-            let leads = |reply: &&Reply| reply.info().is_some_and(|it| it.has_leader && Some(it.cluster_id) == cluster);
+            let replies = self.planned.survey_others(config, tls).await;
+            let cluster_id = join::newest(config, &replies).await.map(|newest| newest.info.cluster_id);
             let mut obstacles = Vec::new();
-            for reply in replies.iter().filter(leads) {
-                // The usual start refuses the directory, which may hold writes that this cluster lacks.
-                if self.removed_from.is_some_and(|old| Some(old) != cluster) {
+
+            // If the cluster runs, any of its members that knows a leader can add this one.
+            for reply in &replies {
+                let can_add = reply.info().is_some_and(|info| info.has_leader && Some(info.cluster_id) == cluster_id);
+                if !can_add {
+                    continue;
+                }
+                // The directory is of another cluster, and may hold writes that this one lacks. The usual start will
+                // refuse it.
+                if self.removed_from.is_some() && self.removed_from != cluster_id {
                     return Ok(config.clone());
                 }
+
                 match self.enroll(&reply.url, transport).await {
-                    Ok(()) => return self.discard().map(|()| Config { joins: true, ..config.clone() }),
+                    Ok(()) => {
+                        self.discard()?;
+                        return Ok(Config { joins: true, ..config.clone() });
+                    }
                     Err(error) => obstacles.push(format!("{}: {error:#}", reply.url)),
                 }
             }
+
+            // If no member knows a leader, all members must agree to found the cluster.
             if obstacles.is_empty() {
-                for reply in &replies {
-                    if !self.founds_with(reply, transport).await {
-                        obstacles.push(reply.to_string());
-                    }
-                }
+                obstacles = self.obstacles_to_founding(&replies, transport).await;
                 if obstacles.is_empty() && self.founds().is_some() {
                     return Ok(config.clone());
                 }
             }
-            if complained.elapsed() >= COMPLAIN_INTERVAL {
-                complained = Instant::now();
+
+            if warned_at.elapsed() >= WARNING_INTERVAL {
+                warned_at = Instant::now();
                 let waits_for = "a cluster with a quorum to add this member, or all members of --initial-cluster to be \
                                  without data and to have the same flags. After the loss of a majority, see `mechi \
                                  recover --help`";
@@ -116,23 +143,38 @@ impl<'a> Newcomer<'a> {
         }
     }
 
+    /// Describes the replies of the members that do not found the same cluster as this one.
+    async fn obstacles_to_founding(&self, replies: &[Reply], transport: Transport<'_>) -> Vec<String> {
+        let mut obstacles = Vec::new();
+        for reply in replies {
+            if !self.founds_with(reply, transport).await {
+                obstacles.push(reply.to_string());
+            }
+        }
+        obstacles
+    }
+
     /// Whether the member that has replied is about to found the same cluster as this one, or has begun to.
     async fn founds_with(&self, reply: &Reply, transport: Transport<'_>) -> bool {
-        let other = match &reply.found {
-            Found::Blank => ask::json(&reply.url, transport, FOUNDING_PATH).await,
+        let its_cluster_id = match &reply.found {
+            Found::Blank => peer_client::json(&reply.url, transport, FOUNDING_PATH).await,
             Found::Member(info) if info.members.is_empty() => Some(info.cluster_id),
             _ => None,
         };
-        other.is_some() && other == self.founds()
+        its_cluster_id.is_some() && its_cluster_id == self.founds()
     }
 
+    /// Asks the member at `url` to add this one to its cluster.
     async fn enroll(&self, url: &Url, transport: Transport<'_>) -> Result<()> {
-        let request = serde_json::to_string(&texts(&self.config.advertise_peer_urls))?;
-        let exchange = async { ask::exchange(transport.dial(url, b"http/1.1").await?, ENROLL_PATH, &request).await };
-        match timeout(JOIN_TIMEOUT, exchange)
-            .await
-            .with_context(|| format!("no response within {JOIN_TIMEOUT:?}"))??
-        {
+        let request = serde_json::to_string(&url_texts(&self.config.advertise_peer_urls))?;
+        let exchange = async {
+            let stream = transport.dial(url, b"http/1.1").await?;
+            peer_client::exchange(stream, ENROLL_PATH, &request).await
+        };
+        let response =
+            timeout(JOIN_TIMEOUT, exchange).await.with_context(|| format!("no response within {JOIN_TIMEOUT:?}"))??;
+
+        match response {
             (200, _) => Ok(()),
             (404, _) => bail!("that member runs without --auto-join"),
             (_, reason) => bail!("{}", String::from_utf8_lossy(&reason)),
@@ -144,6 +186,7 @@ impl<'a> Newcomer<'a> {
         if self.removed_from.is_none() {
             return Ok(());
         }
+
         let folder = &self.config.data_dir;
         let disk = RealDisk::new(folder);
         let _lock = disk.lock(recovery::LOCK)?;
@@ -151,14 +194,16 @@ impl<'a> Newcomer<'a> {
             .and_then(|()| disk.sync_dir(""))
             .with_context(|| format!("rename member/ in {}", folder.display()))?;
         tracing::warn!("this member was removed, and its cluster has added it again: its former data is deleted");
+
         self.delete_discarded();
         Ok(())
     }
 
+    /// Deletes the discarded folder, but keeps the files in it that Mechi has not made.
     fn delete_discarded(&self) {
         let data_dir = &self.config.data_dir;
         recovery::folder::return_foreign(Folder::Member, &data_dir.join(DISCARDED), &data_dir.join("member"));
-        own::remove(&RealDisk::new(data_dir), Folder::Data, "", DISCARDED);
+        own_files::remove(&RealDisk::new(data_dir), Folder::Data, "", DISCARDED);
     }
 }
 
@@ -166,21 +211,30 @@ impl MemberHandle {
     /// Makes the cluster expect a member without data at `peer_urls`. A member that has taken part there is replaced,
     /// since it has forgotten its votes. A repeated call changes nothing.
     ///
-    /// - Errors: that member still responds; those of a removal and of an addition.
+    /// # Errors
+    ///
+    /// The member at these URLs still responds, or the removal or the addition fails.
     pub async fn enroll(&self, peer_urls: Vec<String>) -> Result<()> {
         let add = self.new_member(peer_urls.clone(), false)?;
         let urls: Vec<Url> = peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        let peer_urls = peer_urls.join(",");
+
         self.linearize().await?;
-        let (info, peer_urls) = (self.cluster_info(), peer_urls.join(","));
+        let info = self.cluster_info();
         if let Some(old) = info.member_at(&urls).await {
+            // The cluster expects a new member there already.
             if !old.has_taken_part() {
                 return Ok(());
             }
-            let responds = timeout(self.0.election_timeout, self.0.peers.responds(MemberId(old.id)));
-            ensure!(old.id != info.member_id && responds.await.is_err(), "member {:x} runs at {peer_urls}", old.id);
+
+            let is_running = old.id == info.member_id
+                || timeout(self.0.election_timeout, self.0.peers.responds(MemberId(old.id))).await.is_ok();
+            ensure!(!is_running, "member {:x} runs at {peer_urls}", old.id);
+
             self.remove_member(&Caller::Member, old.id).await?;
             tracing::warn!(member = format!("{:x}", old.id), peer_urls, "removed a member that has lost its data");
         }
+
         self.propose(&Caller::Member, Request::MemberAdd(add)).await?;
         tracing::info!(peer_urls, "added a member with --auto-join");
         Ok(())

@@ -1,28 +1,42 @@
 //! Joins a running cluster, and takes this member's identity from its member list.
 
-use super::{Bootstrap, COMPLAIN_INTERVAL, RETRY_INTERVAL, advice, texts};
+use super::{Bootstrap, RETRY_INTERVAL, WARNING_INTERVAL, advice, url_texts};
 use crate::config::Config;
 use crate::limits::KNOWN_ANSWER_TIMEOUT;
-use crate::member::cluster::ClusterInfo;
-use crate::member::survey::{self, Found, Reply};
+use crate::member::peer_info::ClusterInfo;
+use crate::member::peer_probe::{self, Found, Reply};
 use crate::storage::recovery::identity::Identity;
 use crate::tls::Tls;
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Error, Result, anyhow, bail};
 use mechi_proto::etcdserverpb as pb;
 use tokio::time::{Instant, sleep};
+
+/// The outcome of one attempt to join.
+enum Attempt {
+    Joined(Bootstrap),
+    /// No member responds, or the cluster does not expect this one.
+    Refused(Error),
+    /// The cluster has no leader, so its members' lists may be outdated.
+    NoLeader,
+}
 
 impl Bootstrap {
     /// Takes this member's identity from the cluster that the other members of `--initial-cluster` belong to.
     ///
-    /// It asks all of them, since one may lag. While none has a leader it waits: each of them may lack the entry that says
-    /// that this member has taken part before.
+    /// It asks all of them, since one may lag. It waits while none of them knows a leader, because each may then lack
+    /// the entry that says that this member has taken part before.
     ///
-    /// - Errors: no member responds; the cluster does not expect this one, or has known it before.
+    /// # Errors
+    ///
+    /// No member responds, the cluster does not expect this member, or this member has taken part before.
     pub(super) async fn join(config: &Config, tls: Option<&Tls>) -> Result<Self> {
-        let listed = config.initial_cluster.as_ref().map_err(|reason| anyhow!("{reason}"))?;
-        let others = listed.iter().filter(|(name, _)| **name != config.name);
-        let others: Vec<_> =
-            others.map(|(name, urls)| (pb::Member { name: name.clone(), ..Default::default() }, urls)).collect();
+        let initial_cluster = config.initial_cluster.as_ref().map_err(|reason| anyhow!("{reason}"))?;
+        let mut others = Vec::new();
+        for (name, urls) in initial_cluster {
+            if *name != config.name {
+                others.push((pb::Member { name: name.clone(), ..Default::default() }, urls));
+            }
+        }
         if others.is_empty() {
             bail!(
                 "--initial-cluster-state=existing needs other members to join: name them, and this one, in \
@@ -31,46 +45,70 @@ impl Bootstrap {
                 config.data_dir.display()
             );
         }
-        let (began, mut complained) = (Instant::now(), Instant::now());
+
+        let began = Instant::now();
+        let mut warned_at = began;
         loop {
-            let replies =
-                survey::survey(others.iter().map(|(member, urls)| (member, urls.to_vec())), config, tls).await;
-            let said = survey::describe(&replies);
-            let refusal = match newest(config, &replies).await {
-                // An older version does not say whether it has a leader.
-                Some((info, has_leader)) if has_leader || info.member_id == 0 => {
-                    match Self::listed(config, info.clone()).await {
-                        Ok(found) => return Ok(found),
-                        Err(refusal) => Some(refusal),
+            let targets: Vec<_> = others.iter().map(|(member, urls)| (member, urls.to_vec())).collect();
+            let replies = peer_probe::survey(targets, config, tls).await;
+
+            match Self::try_to_join(config, &replies).await {
+                Attempt::Joined(bootstrap) => return Ok(bootstrap),
+                Attempt::Refused(refusal) => {
+                    // A refusal is not final at once: the members may have yet to apply this member's addition.
+                    let mut patience = config.election_timeout * 2;
+                    if replies.iter().any(Reply::may_respond_soon) {
+                        patience = patience.max(KNOWN_ANSWER_TIMEOUT);
+                    }
+                    if began.elapsed() >= patience {
+                        return Err(refusal);
                     }
                 }
-                Some(_) => None,
-                None => Some(match replies.iter().find(|reply| matches!(reply.found, Found::Etcd)) {
-                    Some(reply) => anyhow!(advice::beside_etcd(config, &reply.url)),
-                    None => anyhow!("cannot join: no member of --initial-cluster answers ({said})"),
-                }),
-            };
-            // The members may not have applied the newest change of the list yet.
-            let is_late = replies.iter().any(Reply::may_respond_soon);
-            let patience = (config.election_timeout * 2).max(KNOWN_ANSWER_TIMEOUT * u32::from(is_late));
-            match refusal {
-                Some(refusal) if began.elapsed() >= patience => return Err(refusal),
-                None if complained.elapsed() >= COMPLAIN_INTERVAL => {
-                    complained = Instant::now();
-                    let waits_for = "a leader of the cluster that this member joins";
-                    tracing::warn!(waits_for, replies = said, "clients are not served yet");
+                Attempt::NoLeader => {
+                    if warned_at.elapsed() >= WARNING_INTERVAL {
+                        warned_at = Instant::now();
+                        let waits_for = "a leader of the cluster that this member joins";
+                        tracing::warn!(
+                            waits_for,
+                            replies = peer_probe::describe(&replies),
+                            "clients are not served yet"
+                        );
+                    }
                 }
-                _ => {}
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Finds this member in the cluster's list.
+    /// Judges the replies of one survey.
+    async fn try_to_join(config: &Config, replies: &[Reply]) -> Attempt {
+        let Some(Newest { info, has_leader }) = newest(config, replies).await else {
+            let refusal = match replies.iter().find(|reply| matches!(reply.found, Found::Etcd)) {
+                Some(reply) => anyhow!(advice::beside_etcd(config, &reply.url)),
+                None => {
+                    anyhow!("cannot join: no member of --initial-cluster answers ({})", peer_probe::describe(replies))
+                }
+            };
+            return Attempt::Refused(refusal);
+        };
+
+        // An older version says neither its id nor whether it has a leader.
+        let is_older_version = info.member_id == 0;
+        if !has_leader && !is_older_version {
+            return Attempt::NoLeader;
+        }
+
+        match Self::listed(config, info.clone()).await {
+            Ok(bootstrap) => Attempt::Joined(bootstrap),
+            Err(refusal) => Attempt::Refused(refusal),
+        }
+    }
+
+    /// Finds this member in the cluster's list, by its peer URLs.
     async fn listed(config: &Config, info: ClusterInfo) -> Result<Self> {
-        let urls = texts(&config.advertise_peer_urls);
         let Some(own) = info.member_at(&config.advertise_peer_urls).await else {
-            bail!("cluster {:x} expects no member at {}: {}", info.cluster_id, urls.join(","), advice::add(config));
+            let urls = url_texts(&config.advertise_peer_urls).join(",");
+            bail!("cluster {:x} expects no member at {urls}: {}", info.cluster_id, advice::add(config));
         };
         if own.has_taken_part() {
             bail!(
@@ -82,6 +120,7 @@ impl Bootstrap {
                 advice::replace(config, own.id)
             );
         }
+
         let identity = Identity {
             cluster_id: info.cluster_id,
             member_id: own.id,
@@ -97,23 +136,48 @@ impl Bootstrap {
     }
 }
 
-/// The newest list of members among the replies, and whether its cluster has a leader. A cluster that was replaced does not
-/// count, and one that lists this member goes before others.
-pub(super) async fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<(&'a ClusterInfo, bool)> {
-    let infos = || replies.iter().filter_map(Reply::info).filter(|info| info.cluster_id != 0);
-    let mut current = Vec::new();
-    for info in infos().filter(|info| !infos().any(|other| other.succeeds(info.cluster_id))) {
-        current.push((info, info.member_at(&config.advertise_peer_urls).await.is_some()));
+/// The reply that is the best source for the members of the cluster to join.
+pub(super) struct Newest<'a> {
+    pub(super) info: &'a ClusterInfo,
+    /// Whether any member of that cluster knows a leader.
+    has_leader: bool,
+}
+
+/// Picks the newest list of members among the replies.
+///
+/// The replies may come from several clusters. One that was replaced does not count, and one that lists this member
+/// goes before the others.
+pub(super) async fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<Newest<'a>> {
+    struct Candidate<'a> {
+        info: &'a ClusterInfo,
+        lists_this_member: bool,
     }
-    let expects = |cluster: u64| current.iter().any(|(info, lists)| *lists && info.cluster_id == cluster);
-    let (newest, _) = *current.iter().max_by_key(|(info, lists)| (expects(info.cluster_id), info.applied, *lists))?;
-    Some((newest, infos().any(|info| info.cluster_id == newest.cluster_id && info.has_leader)))
+
+    let infos: Vec<&ClusterInfo> = replies.iter().filter_map(Reply::info).filter(|info| info.cluster_id != 0).collect();
+
+    let mut candidates = Vec::new();
+    for &info in &infos {
+        let is_replaced = infos.iter().any(|other| other.succeeds(info.cluster_id));
+        if !is_replaced {
+            let lists_this_member = info.member_at(&config.advertise_peer_urls).await.is_some();
+            candidates.push(Candidate { info, lists_this_member });
+        }
+    }
+
+    let is_expected_by =
+        |cluster_id: u64| candidates.iter().any(|other| other.lists_this_member && other.info.cluster_id == cluster_id);
+    let best = candidates.iter().max_by_key(|candidate| {
+        (is_expected_by(candidate.info.cluster_id), candidate.info.applied, candidate.lists_this_member)
+    })?;
+
+    let has_leader = infos.iter().any(|info| info.cluster_id == best.info.cluster_id && info.has_leader);
+    Some(Newest { info: best.info, has_leader })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::member::cluster::Known;
+    use crate::member::peer_info::Known;
 
     fn info(client_urls: &[&str]) -> ClusterInfo {
         let known = |id, url: &str, client_urls: &[&str]| Known {

@@ -1,23 +1,23 @@
 //! Refuses to found a cluster that exists already.
 //!
-//! A member that lost its data directory could vote again in terms in which it has voted, and help to elect a leader that
-//! lacks entries which it acknowledged. Members that were meant to join could found a second cluster. So a founder without
-//! data asks the other founders, and takes part only when a majority has responded: without one there is no quorum anyway.
+//! A member that lost its data directory could vote again in terms in which it has voted, and help to elect a leader
+//! that lacks entries which it acknowledged. Members that were meant to join could found a second cluster. So a founder
+//! without data asks the other founders, and takes part only when a majority has responded: without one there is no
+//! quorum anyway.
 //!
-//! - Source: etcd `server/etcdserver/api/membership/cluster_util.go`, `isMemberBootstrapped`.
+//! etcd's counterpart is `isMemberBootstrapped` in `server/etcdserver/api/membership/cluster_util.go`.
 
 use super::notes::Note;
-use super::{Bootstrap, COMPLAIN_INTERVAL, RETRY_INTERVAL, advice, moved};
+use super::{Bootstrap, RETRY_INTERVAL, WARNING_INTERVAL, advice, moved};
 use crate::config::Config;
 use crate::limits::{CALLERS_WAIT, KNOWN_ANSWER_TIMEOUT};
-use crate::member::cluster::{ClusterInfo, Known};
+use crate::member::peer_info::{ClusterInfo, Known};
+use crate::member::peer_probe::{self, Found, Reply};
 use crate::member::settings;
-use crate::member::survey::{self, Found, Reply};
 use crate::peer::hello::Expecting;
 use crate::storage::recovery;
 use crate::tls::Tls;
 use anyhow::{Result, bail};
-use mechi_core::types::MemberId;
 use std::collections::BTreeSet;
 use tokio::time::{Instant, sleep};
 
@@ -25,23 +25,26 @@ impl Bootstrap {
     /// Waits until it is known that the cluster which this member is to found does not exist yet. `caller` returns a
     /// member that has called this process.
     ///
-    /// - Shape: call it before the member opens, without data or with `Note::Unconfirmed`. The own peer URLs must be served already: the
-    ///   members of a new cluster all ask each other.
-    /// - Errors: the cluster exists; with what to do.
+    /// Call it before the member opens, if that has no data or has `Note::Unconfirmed`. The member must serve its peer
+    /// URLs already, because the founders of a new cluster all ask each other.
+    ///
+    /// # Errors
+    ///
+    /// The cluster exists. The message says what to do.
     pub async fn refuse_known(
         &self,
         config: &Config,
         tls: Option<&Tls>,
         caller: impl Fn() -> Option<Expecting>,
     ) -> Result<()> {
-        let asked = self.ask_founders(config, tls, caller).await;
-        match asked {
+        match self.confirm_new(config, tls, caller).await {
+            Ok(()) => Note::Unconfirmed.remove(&config.data_dir),
             Err(refusal) if Note::Unconfirmed.is_in(&config.data_dir)? => bail!(
                 "{refusal:#}. Data directory {} and any --wal-dir hold only the flags of a first start that never took part: \
                  empty them before the next start",
                 config.data_dir.display()
             ),
-            asked => asked.and_then(|()| Note::Unconfirmed.remove(&config.data_dir)),
+            Err(refusal) => Err(refusal),
         }
     }
 
@@ -54,64 +57,92 @@ impl Bootstrap {
         Ok(())
     }
 
-    async fn ask_founders(
+    /// Surveys the other founders until a majority has responded, and none of them knows this member.
+    async fn confirm_new(
         &self,
         config: &Config,
         tls: Option<&Tls>,
         caller: impl Fn() -> Option<Expecting>,
     ) -> Result<()> {
         if self.members.len() == 1 {
-            // The flags name no peer to ask, also after the cluster has grown. Members for tests start at once.
+            // The flags name no peer to ask, although the cluster may have grown. Its members would call this address,
+            // so the member listens for a moment. With the default URL or without fsync, as in tests, it does not wait.
             if moved::advertised(config).is_some() && !config.unsafe_no_fsync {
                 sleep(CALLERS_WAIT).await;
             }
             return refuse_expected(config, caller());
         }
-        let (began, mut complained) = (Instant::now(), Instant::now());
+
+        let began = Instant::now();
+        let mut warned_at = began;
         loop {
-            let replies =
-                survey::survey(self.others().map(|other| (other, survey::listed_urls(other))), config, tls).await;
-            let mut responded = BTreeSet::from([self.identity.member_id]);
-            for reply in &replies {
-                match &reply.found {
-                    Found::Etcd => bail!(advice::beside_etcd(config, &reply.url)),
-                    Found::Member(info) if is_given_up(config, info, self.identity.cluster_id) => continue,
-                    Found::Member(info) => self.check_against(config, reply, info).await?,
-                    Found::Blank => {}
-                    Found::Loading | Found::Failed(_) => continue,
-                }
-                responded.insert(reply.id);
-            }
-            // The founders may all be gone, and their cluster live on in members that were added later.
-            let is_founder = |member: MemberId| self.identity.voters.contains(&member.0);
-            let added =
-                caller().filter(|caller| caller.cluster == self.identity.cluster_id && !is_founder(caller.member));
-            refuse_expected(config, added)?;
-            let is_patient = began.elapsed() < KNOWN_ANSWER_TIMEOUT && replies.iter().any(Reply::may_respond_soon);
-            if 2 * responded.len() > self.members.len() && !is_patient {
+            let replies = self.survey_others(config, tls).await;
+            let confirmations = self.count_confirmations(config, &replies).await?;
+
+            // The founders may all be gone, while their cluster lives on in members that were added later.
+            let added_member = caller().filter(|caller| {
+                caller.cluster == self.identity.cluster_id && !self.identity.voters.contains(&caller.member.0)
+            });
+            refuse_expected(config, added_member)?;
+
+            let has_majority = 2 * confirmations > self.members.len();
+            let expects_more = began.elapsed() < KNOWN_ANSWER_TIMEOUT && replies.iter().any(Reply::may_respond_soon);
+            if has_majority && !expects_more {
                 return Ok(());
             }
-            if complained.elapsed() >= COMPLAIN_INTERVAL {
-                complained = Instant::now();
+
+            if warned_at.elapsed() >= WARNING_INTERVAL {
+                warned_at = Instant::now();
                 self.store_unconfirmed(config)?;
                 let waits_for =
                     "a quorum to elect a leader; it must first confirm that this member, which has no data, is new";
-                let (members, replies) = (self.members.len(), survey::describe(&replies));
-                tracing::warn!(members, waits_for, replies, "clients are not served yet");
+                let replies = peer_probe::describe(&replies);
+                tracing::warn!(members = self.members.len(), waits_for, replies, "clients are not served yet");
             }
             sleep(RETRY_INTERVAL).await;
         }
     }
 
+    /// Counts the founders, this one included, that have no objection to this start. Fails at the first objection.
+    async fn count_confirmations(&self, config: &Config, replies: &[Reply]) -> Result<usize> {
+        // A founder with several URLs replies several times.
+        let mut confirming = BTreeSet::from([self.identity.member_id]);
+        for reply in replies {
+            match &reply.found {
+                Found::Etcd => bail!(advice::beside_etcd(config, &reply.url)),
+                Found::Member(info) if is_given_up(config, info, self.identity.cluster_id) => {}
+                Found::Member(info) => {
+                    self.check_against(config, reply, info).await?;
+                    confirming.insert(reply.id);
+                }
+                Found::Blank => {
+                    confirming.insert(reply.id);
+                }
+                Found::Loading | Found::Failed(_) => {}
+            }
+        }
+        Ok(confirming.len())
+    }
+
     /// Refuses the start unless `info` is of a new cluster, or of one that waits for this founder.
     async fn check_against(&self, config: &Config, reply: &Reply, info: &ClusterInfo) -> Result<()> {
-        let (own, cluster, url) = (self.identity.member_id, info.cluster_id, &reply.url);
-        let by_id =
-            info.members.iter().find(|member| member.id == own).filter(|_| info.may_be_of(self.identity.cluster_id));
-        let found = if by_id.is_some() { by_id } else { info.member_at(&config.advertise_peer_urls).await };
-        match found {
-            _ if info.members.is_empty() => Ok(()),
-            // An initial member's id is a hash of its URLs and the token.
+        if info.members.is_empty() {
+            return Ok(());
+        }
+
+        let own = self.identity.member_id;
+        let cluster = info.cluster_id;
+        let url = &reply.url;
+
+        let may_be_own_cluster = info.may_be_of(self.identity.cluster_id);
+        let by_id = info.members.iter().find(|member| may_be_own_cluster && member.id == own);
+        let listed = match by_id {
+            Some(known) => Some(known),
+            None => info.member_at(&config.advertise_peer_urls).await,
+        };
+
+        match listed {
+            // An initial member's id is a hash of its URLs and the token, so another id means another token.
             Some(known) if known.has_taken_part() && known.id != own && info.founders.contains(&known.id) => {
                 bail!(advice::other_token(config, info, known.id, url))
             }
@@ -121,6 +152,7 @@ impl Bootstrap {
                 known.id,
                 advice::replace(config, known.id)
             ),
+            // The cluster waits for the first start of this founder.
             Some(_) if by_id.is_some() => Ok(()),
             Some(known) => bail!(
                 "cluster {cluster:x} at {url} exists already, and expects this machine as member {:x}; these flags would \
@@ -140,14 +172,14 @@ impl Bootstrap {
 /// Whether `info` is from a member of another cluster than `own`, and `--assume-lost` names that member.
 fn is_given_up(config: &Config, info: &ClusterInfo, own: u64) -> bool {
     let is_named =
-        |member: &&Known| survey::is_assumed_lost(config, member.id) || config.assumed_lost.contains(&member.name);
-    !info.may_be_of(own) && info.members.iter().filter(is_named).any(|member| member.id == info.member_id)
+        |member: &Known| peer_probe::is_assumed_lost(config, member.id) || config.assumed_lost.contains(&member.name);
+    !info.may_be_of(own) && info.members.iter().any(|member| member.id == info.member_id && is_named(member))
 }
 
 /// Refuses to found a cluster at an address where the `caller`, of a running cluster, expects a member.
 fn refuse_expected(config: &Config, caller: Option<Expecting>) -> Result<()> {
     match caller {
-        Some(Expecting { cluster, member, .. }) if !survey::is_assumed_lost(config, member.0) => bail!(
+        Some(Expecting { cluster, member, .. }) if !peer_probe::is_assumed_lost(config, member.0) => bail!(
             "member {member} of cluster {cluster:x} expects a member at this address, but data directory {} is empty, and \
              these flags would found another cluster. If --data-dir is wrong or its volume is not mounted, correct that. \
              Otherwise run `mechictl member replace {}` against that cluster, and start this member with the initial cluster \

@@ -1,14 +1,14 @@
 //! Refuses a data directory that is older than what the other members know of this one: a restored backup, or a copy.
 //!
-//! Such a member has forgotten votes and entries. It must not vote again in terms in which it has voted, nor help to elect
-//! a leader that lacks what it acknowledged. So it asks before raft starts. A member that starts later names the boot that it
-//! knows in its handshake, and a leader finds the loss in the member's responses.
+//! Such a member has forgotten votes and entries. It must not vote again in terms in which it has voted, nor help to
+//! elect a leader that lacks what it acknowledged. So it asks before raft starts. A member that starts later names the
+//! boot that it knows in its handshake, and a leader finds the loss in the member's responses.
 
 use super::{Bootstrap, advice};
 use crate::config::Config;
-use crate::member::ask;
-use crate::member::cluster::{ClusterInfo, Progress, REACHED_PATH};
-use crate::member::survey::Reply;
+use crate::member::peer_client;
+use crate::member::peer_info::{ClusterInfo, Progress, REACHED_PATH};
+use crate::member::peer_probe::Reply;
 use crate::peer::Transport;
 use crate::tls::Tls;
 use anyhow::{Context, Error, Result, anyhow};
@@ -17,8 +17,9 @@ use mechi_core::types::{Index, Term};
 use std::io::ErrorKind;
 use std::num::NonZeroU64;
 
-/// The last entry and the boot counter at the first refused start. Each start raises the counter, so that an outdated directory
-/// would otherwise pass after a few attempts.
+/// The file with the last index and the boot counter at the first refused start.
+///
+/// Each start raises the counter, so without this file an outdated directory would pass after a few attempts.
 const REFUSED_PATH: &str = "member/refused";
 
 /// A member's boot counter and log position, from its directory or as other members know them.
@@ -33,18 +34,22 @@ pub struct Position {
 }
 
 impl Position {
-    /// Whether the cluster knows of another start or a later entry. The own boot is the number of this start, which is higher
-    /// than that of any before.
+    /// Whether the cluster knows of a start or an entry that the directory lacks.
     fn is_older_than(self, known: Self) -> bool {
+        // `self.boot` is the number of this start, which the cluster cannot know yet.
+        let lacks_start = known.boot >= self.boot;
         // A leader of an earlier term may know entries that were replaced since.
-        known.boot >= self.boot || known.term >= self.term && known.last > self.last
+        let lacks_entry = known.term >= self.term && known.last > self.last;
+        lacks_start || lacks_entry
     }
 }
 
 impl Bootstrap {
     /// Compares the directory, which was just opened, with what the other members know.
     ///
-    /// - Errors: it is older; with what to do.
+    /// # Errors
+    ///
+    /// The directory is older. The message says what to do.
     pub(super) async fn refuse_outdated(
         &self,
         config: &Config,
@@ -52,33 +57,47 @@ impl Bootstrap {
         replies: &[Reply],
         own: Position,
     ) -> Result<()> {
-        let ours = replies.iter().filter_map(|reply| Some((reply, reply.info()?)));
-        let ours = ours.filter(|(_, info)| info.cluster_id == self.identity.cluster_id);
-        let known = join_all(ours.map(|(reply, info)| self.known(reply, info, Transport::brief(config, tls)))).await;
-        known
-            .into_iter()
-            .find(|known| own.is_older_than(*known))
-            .map_or(Ok(()), |known| Err(self.outdated(config, own, known)))
+        let mut questions = Vec::new();
+        for reply in replies {
+            if let Some(info) = reply.info()
+                && info.cluster_id == self.identity.cluster_id
+            {
+                questions.push(self.position_known_to(reply, info, Transport::brief(config, tls)));
+            }
+        }
+
+        for known in join_all(questions).await {
+            if own.is_older_than(known) {
+                return Err(self.outdated(config, own, known));
+            }
+        }
+        Ok(())
     }
 
     /// What the member that gave `reply` knows of this one.
-    async fn known(&self, reply: &Reply, info: &ClusterInfo, transport: Transport<'_>) -> Position {
-        let own = self.identity.member_id;
-        let boot = info.members.iter().find(|known| known.id == own).map_or(0, |known| known.boot);
+    async fn position_known_to(&self, reply: &Reply, info: &ClusterInfo, transport: Transport<'_>) -> Position {
+        let own_id = self.identity.member_id;
+        let boot = info.members.iter().find(|known| known.id == own_id).map_or(0, |known| known.boot);
+
         // Only the leader knows how far the member's log reached.
-        let reached: Option<Progress> = ask::json(&reply.url, transport, &format!("{REACHED_PATH}/{own}")).await;
-        let last = reached.and_then(|reached| reached.member).unwrap_or_default();
-        Position { boot, last, term: reached.map_or(0, |reached| reached.term) }
+        let progress: Option<Progress> =
+            peer_client::json(&reply.url, transport, &format!("{REACHED_PATH}/{own_id}")).await;
+        match progress {
+            Some(progress) => Position { boot, last: progress.member.unwrap_or_default(), term: progress.term },
+            None => Position { boot, last: 0, term: 0 },
+        }
     }
 
-    /// Notes that the directory is outdated, and returns the refusal.
+    /// Records that the directory is outdated, and returns the refusal.
     pub(crate) fn outdated(&self, config: &Config, own: Position, known: Position) -> Error {
-        // The start is refused in any case.
+        // The start is refused even if the file cannot be written.
         let _ = std::fs::write(config.data_dir.join(REFUSED_PATH), format!("{} {}", own.last, own.boot));
+
         let member = self.identity.member_id;
-        let entries = match known.last > own.last {
-            true => format!("; its entries end at {}, and it has acknowledged {}", own.last, known.last),
-            false => String::new(),
+        let entries = if known.last > own.last {
+            format!("; its entries end at {}, and it has acknowledged {}", own.last, known.last)
+        } else {
+            String::new()
         };
         anyhow!(
             "data directory {} is older than what its cluster knows of member {member:x}: it has been started {} times, and \
@@ -92,15 +111,18 @@ impl Bootstrap {
     }
 }
 
-/// The position with the boot of the first refused start, if this log was refused before.
+/// Returns `own` with the boot counter of the first refused start, if this log was refused before.
 pub(crate) fn as_first_refused(config: &Config, own: Position) -> Result<Position> {
-    let noted = match std::fs::read(config.data_dir.join(REFUSED_PATH)) {
+    let bytes = match std::fs::read(config.data_dir.join(REFUSED_PATH)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(own),
         read => read.with_context(|| format!("read {REFUSED_PATH} in {}", config.data_dir.display()))?,
     };
-    // With another last entry, the log was replaced or has grown since.
-    let boot = String::from_utf8_lossy(&noted).strip_prefix(&format!("{} ", own.last)).map(str::parse::<NonZeroU64>);
-    Ok(Position { boot: boot.and_then(Result::ok).map_or(own.boot, NonZeroU64::get), ..own })
+    let text = String::from_utf8_lossy(&bytes);
+
+    // If the file names another last index, the log was replaced or has grown since.
+    let Some(boot_text) = text.strip_prefix(&format!("{} ", own.last)) else { return Ok(own) };
+    let boot = boot_text.parse::<NonZeroU64>().map_or(own.boot, NonZeroU64::get);
+    Ok(Position { boot, ..own })
 }
 
 #[cfg(test)]

@@ -64,7 +64,9 @@ pub struct Certificates {
 
 /// Adds the machine as a learner.
 ///
-/// - Errors: why it is refused.
+/// # Errors
+///
+/// The token is not valid, the name or a URL is invalid or taken, the keys cannot be signed, or the proposal fails.
 pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Result<Admission> {
     // The token comes first: without one, a caller learns nothing and causes no entry in the log.
     let token_hash = token::stored(&request.secret);
@@ -76,7 +78,29 @@ pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Res
         (1..=CERTIFICATE_NAME_CHARS_MAX).contains(&name.chars().count()) && !name.contains([',', '=']),
         "the name {name:?} must have 1 to {CERTIFICATE_NAME_CHARS_MAX} characters, and neither ',' nor '='"
     );
-    let mut cluster: Vec<String> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
+    let initial_cluster = initial_cluster(member, request)?;
+    let add = member.new_member(peer_urls.clone(), false)?;
+
+    // Signing may fail, so it comes before the proposal, which uses the token up. The machine gets the certificates
+    // only if the proposal succeeds.
+    let certificates = match &request.signing_requests {
+        Some(keys) => Some(sign(tls, request, keys)?),
+        None => None,
+    };
+
+    let join = mechipb::Join { token_hash, add: Some(add), now_ms: now_ms() };
+    member.propose(&Caller::Member, command::Request::Join(join)).await?;
+    tracing::info!(name, peer_urls = peer_urls.join(","), "added a member that had a join token");
+    Ok(Admission { initial_cluster, certificates })
+}
+
+/// The new member's `--initial-cluster`, in which the other members go by their ids.
+///
+/// Fails if another member has its name or one of its peer URLs.
+fn initial_cluster(member: &MemberHandle, request: &Request) -> Result<String> {
+    let Request { name, peer_urls, .. } = request;
+
+    let mut entries: Vec<String> = peer_urls.iter().map(|url| format!("{name}={url}")).collect();
     for other in member.members() {
         let id = other.id;
         if other.name == *name || other.peer_ur_ls.iter().any(|url| peer_urls.contains(url)) {
@@ -84,21 +108,15 @@ pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Res
                 "member {id:x} has this name or peer URL: choose another, or first run `mechictl member remove {id:x}`"
             );
         }
-        cluster.extend(other.peer_ur_ls.iter().map(|url| format!("{id:x}={url}")));
+        entries.extend(other.peer_ur_ls.iter().map(|url| format!("{id:x}={url}")));
     }
-    let add = Some(member.new_member(peer_urls.clone(), false)?);
-    // Signing may fail, so it comes before the token is used. The certificates leave only after that.
-    let certificates = request.signing_requests.as_ref().map(|keys| sign(tls, request, keys)).transpose()?;
-    member
-        .propose(&Caller::Member, command::Request::Join(mechipb::Join { token_hash, add, now_ms: now_ms() }))
-        .await?;
-    tracing::info!(name, peer_urls = peer_urls.join(","), "added a member that had a join token");
-    Ok(Admission { initial_cluster: cluster.join(","), certificates })
+    Ok(entries.join(","))
 }
 
 /// Makes certificates for the hosts in the new member's URLs.
 fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
     let peers = tls.peers.as_ref().context("the members of this cluster use no TLS")?;
+
     let mut hosts = Vec::new();
     for text in request.peer_urls.iter().chain(&request.client_urls) {
         let url = Url::parse(text).map_err(anyhow::Error::msg)?;
@@ -107,6 +125,8 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
         }
     }
     let hosts = Host::with_loopback(&hosts);
+
+    // A certificate that the members would refuse is of no use.
     let (common_names, host_names) = peers.allowed_names();
     ensure!(
         common_names.is_empty() || common_names.split(',').any(|allowed| allowed == request.name),
@@ -120,11 +140,14 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
         "the members would refuse a certificate for the hosts in this machine's URLs, since --peer-cert-allowed-hostname \
          allows only {host_names}: advertise one of these"
     );
+
+    // The new member must accept the same certificates as this one.
     let mut rules = vec![("peer-cert-allowed-cn", common_names), ("peer-cert-allowed-hostname", host_names)];
     if let Some(clients) = &tls.clients {
         rules.push(("client-cert-auth", clients.names_users().to_string()));
         rules.push(("client-cert-allowed-hostname", clients.allowed_names().1));
     }
+
     Ok(Certificates {
         own: ByRole {
             peer: peers.sign(&keys.peer, Role::Peer, &request.name, &hosts)?,

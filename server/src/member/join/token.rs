@@ -20,19 +20,26 @@ pub struct Token {
 impl Token {
     /// Reads a token. The error does not repeat it.
     pub fn parse(text: &str) -> Result<Self> {
-        let read = || {
-            let mut parts = text.trim().strip_prefix(PREFIX)?.strip_prefix('.')?.split('.');
-            let secret = parts.next()?.to_owned();
-            let authorities = parts.map(|part| URL_SAFE_NO_PAD.decode(part).ok()?.try_into().ok());
-            Some(Self { secret, authorities: authorities.collect::<Option<_>>()? })
-        };
-        read().context("the token is malformed or incomplete: copy it from `mechictl member token`")
+        Self::decode(text).context("the token is malformed or incomplete: copy it from `mechictl member token`")
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let mut parts = text.trim().strip_prefix(PREFIX)?.strip_prefix('.')?.split('.');
+        let secret = parts.next()?.to_owned();
+
+        let mut authorities: Vec<CaHash> = Vec::new();
+        for part in parts {
+            let bytes = URL_SAFE_NO_PAD.decode(part).ok()?;
+            authorities.push(bytes.try_into().ok()?);
+        }
+        Some(Self { secret, authorities })
     }
 
     /// The text that the administrator gets.
     pub fn text(&self) -> String {
-        let hashes = self.authorities.iter().map(|hash| URL_SAFE_NO_PAD.encode(hash));
-        [PREFIX.to_owned(), self.secret.clone()].into_iter().chain(hashes).collect::<Vec<_>>().join(".")
+        let mut parts = vec![PREFIX.to_owned(), self.secret.clone()];
+        parts.extend(self.authorities.iter().map(|hash| URL_SAFE_NO_PAD.encode(hash)));
+        parts.join(".")
     }
 }
 

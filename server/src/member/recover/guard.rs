@@ -1,87 +1,140 @@
 //! Refuses a recovery unless it is known that the old cluster cannot go on.
+//!
+//! A recovery beside a cluster that still serves would split its clients between two histories. So the guard surveys
+//! the old members, and counts those that run and those that may run. The recovery goes ahead only if even both groups
+//! together are no quorum with this member. `--assume-lost` takes members out of the second group.
 
 use super::Stopped;
 use crate::config::Config;
 use crate::member::bootstrap::moved::{self, Addresses};
 use crate::member::bootstrap::notes::Note;
 use crate::member::bootstrap::{Bootstrap, advice};
-use crate::member::survey::{self, Census, Reply};
+use crate::member::peer_probe::{self, Census, Reply};
 use crate::tls::Tls;
 use anyhow::{Result, bail, ensure};
 use mechi_core::types::MemberId;
 
 impl Stopped {
-    /// Asks the other members.
+    /// Asks the other members, and makes sure that their cluster is lost.
     ///
-    /// - Errors: the cluster serves, would serve with this member, or was recovered already; or that is not known, and the
-    ///   message names the flag that overrides it.
+    /// # Errors
+    ///
+    /// The cluster serves, would serve with this member, or was recovered already. If that is not known, the message
+    /// names the flag that overrides the refusal.
     pub async fn check_lost(&self, config: &Config, bootstrap: &Bootstrap, tls: Option<&Tls>) -> Result<()> {
-        let (state, own) = (&self.opened.state, self.identity.member_id);
-        // After an interrupted recovery, the identity has the id of the new cluster already.
+        let state = &self.opened.state;
+        // The old id comes from the state: after an interrupted recovery, the identity has the new one already.
         let cluster = state.cluster_id;
-        let addresses = Addresses::new(config);
-        let others = bootstrap.peers(state).map(|member| (member, addresses.of(member)));
-        // Without its flags, this directory may be a copy of a member that runs at its listed address.
-        let listed = state.members.get(&own).map(|own| (own, survey::listed_urls(own)));
-        let has_moved = listed.as_ref().is_some_and(|(own, _)| !moved::former_urls(config, own).is_empty());
-        let mut replies = survey::survey(others.chain(listed), config, tls).await;
-        // A member that starts with the flag finds itself loading.
-        replies.retain(|reply| reply.id != own || reply.info().is_some() || has_moved && !reply.may_respond_soon());
 
+        let replies = self.survey_members(config, bootstrap, tls).await;
         bootstrap.refuse_twin(config, &replies)?;
-        for (reply, info) in replies.iter().filter_map(|reply| Some((reply, reply.info()?))) {
-            ensure!(
-                !info.succeeds(cluster),
-                "cluster {cluster:x} was recovered already: cluster {:x} at {} has replaced it, and only one of them may \
-                 accept writes. To join it, remove --force-new-cluster if it is set, {}",
-                info.cluster_id,
-                reply.url,
-                advice::add_again(config)
-            );
-        }
+        refuse_second_recovery(config, cluster, &replies)?;
+
         let mut census = Census::of(&replies, |reply| {
             reply.info().is_some_and(|info| info.may_be_of(cluster) && !state.was_founded_apart(info.founding))
         });
         census.unknown.retain(|_, reply| !reply.is_assumed_lost(config));
-        let running = survey::describe(census.running.values().copied());
-        let is_removed = state.left(MemberId(own)) || Note::Removed.is_in(&config.data_dir)?;
-        let is_quorum = |runs: &dyn Fn(u64) -> bool| {
-            // The only voter of a cluster leaves nothing behind that could serve, unless it is a copy.
-            let has_others = state.conf.all_voters().any(|voter| voter.0 != own) || runs(own);
-            has_others && state.conf.has_quorum(|voter| voter.0 == own && !is_removed || runs(voter.0))
-        };
-        if census.has_leader() || is_quorum(&|id| census.running.contains_key(&id)) {
-            match is_removed {
-                true => bail!(
-                    "this member was removed, and its cluster runs without it ({running}). To add this machine again, remove \
-                     --force-new-cluster if it is set, {}",
-                    advice::add_again(config)
-                ),
-                false => bail!(
-                    "with the members that run, this one is part of a majority, so nothing is lost ({running}): start it as \
-                     usual (remove --force-new-cluster if it is set). To begin a new cluster all the same, stop these members first"
-                ),
-            }
+
+        let is_removed = state.left(MemberId(self.identity.member_id)) || Note::Removed.is_in(&config.data_dir)?;
+        self.refuse_quorum(config, &census, is_removed)?;
+        if is_removed {
+            refuse_removed(config, &replies)?;
         }
-        if is_quorum(&|id| census.may_run(id)) {
-            let unknown = || census.unknown.values().copied();
-            bail!(
-                "cannot tell whether the old cluster still runs ({}). If it does, two clusters would accept writes. If the \
-                 members use TLS, repeat the command with this member's --peer-cert-file, --peer-key-file and \
-                 --peer-trusted-ca-file. If you have made sure that these members are stopped permanently, add {}",
-                survey::describe(unknown()),
-                survey::override_flag(config, unknown())
-            );
-        }
-        // The cluster has gone on without this member, perhaps at addresses that it does not know.
-        let mut unnamed: Vec<&Reply> = replies.iter().filter(|reply| !reply.is_assumed_lost(config)).collect();
-        unnamed.dedup_by_key(|reply| reply.id);
-        ensure!(
-            !is_removed || unnamed.is_empty(),
-            "this member was removed from its cluster, and lacks all later writes; it cannot tell where that cluster runs now. \
-             Recover a current member instead. If all of them are lost permanently, add {}",
-            survey::override_flag(config, unnamed)
-        );
         Ok(())
     }
+
+    /// Asks all members of the old cluster, also at this member's own listed URLs.
+    async fn survey_members(&self, config: &Config, bootstrap: &Bootstrap, tls: Option<&Tls>) -> Vec<Reply> {
+        let state = &self.opened.state;
+        let own_id = self.identity.member_id;
+        let listed = state.members.get(&own_id);
+
+        let addresses = Addresses::new(config);
+        let mut targets: Vec<_> = bootstrap.peers(state).map(|member| (member, addresses.of(member))).collect();
+        // This directory may be a copy of a member that runs at its listed address.
+        if let Some(listed) = listed {
+            targets.push((listed, peer_probe::listed_urls(listed)));
+        }
+        let mut replies = peer_probe::survey(targets, config, tls).await;
+
+        // A member that starts with `--force-new-cluster` finds itself loading at its own URLs. So a reply from there
+        // counts only if another process gave it, or if this member has moved and nothing is about to respond there.
+        let has_moved = listed.is_some_and(|listed| !moved::former_urls(config, listed).is_empty());
+        replies
+            .retain(|reply| reply.id != own_id || reply.info().is_some() || (has_moved && !reply.may_respond_soon()));
+        replies
+    }
+
+    /// Refuses if the old cluster has a quorum, or may have one.
+    fn refuse_quorum(&self, config: &Config, census: &Census<'_>, is_removed: bool) -> Result<()> {
+        if census.has_leader() || self.is_quorum(is_removed, |id| census.running.contains_key(&id)) {
+            let running = peer_probe::describe(census.running.values().copied());
+            if is_removed {
+                bail!(
+                    "this member was removed, and its cluster runs without it ({running}). To add this machine again, \
+                     remove --force-new-cluster if it is set, {}",
+                    advice::add_again(config)
+                );
+            }
+            bail!(
+                "with the members that run, this one is part of a majority, so nothing is lost ({running}): start it \
+                 as usual (remove --force-new-cluster if it is set). To begin a new cluster all the same, stop these \
+                 members first"
+            );
+        }
+
+        if self.is_quorum(is_removed, |id| census.may_run(id)) {
+            let unknown = || census.unknown.values().copied();
+            bail!(
+                "cannot tell whether the old cluster still runs ({}). If it does, two clusters would accept writes. If \
+                 the members use TLS, repeat the command with this member's --peer-cert-file, --peer-key-file and \
+                 --peer-trusted-ca-file. If you have made sure that these members are stopped permanently, add {}",
+                peer_probe::describe(unknown()),
+                peer_probe::override_flag(config, unknown())
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether the members for which `runs` holds are a quorum, together with this one unless it was removed.
+    fn is_quorum(&self, is_removed: bool, runs: impl Fn(u64) -> bool) -> bool {
+        let conf = &self.opened.state.conf;
+        let own_id = self.identity.member_id;
+
+        // The only voter of a cluster leaves nothing behind that could serve, unless its directory is a copy.
+        let has_others = conf.all_voters().any(|voter| voter.0 != own_id) || runs(own_id);
+        has_others && conf.has_quorum(|voter| (voter.0 == own_id && !is_removed) || runs(voter.0))
+    }
+}
+
+/// Refuses if a successor of `cluster` has replied.
+fn refuse_second_recovery(config: &Config, cluster: u64, replies: &[Reply]) -> Result<()> {
+    for reply in replies {
+        let Some(info) = reply.info() else { continue };
+        ensure!(
+            !info.succeeds(cluster),
+            "cluster {cluster:x} was recovered already: cluster {:x} at {} has replaced it, and only one of them may \
+             accept writes. To join it, remove --force-new-cluster if it is set, {}",
+            info.cluster_id,
+            reply.url,
+            advice::add_again(config)
+        );
+    }
+    Ok(())
+}
+
+/// Refuses to recover a removed member unless `--assume-lost` names all others.
+///
+/// The cluster has gone on without this member, perhaps at addresses that it does not know.
+fn refuse_removed(config: &Config, replies: &[Reply]) -> Result<()> {
+    let mut unnamed: Vec<&Reply> = replies.iter().filter(|reply| !reply.is_assumed_lost(config)).collect();
+    unnamed.dedup_by_key(|reply| reply.id);
+
+    ensure!(
+        unnamed.is_empty(),
+        "this member was removed from its cluster, and lacks all later writes; it cannot tell where that cluster runs \
+         now. Recover a current member instead. If all of them are lost permanently, add {}",
+        peer_probe::override_flag(config, unnamed)
+    );
+    Ok(())
 }

@@ -34,29 +34,36 @@ pub struct Donation {
 impl MemberHandle {
     /// Responds to a damaged member.
     ///
-    /// - Errors: it is no member, a process of it runs, or the barrier is not committed.
+    /// The first request gets a barrier. The member repeats its request with that barrier until a snapshot covers it.
+    ///
+    /// # Errors
+    ///
+    /// The caller is no member, another process of it runs, or the barrier cannot be committed.
     pub async fn donate(&self, Request { cluster_id, member_id, barrier }: Request) -> Result<Donation> {
         let is_listed = self.members().iter().any(|member| member.id == member_id);
-        let is_other = cluster_id == self.0.cluster_id && member_id != self.0.member_id && is_listed;
-        ensure!(is_other, "cluster {:x} has no other member {member_id:x}", self.0.cluster_id);
-        let runs = self.0.peers.active_since(MemberId(member_id)).is_some();
-        ensure!(!runs, "another process of member {member_id:x} is connected");
+        let is_other_member = cluster_id == self.0.cluster_id && member_id != self.0.member_id && is_listed;
+        ensure!(is_other_member, "cluster {:x} has no other member {member_id:x}", self.0.cluster_id);
+
+        // A process of that member must not acknowledge the barrier.
+        let is_running = self.0.peers.active_since(MemberId(member_id)).is_some();
+        ensure!(!is_running, "another process of member {member_id:x} is connected");
+
         let barrier = match barrier {
             Some(barrier) => barrier,
-            None => {
-                // Only the first such command of a cluster has an effect, and every version knows it.
-                self.driver().propose(&Caller::Member, Command::ClusterInit(ClusterInit::default())).await?;
-                let barrier = self.reads().state.read().applied_index;
-                self.0.keeper.want_snapshot();
-                tracing::warn!(
-                    member = format!("{member_id:x}"),
-                    barrier,
-                    "a damaged member repairs itself from this one"
-                );
-                barrier
-            }
+            None => self.commit_barrier(member_id).await?,
         };
         let snapshot = self.0.peers.donate(barrier).await.map_err(|why| anyhow!(why))?;
         Ok(Donation { barrier, snapshot })
+    }
+
+    /// Commits an entry without effect, and asks for a snapshot that covers it. Returns its index or a later one.
+    async fn commit_barrier(&self, member_id: u64) -> Result<Index> {
+        // Only the first such command of a cluster has an effect, and every version knows it.
+        self.driver().propose(&Caller::Member, Command::ClusterInit(ClusterInit::default())).await?;
+        let barrier = self.reads().state.read().applied_index;
+
+        self.0.keeper.want_snapshot();
+        tracing::warn!(member = format!("{member_id:x}"), barrier, "a damaged member repairs itself from this one");
+        Ok(barrier)
     }
 }

@@ -7,17 +7,17 @@ pub mod donor;
 
 use super::bootstrap::Bootstrap;
 use super::bootstrap::notes::Note;
-use super::cluster::ClusterInfo;
-use super::survey::{self, Reply};
-use super::{ask, settings};
+use super::peer_info::ClusterInfo;
+use super::peer_probe::{self, Reply};
+use super::{peer_client, settings};
 use crate::config::Config;
 use crate::limits::{CALLERS_WAIT, REPAIR_ATTEMPTS_MAX, REPAIR_MAJORITY_WAIT_MAX, REPAIR_SNAPSHOT_WAIT_MAX};
 use crate::peer::hello::Expecting;
 use crate::peer::{Peers, PeersConfig, Timeouts, Transport, peers};
 use crate::storage::disk::RealDisk;
+use crate::storage::recovery::free_space::{Freed, free_ballast, free_evidence};
 use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::replace::{self, DAMAGED_DIR, FETCHED_DIR, Remains};
-use crate::storage::recovery::space::{Freed, free_ballast, free_evidence};
 use crate::storage::recovery::{self, folder};
 use crate::storage::space;
 use crate::telemetry::metrics::Metrics;
@@ -100,8 +100,8 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         let (began, patience) = (Instant::now(), REPAIR_MAJORITY_WAIT_MAX + self.config.election_timeout * 2);
         loop {
             let peers = self.peers(remains, cluster_id);
-            let places = peers.iter().map(|member| (member, survey::listed_urls(member)));
-            let replies = survey::survey(places, self.config, self.tls.as_deref()).await;
+            let places = peers.iter().map(|member| (member, peer_probe::listed_urls(member)));
+            let replies = peer_probe::survey(places, self.config, self.tls.as_deref()).await;
             let mut said = Vec::new();
             for reply in replies {
                 match reply.info().filter(|info| info.has_leader).cloned() {
@@ -169,7 +169,7 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         let stream = Transport::brief(self.config, self.tls.as_deref()).dial(&donor.url, b"http/1.1").await?;
         let (body, patience) =
             (serde_json::to_string(&request)?, REPAIR_MAJORITY_WAIT_MAX + self.config.election_timeout);
-        match timeout(patience, ask::exchange(stream, donor::PATH, &body)).await.context("no response")?? {
+        match timeout(patience, peer_client::exchange(stream, donor::PATH, &body)).await.context("no response")?? {
             (200, body) => Ok(serde_json::from_slice(&body)?),
             (404, _) => bail!("its version repairs no other member"),
             (_, body) => bail!("{}", String::from_utf8_lossy(&body).trim().escape_debug()),
@@ -219,7 +219,7 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         let (total, _) = space::disk_bytes(disk.root()).context("query the disk's size")?;
         // The damaged files themselves stay until the snapshot is complete.
         let own = disk.clone();
-        let free_spare = move || {
+        let free_spare = move |_| {
             free_evidence(&own).is_ok_and(|bytes| bytes > 0) || matches!(free_ballast(&own), Ok(Freed::Ballast(_)))
         };
         Ok(PeersConfig {

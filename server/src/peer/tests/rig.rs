@@ -1,26 +1,26 @@
 //! Members for the tests of connections, and a link that can be cut.
 
 use super::super::{LocalMember, Outgoing, Peers, PeersConfig};
-use crate::api::listen::{Handlers, Limits, Listener, serve};
+use crate::api::connection::{Handlers, Limits, Listener, serve};
 use crate::config::urls::Url;
 use crate::config::{Keepalive, SocketOptions};
 use crate::storage::disk::RealDisk;
-use crate::storage::pins::Pins;
+use crate::storage::pinned_files::Pins;
 use crate::telemetry::metrics::names::Network;
 use axum::Router;
 use bytes::Bytes;
 use mechi_core::apply::state::State;
 use mechi_core::disk;
-use mechi_core::disk::images::Numbers;
+use mechi_core::disk::crash_images::Numbers;
 use mechi_core::input::Input;
 use mechi_core::lease::Remaining;
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Error;
-use mechi_core::record::Record;
 use mechi_core::snapshot::chunk;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::entry::Entry;
 use mechi_core::store::tally::Tally;
+use mechi_core::types::record::Record;
 use mechi_core::types::{Index, LeaseId, MemberId, Revision, Term};
 use mechi_proto::mechipb::StateMeta;
 use mechi_proto::mvccpb::KeyValue;
@@ -168,7 +168,7 @@ impl Place {
             message_bytes_max: 8 << 20,
             snapshot_silence: DEADLINE,
             reserve_bytes: 0,
-            free_spare: Arc::new(|| false),
+            free_spare: Arc::new(|_| false),
             metrics: Network::new(&prometheus::Registry::new()),
         }
     }

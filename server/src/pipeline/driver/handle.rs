@@ -1,7 +1,10 @@
-//! The driver's handle: requests and questions wait for their answers; inputs are only queued.
+//! The handle through which other tasks and threads reach the driver.
+//!
+//! There are three ways. A *command* goes through the log, and its caller waits for the outcome. A *question* is
+//! answered by the core without a log entry, and its caller waits too. Any other input is only queued.
 
 use crate::failpoint::failpoint;
-use crate::pipeline::fast::FastPath;
+use crate::pipeline::fast_path::FastPath;
 use crate::pipeline::pending::Pending;
 use crate::pipeline::replies::AnswerSender;
 use crate::pipeline::stage::{Kinds, Refused, Stage};
@@ -19,19 +22,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 
-/// How much longer than the member itself a client waits: the member knows more about the outcome.
-const PATIENCE: Duration = Duration::from_millis(200);
+/// How much longer a client waits than the core does. The core's timeout should come first, because the core knows more
+/// about the outcome.
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 /// Small commands, which the driver defers while a leader gathers them for its next entry.
-pub(super) const COMMANDS: Kinds = Kinds::kind(0);
+pub(super) const COMMANDS: Kinds = Kinds::single(0);
 
-/// Reads, which the driver defers while a round of others is under way.
-pub(super) const READS: Kinds = Kinds::kind(1);
+/// Reads, which the driver defers while a round of earlier reads is under way.
+pub(super) const READS: Kinds = Kinds::single(1);
 
-/// Commands of this many bytes or more are never deferred: one may fill an entry alone.
-const LARGE_BYTES: usize = 16 << 10;
+/// Commands of this many bytes or more are never deferred, because one may fill an entry alone.
+const LARGE_COMMAND_BYTES: usize = 16 << 10;
 
-pub(in crate::pipeline) enum Event {
+/// A message in the driver's queue.
+pub(super) enum Event {
     Input(Input),
     /// An input whose answer goes to a client.
     Question {
@@ -42,13 +47,14 @@ pub(in crate::pipeline) enum Event {
     Stop,
 }
 
-/// A handle to the driver; cheap to clone.
+/// A handle to the driver. It is cheap to clone.
 #[derive(Clone)]
 pub struct DriverHandle {
     events: Stage<Event>,
-    fast: Arc<FastPath>,
+    fast_path: Arc<FastPath>,
     pending: Pending,
-    tokens: Arc<AtomicU64>,
+    /// The token of the newest question.
+    last_token: Arc<AtomicU64>,
     role: watch::Receiver<Role>,
     leader_lost: watch::Receiver<Option<Instant>>,
     has_had_leader: Arc<AtomicBool>,
@@ -56,17 +62,17 @@ pub struct DriverHandle {
     gauges: Arc<Gauges>,
 }
 
-/// The member's numbers after its last settle.
+/// Numbers of the core, as of the driver's last turn.
 #[derive(Default)]
 pub(super) struct Gauges {
     pub(super) leases_expired: AtomicU64,
     pub(super) log_bytes: AtomicUsize,
 }
 
-/// The driver's end.
+/// The driver's end of its queue, through which it also publishes its role.
 pub struct DriverQueue {
     pub(super) events: Stage<Event>,
-    pub(super) fast: Arc<FastPath>,
+    pub(super) fast_path: Arc<FastPath>,
     pub(super) gauges: Arc<Gauges>,
     role: watch::Sender<Role>,
     leader_lost: watch::Sender<Option<Instant>>,
@@ -75,21 +81,26 @@ pub struct DriverQueue {
 
 /// Makes the driver's queue. Clients wait for `request_timeout` at most (etcd: 5 s and two election timeouts).
 pub fn queue(pending: Pending, request_timeout: Duration) -> (DriverHandle, DriverQueue) {
-    let (events, fast) = (Stage::new("driver"), Arc::<FastPath>::default());
-    let (role_sender, role) = watch::channel(Role::default());
-    let (lost_sender, leader_lost) = watch::channel(Some(Instant::now()));
-    let gauges = Arc::<Gauges>::default();
-    let has_had_leader = Arc::<AtomicBool>::default();
     let queue = DriverQueue {
-        events: events.clone(),
-        fast: fast.clone(),
-        gauges: gauges.clone(),
-        role: role_sender,
-        leader_lost: lost_sender,
-        has_had_leader: has_had_leader.clone(),
+        events: Stage::new("driver"),
+        fast_path: Arc::default(),
+        gauges: Arc::default(),
+        role: watch::Sender::new(Role::default()),
+        leader_lost: watch::Sender::new(Some(Instant::now())),
+        has_had_leader: Arc::default(),
     };
-    let tokens = Arc::default();
-    (DriverHandle { events, fast, pending, tokens, role, leader_lost, has_had_leader, request_timeout, gauges }, queue)
+    let handle = DriverHandle {
+        events: queue.events.clone(),
+        fast_path: queue.fast_path.clone(),
+        pending,
+        last_token: Arc::default(),
+        role: queue.role.subscribe(),
+        leader_lost: queue.leader_lost.subscribe(),
+        has_had_leader: queue.has_had_leader.clone(),
+        request_timeout,
+        gauges: queue.gauges.clone(),
+    };
+    (handle, queue)
 }
 
 impl DriverQueue {
@@ -99,37 +110,44 @@ impl DriverQueue {
         self.role.borrow().kind == mechi_core::effect::RoleKind::Leader
     }
 
-    /// Shows the member's new role to the handles.
+    /// Publishes the member's new role to the handles.
     pub(super) fn set_role(&self, role: Role) {
-        // Without a leader the role may change again, as when this member becomes a candidate; the leader was lost
-        // once.
-        self.leader_lost.send_if_modified(|lost| {
-            let is_changed = lost.is_some() == role.leader.is_some();
-            if is_changed {
-                *lost = role.leader.is_none().then(Instant::now);
+        let has_leader = role.leader.is_some();
+
+        // The role may change several times without a leader, as from follower to candidate. The time of the first
+        // change stays.
+        self.leader_lost.send_if_modified(|lost_at| {
+            let had_leader = lost_at.is_none();
+            if has_leader == had_leader {
+                return false;
             }
-            is_changed
+            *lost_at = if has_leader { None } else { Some(Instant::now()) };
+            true
         });
-        self.has_had_leader.fetch_or(role.leader.is_some(), Relaxed);
+
+        self.has_had_leader.fetch_or(has_leader, Relaxed);
         self.role.send_replace(role);
     }
 }
 
 impl DriverHandle {
-    /// Puts a command through the log; answers once it is durable and applied.
+    /// Puts a command through the log, and returns once it is durable and applied.
     ///
-    /// - Errors: `TooManyRequests`, `NoLeader`, `Stopped`: nothing changed. `Timeout` and `LeaderChanged` may leave
-    ///   the outcome unknown. Everything else is the outcome.
+    /// # Errors
+    ///
+    /// After `TooManyRequests` and `NoLeader`, nothing has changed. After `Timeout`, `LeaderChanged` and `Stopped`, the
+    /// outcome may be unknown. Any other error is the outcome of the command.
     pub async fn propose(&self, caller: &Caller, request: Request) -> Result<Response, Error> {
         let place = self.pending.register()?;
         let mut command = Command { id: place.id(), request: Some(request), ..Command::default() };
         caller.sign(&mut command);
-        let kind = if command.encoded_len() < LARGE_BYTES { COMMANDS } else { Kinds::NONE };
+
+        let kind = if command.encoded_len() < LARGE_COMMAND_BYTES { COMMANDS } else { Kinds::NONE };
         self.send(Event::Input(Input::Propose(command)), kind)?;
-        self.within(place.outcome()).await
+        self.with_timeout(place.outcome()).await
     }
 
-    /// Waits for a read point that covers every write acknowledged before the call, and until it is applied.
+    /// Returns a read index, which covers every write that was acknowledged before the call, once it is applied.
     pub async fn read(&self) -> Result<Index, Error> {
         match self.ask(Input::Read, READS).await? {
             Answer::ReadAt(index) => {
@@ -140,9 +158,11 @@ impl DriverHandle {
         }
     }
 
-    /// Renews a lease; returns its time to live in seconds, 0 if there is no such lease.
+    /// Renews a lease. Returns its time to live in seconds, or 0 if there is no such lease.
     ///
-    /// - Errors: `NotLeader` if this member does not lead.
+    /// # Errors
+    ///
+    /// `NotLeader` if this member does not lead.
     pub async fn keep_alive(&self, id: LeaseId) -> Result<i64, Error> {
         match self.ask(|token| Input::KeepAlive { token, id }, Kinds::NONE).await? {
             Answer::Renewed(ttl) => Ok(ttl),
@@ -152,7 +172,9 @@ impl DriverHandle {
 
     /// Returns how long a lease has left, `None` if there is no such lease.
     ///
-    /// - Errors: `NotLeader` if this member does not lead.
+    /// # Errors
+    ///
+    /// `NotLeader` if this member does not lead.
     pub async fn time_to_live(&self, id: LeaseId) -> Result<Option<Remaining>, Error> {
         match self.ask(|token| Input::TimeToLive { token, id }, Kinds::NONE).await? {
             Answer::Remaining(remaining) => Ok(remaining),
@@ -162,7 +184,9 @@ impl DriverHandle {
 
     /// Returns how far a member's log reaches.
     ///
-    /// - Errors: `NotLeader` if this member does not lead.
+    /// # Errors
+    ///
+    /// `NotLeader` if this member does not lead.
     pub async fn reached(&self, member: MemberId) -> Result<Reached, Error> {
         match self.ask(|token| Input::Reached { token, member }, Kinds::NONE).await? {
             Answer::Reached(reached) => Ok(reached),
@@ -178,10 +202,10 @@ impl DriverHandle {
         }
     }
 
-    /// Hands an input in.
+    /// Queues an input, without waiting.
     ///
-    /// While the queue is full, messages of other members and news of their connections are dropped: raft and the
-    /// authors of batches send again. All other inputs are few, and always taken.
+    /// While the queue is full, inputs from other members and about their connections are dropped. That is safe,
+    /// because raft resends its messages, and a follower resends its batches. Other inputs are few, and always queued.
     pub fn feed(&self, input: Input) {
         let may_drop = matches!(
             input,
@@ -192,10 +216,11 @@ impl DriverHandle {
                 | Input::Unreachable(_)
                 | Input::Reset(_)
         );
-        let _ = self.offer(Event::Input(input), Kinds::NONE, if may_drop { DRIVER_EVENTS_MAX } else { usize::MAX });
+        let bound = if may_drop { DRIVER_EVENTS_MAX } else { usize::MAX };
+        let _ = self.offer(Event::Input(input), Kinds::NONE, bound);
     }
 
-    /// Asks for another leader; member 0 lets the member choose. [`DriverHandle::role`] shows whether it happens.
+    /// Asks to transfer leadership. With id 0, the core chooses the successor. [`DriverHandle::role`] shows the result.
     pub fn transfer(&self, to: MemberId) {
         self.feed(Input::Transfer(to));
     }
@@ -220,7 +245,7 @@ impl DriverHandle {
         self.has_had_leader.load(Relaxed)
     }
 
-    /// For waiting until leadership changes.
+    /// A channel that reports each change of [`DriverHandle::role`].
     pub fn role_changes(&self) -> watch::Receiver<Role> {
         self.role.clone()
     }
@@ -236,6 +261,7 @@ impl DriverHandle {
         self.events.send(Event::Stop);
     }
 
+    /// Queues a client's event, unless the queue is full or closed.
     fn send(&self, event: Event, kind: Kinds) -> Result<(), Error> {
         self.offer(event, kind, DRIVER_EVENTS_MAX).map_err(|refused| match refused {
             Refused::Full => Error::TooManyRequests,
@@ -244,21 +270,24 @@ impl DriverHandle {
     }
 
     fn offer(&self, event: Event, kind: Kinds, bound: usize) -> Result<(), Refused> {
-        if self.events.offer(event, kind, bound)? {
-            self.fast.schedule(&self.events);
+        let needs_turn = self.events.offer(event, kind, bound)?;
+        if needs_turn {
+            self.fast_path.schedule(&self.events);
         }
         Ok(())
     }
 
+    /// Asks the core a question, which `input` builds from a new token, and waits for the answer.
     async fn ask(&self, input: impl FnOnce(Token) -> Input, kind: Kinds) -> Result<Answer, Error> {
         let (client, answer) = oneshot::channel();
-        let token = Token(self.tokens.fetch_add(1, Relaxed) + 1);
+        let token = Token(self.last_token.fetch_add(1, Relaxed) + 1);
         self.send(Event::Question { token, input: input(token), client }, kind)?;
+
         // A driver that ends drops the questions that it has not answered.
-        self.within(async { answer.await.unwrap_or(Err(Error::Stopped)) }).await
+        self.with_timeout(async { answer.await.unwrap_or(Err(Error::Stopped)) }).await
     }
 
-    async fn within<T>(&self, answer: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        tokio::time::timeout(self.request_timeout + PATIENCE, answer).await.unwrap_or(Err(Error::Timeout))
+    async fn with_timeout<T>(&self, answer: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        tokio::time::timeout(self.request_timeout + TIMEOUT_MARGIN, answer).await.unwrap_or(Err(Error::Timeout))
     }
 }

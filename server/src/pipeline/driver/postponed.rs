@@ -1,44 +1,46 @@
-//! Writes to the log that no client waits for: a new commit index, and the mark of how far the log is durable.
+//! Postpones the WAL writes that no client waits for: a new commit index, and the mark of how far the WAL is durable.
 //!
-//! The next synced write records both anyway. So they are written only once writes pause.
+//! The next synced write records both anyway. So they get a write of their own only once synced writes pause.
 
 use crate::limits::WAL_MARK_DELAY;
 use crate::pipeline::stage::Stage;
-use crate::pipeline::wal_thread::Request;
+use crate::pipeline::wal_handle::Request;
 use std::time::Instant;
 
 #[derive(Default)]
 pub(super) struct Postponed {
+    /// The write of the newest commit index.
     commit: Option<Request>,
-    /// The time of the last synced write, until it has its mark.
-    unmarked: Option<Instant>,
+    /// When the last synced write was sent; `None` once a mark has followed it.
+    last_synced_write: Option<Instant>,
 }
 
 impl Postponed {
-    /// Takes a write that holds only a commit index; it replaces the one before.
+    /// Postpones a write that holds only a commit index. It replaces an earlier one.
     pub(super) fn hold_commit(&mut self, write: Request) {
         self.commit = Some(write);
     }
 
-    /// A synced write with the newest commit index has gone to the log.
-    pub(super) fn synced(&mut self) {
-        *self = Self { commit: None, unmarked: Some(Instant::now()) };
+    /// Notes that a synced write goes to the WAL. That write includes the newest commit index.
+    pub(super) fn note_synced_write(&mut self) {
+        self.commit = None;
+        self.last_synced_write = Some(Instant::now());
     }
 
-    /// Flushes if no synced write has gone to the log for [`WAL_MARK_DELAY`].
-    pub(super) fn tick(&mut self, log: &Stage<Request>) {
-        if self.unmarked.is_none_or(|at| at.elapsed() >= WAL_MARK_DELAY) {
-            self.flush(log);
+    /// Flushes if there has been no synced write for [`WAL_MARK_DELAY`].
+    pub(super) fn tick(&mut self, wal: &Stage<Request>) {
+        if self.last_synced_write.is_none_or(|sent| sent.elapsed() >= WAL_MARK_DELAY) {
+            self.flush(wal);
         }
     }
 
-    pub(super) fn flush(&mut self, log: &Stage<Request>) {
-        let Self { commit, unmarked } = std::mem::take(self);
-        if let Some(commit) = commit {
-            log.send(commit);
+    /// Sends the postponed writes to the WAL.
+    pub(super) fn flush(&mut self, wal: &Stage<Request>) {
+        if let Some(commit) = self.commit.take() {
+            wal.send(commit);
         }
-        if unmarked.is_some() {
-            log.send(Request::Mark);
+        if self.last_synced_write.take().is_some() {
+            wal.send(Request::Mark);
         }
     }
 }

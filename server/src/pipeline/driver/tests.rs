@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::pipeline::stage::Each;
-use crate::pipeline::wal_thread::{Request as WalRequest, wal_queue};
+use crate::pipeline::wal_stage::{Request as WalRequest, wal_queue};
 use mechi_core::auth::Caller;
-use mechi_core::conf::Configuration;
 use mechi_core::effect::RoleKind;
 use mechi_core::lease::LeaseEvent;
 use mechi_core::member::MemberConfig;
+use mechi_core::membership::Configuration;
 use mechi_core::outcome::{Error, Response};
 use mechi_core::raft::ReplicaConfig;
 use mechi_core::types::LeaseId;

@@ -1,24 +1,25 @@
 //! Restores the state from the database's checkpoint, or rebuilds the database from the newest snapshot.
 
 use super::folder::{self, STORE_DIR};
-use super::{SNAP_DIR, space};
-use crate::limits::STORE_SPARE_BYTES;
+use super::{SNAP_DIR, free_space};
 use crate::storage::disk::RealDisk;
-use crate::storage::space::disk_bytes;
+use crate::storage::space::size_of;
 use crate::storage::store::SledStore;
-use anyhow::{Context, Result};
+use anyhow::Result;
 use mechi_core::apply::state::State;
-use mechi_core::entry::Entry;
+use mechi_core::limits::STORE_SPARE_BYTES;
 use mechi_core::outcome::Fatal;
-use mechi_core::recovery::Base;
+use mechi_core::recovery::replay::Base;
+use mechi_core::recovery::restore;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::Store;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::store::generation::Generation;
-use mechi_core::store::usable::{self, Unusable};
+use mechi_core::store::usable_checkpoint::{self, Unusable};
+use mechi_core::types::entry::Entry;
 use mechi_core::wal::Recovered;
-use mechi_core::{command, restore, snapshot};
+use mechi_core::{command, snapshot};
 use mechi_proto::mechipb::{Command, StateMeta, command::Request};
 use std::path::Path;
 
@@ -59,7 +60,7 @@ pub(super) fn restore(disk: &RealDisk, base: &mut Base<RealDisk>, cluster_id: u6
             if is_foreign(disk, &checkpoint.meta, cluster_id, &base.recovered).map_err(damaged)? {
                 return Err(Unusable::Damaged("it belongs to another cluster".into()));
             }
-            usable::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
+            usable_checkpoint::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
             restore::restore(&store, checkpoint, Sizes::default()).map_err(damaged)
         }
         None if !others.is_empty() => Err(Unusable::OtherFormat),
@@ -111,18 +112,16 @@ pub(super) fn is_foreign(disk: &RealDisk, meta: &StateMeta, cluster_id: u64, wal
 
 /// Deletes what was set aside, and then the ballast, while the disk may lack room for `bytes` of records.
 fn make_room(disk: &RealDisk, bytes: u64) -> Result<()> {
-    let is_short = || -> Result<bool> {
-        let (_, free) = disk_bytes(disk.root()).context("query the disk's free space")?;
-        Ok(free < bytes.saturating_add(STORE_SPARE_BYTES).saturating_mul(2))
-    };
-    if is_short()? {
+    let needed = bytes.saturating_add(STORE_SPARE_BYTES).saturating_mul(2);
+    let is_short = || size_of(disk.root()).is_some_and(|size| size.free < needed);
+    if is_short() {
         folder::remove_aside(&disk.resolve("member"));
     }
-    if is_short()? {
-        space::free_evidence(disk)?;
+    if is_short() {
+        free_space::free_evidence(disk)?;
     }
-    if is_short()? {
-        space::free_ballast(disk)?;
+    if is_short() {
+        free_space::free_ballast(disk)?;
     }
     Ok(())
 }

@@ -5,35 +5,32 @@
 //! start first *rehearses*: it restores the checkpoint without sled, replays the WAL, and compares the result with the
 //! [`Evidence`]. Usually that state is then the member's, and nothing is done twice.
 //!
-//! What a rehearsal has to write, since it exceeds memory or rebuilds the database, goes to a scratch folder and is
-//! discarded.
+//! What a rehearsal has to write, since it exceeds memory or rebuilds the database, goes to an [`Overlay`] and is
+//! discarded. If that has no room, the start cannot tell whether the WAL is complete, and refuses.
 
 use super::database::{self, Restored};
 use super::folder::{self, STORE_DIR};
 use super::identity::Identity;
+use super::overlay::Overlay;
 use super::salvage::{self, DatabaseFiles, SCRATCH_DIR};
 use super::{SNAP_DIR, Settings, WAL_DIR, refusal};
-use crate::limits::REHEARSAL_SPARE_BYTES;
 use crate::storage::disk::RealDisk;
-use crate::storage::space::disk_bytes;
 use crate::storage::store::SledStore;
 use anyhow::Result;
 use mechi_core::apply::state::State;
-use mechi_core::disk::{self, join};
+use mechi_core::disk;
 use mechi_core::outcome::Fatal;
-use mechi_core::recovery::{FoundBase, Tail};
-use mechi_core::restore;
-use mechi_core::salvage::{Evidence, Reading};
+use mechi_core::recovery::replay::{FoundBase, Tail};
+use mechi_core::recovery::restore;
+use mechi_core::recovery::salvage::{Evidence, Reading};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::catalog::{Catalog, Sizes};
 use mechi_core::store::checkpoint::Checkpoint;
-use mechi_core::store::entry::Entry;
 use mechi_core::store::generation::Generation;
-use mechi_core::store::{Store, usable};
-use mechi_core::types::{Index, MemberId, Revision};
+use mechi_core::store::usable_checkpoint;
+use mechi_core::types::{Index, MemberId};
 use mechi_core::wal::Recovered;
-use std::cell::Cell;
-use std::ops::{Range, RangeInclusive};
+use std::io::{self, ErrorKind};
 
 /// A data directory that may be opened.
 pub(super) struct Examined {
@@ -107,7 +104,7 @@ impl Examination<'_> {
         let revision = self.evidence.check_wal(self.disk, &base.recovered)?;
         if revision > base.snapshot.as_ref().map_or(1, |manifest| manifest.meta.revision) {
             let wal = base.recovered.take_entries();
-            let overlay = Overlay::new(self.disk, None, Vec::new());
+            let overlay = Overlay::new(self.disk, None, Vec::new(), self.settings.memory_bytes);
             self.rehearse(&overlay, self.rebuild(&overlay, base.snapshot.as_ref()), wal)?;
             drop(base);
             base = self.find_base(0)?;
@@ -128,7 +125,8 @@ impl Examination<'_> {
         self.evidence.check_wal(self.disk, &base.recovered)?;
         let is_usable = match &checkpoint {
             Some(Checkpoint { meta, .. }) => {
-                usable::check(meta, &base.recovered, base.snapshot.as_ref().map_or(0, Manifest::index)).is_ok()
+                usable_checkpoint::check(meta, &base.recovered, base.snapshot.as_ref().map_or(0, Manifest::index))
+                    .is_ok()
                     && !database::is_foreign(self.disk, meta, self.identity.cluster_id, &base.recovered)?
             }
             None => database::is_young(base.snapshot.as_ref(), &base.recovered),
@@ -138,7 +136,7 @@ impl Examination<'_> {
         }
 
         let sealed = checkpoint.iter().flat_map(|checkpoint| &checkpoint.generations).map(Generation::id).collect();
-        let overlay = Overlay::new(self.disk, Some(&store), sealed);
+        let overlay = Overlay::new(self.disk, Some(&store), sealed, self.settings.memory_bytes);
         let restored = match checkpoint {
             Some(checkpoint) => restore::restore(&overlay, checkpoint, Sizes::default()),
             None => self.rebuild(&overlay, None),
@@ -186,96 +184,19 @@ impl Examination<'_> {
 
         match replayed {
             Ok((state, catalog, tail)) => {
-                let is_ready = !overlay.has_written.get() && state.applied_index == tail.hard_state.commit;
+                let is_ready = !overlay.has_written() && state.applied_index == tail.hard_state.commit;
                 Ok(if is_ready { Rehearsed::Ready(Box::new((state, catalog, tail))) } else { Rehearsed::Passed })
             }
-            // Only the generations that the start deletes can make room, and a member must start after every crash.
-            Err(_) if overlay.lacks_room.get() => {
-                tracing::warn!("the disk is too full to compare the WAL with the newest records of the database");
-                Ok(Rehearsed::Passed)
+            Err(Fatal::EngineLost(why)) if overlay.lacks_room() => {
+                let error = io::Error::new(ErrorKind::StorageFull, why);
+                Err(Refused::Other(disk::fatal("compare the WAL with the database")(error)))
             }
-            Err(Fatal::EngineLost(_)) if overlay.database.is_some() => Ok(Rehearsed::Unusable),
+            Err(Fatal::EngineLost(_)) if overlay.has_database() => Ok(Rehearsed::Unusable),
             Err(Fatal::EngineLost(why)) => {
-                Err(Refused::Other(disk::fatal("rehearse the start")(std::io::Error::other(why))))
+                Err(Refused::Other(disk::fatal("rehearse the start")(io::Error::other(why))))
             }
             Err(error @ Fatal::Corrupt { .. }) => Err(Refused::Replay(error)),
             Err(error) => Err(Refused::Other(error)),
         }
-    }
-}
-
-/// A store that reads the sealed generations of the member's database, and writes to the scratch folder.
-struct Overlay<'a> {
-    disk: &'a RealDisk,
-    database: Option<&'a SledStore>,
-    sealed: Vec<u64>,
-    scratch: SledStore,
-    has_written: Cell<bool>,
-    /// Whether a write was refused, since sled does not survive a full disk.
-    lacks_room: Cell<bool>,
-}
-
-impl<'a> Overlay<'a> {
-    fn new(disk: &'a RealDisk, database: Option<&'a SledStore>, sealed: Vec<u64>) -> Self {
-        let scratch = SledStore::new(disk.clone().with_syncs(false), &join(SCRATCH_DIR, "store"), SNAP_DIR);
-        Self { disk, database, sealed, scratch, has_written: Cell::new(false), lacks_room: Cell::new(false) }
-    }
-
-    /// The store that has this generation.
-    fn store_of(&self, id: u64) -> &SledStore {
-        self.database.filter(|_| self.sealed.contains(&id)).unwrap_or(&self.scratch)
-    }
-
-    /// Prepares a write of so many `bytes` to the scratch folder.
-    fn make_room(&self, bytes: usize) -> Result<(), Fatal> {
-        let (_, free) = disk_bytes(self.disk.root()).map_err(disk::fatal("query the disk's free space"))?;
-        if free < REHEARSAL_SPARE_BYTES + 2 * bytes as u64 {
-            self.lacks_room.set(true);
-            return Err(Fatal::EngineLost("the disk is full".into()));
-        }
-        if !self.has_written.replace(true) {
-            disk::ensure_dir(self.disk, SCRATCH_DIR).map_err(disk::fatal(format!("create {SCRATCH_DIR}")))?;
-        }
-        Ok(())
-    }
-}
-
-impl Store for Overlay<'_> {
-    fn append(&self, id: u64, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal> {
-        self.make_room(blocks.iter().map(Vec::len).sum())?;
-        self.scratch.append(id, first, blocks)
-    }
-
-    fn read(&self, id: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
-        self.store_of(id).read(id, blocks)
-    }
-
-    fn seal(&self, id: u64) -> Result<(), Fatal> {
-        self.scratch.seal(id)
-    }
-
-    fn retain(&self, kept: &[u64]) -> Result<(), Fatal> {
-        self.scratch.retain(kept)
-    }
-
-    fn checkpoint(&self) -> Result<Option<Vec<u8>>, Fatal> {
-        self.scratch.checkpoint()
-    }
-
-    fn set_checkpoint(&self, bytes: &[u8]) -> Result<(), Fatal> {
-        self.make_room(bytes.len())?;
-        self.scratch.set_checkpoint(bytes)
-    }
-
-    fn salvage(&self, id: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
-        self.store_of(id).salvage(id, revisions)
-    }
-}
-
-impl Drop for Overlay<'_> {
-    fn drop(&mut self) {
-        // Its files are removed anyway.
-        let _ = self.scratch.close();
-        salvage::remove_scratch(self.disk);
     }
 }

@@ -1,11 +1,11 @@
 //! The data directory and the store's folders in it: creating, protecting and renaming them.
 
-use super::{WAL_DIR, identity, pair};
+use super::{WAL_DIR, identity, wal_pair};
 use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail, ensure};
 use mechi_core::disk::Disk;
-use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_etcd::{directory, wal};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
@@ -102,7 +102,8 @@ pub fn refuse_foreign(disk: &RealDisk) -> Result<()> {
 
 /// Whether a member of this program has its data in a directory, whatever else is there.
 pub fn is_own(disk: &RealDisk) -> Result<bool> {
-    Ok(is_there(&disk.resolve(identity::PATH))? || is_there(&disk.resolve(WAL_DIR))? && pair::has_log(disk, WAL_DIR)?)
+    Ok(is_there(&disk.resolve(identity::PATH))?
+        || is_there(&disk.resolve(WAL_DIR))? && wal_pair::has_log(disk, WAL_DIR)?)
 }
 
 /// Warns of etcd's files in a member's directory. Refuses them if clients may have written to that etcd, since the member
@@ -195,12 +196,12 @@ pub fn unique_name() -> String {
 
 /// Lists the folders of databases, of any release.
 pub fn stores(member: &Path) -> Result<Vec<PathBuf>> {
-    entries(member, own::is_database)
+    entries(member, own_files::is_database)
 }
 
 /// Lists the folders that [`set_aside`] renamed.
 pub fn aside(member: &Path) -> Result<Vec<PathBuf>> {
-    entries(member, own::is_aside)
+    entries(member, own_files::is_aside)
 }
 
 /// Renames a store's folder so that it is never opened again; durable when it returns.
@@ -242,13 +243,13 @@ pub fn return_foreign(folder: Folder, renamed: &Path, former: &Path) {
 
 /// Removes the stores that [`set_aside`] renamed; returns the bytes that were freed.
 pub fn remove_aside(member: &Path) -> u64 {
-    own::remove_all(&RealDisk::new(member), Folder::Member, "", own::is_aside).bytes
+    own_files::remove_all(&RealDisk::new(member), Folder::Member, "", own_files::is_aside).bytes
 }
 
 /// Lists the stores that [`keep_diverged`] kept, with their age.
 pub fn diverged(member: &Path) -> Result<Vec<(PathBuf, Duration)>> {
     let mut found = Vec::new();
-    for path in entries(member, own::is_diverged)? {
+    for path in entries(member, own_files::is_diverged)? {
         let changed = fs::metadata(&path).and_then(|found| found.modified());
         let changed = changed.with_context(|| format!("stat {}", path.display()))?;
         found.push((path, changed.elapsed().unwrap_or_default()));
@@ -274,7 +275,7 @@ pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
 
 /// Removes the store that [`keep_diverged`] kept; returns the bytes that were freed.
 pub fn remove_diverged(member: &Path) -> u64 {
-    own::remove_all(&RealDisk::new(member), Folder::Member, "", own::is_diverged).bytes
+    own_files::remove_all(&RealDisk::new(member), Folder::Member, "", own_files::is_diverged).bytes
 }
 
 /// Bytes of all files below a folder; unreadable ones count 0.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk};
-use mechi_core::feature;
+use mechi_core::feature_level;
 
 /// The file's path in the data directory.
 pub const PATH: &str = "member/identity";
@@ -12,7 +12,7 @@ const FORMAT: u32 = 1;
 
 /// The formats with the same bytes, each with the least feature level of the newest snapshot that it stands for.
 const FORMATS: [(u32, u32); 4] =
-    [(FORMAT, 0), (2, feature::DOWNGRADE), (3, feature::GUARDED_REMOVALS), (4, feature::QUOTA_RULES)];
+    [(FORMAT, 0), (2, feature_level::DOWNGRADE), (3, feature_level::GUARDED_REMOVALS), (4, feature_level::QUOTA_RULES)];
 
 /// Which cluster and member a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,14 +8,15 @@ mod examine;
 pub mod folder;
 pub mod founders;
 pub mod identity;
+mod overlay;
 mod owner;
-pub mod pair;
+pub mod wal_pair;
 mod refusal;
 pub mod replace;
 pub mod salvage;
-pub mod small;
-pub mod space;
-pub mod tag;
+pub mod small_files;
+pub mod free_space;
+pub mod wal_tag;
 mod unsynced;
 
 pub use database::set_stores_aside;
@@ -26,22 +27,24 @@ use crate::failpoint::failpoint;
 use crate::limits::INDEX_RECORD_BYTES;
 use crate::storage::damage;
 use crate::storage::disk::RealDisk;
+use crate::storage::space::size_of;
 use crate::storage::store::Database;
 use anyhow::{Context, Result, bail};
 use examine::{Examined, examine};
 use identity::Identity;
 use mechi_core::apply::state::State;
 use mechi_core::disk::{self, Disk};
-use mechi_core::entry::LogTail;
+use mechi_core::limits::STORE_SPARE_BYTES;
 use mechi_core::outcome::Fatal;
-use mechi_core::recovery::{Base, Tail, catch_up};
+use mechi_core::recovery::replay::{Base, Tail, catch_up};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::snapshot::{self, Damage};
-use mechi_core::store::usable::Unusable;
+use mechi_core::store::usable_checkpoint::Unusable;
+use mechi_core::types::entry::LogTail;
 use mechi_core::types::{Index, MemberId, Term};
 use mechi_core::wal::{Wal, WalOptions, inspect};
 use mechi_proto::etcdserverpb as pb;
-use small::SmallFile;
+use small_files::SmallFile;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -138,7 +141,7 @@ pub fn open(settings: &Settings) -> Result<Opened> {
     match &known {
         Some(found) => {
             settings.identity.check(found, &dir.display().to_string())?;
-            pair::check(&disk, found.member_id)?;
+            wal_pair::check(&disk, found.member_id)?;
         }
         None => owner::refuse_used(&disk)?,
     }
@@ -213,14 +216,17 @@ fn open_files(settings: &Settings, disk: RealDisk, known: Option<Identity>) -> R
     warn_of_memory(&disk, settings);
     let Examined { base, replayed } = examine(&disk, settings, identity).map_err(explain)?;
 
-    // From here on, the start writes.
+    // From here on, the start writes. The keeper takes back what the WAL leaves of the ballast.
+    if size_of(disk.root()).is_some_and(|size| size.free < settings.wal.segment_bytes + STORE_SPARE_BYTES) {
+        free_space::free_ballast(&disk)?;
+    }
     let mut base = base.open(&disk, SNAP_DIR).map_err(refuse)?;
     unsynced::note(&disk, unsynced, &settings.machine_boot)?;
     failpoint!(if base.snapshot.is_some() && base.recovered.first_index > base.recovered.last_index, "snap_after_apply");
     if let Some(cut) = &base.recovered.cut {
         tracing::info!(file = %cut.file, offset = cut.offset, batches = cut.batches, "removed an incomplete write from the end of the WAL");
     }
-    pair::tie(&disk, is_first_start)?;
+    wal_pair::tie(&disk, is_first_start)?;
     if is_first_start {
         founders::store(&disk, settings.identity.cluster_id, &settings.founders)?;
         settings.identity.store(&disk)?;
@@ -245,7 +251,7 @@ fn open_files(settings: &Settings, disk: RealDisk, known: Option<Identity>) -> R
         let path = folder::STORE_DIR.to_owned();
         repaired.push(Damage { path, error: Fatal::EngineLost("the database has failed its checks".into()) });
     }
-    let small_files = small::files(&opened.disk, settings, identity, &opened.state);
+    let small_files = small_files::files(&opened.disk, settings, identity, &opened.state);
     opened.audit = Audit { repaired, snapshots, small_files };
     Ok(opened)
 }

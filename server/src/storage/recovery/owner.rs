@@ -1,12 +1,12 @@
 //! Tells whose a data directory is, or that it is empty. A directory with data and without an identity is neither.
 
 use super::identity::{self, Identity, UnknownFormat};
-use super::pair::{self, Tie};
-use super::small::ADVERTISED;
+use super::small_files::ADVERTISED;
+use super::wal_pair::{self, Tie};
 use super::{SNAP_DIR, WAL_DIR, refusal, replace};
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, bail};
-use mechi_core::disk::{self, Disk, join, own};
+use mechi_core::disk::{self, Disk, join, own_files};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
 use mechi_core::wal::Wal;
@@ -64,7 +64,8 @@ fn missing(disk: &RealDisk) -> anyhow::Error {
 
 /// Whether there is a file that a member writes only after its identity. etcd's files do not count.
 fn holds_data(disk: &RealDisk) -> Result<bool> {
-    let is_own = |name: &String| own::is_chunk(name) || snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok();
+    let is_own =
+        |name: &String| own_files::is_chunk(name) || snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok();
     let exists = |path: &str| disk.resolve(path).try_exists().with_context(|| format!("stat {path}"));
     if exists(ADVERTISED)?
         || exists(replace::UNDER_WAY)?
@@ -79,7 +80,7 @@ fn holds_data(disk: &RealDisk) -> Result<bool> {
 
 /// Whether the WAL has content. An interrupted first start leaves an empty WAL, which may be used.
 fn holds_log(disk: &RealDisk) -> Result<bool> {
-    if !pair::has_log(disk, WAL_DIR)? {
+    if !wal_pair::has_log(disk, WAL_DIR)? {
         return Ok(false);
     }
     match Wal::is_blank(disk, WAL_DIR) {
@@ -94,6 +95,6 @@ fn snapshot_files(disk: &RealDisk) -> Result<Vec<String>, Fatal> {
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         listed => listed.map_err(disk::fatal(format!("list {SNAP_DIR}")))?,
     };
-    names.retain(|name| own::is_manifest(name) || own::is_chunk(name));
+    names.retain(|name| own_files::is_manifest(name) || own_files::is_chunk(name));
     Ok(names)
 }

@@ -4,15 +4,16 @@
 //! after a crash finds damage, and repairs it again.
 
 use super::identity::{self, Identity};
-use super::{LOCK, LOG_LOCK, Locks, SNAP_DIR, Settings, WAL_DIR, folder, founders, lock, pair, set_stores_aside};
+use super::{LOCK, LOG_LOCK, Locks, SNAP_DIR, Settings, WAL_DIR, folder, founders, lock, set_stores_aside, wal_pair};
 use crate::storage::disk::RealDisk;
 use crate::storage::store::SledStore;
 use anyhow::{Context, Result};
-use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
+use mechi_core::recovery::repair;
+use mechi_core::snapshot;
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::checkpoint::Checkpoint;
-use mechi_core::{repair, snapshot};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::StateMeta;
 use std::fs;
@@ -69,8 +70,8 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     let [wal_aside, snap_aside] = aside(disk);
     // After an interrupted repair, the folders have the files that were damaged at first.
     if !disk.resolve(UNDER_WAY).try_exists()? {
-        own::remove(disk, Folder::Member, "member", DAMAGED);
-        own::remove(disk, Folder::Wal, WAL_DIR, DAMAGED);
+        own_files::remove(disk, Folder::Member, "member", DAMAGED);
+        own_files::remove(disk, Folder::Wal, WAL_DIR, DAMAGED);
     }
     // A start after a crash finds the cluster through this file.
     founders::store(disk, settings.identity.cluster_id, &settings.founders)?;
@@ -81,14 +82,14 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     move_files(disk, "member", DAMAGED_DIR, |name| [identity::PATH, "member/pair"].contains(&&*join("member", name)))?;
     set_stores_aside(disk.root())?;
     move_files(disk, WAL_DIR, &wal_aside, is_of_wal)?;
-    move_files(disk, SNAP_DIR, &snap_aside, |name| own::is_chunk(name) || own::is_manifest(name))?;
+    move_files(disk, SNAP_DIR, &snap_aside, |name| own_files::is_chunk(name) || own_files::is_manifest(name))?;
     let is_needed = |name: &str| name == snapshot.name() || snapshot.chunks.iter().any(|chunk| chunk.name() == name);
     move_files(disk, FETCHED_DIR, SNAP_DIR, is_needed)?;
     repair::begin_wal(disk, WAL_DIR, settings.wal, snapshot)?;
-    pair::tie(disk, true)?;
+    wal_pair::tie(disk, true)?;
     settings.identity.store(disk)?;
     disk::remove(disk, UNDER_WAY)?;
-    own::remove(disk, Folder::Member, "member", "fetched");
+    own_files::remove(disk, Folder::Member, "member", "fetched");
     Ok(disk.sync_dir("member")?)
 }
 
@@ -105,8 +106,8 @@ pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
     }
 
     let [wal, snapshots] = aside(disk);
-    let of_wal = own::remove_all(disk, Folder::Wal, &wal, |_| true);
-    let of_snapshots = own::remove_all(disk, Folder::Snapshots, &snapshots, |_| true);
+    let of_wal = own_files::remove_all(disk, Folder::Wal, &wal, |_| true);
+    let of_snapshots = own_files::remove_all(disk, Folder::Snapshots, &snapshots, |_| true);
     Ok(of_wal.bytes + of_snapshots.bytes)
 }
 
@@ -124,7 +125,7 @@ fn is_of_wal(name: &str) -> bool {
 fn move_files(disk: &RealDisk, from: &str, to: &str, chosen: impl Fn(&str) -> bool) -> Result<()> {
     for name in disk.list(from)?.into_iter().filter(|name| chosen(name)) {
         let (source, target) = (disk.resolve(&join(from, &name)), disk.resolve(&join(to, &name)));
-        let is_useless = own::is_spare(&name) || target.try_exists()?;
+        let is_useless = own_files::is_spare(&name) || target.try_exists()?;
         let moved = if is_useless { fs::remove_file(&source) } else { fs::rename(&source, &target) };
         moved.with_context(|| format!("move {} to {}", source.display(), target.display()))?;
     }

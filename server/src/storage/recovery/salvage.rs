@@ -3,14 +3,14 @@
 
 use super::folder::{self, STORE_DIR};
 use super::identity::Identity;
-use super::{SNAP_DIR, WAL_DIR, tag};
+use super::{SNAP_DIR, WAL_DIR, wal_tag};
 use crate::limits::SALVAGE_MISSES_MAX;
 use crate::storage::disk::RealDisk;
 use crate::storage::store::{LOG, SledStore};
 use anyhow::Result;
-use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, File, join};
-use mechi_core::salvage::{Damaged, Evidence, Reading, Remains, Salvage, Scratch};
+use mechi_core::recovery::salvage::{Damaged, Evidence, Reading, Remains, Salvage, Scratch};
 use mechi_core::snapshot::chunk::Chunk;
 use mechi_core::store::Store;
 use mechi_core::store::checkpoint::Checkpoint;
@@ -85,7 +85,7 @@ impl Remains for DatabaseFiles {
             .list("")
             .unwrap_or_default()
             .iter()
-            .filter_map(|name| own::generation(name))
+            .filter_map(|name| own_files::generation(name))
             .collect()
     }
 
@@ -95,7 +95,7 @@ impl Remains for DatabaseFiles {
 
     fn blocks(&self, id: u64) -> Vec<u8> {
         let blocks = self.read_blocks(id);
-        own::remove(&RealDisk::new(&self.scratch), Folder::Scratch, "", "copy");
+        own_files::remove(&RealDisk::new(&self.scratch), Folder::Scratch, "", "copy");
         blocks.inspect_err(|error| tracing::warn!(generation = id, %error, "not salvaged")).unwrap_or_default()
     }
 }
@@ -106,7 +106,7 @@ pub(super) fn member_files<'a>(disk: &'a RealDisk, identity: &'a Identity) -> Da
         disk,
         wal: WAL_DIR,
         snapshots: SNAP_DIR,
-        has_had_vouched: tag::is_in(disk, "member"),
+        has_had_vouched: wal_tag::is_in(disk, "member"),
         member_id: identity.member_id,
         cluster_id: identity.cluster_id,
         voters: &identity.voters,
@@ -148,5 +148,5 @@ fn salvage(disk: &RealDisk, identity: &Identity, store: &SledStore, resident_byt
 
 /// Removes what a salvage has left, as after a crash.
 pub(super) fn remove_scratch(disk: &RealDisk) {
-    own::remove(disk, Folder::Member, "member", "salvage");
+    own_files::remove(disk, Folder::Member, "member", "salvage");
 }

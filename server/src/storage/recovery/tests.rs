@@ -2,8 +2,8 @@
 
 use super::*;
 use mechi_core::command;
-use mechi_core::conf::Configuration;
-use mechi_core::entry::{Entry, EntryKind, HardState};
+use mechi_core::membership::Configuration;
+use mechi_core::types::entry::{Entry, EntryKind, HardState};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
 
@@ -189,12 +189,16 @@ fn files_are_deleted_in_the_order_of_the_list() {
     let dir = tempfile::tempdir().unwrap();
     fs::remove_file(kill(run(dir.path())).join("checkpoint")).unwrap();
     let opened = open(&settings(dir.path(), "boot-2")).unwrap();
-    assert!(space::hold_ballast(&opened.disk, 1 << 20).unwrap());
-    let free = || Some(space::free_space(&opened.disk, SNAP_DIR).unwrap());
-    let freed: Vec<_> = std::iter::from_fn(|| free().filter(|freed| *freed != space::Freed::Nothing)).collect();
-    assert!(matches!(freed[0], space::Freed::Aside(1..)), "{freed:?}");
-    assert!(freed[1..freed.len() - 1].iter().all(|freed| matches!(freed, space::Freed::Older { trim: 40, .. })));
-    assert_eq!(freed.last(), Some(&space::Freed::Ballast(1 << 20)), "with the bytes that it held");
+    assert!(free_space::resize_ballast(&opened.disk, 1 << 20).unwrap());
+    let free = || Some(free_space::free_spare(&opened.disk, SNAP_DIR).unwrap());
+    let freed: Vec<_> = std::iter::from_fn(|| free().filter(|freed| *freed != free_space::Freed::Nothing)).collect();
+    assert!(matches!(freed[0], free_space::Freed::Aside(1..)), "{freed:?}");
+    assert!(freed[1..].iter().all(|freed| matches!(freed, free_space::Freed::Older { trim: 40, .. })));
+    assert_eq!(
+        free_space::free_ballast(&opened.disk).unwrap(),
+        free_space::Freed::Ballast(1 << 20),
+        "with the bytes that it held"
+    );
     drop(opened);
     assert_holds(&open(&settings(dir.path(), "boot-3")).unwrap(), 60);
 }

@@ -3,8 +3,8 @@
 //! sled panics, and may hang, where other libraries return errors. So workers make all calls, and each caller waits for a
 //! limited time. After a hang or a failed write every call fails. Only a failure is evidence of damage.
 
-use super::patience;
 use super::sled::{LOG, Sled, wait_until_closed};
+use super::timeouts;
 use super::workers::Workers;
 use crate::failpoint::failpoint;
 use crate::fatal::guarded;
@@ -13,7 +13,7 @@ use crate::limits::{
     STORE_CACHE_TRIM_INTERVAL, STORE_OPEN_TIMEOUT, STORE_TIMEOUT,
 };
 use crate::storage::disk::RealDisk;
-use mechi_core::disk::own::{self, Folder};
+use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot;
@@ -104,7 +104,7 @@ impl SledStore {
     /// The generations that have a folder.
     pub fn list(&self) -> Result<Vec<u64>, Fatal> {
         match self.disk.list(&self.dir) {
-            Ok(names) => Ok(names.iter().filter_map(|name| own::generation(name)).collect()),
+            Ok(names) => Ok(names.iter().filter_map(|name| own_files::generation(name)).collect()),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(self.lose(error.to_string())),
         }
@@ -195,9 +195,9 @@ impl SledStore {
             Err(RecvTimeoutError::Timeout) => None,
             received => Some(received.ok()),
         };
-        let disk_responds = || patience::disk_responds(&self.disk.resolve(&self.dir));
+        let disk_responds = || timeouts::disk_responds(&self.disk.resolve(&self.dir));
 
-        patience::wait(timeout, poll, disk_responds).flatten().ok_or_else(|| {
+        timeouts::wait(timeout, poll, disk_responds).flatten().ok_or_else(|| {
             self.has_hung.fetch_or(self.lost.get().is_none(), Relaxed);
             self.lose(format!("sled took over {} s", timeout.as_secs()))
         })
@@ -351,7 +351,7 @@ impl Store for SledStore {
         known.extend(self.generations.lock().keys());
         for id in known.into_iter().filter(|id| !kept.contains(id)) {
             self.close_generation(id)?;
-            own::remove(&self.disk, Folder::Database, &self.dir, &format!("{id:08}"));
+            own_files::remove(&self.disk, Folder::Database, &self.dir, &format!("{id:08}"));
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The database of a running member: the core's catalog over generations in sled.
 
 mod generations;
-mod patience;
+mod timeouts;
 mod sled;
 mod workers;
 
@@ -10,10 +10,10 @@ pub use generations::SledStore;
 
 use crate::limits::STORE_LOAD_RECORDS;
 use mechi_core::outcome::Fatal;
-use mechi_core::record::Record;
 use mechi_core::store::Values;
 use mechi_core::store::catalog::{Catalog, Stored};
 use mechi_core::types::Revision;
+use mechi_core::types::record::Record;
 use parking_lot::RwLock;
 
 /// The store with its catalog.

@@ -2,7 +2,7 @@
 //! etcd. Members prepare at any time, and a start reads only the entries after an anchor that its log still has.
 
 use super::*;
-use crate::backup::anchor::{Anchor, Mark};
+use crate::etcd_files::anchor::{Anchor, Mark};
 use mechi_harness::rng::Rng;
 use mechi_harness::size;
 use std::collections::{BTreeMap, BTreeSet};

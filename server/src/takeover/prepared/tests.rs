@@ -3,7 +3,7 @@
 use super::*;
 use mechi_core::apply::state::State;
 use mechi_core::mvcc::Retained;
-use mechi_core::restore;
+use mechi_core::recovery::restore;
 use mechi_core::store::Values;
 use mechi_core::store::catalog::Stored;
 use proptest::prelude::*;
@@ -61,12 +61,12 @@ fn switches(earlier: &[Files], last: &Files) -> bool {
     prepared.close().unwrap();
     let prepared = Prepared::open(&disk, Verify::All).unwrap().unwrap();
     let Ok(tombstones) = prepared.fit(last.wanted()) else { return false };
-    prepared.convert((1, last.wanted()), tombstones, last.source()).unwrap();
+    prepared.convert(1, last.wanted(), tombstones, last.source()).unwrap();
     assert_eq!(decode(&disk::read(&disk, &join(STATES, &retained_file(1))).unwrap()), last.retained);
     let manifest = snapshot::read_manifest(&disk, &join(STATES, &state_file(1))).unwrap();
     assert!(prepared.finish(&manifest).unwrap());
 
-    let (own, rebuilt) = (store(&disk), mechi_core::store::mem::MemStore::default());
+    let (own, rebuilt) = (store(&disk), mechi_core::store::in_memory::MemStore::default());
     let (state, catalog) = restore::restore(&own, Checkpoint::load(&own).unwrap().unwrap(), Sizes::default()).unwrap();
     let (from_chunks, _) = restore::rebuild(&rebuilt, &disk, STATES, &manifest, Sizes::default()).unwrap();
     assert_eq!([state.mvcc.tally(), from_chunks.mvcc.tally()], [tally(&last.retained); 2]);

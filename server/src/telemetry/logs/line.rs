@@ -12,6 +12,7 @@ use tracing::{Event, Level};
 pub(super) fn of_event(event: &Event<'_>, now: SystemTime, console: bool) -> Arc<[u8]> {
     let mut fields = Fields::default();
     event.record(&mut fields);
+
     let metadata = event.metadata();
     let level = match *metadata.level() {
         Level::ERROR => "error",
@@ -32,6 +33,7 @@ pub(super) fn of_dropped(lines: u64, now: SystemTime, console: bool) -> Vec<u8> 
 
 /// The prefix that gives a line its priority in systemd's journal; sd-daemon(3) has the numbers.
 pub(super) fn priority(line: &[u8], console: bool) -> &'static [u8] {
+    // The level is the second column of a console's line. In JSON it follows the third quote: `{"level":"warn"`.
     let (separator, column) = if console { (b'\t', 1) } else { (b'"', 3) };
     match line.split(|byte| *byte == separator).nth(column) {
         Some(b"error") => b"<3>",
@@ -66,18 +68,18 @@ fn text(level: &'static str, now: SystemTime, caller: String, fields: Fields, co
     text
 }
 
+/// Appends `fields` as the members of a JSON object, without its braces.
 fn pairs(text: &mut String, fields: &[(&'static str, Value)]) {
-    for (at, (name, value)) in fields.iter().enumerate() {
-        let comma = if at == 0 { "" } else { "," };
+    for (position, (name, value)) in fields.iter().enumerate() {
+        let comma = if position == 0 { "" } else { "," };
         write!(text, "{comma}{}:{value}", Value::from(*name)).expect("writing to a string does not fail");
     }
 }
 
 /// The file with its folder, as zap's short caller has it.
 fn caller(file: &str, line: u32) -> String {
-    let mut slashes = file.rmatch_indices('/').map(|(at, _)| at + 1);
-    let from = slashes.nth(1).unwrap_or(0);
-    format!("{}:{line}", &file[from..])
+    let folder_begins = file.rmatch_indices('/').nth(1).map_or(0, |(slash, _)| slash + 1);
+    format!("{}:{line}", &file[folder_begins..])
 }
 
 /// Go's layout `2006-01-02T15:04:05.999999Z0700`, in UTC.
@@ -87,6 +89,7 @@ pub(crate) fn timestamp(now: SystemTime) -> String {
     now.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string()
 }
 
+/// The message and the other fields of one event.
 #[derive(Default)]
 struct Fields {
     message: String,

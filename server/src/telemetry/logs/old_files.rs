@@ -20,22 +20,22 @@ const COMPRESSED: &str = ".gz";
 /// Names and keeps the old files of one log file: `NAME-TIME.EXT`, compressed `NAME-TIME.EXT.gz`.
 pub(super) struct OldFiles {
     folder: PathBuf,
-    /// What their names begin with, with the hyphen.
-    start: String,
-    /// What follows the time, with its dot.
-    end: String,
+    /// The part of their names before the time: `NAME-`.
+    prefix: String,
+    /// The part after the time: `.EXT`, or nothing.
+    suffix: String,
     zone: TimeZone,
     rotation: LogRotation,
 }
 
 impl OldFiles {
     pub(super) fn new(log: &Path, rotation: LogRotation) -> Self {
-        let text = |part: Option<&std::ffi::OsStr>| part.unwrap_or_default().to_string_lossy().into_owned();
+        let stem = log.file_stem().unwrap_or_default().to_string_lossy();
         let folder = log.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
         Self {
             folder: folder.to_owned(),
-            start: format!("{}-", text(log.file_stem())),
-            end: log.extension().map(|end| format!(".{}", end.to_string_lossy())).unwrap_or_default(),
+            prefix: format!("{stem}-"),
+            suffix: log.extension().map(|extension| format!(".{}", extension.to_string_lossy())).unwrap_or_default(),
             zone: if rotation.local_time { TimeZone::system() } else { TimeZone::UTC },
             rotation,
         }
@@ -46,7 +46,7 @@ impl OldFiles {
         let mut now = Timestamp::now();
         loop {
             let time = now.to_zoned(self.zone.clone()).strftime(TIME).to_string();
-            let path = self.folder.join(format!("{}{time}{}", self.start, self.end));
+            let path = self.folder.join(format!("{}{time}{}", self.prefix, self.suffix));
             if !path.exists() {
                 return path;
             }
@@ -56,29 +56,47 @@ impl OldFiles {
 
     /// Deletes the files that are too old or too many, and compresses the others if that is asked for.
     ///
-    /// - Errors: the first one; the other files are looked at all the same.
+    /// # Errors
+    ///
+    /// The first failure. The other files are still handled.
     pub(super) fn tidy(&self) -> Result<()> {
-        let days = i64::try_from(self.rotation.max_age).unwrap_or(i64::MAX);
-        let age = SignedDuration::from_secs(days.saturating_mul(24 * 60 * 60));
-        // An age from before the library's first year keeps everything, as 0 does.
-        let oldest = (days > 0).then(|| Timestamp::now().checked_sub(age).ok()).flatten();
-        let kept = if self.rotation.max_backups == 0 { u64::MAX } else { self.rotation.max_backups };
-        let mut done = Ok(());
-        for ((time, files), newer) in self.list()?.into_iter().rev().zip(0..) {
+        let oldest_kept = self.oldest_kept();
+        let kept_max = if self.rotation.max_backups == 0 { u64::MAX } else { self.rotation.max_backups };
+
+        let mut result = Ok(());
+        for (newer_count, (time, files)) in (0..).zip(self.list()?.into_iter().rev()) {
             let full_at = time.to_zoned(self.zone.clone()).map(|time| time.timestamp());
-            let is_old = oldest.is_some_and(|oldest| full_at.is_ok_and(|full_at| full_at < oldest));
+            let is_too_old = oldest_kept.is_some_and(|oldest| full_at.is_ok_and(|full_at| full_at < oldest));
+            let is_kept = newer_count < kept_max && !is_too_old;
+
             for file in files {
-                let tidied = if newer >= kept || is_old {
-                    fs::remove_file(&file).with_context(|| format!("remove {}", file.display()))
-                } else if self.rotation.compress && !file.to_string_lossy().ends_with(COMPRESSED) {
-                    compress(&file).with_context(|| format!("compress {}", file.display()))
-                } else {
-                    Ok(())
-                };
-                done = done.and(tidied);
+                let tidied = self.tidy_file(&file, is_kept);
+                result = result.and(tidied);
             }
         }
-        done
+        result
+    }
+
+    /// The time before which old files are deleted; `None` if they are kept at any age.
+    fn oldest_kept(&self) -> Option<Timestamp> {
+        if self.rotation.max_age == 0 {
+            return None;
+        }
+
+        // An age that reaches back beyond the library's first year keeps everything, too.
+        let days = i64::try_from(self.rotation.max_age).unwrap_or(i64::MAX);
+        let age = SignedDuration::from_secs(days.saturating_mul(24 * 60 * 60));
+        Timestamp::now().checked_sub(age).ok()
+    }
+
+    fn tidy_file(&self, file: &Path, is_kept: bool) -> Result<()> {
+        if !is_kept {
+            return fs::remove_file(file).with_context(|| format!("remove {}", file.display()));
+        }
+        if self.rotation.compress && !file.to_string_lossy().ends_with(COMPRESSED) {
+            return compress(file).with_context(|| format!("compress {}", file.display()));
+        }
+        Ok(())
     }
 
     /// The old files by the time in their names. There are two of one time if a compression was cut off.
@@ -98,7 +116,7 @@ impl OldFiles {
     /// The time in an old file's name; `None` for any other file.
     fn time(&self, name: &str) -> Option<DateTime> {
         let name = name.strip_suffix(COMPRESSED).unwrap_or(name);
-        let time = name.strip_prefix(&self.start)?.strip_suffix(&self.end)?;
+        let time = name.strip_prefix(&self.prefix)?.strip_suffix(&self.suffix)?;
         DateTime::strptime(TIME, time).ok()
     }
 }
@@ -107,14 +125,8 @@ impl OldFiles {
 fn compress(path: &Path) -> io::Result<()> {
     let mut compressed = path.as_os_str().to_owned();
     compressed.push(COMPRESSED);
-    let packed = (|| {
-        let mut file = File::open(path)?;
-        let mut packed = GzEncoder::new(File::create(&compressed)?, Compression::default());
-        packed.get_ref().set_permissions(file.metadata()?.permissions())?;
-        io::copy(&mut file, &mut packed)?;
-        packed.finish()?.sync_all()
-    })();
-    match packed {
+
+    match write_compressed(path, Path::new(&compressed)) {
         Ok(()) => fs::remove_file(path),
         Err(error) => {
             // The partial file takes space on a disk that may be full; the next attempt replaces it in any case.
@@ -122,6 +134,16 @@ fn compress(path: &Path) -> io::Result<()> {
             Err(error)
         }
     }
+}
+
+/// Writes a compressed copy of `source` with the same permissions, and syncs it.
+fn write_compressed(source: &Path, target: &Path) -> io::Result<()> {
+    let mut file = File::open(source)?;
+    let mut encoder = GzEncoder::new(File::create(target)?, Compression::default());
+    encoder.get_ref().set_permissions(file.metadata()?.permissions())?;
+
+    io::copy(&mut file, &mut encoder)?;
+    encoder.finish()?.sync_all()
 }
 
 #[cfg(test)]
@@ -141,7 +163,7 @@ mod tests {
         let name = |age: &i64| {
             let time = Timestamp::now() - SignedDuration::from_hours(age * 24);
             let time = time.to_zoned(files.zone.clone()).strftime(TIME).to_string();
-            let name = format!("{}{time}{}", files.start, files.end);
+            let name = format!("{}{time}{}", files.prefix, files.suffix);
             fs::write(files.folder.join(&name), "old").unwrap();
             name
         };

@@ -32,7 +32,9 @@ enum Target {
 impl Output {
     /// Opens an output; a file is appended to, and with `rotation` replaced when it is full.
     ///
-    /// - Errors: the file cannot be opened, with its path.
+    /// # Errors
+    ///
+    /// The output cannot be opened. The message names it.
     pub(super) fn open(to: &LogOutput, rotation: Option<LogRotation>, console: bool) -> Result<Self> {
         let target = match (to, rotation) {
             (LogOutput::Stderr, _) => standard(Stream::stderr().context("open standard error")?),
@@ -44,7 +46,10 @@ impl Output {
     }
 }
 
-/// Tells the journal from other standard streams. A child process inherits the variable with another stream.
+/// Tells the journal from other standard streams.
+///
+/// systemd puts the journal's device and inode into `JOURNAL_STREAM`. That the variable is set proves nothing, since a
+/// child process may inherit it together with another stream.
 fn standard(stream: Stream) -> Target {
     let own = stream.file().metadata().map(|file| format!("{}:{}", file.dev(), file.ino()));
     match (own, std::env::var("JOURNAL_STREAM")) {
@@ -93,6 +98,7 @@ impl mechi_logging::Output for Output {
             Target::File { path, stream } => append(path).map(|file| *stream = Stream::new(file)),
             Target::Rotated(file) => file.reopen(),
         };
+
         // This runs on the output's own thread: the event is queued for it, and written next.
         match reopened {
             Ok(()) => tracing::info!("opened the log file again"),

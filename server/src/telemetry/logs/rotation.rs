@@ -1,7 +1,7 @@
 //! A log file that is replaced when it has reached its size, in the way of lumberjack, which etcd uses.
 //!
-//! The crate `file-rotate` is not used: it panics when a file cannot be renamed, compresses in the thread that writes, and
-//! bounds old files by age or by number, not by both.
+//! The crate `file-rotate` is not used: it panics when a file cannot be renamed, compresses in the thread that writes,
+//! and bounds old files by age or by number, not by both.
 
 use super::old_files::OldFiles;
 use super::output::append;
@@ -32,22 +32,18 @@ pub(super) struct Rotated {
 impl Rotated {
     /// Opens the file, and starts a thread that deletes and compresses old ones.
     ///
-    /// - Errors: the file cannot be opened, with its path, or the system gives no thread.
+    /// # Errors
+    ///
+    /// The file cannot be opened, or the thread cannot be started.
     pub(super) fn open(path: &Path, rotation: LogRotation) -> Result<Self> {
         let file = append(path)?;
         let bytes = file.metadata().with_context(|| format!("stat {}", path.display()))?.len();
-        let full_bytes = if rotation.max_size == 0 { SIZE_MB } else { rotation.max_size }.saturating_mul(1 << 20);
+        let size_mb = if rotation.max_size == 0 { SIZE_MB } else { rotation.max_size };
+        let full_bytes = size_mb.saturating_mul(1 << 20);
+
         let old_files = Arc::new(OldFiles::new(path, rotation));
-        let (tidy, asked) = sync_channel(1);
-        let files = old_files.clone();
-        let thread = std::thread::Builder::new().name("log-files".to_owned());
-        thread.spawn(move || {
-            while asked.recv().is_ok() {
-                if let Err(error) = files.tidy() {
-                    tracing::warn!(error = format!("{error:#}"), "an old log file is left as it is");
-                }
-            }
-        })?;
+        let tidy = spawn_tidier(old_files.clone())?;
+
         let rotated = Self { path: path.to_owned(), stream: Stream::new(file), bytes, full_bytes, old_files, tidy };
         rotated.ask_to_tidy();
         Ok(rotated)
@@ -64,6 +60,7 @@ impl Rotated {
             self.bytes = 0;
             self.ask_to_tidy();
         }
+
         self.bytes += bytes;
         self.stream.write(line)
     }
@@ -84,6 +81,7 @@ impl Rotated {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             renamed => renamed.with_context(|| format!("rename to {}", old.display()))?,
         }
+
         let file = append(&self.path)?;
         file.set_permissions(self.stream.file().metadata()?.permissions())?;
         self.stream = Stream::new(file);
@@ -94,6 +92,21 @@ impl Rotated {
         // If a request is already queued, it covers this one.
         let _ = self.tidy.try_send(());
     }
+}
+
+/// Starts the thread that deletes and compresses old files. It does so at each request, and ends with the sender.
+fn spawn_tidier(old_files: Arc<OldFiles>) -> io::Result<SyncSender<()>> {
+    let (tx, rx) = sync_channel(1);
+    let tidy_on_request = move || {
+        while rx.recv().is_ok() {
+            if let Err(error) = old_files.tidy() {
+                tracing::warn!(error = format!("{error:#}"), "an old log file is left as it is");
+            }
+        }
+    };
+
+    std::thread::Builder::new().name("log-files".to_owned()).spawn(tidy_on_request)?;
+    Ok(tx)
 }
 
 #[cfg(test)]

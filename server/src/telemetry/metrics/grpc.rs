@@ -112,9 +112,10 @@ const RANGE: &str = "Range";
 pub struct Calls(Arc<Inner>);
 
 struct Inner {
-    /// Paths and methods by the path's length, which leaves few to compare with.
-    methods: Vec<Vec<(String, Arc<Method>)>>,
+    /// The methods by the length of their path, which leaves few to compare with.
+    methods: Vec<Vec<Arc<Method>>>,
     client_requests: IntCounterVec,
+    /// The API versions that have a label of their own.
     client_versions: Mutex<BTreeSet<String>>,
 }
 
@@ -128,7 +129,7 @@ impl std::fmt::Debug for Calls {
 #[derive(Debug)]
 pub struct Method {
     path: String,
-    stream: bool,
+    is_stream: bool,
     slow_after: Duration,
     timed: Option<Timed>,
     started: IntCounter,
@@ -136,7 +137,9 @@ pub struct Method {
     received_bytes: IntCounter,
     sent: IntCounter,
     sent_bytes: IntCounter,
+    /// The ended calls, by status code.
     handled: Vec<IntCounter>,
+    /// The durations of whole calls, with `--metrics=extensive`.
     handling: Option<Histogram>,
     /// For watches and keep-alives: streams that ended with a message that could not be read.
     stream_failures: Option<IntCounter>,
@@ -201,6 +204,82 @@ impl Method {
     }
 }
 
+/// The `grpc_server_*` metrics, from which each method takes those with its labels.
+struct Families {
+    started: IntCounterVec,
+    handled: IntCounterVec,
+    received: IntCounterVec,
+    sent: IntCounterVec,
+    handling: Option<HistogramVec>,
+}
+
+impl Families {
+    /// Registers the counters, and with `extensive` also the histogram.
+    fn register(registry: &Registry, extensive: bool) -> Self {
+        const LABELS: [&str; 3] = ["grpc_type", "grpc_service", "grpc_method"];
+        const CODE_LABELS: [&str; 4] = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
+
+        let mut handling = None;
+        if extensive {
+            let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled.";
+            // The default buckets are those of Go's library, from 5 ms to 10 s.
+            let histograms = HistogramVec::new(HistogramOpts::new("grpc_server_handling_seconds", help), &LABELS)
+                .expect("the name is well formed");
+            registry.register(Box::new(histograms.clone())).expect("the name is unique");
+            handling = Some(histograms);
+        }
+
+        let counters = |name: &str, help: &str, labels: &[&str]| {
+            let counters = IntCounterVec::new(Opts::new(name, help), labels).expect("the name is well formed");
+            registry.register(Box::new(counters.clone())).expect("the name is unique");
+            counters
+        };
+        Self {
+            started: counters("grpc_server_started_total", "Total number of RPCs started on the server.", &LABELS),
+            handled: counters(
+                "grpc_server_handled_total",
+                "Total number of RPCs completed on the server, regardless of success or failure.",
+                &CODE_LABELS,
+            ),
+            received: counters(
+                "grpc_server_msg_received_total",
+                "Total number of RPC messages received on the server.",
+                &LABELS,
+            ),
+            sent: counters("grpc_server_msg_sent_total", "Total number of RPC messages sent by the server.", &LABELS),
+            handling,
+        }
+    }
+
+    /// Looks up the counters of one method. `labels` are its type, its service and its name.
+    fn method(&self, labels: [&str; 3], slow_after: Duration, server: &Server, network: &Network) -> Method {
+        let [kind, service, name] = labels;
+        let path = format!("/{service}/{name}");
+
+        let stream_failures = if kind == BIDI_STREAM {
+            let api = if name == "Watch" { "watch" } else { "lease-keepalive" };
+            Some(network.server_stream_failures_total.with_label_values(&["receive", api]))
+        } else {
+            None
+        };
+
+        Method {
+            is_stream: kind != UNARY,
+            slow_after,
+            timed: Timed::new(&path, &server.request_duration_seconds),
+            started: self.started.with_label_values(&labels),
+            received: self.received.with_label_values(&labels),
+            received_bytes: network.client_grpc_received_bytes_total.clone(),
+            sent: self.sent.with_label_values(&labels),
+            sent_bytes: network.client_grpc_sent_bytes_total.clone(),
+            handled: CODES.iter().map(|&code| self.handled.with_label_values(&[kind, service, name, code])).collect(),
+            handling: self.handling.as_ref().map(|handling| handling.with_label_values(&labels)),
+            stream_failures,
+            path,
+        }
+    }
+}
+
 impl Calls {
     /// Registers the counters of every method at 0, as etcd does, so that rates have a start. Unary requests that take
     /// longer than `slow_after` are slow.
@@ -211,59 +290,20 @@ impl Calls {
         server: &Server,
         network: &Network,
     ) -> Self {
-        const LABELS: [&str; 3] = ["grpc_type", "grpc_service", "grpc_method"];
-        const CODE_LABELS: [&str; 4] = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
-        let counters = |name: &str, help: &str, labels: &[&str]| {
-            let counters = IntCounterVec::new(Opts::new(name, help), labels).expect("the name is well formed");
-            registry.register(Box::new(counters.clone())).expect("the name is unique");
-            counters
-        };
-        let started = counters("grpc_server_started_total", "Total number of RPCs started on the server.", &LABELS);
-        let handled = counters(
-            "grpc_server_handled_total",
-            "Total number of RPCs completed on the server, regardless of success or failure.",
-            &CODE_LABELS,
-        );
-        let received =
-            counters("grpc_server_msg_received_total", "Total number of RPC messages received on the server.", &LABELS);
-        let sent = counters("grpc_server_msg_sent_total", "Total number of RPC messages sent by the server.", &LABELS);
-        let handling = extensive.then(|| {
-            let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled.";
-            // The default buckets are those of Go's library, from 5 ms to 10 s.
-            let handling = HistogramVec::new(HistogramOpts::new("grpc_server_handling_seconds", help), &LABELS)
-                .expect("the name is well formed");
-            registry.register(Box::new(handling.clone())).expect("the name is unique");
-            handling
-        });
-        let mut methods: Vec<Vec<_>> = Vec::new();
-        for (service, kind, names) in METHODS {
-            for name in *names {
-                let labels = [*kind, *service, *name];
-                let code = |code: &&str| handled.with_label_values(&[*kind, *service, *name, *code]);
-                let path = format!("/{service}/{name}");
-                let method = Method {
-                    path: path.clone(),
-                    stream: *kind != UNARY,
-                    slow_after,
-                    timed: Timed::new(&path, &server.request_duration_seconds),
-                    started: started.with_label_values(&labels),
-                    received: received.with_label_values(&labels),
-                    received_bytes: network.client_grpc_received_bytes_total.clone(),
-                    sent: sent.with_label_values(&labels),
-                    sent_bytes: network.client_grpc_sent_bytes_total.clone(),
-                    stream_failures: (*kind == BIDI_STREAM).then(|| {
-                        let api = if *name == "Watch" { "watch" } else { "lease-keepalive" };
-                        network.server_stream_failures_total.with_label_values(&["receive", api])
-                    }),
-                    handled: CODES.iter().map(code).collect(),
-                    handling: handling.as_ref().map(|handling| handling.with_label_values(&labels)),
-                };
-                if methods.len() <= path.len() {
-                    methods.resize_with(path.len() + 1, Vec::new);
+        let families = Families::register(registry, extensive);
+
+        let mut methods: Vec<Vec<Arc<Method>>> = Vec::new();
+        for &(service, kind, names) in METHODS {
+            for &name in names {
+                let method = families.method([kind, service, name], slow_after, server, network);
+                let path_length = method.path.len();
+                if methods.len() <= path_length {
+                    methods.resize_with(path_length + 1, Vec::new);
                 }
-                methods[path.len()].push((path, Arc::new(method)));
+                methods[path_length].push(Arc::new(method));
             }
         }
+
         Self(Arc::new(Inner {
             methods,
             client_requests: server.client_requests_total.clone(),
@@ -272,24 +312,26 @@ impl Calls {
     }
 
     fn method(&self, path: &str) -> Option<&Arc<Method>> {
-        self.0.methods.get(path.len())?.iter().find(|(known, _)| known == path).map(|(_, method)| method)
+        self.0.methods.get(path.len())?.iter().find(|method| method.path == path)
     }
 
     /// The counter of requests by the version of the client's API; `None` is a client that sends none.
     fn client_requests(&self, stream: bool, version: Option<&str>) -> IntCounter {
         let version = version.unwrap_or("unknown");
-        let mut seen = self.0.client_versions.lock();
-        let known = seen.contains(version);
-        if !known && seen.len() < CLIENT_VERSIONS_MAX {
-            seen.insert(version.into());
+
+        // Clients choose the version, so only the first few get a label.
+        let mut labelled = self.0.client_versions.lock();
+        if !labelled.contains(version) && labelled.len() < CLIENT_VERSIONS_MAX {
+            labelled.insert(version.into());
         }
-        let label = if known || seen.contains(version) { version } else { "other" };
+        let label = if labelled.contains(version) { version } else { "other" };
+
         self.0.client_requests.with_label_values(&[if stream { "stream" } else { UNARY }, label])
     }
 
     /// The counters as one connection uses them.
     pub fn client(&self) -> Client {
-        Client { calls: self.clone(), seen: [None, None] }
+        Client { calls: self.clone(), last_versions: [None, None] }
     }
 }
 
@@ -298,7 +340,13 @@ impl Calls {
 pub struct Client {
     calls: Calls,
     /// The last API version of unary calls and of streams, with its counter; the next call usually has the same.
-    seen: [Option<(Option<String>, IntCounter)>; 2],
+    last_versions: [Option<LastVersion>; 2],
+}
+
+#[derive(Debug)]
+struct LastVersion {
+    version: Option<String>,
+    requests: IntCounter,
 }
 
 impl Client {
@@ -306,26 +354,32 @@ impl Client {
     pub fn begin(&mut self, path: &str, headers: &HeaderMap) -> Option<Counted> {
         let method = self.calls.method(path)?.clone();
         method.started.inc();
+
         match headers.get(CLIENT_API_VERSION).map(|version| std::str::from_utf8(version.as_bytes())) {
             // A version that is not UTF-8 is refused by the service; it must not become a label.
             Some(Err(_)) => {}
-            Some(Ok(version)) => self.request(method.stream, Some(version)),
-            None => self.request(method.stream, None),
+            Some(Ok(version)) => self.count_version(method.is_stream, Some(version)),
+            None => self.count_version(method.is_stream, None),
         }
+
+        // The clock is read only if a histogram needs it.
         let started = method.handling.is_some().then(Instant::now);
-        Some(Counted { method, started, span: None, done: false })
+        Some(Counted { method, started, span: None, has_ended: false })
     }
 
-    fn request(&mut self, stream: bool, version: Option<&str>) {
-        let seen = &mut self.seen[usize::from(stream)];
-        match seen {
-            Some((known, counter)) if known.as_deref() == version => counter.inc(),
-            _ => {
-                let counter = self.calls.client_requests(stream, version);
-                counter.inc();
-                *seen = Some((version.map(str::to_owned), counter));
-            }
+    /// Counts a request under the client's API version.
+    fn count_version(&mut self, is_stream: bool, version: Option<&str>) {
+        let last = &mut self.last_versions[usize::from(is_stream)];
+        if let Some(last) = last.as_ref()
+            && last.version.as_deref() == version
+        {
+            last.requests.inc();
+            return;
         }
+
+        let requests = self.calls.client_requests(is_stream, version);
+        requests.inc();
+        *last = Some(LastVersion { version: version.map(str::to_owned), requests });
     }
 }
 
@@ -336,7 +390,7 @@ pub struct Counted {
     started: Option<Instant>,
     /// The span that ends with the call.
     pub span: Option<Span>,
-    done: bool,
+    has_ended: bool,
 }
 
 impl Counted {
@@ -352,18 +406,24 @@ impl Counted {
 
     /// Counts the end with a status; only the first counts.
     pub fn end(&mut self, code: i32) {
-        if !std::mem::replace(&mut self.done, true) {
-            let code = usize::try_from(code).ok().filter(|code| *code < CODES.len()).unwrap_or(UNKNOWN as usize);
-            self.method.handled[code].inc();
-            if let Some(span) = self.span.take() {
-                span.end(code, CODES[code]);
-            }
-            if let (Some(failures), "Internal" | "ResourceExhausted") = (&self.method.stream_failures, CODES[code]) {
-                failures.inc();
-            }
-            if let (Some(handling), Some(started)) = (&self.method.handling, self.started) {
-                handling.observe(started.elapsed().as_secs_f64());
-            }
+        if self.has_ended {
+            return;
+        }
+        self.has_ended = true;
+
+        let code = usize::try_from(code).ok().filter(|code| *code < CODES.len()).unwrap_or(UNKNOWN as usize);
+        self.method.handled[code].inc();
+        if let Some(span) = self.span.take() {
+            span.end(code, CODES[code]);
+        }
+
+        if let Some(failures) = &self.method.stream_failures
+            && matches!(CODES[code], "Internal" | "ResourceExhausted")
+        {
+            failures.inc();
+        }
+        if let (Some(handling), Some(started)) = (&self.method.handling, self.started) {
+            handling.observe(started.elapsed().as_secs_f64());
         }
     }
 
@@ -382,8 +442,11 @@ impl Drop for Counted {
 /// Finds the borders of gRPC messages (flag, 4 bytes of length, payload) in a streamed answer's pieces.
 #[derive(Debug, Default)]
 pub struct Frames {
+    /// The header of the next message, which may be spread over several pieces.
     header: [u8; 5],
+    /// The bytes of `header` that have come so far.
     header_len: usize,
+    /// The bytes of the current message that are still to come.
     payload_left: u64,
 }
 
@@ -397,14 +460,16 @@ impl Frames {
                 chunk = &chunk[skip..];
                 continue;
             }
+
             let take = (5 - self.header_len).min(chunk.len());
             self.header[self.header_len..self.header_len + take].copy_from_slice(&chunk[..take]);
             self.header_len += take;
             chunk = &chunk[take..];
+
             if self.header_len == 5 {
-                let [_, a, b, c, d] = self.header;
+                let [_flag, length @ ..] = self.header;
                 self.header_len = 0;
-                self.payload_left = u64::from(u32::from_be_bytes([a, b, c, d]));
+                self.payload_left = u64::from(u32::from_be_bytes(length));
                 call.method.sent(self.payload_left);
             }
         }

@@ -54,9 +54,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Registers everything.
-    ///
-    /// - Units: `member` is this member's id.
+    /// Registers all metrics of the member whose id is `member`.
     pub fn new(config: &Config, member: u64) -> Self {
         let registry = Registry::new();
         let network = Network::new(&registry);
@@ -74,50 +72,73 @@ impl Metrics {
             registry,
             member,
         };
-        metrics.server.version.with_label_values(&[ETCD_VERSION]).set(1);
-        metrics.server.go_version.with_label_values(&["none"]).set(1);
-        metrics.mechi.build_info.with_label_values(&[Build::get().version, Build::get().commit]).set(1);
-        for code in ["200", "500", "503"] {
-            metrics.scrapes.requests_total.with_label_values(&[code]).inc_by(0);
-        }
-        for (kind, _) in FILE_KINDS {
-            metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc_by(0);
-        }
-        // etcd counts a member among its own known peers.
-        let id = format!("{member:x}");
-        metrics.network.known_peers.with_label_values(&[&id, &id]).set(1);
-        metrics.server.id.with_label_values(&[&format!("{member:x}")]).set(1);
-        // The cluster's version is a major and a minor here, as etcd shows it.
-        let cluster = CLUSTER_VERSION.rsplit_once('.').map_or(CLUSTER_VERSION, |(minor, _)| minor);
-        metrics.server.cluster_version.with_label_values(&[cluster]).set(1);
-        for (name, stage, _) in GATES {
-            let on = config.features.get(name).copied().unwrap_or_default();
-            metrics.server.feature_enabled.with_label_values(&[name, stage]).set(i64::from(on));
-        }
+
+        metrics.set_constants(config);
+        metrics.start_counters_at_zero();
         metrics
     }
 
-    /// Writes everything in Prometheus' text format, after a look at the member and at the process.
+    /// Sets the metrics that never change: versions, the member's id, and the feature gates.
+    fn set_constants(&self, config: &Config) {
+        self.server.version.with_label_values(&[ETCD_VERSION]).set(1);
+        self.server.go_version.with_label_values(&["none"]).set(1);
+        self.mechi.build_info.with_label_values(&[Build::get().version, Build::get().commit]).set(1);
+        // The cluster's version is a major and a minor here, as etcd shows it.
+        let cluster_version = CLUSTER_VERSION.rsplit_once('.').map_or(CLUSTER_VERSION, |(major_minor, _)| major_minor);
+        self.server.cluster_version.with_label_values(&[cluster_version]).set(1);
+
+        let id = format!("{:x}", self.member);
+        self.server.id.with_label_values(&[&id]).set(1);
+        // etcd counts a member among its own known peers.
+        self.network.known_peers.with_label_values(&[&id, &id]).set(1);
+
+        for (name, stage, _) in GATES {
+            let is_on = config.features.get(name).copied().unwrap_or_default();
+            self.server.feature_enabled.with_label_values(&[name, stage]).set(i64::from(is_on));
+        }
+    }
+
+    /// Makes counters with labels appear before their first event, so that their rates have a start.
+    fn start_counters_at_zero(&self) {
+        for code in ["200", "500", "503"] {
+            self.scrapes.requests_total.with_label_values(&[code]).inc_by(0);
+        }
+        for (kind, _) in FILE_KINDS {
+            self.mechi.damaged_files_total.with_label_values(&[kind]).inc_by(0);
+        }
+    }
+
+    /// Updates the metrics from `status` and from the process, and writes them all in Prometheus' text format.
     pub fn render(&self, status: &Status) -> Vec<u8> {
         self.scrapes.requests_in_flight.inc();
         self.refresh(status);
-        if let Some((resident, files)) = self.process.refresh() {
-            let part = |name| self.mechi.memory_bytes.with_label_values(&[name]);
-            part("program").set(files as i64);
-            let known = ["program", "index", "records", "raft_log", "store_cache", "requests", "responses"];
-            part("other").set((resident as i64 - known.map(|name| part(name).get()).iter().sum::<i64>()).max(0));
+        if let Some((resident_bytes, file_bytes)) = self.process.refresh() {
+            self.refresh_memory(resident_bytes as i64, file_bytes as i64);
         }
+
         let mut text = Vec::with_capacity(64 << 10);
         TextEncoder::new()
             .encode(&self.registry.gather(), &mut text)
             .expect("writing to memory does not fail, and every family has a metric");
+
         self.scrapes.requests_in_flight.dec();
         self.scrapes.requests_total.with_label_values(&["200"]).inc();
         text
     }
 
+    /// Shows the resident files as the program, and the memory that no other part accounts for as `other`.
+    fn refresh_memory(&self, resident_bytes: i64, file_bytes: i64) {
+        let part = |name: &str| self.mechi.memory_bytes.with_label_values(&[name]);
+        part("program").set(file_bytes);
+
+        let known_parts = ["program", "index", "records", "raft_log", "store_cache", "requests", "responses"];
+        let known_bytes: i64 = known_parts.into_iter().map(|name| part(name).get()).sum();
+        part("other").set((resident_bytes - known_bytes).max(0));
+    }
+
     fn refresh(&self, status: &Status) {
         let count = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+
         let server = &self.server;
         server.has_leader.set(i64::from(status.leader != 0));
         server.is_leader.set(i64::from(status.leader != 0 && status.leader == self.member));
@@ -125,18 +146,21 @@ impl Metrics {
         server.proposals_committed_total.set(count(status.committed_index));
         server.proposals_applied_total.set(count(status.applied_index));
         server.quota_backend_bytes.set(status.quota);
-        server.alarms.reset();
-        for alarm in &status.alarms {
-            let (member, kind) = (format!("{:x}", alarm.member_id), alarm.alarm().as_str_name());
-            server.alarms.with_label_values(&[member.as_str(), kind]).set(1);
-        }
         // Before the first change it is 1.
         server.auth_revision.set(count(status.auth_revision.max(1)));
+
+        server.alarms.reset();
+        for alarm in &status.alarms {
+            let member = format!("{:x}", alarm.member_id);
+            server.alarms.with_label_values(&[member.as_str(), alarm.alarm().as_str_name()]).set(1);
+        }
+
         self.mvcc.db_total_size_in_bytes.set(status.db_size);
         self.mvcc.db_total_size_in_use_in_bytes.set(status.db_size_in_use);
         self.mvcc.keys_total.set(count(status.keys));
         self.mvcc.current_revision.set(status.revision);
         self.mvcc.compact_revision.set(status.compact_revision);
+
         // A quota of 0 or less means no quota; the ratio is then 0.
         let ratio = if status.quota > 0 { status.db_size_in_use as f64 / status.quota as f64 } else { 0.0 };
         self.mechi.quota_used_ratio.set(ratio);

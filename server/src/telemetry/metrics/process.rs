@@ -5,7 +5,8 @@ use prometheus::{Counter, Gauge, IntCounterVec, Opts, Registry};
 use rustix::process::{Resource, getrlimit};
 use std::sync::LazyLock;
 
-/// Streams and connections that the listeners have ended. Those outlive a member and its metrics.
+/// Counts the streams and connections that the listeners have ended. It is static, because the listeners outlive a
+/// member and its metrics.
 pub static PROTOCOL_ERRORS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     let opts =
         Opts::new("mechi_protocol_errors_total", "Streams and connections that were ended for a protocol reason.");
@@ -38,9 +39,10 @@ const TICKS_PER_SECOND: f64 = 100.0;
 
 impl Process {
     pub(super) fn new(registry: &Registry) -> Self {
-        // Without /proc, the other metrics would read 0.
+        // Only Linux has /proc. Elsewhere, the metrics that come from there are left out, since they would read 0.
         let register = |name: &str, metric: Box<dyn Collector>| {
-            if cfg!(target_os = "linux") || !name.starts_with("process_") || name.ends_with("_fds") {
+            let needs_proc = name.starts_with("process_") && !name.ends_with("_fds");
+            if cfg!(target_os = "linux") || !needs_proc {
                 registry.register(metric).expect("the name is unique");
             }
         };
@@ -54,6 +56,7 @@ impl Process {
             register(name, Box::new(counter.clone()));
             counter
         };
+
         registry.register(Box::new(PROTOCOL_ERRORS.clone())).expect("the name is unique");
         Self {
             resident: gauge("process_resident_memory_bytes", "Resident memory size in bytes."),
@@ -87,15 +90,18 @@ impl Process {
     /// Updates the metrics. Returns the resident bytes, and those of them that are files, if the system tells them.
     pub(super) fn refresh(&self) -> Option<(f64, f64)> {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+
         if let Some(times) = stat_times(&read("/proc/self/stat"), &read("/proc/stat")) {
             raise(&self.cpu_seconds, Some(times.cpu_seconds));
             self.start_time.set(times.start);
         }
+
         let status = read("/proc/self/status");
         set(&self.resident, kilobytes(&status, "VmRSS:"));
         set(&self.virtual_size, kilobytes(&status, "VmSize:"));
         let limits = read("/proc/self/limits");
         set(&self.virtual_max, limit(&limits, "Max address space"));
+
         let max_fds = open_files_limit();
         set(&self.max_fds, max_fds);
         set(&self.fd_limit, max_fds);
@@ -103,9 +109,11 @@ impl Process {
         let open = std::fs::read_dir(crate::platform::OPEN_FDS).ok().map(|fds| fds.count().saturating_sub(1) as f64);
         set(&self.open_fds, open);
         set(&self.fd_used, open);
+
         let network = read("/proc/self/net/netstat");
         raise(&self.network_received, ip_bytes(&network, "InOctets"));
         raise(&self.network_sent, ip_bytes(&network, "OutOctets"));
+
         raise(&self.log_lines_dropped, Some(crate::telemetry::logs::dropped_lines() as f64));
         kilobytes(&status, "VmRSS:").zip(kilobytes(&status, "RssFile:"))
     }
@@ -132,32 +140,42 @@ fn raise(counter: &Counter, total: Option<f64>) {
 /// A counter of the group `IpExt`, whose first line has the names and whose second the numbers.
 fn ip_bytes(netstat: &str, name: &str) -> Option<f64> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
-    let (names, numbers) = (lines.next()?, lines.next()?);
-    let at = names.split_whitespace().position(|found| found == name)?;
-    numbers.split_whitespace().nth(at)?.parse().ok()
+    let names = lines.next()?;
+    let numbers = lines.next()?;
+
+    let column = names.split_whitespace().position(|found| found == name)?;
+    numbers.split_whitespace().nth(column)?.parse().ok()
 }
 
 struct Times {
     cpu_seconds: f64,
+    /// The start of the process, in seconds of Unix time.
     start: f64,
 }
 
+/// Reads the process's times from the texts of `/proc/self/stat` and `/proc/stat`.
 fn stat_times(own: &str, machine: &str) -> Option<Times> {
     // The command's name is in parentheses and may itself hold spaces and parentheses.
     let after_name = &own[own.rfind(')')? + 1..];
-    let field = |at: usize| after_name.split_whitespace().nth(at)?.parse::<f64>().ok();
-    let boot: f64 = machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+    let field = |position: usize| after_name.split_whitespace().nth(position)?.parse::<f64>().ok();
+    let user_ticks = field(11)?;
+    let system_ticks = field(12)?;
+    let start_ticks_after_boot = field(19)?;
+
+    let boot_seconds: f64 = machine.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
     Some(Times {
-        cpu_seconds: (field(11)? + field(12)?) / TICKS_PER_SECOND,
-        start: boot + field(19)? / TICKS_PER_SECOND,
+        cpu_seconds: (user_ticks + system_ticks) / TICKS_PER_SECOND,
+        start: boot_seconds + start_ticks_after_boot / TICKS_PER_SECOND,
     })
 }
 
+/// Reads a line of `/proc/self/status` that counts in kB, and returns bytes.
 fn kilobytes(status: &str, name: &str) -> Option<f64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<f64>().ok()? * 1024.0)
 }
 
+/// Reads a soft limit from the text of `/proc/self/limits`.
 fn limit(limits: &str, name: &str) -> Option<f64> {
     let soft = limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?;
     // Go's collector shows the largest number for `unlimited`.

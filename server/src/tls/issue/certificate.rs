@@ -14,9 +14,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::{Pem, parse_x509_pem};
 
+/// Seconds of a day.
 const DAY: u64 = 24 * 60 * 60;
 
-/// Certificates are valid from a little earlier, since the clocks of machines differ.
+/// Certificates are valid from so many seconds earlier, since the clocks of machines differ.
 const CLOCK_DIFFERENCE: u64 = 60 * 60;
 
 /// When a certificate is valid, in seconds since 1970.
@@ -38,6 +39,7 @@ impl Period {
         Self { from, until: from + self.length() }
     }
 
+    /// Its length in seconds.
     pub(crate) fn length(self) -> u64 {
         self.until.saturating_sub(self.from)
     }
@@ -79,25 +81,29 @@ impl Certificate {
     /// Reads all certificates in a PEM file.
     pub(crate) fn read_all(path: &Path) -> Result<Vec<Self>> {
         let file = fs::read(path).with_context(|| format!("read {}", path.display()))?;
-        let all = Pem::iter_from_buffer(&file).map(|pem| Self::of(&pem?));
+        let all = Pem::iter_from_buffer(&file).map(|pem| Self::from_block(&pem?));
         all.collect::<Result<_>>().with_context(|| format!("{} is damaged", path.display()))
     }
 
     fn parse(pem: &[u8]) -> Result<Self> {
-        Self::of(&parse_x509_pem(pem).map_err(|_| anyhow!("it is not a PEM file"))?.1)
+        let (_, block) = parse_x509_pem(pem).map_err(|_| anyhow!("it is not a PEM file"))?;
+        Self::from_block(&block)
     }
 
-    fn of(pem: &Pem) -> Result<Self> {
+    fn from_block(pem: &Pem) -> Result<Self> {
         ensure!(pem.label == "CERTIFICATE", "it holds no certificate but a {}", pem.label);
         let parsed = pem.parse_x509().map_err(|_| anyhow!("its certificate is malformed"))?;
+
         let common_name = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let names = parsed.subject_alternative_name().map_err(|_| anyhow!("its alternative names are malformed"))?;
         let hosts = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
+
         let time = |time: i64| time.try_into().unwrap_or(0);
         let period = Period {
             from: time(parsed.validity().not_before.timestamp()),
             until: time(parsed.validity().not_after.timestamp()),
         };
+
         Ok(Self {
             common_name: common_name.map(str::to_owned),
             hosts,
@@ -110,12 +116,13 @@ impl Certificate {
 
     /// Whether the key of `ca` signed this certificate.
     pub(crate) fn is_signed_by(&self, ca: &Self) -> bool {
-        let parse = x509_parser::parse_x509_certificate;
-        let (Ok((_, own)), Ok((_, ca))) = (parse(&self.der), parse(&ca.der)) else { return false };
+        let Ok((_, own)) = x509_parser::parse_x509_certificate(&self.der) else { return false };
+        let Ok((_, ca)) = x509_parser::parse_x509_certificate(&ca.der) else { return false };
         own.verify_signature(Some(ca.public_key())).is_ok()
     }
 }
 
+/// The host in an alternative name; `None` for other kinds of names.
 fn host(name: &GeneralName<'_>) -> Option<Host> {
     match name {
         GeneralName::DNSName(name) => Some(Host::Name((*name).to_owned())),
@@ -169,7 +176,8 @@ impl Role {
             Self::Gateway => subject.push(DnType::OrganizationName, "mechi gateway"),
             _ => subject.push(DnType::CommonName, name),
         }
-        let mut params = any(subject, period)?;
+
+        let mut params = base_params(subject, period)?;
         params.subject_alt_names = hosts.iter().map(alternative_name).collect::<Result<_>>()?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -183,23 +191,27 @@ impl Role {
 pub(crate) fn ca_certificate(name: &str, period: Period) -> Result<CertificateParams> {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::CommonName, name);
-    let mut params = any(subject, period)?;
+    let mut params = base_params(subject, period)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
 }
 
-fn any(subject: DistinguishedName, period: Period) -> Result<CertificateParams> {
+/// What every certificate has: a subject, a period and a serial number.
+fn base_params(subject: DistinguishedName, period: Period) -> Result<CertificateParams> {
     ensure!(period.length() > 0, "the certificate would never be valid");
+
     let time = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
     let mut params = CertificateParams::default();
     params.distinguished_name = subject;
-    (params.not_before, params.not_after) = (time(period.from), time(period.until));
+    params.not_before = time(period.from);
+    params.not_after = time(period.until);
+
     // By default the serial number is made from the key, which a renewed certificate keeps; but no two certificates of
     // a CA may have the same number.
     let random = || RandomState::new().build_hasher().finish();
     let mut serial = [random().to_be_bytes(), random().to_be_bytes()].concat();
-    // Positive, and without leading zeros.
+    // The number must be positive, and may have no leading zeros.
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from(serial));
     Ok(params)

@@ -14,65 +14,82 @@ pub(crate) fn make_folder(path: &Path) -> Result<()> {
 
 /// Creates a folder with these files, or nothing.
 ///
-/// - Errors: it exists already, whatever it holds.
+/// # Errors
+///
+/// The folder exists and is not empty, or cannot be written.
 pub(crate) fn create_folder(path: &Path, files: &[(impl AsRef<str>, String)]) -> Result<()> {
     let parent = path.parent().context("the folder has no place")?;
     make_folder(parent)?;
+
     let temporary = temporary(path);
-    let filled = || -> Result<()> {
-        DirBuilder::new().mode(0o700).create(&temporary)?;
-        for (name, text) in files {
-            write_new(&temporary.join(name.as_ref()), text)?;
-        }
-        sync(&temporary)?;
-        // This replaces nothing but an empty folder.
-        fs::rename(&temporary, path)?;
-        sync(parent)
-    };
-    filled().with_context(|| format!("create {}", path.display())).inspect_err(|_| {
+    let created = fill_and_rename(&temporary, path, files).and_then(|()| sync(parent));
+    if created.is_err() {
         // There may be nothing to remove.
         let _ = fs::remove_dir_all(&temporary);
-    })
+    }
+    created.with_context(|| format!("create {}", path.display()))
+}
+
+fn fill_and_rename(temporary: &Path, path: &Path, files: &[(impl AsRef<str>, String)]) -> Result<()> {
+    DirBuilder::new().mode(0o700).create(temporary)?;
+    for (name, text) in files {
+        write_new(&temporary.join(name.as_ref()), text)?;
+    }
+    sync(temporary)?;
+
+    // This replaces nothing but an empty folder.
+    fs::rename(temporary, path)?;
+    Ok(())
 }
 
 /// Removes a folder with its files. After a crash it is whole, or hidden.
 pub(crate) fn remove_folder(path: &Path) -> Result<()> {
-    let temporary = temporary(path);
-    let removed = || -> Result<()> {
-        fs::rename(path, &temporary)?;
-        sync(path.parent().context("the folder has no place")?)?;
-        Ok(fs::remove_dir_all(&temporary)?)
-    };
-    removed().with_context(|| format!("remove {}", path.display()))
+    hide_and_remove(path).with_context(|| format!("remove {}", path.display()))
 }
 
-/// Replaces a file, and keeps its owner and mode: a program that reads it meanwhile gets the old or the new contents.
+fn hide_and_remove(path: &Path) -> Result<()> {
+    let temporary = temporary(path);
+    fs::rename(path, &temporary)?;
+    sync(path.parent().context("the folder has no place")?)?;
+
+    fs::remove_dir_all(&temporary)?;
+    Ok(())
+}
+
+/// Replaces a file, and keeps its owner and mode. A program that reads it meanwhile gets the old or the new contents.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<()> {
     let temporary = temporary(path);
-    let replaced = || -> Result<()> {
-        let folder = path.parent().context("the file has no folder")?;
-        remove_temporaries(folder, path)?;
-        write_new(&temporary, text)?;
-        match fs::metadata(path) {
-            Ok(old) => {
-                // This fails unless the user is root or the owner.
-                let _ = chown(&temporary, Some(old.uid()), Some(old.gid()));
-                fs::set_permissions(&temporary, old.permissions())?;
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(error.into()),
-        }
-        fs::rename(&temporary, path)?;
-        sync(folder)
-    };
-    replaced().with_context(|| format!("replace {}", path.display())).inspect_err(|_| {
+    let replaced = write_and_rename(&temporary, path, text);
+    if replaced.is_err() {
         let _ = fs::remove_file(&temporary);
-    })
+    }
+    replaced.with_context(|| format!("replace {}", path.display()))
+}
+
+fn write_and_rename(temporary: &Path, path: &Path, text: &str) -> Result<()> {
+    let folder = path.parent().context("the file has no folder")?;
+    remove_temporaries(folder, path)?;
+    write_new(temporary, text)?;
+
+    match fs::metadata(path) {
+        Ok(old) => {
+            // This fails unless the user is root or the owner.
+            let _ = chown(temporary, Some(old.uid()), Some(old.gid()));
+            fs::set_permissions(temporary, old.permissions())?;
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => return Err(error.into()),
+    }
+
+    fs::rename(temporary, path)?;
+    sync(folder)
 }
 
 /// Reads a private key.
 ///
-/// - Errors: other users can read it, too.
+/// # Errors
+///
+/// The file is missing or damaged, or other users can read it.
 pub(crate) fn read_key(path: &Path) -> Result<KeyPair> {
     let shown = path.display();
     let file = match File::open(path) {
@@ -81,9 +98,11 @@ pub(crate) fn read_key(path: &Path) -> Result<KeyPair> {
         }
         file => file.with_context(|| format!("open {shown}"))?,
     };
+
     if file.metadata()?.permissions().mode() & 0o077 != 0 {
         bail!("other users can read the key {shown}: `chmod 600 {shown}`");
     }
+
     let pem = std::io::read_to_string(file).with_context(|| format!("read {shown}"))?;
     KeyPair::from_pem(&pem).with_context(|| format!("{shown} is damaged"))
 }
@@ -110,9 +129,9 @@ fn remove_temporaries(folder: &Path, path: &Path) -> Result<()> {
 
 /// Writes a new file; only its owner can read a key.
 fn write_new(path: &Path, text: &str) -> Result<()> {
-    let is_key = text.contains("PRIVATE KEY");
-    let mut file =
-        OpenOptions::new().write(true).create_new(true).mode(if is_key { 0o600 } else { 0o644 }).open(path)?;
+    let mode = if text.contains("PRIVATE KEY") { 0o600 } else { 0o644 };
+
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     Ok(())

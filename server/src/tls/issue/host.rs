@@ -4,6 +4,12 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
+/// The length that DNS allows for a name.
+const NAME_BYTES: usize = 253;
+
+/// The length that it allows for one label.
+const LABEL_BYTES: usize = 63;
+
 /// A host for which a certificate is valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Host {
@@ -16,9 +22,14 @@ pub(crate) enum Host {
 impl Host {
     /// These hosts and loopback, which clients and probes use on a member's own machine; each once.
     pub(crate) fn with_loopback(hosts: &[Self]) -> Vec<Self> {
-        let addresses = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)].map(Self::Address);
+        let loopback = [
+            Self::Name("localhost".to_owned()),
+            Self::Address(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+            Self::Address(IpAddr::V6(Ipv6Addr::LOCALHOST)),
+        ];
+
         let mut all = Vec::new();
-        for host in hosts.iter().cloned().chain([Self::Name("localhost".to_owned())]).chain(addresses) {
+        for host in hosts.iter().cloned().chain(loopback) {
             if !all.contains(&host) {
                 all.push(host);
             }
@@ -35,18 +46,20 @@ impl FromStr for Host {
         if let Ok(address) = bare.parse() {
             return Ok(Self::Address(address));
         }
-        let is_label = |label: &str| {
-            let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            (1..=63).contains(&label.len()) && label.chars().all(is_letter)
-        };
+
         // A certificate has no final dot.
         let text = text.strip_suffix('.').unwrap_or(text);
         let labels = text.strip_prefix("*.").unwrap_or(text);
-        if text.len() > 253 || !labels.split('.').all(is_label) {
+        if text.len() > NAME_BYTES || !labels.split('.').all(is_label) {
             return Err("it must be a host name or an IP address, without scheme and port".to_owned());
         }
         Ok(Self::Name(text.to_owned()))
     }
+}
+
+fn is_label(label: &str) -> bool {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '_';
+    (1..=LABEL_BYTES).contains(&label.len()) && label.chars().all(is_allowed)
 }
 
 impl fmt::Display for Host {

@@ -39,7 +39,7 @@ impl World {
             FaultKind::DiskFull => {
                 let room = rng.below(2 * self.options.segment_bytes);
                 let machine = &mut self.node(target).machine;
-                machine.disk.set_capacity(Some(machine.disk.used() + room));
+                machine.volume.fill(&machine.disk, machine.store.as_deref(), room);
                 machine.full.insert(fault);
             }
             FaultKind::BitFlip => self.harm(target, fault, Harm::Flip, &mut rng)?,

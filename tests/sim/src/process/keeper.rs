@@ -1,7 +1,8 @@
 //! The core's keeper in a simulated process, and the rules that its steps must keep.
 
 use super::*;
-use crate::tested_core::keeper::{Awaited, Event, Host, Step};
+use crate::tested_core::input::Room;
+use crate::tested_core::keeper::{Awaited, Event, FreeSpace, Host, Step};
 use crate::tested_core::mvcc::Mvcc;
 use crate::tested_core::store::Store;
 use std::cell::{Cell, Ref, RefCell, RefMut};
@@ -14,6 +15,7 @@ struct Around<'a> {
     catalog: RefCell<&'a mut Catalog>,
     store: &'a MemStore,
     disk: &'a SimDisk,
+    volume: &'a Volume,
     wal: &'a Wal<SimDisk>,
     wal_queue: RefCell<&'a mut Vec<WalAsk>>,
     /// The snapshot that the WAL has recorded last.
@@ -22,10 +24,10 @@ struct Around<'a> {
     is_fetching: bool,
     /// Another program has filled the disk for a moment.
     is_full: bool,
-    segment_bytes: u64,
+    is_wal_waiting: bool,
     /// The time, and what passes between two readings of it.
     clock: (Cell<Duration>, Duration),
-    writable: Cell<Option<u64>>,
+    room: Cell<Option<Room>>,
     failure: RefCell<Option<String>>,
 }
 
@@ -70,13 +72,17 @@ impl Host for Around<'_> {
         if self.recorded < index { 0 } else { self.wal.bytes_since(index) }
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
-        !self.is_full && self.disk.free() >= bytes + self.segment_bytes / 4
+    fn free_space(&self) -> FreeSpace {
+        self.volume.update(self.disk, Some(self.store));
+        let data = if self.is_full || self.is_wal_waiting { Some(0) } else { self.volume.free(self.disk) };
+        FreeSpace { data, wal: None, ballast: self.volume.ballast() }
     }
 
-    fn is_disk_tight(&self) -> bool {
-        self.disk.free() < self.segment_bytes
+    fn resize_ballast(&self, bytes: u64) -> bool {
+        self.volume.resize_ballast(self.disk, bytes)
     }
+
+    fn delete_evidence(&self) {}
 
     fn may_have_deleted_snapshots(&self) -> bool {
         false
@@ -97,7 +103,7 @@ impl Host for Around<'_> {
                 self.wal_queue.borrow_mut().extend([WalAsk::Snapshot { index, term }, WalAsk::Trim(trim)]);
             }
             Event::Trim(index) => self.wal_queue.borrow_mut().push(WalAsk::Trim(index)),
-            Event::Writable(bytes) => self.writable.set(Some(bytes)),
+            Event::Room(room) => self.room.set(Some(room)),
             // The server would go on, but here only the end of a process clears a failed fsync.
             Event::RepairFailed(error) => *self.failure.borrow_mut() = Some(format!("{DISK}repair: {error}")),
             _ => {}
@@ -135,21 +141,31 @@ impl Process {
             catalog: RefCell::new(&mut self.catalog),
             store: &self.store,
             disk: &self.disk,
+            volume: &self.volume,
             wal: &self.wal,
             wal_queue: RefCell::new(&mut self.wal_queue),
             recorded: self.recorded,
             dispatched: self.hub.cursor(),
             is_fetching: self.fetching,
             is_full: now.0 < self.observed.full_until,
-            segment_bytes: self.options.segment_bytes,
+            is_wal_waiting: self.unwritten.is_some(),
             clock: (Cell::new(self.observed.time.max(Duration::from_millis(now.0))), self.options.clock_step()),
-            writable: Cell::default(),
+            room: Cell::default(),
             failure: RefCell::default(),
         };
+        let database = self.volume.database();
         let result = call(&mut self.keeper, &around).map_err(say("keeper"))?;
-        let Around { clock, writable, failure, .. } = around;
+        let Around { clock, room, failure, .. } = around;
         self.observed.time = clock.0.get();
-        writable.get().into_iter().for_each(|bytes| self.core.feed(now, Input::Writable(bytes)));
+        if let Some(room) = room.get() {
+            self.core.feed(now, Input::Room(room));
+        }
+
+        self.volume.update(&self.disk, Some(&self.store));
+        let is_full = self.volume.free(&self.disk) == Some(0) && !self.volume.is_shared();
+        if is_full && self.volume.database() > database {
+            return Err(format!("D7: the database of {} has filled its disk", self.id));
+        }
         failure.into_inner().map_or(Ok(result), Err)
     }
 
@@ -205,6 +221,11 @@ impl Process {
             ));
         }
         Ok(())
+    }
+
+    /// Whether it refuses growth for lack of disk space.
+    pub(crate) fn is_short(&self) -> bool {
+        self.keeper.is_short()
     }
 
     /// Why the keeper has not done all its work.

@@ -65,7 +65,15 @@ impl Process {
             place += 1;
             !matches!(record, Record::HardState(_)) || Some(place - 1) == last
         });
-        match self.wal.append(&records) {
+        let mut appended = self.wal.append(&records);
+        if matches!(appended, Err(wal::Error::Full(_))) && !self.volume.is_shared() {
+            return Err(format!("D7: {} has filled its own disk, and its WAL waits", self.id));
+        }
+        while matches!(appended, Err(wal::Error::Full(_))) && self.volume.ballast() > 0 {
+            self.volume.resize_ballast(&self.disk, self.volume.ballast().saturating_sub(STORE_SPARE_BYTES));
+            appended = self.wal.append(&records);
+        }
+        match appended {
             Ok(()) => {}
             Err(wal::Error::Full(_)) => {
                 self.unwritten = Some(Writing { records, sync, round });

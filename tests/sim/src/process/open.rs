@@ -30,6 +30,11 @@ impl Process {
         for path in [WAL_DIR, SNAP_DIR] {
             crate::tested_core::disk::ensure_dir(&disk, path).map_err(say_io("create a directory"))?;
         }
+        let volume = machine.volume.clone();
+        volume.update(&disk, machine.store.as_deref());
+        if volume.free(&disk).is_some_and(|free| free < options.segment_bytes + STORE_SPARE_BYTES) {
+            volume.resize_ballast(&disk, 0);
+        }
         let layout = WalOptions { segment_bytes: options.segment_bytes, reserve_segments: 1, ..WalOptions::default() };
         let base = open_base(&disk, WAL_DIR, SNAP_DIR, layout, 0).map_err(say("D1: open"))?;
         if let Some(damaged) = base.damaged.first().filter(|_| machine.damages.is_empty()) {
@@ -63,6 +68,7 @@ impl Process {
         };
         let (store, mut state, mut catalog) = restored;
         machine.store = Some(store.clone());
+        volume.update(&disk, Some(&store));
         // The cluster's initial configuration counts only for an empty state.
         state.found((1..=options.members).map(MemberId));
         ledger.applies(id, now, &state)?;
@@ -113,7 +119,7 @@ impl Process {
         let conf = state.conf.clone();
         let mut core = Member::new(config).map_err(say("start raft"))?;
         for other in (1..=options.members).filter(|other| *other != id) {
-            core.feed(MonoMillis::default(), Input::Supports { member: MemberId(other), level: feature::LEVEL });
+            core.feed(MonoMillis::default(), Input::Supports { member: MemberId(other), level: feature_level::LEVEL });
         }
         let header = Header { cluster_id: 1, member_id: id, raft_term: hard_state.term };
         let bounds = Config {
@@ -131,6 +137,7 @@ impl Process {
             state,
             core,
             disk,
+            volume,
             wal,
             store,
             catalog,
@@ -165,7 +172,7 @@ fn reuse(
     let damaged = |error: Fatal| Unusable::Damaged(error.to_string());
     let store = store.ok_or(Unusable::Absent)?;
     let checkpoint = Checkpoint::load(&*store).map_err(damaged)?.ok_or(Unusable::Empty)?;
-    usable::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
+    usable_checkpoint::check(&checkpoint.meta, &base.recovered, base.snapshot_index())?;
     let (state, catalog) = restore::restore(&*store, checkpoint, sizes).map_err(damaged)?;
     // The server finds a damaged value later, and then starts again without the database.
     for generation in catalog.generations() {

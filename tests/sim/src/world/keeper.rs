@@ -26,8 +26,9 @@ impl World {
         let mut stepped = None;
         self.inside(member, life, |process, clock, _, _| process.keep(clock).map(|step| stepped = Some(step)))?;
         let Some(step) = stepped else { return Ok(()) };
-        // Work that waits for space is an effect of a full disk, like a write that fails.
-        for fault in self.node(member).machine.full.clone().into_iter().filter(|_| step.is_stuck) {
+        // Work that waits for space, or refused growth, is an effect of a full disk.
+        let waits = step.is_stuck || self.nodes[&member].process.as_ref().is_some_and(Process::is_short);
+        for fault in self.node(member).machine.full.clone().into_iter().filter(|_| waits) {
             self.chaos.had_effect(fault);
         }
         let cpu_wait = match (self.busy && self.options.is_busy, step.yields) {

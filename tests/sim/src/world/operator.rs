@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::machine::StoreLoss;
-use crate::tested_core::conf::Step;
-use crate::tested_core::entry::{Entry, EntryKind};
+use crate::tested_core::membership::Step;
+use crate::tested_core::types::entry::{Entry, EntryKind};
 use std::collections::BTreeSet;
 
 /// The operator's number among the clients.

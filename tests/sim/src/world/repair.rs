@@ -6,7 +6,7 @@ use super::*;
 use crate::machine::{SNAP_DIR, WAL_DIR};
 use crate::process::say_io;
 use crate::tested_core::disk::ensure_dir;
-use crate::tested_core::repair::begin_wal;
+use crate::tested_core::recovery::repair::begin_wal;
 use crate::tested_core::snapshot::manifest::Manifest;
 use crate::tested_core::wal::WalOptions;
 use mechi_proto::etcdserverpb as pb;
@@ -35,7 +35,7 @@ impl World {
         // It changes nothing, like the server's barrier, and the model knows it.
         let nothing = pb::DeleteRangeRequest { key: Bytes::from_static(b"\0barrier"), ..Default::default() };
         let barrier = self.issue(OPERATOR, donor, Ask::Write(Request::DeleteRange(nothing)));
-        let (machine, deadline) = (Machine::new(), self.now + 2 * self.timeout);
+        let (machine, deadline) = (Machine::new(self.options.disk_bytes(member)), self.now + 2 * self.timeout);
         ensure_dir(&machine.disk, SNAP_DIR).map_err(say_io("create a directory"))?;
         let life = self.nodes[&donor].life;
         self.node(member).repair = Some(Repair { donor, life, barrier, fetch: None, machine, deadline });

@@ -1,11 +1,11 @@
 //! Programs that write a WAL on a simulated disk, a model of what the WAL must keep, and the check of crash images.
 
 use bytes::Bytes;
-use mechi_sim::tested_core::disk::images::{self, Numbers};
+use mechi_sim::tested_core::disk::crash_images::{self, Numbers};
 use mechi_sim::tested_core::disk::sim::{Fate, SimDisk};
 use mechi_sim::tested_core::disk::{self, Disk, File};
-use mechi_sim::tested_core::entry::{Entry, EntryKind, HardState};
 use mechi_sim::tested_core::outcome::Fatal;
+use mechi_sim::tested_core::types::entry::{Entry, EntryKind, HardState};
 use mechi_sim::tested_core::types::{Index, Term};
 use mechi_sim::tested_core::wal::record::Record;
 use mechi_sim::tested_core::wal::{Error, Recovered, Wal, WalOptions};
@@ -178,7 +178,7 @@ pub(crate) fn judge_program(program: &Program, seed: u64, counts: &mut Counts) -
         run.judge(&disk.fork()).map_err(|why| format!("killed at operation {stop} ({}): {why}", run.kind))?;
         let mut result = Ok(());
         let mut again = Vec::new();
-        images::power_cuts(&disk, &mut numbers.clone(), IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
+        crash_images::power_cuts(&disk, &mut numbers.clone(), IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
             if result.is_ok() && counts.add(run.kind, &image, run.promise()) {
                 if again.is_empty() && stop.is_multiple_of(3) {
                     again.push(image.fork());
@@ -207,7 +207,7 @@ fn judge_recovery(run: &Run, image: &SimDisk, numbers: &mut Numbers, counts: &mu
         let _ = reopen(&disk);
         disk.heal();
         let run = Run { disk: disk.clone(), states: run.states.clone(), opening: true, ..*run };
-        for image in [disk.power_cut(|_| Fate::Lost), images::torn_power_cut(&disk, numbers), disk.fork()] {
+        for image in [disk.power_cut(|_| Fate::Lost), crash_images::torn_power_cut(&disk, numbers), disk.fork()] {
             if counts.add("during recovery", &image, run.promise()) {
                 run.judge(&image).map_err(|why| format!("recovery stopped at {stop}: {why}"))?;
             }

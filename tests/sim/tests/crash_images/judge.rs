@@ -5,11 +5,11 @@ use crate::member::{FOUNDERS, Life, Member, Run, Seen};
 use mechi_sim::tested_core::apply::state::State;
 use mechi_sim::tested_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_sim::tested_core::disk;
-use mechi_sim::tested_core::disk::images::{self, Numbers};
+use mechi_sim::tested_core::disk::crash_images::{self, Numbers};
 use mechi_sim::tested_core::disk::sim::{Fate, SimDisk};
-use mechi_sim::tested_core::entry::Entry;
 use mechi_sim::tested_core::snapshot::{self, chunk::Chunk};
-use mechi_sim::tested_core::store::{AllInMemory, catalog::Stored, mem::MemStore};
+use mechi_sim::tested_core::store::{AllInMemory, catalog::Stored, in_memory::MemStore};
+use mechi_sim::tested_core::types::entry::Entry;
 
 /// Images per stop: every subset of the unsynced writes up to this number, otherwise as many samples.
 const IMAGES_PER_STOP: u64 = 16;
@@ -53,7 +53,7 @@ pub(crate) fn judge_life(life: &Life, counts: &mut Counts) -> Result<(), String>
         let at = |how: &str, why: String| format!("{how} at operation {stop} ({}): {why}", run.kind);
         judge_killed(&run, &expected, &mut numbers).map_err(|why| at("killed", why))?;
         let (mut result, mut again) = (Ok(()), None);
-        images::power_cuts(&disk, &mut numbers, IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
+        crash_images::power_cuts(&disk, &mut numbers, IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
             if result.is_ok() && counts.add(run.kind, &image, [run.boot, run.acknowledged, 0]) {
                 if stop.is_multiple_of(RECOVERIES_EACH) && again.is_none() {
                     again = Some(image.fork());
@@ -77,9 +77,11 @@ fn judge_killed(run: &Run, expected: &Expected, numbers: &mut Numbers) -> Result
         let mut member = open(run, expected, &disk, store)?;
         Run::trim_all(&mut member).map_err(|fatal| fatal.to_string())?;
         let index = member.state.applied_index;
-        for image in
-            [disk.power_cut(|_| Fate::Lost), images::torn_power_cut(&disk, numbers), disk.power_cut(|_| Fate::Applied)]
-        {
+        for image in [
+            disk.power_cut(|_| Fate::Lost),
+            crash_images::torn_power_cut(&disk, numbers),
+            disk.power_cut(|_| Fate::Applied),
+        ] {
             let found = open(run, expected, &image, MemStore::default())
                 .map_err(|why| format!("its successor was killed by a power cut: {why}"))?;
             if found.state.applied_index < index || found.boot <= member.boot {
@@ -109,7 +111,7 @@ fn judge_recovery(
         // The open must fail here.
         let _ = Member::open(&disk, &mut MemStore::default());
         disk.heal();
-        for image in [disk.power_cut(|_| Fate::Lost), images::torn_power_cut(&disk, numbers), disk.fork()] {
+        for image in [disk.power_cut(|_| Fate::Lost), crash_images::torn_power_cut(&disk, numbers), disk.fork()] {
             if counts.add("during recovery", &image, [run.boot, run.acknowledged, 0]) {
                 judge(run, expected, &image, MemStore::default()).map_err(|why| format!("stopped at {stop}: {why}"))?;
             }

@@ -16,7 +16,7 @@ use harness::{Counts, Program, judge_program};
 use judge::judge_life;
 use mechi_harness::size;
 use mechi_sim::tested_core::disk::Disk;
-use mechi_sim::tested_core::disk::images::Numbers;
+use mechi_sim::tested_core::disk::crash_images::Numbers;
 use mechi_sim::tested_core::disk::sim::{Fate, Fault, SimDisk};
 use mechi_sim::tested_core::outcome::Fatal;
 use member::Life;

@@ -9,25 +9,25 @@ use mechi_proto::mechipb::{self, StateMeta, command::Request};
 use mechi_sim::tested_core::apply::state::State;
 use mechi_sim::tested_core::apply::{AnswerTo, Outcomes, apply};
 use mechi_sim::tested_core::command;
-use mechi_sim::tested_core::conf::{self, Author, ConfChange};
-use mechi_sim::tested_core::disk::images::Numbers;
+use mechi_sim::tested_core::disk::crash_images::Numbers;
 use mechi_sim::tested_core::disk::sim::SimDisk;
 use mechi_sim::tested_core::disk::{self, Disk};
-use mechi_sim::tested_core::entry::{Entry, EntryKind, HardState};
 use mechi_sim::tested_core::flush::{evict_all, flush_all};
 use mechi_sim::tested_core::limits::SLICE_KEYS_MAX;
+use mechi_sim::tested_core::membership::{self, Author, ConfChange};
 use mechi_sim::tested_core::mvcc::HashJob;
 use mechi_sim::tested_core::outcome::Fatal;
 use mechi_sim::tested_core::raft::encode_change;
-use mechi_sim::tested_core::recovery::{Base, catch_up, open_base};
-use mechi_sim::tested_core::restore;
+use mechi_sim::tested_core::recovery::replay::{Base, catch_up, open_base};
+use mechi_sim::tested_core::recovery::restore;
 use mechi_sim::tested_core::snapshot::build::Builder;
 use mechi_sim::tested_core::snapshot::manifest::Manifest;
 use mechi_sim::tested_core::snapshot::{self, Error as SnapshotError};
 use mechi_sim::tested_core::store::catalog::{Catalog, Sizes, Stored};
 use mechi_sim::tested_core::store::checkpoint::Checkpoint;
-use mechi_sim::tested_core::store::mem::MemStore;
-use mechi_sim::tested_core::store::{Values, usable};
+use mechi_sim::tested_core::store::in_memory::MemStore;
+use mechi_sim::tested_core::store::{Values, usable_checkpoint};
+use mechi_sim::tested_core::types::entry::{Entry, EntryKind, HardState};
 use mechi_sim::tested_core::types::{Index, KeyRange, LeaseId, MemberId};
 use mechi_sim::tested_core::wal::record::Record;
 use mechi_sim::tested_core::wal::{Error as WalError, Wal, WalOptions};
@@ -174,7 +174,8 @@ impl Member {
             }
             disk::write_atomic(disk, IDENTITY, b"member 1").map_err(disk::fatal("write identity"))?;
         }
-        let fits = |found: &Checkpoint| usable::check(&found.meta, &base.recovered, base.snapshot_index()).is_ok();
+        let fits =
+            |found: &Checkpoint| usable_checkpoint::check(&found.meta, &base.recovered, base.snapshot_index()).is_ok();
         let (mut state, mut catalog) = match checkpoint.filter(fits) {
             Some(checkpoint) => restore::restore(store, checkpoint, SIZES)?,
             None => {
@@ -310,7 +311,7 @@ impl Run {
             if index.is_multiple_of(MOVE_EVERY) {
                 // By turns, one of the voters becomes a learner, and a voter again.
                 let moves = self.entries.iter().filter(|entry| entry.kind == EntryKind::ConfChangeV2).count();
-                let step = [conf::Step::Learn(FOUNDERS[2]), conf::Step::Promote(FOUNDERS[2])][moves % 2];
+                let step = [membership::Step::Learn(FOUNDERS[2]), membership::Step::Promote(FOUNDERS[2])][moves % 2];
                 let data = encode_change(&ConfChange { author: Author::default(), steps: vec![step] }, 0);
                 entries.push(self.entry_of(member, EntryKind::ConfChangeV2, data));
                 continue;

@@ -2,7 +2,7 @@
 
 use super::rig::*;
 use super::*;
-use mechi_server::storage::recovery::tag;
+use mechi_server::storage::recovery::wal_tag;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guarded_transactions_in_the_wal_run_before_the_bump() {
@@ -97,7 +97,7 @@ async fn the_same_data_in_the_wal_or_in_the_database_gives_the_same_directory() 
     // Each directory has a random tag of its own.
     let untagged = |import: &Import| {
         let mut files = import.files();
-        files.retain(|path, _| !path.ends_with(tag::FILE));
+        files.retain(|path, _| !path.ends_with(wal_tag::FILE));
         files
     };
     assert!(untagged(&from_wal) == untagged(&from_database), "the files differ");

@@ -6,11 +6,11 @@
 use super::file_contents;
 use bytes::Bytes;
 use mechi_core::apply::{AnswerTo, apply};
-use mechi_core::entry::{Entry, EntryKind, HardState};
 use mechi_core::flush::flush_all;
 use mechi_core::snapshot::{self, build};
 use mechi_core::store::Store;
 use mechi_core::store::checkpoint::Checkpoint;
+use mechi_core::types::entry::{Entry, EntryKind, HardState};
 use mechi_core::wal::WalOptions;
 use mechi_core::wal::record::Record;
 use mechi_harness::rng::Rng;

@@ -63,6 +63,36 @@ async fn compacted_records_do_not_stand_in_for_lost_ones_in_an_export() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_start_on_a_full_disk_takes_a_whole_wal_and_refuses_one_that_ends_before_the_flushed_records() {
+    for is_wal_old in [false, true] {
+        let mut server = Server::mechi(&[QUICK_FLUSH, SMALL_LOG]);
+        let disk = server.on_small_disk(100);
+        let server = server.started();
+        let (wal, old_wal) = (disk.path().join("member/wal"), server.home.join("old-wal"));
+        snapshot(&server).await;
+        server.freeze().expect("runs");
+        files::copy(&wal, &old_wal);
+        server.thaw().expect("runs");
+        put_flushed(&server, "late", b"value".to_vec()).await;
+        server.must_kill();
+
+        // The rehearsal must rebuild the database, and so has to write.
+        fs::remove_file(disk.path().join("member/store-v3/checkpoint")).expect("removes");
+        if is_wal_old {
+            files::copy(&old_wal, &wal);
+        }
+        disk.fill();
+        if is_wal_old {
+            let said = refusal(&server);
+            assert!(said.contains("but the database has revision"), "{said}");
+        } else {
+            server.spawn().expect("it starts on a full disk");
+            assert_eq!(server.client().await.value("late").await.as_deref(), Some("value"));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_wal_that_ends_before_the_flushed_records_of_a_killed_member_is_refused_and_nothing_is_deleted() {
     let server = Server::mechi(&[QUICK_FLUSH]).started();
     put_flushed(&server, "early", b"value".to_vec()).await;

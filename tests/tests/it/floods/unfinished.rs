@@ -5,7 +5,7 @@ use mechi_harness::client::Client;
 use mechi_harness::port::Port;
 use mechi_harness::process::Server;
 use mechi_harness::wait::{SOON, until};
-use mechi_server::api::listen::http2::frames::*;
+use mechi_server::api::connection::http2::frames::*;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 

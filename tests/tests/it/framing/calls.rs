@@ -5,7 +5,7 @@ use super::encoder::{Encoder, Field};
 use mechi_harness::rng::Rng;
 use mechi_harness::wire;
 use mechi_proto::etcdserverpb as pb;
-use mechi_server::api::listen::http2::frames::*;
+use mechi_server::api::connection::http2::frames::*;
 use prost::Message;
 use std::io::Write;
 

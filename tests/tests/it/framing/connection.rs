@@ -3,8 +3,8 @@
 use mechi_harness::certificates::Authority;
 use mechi_harness::process::{Kind, Server};
 use mechi_harness::wait::SOON;
-use mechi_server::api::listen::http2::frames::*;
-use mechi_server::api::listen::http2::hpack::Decoder;
+use mechi_server::api::connection::http2::frames::*;
+use mechi_server::api::connection::http2::hpack::Decoder;
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;

@@ -1,8 +1,8 @@
 //! An HPACK encoder that draws how it represents each field.
 
 use mechi_harness::rng::Rng;
-use mechi_server::api::listen::http2::hpack::STATIC;
-use mechi_server::api::listen::http2::huffman::WORD_BITS;
+use mechi_server::api::connection::http2::hpack::STATIC;
+use mechi_server::api::connection::http2::huffman::WORD_BITS;
 use std::collections::VecDeque;
 
 pub(super) type Field = (Vec<u8>, Vec<u8>);

@@ -10,7 +10,7 @@ use mechi_harness::cluster::NO_ELECTIONS;
 use mechi_harness::process::{Kind, Server};
 use mechi_harness::{command, oracle, size, wire};
 use mechi_proto::etcdserverpb as pb;
-use mechi_server::api::listen::http2::frames::*;
+use mechi_server::api::connection::http2::frames::*;
 use prost::Message;
 use std::io::{Read, Write};
 

@@ -1,98 +1,102 @@
-//! The calls of a simulated disk, with their planned faults.
+//! The calls of [`Disk`] and [`File`] on a simulated disk.
+//!
+//! Every call that changes something begins with [`State::begin`], which counts it and lets it fail as planned.
 
-use super::*;
-use crate::disk::{self, Disk, File};
+use super::state::{Change, Dir, Fate, Fault, Inode, Node, State, Write, error, injected_error};
+use super::{SimDisk, SimFile, SimLock};
+use crate::disk::{Disk, File, parent};
+use std::io::{self, ErrorKind};
 
 impl Disk for SimDisk {
     type File = SimFile;
     type Lock = SimLock;
 
     fn create(&self, path: &str) -> io::Result<SimFile> {
-        let mut state = self.0.borrow_mut();
+        let mut state = self.state.borrow_mut();
         state.begin("create", path)?;
-        if state.dir(disk::parent(path))?.current.contains_key(base(path)) {
+        if state.lookup(path)?.is_some() {
             return Err(error(ErrorKind::AlreadyExists, "create", path));
         }
+
         let inode = state.inodes.len();
-        let add = Some(base(path).to_owned());
-        state.change(disk::parent(path), Change { remove: None, add, node: Node::File(inode) })?;
+        state.change(parent(path), Change::adding(path, Node::File(inode)))?;
         state.inodes.push(Inode { path: path.to_owned(), ..Inode::default() });
         Ok(SimFile { disk: self.clone(), inode, path: path.to_owned() })
     }
 
     fn open(&self, path: &str) -> io::Result<SimFile> {
-        let inode = self.0.borrow().find(path)?;
+        let inode = self.state.borrow().find(path)?;
         Ok(SimFile { disk: self.clone(), inode, path: path.to_owned() })
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut state = self.0.borrow_mut();
+        let mut state = self.state.borrow_mut();
         state.begin("rename", from)?;
         let node = Node::File(state.find(from)?);
-        let (remove, add) = (Some(base(from).to_owned()), Some(base(to).to_owned()));
-        if disk::parent(from) != disk::parent(to) {
-            // Two directories are made durable apart, so a crash may leave both names or none; we never need it.
+
+        // Two directories become durable separately, so a crash could leave both names or none. The core never needs
+        // such a rename.
+        if parent(from) != parent(to) {
             return Err(error(ErrorKind::CrossesDevices, "rename", from));
         }
-        state.change(disk::parent(to), Change { remove, add, node })
+        state.change(parent(to), Change::renaming(from, to, node))
     }
 
     fn unlink(&self, path: &str) -> io::Result<()> {
-        let mut state = self.0.borrow_mut();
+        let mut state = self.state.borrow_mut();
         state.begin("remove", path)?;
         let node = Node::File(state.find(path)?);
-        state.change(disk::parent(path), Change { remove: Some(base(path).to_owned()), add: None, node })
+        state.change(parent(path), Change::removing(path, node))
     }
 
     fn create_dir(&self, path: &str) -> io::Result<()> {
-        let mut state = self.0.borrow_mut();
+        let mut state = self.state.borrow_mut();
         state.begin("create directory", path)?;
-        if path.is_empty() || state.dir(disk::parent(path))?.current.contains_key(base(path)) {
+        if path.is_empty() || state.lookup(path)?.is_some() {
             return Err(error(ErrorKind::AlreadyExists, "create directory", path));
         }
-        let add = Some(base(path).to_owned());
-        state.change(disk::parent(path), Change { remove: None, add, node: Node::Dir })?;
+
+        state.change(parent(path), Change::adding(path, Node::Dir))?;
         state.dirs.insert(path.to_owned(), Dir::default());
         Ok(())
     }
 
     fn remove_dir(&self, path: &str) -> io::Result<()> {
-        let mut state = self.0.borrow_mut();
+        let mut state = self.state.borrow_mut();
         state.begin("remove directory", path)?;
         if !state.dir(path)?.current.is_empty() {
             return Err(error(ErrorKind::DirectoryNotEmpty, "remove directory", path));
         }
-        let remove = Some(base(path).to_owned());
-        state.change(disk::parent(path), Change { remove, add: None, node: Node::Dir })?;
+
+        state.change(parent(path), Change::removing(path, Node::Dir))?;
         state.dirs.remove(path);
         Ok(())
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
-        let mut state = self.0.borrow_mut();
-        let planned = state.next_sync.take();
-        let fault = state.begin("sync directory", path)?.or(planned);
-        state.struck += u64::from(fault.is_some());
+        let mut state = self.state.borrow_mut();
+        let fault = state.begin_sync("sync directory", path)?;
         let dir = state.dirs.get_mut(path).ok_or_else(|| error(ErrorKind::NotFound, "sync directory", path))?;
         dir.pending.clear();
-        match fault {
-            None => dir.durable = dir.current.clone(),
-            Some(fault) => {
-                if fault == Fault::SyncDropsPages {
-                    dir.current = dir.durable.clone();
-                }
-                return Err(io::Error::other(format!("sync directory {path}: injected error")));
+
+        if let Some(fault) = fault {
+            if fault == Fault::SyncDropsPages {
+                dir.current = dir.durable.clone();
             }
+            return Err(injected_error("sync directory", path));
         }
+
+        dir.durable = dir.current.clone();
         Ok(())
     }
 
     fn list(&self, path: &str) -> io::Result<Vec<String>> {
-        Ok(self.0.borrow().dir(path)?.current.keys().cloned().collect())
+        Ok(self.state.borrow().dir(path)?.current.keys().cloned().collect())
     }
 
     fn lock(&self, path: &str) -> io::Result<SimLock> {
-        if !self.0.borrow_mut().locks.insert(path.to_owned()) {
+        let was_free = self.state.borrow_mut().locks.insert(path.to_owned());
+        if !was_free {
             return Err(error(ErrorKind::WouldBlock, "lock", path));
         }
         Ok(SimLock { disk: self.clone(), path: path.to_owned() })
@@ -101,91 +105,86 @@ impl Disk for SimDisk {
 
 impl File for SimFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let state = self.disk.0.borrow();
-        let bytes = &state.inodes[self.inode].current;
-        let from = (offset as usize).min(bytes.len());
-        let read = buffer.len().min(bytes.len() - from);
-        buffer[..read].copy_from_slice(&bytes[from..from + read]);
-        Ok(read)
+        let state = self.disk.state.borrow();
+        let available = state.inodes[self.inode].current.get(offset as usize..).unwrap_or_default();
+
+        let count = buffer.len().min(available.len());
+        buffer[..count].copy_from_slice(&available[..count]);
+        Ok(count)
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let mut state = self.disk.0.borrow_mut();
+        let mut state = self.disk.state.borrow_mut();
         state.begin("write", &self.path)?;
-        let length = offset + bytes.len() as u64;
-        let room = self.room(&state);
-        // Like a real file system, it writes what fits and then fails.
-        let fits = (length.min(room.max(offset)) - offset) as usize;
-        let inode = &mut state.inodes[self.inode];
-        if fits > 0 {
-            let write = Write { offset, bytes: bytes[..fits].to_vec(), length: offset + fits as u64 };
-            write.apply(&mut inode.current, &Fate::Applied);
-            inode.pending.push(write);
+
+        // Like a real file system, the disk writes what fits, and then fails.
+        let room = self.length_max(&state).saturating_sub(offset);
+        let count = room.min(bytes.len() as u64) as usize;
+        if count > 0 {
+            let write = Write { offset, bytes: bytes[..count].to_vec(), length: offset + count as u64 };
+            state.inodes[self.inode].write(write);
         }
-        if fits < bytes.len() { Err(error(ErrorKind::StorageFull, "write", &self.path)) } else { Ok(()) }
+
+        if count < bytes.len() {
+            return Err(error(ErrorKind::StorageFull, "write", &self.path));
+        }
+        Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut state = self.disk.0.borrow_mut();
-        let planned = state.next_sync.take();
-        let fault = state.begin("sync", &self.path)?.or(planned);
-        state.struck += u64::from(fault.is_some());
-        let keeps = state.keeps_overwritten;
+        let mut state = self.disk.state.borrow_mut();
+        let fault = state.begin_sync("sync", &self.path)?;
+        let keeps_overwritten = state.keeps_overwritten;
         let inode = &mut state.inodes[self.inode];
         let pending = std::mem::take(&mut inode.pending);
-        match fault {
-            None => {
-                // Replaying the writes, instead of copying what is read, keeps lost pages lost.
-                for write in pending {
-                    if keeps {
-                        inode.keep(&write);
-                    }
-                    write.apply(&mut inode.durable, &Fate::Applied);
-                }
-                Ok(())
+
+        if let Some(fault) = fault {
+            if fault == Fault::SyncDropsPages {
+                inode.current = inode.durable.clone();
             }
-            Some(fault) => {
-                if fault == Fault::SyncDropsPages {
-                    inode.current = inode.durable.clone();
-                }
-                Err(io::Error::other(format!("sync {}: injected error", self.path)))
-            }
+            return Err(injected_error("sync", &self.path));
         }
+
+        // Only the pending writes become durable. A copy of the current image would also save the writes that an
+        // earlier, failed sync has lost.
+        for write in pending {
+            if keeps_overwritten {
+                inode.save_overwritten(&write);
+            }
+            write.apply(&mut inode.durable, &Fate::Applied);
+        }
+        Ok(())
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.disk.0.borrow().inodes[self.inode].current.len() as u64)
+        Ok(self.disk.state.borrow().inodes[self.inode].current.len() as u64)
     }
 
     fn allocate(&self, bytes: u64) -> io::Result<()> {
-        let mut state = self.disk.0.borrow_mut();
+        let mut state = self.disk.state.borrow_mut();
         state.begin("allocate", &self.path)?;
-        if bytes > self.room(&state) {
+        if bytes > self.length_max(&state) {
             return Err(error(ErrorKind::StorageFull, "allocate", &self.path));
         }
+
         let inode = &mut state.inodes[self.inode];
         if bytes > inode.current.len() as u64 {
-            let write = Write { offset: 0, bytes: Vec::new(), length: bytes };
-            write.apply(&mut inode.current, &Fate::Applied);
-            inode.pending.push(write);
+            inode.write(Write { offset: 0, bytes: Vec::new(), length: bytes });
         }
         Ok(())
     }
 }
 
 impl SimFile {
-    /// The maximum length of this file.
-    fn room(&self, state: &State) -> u64 {
+    /// The length that this file would have with all the free space.
+    fn length_max(&self, state: &State) -> u64 {
         let length = state.inodes[self.inode].current.len() as u64;
-        match state.capacity {
-            None => u64::MAX,
-            Some(capacity) => length.saturating_add(capacity.saturating_sub(state.used())),
-        }
+        length.saturating_add(state.free())
     }
 }
 
 impl Drop for SimLock {
     fn drop(&mut self) {
-        self.disk.0.borrow_mut().locks.remove(&self.path);
+        self.disk.state.borrow_mut().locks.remove(&self.path);
     }
 }

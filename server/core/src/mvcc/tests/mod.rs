@@ -322,8 +322,14 @@ fn small_records_cost_less_than_twice_their_payload() {
 #[test]
 fn restore_refuses_impossible_records() {
     let first = |key: &[u8], main| {
-        let fields =
-            crate::record::Fields { key, create_revision: main, mod_revision: main, version: 1, value: b"v", lease: 0 };
+        let fields = crate::types::record::Fields {
+            key,
+            create_revision: main,
+            mod_revision: main,
+            version: 1,
+            value: b"v",
+            lease: 0,
+        };
         Record::encode(&fields)
     };
     let at = Revision::new;

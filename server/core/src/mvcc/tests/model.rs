@@ -2,9 +2,9 @@
 
 use super::super::{Change, Item, Mvcc, Totals};
 use crate::outcome::Fatal;
-use crate::record::{Fields, Record};
 use crate::store::Values;
 use crate::store::entry::{Entry, Head};
+use crate::types::record::{Fields, Record};
 use crate::types::{KeyRange, Revision};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,10 @@
-//! Bounds the memory of the gateway's responses. Unlike in gRPC, a list is whole in memory until it is sent.
+//! Bounds the memory of the responses that the gateway holds whole: those of streams and WebSockets.
+//!
+//! Such a response is *charged* to the budget of unsent responses until the HTTP client has taken it.
 
 use super::paths::Rpc;
+use crate::admission::response_budget::{Charge, Outbox};
 use crate::limits::UNSENT_SMALL_BYTES;
-use crate::unsent::{Charge, Outbox};
 use mechi_proto::PREFIX_BYTES;
 use std::sync::Arc;
 use tonic::Status;
@@ -10,42 +12,52 @@ use tonic::Status;
 /// The methods that write, and whose response can be large.
 const WRITES: [&str; 3] = ["Put", "DeleteRange", "Txn"];
 
-/// Judges the response of a unary call by its first frame. Returns the charge of a large list; the gRPC service has
-/// already waited for room for all other responses.
+/// Admits the response of a unary call by the length in its first frame. For a large one, waits until the budget has
+/// room, and returns the charge.
 ///
-/// - Errors: the response exceeds `bytes_max`, or is a list without room. Only a read gets `ResourceExhausted`, which
-///   clients retry.
-pub(super) fn admit(rpc: &Rpc, frame: &[u8], bytes_max: usize, outbox: &Arc<Outbox>) -> Result<Option<Charge>, Status> {
-    let Some([_, length @ ..]) = frame.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+/// # Errors
+///
+/// The response exceeds `bytes_max`.
+pub(super) async fn admit(
+    rpc: &Rpc,
+    first_frame: &[u8],
+    bytes_max: usize,
+    outbox: &Arc<Outbox>,
+) -> Result<Option<Charge>, Status> {
+    let Some([_flag, length @ ..]) = first_frame.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     let bytes = u32::from_be_bytes(*length) as usize;
+
     if bytes > bytes_max {
-        let limit =
-            format!("response of {bytes} bytes exceeds the gateway's limit of {bytes_max} (see --memory-limit)");
-        return Err(match WRITES.contains(&rpc.method.name()) {
-            true => Status::unknown(format!("the request was executed, but its {limit}")),
-            false => Status::resource_exhausted(format!("the {limit}: read in pages")),
-        });
+        return Err(too_large(rpc, bytes, bytes_max));
     }
-    if bytes <= UNSENT_SMALL_BYTES || rpc.method.name() != "Range" {
+    if bytes <= UNSENT_SMALL_BYTES {
         return Ok(None);
     }
-    let refusal = "unread responses have used up their memory (see --memory-limit): read in pages, or try again";
-    outbox.try_charge(bytes).map(Some).ok_or_else(|| Status::resource_exhausted(refusal))
+    Ok(Some(outbox.charge(bytes).await))
 }
 
-/// A response as JSON, with its part of the budget.
-#[derive(Default)]
+/// The error of a response above the limit. Clients retry after `ResourceExhausted`, so a write must not get that code.
+fn too_large(rpc: &Rpc, bytes: usize, bytes_max: usize) -> Status {
+    let excess = format!("response of {bytes} bytes exceeds a WebSocket's limit of {bytes_max} (see --memory-limit)");
+    if WRITES.contains(&rpc.method.name()) {
+        Status::unknown(format!("the request was executed, but its {excess}"))
+    } else {
+        Status::resource_exhausted(format!("the {excess}: use POST, or read in pages"))
+    }
+}
+
+/// A response as JSON, with its charge.
 pub(super) struct Charged {
     pub(super) text: String,
     pub(super) charge: Charge,
 }
 
 impl Charged {
-    /// Formats a response or an error, and keeps the charge.
-    pub(super) fn format(answer: Result<Self, Status>, how: impl FnOnce(Result<String, Status>) -> String) -> Self {
-        match answer {
-            Ok(answer) => Self { text: how(Ok(answer.text)), ..answer },
-            Err(status) => Self { text: how(Err(status)), ..Self::default() },
+    /// Turns a response or an error into the text for the client, and keeps the response's charge.
+    pub(super) fn format(result: Result<Self, Status>, to_text: impl FnOnce(Result<String, Status>) -> String) -> Self {
+        match result {
+            Ok(Self { text, charge }) => Self { text: to_text(Ok(text)), charge },
+            Err(status) => Self { text: to_text(Err(status)), charge: Charge::default() },
         }
     }
 }

@@ -1,20 +1,25 @@
-//! One call of the gateway: a gRPC call over a connection in memory, which has the address and the certificate of the HTTP
-//! client. So it passes the same checks as any other call, and the gateway has no identity of its own (CVE-2018-16886).
+//! One call of the gateway: a gRPC call over a connection in memory.
+//!
+//! That connection has the address and the certificate of the HTTP client. So the call passes the same checks as any
+//! other, and the gateway has no identity of its own that a client could borrow (CVE-2018-16886).
+//!
+//! A call is a stream of responses that owns both ends of the connection. Nothing happens until the stream is polled,
+//! and dropping it ends the call.
 
-use super::Gateway;
-use super::RawCodec;
 use super::budget::{self, Charged};
-use super::objects::abandoned;
+use super::codec::RawCodec;
+use super::json_objects::abandoned_status;
 use super::paths::Rpc;
+use super::state::Gateway;
 use super::{json, request};
+use crate::admission::request_budget::{CLIENTS, Unfinished};
+use crate::admission::response_budget::{Charge, Outbox};
+use crate::api::connection::{self, Http2, Remote};
 use crate::api::grpc::limits::SHARED_TASK_BYTES_MAX;
-use crate::api::listen::{Http2, Remote};
 use crate::config::limits::{GATEWAY_TRANSLATIONS_MAX, SEND_BUFFER_BYTES};
-use crate::unfinished::{CLIENTS, Unfinished};
-use crate::unsent::{Charge, Outbox};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{Stream, StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt};
 use http::HeaderMap;
 use http::uri::PathAndQuery;
 use http_body_util::{BodyStream, StreamBody};
@@ -25,6 +30,8 @@ use prost_reflect::MessageDescriptor;
 use std::future::ready;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::io::DuplexStream;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tonic::client::Grpc;
@@ -32,6 +39,27 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Extensions, Request, Status};
 use tower::ServiceExt;
+
+/// The requests of a call, each as the text of one JSON object.
+pub(super) type JsonRequests = BoxStream<'static, Result<Bytes, Status>>;
+
+/// What the gRPC service sends back. An error is the last item.
+type Responses = BoxStream<'static, Result<Received, Status>>;
+
+/// A response message or a part of one, with its charge to the budget of unsent responses.
+struct Received {
+    bytes: Bytes,
+    charge: Charge,
+}
+
+/// The form in which a call returns its responses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivery {
+    /// Whole messages.
+    Messages,
+    /// The bytes of the response with gRPC's prefixes, as they arrive.
+    Parts,
+}
 
 /// A call that has not begun.
 pub(super) struct Call {
@@ -44,109 +72,216 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Sends requests and returns answers, both as JSON. An error is the last answer. Dropping the answers ends the call.
-    pub(super) fn run(
-        self,
-        texts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
-    ) -> BoxStream<'static, Result<Charged, Status>> {
-        let (input, output) = (self.rpc.method.input(), self.rpc.method.output());
-        let texts = match self.rpc.method.is_client_streaming() {
-            true => texts.boxed(),
-            false => texts.chain(stream::iter([Ok(Bytes::new())])).take(1).boxed(),
-        };
-        let (failed, failure) = mpsc::channel(1);
-        let requests = texts.and_then(move |text| translate_request(input.clone(), text));
-        let requests =
-            requests.scan(failed, |failed, request| ready(request.map_err(|status| failed.try_send(status)).ok()));
-        let mut requests = requests.boxed().fuse();
-        let answers = stream::once(async move {
-            // The connection in memory takes much more than a client that has not sent a whole request yet.
+    /// Runs the call, and returns each response as JSON. An error is the last item.
+    pub(super) fn run(self, requests: JsonRequests) -> BoxStream<'static, Result<Charged, Status>> {
+        let response_type = self.rpc.method.output();
+        let responses = self.responses(requests, Delivery::Messages);
+
+        let texts = stream::try_unfold((responses, response_type), async |(mut responses, response_type)| {
+            let Some(Received { bytes, charge }) = responses.try_next().await? else { return Ok(None) };
+            let text = translate(json::from_protobuf, response_type.clone(), bytes).await?;
+            Ok(Some((Charged { text, charge }, (responses, response_type))))
+        });
+        texts.boxed()
+    }
+
+    /// Like [`Call::run`], but returns the response in wire form, with gRPC's prefix and cut anywhere.
+    pub(super) fn run_in_parts(self, requests: JsonRequests) -> BoxStream<'static, Result<Bytes, Status>> {
+        self.responses(requests, Delivery::Parts).map_ok(|part| part.bytes).boxed()
+    }
+
+    fn responses(self, requests: JsonRequests, delivery: Delivery) -> Responses {
+        // The gRPC client's stream of requests cannot carry an error, so a bad request is reported on the side.
+        let (request_error_tx, request_error_rx) = mpsc::channel(1);
+        let mut requests = translate_requests(&self.rpc, requests, request_error_tx).fuse();
+
+        let responses = stream::once(async move {
+            // The connection takes much more memory than a waiting client, so it is made only for a whole request.
             let Some(first) = requests.next().await else { return Ok(stream::empty().boxed()) };
-            self.exchange(stream::iter([first]).chain(requests).boxed()).await
+            self.exchange(stream::iter([first]).chain(requests).boxed(), delivery).await
         });
-        let answers = answers.try_flatten().boxed();
-        let answers = stream::try_unfold((answers, failure, output), async |(mut answers, mut failure, output)| {
-            let answer = tokio::select! {
-                biased;
-                Some(status) = failure.recv() => return Err(status),
-                answer = answers.try_next() => answer,
-            };
-            // A malformed request ends the requests, and its error explains more than the server's answer to that.
-            let Some((message, charge)) = failure.try_recv().map_or(answer, Err)? else { return Ok(None) };
-            let text = translate(json::from_protobuf, output.clone(), message).await?;
-            Ok(Some((Charged { text, charge }, (answers, failure, output))))
-        });
-        answers.boxed()
+        end_at_request_error(responses.try_flatten().boxed(), request_error_rx)
     }
 
-    async fn exchange(
-        self,
-        requests: BoxStream<'static, Bytes>,
-    ) -> Result<BoxStream<'static, Result<(Bytes, Charge), Status>>, Status> {
-        let (near, far) = tokio::io::duplex(SEND_BUFFER_BYTES);
-        // Dropping the set aborts the server side of the connection.
-        let mut server = JoinSet::new();
-        server.spawn(async move {
-            let never = watch::Sender::new(false);
-            self.gateway.grpc.serve(far, self.remote, self.gateway.limits, never.subscribe()).await
-        });
-        let (charge, bytes_max) = (Arc::<Mutex<Option<Charge>>>::default(), self.gateway.response_bytes_max);
-        let (outbox, charged) = (self.outbox.clone(), charge.clone());
-        let mut unary = Some(self.rpc.clone()).filter(|rpc| !rpc.method.is_server_streaming());
-        let mut admit = move |frame: Frame<Bytes>| {
-            outbox.note_progress();
-            if let Some(data) = frame.data_ref()
-                && let Some(rpc) = unary.take()
-            {
-                *charged.lock() = budget::admit(&rpc, data, bytes_max, &outbox)?;
-            }
-            Ok::<_, Status>(frame)
+    /// Connects to the gRPC service, and starts the call with `requests` in protobuf.
+    async fn exchange(self, requests: BoxStream<'static, Bytes>, delivery: Delivery) -> Result<Responses, Status> {
+        let Self { gateway, rpc, remote, metadata, outbox } = self;
+        let path = PathAndQuery::from_static(rpc.path);
+        let bytes_max = gateway.response_bytes_max;
+
+        let (client_end, server_end) = tokio::io::duplex(SEND_BUFFER_BYTES);
+        let server = spawn_server(gateway, remote, server_end);
+
+        // Each frame of the response passes the gate before the gRPC client gathers it into a message.
+        let gate = Arc::new(Gate::new(rpc, delivery, bytes_max, outbox));
+        let pass_gate = {
+            let gate = gate.clone();
+            move |frame: Frame<Bytes>| gate.clone().pass(frame)
         };
-        let admit = move |frame| ready(admit(frame));
-        let channel = channel(near)
-            .await?
-            .map_response(move |response| response.map(|body| StreamBody::new(BodyStream::new(body).and_then(admit))));
-        let mut grpc = Grpc::new(channel).max_decoding_message_size(bytes_max);
-        grpc.ready().await.map_err(broken)?;
-        let request = Request::from_parts(MetadataMap::from_headers(self.metadata), Extensions::new(), requests);
-        let answers = grpc.streaming(request, PathAndQuery::from_static(self.rpc.path), RawCodec).await?.into_inner();
-        let answers = answers.map_ok(move |message| {
-            let charge = charge.lock().take().unwrap_or_else(|| self.outbox.charge_admitted(message.len(), 0));
-            (message, charge)
+        let channel = connect(client_end).await?.map_response(move |response| {
+            response.map(|body| StreamBody::new(BodyStream::new(body).and_then(pass_gate).boxed()))
         });
-        Ok(answers.scan(server, |_, answer| ready(Some(answer))).boxed())
+
+        let mut client = Grpc::new(channel).max_decoding_message_size(bytes_max);
+        client.ready().await.map_err(unavailable)?;
+        let request = Request::from_parts(MetadataMap::from_headers(metadata), Extensions::new(), requests);
+        let messages = client.streaming(request, path, RawCodec).await?.into_inner();
+
+        let responses = messages.map_ok(move |message| gate.attach_charge(message));
+        // The stream owns `server`, so that dropping it also ends the server's side.
+        Ok(responses.scan(server, |_server, response| ready(Some(response))).boxed())
     }
 }
 
-/// Translates a request. While it waits for a thread, it still counts as unfinished input.
-async fn translate_request(kind: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
-    let bytes = text.len();
-    Unfinished::within(&CLIENTS)
-        .wait_for(translate(request::to_protobuf, kind, text), bytes)
-        .await
-        .map_err(abandoned)?
+/// Translates requests to protobuf. The stream ends at the first error, which goes to `errors`.
+fn translate_requests(rpc: &Rpc, texts: JsonRequests, errors: mpsc::Sender<Status>) -> BoxStream<'static, Bytes> {
+    let texts = if rpc.method.is_client_streaming() {
+        texts
+    } else {
+        // The method takes exactly one request. Without any, it gets an empty one.
+        texts.chain(stream::iter([Ok(Bytes::new())])).take(1).boxed()
+    };
+
+    let request_type = rpc.method.input();
+    let translated = texts.and_then(move |text| translate_request(request_type.clone(), text));
+    let until_error = translated.scan(errors, |errors, request| match request {
+        Ok(request) => ready(Some(request)),
+        Err(status) => {
+            // The send fails only if the call has ended.
+            let _ = errors.try_send(status);
+            ready(None)
+        }
+    });
+    until_error.boxed()
 }
 
-/// Translates a message. A large one takes long, and many times its size in memory: it waits for a thread of its own.
+/// Passes on `responses`, until an error of a request ends them.
+fn end_at_request_error(responses: Responses, errors: mpsc::Receiver<Status>) -> Responses {
+    let responses = stream::try_unfold((responses, errors), async |(mut responses, mut errors)| {
+        let response = tokio::select! {
+            biased;
+            Some(status) = errors.recv() => return Err(status),
+            response = responses.try_next() => response,
+        };
+
+        // A bad request ends the stream of requests. Its error explains more than the server's reaction to that end.
+        if let Ok(status) = errors.try_recv() {
+            return Err(status);
+        }
+        let response = response?;
+        Ok(response.map(|response| (response, (responses, errors))))
+    });
+    responses.boxed()
+}
+
+/// Serves one end of the connection in memory. Dropping the result aborts that task.
+fn spawn_server(gateway: Gateway, remote: Remote, pipe: DuplexStream) -> JoinSet<Result<(), connection::Error>> {
+    let mut server = JoinSet::new();
+    server.spawn(async move {
+        let no_shutdown = watch::Sender::new(false);
+        gateway.grpc.serve(pipe, remote, gateway.limits, no_shutdown.subscribe()).await
+    });
+    server
+}
+
+/// Makes the gRPC client's channel on the other end.
+async fn connect(pipe: DuplexStream) -> Result<Channel, Status> {
+    // There is only one pipe, so an attempt to reconnect fails.
+    let mut pipe = Some(TokioIo::new(pipe));
+    let connector = tower::service_fn(move |_| ready(pipe.take().ok_or(io::Error::from(io::ErrorKind::NotConnected))));
+
+    // The default window would hold megabytes for a client that does not read, outside the budget.
+    let endpoint = Endpoint::from_static("http://gateway").initial_stream_window_size(SEND_BUFFER_BYTES as u32);
+    endpoint.connect_with_connector(connector).await.map_err(unavailable)
+}
+
+/// Sees the frames of a response before the gRPC client does, which returns only whole messages.
+///
+/// For [`Delivery::Parts`], it makes each frame look like a whole message. For [`Delivery::Messages`], it holds a unary
+/// response back until the budget has room for it.
+struct Gate {
+    rpc: Rpc,
+    delivery: Delivery,
+    bytes_max: usize,
+    outbox: Arc<Outbox>,
+    /// Whether the next data frame is the start of a unary response.
+    expects_unary_start: AtomicBool,
+    /// The charge of a unary response, from its first frame until it is complete.
+    unary_charge: Mutex<Option<Charge>>,
+}
+
+impl Gate {
+    fn new(rpc: Rpc, delivery: Delivery, bytes_max: usize, outbox: Arc<Outbox>) -> Self {
+        let expects_unary_start = AtomicBool::new(!rpc.method.is_server_streaming());
+        Self { rpc, delivery, bytes_max, outbox, expects_unary_start, unary_charge: Mutex::new(None) }
+    }
+
+    async fn pass(self: Arc<Self>, frame: Frame<Bytes>) -> Result<Frame<Bytes>, Status> {
+        if self.delivery == Delivery::Parts {
+            return Ok(frame.map_data(with_grpc_prefix));
+        }
+
+        self.outbox.note_progress();
+        if let Some(data) = frame.data_ref()
+            && self.expects_unary_start.swap(false, Relaxed)
+        {
+            let charge = budget::admit(&self.rpc, data, self.bytes_max, &self.outbox).await?;
+            *self.unary_charge.lock() = charge;
+        }
+        Ok(frame)
+    }
+
+    /// Gives a complete message the charge that its first frame has obtained, or else charges it now.
+    fn attach_charge(&self, message: Bytes) -> Received {
+        let obtained = self.unary_charge.lock().take();
+        let charge = obtained.unwrap_or_else(|| self.outbox.charge_admitted(message.len(), 0));
+        Received { bytes: message, charge }
+    }
+}
+
+/// Puts the prefix of an uncompressed gRPC message before `part`.
+fn with_grpc_prefix(part: Bytes) -> Bytes {
+    let flag = [0_u8];
+    let length = (part.len() as u32).to_be_bytes();
+    [&flag[..], &length[..], &part[..]].concat().into()
+}
+
+/// Translates a request. While it waits for a thread, it still counts against the budget for incomplete input.
+async fn translate_request(request_type: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
+    let text_bytes = text.len();
+    let translation = translate(request::to_protobuf, request_type, text);
+
+    let mut unfinished = Unfinished::within(&CLIENTS);
+    match unfinished.wait_for(translation, text_bytes).await {
+        Ok(translated) => translated,
+        Err(why) => Err(abandoned_status(why)),
+    }
+}
+
+/// Translates a message with `convert`.
+///
+/// A large message takes long, and many times its size in memory. So it is translated on a blocking thread, and only
+/// [`GATEWAY_TRANSLATIONS_MAX`] of those run at once.
 async fn translate<T: Send + 'static>(
-    how: fn(MessageDescriptor, Bytes) -> Result<T, Status>,
-    kind: MessageDescriptor,
+    convert: fn(MessageDescriptor, Bytes) -> Result<T, Status>,
+    message_type: MessageDescriptor,
     message: Bytes,
 ) -> Result<T, Status> {
     static THREADS: Semaphore = Semaphore::const_new(GATEWAY_TRANSLATIONS_MAX);
+
     if message.len() <= SHARED_TASK_BYTES_MAX {
-        return how(kind, message);
+        return convert(message_type, message);
     }
-    let permit = THREADS.acquire().await.map_err(broken)?;
-    tokio::task::spawn_blocking(move || (how(kind, message), permit).0).await.map_err(broken)?
+
+    let permit = THREADS.acquire().await.map_err(unavailable)?;
+    let translating = tokio::task::spawn_blocking(move || {
+        // The thread holds the permit, because it runs on even if this future is dropped.
+        let _permit = permit;
+        convert(message_type, message)
+    });
+    translating.await.map_err(unavailable)?
 }
 
-async fn channel(pipe: tokio::io::DuplexStream) -> Result<Channel, Status> {
-    let mut pipe = Some(TokioIo::new(pipe));
-    let connector = tower::service_fn(move |_| ready(pipe.take().ok_or(io::Error::from(io::ErrorKind::NotConnected))));
-    Endpoint::from_static("http://gateway").connect_with_connector(connector).await.map_err(broken)
-}
-
-fn broken(error: impl ToString) -> Status {
+fn unavailable(error: impl ToString) -> Status {
     Status::unavailable(error.to_string())
 }

@@ -1,43 +1,54 @@
-//! Answers and errors as JSON, in etcd's form.
+//! Writes responses and errors as JSON, in etcd's form.
 
 use bytes::Bytes;
 use http::StatusCode;
 use prost_reflect::{DynamicMessage, MessageDescriptor, SerializeOptions};
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// Translates an answer: with the field names of the `.proto` files, 64-bit numbers as strings, and without zeros.
-pub fn from_protobuf(kind: MessageDescriptor, message: Bytes) -> Result<String, Status> {
-    let translate = || {
-        let mut out = serde_json::Serializer::new(Vec::new());
-        DynamicMessage::decode(kind, message)?
-            .serialize_with_options(&mut out, &SerializeOptions::new().use_proto_field_name(true))?;
-        anyhow::Ok(String::from_utf8(out.into_inner())?)
-    };
-    translate().map_err(|error| Status::internal(format!("encode the response as JSON: {error}")))
+/// Translates a response. Fields have their names from the `.proto` files, 64-bit numbers become strings, and fields
+/// with their default value are left out.
+pub fn from_protobuf(message_type: MessageDescriptor, message: Bytes) -> Result<String, Status> {
+    serialize(message_type, message).map_err(|error| Status::internal(format!("encode the response as JSON: {error}")))
 }
 
-/// The error of a call with one answer. Clients of etcd up to 3.5 read `error`, later ones `message`.
-pub(super) fn error(status: &Status) -> String {
+fn serialize(message_type: MessageDescriptor, message: Bytes) -> anyhow::Result<String> {
+    let message = DynamicMessage::decode(message_type, message)?;
+
+    let mut serializer = serde_json::Serializer::new(Vec::new());
+    message.serialize_with_options(&mut serializer, &SerializeOptions::new().use_proto_field_name(true))?;
+    Ok(String::from_utf8(serializer.into_inner())?)
+}
+
+/// The error of a unary call. The text stands twice: clients of etcd up to 3.5 read `error`, and later ones `message`.
+pub(super) fn unary_error(status: &Status) -> String {
     let mut error = json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() });
-    let violation = status.get_details_quota_failure().and_then(|mut failure| failure.violations.pop());
-    if let Some((violation, delay)) = violation.zip(status.get_details_retry_info().and_then(|info| info.retry_delay)) {
-        let violations = [json!({ "subject": violation.subject, "description": violation.description })];
-        error["details"] = json!([
-            { "@type": "type.googleapis.com/google.rpc.QuotaFailure", "violations": violations },
-            { "@type": "type.googleapis.com/google.rpc.RetryInfo", "retry_delay": format!("{}s", delay.as_secs_f64()) },
-        ]);
+    if let Some(details) = overload_details(status) {
+        error["details"] = details;
     }
     error.to_string()
 }
 
-/// One answer of a stream, or its error with the fields of all versions of etcd.
-pub(super) fn item(answer: &Result<String, Status>) -> String {
-    match answer {
+/// The limit that was hit and the time until a retry, if `status` has both.
+fn overload_details(status: &Status) -> Option<Value> {
+    let violation = status.get_details_quota_failure()?.violations.pop()?;
+    let delay = status.get_details_retry_info()?.retry_delay?;
+
+    let violations = [json!({ "subject": violation.subject, "description": violation.description })];
+    Some(json!([
+        { "@type": "type.googleapis.com/google.rpc.QuotaFailure", "violations": violations },
+        { "@type": "type.googleapis.com/google.rpc.RetryInfo", "retry_delay": format!("{}s", delay.as_secs_f64()) },
+    ]))
+}
+
+/// One item of a stream: a response that is JSON already, or an error with the fields of all versions of etcd.
+pub(super) fn stream_item(response: &Result<String, Status>) -> String {
+    match response {
         Ok(message) => format!(r#"{{"result":{message}}}"#),
         Err(status) => {
-            let (code, http) = (status.code() as i32, http_status(status.code()));
+            let code = status.code() as i32;
+            let http = http_status(status.code());
             let error = json!({
                 "code": code,
                 "message": status.message(),
@@ -50,6 +61,7 @@ pub(super) fn item(answer: &Result<String, Status>) -> String {
     }
 }
 
+/// The HTTP status for a gRPC code.
 pub(super) fn http_status(code: Code) -> StatusCode {
     match code {
         Code::Ok => StatusCode::OK,
@@ -75,7 +87,8 @@ mod tests {
     fn a_refusal_names_its_limit_and_a_retry_time() {
         let mut details = tonic_types::ErrorDetails::with_retry_info(Some(std::time::Duration::from_millis(250)));
         details.add_quota_failure_violation("ann", "8 lists wait");
-        let text = error(&Status::with_error_details(tonic::Code::ResourceExhausted, "too many requests", details));
+        let text =
+            unary_error(&Status::with_error_details(tonic::Code::ResourceExhausted, "too many requests", details));
         let details = &serde_json::from_str::<serde_json::Value>(&text).unwrap()["details"];
         assert_eq!(details[0]["violations"], json!([{ "subject": "ann", "description": "8 lists wait" }]));
         assert_eq!(details[1]["retry_delay"], "0.25s");

@@ -1,28 +1,43 @@
-//! The JSON gateway: etcd's gRPC methods under `/v3/`, over HTTP/1 and WebSocket.
+//! The JSON gateway: etcd's gRPC methods under `/v3/`, over plain HTTP and WebSocket.
 //!
-//! In reading order: `origin`, `paths`, `websocket`, `objects`, `call`, `request`, `json`, `budget`.
+//! The gateway has no handlers of its own. It translates each request from JSON to protobuf, calls the gRPC service
+//! over a connection in memory, and translates the responses back. So every check, limit and metric exists only once.
+//!
+//! This file picks the transport. A POST to a unary method gets one JSON object. A POST to a streaming method gets one
+//! line for each response. Over a WebSocket, each response is one message.
+//!
+//! Each module imports only those that are listed before it.
 
+// From an HTTP request to a gRPC call.
+mod state;
+mod paths;
+mod metadata;
+mod origin;
+
+// The translation between JSON and protobuf.
+mod json_objects;
+mod request;
+mod json;
+mod transcode;
+
+// The call, and the transports of its responses.
+mod codec;
 mod budget;
 mod call;
-mod json;
-mod objects;
-mod origin;
-mod paths;
-mod codec;
-mod request;
+mod unary;
 mod websocket;
 
 pub use codec::RawCodec;
 pub use json::from_protobuf;
-pub use objects::Splitter;
+pub use json_objects::Splitter;
 pub use paths::requests;
 pub use request::to_protobuf;
 
+use crate::admission::response_budget::Outbox;
+use crate::api::connection::{Ended, Remote, Upgrades};
 use crate::api::grpc;
-use crate::api::listen::{Ended, Limits, Remote, Upgrades};
-use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, GATEWAY_MEMORY_SHARE, HTTP1_READ_BYTES};
-use crate::config::{Allowed, Config};
-use crate::unsent::Outbox;
+use crate::config::Config;
+use crate::config::limits::HTTP1_READ_BYTES;
 use axum::body::Body;
 use axum::extract::ws::WebSocketUpgrade;
 use axum::extract::{FromRequestParts, Path, Request, State};
@@ -31,158 +46,153 @@ use axum::routing::any;
 use axum::{Extension, Router};
 use budget::Charged;
 use bytes::Bytes;
-use call::Call;
+use call::{Call, JsonRequests};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use mechi_core::limits::GRPC_OVERHEAD_BYTES;
+use http::{Method, StatusCode, header};
+use json_objects::Idling;
+use state::Gateway;
 use std::convert::Infallible;
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use tonic::Status;
 
-/// The headers that a call passes on, each with its name in gRPC.
-const METADATA: [(&str, &str); 5] = [
-    ("authorization", "authorization"),
-    ("grpc-timeout", "grpc-timeout"),
-    ("grpc-metadata-token", "token"),
-    ("grpc-metadata-authorization", "authorization"),
-    ("grpc-metadata-hasleader", "hasleader"),
-];
-
-/// A browser cannot set a WebSocket's headers. It offers this subprotocol, and its token as a second one.
-const BEARER: &str = "Bearer";
-
-#[derive(Clone)]
-struct Gateway {
-    grpc: grpc::Service,
-    limits: Limits,
-    cors: Allowed,
-    /// The names that the operator has given to the member.
-    hosts: Arc<[String]>,
-    /// Bytes of one response as protobuf.
-    response_bytes_max: usize,
-    /// Bytes of one request as JSON.
-    request_bytes_max: usize,
-}
-
 /// The gateway's routes; none with `--enable-grpc-gateway=false`.
 pub fn router(grpc: grpc::Service, config: &Config) -> Router {
     if !config.serves_gateway {
         return Router::new();
     }
-    // Base64 and the names of fields make JSON longer.
-    let request_bytes_max = config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES).saturating_mul(2);
-    let gateway = Gateway {
-        grpc,
-        limits: Limits::new(config),
-        cors: config.cors.clone(),
-        hosts: origin::hosts(config).into(),
-        response_bytes_max: (config.memory_limit / GATEWAY_MEMORY_SHARE).min(GATEWAY_ANSWER_BYTES_MAX) as usize,
-        request_bytes_max,
-    };
-    Router::new().route("/v3/{*path}", any(answer)).route("/v3beta/{*path}", any(answer)).with_state(gateway)
+
+    let gateway = Gateway::new(grpc, config);
+    Router::new().route("/v3/{*path}", any(serve)).route("/v3beta/{*path}", any(serve)).with_state(gateway)
 }
 
-async fn answer(
+async fn serve(
     State(gateway): State<Gateway>,
     Path(path): Path<String>,
-    Extension(mut remote): Extension<Remote>,
+    Extension(remote): Extension<Remote>,
     Extension(outbox): Extension<Arc<Outbox>>,
     request: Request,
 ) -> Result<Response, Refusal> {
     let (mut head, body) = request.into_parts();
-    let metadata = metadata(&head.headers);
+    let metadata = metadata::from_headers(&head.headers);
     origin::check(&gateway, &head, &metadata, &remote).await?;
+
     let rpc = paths::find(&path).ok_or_else(|| Status::not_found("Not Found"))?;
-    let (is_stream, bytes_max) = (rpc.method.is_server_streaming(), gateway.request_bytes_max);
-    let has_one_request = !rpc.method.is_client_streaming();
-    // As in etcd, a certificate without a common name is no user here, while to gRPC it is one without permissions.
-    remote.name.take_if(|name| name.0.is_empty());
-    let call = Call { gateway, rpc, remote, metadata, outbox };
+    let call = Call { gateway, rpc, remote: remote_for_grpc(remote), metadata, outbox };
+
     if let Some(upgrades) = head.extensions.remove::<Upgrades>()
         && let Ok(upgrade) = WebSocketUpgrade::from_request_parts(&mut head, &()).await
     {
-        let upgrade = upgrade.protocols([BEARER]).max_message_size(bytes_max).max_frame_size(bytes_max);
-        let run = async move |socket| upgrades.run(|backlog| websocket::run(call, socket, backlog));
-        return Ok(upgrade.read_buffer_size(HTTP1_READ_BYTES).on_upgrade(run));
+        return Ok(serve_websocket(call, upgrade, upgrades));
     }
     if head.method != Method::POST {
         return Err(Status::unimplemented("Method Not Allowed").into());
     }
-    // The body is JSON whatever its content type says.
+
+    let requests = read_requests(&call, body);
+    if call.rpc.method.is_server_streaming() {
+        Ok(serve_stream(call, requests).await)
+    } else {
+        Ok(serve_unary(call, requests).await?)
+    }
+}
+
+/// The HTTP client as the gRPC service is to see it.
+fn remote_for_grpc(mut remote: Remote) -> Remote {
+    // As in etcd, the gateway ignores a certificate without a common name. gRPC would take it for a user who has no
+    // permissions.
+    if remote.name.as_ref().is_some_and(|name| name.0.is_empty()) {
+        remote.name = None;
+    }
+    // The connection in memory has no socket.
+    remote.socket = None;
+    remote
+}
+
+/// Accepts a WebSocket. The call then runs in the task of the HTTP connection.
+fn serve_websocket(call: Call, upgrade: WebSocketUpgrade, upgrades: Upgrades) -> Response {
+    let bytes_max = call.gateway.request_bytes_max;
+    let run = async move |socket| upgrades.run(|backlog| websocket::run(call, socket, backlog));
+
+    upgrade
+        .protocols([metadata::BEARER])
+        .max_message_size(bytes_max)
+        .max_frame_size(bytes_max)
+        .read_buffer_size(HTTP1_READ_BYTES)
+        .on_upgrade(run)
+}
+
+/// Cuts the body of a POST into requests. The body is read as JSON, whatever its content type says.
+fn read_requests(call: &Call, body: Body) -> JsonRequests {
     let remote = call.remote.clone();
-    let pieces = body.into_data_stream().map_err(move |error| unread(&error, &remote));
-    let mut answers = call.run(objects::objects(pieces, bytes_max, has_one_request));
-    let first = answers.next().await;
-    if !is_stream {
-        let Charged { text, charge } = first.transpose()?.unwrap_or_default();
-        // In pieces, so that a client that reads slowly does not count as stalled.
-        let (length, pieces) = (text.len(), stream::iter(charge.attach(text.into()).map(Ok::<_, Infallible>)));
-        let response = respond(StatusCode::OK, Body::from_stream(pieces));
-        return Ok(([(header::CONTENT_LENGTH, length)], response).into_response());
-    }
-    let code = first
-        .as_ref()
-        .and_then(|first| first.as_ref().err())
-        .map_or(StatusCode::OK, |error| json::http_status(error.code()));
-    // Clients expect each line in a chunk of its own.
-    let lines =
-        stream::iter(first).chain(answers).map(|answer| Charged::format(answer, |answer| json::item(&answer) + "\n"));
-    let lines = lines.map(|line| Ok::<_, Infallible>(Bytes::from_owner(line)));
-    Ok(respond(code, Body::from_stream(lines)))
+    let pieces = body.into_data_stream().map_err(move |error| body_error(&error, &remote));
+
+    let idling = if call.rpc.method.is_client_streaming() { Idling::Allowed } else { Idling::Limited };
+    json_objects::objects(pieces, call.gateway.request_bytes_max, idling).boxed()
 }
 
-/// The error of a body that is malformed, or whose client has gone.
-fn unread(error: &(dyn Error + 'static), remote: &Remote) -> Status {
-    let mut causes =
-        std::iter::successors(Some(error), |error| (*error).source()).filter_map(|it| it.downcast_ref::<io::Error>());
-    let Some(malformed) = causes.find(|cause| matches!(cause.kind(), ErrorKind::InvalidInput | ErrorKind::InvalidData))
-    else {
-        return Status::cancelled(error.to_string());
-    };
-    remote.log_refusal(Ended::Stream, malformed);
-    Status::invalid_argument(malformed.to_string())
-}
+/// The status for a body that cannot be read: either it is malformed, or its client has gone.
+fn body_error(error: &(dyn Error + 'static), remote: &Remote) -> Status {
+    let causes = std::iter::successors(Some(error), |error| (*error).source());
+    let malformed = causes
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .find(|cause| matches!(cause.kind(), ErrorKind::InvalidInput | ErrorKind::InvalidData));
 
-fn metadata(headers: &HeaderMap) -> HeaderMap {
-    let mut metadata = HeaderMap::new();
-    let protocols = headers.get(header::SEC_WEBSOCKET_PROTOCOL).and_then(|protocols| protocols.to_str().ok());
-    let token = protocols.and_then(|protocols| protocols.strip_prefix(BEARER)?.strip_prefix(','));
-    let token = token.or_else(|| token_cookie(headers));
-    metadata.extend(
-        token.and_then(|token| HeaderValue::from_str(token.trim()).ok()).map(|token| (header::AUTHORIZATION, token)),
-    );
-    for (from, to) in METADATA {
-        if let Some(value) = headers.get(from) {
-            metadata.insert(to, value.clone());
+    match malformed {
+        Some(malformed) => {
+            remote.log_refusal(Ended::Stream, malformed);
+            Status::invalid_argument(malformed.to_string())
         }
+        None => Status::cancelled(error.to_string()),
     }
-    metadata
 }
 
-/// The cookie from which etcd takes a WebSocket's token.
-fn token_cookie(headers: &HeaderMap) -> Option<&str> {
-    let cookies = headers.get(header::COOKIE).filter(|_| headers.contains_key(header::SEC_WEBSOCKET_KEY))?;
-    cookies.to_str().ok()?.split(';').find_map(|cookie| cookie.trim().strip_prefix("token="))
+/// Responds with one JSON object.
+async fn serve_unary(call: Call, requests: JsonRequests) -> Result<Response, Status> {
+    let response_type = call.rpc.method.output();
+    let outbox = call.outbox.clone();
+    let (body, length) = unary::body(call.run_in_parts(requests), response_type, outbox).await?;
+
+    let length_header = length.map(|length| [(header::CONTENT_LENGTH, length)]);
+    Ok((length_header, json_response(StatusCode::OK, body)).into_response())
 }
 
-fn respond(code: StatusCode, body: impl Into<Body>) -> Response {
-    (code, [("content-type", "application/json"), ("grpc-metadata-content-type", "application/grpc")], body.into())
-        .into_response()
+/// Responds with one line for each message. The HTTP status tells of an error only if that comes first.
+async fn serve_stream(call: Call, requests: JsonRequests) -> Response {
+    let mut responses = call.run(requests);
+    let first = responses.next().await;
+    let http_status = match &first {
+        Some(Err(status)) => json::http_status(status.code()),
+        Some(Ok(_)) | None => StatusCode::OK,
+    };
+
+    // Clients expect each line in an HTTP chunk of its own.
+    let lines = stream::iter(first).chain(responses).map(|response| {
+        let line = Charged::format(response, |text| json::stream_item(&text) + "\n");
+        Ok::<_, Infallible>(Bytes::from_owner(line))
+    });
+    json_response(http_status, Body::from_stream(lines))
 }
 
-/// The error of a call with one answer.
-struct Refusal(Status);
+fn json_response(status: StatusCode, body: impl Into<Body>) -> Response {
+    let headers = [("content-type", "application/json"), ("grpc-metadata-content-type", "application/grpc")];
+    (status, headers, body.into()).into_response()
+}
+
+/// An error that becomes the whole HTTP response.
+struct Refusal {
+    status: Status,
+}
 
 impl From<Status> for Refusal {
     fn from(status: Status) -> Self {
-        Self(status)
+        Self { status }
     }
 }
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        respond(json::http_status(self.0.code()), json::error(&self.0))
+        json_response(json::http_status(self.status.code()), json::unary_error(&self.status))
     }
 }

@@ -1,64 +1,71 @@
 //! Keeps web pages away from the gateway.
 //!
-//! CVE-2018-1098: any page can make a browser post to a member on loopback. A browser always names the page in `Origin`.
+//! Any page can make a browser post to a member on loopback (CVE-2018-1098). A browser always names the page in the
+//! header `Origin`. So a request with that header is refused, unless `--cors` lists the origin. Its default, `*`, lists
+//! none.
+//!
+//! WebSocket libraries need an exception, because they send the member's own address as their origin. But so does a
+//! page whose host name has been rebound to the member's address (CVE-2018-5702). So the exception applies only where
+//! rebinding is ruled out: with TLS, with a host that no stranger's name server resolves, or with a valid token.
 
-use super::Gateway;
-use crate::api::listen::Remote;
-use crate::config::{Allowed, Config};
+use super::state::Gateway;
+use crate::api::connection::Remote;
+use crate::config::Allowed;
 use http::request::Parts;
 use http::{HeaderMap, Uri, header};
 use std::net::IpAddr;
 use tonic::Status;
 
-/// Refuses a request of a page that `--cors` does not name; its default, `*`, names none.
+/// Checks the origin of a request.
 ///
-/// WebSocket libraries send the member's own address as their origin. So does a page whose name was rebound to that address
-/// (CVE-2018-5702): a name that the operator has not given to the member needs TLS or a valid token in `metadata`.
+/// # Errors
+///
+/// `PermissionDenied` if the origin is refused. If the decision needs the token in `metadata`, also that token's error.
 pub(super) async fn check(
     gateway: &Gateway,
     head: &Parts,
     metadata: &HeaderMap,
     remote: &Remote,
 ) -> Result<(), Status> {
-    let Some(origin) = head.headers.get(header::ORIGIN).map(|origin| String::from_utf8_lossy(origin.as_bytes())) else {
-        return Ok(());
-    };
-    if gateway.cors != Allowed::All && gateway.cors.allows(&origin) {
-        return Ok(());
-    }
-    let refused = |status: crate::api::grpc::status::Status| Status::new(status.code(), status.text());
-    if is_own(&origin, head)
-        && (remote.is_secure
-            || is_fixed(&origin, &gateway.hosts)
-            || gateway.grpc.has_valid_token(metadata).await.map_err(refused)?)
-    {
+    let Some(origin) = head.headers.get(header::ORIGIN) else { return Ok(()) };
+    let origin = String::from_utf8_lossy(origin.as_bytes());
+
+    let is_listed = gateway.cors != Allowed::All && gateway.cors.allows(&origin);
+    if is_listed {
         return Ok(());
     }
-    let advice = if is_own(&origin, head) { ", or --host-whitelist its host" } else { "" };
+
+    let is_same_origin = is_request_target(&origin, head);
+    if is_same_origin {
+        let cannot_be_rebound = remote.is_secure || has_trusted_host(&origin, &gateway.known_hosts);
+        if cannot_be_rebound || has_valid_token(gateway, metadata).await? {
+            return Ok(());
+        }
+    }
+
+    let advice = if is_same_origin { ", or --host-whitelist its host" } else { "" };
     Err(Status::permission_denied(format!(
         "pages of {origin} may use the gateway only if --cors names that origin{advice}"
     )))
 }
 
 /// Whether `origin` has the host and the port to which the request was sent.
-fn is_own(origin: &str, head: &Parts) -> bool {
-    let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    let host = host.or_else(|| Some(head.uri.authority()?.as_str()));
+fn is_request_target(origin: &str, head: &Parts) -> bool {
+    let host_header = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let target = host_header.or_else(|| head.uri.authority().map(|authority| authority.as_str()));
+
     // Libraries may omit the scheme, or add a slash.
-    let origin = origin.split_once("://").map_or(origin, |(_, rest)| rest).trim_end_matches('/');
-    host.is_some_and(|host| origin.eq_ignore_ascii_case(host))
+    let origin = origin.split_once("://").map_or(origin, |(_scheme, rest)| rest).trim_end_matches('/');
+    target.is_some_and(|target| origin.eq_ignore_ascii_case(target))
 }
 
-/// The names that the operator has given to the member.
-pub(super) fn hosts(config: &Config) -> Vec<String> {
-    let advertised = config.advertise_client_urls.iter().map(|url| url.host().to_owned());
-    let listed = if let Allowed::Only(hosts) = &config.host_whitelist { &hosts[..] } else { &[] };
-    advertised.chain(listed.iter().cloned()).chain(["localhost".to_owned()]).collect()
-}
-
-/// Whether no stranger's name server decides where the host of `origin` leads.
-fn is_fixed(origin: &str, hosts: &[String]) -> bool {
+/// Whether the host of `origin` is an IP address, or one of the member's known names.
+fn has_trusted_host(origin: &str, known_hosts: &[String]) -> bool {
     let Ok(origin) = origin.parse::<Uri>() else { return false };
     let host = origin.host().unwrap_or_default().trim_matches(['[', ']']);
-    host.parse::<IpAddr>().is_ok() || hosts.iter().any(|known| known.eq_ignore_ascii_case(host))
+    host.parse::<IpAddr>().is_ok() || known_hosts.iter().any(|known| known.eq_ignore_ascii_case(host))
+}
+
+async fn has_valid_token(gateway: &Gateway, metadata: &HeaderMap) -> Result<bool, Status> {
+    gateway.grpc.has_valid_token(metadata).await.map_err(|status| Status::new(status.code(), status.text()))
 }

@@ -3,7 +3,7 @@
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use std::sync::LazyLock;
 
-/// A path below `/v3/`, and the path of its method.
+/// Each path below `/v3/`, with the path of its gRPC method.
 const PATHS: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
@@ -58,27 +58,31 @@ const PATHS: &[(&str, &str)] = &[
     ("election/resign", "/v3electionpb.Election/Resign"),
 ];
 
-static POOL: LazyLock<DescriptorPool> =
+/// The descriptions of all services and messages.
+static DESCRIPTORS: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(mechi_proto::DESCRIPTORS).expect("the build has checked the descriptors"));
 
 /// A gRPC method.
 #[derive(Clone)]
 pub(super) struct Rpc {
+    /// Its gRPC path, such as `/etcdserverpb.KV/Range`.
     pub(super) path: &'static str,
     pub(super) method: MethodDescriptor,
 }
 
-/// The request messages of all paths.
+/// The types of the requests of all paths.
 pub fn requests() -> Vec<MessageDescriptor> {
     PATHS.iter().filter_map(|(path, _)| find(path)).map(|rpc| rpc.method.input()).collect()
 }
 
 /// The method behind a path below `/v3/`.
 pub(super) fn find(path: &str) -> Option<Rpc> {
-    let (_, path) = PATHS.iter().find(|(known, _)| *known == path)?;
-    let (service, name) = path[1..].split_once('/')?;
-    let method = POOL.get_service_by_name(service)?.methods().find(|method| method.name() == name)?;
-    Some(Rpc { path, method })
+    let &(_, grpc_path) = PATHS.iter().find(|(http_path, _)| *http_path == path)?;
+    let (service_name, method_name) = grpc_path.strip_prefix('/')?.split_once('/')?;
+
+    let service = DESCRIPTORS.get_service_by_name(service_name)?;
+    let method = service.methods().find(|method| method.name() == method_name)?;
+    Some(Rpc { path: grpc_path, method })
 }
 
 #[cfg(test)]
@@ -88,7 +92,7 @@ mod tests {
     #[test]
     fn every_method_of_etcd_but_the_range_stream_has_a_path() {
         let served: Vec<_> = PATHS.iter().map(|(path, _)| find(path).expect(path).method).collect();
-        for service in POOL
+        for service in DESCRIPTORS
             .services()
             .filter(|service| matches!(service.package_name(), "etcdserverpb" | "v3lockpb" | "v3electionpb"))
         {

@@ -1,9 +1,12 @@
 //! Translates a request from JSON to protobuf, by the rules of Go's `protojson`.
 //!
-//! The reader of `prost-reflect` has other rules: it refuses line breaks in base64 and integers with an exponent, and takes the
-//! last value of a field that is given twice.
+//! The reader of `prost-reflect` has other rules: it refuses line breaks in base64 and integers with an exponent, and
+//! takes the last value of a field that is given twice.
+//!
+//! So two serde visitors write the wire form directly while the JSON is parsed. `MessageReader` reads an object, and
+//! calls `FieldReader` for the value of each field. That calls `MessageReader` in turn for a nested message.
 
-use super::objects::BYTE_ORDER_MARK;
+use super::json_objects::BYTE_ORDER_MARK;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use base64::{Engine, alphabet};
 use bytes::Bytes;
@@ -11,6 +14,7 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use std::fmt;
+use std::ops::RangeInclusive;
 use tonic::Status;
 
 const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
@@ -19,23 +23,46 @@ const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
 const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
 const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
 
-/// Translates a request. An empty text is an empty message. Unknown fields and unknown names of enum values are ignored.
+/// Translates a request.
 ///
-/// - Errors: `InvalidArgument`, with the place.
-pub fn to_protobuf(kind: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
+/// An empty text is an empty message. Unknown fields and unknown names of enum values are ignored.
+///
+/// # Errors
+///
+/// `InvalidArgument`, with the line and the column of the fault.
+pub fn to_protobuf(message_type: MessageDescriptor, text: Bytes) -> Result<Bytes, Status> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&text).trim_ascii();
     if text.is_empty() {
         return Ok(Bytes::new());
     }
-    let mut reader = serde_json::Deserializer::from_slice(text);
-    let message = reader.deserialize_map(Fields(&kind)).and_then(|message| reader.end().map(|()| message.into()));
-    message.map_err(|error| Status::invalid_argument(format!("the body is no {} in JSON: {error}", kind.name())))
+
+    match read_message(&message_type, text) {
+        Ok(message) => Ok(message.into()),
+        Err(error) => Err(Status::invalid_argument(format!("the body is no {} in JSON: {error}", message_type.name()))),
+    }
+}
+
+/// Reads a text that is exactly one object.
+fn read_message(message_type: &MessageDescriptor, text: &[u8]) -> Result<Vec<u8>, serde_json::Error> {
+    let mut parser = serde_json::Deserializer::from_slice(text);
+    let message = parser.deserialize_map(MessageReader { message_type })?;
+    parser.end()?;
+    Ok(message)
 }
 
 /// Reads an object, and returns the message in wire form.
-struct Fields<'a>(&'a MessageDescriptor);
+struct MessageReader<'a> {
+    message_type: &'a MessageDescriptor,
+}
 
-impl<'de> Visitor<'de> for Fields<'_> {
+impl MessageReader<'_> {
+    /// Finds a field by its name in camel case, or by its name in the `.proto` file.
+    fn find_field(&self, name: &str) -> Option<FieldDescriptor> {
+        self.message_type.get_field_by_json_name(name).or_else(|| self.message_type.get_field_by_name(name))
+    }
+}
+
+impl<'de> Visitor<'de> for MessageReader<'_> {
     type Value = Vec<u8>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -43,144 +70,189 @@ impl<'de> Visitor<'de> for Fields<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Vec<u8>, A::Error> {
-        let (mut out, mut given, mut chosen) = (Vec::new(), Vec::new(), Vec::new());
+        let mut message = Vec::new();
+        let mut seen_fields = Vec::new();
+        let mut set_oneofs = Vec::new();
+
         while let Some(name) = map.next_key::<String>()? {
-            let Some(field) = self.0.get_field_by_json_name(&name).or_else(|| self.0.get_field_by_name(&name)) else {
+            let Some(field) = self.find_field(&name) else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            if given.contains(&field.number()) {
+            if seen_fields.contains(&field.number()) {
                 return Err(Error::custom(format_args!("the field {name} is given twice")));
             }
-            given.push(field.number());
-            let is_set = map.next_value_seed(Value { field: &field, is_element: false, out: &mut out })?;
-            if let Some(oneof) = field.containing_oneof().filter(|_| is_set) {
-                if chosen.contains(&oneof) {
+            seen_fields.push(field.number());
+
+            let presence = map.next_value_seed(FieldReader { field: &field, is_element: false, out: &mut message })?;
+
+            if presence == Presence::Set
+                && let Some(oneof) = field.containing_oneof()
+            {
+                if set_oneofs.contains(&oneof) {
                     return Err(Error::custom(format_args!("{name} is a second choice for {}", oneof.name())));
                 }
-                chosen.push(oneof);
+                set_oneofs.push(oneof);
             }
         }
-        Ok(out)
+        Ok(message)
     }
 }
 
-/// Reads the value of a field and appends it to `out`; returns false for `null`.
-struct Value<'a> {
+/// Whether a field of a JSON object has a value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    Set,
+    Null,
+}
+
+/// Reads the value of a field, and appends the field to `out` in wire form.
+struct FieldReader<'a> {
     field: &'a FieldDescriptor,
-    /// Whether it stands in the field's list.
+    /// Whether the value is one element in the list of a repeated field.
     is_element: bool,
     out: &'a mut Vec<u8>,
 }
 
-impl Value<'_> {
-    /// The type of a single value; `None` where a list must stand.
-    fn kind(&self) -> Option<Kind> {
-        (self.is_element || !self.field.is_list()).then(|| self.field.kind())
+impl FieldReader<'_> {
+    fn expects_list(&self) -> bool {
+        self.field.is_list() && !self.is_element
+    }
+
+    /// The type that the value must have; `None` if it must be a list.
+    fn expected_kind(&self) -> Option<Kind> {
+        if self.expects_list() { None } else { Some(self.field.kind()) }
     }
 
     fn invalid<E: Error>(&self) -> E {
         E::custom(format_args!("invalid value for the field {}", self.field.name()))
     }
 
-    fn integer<E: Error>(self, number: Option<i128>) -> Result<bool, E> {
-        let range: std::ops::RangeInclusive<i128> = match self.kind() {
+    /// Writes `number`, if the field has an integer type that holds it.
+    fn write_integer<E: Error>(self, number: i128) -> Result<Presence, E> {
+        let range: RangeInclusive<i128> = match self.expected_kind() {
             Some(Kind::Int32 | Kind::Enum(_)) => i32::MIN.into()..=i32::MAX.into(),
             Some(Kind::Int64) => i64::MIN.into()..=i64::MAX.into(),
             Some(Kind::Uint32) => 0..=u32::MAX.into(),
             Some(Kind::Uint64) => 0..=u64::MAX.into(),
             _ => return Err(self.invalid()),
         };
-        let number = number.filter(|number| range.contains(number)).ok_or_else(|| self.invalid::<E>())?;
+        if !range.contains(&number) {
+            return Err(self.invalid());
+        }
+
         // A negative number is written in two's complement.
-        Ok(self.varint(number as u64))
+        Ok(self.write_varint(number as u64))
     }
 
-    fn varint(self, number: u64) -> bool {
+    /// Like `write_integer`, for a number as decimal text.
+    fn write_decimal<E: Error>(self, text: &str) -> Result<Presence, E> {
+        match parse_integer(text) {
+            Some(number) => self.write_integer(number),
+            None => Err(self.invalid()),
+        }
+    }
+
+    fn write_varint(self, number: u64) -> Presence {
         encode_key(self.field.number(), WireType::Varint, self.out);
         encode_varint(number, self.out);
-        true
+        Presence::Set
     }
 
-    fn delimited(self, bytes: &[u8]) -> bool {
+    fn write_delimited(self, bytes: &[u8]) -> Presence {
         encode_key(self.field.number(), WireType::LengthDelimited, self.out);
         encode_varint(bytes.len() as u64, self.out);
         self.out.extend_from_slice(bytes);
-        true
+        Presence::Set
     }
 }
 
-impl<'de> DeserializeSeed<'de> for Value<'_> {
-    type Value = bool;
+impl<'de> DeserializeSeed<'de> for FieldReader<'_> {
+    type Value = Presence;
 
-    fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<bool, D::Error> {
-        reader.deserialize_any(self)
+    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<Presence, D::Error> {
+        parser.deserialize_any(self)
     }
 }
 
-impl<'de> Visitor<'de> for Value<'_> {
-    type Value = bool;
+impl<'de> Visitor<'de> for FieldReader<'_> {
+    type Value = Presence;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a value for the field {}", self.field.name())
     }
 
-    fn visit_unit<E: Error>(self) -> Result<bool, E> {
-        if self.is_element { Err(self.invalid()) } else { Ok(false) }
+    /// `null` leaves a field unset, but is no element of a list.
+    fn visit_unit<E: Error>(self) -> Result<Presence, E> {
+        if self.is_element { Err(self.invalid()) } else { Ok(Presence::Null) }
     }
 
-    fn visit_bool<E: Error>(self, value: bool) -> Result<bool, E> {
-        if self.kind() == Some(Kind::Bool) { Ok(self.varint(value.into())) } else { Err(self.invalid()) }
+    fn visit_bool<E: Error>(self, value: bool) -> Result<Presence, E> {
+        if self.expected_kind() != Some(Kind::Bool) {
+            return Err(self.invalid());
+        }
+        Ok(self.write_varint(value.into()))
     }
 
-    fn visit_i64<E: Error>(self, number: i64) -> Result<bool, E> {
-        self.integer(Some(number.into()))
+    fn visit_i64<E: Error>(self, number: i64) -> Result<Presence, E> {
+        self.write_integer(number.into())
     }
 
-    fn visit_u64<E: Error>(self, number: u64) -> Result<bool, E> {
-        self.integer(Some(number.into()))
+    fn visit_u64<E: Error>(self, number: u64) -> Result<Presence, E> {
+        self.write_integer(number.into())
     }
 
-    /// A number with more digits than a float keeps may have been rounded, and would name another lease or revision.
-    fn visit_f64<E: Error>(self, number: f64) -> Result<bool, E> {
+    fn visit_f64<E: Error>(self, number: f64) -> Result<Presence, E> {
         let text = format!("{number:e}");
-        let digits = text.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count();
-        self.integer(integer(&text).filter(|_| digits <= f64::DIGITS as usize))
+
+        // A number with more digits than a float keeps may have been rounded, and would name another lease or revision.
+        let mantissa_digits = text.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count();
+        if mantissa_digits > f64::DIGITS as usize {
+            return Err(self.invalid());
+        }
+        self.write_decimal(&text)
     }
 
-    fn visit_str<E: Error>(self, text: &str) -> Result<bool, E> {
-        match self.kind() {
-            Some(Kind::String) => Ok(self.delimited(text.as_bytes())),
-            Some(Kind::Bytes) => match base64(text) {
-                Ok(bytes) => Ok(self.delimited(&bytes)),
+    fn visit_str<E: Error>(self, text: &str) -> Result<Presence, E> {
+        match self.expected_kind() {
+            Some(Kind::String) => Ok(self.write_delimited(text.as_bytes())),
+            Some(Kind::Bytes) => match decode_base64(text) {
+                Ok(bytes) => Ok(self.write_delimited(&bytes)),
                 Err(error) => {
                     Err(E::custom(format_args!("invalid base64 in the field {}: {error}", self.field.name())))
                 }
             },
             Some(Kind::Enum(values)) => match values.get_value_by_name(text) {
-                Some(value) => self.integer(Some(value.number().into())),
-                None => Ok(true),
+                Some(value) => self.write_integer(value.number().into()),
+                // An unknown name is ignored.
+                None => Ok(Presence::Set),
             },
-            _ => self.integer(integer(text)),
+            _ => self.write_decimal(text),
         }
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<bool, A::Error> {
-        if self.kind().is_some() {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Presence, A::Error> {
+        if !self.expects_list() {
             return Err(self.invalid());
         }
-        while list.next_element_seed(Value { field: self.field, is_element: true, out: self.out })?.is_some() {}
-        Ok(true)
+
+        loop {
+            let element = FieldReader { field: self.field, is_element: true, out: &mut *self.out };
+            if list.next_element_seed(element)?.is_none() {
+                return Ok(Presence::Set);
+            }
+        }
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<bool, A::Error> {
-        let Some(Kind::Message(kind)) = self.kind() else { return Err(self.invalid()) };
-        Ok(self.delimited(&Fields(&kind).visit_map(map)?))
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Presence, A::Error> {
+        let Some(Kind::Message(message_type)) = self.expected_kind() else { return Err(self.invalid()) };
+        let message = MessageReader { message_type: &message_type }.visit_map(map)?;
+        Ok(self.write_delimited(&message))
     }
 }
 
 /// Decodes base64 of either alphabet, with or without padding and line breaks.
-fn base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
+fn decode_base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
     let engine = if text.contains('-') || text.contains('_') { URL_SAFE } else { STANDARD };
     if text.contains('\n') || text.contains('\r') {
         engine.decode(text.replace(['\r', '\n'], ""))
@@ -189,20 +261,33 @@ fn base64(text: &str) -> Result<Vec<u8>, base64::DecodeError> {
     }
 }
 
-/// Reads a decimal number whose value is an integer, such as `-7`, `1.0` or `2.5e3`.
-fn integer(text: &str) -> Option<i128> {
-    let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    let unsigned = whole.strip_prefix(['-', '+']).unwrap_or(whole);
-    if [unsigned, fraction].iter().any(|part| part.is_empty() || !part.bytes().all(|byte| byte.is_ascii_digit())) {
+/// Parses a decimal number whose value is an integer, such as `-7`, `1.0` or `2.5e3`. No float is used, so nothing is
+/// rounded.
+fn parse_integer(text: &str) -> Option<i128> {
+    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+    let exponent = exponent.parse::<i32>().ok()?;
+
+    let is_negative = mantissa.starts_with('-');
+    let unsigned = mantissa.strip_prefix(['-', '+']).unwrap_or(mantissa);
+    let (whole, fraction) = unsigned.split_once('.').unwrap_or((unsigned, "0"));
+    if !is_digits(whole) || !is_digits(fraction) {
         return None;
     }
-    let (digits, exponent) = ([unsigned, fraction].concat(), exponent.parse::<i32>().ok()?);
+
+    // The value is `significant` followed by `zeros` zeros: 2.50e3 is 25 with two zeros.
+    let digits = [whole, fraction].concat();
     let significant = digits.trim_end_matches('0');
     if significant.is_empty() {
         return Some(0);
     }
-    let zeros = i64::from(exponent) + unsigned.len() as i64 - significant.len() as i64;
-    let value = significant.parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(zeros.try_into().ok()?)?)?;
-    Some(if whole.starts_with('-') { -value } else { value })
+    let zeros = i64::from(exponent) + whole.len() as i64 - significant.len() as i64;
+
+    // A negative number of zeros means that the value has a fraction.
+    let scale = 10_i128.checked_pow(u32::try_from(zeros).ok()?)?;
+    let magnitude = significant.parse::<i128>().ok()?.checked_mul(scale)?;
+    Some(if is_negative { -magnitude } else { magnitude })
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }

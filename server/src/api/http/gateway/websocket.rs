@@ -1,67 +1,95 @@
-//! A call over a WebSocket: the client's messages are the body, and each answer is one message.
+//! A call over a WebSocket.
+//!
+//! The client's messages, joined together, are read like the body of a POST. Each response is one message. Reading and
+//! writing run concurrently, and the call ends when either of them ends.
 
 use super::budget::Charged;
 use super::call::Call;
 use super::json;
-use super::objects::objects;
-use crate::api::listen::Backlog;
+use super::json_objects::{Idling, objects};
+use crate::api::connection::Backlog;
 use crate::config::limits::FAREWELL_TIMEOUT;
 use axum::extract::ws::{Message, WebSocket};
 use bytes::Bytes;
-use futures_util::{SinkExt, StreamExt, stream};
+use futures_util::stream::{self, SplitStream};
+use futures_util::{SinkExt, StreamExt};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 
 /// Runs a call until either side ends it.
 pub(super) async fn run(call: Call, socket: WebSocket, backlog: Backlog) {
-    let (is_stream, has_one_request) = (call.rpc.method.is_server_streaming(), !call.rpc.method.is_client_streaming());
-    let (mut outgoing, mut incoming) = socket.split();
-    let (pieces, mut received) = tokio::sync::mpsc::channel(1);
-    let requests = objects(stream::poll_fn(move |cx| received.poll_recv(cx)), call.gateway.request_bytes_max, false);
-    let mut answers = call.run(requests);
-    let text = |answer| match is_stream {
-        true => json::item(&answer),
-        false => answer.unwrap_or_else(|status| json::error(&status)),
-    };
+    let has_one_request = !call.rpc.method.is_client_streaming();
+    let to_text = if call.rpc.method.is_server_streaming() { stream_text } else { unary_text };
+    let (mut outgoing, incoming) = socket.split();
+
+    let (body_tx, mut body_rx) = mpsc::channel::<Result<Bytes, Status>>(1);
+    let body = stream::poll_fn(move |cx| body_rx.poll_recv(cx));
+    let requests = objects(body, call.gateway.request_bytes_max, Idling::Allowed).boxed();
+    let mut responses = call.run(requests);
+
     let write = async {
-        while let Some(answer) = answers.next().await {
-            let Charged { text, charge: _charge } = Charged::format(answer, text);
+        while let Some(response) = responses.next().await {
+            // The charge is kept until the message has been sent.
+            let Charged { text, charge: _charge } = Charged::format(response, to_text);
             if outgoing.send(Message::text(text)).await.is_err() {
                 break;
             }
         }
     };
-    let read = async move {
-        let mut is_first = true;
-        let error = loop {
-            let data = match incoming.next().await {
-                None | Some(Ok(Message::Close(_))) => return,
-                Some(Err(error)) => break error,
-                Some(Ok(Message::Ping(payload) | Message::Pong(payload))) => {
-                    backlog.skip_control_frame(payload.len());
-                    continue;
-                }
-                Some(Ok(message)) => message.into_data(),
-            };
-            backlog.clear();
-            // Like an empty body, an empty message stands for a request without fields.
-            let is_blank = std::mem::take(&mut is_first) && has_one_request && data.trim_ascii().is_empty();
-            // As in etcd, a message ends a line. A method with one request ignores further ones.
-            for piece in [data, Bytes::from_static(if is_blank { b"{}" } else { b"\n" })] {
-                let _ = pieces.send(Ok(piece)).await;
-            }
-        };
-        // The writer tells the reason, unless the connection is broken.
-        let _ = timeout(FAREWELL_TIMEOUT, async {
-            let _ = pieces.send(Err(Status::invalid_argument(format!("read a message: {error}")))).await;
-            std::future::pending::<()>().await;
-        })
-        .await;
-    };
     tokio::select! {
-        () = read => {}
+        () = read(incoming, body_tx, backlog, has_one_request) => {}
         () = write => {}
     }
+
     // The client may be gone, or may not read.
     let _ = timeout(FAREWELL_TIMEOUT, outgoing.close()).await;
+}
+
+fn stream_text(response: Result<String, Status>) -> String {
+    json::stream_item(&response)
+}
+
+fn unary_text(response: Result<String, Status>) -> String {
+    response.unwrap_or_else(|status| json::unary_error(&status))
+}
+
+/// Passes the client's messages on to `body`, until the client closes the WebSocket or a message cannot be read.
+async fn read(
+    mut incoming: SplitStream<WebSocket>,
+    body: mpsc::Sender<Result<Bytes, Status>>,
+    backlog: Backlog,
+    has_one_request: bool,
+) {
+    let mut is_first = true;
+    let error = loop {
+        let data = match incoming.next().await {
+            None | Some(Ok(Message::Close(_))) => return,
+            Some(Err(error)) => break error,
+            Some(Ok(Message::Ping(payload) | Message::Pong(payload))) => {
+                backlog.skip_control_frame(payload.len());
+                continue;
+            }
+            Some(Ok(message)) => message.into_data(),
+        };
+        backlog.clear();
+
+        // As in etcd, a message ends a line. But if the only request is blank, it stands for one without fields, as an
+        // empty body does.
+        let is_only_request = is_first && has_one_request;
+        let ending: &'static [u8] = if is_only_request && data.trim_ascii().is_empty() { b"{}" } else { b"\n" };
+        is_first = false;
+
+        // A send fails once the call takes no more requests. Further messages are then ignored.
+        let _ = body.send(Ok(data)).await;
+        let _ = body.send(Ok(Bytes::from_static(ending))).await;
+    };
+
+    // The error becomes the call's last response. Returning would end the call at once, so give the writer time to send
+    // that response and to end the call itself.
+    let report = async {
+        let _ = body.send(Err(Status::invalid_argument(format!("read a message: {error}")))).await;
+        std::future::pending::<()>().await;
+    };
+    let _ = timeout(FAREWELL_TIMEOUT, report).await;
 }

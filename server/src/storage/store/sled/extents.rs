@@ -4,7 +4,7 @@
 //! it opens. Each read checks the CRC of sled's message, and the caller asks sled if that fails.
 
 use crate::limits::SLED_MESSAGE_BYTES_MAX;
-use mechi_core::disk::own;
+use mechi_core::disk::own_files;
 use sled::{DiskPtr, IVec, Serialize};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -117,7 +117,7 @@ fn lowest_key(rest: &mut &[u8]) -> Option<IVec> {
 /// Reads the page table; `None` if it is missing or damaged.
 fn pages(folder: &Path) -> Option<Vec<Page>> {
     let names = fs::read_dir(folder).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
-    let is_finished = |name: &String| own::is_page_table(name) && !name.ends_with(".generating");
+    let is_finished = |name: &String| own_files::is_page_table(name) && !name.ends_with(".generating");
     let table = fs::read(folder.join(names.filter(is_finished).max()?)).ok()?;
     let (mut body, trailer) = table.split_last_chunk::<TRAILER_BYTES>()?;
     if !trailer.ends_with(&crc32fast::hash(body).to_le_bytes()) {

@@ -5,10 +5,10 @@
 
 mod extents;
 
-use super::patience;
+use super::timeouts;
 use extents::Extents;
 use mechi_bulk::give_way;
-use mechi_core::disk::own;
+use mechi_core::disk::own_files;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::{Errno, retry_on_intr};
@@ -99,7 +99,7 @@ impl Sled {
             // A kill during an open leaves this file, which sled would take for its damaged page table.
             let path = file?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            if own::is_page_table(name) && name.ends_with(".generating") {
+            if own_files::is_page_table(name) && name.ends_with(".generating") {
                 fs::remove_file(path)?;
             }
         }
@@ -214,7 +214,7 @@ pub(super) fn wait_until_closed(folder: &Path) -> io::Result<()> {
             }
         }
     };
-    let closed = patience::wait(CLOSE_TIMEOUT, poll, || patience::disk_responds(folder));
+    let closed = timeouts::wait(CLOSE_TIMEOUT, poll, || timeouts::disk_responds(folder));
     Ok(closed.unwrap_or(Err(Errno::WOULDBLOCK))?)
 }
 

@@ -1,0 +1,81 @@
+//! Raises and lowers the cluster's feature level; see [`crate::feature_level`].
+//!
+//! A downgrade lowers the level while the members still run the newer version. It is refused if the state has anything
+//! that the older version would lose. The log may still have entries which that version cannot read, so
+//! [`State::downgraded_at`] notes the last of them, and a snapshot must cover it before the older version starts.
+
+use super::state::State;
+use super::{Answered, Outcomes};
+use crate::auth::users::Auth;
+use crate::feature_level;
+use crate::outcome::{Error, Fatal, Response};
+use crate::types::Index;
+use crate::types::stamp::Stamp;
+use mechi_proto::mechipb::command::Request;
+
+/// Raises the level, which also ends a downgrade.
+///
+/// # Errors
+///
+/// [`Fatal::TooOld`] if this version does not support the level.
+pub(super) fn raise(state: &mut State, level: u32, out: &mut Outcomes) -> Answered<Response> {
+    if level > feature_level::LEVEL {
+        return Err(Fatal::TooOld { needed: level });
+    }
+
+    if level > state.feature_level {
+        state.feature_level = level;
+        state.downgraded_at = 0;
+        out.feature_level = Some(level);
+        out.is_downgrade = false;
+    }
+    Ok(Ok(Response::Internal))
+}
+
+/// Lowers the level, by the entry at `index`.
+///
+/// # Errors
+///
+/// [`Error::NotCapable`] if `level` is not lower than the present one, or if the state has an [`obstacle`].
+pub(super) fn lower(state: &mut State, level: u32, index: Index, out: &mut Outcomes) -> Result<Response, Error> {
+    if level >= state.feature_level || obstacle(state, level).is_some() {
+        return Err(Error::NotCapable);
+    }
+
+    // The auth revision is part of the digest that members compare, and the older version has none.
+    if level < feature_level::USERS {
+        state.auth = Auth::default();
+    }
+    // If the new level still has stamps, the next command sets its own.
+    state.mvcc.set_stamp(Stamp::default());
+
+    state.feature_level = level;
+    state.downgraded_at = index;
+    out.feature_level = Some(level);
+    out.is_downgrade = true;
+    Ok(Response::Internal)
+}
+
+/// Describes a part of the state that a version with this `level` would lose, if there is one.
+pub fn obstacle(state: &State, level: u32) -> Option<&'static str> {
+    let has_users_or_roles = !state.auth.users().is_empty() || !state.auth.roles().is_empty();
+
+    if level < feature_level::USERS && has_users_or_roles {
+        Some("it has users or roles")
+    } else if level < feature_level::MEMBERSHIP && !state.members_removed.is_empty() {
+        Some("members were removed")
+    } else if level < feature_level::MEMBERSHIP && state.begins_at != 0 {
+        Some("it was imported, restored or recovered")
+    } else if level < feature_level::JOIN_TOKENS && !state.join_tokens.is_empty() {
+        Some("it has join tokens")
+    } else if level < feature_level::QUOTA_RULES && !state.quotas.is_empty() {
+        Some("it has quota rules, which `mechictl quota delete` removes")
+    } else {
+        None
+    }
+}
+
+/// Whether a request needs a level that a downgrade has ended. It was proposed before that downgrade was applied.
+pub(super) fn is_too_new(state: &State, request: &Request) -> bool {
+    state.downgraded_at != 0 && feature_level::needed(request) > state.feature_level
+}

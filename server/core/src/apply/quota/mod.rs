@@ -1,0 +1,129 @@
+//! Checks puts and txns against the quota rules: in apply, and as a prediction before they are proposed.
+//!
+//! Apply does not enforce the meter's limits, so the prediction must not miss a put. But which branch of a txn runs,
+//! and whether a write is valid, can change until it is applied. The prediction therefore covers every put that may
+//! run. So that a failed compare still is a conflict, a refused branch is first removed from its txn.
+
+use super::evaluate::Before;
+use super::state::State;
+use super::txn::{Plan, Step};
+use crate::outcome::{Error, Response};
+use crate::quota::growth::{Change, Event};
+use crate::quota::write_rate::Refusal;
+use crate::store::AllInMemory;
+use crate::types::KeyRange;
+use mechi_proto::etcdserverpb as pb;
+use mechi_proto::mechipb::command::Request;
+use pb::request_op::Request as Op;
+
+/// Checks a put that is otherwise valid.
+#[inline]
+pub(super) fn check_put(state: &State, put: &pb::PutRequest, events: &mut Vec<Event>) -> Result<(), Error> {
+    if state.quotas.is_empty() { Ok(()) } else { check(state, &[Change::Put(put)], events) }
+}
+
+/// Checks the chosen branches of a txn that is otherwise valid: a failed compare stays a conflict.
+#[inline]
+pub(super) fn check_plan(state: &State, plan: &Plan<'_>, events: &mut Vec<Event>) -> Result<(), Error> {
+    if state.quotas.is_empty() {
+        return Ok(());
+    }
+    let mut changes = Vec::new();
+    flatten(plan, &mut changes);
+    check(state, &changes, events)
+}
+
+fn check(state: &State, changes: &[Change<'_>], events: &mut Vec<Event>) -> Result<(), Error> {
+    let checked = state.quotas.check((&state.mvcc, &state.leases), changes, events);
+    checked.map_err(|excess| Error::QuotaExceeded(Box::new(excess)))
+}
+
+fn flatten<'a>(plan: &Plan<'a>, changes: &mut Vec<Change<'a>>) {
+    for step in &plan.steps {
+        match step {
+            Step::Put(put) => changes.push(Change::Put(put)),
+            Step::Delete(delete) => changes.push(Change::Delete(KeyRange::new(&delete.key, &delete.range_end))),
+            Step::Txn(nested) => flatten(nested, changes),
+            Step::Range(_) | Step::Nothing => {}
+        }
+    }
+}
+
+/// The events by which the meter judges a request: those of applying it now, and those of every put that it has.
+pub fn predict(state: &State, request: &Request) -> Vec<Event> {
+    let before = Before { mvcc: &state.mvcc, leases: &state.leases, values: &AllInMemory };
+    let mut events = Vec::new();
+    // A refusal is among the events. Other errors, such as a value that is not in memory, are left to apply.
+    match request {
+        Request::Put(put) => {
+            let _ = before.put(put).and_then(|()| check_put(state, put, &mut events));
+            state.quotas.foresee((&state.mvcc, &state.leases), put, &mut events);
+        }
+        Request::Txn(txn) => {
+            if let Ok(plan) = Plan::new(txn, before) {
+                let _ = before.plan(&plan).and_then(|()| check_plan(state, &plan, &mut events));
+            }
+            foresee(state, &txn.success, &mut events);
+            foresee(state, &txn.failure, &mut events);
+        }
+        _ => {}
+    }
+    events
+}
+
+fn foresee(state: &State, branch: &[pb::RequestOp], events: &mut Vec<Event>) {
+    for op in branch {
+        match &op.request {
+            Some(Op::RequestPut(put)) => state.quotas.foresee((&state.mvcc, &state.leases), put, events),
+            Some(Op::RequestTxn(nested)) => {
+                foresee(state, &nested.success, events);
+                foresee(state, &nested.failure, events);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A branch that was removed from its txn before the log.
+#[derive(Debug)]
+pub struct RemovedBranch {
+    is_success: bool,
+    /// Why it was removed.
+    pub refusal: Refusal,
+}
+
+impl RemovedBranch {
+    /// Whether the txn has chosen this branch. It has then had no effect, and its client must get the refusal.
+    pub fn was_chosen(&self, response: &Response) -> bool {
+        matches!(response, Response::Txn(done) if done.succeeded == self.is_success)
+    }
+}
+
+/// Empties the branch of a txn that is not expected to run, if `refusal` finds a rule against its puts.
+///
+/// A refusal of the other branch needs no entry, and is left to [`predict`].
+pub fn remove_refused_branch(
+    state: &State,
+    request: &mut Request,
+    mut refusal: impl FnMut(Vec<Event>) -> Option<Refusal>,
+) -> Option<RemovedBranch> {
+    let Request::Txn(txn) = request else { return None };
+    // `None` if a compared value is not in memory.
+    let expected = Before { mvcc: &state.mvcc, leases: &state.leases, values: &AllInMemory }.holds(&txn.compare).ok();
+
+    for (is_success, branch) in [(true, &mut txn.success), (false, &mut txn.failure)] {
+        if expected == Some(is_success) {
+            continue;
+        }
+        let mut events = Vec::new();
+        foresee(state, branch, &mut events);
+        if let Some(refusal) = refusal(events) {
+            branch.clear();
+            return Some(RemovedBranch { is_success, refusal });
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests;

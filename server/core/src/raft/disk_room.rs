@@ -1,0 +1,354 @@
+//! Free disk space across the cluster: the leader takes only the growth that a quorum has room for.
+//!
+//! A log has no gaps, so a follower that cannot store a put cannot store the delete after it either. The leader must
+//! therefore stop before its followers do. Each follower reports its [`Room`] in its responses to heartbeats, and the
+//! leader appends no more than a quorum has reported. While no quorum without short members is left, it refuses growth,
+//! and its heartbeats tell the followers to refuse that of their own clients.
+//!
+//! A short follower that the quorum does not need falls behind, and keeps its reserves. The way out lies in entries
+//! that it cannot reach, so the leader offers it a snapshot once the data fits.
+//!
+//! The reports use fields that raft ignores in these two messages. Older versions leave them 0, and count as having
+//! room. No report affects what is committed: a wrong or lost one only delays or refuses writes.
+
+use super::Node;
+use crate::command;
+use crate::effect::Effect;
+use crate::input::Room;
+use crate::limits::{DISK_COPIES, RAFT_NUMBER_MAX};
+use crate::types::{Index, MemberId, MonoMillis, Term};
+use raft::eraftpb::{EntryType, Message, MessageType};
+use raft::{ProgressState, StateRole};
+use std::collections::BTreeMap;
+
+/// A follower that becomes short still takes growth for this part of its usable bytes (1/n), which was under way.
+const GRACE_FRACTION: u64 = 16;
+
+/// Election timeouts between two attempts of a short leader to hand over.
+const HAND_OVER_ELECTIONS: u64 = 3;
+
+/// Election timeouts for which a short follower must have stood still before it is offered a snapshot.
+const STALLED_ELECTIONS: u64 = 3;
+
+/// Election timeouts between two such offers.
+const RESCUE_ELECTIONS: u64 = 10;
+
+/// The values of a response's `reject_hint`. A higher one is [`GROWTH_BASE`] plus the bytes of growth that fit.
+const UNLIMITED: u64 = 0;
+const SHORT: u64 = 1;
+const GROWTH_BASE: u64 = 2;
+
+/// What this member knows of its own room and of that of the others.
+#[derive(Default)]
+pub(super) struct Rooms {
+    own: Room,
+    /// Bytes of growth that this member still takes from its leader although it is short.
+    grace: u64,
+    /// Since when it declines entries that its leader cannot commit without it.
+    needed_since: Option<MonoMillis>,
+    /// The term whose leader refuses growth, by its last heartbeat.
+    refusing_term: Option<Term>,
+    leading: Option<Leading>,
+}
+
+/// A leader's view of its followers, for one term.
+struct Leading {
+    term: Term,
+    since: MonoMillis,
+    followers: BTreeMap<MemberId, Follower>,
+    /// Bytes of all entries that it has appended.
+    appended: u64,
+    /// The value of `appended` up to which a quorum has room.
+    limit: u64,
+    /// Every quorum of the members that respond has one that is short.
+    is_quorum_short: bool,
+    next_hand_over: MonoMillis,
+}
+
+struct Follower {
+    heard: MonoMillis,
+    /// The value of [`Leading::appended`] up to which it has room; `None` if it is short.
+    limit: Option<u64>,
+    /// See [`Room::usable`].
+    usable: u64,
+    /// Its last entry, and since when it has lagged without getting further.
+    stalled: (Index, MonoMillis),
+    rescue: Rescue,
+    next_rescue: MonoMillis,
+}
+
+/// The steps by which a follower gets a snapshot that fits its disk.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rescue {
+    None,
+    /// It has not taken the last snapshot, which may be larger than the data is by now.
+    Declined,
+    /// A snapshot that reaches this index is requested.
+    Building(Index),
+    Offered,
+}
+
+impl Node {
+    /// Takes the keeper's report.
+    pub(crate) fn set_room(&mut self, room: Room) {
+        if room.is_short && !self.rooms.own.is_short {
+            self.rooms.grace = room.usable / GRACE_FRACTION;
+            self.rooms.needed_since = None;
+        }
+        self.rooms.own = room;
+        self.throttle.set_writable(room.writable);
+    }
+
+    /// Whether commands that need more space are refused.
+    pub(crate) fn refuses_growth(&self) -> bool {
+        let by_leader = match self.leading() {
+            Some(leading) => leading.is_quorum_short,
+            None => self.rooms.refusing_term == Some(self.raw.raft.term) && self.role().leader.is_some(),
+        };
+        self.rooms.own.is_short || by_leader
+    }
+
+    /// Whether a follower of this leader has last reported that it is short.
+    pub(super) fn is_short_follower(&self, member: MemberId) -> bool {
+        let follower = self.leading().and_then(|leading| leading.followers.get(&member));
+        follower.is_some_and(|follower| follower.limit.is_none())
+    }
+
+    /// Bytes of entries that this leader may append now. While it refuses growth, the rest needs no such limit.
+    pub(crate) fn appendable_bytes(&self) -> u64 {
+        match self.leading() {
+            Some(leading) if !self.refuses_growth() => {
+                // Its own room is the throttle's matter, which also lets it hand over.
+                leading.limit.saturating_sub(leading.appended).min(self.rooms.own.growth.max(1))
+            }
+            _ => u64::MAX,
+        }
+    }
+
+    /// Counts entries of so many `bytes` that this member appends.
+    pub(super) fn spend_room(&mut self, bytes: usize) {
+        self.throttle.spend(self.now, bytes);
+        self.rooms.own = self.rooms.own.after(bytes as u64);
+        if let Some(leading) = &mut self.rooms.leading {
+            leading.appended += bytes as u64;
+        }
+    }
+
+    /// Whether this follower has room for the entries of an `append`.
+    pub(super) fn has_room_for(&mut self, append: &Message) -> bool {
+        // raft stores nothing of an append that begins below the commit index. It only tells the leader where to go on,
+        // which is how the leader learns that this member has installed a snapshot.
+        let is_outdated = append.index < self.raw.raft.raft_log.committed;
+        if !self.rooms.own.is_short || is_outdated {
+            return true;
+        }
+
+        let growth = growth_bytes(append);
+        if growth == 0 {
+            return true;
+        }
+
+        // The deletes that would free space wait behind entries that no quorum takes.
+        let is_needed = append.commit <= self.raw.raft.raft_log.last_index();
+        let election_ms = self.election_ms();
+        let rooms = &mut self.rooms;
+        rooms.needed_since = is_needed.then(|| rooms.needed_since.unwrap_or(self.now));
+        let is_awaited = rooms.needed_since.is_some_and(|since| self.now.0 >= since.0 + election_ms);
+
+        let fits = growth * DISK_COPIES <= rooms.own.usable;
+        if !fits || rooms.grace == 0 && !is_awaited {
+            return false;
+        }
+        rooms.grace = rooms.grace.saturating_sub(growth);
+        rooms.own.usable -= growth * DISK_COPIES;
+        true
+    }
+
+    /// Adds what this member knows about room to raft's outgoing heartbeats and their responses.
+    pub(super) fn write_room(&mut self) {
+        let is_quorum_short = self.leading().is_some_and(|leading| leading.is_quorum_short);
+        let own = self.rooms.own;
+        for message in &mut self.raw.raft.msgs {
+            match message.get_msg_type() {
+                MessageType::MsgHeartbeat if is_quorum_short => message.reject_hint = SHORT,
+                MessageType::MsgHeartbeatResponse if own.growth < RAFT_NUMBER_MAX - GROWTH_BASE => {
+                    message.reject_hint = if own.is_short { SHORT } else { GROWTH_BASE + own.growth };
+                    message.index = own.usable.min(RAFT_NUMBER_MAX);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Reads that from another member's message.
+    pub(super) fn read_room(&mut self, message: &Message) {
+        let raft = &self.raw.raft;
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeat if message.term >= raft.term => {
+                self.rooms.refusing_term = (message.reject_hint == SHORT).then_some(message.term);
+            }
+            MessageType::MsgHeartbeatResponse if message.term == raft.term => self.read_report(message),
+            _ => {}
+        }
+    }
+
+    fn read_report(&mut self, response: &Message) {
+        self.follow_term();
+        let (raft, now) = (&self.raw.raft, self.now);
+        let (Some(leading), Some(progress)) = (&mut self.rooms.leading, raft.prs().get(response.from)) else { return };
+
+        // The follower may not have seen the uncommitted entries yet.
+        let seen = leading.appended.saturating_sub(raft.uncommitted_size() as u64);
+        let limit = match response.reject_hint {
+            UNLIMITED => Some(u64::MAX),
+            SHORT => None,
+            hint => Some(seen.saturating_add(hint - GROWTH_BASE)),
+        };
+
+        let stalled = (progress.matched, now);
+        let new = Follower { heard: now, limit, usable: 0, stalled, rescue: Rescue::None, next_rescue: now };
+        let follower = leading.followers.entry(MemberId(response.from)).or_insert(new);
+        follower.heard = now;
+        follower.limit = limit;
+        follower.usable = response.index;
+        if progress.matched >= raft.raft_log.committed || follower.stalled.0 != progress.matched {
+            follower.stalled = stalled;
+        }
+        self.judge_quorum();
+    }
+
+    /// Notes the end of an offer of a snapshot to `member`.
+    pub(super) fn offer_ended(&mut self, member: MemberId, is_taken: bool) {
+        let follower = self.rooms.leading.as_mut().and_then(|leading| leading.followers.get_mut(&member));
+        if let Some(follower) = follower.filter(|follower| !matches!(follower.rescue, Rescue::Building(_))) {
+            follower.rescue = if is_taken { Rescue::None } else { Rescue::Declined };
+        }
+    }
+
+    /// Lets a leader notice silent followers, hand over if it alone is short, and help followers that are.
+    pub(super) fn tick_room(&mut self) {
+        self.follow_term();
+        self.judge_quorum();
+        self.hand_over_for_room();
+        self.rescue_followers();
+    }
+
+    fn leading(&self) -> Option<&Leading> {
+        let raft = &self.raw.raft;
+        self.rooms.leading.as_ref().filter(|leading| raft.state == StateRole::Leader && leading.term == raft.term)
+    }
+
+    /// Forgets the reports of an earlier term.
+    fn follow_term(&mut self) {
+        if self.leading().is_none() {
+            self.rooms.leading = (self.raw.raft.state == StateRole::Leader).then(|| Leading {
+                term: self.raw.raft.term,
+                since: self.now,
+                followers: BTreeMap::new(),
+                appended: 0,
+                limit: u64::MAX,
+                is_quorum_short: false,
+                next_hand_over: self.now,
+            });
+        }
+    }
+
+    fn election_ms(&self) -> u64 {
+        self.config.tick_ms * self.config.election_ticks as u64
+    }
+
+    fn is_recent(&self, time: MonoMillis) -> bool {
+        self.now.0 <= time.0 + self.election_ms()
+    }
+
+    fn judge_quorum(&mut self) {
+        let Some(leading) = self.leading() else { return };
+        let (conf, own) = (&self.members.conf, self.config.member);
+
+        // A follower that has had no time to report counts as having room.
+        let responds = |member: MemberId| {
+            member == own || self.is_recent(leading.followers.get(&member).map_or(leading.since, |one| one.heard))
+        };
+        let limit_of = |member: MemberId| match leading.followers.get(&member) {
+            Some(follower) => follower.limit,
+            None if member == own && self.rooms.own.is_short => None,
+            None => Some(u64::MAX),
+        };
+        let has_quorum = |limit: &u64| conf.has_quorum(|member| responds(member) && limit_of(member) >= Some(*limit));
+        let limit = conf.all_voters().filter_map(limit_of).chain([u64::MAX]).filter(has_quorum).max();
+
+        // Without a quorum that responds, writes fail for that reason, and not for space.
+        let is_quorum_short = limit.is_none() && conf.has_quorum(responds);
+        if let Some(leading) = &mut self.rooms.leading {
+            leading.limit = limit.unwrap_or(u64::MAX);
+            leading.is_quorum_short = is_quorum_short;
+        }
+    }
+
+    /// A short leader refuses the growth of all members, so it hands over if a quorum of the others has room.
+    fn hand_over_for_room(&mut self) {
+        let is_due = |leading: &&Leading| self.rooms.own.is_short && self.now >= leading.next_hand_over;
+        let Some(leading) = self.leading().filter(is_due) else { return };
+        let conf = &self.members.conf;
+        let with_room = |member: MemberId| {
+            leading.followers.get(&member).filter(|follower| follower.limit.is_some() && self.is_recent(follower.heard))
+        };
+        if !conf.has_quorum(|member| with_room(member).is_some()) {
+            return;
+        }
+
+        let merit = |voter: &MemberId| Some((!self.avoids_leadership(*voter), with_room(*voter)?.limit, *voter));
+        let Some((_, _, roomiest)) = conf.voters.iter().filter_map(merit).max() else { return };
+
+        let next = MonoMillis(self.now.0 + HAND_OVER_ELECTIONS * self.election_ms());
+        if let Some(leading) = &mut self.rooms.leading {
+            leading.next_hand_over = next;
+        }
+        self.transfer(roomiest);
+    }
+
+    /// Offers a new snapshot to each follower that stands still for lack of room, if that fits its disk.
+    fn rescue_followers(&mut self) {
+        let (now, election_ms) = (self.now, self.election_ms());
+        let Some(leading) = &mut self.rooms.leading else { return };
+        let applied = self.raw.raft.raft_log.applied;
+        let (index, term) = self.raw.store().newest_snapshot();
+
+        for (member, follower) in &mut leading.followers {
+            let (matched, since) = follower.stalled;
+            let is_stalled = matched < applied && follower.heard.0 >= since.0 + STALLED_ELECTIONS * election_ms;
+            let responds = now.0 <= follower.heard.0 + election_ms;
+            // A follower without a limit reports no usable bytes.
+            let fits = self.rooms.own.snapshot < follower.usable;
+            let lacks_room = follower.limit.is_none() || follower.rescue == Rescue::Declined;
+
+            match follower.rescue {
+                Rescue::None | Rescue::Declined => {
+                    if is_stalled && responds && lacks_room && fits && now >= follower.next_rescue {
+                        follower.rescue = Rescue::Building(applied);
+                        follower.next_rescue = MonoMillis(now.0 + RESCUE_ELECTIONS * election_ms);
+                        self.due.push(Effect::BuildSnapshot);
+                    }
+                }
+                Rescue::Building(wanted) if index >= wanted => {
+                    // A second offer would replace raft's own, whose transfer may be under way.
+                    let progress = self.raw.raft.prs().get(member.0);
+                    if is_stalled && progress.is_some_and(|progress| progress.state != ProgressState::Snapshot) {
+                        follower.rescue = Rescue::Offered;
+                        self.pins.pin(*member, index, now);
+                        self.due.push(Effect::SendSnapshot { to: *member, index, term });
+                    } else {
+                        follower.rescue = Rescue::None;
+                    }
+                }
+                Rescue::Building(_) | Rescue::Offered => {}
+            }
+        }
+    }
+}
+
+/// Bytes of those entries of an `append` that have a command which needs more space.
+fn growth_bytes(append: &Message) -> u64 {
+    let batches = append.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal);
+    batches.filter(|entry| command::has_growth(&entry.data)).map(|entry| entry.data.len() as u64).sum()
+}

@@ -1,0 +1,127 @@
+//! Takes in the raft messages of other members.
+//!
+//! raft-rs trusts its input, and some malformed messages make it panic. So each message is checked first, and dropped
+//! if it fails. Dropping is always safe, since raft treats it like a loss in the network.
+
+use super::Node;
+use crate::limits::{PEER_MESSAGE_BYTES_MAX, RAFT_NUMBER_MAX};
+use bytes::Bytes;
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
+
+impl Node {
+    /// Checks an encoded message from another member, and hands it to raft unless it must be dropped.
+    pub(crate) fn step(&mut self, encoded: &Bytes) {
+        if self.is_outdated {
+            return;
+        }
+        let Some(message) = self.decode_message(encoded) else { return };
+        let kind = message.get_msg_type();
+
+        self.note_avoidance(&message);
+        if self.ignores_message(&message) {
+            return;
+        }
+        if kind == MessageType::MsgTimeoutNow {
+            self.campaigns += 1;
+        }
+
+        self.check_for_lost_entries(&message);
+        if self.is_outdated {
+            return;
+        }
+
+        if kind == MessageType::MsgAppend && !message.entries.is_empty() {
+            // The leader sends dropped entries again, as after a lost message.
+            if self.is_throttled() || !self.has_room_for(&message) {
+                return;
+            }
+            self.spend_room(message.entries.iter().map(|entry| entry.data.len()).sum());
+        }
+
+        // Read the information that the sender has added in fields which raft does not use.
+        self.read_room(&message);
+        if kind == MessageType::MsgHeartbeat && message.term >= self.raw.raft.term {
+            self.replicated = message.index;
+        }
+
+        self.step_raft(message);
+        self.redraw_timeout();
+    }
+
+    /// Decodes a message. Returns `None` if it is malformed, or not from another member to this one.
+    fn decode_message(&self, encoded: &Bytes) -> Option<Message> {
+        if encoded.len() > PEER_MESSAGE_BYTES_MAX {
+            return None;
+        }
+        let message = Message::parse_from_bytes(encoded).ok()?;
+
+        let own = self.config.member.0;
+        if message.to != own || message.from == own {
+            return None;
+        }
+        is_plausible(&message).then_some(message)
+    }
+
+    /// Whether a well-formed message must be kept from raft.
+    fn ignores_message(&self, message: &Message) -> bool {
+        match message.get_msg_type() {
+            // Members forward batches instead of proposals, operators ask the leader itself for a transfer, and a
+            // snapshot is installed by opening the member again.
+            MessageType::MsgPropose | MessageType::MsgTransferLeader | MessageType::MsgSnapshot => true,
+
+            // It starts a campaign, and raft panics if it wins with unsaved entries.
+            MessageType::MsgTimeoutNow => self.writes.is_open(),
+
+            // raft indexes the first entry of a read request without a bounds check. And with a single voter, a leader
+            // confirms reads alone, even if that voter is another member.
+            MessageType::MsgReadIndex => message.entries.len() != 1 || self.leads_without_vote(),
+
+            // Sending the lost entries again would hide the loss. The next heartbeat reveals it to the follower.
+            MessageType::MsgAppendResponse => self.follower_lost_entries(message),
+
+            _ => false,
+        }
+    }
+
+    /// Hands a checked message to raft.
+    fn step_raft(&mut self, message: Message) {
+        let is_commit_notice = message.get_msg_type() == MessageType::MsgAppend && message.entries.is_empty();
+        let commit_before = self.commit_index();
+
+        // An error says that raft ignored the message: it has a local type, or is a response from an unknown member.
+        let _ = self.raw.step(message);
+
+        // The response to a commit notice only repeats the last acknowledgement, so it is not sent. If that
+        // acknowledgement was lost, the leader asks again after its next heartbeat, with an append that commits nothing
+        // new.
+        if is_commit_notice && self.commit_index() > commit_before {
+            self.raw.raft.msgs.pop_if(|last| last.get_msg_type() == MessageType::MsgAppendResponse && !last.reject);
+        }
+    }
+}
+
+/// Whether the numbers of a message are plausible. raft uses them unchecked, in arithmetic and as log indexes.
+fn is_plausible(message: &Message) -> bool {
+    let Message { term, log_term, index, commit, commit_term, reject_hint, request_snapshot, .. } = *message;
+    let numbers = [term, log_term, index, commit, commit_term, reject_hint, request_snapshot];
+    if numbers.into_iter().any(|number| number > RAFT_NUMBER_MAX) {
+        return false;
+    }
+
+    message.get_msg_type() != MessageType::MsgAppend || has_consecutive_entries(message)
+}
+
+/// Whether the entries of an append follow each other without a gap, in terms that ascend to the sender's at most.
+fn has_consecutive_entries(append: &Message) -> bool {
+    let mut previous_index = append.index;
+    let mut previous_term = append.log_term;
+    for entry in append.entries.iter() {
+        if entry.index != previous_index + 1 || !(previous_term..=append.term).contains(&entry.term) {
+            return false;
+        }
+        previous_index = entry.index;
+        previous_term = entry.term;
+    }
+    true
+}

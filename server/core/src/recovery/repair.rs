@@ -1,0 +1,50 @@
+//! The rule by which a member that has lost its WAL may take part again, with the same id.
+//!
+//! Such a member has forgotten its votes, the entries that it has acknowledged, and its boot number. If it simply
+//! rejoined, it could vote twice in one term, or help to elect a leader that lacks a committed entry. So it stays out
+//! of raft until it has a snapshot that covers a *barrier*: an entry that was proposed after its last process had
+//! ended. docs/internals/consensus.md shows why nothing that it has forgotten can count after that.
+
+use crate::disk::Disk;
+use crate::limits::BOOTS_PER_ENTRY_MAX;
+use crate::outcome::Fatal;
+use crate::snapshot::manifest::Manifest;
+use crate::types::Index;
+use crate::types::entry::HardState;
+use crate::wal::record::Record;
+use crate::wal::{Error, Wal, WalOptions};
+
+/// The newest of a donor's `snapshots`, if it covers the entry at `barrier`.
+pub fn covering(snapshots: &[Manifest], barrier: Index) -> Option<&Manifest> {
+    snapshots.last().filter(|newest| newest.index() >= barrier)
+}
+
+/// Writes the WAL of a repaired member into the empty folder `dir`. It continues `snapshot`, which is durable.
+///
+/// # Errors
+///
+/// Those of the disk, including a full one.
+pub fn begin_wal<D: Disk>(disk: &D, dir: &str, options: WalOptions, snapshot: &Manifest) -> Result<(), Fatal> {
+    let index = snapshot.index();
+    let term = snapshot.term();
+
+    // Batches of this member's earlier processes may still be in flight, so its boot number must exceed all of theirs.
+    // Those are forgotten, but the snapshot's index gives a bound on them.
+    let earlier_boots_max = index.saturating_mul(BOOTS_PER_ENTRY_MAX);
+    let (mut wal, _) = Wal::open_after(disk.clone(), dir, options, None, earlier_boots_max)?;
+
+    let hard_state = HardState { term, vote: 0, commit: index };
+    wal.append(&[Record::Snapshot { index, term }, Record::HardState(hard_state)]).map_err(into_fatal)?;
+    wal.sync()?;
+
+    // The mark vouches for that write, so that later damage to it does not look like a torn write.
+    wal.mark().map_err(into_fatal)
+}
+
+/// A running member waits for space on a full disk. A repair cannot, and fails.
+fn into_fatal(error: Error) -> Fatal {
+    match error {
+        Error::Fatal(fatal) => fatal,
+        Error::Full(source) => Fatal::Io { context: "begin the WAL".into(), source },
+    }
+}

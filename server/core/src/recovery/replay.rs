@@ -1,0 +1,327 @@
+//! Brings a member's state up to date from its files, at an ordinary start.
+//!
+//! Only the WAL is synced with each write, so every stored state lags behind it. A start therefore has three steps:
+//!
+//! 1. [`open_base`] finds the durable files: the newest intact snapshot, and the WAL.
+//! 2. The caller restores a state ([`crate::recovery::restore`]). It takes the database's checkpoint if that can be
+//!    used, else the snapshot, else the empty state.
+//! 3. [`catch_up`] applies the WAL's committed entries to that state, and returns the [`Tail`] that raft starts with.
+//!
+//! If the files are damaged beyond a torn last write, this module returns an error. [`crate::recovery::salvage`] and
+//! [`crate::recovery::repair`] deal with that.
+//!
+//! Invariant: raft starts with applied index <= commit index <= last index.
+
+use crate::apply::state::State;
+use crate::apply::{AnswerTo, Outcomes, apply};
+use crate::disk::Disk;
+use crate::flush::{evict_all, flush_all};
+use crate::limits::{LOG_MEMORY_BYTES_MAX, REPLAY_ENTRIES_PER_LOOK, REPLAY_LOOKS_PER_BUDGET};
+use crate::outcome::Fatal;
+use crate::snapshot;
+use crate::snapshot::manifest::Manifest;
+use crate::store::Store;
+use crate::store::catalog::{Catalog, Stored};
+use crate::types::entry::{Entry, HardState};
+use crate::types::{Index, Term};
+use crate::wal::{self, Recovered, Wal, WalOptions};
+
+/// The durable files: snapshots and WAL.
+pub struct Base<D: Disk> {
+    /// The newest snapshot without damage.
+    pub snapshot: Option<Manifest>,
+    /// An error for each damaged file of a snapshot.
+    pub damaged: Vec<Fatal>,
+    /// The open WAL. The boot number of this start is durable in it.
+    pub wal: Wal<D>,
+    /// The content of the WAL.
+    pub recovered: Recovered,
+}
+
+/// Verifies the snapshots, makes the newest one durable, and opens the WAL. `wal` and `snapshots` are their folders.
+///
+/// `checkpoint` is the index of the database's checkpoint. The chunks of a snapshot at or below it are not read: the
+/// start does not need them, and the scrubber checks them later.
+///
+/// # Errors
+///
+/// [`Fatal::Corrupt`] if the WAL has more damage than a torn tail, or entries are missing between snapshot and WAL.
+pub fn open_base<D: Disk>(
+    disk: &D,
+    wal: &str,
+    snapshots: &str,
+    options: WalOptions,
+    checkpoint: Index,
+) -> Result<Base<D>, Fatal> {
+    FoundBase::find(disk, wal, snapshots, options, checkpoint)?.open(disk, snapshots)
+}
+
+/// The durable files, read and checked, but not yet written to.
+///
+/// Between [`FoundBase::find`] and [`FoundBase::open`], a start can compare the WAL with its other files, and can still
+/// refuse without having changed any.
+pub struct FoundBase {
+    /// The newest snapshot without damage.
+    pub snapshot: Option<Manifest>,
+    /// The content of the WAL.
+    pub recovered: Recovered,
+    damaged: Vec<Fatal>,
+    wal: wal::Found,
+}
+
+impl FoundBase {
+    /// Does the first half of [`open_base`], which only reads.
+    pub fn find<D: Disk>(
+        disk: &D,
+        wal: &str,
+        snapshots: &str,
+        options: WalOptions,
+        checkpoint: Index,
+    ) -> Result<Self, Fatal> {
+        let (snapshot, damaged) = snapshot::newest_verified_above(disk, snapshots, checkpoint)?;
+        let snapshot_end = snapshot.as_ref().map(|manifest| (manifest.index(), manifest.term()));
+        let (wal, recovered) = Wal::find(disk, wal, options, snapshot_end)?;
+        Ok(Self { snapshot, recovered, damaged, wal })
+    }
+
+    /// Does the second half of [`open_base`], which writes.
+    pub fn open<D: Disk>(self, disk: &D, snapshots: &str) -> Result<Base<D>, Fatal> {
+        let Self { snapshot, recovered, damaged, wal } = self;
+        if let Some(manifest) = &snapshot {
+            // The WAL relies on the snapshot at once, and may be trimmed up to it.
+            snapshot::make_durable(disk, snapshots, manifest)?;
+        }
+
+        let wal = Wal::open_found(disk.clone(), wal)?;
+        let recovered = Recovered { boot: wal.boot(), ..recovered };
+        Ok(Base { snapshot, damaged, wal, recovered })
+    }
+}
+
+impl<D: Disk> Base<D> {
+    /// The newest verified snapshot's index; 0 without one.
+    pub fn snapshot_index(&self) -> Index {
+        self.snapshot.as_ref().map_or(0, Manifest::index)
+    }
+
+    /// Checks that no entry is missing between snapshot and WAL, for a state that is rebuilt from them.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] if there is a gap. The error also names the damaged snapshots, one of which may have closed
+    /// it.
+    pub fn check_meets(&self) -> Result<(), Fatal> {
+        let snapshot_index = self.snapshot_index();
+        let first_index = self.recovered.first_index;
+        if first_index <= snapshot_index + 1 {
+            return Ok(());
+        }
+
+        let mut detail =
+            format!("the newest whole snapshot ends at index {snapshot_index}, the WAL begins at {first_index}");
+        for error in &self.damaged {
+            detail.push_str(&format!("; {error}"));
+        }
+        Err(Fatal::Corrupt { what: "snapshots", file: "snap".into(), offset: 0, detail })
+    }
+}
+
+/// The part of the WAL that raft starts with.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tail {
+    /// The index and the term of the entry before the first.
+    pub before: (Index, Term),
+    /// The entries, without a gap. The first ones may be applied already; raft sends them to members that lag a little.
+    pub entries: Vec<Entry>,
+    /// The newest hard state. Its commit index is at least the applied index.
+    pub hard_state: HardState,
+}
+
+impl Tail {
+    /// Drops the entries up to `begins_at`, which belong to a predecessor of this cluster. A new member must not replay
+    /// them, and gets a snapshot instead.
+    fn drop_predecessor_entries(&mut self, begins_at: Index) {
+        let count = self.entries.partition_point(|entry| entry.index <= begins_at);
+        if let Some(last) = self.entries.drain(..count).next_back() {
+            self.before = (last.index, last.term);
+        }
+    }
+}
+
+/// Applies the WAL up to the commit index, and returns the part of it that raft needs.
+///
+/// # Errors
+///
+/// Those of [`replay`] and [`tail`], and errors of reading the WAL.
+pub fn catch_up<D: Disk>(
+    state: &mut State,
+    store: &impl Store,
+    catalog: &mut Catalog,
+    disk: &D,
+    mut recovered: Recovered,
+    resident_bytes: u64,
+) -> Result<Tail, Fatal> {
+    // The older entries of a long WAL are not in memory. They are read and applied one segment at a time.
+    recovered.unread.skip(state.applied_index);
+    let mut uncommitted = Vec::new();
+    while !recovered.unread.is_empty() {
+        let mut entries = recovered.unread.read_some(disk)?;
+        replay(state, store, catalog, &entries, recovered.hard_state.commit, resident_bytes)?;
+
+        entries.retain(|entry| entry.index > state.applied_index);
+        uncommitted.append(&mut entries);
+    }
+
+    // Those that were not committed go in front of the newer entries, which are in memory.
+    recovered.entries.splice(..0, uncommitted);
+    let mut tail = tail(recovered, state.applied_index, state.applied_term)?;
+    replay(state, store, catalog, &tail.entries, tail.hard_state.commit, resident_bytes)?;
+
+    tail.drop_predecessor_entries(state.begins_at);
+    Ok(tail)
+}
+
+/// Makes the tail for a state whose last applied entry has this `index` and `term`. The tail has all later entries of
+/// the WAL, and some earlier ones.
+///
+/// # Errors
+///
+/// [`Fatal::Corrupt`] if the WAL ends before the commit index, so that acknowledged entries are missing.
+pub fn tail(recovered: Recovered, index: Index, term: Term) -> Result<Tail, Fatal> {
+    let Recovered { mut entries, mut hard_state, .. } = recovered;
+    let before = drop_old_entries(&mut entries, index, term);
+
+    // The stored hard state may lag behind the state. But an applied entry is committed, and raft panics if the applied
+    // index is above the commit index.
+    hard_state.commit = hard_state.commit.max(index);
+    hard_state.term = hard_state.term.max(term);
+
+    let last_index = entries.last().map_or(index, |entry| entry.index);
+    if hard_state.commit > last_index {
+        return Err(Fatal::Corrupt {
+            what: "WAL",
+            file: "wal".into(),
+            offset: 0,
+            detail: format!("entries up to {} were committed, the WAL ends at {last_index}", hard_state.commit),
+        });
+    }
+    Ok(Tail { before, entries, hard_state })
+}
+
+/// Drops the older of the applied entries. Returns the index and the term of the entry before the first that stays.
+///
+/// The newest applied entries stay, up to [`LOG_MEMORY_BYTES_MAX`]. Otherwise every member that lags by one entry after
+/// a restart would need a snapshot.
+fn drop_old_entries(entries: &mut Vec<Entry>, applied_index: Index, applied_term: Term) -> (Index, Term) {
+    let applied_count = entries.partition_point(|entry| entry.index <= applied_index);
+    let applied = &entries[..applied_count];
+
+    // Entries that end before the applied index would leave a gap, so none of them can stay.
+    if applied.last().is_none_or(|last| last.index != applied_index) {
+        entries.drain(..applied_count);
+        return (applied_index, applied_term);
+    }
+
+    let dropped_count = applied_count - count_newest_within(applied, LOG_MEMORY_BYTES_MAX);
+    if dropped_count == 0 && entries[0].index == 1 {
+        return (0, 0);
+    }
+
+    // Raft must know the term of the entry before the first. Only a dropped entry can tell it, so at least one goes.
+    let last_dropped = entries.drain(..dropped_count.max(1)).next_back().expect("there is an applied entry");
+    (last_dropped.index, last_dropped.term)
+}
+
+/// How many of the newest `entries` together have at most `bytes_max` bytes of data.
+fn count_newest_within(entries: &[Entry], bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    for (count, entry) in entries.iter().rev().enumerate() {
+        bytes += entry.data.len();
+        if bytes > bytes_max {
+            return count;
+        }
+    }
+    entries.len()
+}
+
+/// Applies those of `entries` that are committed, and not applied yet.
+///
+/// The keeper does not run yet, and a long WAL must not exhaust the memory. So this flushes and evicts values itself
+/// when more than `resident_bytes` are in memory.
+///
+/// # Errors
+///
+/// Those of [`apply`], including [`Fatal::Bug`] for a gap, and those of the store.
+pub fn replay(
+    state: &mut State,
+    store: &impl Store,
+    catalog: &mut Catalog,
+    entries: &[Entry],
+    commit: Index,
+    resident_bytes: u64,
+) -> Result<Outcomes, Fatal> {
+    // No client waits for the responses, and no member has the id 0.
+    const NO_MEMBER: AnswerTo = AnswerTo { member: 0, boot: 0 };
+
+    let base = state.applied_index;
+    let committed = entries.iter().filter(|entry| base < entry.index && entry.index <= commit);
+
+    let mut out = Outcomes::default();
+    let mut evict_above_bytes = resident_bytes;
+    let mut bytes_since_check = 0;
+    for (number, entry) in committed.enumerate() {
+        apply(state, entry, NO_MEMBER, &Stored(catalog, store), &mut out)?;
+
+        // The memory is checked by bytes as well as by count, since a few large entries can exceed a small budget.
+        bytes_since_check += entry.data.len() as u64;
+        let is_check_due =
+            number % REPLAY_ENTRIES_PER_LOOK == 0 || bytes_since_check > resident_bytes / REPLAY_LOOKS_PER_BUDGET;
+        if !is_check_due {
+            continue;
+        }
+        bytes_since_check = 0;
+
+        if state.mvcc.resident_bytes() > evict_above_bytes {
+            flush_all(&mut state.mvcc, None, catalog, store)?;
+            evict_all(&mut state.mvcc, resident_bytes / 2, catalog, store)?;
+
+            // The index cannot leave memory, and may itself exceed the budget. Without some room above what is left,
+            // every check would then cause a flush.
+            let remaining_bytes = state.mvcc.resident_bytes();
+            evict_above_bytes = resident_bytes.max(remaining_bytes.saturating_add(resident_bytes / 4));
+        }
+    }
+    Ok(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn log(first: Index, last: Index, bytes: usize) -> Vec<Entry> {
+        (first..=last)
+            .map(|index| Entry { index, term: index, data: vec![0; bytes].into(), ..Entry::default() })
+            .collect()
+    }
+
+    fn kept(mut entries: Vec<Entry>, base: (Index, Term)) -> ((Index, Term), Vec<Index>) {
+        let before = drop_old_entries(&mut entries, base.0, base.1);
+        (before, entries.iter().map(|entry| entry.index).collect())
+    }
+
+    #[test]
+    fn a_little_of_the_log_before_the_base_is_kept() {
+        assert_eq!(kept(log(1, 4, 1), (2, 2)), ((0, 0), vec![1, 2, 3, 4]));
+        assert_eq!(kept(log(3, 6, 1), (5, 5)), ((3, 3), vec![4, 5, 6]), "whose term is known");
+        assert_eq!(kept(log(3, 6, 1), (3, 3)), ((3, 3), vec![4, 5, 6]));
+        assert_eq!(kept(log(3, 6, 1), (2, 2)), ((2, 2), vec![3, 4, 5, 6]));
+        let half = LOG_MEMORY_BYTES_MAX / 2;
+        assert_eq!(kept(log(1, 5, half), (4, 4)), ((2, 2), vec![3, 4, 5]), "as much as its bound allows");
+    }
+
+    #[test]
+    fn a_log_that_ends_before_the_base_is_dropped() {
+        assert_eq!(kept(log(3, 6, 1), (9, 7)), ((9, 7), vec![]));
+        assert_eq!(kept(Vec::new(), (9, 7)), ((9, 7), vec![]));
+    }
+}

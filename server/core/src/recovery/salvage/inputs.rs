@@ -1,0 +1,49 @@
+//! What a salvage reads, and where it writes.
+
+use crate::disk::File;
+use std::io;
+
+/// A database that may be damaged anywhere. Its methods leave out what cannot be read.
+pub trait Remains {
+    /// The bytes of the checkpoint.
+    fn checkpoint(&self) -> Option<Vec<u8>>;
+
+    /// The numbers of the generations.
+    fn generations(&self) -> Vec<u64>;
+
+    /// Opens the engine's file of a generation. The blocks lie in it in any order, between the engine's own bytes.
+    fn open(&self, generation: u64) -> io::Result<impl File>;
+
+    /// Reads the blocks of a generation through the engine, and concatenates them.
+    fn blocks(&self, generation: u64) -> Vec<u8>;
+}
+
+/// The files of the damaged member, and what is known about it.
+pub struct Damaged<'a, D> {
+    /// The member's disk.
+    pub disk: &'a D,
+    /// The WAL's folder on that disk.
+    pub wal: &'a str,
+    /// The snapshots' folder on that disk.
+    pub snapshots: &'a str,
+    /// Whether the WAL's file `vouched` has been durable. Early versions had none.
+    pub has_had_vouched: bool,
+    /// The member's id; 0 if that is not known.
+    pub member_id: u64,
+    /// The cluster's id; 0 if that is not known.
+    pub cluster_id: u64,
+    /// The cluster's initial voters, if they are known.
+    pub voters: &'a [u64],
+}
+
+/// Where a salvage writes.
+pub struct Scratch<'a, O, S> {
+    /// The disk for the snapshots that the salvage makes.
+    pub disk: &'a O,
+    /// An empty folder on that disk.
+    pub dir: &'a str,
+    /// An empty database.
+    pub store: &'a S,
+    /// Bytes of values that a replay may keep in memory.
+    pub resident_bytes: u64,
+}

@@ -1,0 +1,34 @@
+//! The ways in which a partly salvaged state may differ from the member's true state.
+
+use crate::types::Index;
+use std::ops::RangeInclusive;
+
+/// Something that a partial state lacks, or may have wrong. All revisions here are main revisions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// The value that this revision wrote to this key is lost.
+    Value(i64, Vec<u8>),
+    /// Changes among these revisions may be missing, and their keys are not known.
+    Revisions(RangeInclusive<i64>),
+    /// This key is kept, but may have been deleted before the last compaction.
+    Deletion(Vec<u8>),
+    /// The changes after this revision may be incomplete. They come from records that no tally covers.
+    Proof(i64),
+    /// These entries are lost. The database may have their changes to keys, but not those to leases, users and members.
+    Metadata(RangeInclusive<Index>),
+    /// These entries are lost with all their changes. They followed this revision.
+    Entries(RangeInclusive<Index>, i64),
+    /// The WAL may have had more entries after this one.
+    End(Index),
+    /// Keys have this lease, but its grant is lost. It was granted again.
+    Lease(i64),
+    /// The older versions of all keys up to this revision were dropped, since a history cannot have gaps.
+    History(i64),
+    /// These entries were applied to incomplete data, after this revision. Their outcomes and revisions may differ from
+    /// the original ones.
+    Outcomes(RangeInclusive<Index>, i64),
+    /// No checksum confirms the records of these revisions. They come from a damaged chunk, or from their requests.
+    Confirmation(RangeInclusive<i64>),
+    /// The damage in this segment of the WAL was corrected as one flipped bit, but may have been other damage.
+    Correction(String),
+}

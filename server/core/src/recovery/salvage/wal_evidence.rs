@@ -1,0 +1,382 @@
+//! Checks the WAL against what the member's other files have seen of it.
+//!
+//! A WAL that was rolled back, or that comes from another cluster, is intact by all of its own checksums. Only the
+//! files that were made from its entries show the difference: checkpoints, manifests, chunks, and the records that were
+//! flushed after the last checkpoint. A start deletes or replaces these files, so it reads all of them first. An export
+//! does the same.
+//!
+//! Equal flags give two clusters equal ids. So clusters are told apart by their *founding*, a number that is computed
+//! from one of the cluster's first entries; see [`State::founding_of`].
+//!
+//! Invariant: a member applies only entries that are durable in its own WAL. So no kill and no power cut fails these
+//! checks.
+
+use super::inputs::{Damaged, Remains};
+use crate::apply::state::State;
+use crate::disk::{self, Disk, join, own_files, sectors};
+use crate::outcome::Fatal;
+use crate::recovery::replay::{Tail, catch_up, replay};
+use crate::snapshot::manifest::Manifest;
+use crate::snapshot::{self, carve, chunk};
+use crate::store::Store;
+use crate::store::carve::{Carved, Layout, Newest};
+use crate::store::catalog::Catalog;
+use crate::store::checkpoint::Checkpoint;
+use crate::types::entry::Entry;
+use crate::types::{Index, Term};
+use crate::wal::{Recovered, inspect};
+use mechi_proto::mechipb::StateMeta;
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+
+/// How the records after a checkpoint are read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reading {
+    /// Search the engine's files for frames. This can take a part of a client's value for a frame.
+    Quick,
+    /// Confirm the result by reading the blocks through the engine. This needs a copy of the generation.
+    Confirmed,
+}
+
+/// The facts that the WAL must agree with.
+#[derive(Debug, Default)]
+pub struct Evidence {
+    member_id: u64,
+    /// One witness for each manifest.
+    snapshots: Vec<Witness>,
+    databases: Vec<Database>,
+    /// The newest revision in a *stray* chunk, which is one that no intact manifest lists; or 0.
+    stray_revision: i64,
+    /// Whether the file `vouched` is damaged or missing.
+    lacks_vouched: bool,
+}
+
+/// A checkpoint or a manifest. It shows that the WAL once had a certain entry. A number that is not known is 0.
+#[derive(Debug)]
+struct Witness {
+    /// The file's name in messages.
+    file: String,
+    /// The index of the last applied entry.
+    index: Index,
+    /// The term of that entry.
+    term: Term,
+    founding: u32,
+}
+
+/// What one database shows.
+#[derive(Debug)]
+struct Database {
+    checkpoint: Option<Witness>,
+    /// Whether the checkpoint has another cluster id than the member. That alone does not make the database foreign,
+    /// since the member's own has another id after a recovery.
+    has_other_id: bool,
+    /// The newest revision in the database.
+    revision: i64,
+}
+
+impl Evidence {
+    /// Reads the snapshots of a member, and all its `databases`: the one in use, and those that were set aside.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Io`] if a file cannot be read for another reason than damage.
+    pub fn read<D: Disk, R: Remains>(
+        member: &Damaged<'_, D>,
+        databases: &[R],
+        reading: Reading,
+    ) -> Result<Self, Fatal> {
+        let mut evidence = Self { member_id: member.member_id, ..Self::default() };
+        evidence.read_snapshots(member)?;
+        for database in databases {
+            evidence.databases.push(Database::read(database, member.cluster_id, reading)?);
+        }
+        if member.has_had_vouched {
+            let understates = inspect::may_understate(member.disk, member.wal);
+            evidence.lacks_vouched = understates.map_err(disk::fatal("read the WAL's file `vouched`"))?;
+        }
+        Ok(evidence)
+    }
+
+    fn read_snapshots(&mut self, member: &Damaged<'_, impl Disk>) -> Result<(), Fatal> {
+        let Damaged { disk, snapshots: dir, .. } = *member;
+        let names = unless_lost(disk.list(dir), dir)?.unwrap_or_default();
+
+        let mut listed_chunks = BTreeSet::new();
+        for name in names.iter().filter(|name| own_files::is_manifest(name)) {
+            let file = join(dir, name);
+            let witness = match snapshot::read_manifest(disk, &file) {
+                Ok(manifest) => {
+                    listed_chunks.extend(manifest.chunks.iter().map(chunk::Chunk::name));
+                    self.witness_of(file, &manifest)
+                }
+                Err(Fatal::TooOld { .. }) => continue,
+                // The name of a damaged manifest still has its index.
+                Err(_) => {
+                    let index =
+                        Index::from_str_radix(&name[..16], 16).expect("a manifest's name begins with its index");
+                    Witness { file, index, term: 0, founding: 0 }
+                }
+            };
+            self.snapshots.push(witness);
+        }
+
+        // The name of a chunk begins with its first revision, so the last stray name is that of the newest chunk.
+        if let Some(name) = names.iter().rfind(|name| own_files::is_chunk(name) && !listed_chunks.contains(*name)) {
+            let file = join(dir, name);
+            let (bytes, _) = unless_lost(disk::read_around_holes(disk, &file), &file)?.unwrap_or_default();
+            let carved = carve::all(name, &bytes);
+            if carved.is_intact {
+                self.stray_revision = carved.entries.last().map_or(0, |entry| entry.revision.main);
+            }
+        }
+        Ok(())
+    }
+
+    /// A snapshot from a peer may rightly be ahead of the WAL. So it shows only the founding, and no entry.
+    fn witness_of(&self, file: String, manifest: &Manifest) -> Witness {
+        let witness = Witness::new(file, &manifest.meta);
+        if self.is_own_snapshot(manifest) { witness } else { Witness { index: 0, term: 0, ..witness } }
+    }
+
+    /// Whether no peer can have sent this snapshot.
+    fn is_own_snapshot(&self, manifest: &Manifest) -> bool {
+        let is_id_known = self.member_id != 0;
+        let is_author = is_id_known && manifest.author == self.member_id;
+        let is_only_member = match &manifest.meta.members[..] {
+            [only] => !is_id_known || only.id == self.member_id,
+            _ => false,
+        };
+        is_author || is_only_member
+    }
+
+    /// Checks all that can be checked without a replay.
+    ///
+    /// Returns the newest revision in the other files. A state below it must also pass [`Evidence::replay`].
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] if the WAL lacks entries, may lack some, or is of another cluster.
+    pub fn check_wal(&self, disk: &impl Disk, wal: &Recovered) -> Result<i64, Fatal> {
+        let databases = self.own_databases(disk, wal)?;
+        for witness in self.witnesses(&databases) {
+            witness.check_entry(wal)?;
+        }
+        self.check_origin(disk, wal)?;
+
+        if self.lacks_vouched && wal.clean.is_none() {
+            let file = inspect::VOUCHED.into();
+            let detail = "it is damaged or missing, and the member was not stopped cleanly: the WAL may lack its end";
+            return Err(Fatal::Corrupt { what: "WAL", file, offset: 0, detail: detail.into() });
+        }
+        Ok(newest_revision(&databases).max(self.stray_revision))
+    }
+
+    /// Checks that the WAL and all other files are of one cluster.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] if they are not.
+    pub fn check_origin(&self, disk: &impl Disk, wal: &Recovered) -> Result<(), Fatal> {
+        let databases = self.own_databases(disk, wal)?;
+        let witnesses: Vec<&Witness> = self.witnesses(&databases).filter(|witness| witness.founding != 0).collect();
+
+        let Some(first) = witnesses.first() else { return Ok(()) };
+        if let Some(other) = witnesses.iter().find(|other| other.founding != first.founding) {
+            return Err(founded_apart(&first.file, &other.file));
+        }
+
+        // The WAL must have the founding entry if it has all entries from the first up to that of a witness.
+        if wal.first_index > 1 {
+            return Ok(());
+        }
+        if let Some(witness) = witnesses.iter().find(|witness| (1..=wal.last_index).contains(&witness.index))
+            && !has_founding(disk, wal, witness.founding)?
+        {
+            return Err(founded_apart("the WAL", &witness.file));
+        }
+        Ok(())
+    }
+
+    /// Like [`catch_up`], and checks that the WAL makes every revision that another file has.
+    ///
+    /// The commit index is recorded late. So this applies entries beyond it, too, as far as those revisions need them.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`catch_up`], and [`Fatal::Corrupt`] if the WAL ends too early.
+    pub fn replay<D: Disk>(
+        &self,
+        (state, catalog): (&mut State, &mut Catalog),
+        store: &impl Store,
+        disk: &D,
+        wal: Recovered,
+        resident_bytes: u64,
+    ) -> Result<Tail, Fatal> {
+        let database_revision = newest_revision(&self.own_databases(disk, &wal)?);
+        let tail = catch_up(state, store, catalog, disk, wal, resident_bytes)?;
+
+        let wanted = database_revision.max(self.own_stray_revision(state));
+        for entry in &tail.entries {
+            if state.mvcc.revision() < wanted && entry.index > state.applied_index {
+                replay(state, store, catalog, std::slice::from_ref(entry), entry.index, resident_bytes)?;
+            }
+        }
+
+        let revision = state.mvcc.revision();
+        if revision < wanted {
+            let file = if wanted == database_revision { "the database" } else { "a chunk" };
+            return Err(rolled_back(format!("it ends at revision {revision}, but {file} has revision {wanted}")));
+        }
+        Ok(tail)
+    }
+
+    /// Whether a `state` that was salvaged from a WAL with this `last` entry may lack later entries.
+    pub(super) fn may_lack_end(&self, state: &State, last: Index) -> bool {
+        let databases: Vec<&Database> = self.databases.iter().collect();
+        let has_later_revision =
+            newest_revision(&databases).max(self.own_stray_revision(state)) > state.mvcc.revision();
+        let has_later_entry = self.witnesses(&databases).any(|witness| witness.index > last);
+        self.lacks_vouched || has_later_revision || has_later_entry
+    }
+
+    /// The revision of the stray chunk, or 0 if the member has ever had a peer: the chunk may be of a peer's snapshot.
+    fn own_stray_revision(&self, state: &State) -> i64 {
+        let is_alone = state.members.keys().eq([&self.member_id]);
+        if is_alone && state.members_removed.is_empty() { self.stray_revision } else { 0 }
+    }
+
+    /// The databases that may be this member's. One with another cluster id counts only if its founding is the
+    /// member's.
+    fn own_databases(&self, disk: &impl Disk, wal: &Recovered) -> Result<Vec<&Database>, Fatal> {
+        let mut own = Vec::new();
+        for database in &self.databases {
+            let founding = database.checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.founding);
+            if !database.has_other_id || self.is_own_founding(founding, disk, wal)? {
+                own.push(database);
+            }
+        }
+        Ok(own)
+    }
+
+    /// Whether one of the member's snapshots or its WAL has this `founding`.
+    fn is_own_founding(&self, founding: u32, disk: &impl Disk, wal: &Recovered) -> Result<bool, Fatal> {
+        if founding == 0 {
+            return Ok(false);
+        }
+        let is_in_snapshot = self.snapshots.iter().any(|snapshot| snapshot.founding == founding);
+        Ok(is_in_snapshot || has_founding(disk, wal, founding)?)
+    }
+
+    /// The checkpoints of `databases`, and all manifests.
+    fn witnesses<'a>(&'a self, databases: &'a [&'a Database]) -> impl Iterator<Item = &'a Witness> {
+        databases.iter().filter_map(|database| database.checkpoint.as_ref()).chain(&self.snapshots)
+    }
+}
+
+impl Witness {
+    fn new(file: String, meta: &StateMeta) -> Self {
+        Self { file, index: meta.applied_index, term: meta.applied_term, founding: meta.founding }
+    }
+
+    /// Checks that the WAL has, or once had, the entry that this witness has applied last.
+    fn check_entry(&self, wal: &Recovered) -> Result<(), Fatal> {
+        let Self { file, index, term, .. } = self;
+        let (last_index, last_term) = wal.last_logged;
+        if *index > last_index {
+            return Err(rolled_back(format!("it ends at entry {last_index}, but {file} has entry {index}")));
+        }
+
+        // Of a trimmed entry, the WAL shows only that its term is not above that of the last entry.
+        let found_term = wal.term_at(*index).unwrap_or(last_term.min(*term));
+        if *term != 0 && found_term != *term {
+            let detail = format!("its entry {index} has term {found_term}, but that of {file} has term {term}");
+            return Err(rolled_back(detail));
+        }
+        Ok(())
+    }
+}
+
+impl Database {
+    fn read(database: &impl Remains, cluster_id: u64, reading: Reading) -> Result<Self, Fatal> {
+        let mut found = Self { checkpoint: None, has_other_id: false, revision: 0 };
+        let mut sealed = BTreeSet::new();
+        if let Some(Checkpoint { meta, generations, .. }) = database.checkpoint().and_then(Checkpoint::from_bytes) {
+            let are_ids_known = cluster_id != 0 && meta.cluster_id != 0;
+            found.has_other_id = are_ids_known && meta.cluster_id != cluster_id;
+            found.checkpoint = Some(Witness::new("the database".into(), &meta));
+            found.revision = meta.revision;
+            sealed.extend(generations.iter().map(|generation| generation.id()));
+        }
+
+        // Generations that the checkpoint does not list may have newer records.
+        for id in database.generations() {
+            if !sealed.contains(&id) {
+                found.revision = found.revision.max(newest_revision_in(database, id, reading)?);
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// The newest revision in generation `id`, or 0.
+fn newest_revision_in(database: &impl Remains, id: u64, reading: Reading) -> Result<i64, Fatal> {
+    let searched = database.open(id).and_then(|file| Newest::find(id, &file));
+    let newest = unless_lost(searched, &format!("generation {id} of the database"))?.unwrap_or_default();
+
+    if reading == Reading::Confirmed && newest.has_searched_values {
+        return Ok(confirmed_revision(database, id, &newest));
+    }
+    Ok(newest.revision)
+}
+
+/// The revision of the `newest` record, unless the engine's blocks show that its frame is only a part of a value.
+fn confirmed_revision(database: &impl Remains, id: u64, newest: &Newest) -> i64 {
+    if newest.frame.is_empty() {
+        return newest.revision;
+    }
+
+    // If the engine has lost the frame, its blocks cannot show where the frame belongs.
+    let blocks = database.blocks(id);
+    let is_in_blocks = blocks.windows(newest.frame.len()).any(|bytes| bytes == newest.frame);
+    if !is_in_blocks {
+        return newest.revision;
+    }
+
+    // In adjacent blocks, the search skips each intact frame as a whole, and so never looks into a value.
+    let mut carved = Carved::default();
+    carved.scan(id, &blocks, Layout::Adjacent);
+    carved.newest_revision()
+}
+
+fn newest_revision(databases: &[&Database]) -> i64 {
+    databases.iter().map(|database| database.revision).max().unwrap_or(0)
+}
+
+/// Whether the WAL has the entry from which `founding` was computed.
+fn has_founding(disk: &impl Disk, wal: &Recovered, founding: u32) -> Result<bool, Fatal> {
+    wal.has_entry(disk, |entry: &Entry| State::founding_of(entry) == founding)
+}
+
+/// Turns the error for a file that is gone, or that the drive cannot read, into `None`. Any other error says nothing
+/// about the file's content, and stays an error.
+fn unless_lost<T>(read: io::Result<T>, file: &str) -> Result<Option<T>, Fatal> {
+    const GONE: [ErrorKind; 3] = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::IsADirectory];
+    match read {
+        Err(error) if GONE.contains(&error.kind()) || sectors::is_unreadable(&error) => Ok(None),
+        read => read.map(Some).map_err(disk::fatal(format!("read {file}"))),
+    }
+}
+
+/// The error for a WAL that lacks entries that another file has seen.
+fn rolled_back(detail: String) -> Fatal {
+    Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail: format!("{detail}, as in an old copy") }
+}
+
+/// The error for two files of different clusters.
+fn founded_apart(one: &str, other: &str) -> Fatal {
+    let detail = format!(
+        "{one} and {other} are of two clusters that were founded apart: put this member's own files back. If only the \
+         database is another's, move member/store-v3 out of the data directory"
+    );
+    Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail }
+}

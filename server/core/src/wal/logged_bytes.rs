@@ -1,0 +1,57 @@
+//! Tells how many bytes the WAL has written since an entry, so that the keeper knows when a snapshot is due.
+//!
+//! A count for every entry would grow with the log. So there is one sample for each [`WAL_NOTE_BYTES`], and the answer
+//! is only that exact.
+
+use crate::limits::WAL_NOTE_BYTES;
+use crate::types::Index;
+use std::collections::VecDeque;
+
+/// A running total of bytes, with samples of its earlier values.
+#[derive(Debug, Default)]
+pub(super) struct LoggedBytes {
+    /// Bytes of the batches that were found at the open, or written since.
+    total: u64,
+    /// Ascending, by index and by total.
+    samples: VecDeque<Sample>,
+}
+
+/// The total at the time when `index` was the last entry.
+#[derive(Debug)]
+struct Sample {
+    index: Index,
+    total: u64,
+}
+
+impl LoggedBytes {
+    /// Counts `bytes` that belong to no entry.
+    pub(super) fn add_overhead(&mut self, bytes: u64) {
+        self.total += bytes;
+    }
+
+    /// Counts `bytes` after which the log ends at `last_index`.
+    pub(super) fn add(&mut self, bytes: u64, last_index: Index) {
+        self.total += bytes;
+
+        // Replaced entries lose their samples, so that the indexes ascend.
+        while self.samples.back().is_some_and(|sample| sample.index > last_index) {
+            self.samples.pop_back();
+        }
+        if self.samples.back().is_none_or(|sample| self.total - sample.total >= WAL_NOTE_BYTES) {
+            self.samples.push_back(Sample { index: last_index, total: self.total });
+        }
+    }
+
+    /// Bytes that were written for the entries above `index`.
+    pub(super) fn since(&self, index: Index) -> u64 {
+        let count = self.samples.partition_point(|sample| sample.index <= index);
+        let total_then = if count == 0 { 0 } else { self.samples[count - 1].total };
+        self.total - total_then
+    }
+
+    /// Forgets the samples of trimmed entries, except the newest. `first_index` is the first entry that is not trimmed.
+    pub(super) fn trim(&mut self, first_index: Index) {
+        let count = self.samples.partition_point(|sample| sample.index + 1 < first_index);
+        self.samples.drain(..count.saturating_sub(1));
+    }
+}

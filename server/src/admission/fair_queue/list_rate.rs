@@ -1,0 +1,63 @@
+//! The rate of one identity's lists. Seats alone do not bound it: most of a list's CPU time goes into sending it.
+//!
+//! Each slice adds the time that its bytes take at the allowed rate to a debt. The next slice waits while that debt is
+//! more than a burst. Slices count only shortly after another identity has sent a request, so a client that has the
+//! member to itself lists at full speed.
+
+use crate::limits::{LIST_BURST, LIST_BYTES_PER_SECOND};
+use std::time::{Duration, Instant};
+
+/// For this long after a request of another identity, lists count towards the rate.
+const CONTENDED: Duration = Duration::from_secs(1);
+
+/// The debt of one identity's lists.
+pub(super) struct Pace {
+    /// The requests of other identities, as of the last slice.
+    others: Option<u64>,
+    /// Slices count until this time.
+    contended_until: Instant,
+    /// The time at which the rate has caught up with all slices so far.
+    paid_at: Instant,
+}
+
+impl Pace {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { others: None, contended_until: now, paid_at: now }
+    }
+
+    /// Counts a slice. `others` is the number of requests of other identities so far.
+    pub(super) fn charge(&mut self, bytes: u64, others: u64, now: Instant) {
+        if self.others.is_some_and(|before| before < others) {
+            self.contended_until = now + CONTENDED;
+        }
+        self.others = self.others.max(Some(others));
+
+        if now < self.contended_until {
+            let cost = Duration::from_secs_f64(bytes as f64 / LIST_BYTES_PER_SECOND as f64);
+            self.paid_at = self.paid_at.max(now) + cost;
+        }
+    }
+
+    /// How long the next slice must wait, if at all.
+    pub(super) fn delay(&self, now: Instant) -> Option<Duration> {
+        self.paid_at.checked_duration_since(now + LIST_BURST)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_wait_only_beyond_the_burst_and_beside_other_identities() {
+        let now = Instant::now();
+        let mut pace = Pace::new(now);
+        pace.charge(100 * LIST_BYTES_PER_SECOND, 7, now);
+        pace.charge(LIST_BYTES_PER_SECOND / 8, 8, now);
+        assert_eq!(pace.delay(now), None);
+        pace.charge(LIST_BYTES_PER_SECOND / 2, 8, now);
+        assert_eq!(pace.delay(now), Some(Duration::from_millis(625) - LIST_BURST));
+        pace.charge(100 * LIST_BYTES_PER_SECOND, 8, now + CONTENDED);
+        assert_eq!(pace.delay(now + CONTENDED), None);
+    }
+}

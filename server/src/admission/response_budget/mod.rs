@@ -1,0 +1,440 @@
+//! One bound of memory for all responses and watch events that wait for their clients.
+//!
+//! Each connection has an [`Outbox`], and a response counts there until the socket has taken it. Nothing waits for
+//! memory that a range or a watch holds, since their client may read them only later:
+//!
+//! - A range without room is sent in pieces that its client's window takes at once ([`Outbox::piece_turn`]).
+//! - A watch without room continues from history.
+//! - Any other response waits, but only for others of its kind, which gRPC's libraries read by themselves.
+//!
+//! If connections together use up the budget or the process's memory, [`Budget::shed`] closes some.
+
+mod shed;
+mod socket;
+
+pub use socket::Socket;
+
+use crate::limits::{
+    MEMORY_CHECK_GROWTH, SOCKET_UNSENT_BYTES_MAX, SOCKET_UNSENT_SHARE, UNSENT_BYTES_MAX, UNSENT_CONNECTION_BYTES_MIN,
+    UNSENT_FREE_BYTES, UNSENT_MEMORY_SHARE, UNSENT_PIECE_BYTES, UNSENT_SMALL_BYTES, WINDOWED_PIECES_MAX,
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+/// The budget of this process.
+pub static BUDGET: Budget = Budget::new(UNSENT_BYTES_MAX);
+
+/// Sizes the budget of this process.
+pub fn configure(memory_limit: u64) {
+    let share = usize::try_from(memory_limit / UNSENT_MEMORY_SHARE).unwrap_or(usize::MAX);
+    BUDGET.bytes_max.store(share.min(UNSENT_BYTES_MAX), Relaxed);
+}
+
+/// The bytes that all connections hold.
+#[derive(Debug)]
+pub struct Budget {
+    bytes_max: AtomicUsize,
+    used: AtomicUsize,
+    /// The part of `used` in the lanes of large responses.
+    large: AtomicUsize,
+    /// Memory is critical, so even the smallest responses count.
+    counts_all: AtomicBool,
+    crowding: Notify,
+    /// Responses that wait for room; only the first of each lane listens to `released`.
+    waiting: AtomicUsize,
+    released: Notify,
+    outboxes: Mutex<Vec<Weak<Outbox>>>,
+}
+
+impl Budget {
+    const fn new(bytes_max: usize) -> Self {
+        Self {
+            bytes_max: AtomicUsize::new(bytes_max),
+            used: AtomicUsize::new(0),
+            large: AtomicUsize::new(0),
+            counts_all: AtomicBool::new(false),
+            crowding: Notify::const_new(),
+            waiting: AtomicUsize::new(0),
+            released: Notify::const_new(),
+            outboxes: Mutex::new(Vec::new()),
+        }
+    }
+
+    /// The bound, in bytes.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max.load(Relaxed)
+    }
+
+    /// The bytes that wait for clients.
+    pub fn used(&self) -> usize {
+        self.used.load(SeqCst)
+    }
+
+    /// The bytes that are left.
+    pub fn room(&self) -> usize {
+        self.bytes_max().saturating_sub(self.used())
+    }
+
+    /// The bytes that the kernel may hold for one client and not have sent.
+    pub fn socket_bytes_max(&self) -> u32 {
+        (self.bytes_max() / SOCKET_UNSENT_SHARE).min(SOCKET_UNSENT_BYTES_MAX) as u32
+    }
+
+    /// Makes the outbox of a new connection without a TCP socket.
+    pub fn outbox(&'static self) -> Arc<Outbox> {
+        self.outbox_of(None)
+    }
+
+    /// Makes the outbox of a new connection.
+    pub fn outbox_of(&'static self, socket: Option<Arc<Socket>>) -> Arc<Outbox> {
+        let outbox = Arc::new(Outbox {
+            budget: self,
+            socket,
+            lanes: Default::default(),
+            pieces: Arc::new(Semaphore::new(WINDOWED_PIECES_MAX)),
+            held: AtomicUsize::new(0),
+            calls: AtomicUsize::new(0),
+            calls_peak: AtomicUsize::new(0),
+            has_progressed: AtomicBool::new(false),
+            stalled_for: Mutex::default(),
+            closed: Notify::new(),
+            why_closed: OnceLock::new(),
+        });
+
+        let mut outboxes = self.outboxes.lock();
+        if outboxes.len() == outboxes.capacity() {
+            outboxes.retain(|outbox| outbox.strong_count() > 0);
+        }
+        outboxes.push(Arc::downgrade(&outbox));
+        if outboxes.len().is_multiple_of(MEMORY_CHECK_GROWTH) {
+            self.crowding.notify_one();
+        }
+        outbox
+    }
+
+    /// Resolves when connections or open calls have become more.
+    pub async fn crowding(&self) {
+        self.crowding.notified().await;
+    }
+
+    /// Counts a piece that several connections share, until the last one has sent it.
+    pub fn share(&'static self, piece: Bytes) -> Bytes {
+        Bytes::from_owner(Guarded(self.take(piece.len()), piece))
+    }
+
+    fn take(&'static self, bytes: usize) -> Used {
+        self.used.fetch_add(bytes, SeqCst);
+        Used(self, bytes)
+    }
+}
+
+/// Bytes of a budget, until this is dropped.
+#[derive(Debug)]
+struct Used(&'static Budget, usize);
+
+impl Drop for Used {
+    fn drop(&mut self) {
+        self.0.used.fetch_sub(self.1, SeqCst);
+        if self.0.waiting.load(SeqCst) > 0 {
+            self.0.released.notify_waiters();
+        }
+    }
+}
+
+/// The bytes that one connection holds.
+#[derive(Debug)]
+pub struct Outbox {
+    budget: &'static Budget,
+    socket: Option<Arc<Socket>>,
+    /// By [`Kind`]. Watch events are in none, so an unread watch does not stall its client's reads.
+    lanes: [Lane; 3],
+    /// The turns of pieces without room.
+    pieces: Arc<Semaphore>,
+    /// All bytes, shared ones included.
+    held: AtomicUsize,
+    calls: AtomicUsize,
+    calls_peak: AtomicUsize,
+    has_progressed: AtomicBool,
+    /// For how long the checks have found bytes and no progress, if the last one has.
+    stalled_for: Mutex<Option<Duration>>,
+    closed: Notify,
+    why_closed: OnceLock<&'static str>,
+}
+
+/// The lane of a response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    /// It fits into a stream's first window.
+    Small,
+    Large,
+    /// A large range.
+    List,
+}
+
+impl Kind {
+    fn of(bytes: usize) -> Self {
+        if bytes > UNSENT_SMALL_BYTES { Self::Large } else { Self::Small }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Lane {
+    held: AtomicUsize,
+    /// Waiting responses take it in the order of their arrival.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Outbox {
+    /// Counts a response of `bytes` if there is room now. A very small one needs no room.
+    pub fn try_charge(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        if bytes <= UNSENT_FREE_BYTES {
+            let counts = self.budget.counts_all.load(Relaxed);
+            return Some(if counts { self.charge_admitted(bytes, 0) } else { Charge::default() });
+        }
+        let _turn = self.lane(Kind::of(bytes)).turn.try_lock().ok()?;
+        self.has_room(bytes).then(|| self.response(Kind::of(bytes), bytes))
+    }
+
+    /// Counts a range that holds `bytes` while it is sent, if there is room now.
+    pub fn try_charge_range(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        if bytes <= UNSENT_SMALL_BYTES { self.try_charge(bytes) } else { self.try_charge_list(bytes) }
+    }
+
+    /// The same for bytes that may wait for their stream's window for any time.
+    ///
+    /// They leave a quarter of the budget free, so that no connection is closed for them alone.
+    pub fn try_charge_list(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        let quarter = self.budget.bytes_max() / 4;
+        let fits = self.lane(Kind::List).held.load(SeqCst) + bytes <= quarter && self.budget.room() >= quarter + bytes;
+        fits.then(|| self.response(Kind::List, bytes))
+    }
+
+    /// Waits until the connection may hold one more piece that its stream's window has room for.
+    pub async fn piece_turn(self: &Arc<Self>) -> PieceTurn {
+        let permit = self.pieces.clone().acquire_owned().await.expect("it is never closed");
+        PieceTurn { outbox: self.clone(), permit }
+    }
+
+    /// Counts a call until the result is dropped.
+    pub fn open_call(self: &Arc<Self>) -> OpenCall {
+        let calls = self.calls.fetch_add(1, Relaxed) + 1;
+        if calls.is_multiple_of(MEMORY_CHECK_GROWTH) && self.calls_peak.fetch_max(calls, Relaxed) < calls {
+            self.budget.crowding.notify_one();
+        }
+        OpenCall(self.clone())
+    }
+
+    /// Waits for room, and counts a response of `bytes`.
+    pub async fn charge(self: &Arc<Self>, bytes: usize) -> Charge {
+        if let Some(charge) = self.try_charge(bytes) {
+            return charge;
+        }
+        let _turn = self.lane(Kind::of(bytes)).turn.lock().await;
+        let _waiting = Waiting::begin(self.budget);
+        loop {
+            let released = self.budget.released.notified();
+            if self.has_room(bytes) {
+                return self.response(Kind::of(bytes), bytes);
+            }
+            released.await;
+        }
+    }
+
+    /// Runs a read, and counts the `bytes` of its result. Without room the result is dropped, so that it holds no
+    /// memory, and the read runs again once there is.
+    pub async fn read<T, E, F: Future<Output = Result<T, E>>>(
+        self: &Arc<Self>,
+        read: impl Fn() -> F,
+        bytes: impl Fn(&T) -> usize,
+    ) -> Result<(T, Charge), E> {
+        let mut reserved = None;
+        loop {
+            let needed = {
+                let result = read().await?;
+                let needed = bytes(&result);
+                match reserved
+                    .take()
+                    .map(|_reserved: Charge| self.response(Kind::of(needed), needed))
+                    .or_else(|| self.try_charge(needed))
+                {
+                    Some(charge) => return Ok((result, charge)),
+                    None => needed,
+                }
+            };
+            reserved = Some(Box::pin(self.charge(needed)).await);
+        }
+    }
+
+    /// Counts a message of `bytes`, of which `shared` are counted by [`Budget::share`]. Its producer, such as the watch
+    /// hub, has left room for it.
+    pub fn charge_admitted(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {
+        self.hold(None, bytes, bytes - shared)
+    }
+
+    /// Notes that the client has taken something.
+    pub fn note_progress(&self) {
+        self.has_progressed.store(true, Relaxed);
+    }
+
+    /// Serves the connection until it must be closed. The caller then drops the connection.
+    pub async fn unless_shed<E: From<&'static str>>(
+        &self,
+        serve: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        tokio::select! {
+            biased;
+            () = self.closed.notified() => Err(E::from(self.why_closed.get().copied().unwrap_or_default())),
+            served = serve => served,
+        }
+    }
+
+    fn close(&self, why: &'static str) {
+        self.why_closed.get_or_init(|| why);
+        if let Some(socket) = &self.socket {
+            socket.discard_at_close();
+        }
+        self.closed.notify_one();
+    }
+
+    /// A connection may hold a quarter of the budget while half of that is free, and then ever less. Large responses
+    /// together always have a quarter, whatever ranges and watches hold.
+    fn has_room(&self, bytes: usize) -> bool {
+        let (held, bytes_max) = (self.lane(Kind::of(bytes)).held.load(SeqCst), self.budget.bytes_max());
+        match self.budget.room() {
+            0 => held == 0 && (bytes <= UNSENT_SMALL_BYTES || self.budget.large.load(SeqCst) < bytes_max / 4),
+            room if room >= bytes_max / 2 + bytes => held == 0 || held + bytes <= bytes_max / 4,
+            _ => held == 0 || held + bytes <= UNSENT_CONNECTION_BYTES_MIN,
+        }
+    }
+
+    fn lane(&self, kind: Kind) -> &Lane {
+        &self.lanes[kind as usize]
+    }
+
+    fn response(self: &Arc<Self>, kind: Kind, bytes: usize) -> Charge {
+        self.lane(kind).held.fetch_add(bytes, SeqCst);
+        if kind == Kind::Large {
+            self.budget.large.fetch_add(bytes, SeqCst);
+        }
+        self.hold(Some(kind), bytes, bytes)
+    }
+
+    fn hold(self: &Arc<Self>, kind: Option<Kind>, bytes: usize, own: usize) -> Charge {
+        self.held.fetch_add(bytes, Relaxed);
+        Charge(Some(Held { outbox: self.clone(), kind, bytes, _used: self.budget.take(own) }))
+    }
+}
+
+/// A connection's turn to hold one piece.
+pub struct PieceTurn {
+    outbox: Arc<Outbox>,
+    permit: OwnedSemaphorePermit,
+}
+
+impl PieceTurn {
+    /// Returns the same bytes, which count and keep the turn until they are sent.
+    pub fn attach(self, piece: Bytes) -> Bytes {
+        let charge = self.outbox.charge_admitted(piece.len(), 0);
+        guarded(piece, (charge, self.permit))
+    }
+}
+
+/// Counts an open call of a connection until it is dropped.
+pub struct OpenCall(Arc<Outbox>);
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        self.0.calls.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Counts a waiting response until it is dropped.
+struct Waiting(&'static Budget);
+
+impl Waiting {
+    fn begin(budget: &'static Budget) -> Self {
+        budget.waiting.fetch_add(1, SeqCst);
+        Self(budget)
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, SeqCst);
+    }
+}
+
+/// The bytes of one response in its outbox, until this is dropped. The default has none.
+#[derive(Debug, Default)]
+pub struct Charge(Option<Held>);
+
+#[derive(Debug)]
+struct Held {
+    outbox: Arc<Outbox>,
+    kind: Option<Kind>,
+    bytes: usize,
+    /// Dropped after the lane is updated, since it wakes the waiting responses.
+    _used: Used,
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if let Some(kind) = self.kind {
+            self.outbox.lane(kind).held.fetch_sub(self.bytes, SeqCst);
+        }
+        if self.kind == Some(Kind::Large) {
+            self.outbox.budget.large.fetch_sub(self.bytes, SeqCst);
+        }
+        self.outbox.held.fetch_sub(self.bytes, Relaxed);
+        self.outbox.note_progress();
+    }
+}
+
+impl Charge {
+    /// Notes that the client has taken a part of the response.
+    pub fn note_progress(&self) {
+        self.0.iter().for_each(|held| held.outbox.note_progress());
+    }
+
+    /// Cuts a message into pieces that keep this charge until the last of them is sent.
+    pub fn attach(self, mut message: Bytes) -> impl Iterator<Item = Bytes> {
+        let charge = self.0.is_some().then(|| Arc::new(self));
+        std::iter::from_fn(move || match &charge {
+            _ if message.is_empty() => None,
+            None => Some(std::mem::take(&mut message)),
+            Some(charge) => {
+                let piece = message.split_to(message.len().min(UNSENT_PIECE_BYTES));
+                Some(guarded(piece, Progress(charge.clone())))
+            }
+        })
+    }
+}
+
+/// Notes progress when it is dropped.
+struct Progress(Arc<Charge>);
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.0.note_progress();
+    }
+}
+
+/// Returns the same bytes; `guard` is dropped with them.
+pub fn guarded(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(Guarded(guard, bytes))
+}
+
+struct Guarded<G>(G, Bytes);
+
+impl<G> AsRef<[u8]> for Guarded<G> {
+    fn as_ref(&self) -> &[u8] {
+        &self.1
+    }
+}
+
+#[cfg(test)]
+mod tests;

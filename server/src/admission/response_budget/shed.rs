@@ -1,0 +1,101 @@
+//! Decides which connections are closed when their responses, sockets or open calls take needed memory.
+
+use super::{Budget, Outbox};
+use crate::config::memory::Usage;
+use crate::limits::{
+    CALL_BYTES, CALLS_MEMORY_SHARE, CONNECTION_BYTES, MEMORY_CRITICAL_PERCENT, MEMORY_SHORT_PERCENT,
+    STALL_CRITICAL_TIME_MAX, STALL_TIME_MAX,
+};
+use std::cmp::Reverse;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// One connection at one check.
+struct Holder {
+    outbox: Arc<Outbox>,
+    /// Its bytes in the budget and in its socket.
+    bytes: usize,
+    socket_bytes: usize,
+    stalled_for: Duration,
+}
+
+impl Budget {
+    /// Closes connections as `memory` requires, `elapsed` after the last call. Returns whether to check again soon.
+    ///
+    /// - While the budget is used up, sockets included, it closes the stalled connections that hold most, until a
+    ///   quarter would be free.
+    /// - While memory is short, it closes all stalled ones, since their open calls take memory outside the budget.
+    /// - While memory is critical, it waits less for those, and closes the connections with the most open calls.
+    pub fn shed(&self, memory: Usage, elapsed: Duration) -> bool {
+        let (is_short, is_critical) = (memory.exceeds(MEMORY_SHORT_PERCENT), memory.exceeds(MEMORY_CRITICAL_PERCENT));
+        self.counts_all.store(is_critical, Relaxed);
+
+        let outboxes: Vec<_> = self.outboxes.lock().iter().filter_map(Weak::upgrade).collect();
+        let mut holders: Vec<_> = outboxes.into_iter().map(|outbox| outbox.look(elapsed)).collect();
+        let used = self.used() + holders.iter().map(|holder| holder.socket_bytes).sum::<usize>();
+        let is_used_up = used >= self.bytes_max();
+        if is_critical {
+            close_crowded(&holders, memory);
+        }
+
+        let stall_max = if is_critical { STALL_CRITICAL_TIME_MAX } else { STALL_TIME_MAX };
+        holders.retain(|holder| holder.stalled_for >= stall_max);
+        if is_short && !holders.is_empty() {
+            tracing::warn!(connections = holders.len(), "memory runs short: closing connections that are not read");
+            close_stalled(holders, usize::MAX);
+        } else if is_used_up {
+            close_stalled(holders, used - self.bytes_max() / 4 * 3);
+        }
+        is_short || is_used_up
+    }
+}
+
+/// Closes the fullest connections until `excess` bytes would be free.
+fn close_stalled(mut holders: Vec<Holder>, mut excess: usize) {
+    holders.sort_by_key(|holder| Reverse(holder.bytes));
+    for holder in holders {
+        if excess == 0 {
+            break;
+        }
+        excess = excess.saturating_sub(holder.bytes);
+        holder.outbox.close("the client does not read, and its responses hold needed memory");
+    }
+}
+
+/// Closes the connections with the most open calls, until all connections and calls are within their share.
+///
+/// Within that share they are not why memory is critical, and closing them would only add an outage.
+fn close_crowded(holders: &[Holder], memory: Usage) {
+    let mut sizes = Vec::new();
+    // Among equals, the newest goes first.
+    for Holder { outbox, .. } in holders.iter().rev() {
+        sizes.push((CONNECTION_BYTES + outbox.calls.load(Relaxed) as u64 * CALL_BYTES, outbox));
+    }
+    sizes.sort_by_key(|(bytes, _)| Reverse(*bytes));
+
+    let mut total: u64 = sizes.iter().map(|(bytes, _)| bytes).sum();
+    for (bytes, outbox) in sizes {
+        if total <= memory.limit_bytes / CALLS_MEMORY_SHARE {
+            break;
+        }
+        total -= bytes;
+        outbox.close("memory is nearly used up, and this connection has the most open calls");
+    }
+}
+
+impl Outbox {
+    fn look(self: Arc<Self>, elapsed: Duration) -> Holder {
+        let queued = self.socket.as_ref().map(|socket| socket.look()).unwrap_or_default();
+        let held = self.held.load(Relaxed);
+        let is_stalled = (!self.has_progressed.swap(false, Relaxed) && held > 0) || queued.is_stuck;
+
+        let stalled_for = {
+            let mut stalled_for = self.stalled_for.lock();
+            // At the first such check, the bytes may have come just now.
+            *stalled_for = is_stalled.then(|| stalled_for.map_or(Duration::ZERO, |before| before + elapsed));
+            stalled_for.unwrap_or_default()
+        };
+        Holder { outbox: self, bytes: held + queued.bytes, socket_bytes: queued.bytes, stalled_for }
+    }
+}

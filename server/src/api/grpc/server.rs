@@ -1,0 +1,97 @@
+//! What all calls share: the running member, and the flags that concern the services.
+
+use crate::member::handle::MemberHandle;
+use crate::telemetry::traces::Traces;
+use mechi_core::auth::Caller;
+use mechi_core::auth::access::Checked;
+use mechi_core::command::RequestLimits;
+use mechi_core::limits::{GRPC_OVERHEAD_BYTES, REQUEST_BYTES_MAX, TXN_OPS_MAX};
+use mechi_core::outcome::Error;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// The member that the handlers serve.
+pub struct Server {
+    /// The running member.
+    pub member: MemberHandle,
+    /// The flags.
+    pub options: Options,
+    /// The export of spans, if it is enabled.
+    pub traces: Option<Arc<Traces>>,
+}
+
+impl Server {
+    /// Decides as which caller the client at `address` is served.
+    ///
+    /// With [`Options::requires_authentication`], a client on another machine must be a user, unless its request is
+    /// never checked. That user becomes a [`Caller::Remote`], who has no permission at all if authentication is
+    /// disabled between now and the check of the request.
+    ///
+    /// # Errors
+    ///
+    /// For such a client, `LocalClientsOnly` while authentication is disabled, and `UserEmpty` if it is no user.
+    pub(super) fn admit(&self, address: Option<SocketAddr>, caller: Caller, checked: Checked) -> Result<Caller, Error> {
+        let is_remote = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
+        let needs_user = self.options.requires_authentication && address.is_some_and(is_remote);
+        if !needs_user {
+            return Ok(caller);
+        }
+
+        if !self.member.enforces_permissions() {
+            return Err(Error::LocalClientsOnly);
+        }
+        match caller {
+            Caller::User { name, revision } => Ok(Caller::Remote { name, revision }),
+            _ if checked == Checked::Never => Ok(caller),
+            _ => Err(Error::UserEmpty),
+        }
+    }
+}
+
+/// The settings of the services.
+#[derive(Clone)]
+pub struct Options {
+    /// `--max-request-bytes`. A message that exceeds this plus gRPC's overhead is refused before it is read.
+    pub max_request_bytes: usize,
+    /// `--max-txn-ops`.
+    pub max_txn_ops: usize,
+    /// The shortest TTL of a lease, in seconds.
+    pub lease_ttl_min: i64,
+    /// Whether clients on other machines are refused while authentication is disabled.
+    pub requires_authentication: bool,
+    /// `--insecure-peers`.
+    pub insecure_peers: bool,
+    /// Whether the member serves only logins and snapshots, because it has found no quorum since its start.
+    pub only_backups: bool,
+}
+
+impl Options {
+    /// The most bytes that one request message may have.
+    pub fn message_bytes_max(&self) -> usize {
+        self.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES)
+    }
+
+    /// The limits against which a request is checked before it is proposed.
+    pub fn request_limits(&self) -> RequestLimits {
+        RequestLimits { txn_ops_max: self.max_txn_ops, request_bytes_max: self.max_request_bytes }
+    }
+
+    /// Computes the shortest TTL of a lease: one and a half election timeouts, rounded up to whole seconds.
+    pub fn lease_ttl_min(election_timeout_ms: u64) -> i64 {
+        let seconds = election_timeout_ms.saturating_mul(3).div_ceil(2 * 1000);
+        i64::try_from(seconds).unwrap_or(i64::MAX)
+    }
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            max_request_bytes: REQUEST_BYTES_MAX,
+            max_txn_ops: TXN_OPS_MAX,
+            requires_authentication: false,
+            insecure_peers: false,
+            only_backups: false,
+            lease_ttl_min: Self::lease_ttl_min(1000),
+        }
+    }
+}

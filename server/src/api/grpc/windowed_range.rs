@@ -1,0 +1,145 @@
+//! Sends a range for which the budget of unsent responses has no room.
+//!
+//! Such a range must not wait for room. Other streams hold that, perhaps of the same client, which may read them only
+//! after this one. So the range reads, at its pinned revision, no more than the client's window takes at once. While
+//! the window is closed it holds no value, and its pieces wait for nothing but the socket.
+//!
+//! A key-value that is larger than the window leaves in slices, and is read again for each. Once the budget has room
+//! for its rest, that is sent whole.
+
+use crate::admission::response_budget::Outbox;
+use crate::api::grpc::frame;
+use crate::api::grpc::range_body;
+use crate::api::grpc::response::{End, Outflow, Window};
+use crate::api::grpc::status::Status;
+use crate::member::handle::Reader;
+use bytes::{Bytes, BytesMut};
+use futures_util::{TryStreamExt, stream};
+use mechi_proto::etcdserverpb as pb;
+use prost::Message;
+use std::sync::Arc;
+
+/// The most bytes that a message of a stream has before its key-values: gRPC's prefix, a tag and a length.
+const STREAM_HEAD_BYTES_MAX: usize = 16;
+
+/// The key-values of `reader` as one `RangeResponse`; `rest` has its other fields.
+///
+/// - Errors: a response longer than gRPC allows.
+pub(super) fn range(reader: Reader, mut rest: pb::RangeResponse, outbox: Arc<Outbox>) -> Result<Outflow, Status> {
+    let header = pb::RangeResponse { header: rest.header.take(), ..Default::default() }.encode_to_vec();
+    let tail = rest.encode_to_vec();
+
+    let mut head = BytesMut::new();
+    frame::put_prefix(&mut head, (header.len() + tail.len()) as u64 + reader.framed_bytes())?;
+    head.extend_from_slice(&header);
+    Ok(outflow(reader, Framing::OneMessage { head: head.freeze() }, tail.into(), outbox))
+}
+
+/// The key-values of `reader` as `RangeStreamResponse`s; the last one has the fields of `rest`.
+pub(super) fn range_stream(reader: Reader, rest: &pb::RangeResponse, outbox: Arc<Outbox>) -> Outflow {
+    outflow(reader, Framing::MessagePerChunk, rest.encode_to_vec().into(), outbox)
+}
+
+fn outflow(reader: Reader, framing: Framing, tail: Bytes, outbox: Arc<Outbox>) -> Outflow {
+    let window = Window::default();
+    let left = reader.framed_bytes();
+    let sender = Sender { reader, outbox, window: window.clone(), framing, tail, left, sent: 0 };
+    let steps = stream::try_unfold(sender, async |mut sender| {
+        Ok::<_, End>(sender.next().await?.map(|pieces| (stream::iter(pieces.into_iter().map(Ok)), sender)))
+    });
+    Outflow { pieces: Box::pin(steps.try_flatten()), window: Some(window) }
+}
+
+enum Framing {
+    /// `head` precedes the first key-value, and is empty once that is sent.
+    OneMessage {
+        head: Bytes,
+    },
+    MessagePerChunk,
+}
+
+struct Sender {
+    reader: Reader,
+    outbox: Arc<Outbox>,
+    window: Window,
+    framing: Framing,
+    /// The fields behind the last key-value.
+    tail: Bytes,
+    /// Bytes of the key-values that are not sent whole, each with tag and length.
+    left: u64,
+    /// The sent bytes of the next chunk with its framing. Only a chunk of one key-value is ever sent in part.
+    sent: usize,
+}
+
+impl Sender {
+    /// The next pieces; the window must be open.
+    async fn next(&mut self) -> Result<Option<Vec<Bytes>>, End> {
+        if self.left == 0 {
+            return Ok(None);
+        }
+        let turn = self.outbox.piece_turn().await;
+        let window = self.window.bytes();
+        let target = if self.sent > 0 { 0 } else { window.saturating_sub(self.framing_bytes_max()) };
+        let chunk = self.reader.next(target).await.map_err(|error| self.end(error.into()))?;
+        let chunk = chunk.ok_or_else(|| self.end(Status::bug("a list ended before its length")))?;
+
+        let kvs_bytes = chunk.kvs.iter().map(|kv| range_body::framed_len(kv.len()) as u64).sum();
+        let left = self.left.checked_sub(kvs_bytes);
+        let left = left.ok_or_else(|| self.end(Status::bug("a list went on past its length")))?;
+        let parts = self.frame(chunk.kvs.clone(), kvs_bytes, left == 0)?;
+        let unsent = parts.iter().map(Bytes::len).sum::<usize>() - self.sent;
+
+        let pieces = if unsent <= window {
+            vec![turn.attach(copy(&parts, self.sent, unsent))]
+        } else if let Some(charge) = self.outbox.try_charge_list(unsent) {
+            charge.attach(copy(&parts, self.sent, unsent)).collect()
+        } else {
+            assert_eq!(chunk.kvs.len(), 1, "a chunk of several key-values fits its target");
+            let slice = copy(&parts, self.sent, window);
+            self.sent += window;
+            self.reader.put_back(chunk);
+            return Ok(Some(vec![turn.attach(slice)]));
+        };
+
+        (self.left, self.sent) = (left, 0);
+        if let Framing::OneMessage { head } = &mut self.framing {
+            head.clear();
+        }
+        Ok(Some(pieces))
+    }
+
+    fn framing_bytes_max(&self) -> usize {
+        match &self.framing {
+            Framing::OneMessage { head } => head.len() + self.tail.len(),
+            Framing::MessagePerChunk => STREAM_HEAD_BYTES_MAX + self.tail.len(),
+        }
+    }
+
+    /// A chunk with all that precedes and follows it on the wire.
+    fn frame(&self, kvs: Vec<Bytes>, kvs_bytes: u64, is_last: bool) -> Result<Vec<Bytes>, Status> {
+        let tail = if is_last { self.tail.clone() } else { Bytes::new() };
+        let head = match &self.framing {
+            Framing::OneMessage { head } => head.clone(),
+            Framing::MessagePerChunk => range_body::stream_head(kvs_bytes + tail.len() as u64)?.freeze(),
+        };
+        Ok([vec![head], range_body::pieces(kvs), vec![tail]].concat())
+    }
+
+    /// Within a message, only a reset tells the client that the rest will not come.
+    fn end(&self, status: Status) -> End {
+        let has_begun = matches!(&self.framing, Framing::OneMessage { head } if head.is_empty());
+        if has_begun || self.sent > 0 { End::Reset(status.to_string()) } else { End::Status(status) }
+    }
+}
+
+/// Copies `bytes` from `offset` on out of the joined `parts`. A slice would keep the whole value in memory.
+fn copy(parts: &[Bytes], mut offset: usize, bytes: usize) -> Bytes {
+    let mut copied = Vec::with_capacity(bytes);
+    for part in parts {
+        let skipped = offset.min(part.len());
+        offset -= skipped;
+        let taken = (part.len() - skipped).min(bytes - copied.len());
+        copied.extend_from_slice(&part[skipped..skipped + taken]);
+    }
+    copied.into()
+}

@@ -1,0 +1,50 @@
+//! What all requests to the gateway share: the gRPC service, and the settings that follow from the flags.
+
+use crate::api::connection::Limits;
+use crate::api::grpc;
+use crate::config::limits::{GATEWAY_ANSWER_BYTES_MAX, GATEWAY_MEMORY_SHARE};
+use crate::config::{Allowed, Config};
+use mechi_core::limits::GRPC_OVERHEAD_BYTES;
+use std::sync::Arc;
+
+/// The state of the gateway's routes.
+#[derive(Clone)]
+pub(super) struct Gateway {
+    pub(super) grpc: grpc::Service,
+    /// The limits of the connections in memory.
+    pub(super) limits: Limits,
+    /// `--cors`.
+    pub(super) cors: Allowed,
+    /// The host names that the operator has given to the member, and `localhost`.
+    pub(super) known_hosts: Arc<[String]>,
+    /// Bytes of one response as protobuf, in a stream or a WebSocket.
+    pub(super) response_bytes_max: usize,
+    /// Bytes of one request as JSON.
+    pub(super) request_bytes_max: usize,
+}
+
+impl Gateway {
+    pub(super) fn new(grpc: grpc::Service, config: &Config) -> Self {
+        // JSON may be twice as long as protobuf, because of base64 and the names of fields.
+        let request_bytes_max = config.max_request_bytes.saturating_add(GRPC_OVERHEAD_BYTES).saturating_mul(2);
+        let response_bytes_max = (config.memory_limit / GATEWAY_MEMORY_SHARE).min(GATEWAY_ANSWER_BYTES_MAX) as usize;
+
+        Self {
+            grpc,
+            limits: Limits::new(config),
+            cors: config.cors.clone(),
+            known_hosts: known_hosts(config).into(),
+            response_bytes_max,
+            request_bytes_max,
+        }
+    }
+}
+
+fn known_hosts(config: &Config) -> Vec<String> {
+    let mut hosts: Vec<String> = config.advertise_client_urls.iter().map(|url| url.host().to_owned()).collect();
+    if let Allowed::Only(whitelist) = &config.host_whitelist {
+        hosts.extend_from_slice(whitelist);
+    }
+    hosts.push("localhost".to_owned());
+    hosts
+}

@@ -1,0 +1,131 @@
+//! Combines small objects of changes into larger ones.
+//!
+//! The shipper writes an object every few seconds, however little has changed, and each object slows down listings and
+//! restores. So the leader replaces runs of small objects, and their number follows the bytes and not the seconds.
+//!
+//! A combined object is written and read back before its parts are removed. The backup is therefore whole at every
+//! step, and an interruption leaves only redundant objects.
+
+use super::chain::{Backup, Listed};
+use super::changes;
+use super::layout::Object;
+use super::limits::{CHANGES_BYTES_MAX, SMALL_OBJECT_BYTES_MAX, UNCOMBINED_OBJECTS_MAX};
+use super::proof::AfterRead;
+use super::target::Target;
+use anyhow::{Result, anyhow, bail};
+use mechi_core::types::Index;
+use mechi_core::types::entry::Entry;
+
+/// The progress of combining in one backup.
+#[derive(Default)]
+pub(super) struct Combiner {
+    /// Objects that end before this entry are as large as they will get.
+    first_growable: Index,
+    /// The number of replaced objects that the target has refused to remove.
+    unremoved_count: usize,
+}
+
+/// What one pass has done so far.
+struct Pass {
+    /// The objects that are no longer needed.
+    replaced: Vec<Object>,
+    written_bytes: u64,
+}
+
+/// A combined object that is being assembled.
+#[derive(Default)]
+struct Draft {
+    content: Vec<u8>,
+    parts: Vec<Object>,
+}
+
+impl Draft {
+    /// Appends an object, without the entries in which it overlaps the previous one.
+    fn append(&mut self, object: Object, entries: &[Entry]) {
+        let next_index = self.parts.last().map_or(0, |last| last.indexes().end);
+        let overlap = entries.partition_point(|entry| entry.index < next_index);
+
+        self.content.extend(changes::encode(&entries[overlap..]));
+        self.parts.push(object);
+    }
+}
+
+impl Combiner {
+    /// Combines the objects of a proven listing once there are enough. Returns the bytes that it has written.
+    pub(super) fn run(&mut self, target: &Target, backup: &Backup, after_read: AfterRead<'_>) -> Result<u64> {
+        let is_growable = |listed: &Listed| {
+            let indexes = listed.object.indexes();
+            !indexes.is_empty() && indexes.end > self.first_growable
+        };
+        let growable: Vec<_> = backup.changes.iter().copied().filter(is_growable).collect();
+
+        // On a target that forbids removals, the threshold doubles with each pass, so that passes become rare.
+        if growable.len() + backup.redundant.len() < UNCOMBINED_OBJECTS_MAX + 2 * self.unremoved_count {
+            return Ok(0);
+        }
+
+        let mut pass =
+            Pass { replaced: backup.redundant.iter().map(|listed| listed.object).collect(), written_bytes: 0 };
+        let is_small = |listed: &Listed| listed.bytes <= SMALL_OBJECT_BYTES_MAX;
+        for run in growable.chunk_by(|one, next| is_small(one) && is_small(next)) {
+            match run {
+                [single] if is_small(single) => self.first_growable = single.object.indexes().start,
+                [single] => self.first_growable = single.object.indexes().end,
+                _ => self.combine(target, backup, run, after_read, &mut pass)?,
+            }
+        }
+
+        let paths: Vec<_> = pass.replaced.iter().map(|object| object.path(&backup.folder)).collect();
+        self.unremoved_count = paths.len();
+        target.remove(&paths)?;
+        self.unremoved_count = 0;
+        Ok(pass.written_bytes)
+    }
+
+    /// Writes the entries of consecutive small objects as the fewest objects of the usual size.
+    fn combine(
+        &mut self,
+        target: &Target,
+        backup: &Backup,
+        run: &[Listed],
+        after_read: AfterRead<'_>,
+        pass: &mut Pass,
+    ) -> Result<()> {
+        let mut draft = Draft::default();
+        for (position, read) in backup.read_entries(target, run).enumerate() {
+            let (Listed { object, .. }, entries) = read?;
+            after_read()?;
+            draft.append(object, &entries);
+
+            let is_full = draft.content.len() >= CHANGES_BYTES_MAX;
+            let is_last = position + 1 == run.len();
+            if !is_full && !is_last {
+                continue;
+            }
+
+            let Draft { content, parts } = std::mem::take(&mut draft);
+            let first = parts[0].indexes().start;
+            if parts.len() > 1 {
+                let combined = Object::Changes(object.point().unwrap_or_default(), first);
+                pass.written_bytes += write_verified(target, &combined.path(&backup.folder), &content)?;
+                pass.replaced.extend(parts);
+            }
+            self.first_growable = if is_full { object.indexes().end } else { first };
+        }
+        Ok(())
+    }
+}
+
+/// Writes an object and reads it back. Returns its length on the target.
+fn write_verified(target: &Target, path: &str, content: &[u8]) -> Result<u64> {
+    let bytes = target.put(path, content)?;
+    let cause = match target.get(path) {
+        Ok(read_back) if read_back == content => return Ok(bytes),
+        Ok(_) => anyhow!("it differs"),
+        Err(error) => error,
+    };
+
+    // A restore would prefer the faulty object to its parts.
+    target.remove(&[path.to_owned()])?;
+    bail!("{path} was not read back: {cause:#}")
+}

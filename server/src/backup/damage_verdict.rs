@@ -1,0 +1,134 @@
+//! When a leader records damage, and when it takes the record back.
+//!
+//! A mark keeps a backup from replacing older ones, and raises alerts. But a target may answer wrongly for a while, so
+//! one observation is only a suspicion. The leader marks what it sees again a round later, and removes the marks of a
+//! backup that passes a whole proof.
+
+use super::chain::{Backup, DamageLocation};
+use super::layout::Object;
+use super::limits::{RETRIALS_MAX, SUSPECTS_MAX};
+use super::proof::{AfterRead, Proof};
+use super::replay::Budget;
+use super::target::Target;
+use anyhow::Result;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Damage that was seen once.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Suspect {
+    /// An object, in the backup with this folder.
+    Object(String, Object),
+    /// A flaw of a whole backup, by its description.
+    Flaw(String),
+}
+
+/// The damage that a leader has seen once.
+#[derive(Default)]
+pub(super) struct Suspicions {
+    first_seen: BTreeMap<Suspect, Instant>,
+}
+
+impl Suspicions {
+    /// Notes the damage that `error` describes, and returns whether it was first seen at least `apart` ago.
+    pub(super) fn confirms(&mut self, error: &anyhow::Error, apart: Duration) -> bool {
+        let suspect = match error.downcast_ref() {
+            Some(DamageLocation { folder, object }) => Suspect::Object(folder.clone(), *object),
+            None => Suspect::Flaw(format!("{error:#}")),
+        };
+
+        let is_confirmed = self.first_seen.get(&suspect).is_some_and(|seen| seen.elapsed() >= apart);
+        if is_confirmed {
+            self.first_seen.remove(&suspect);
+            return true;
+        }
+
+        if self.first_seen.len() == SUSPECTS_MAX {
+            self.first_seen.pop_first();
+        }
+        self.first_seen.entry(suspect).or_insert_with(Instant::now);
+        false
+    }
+
+    /// Reads the suspected objects again, and forgets those that are intact, marked, or no longer in `backups`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Backup::read`], for the first object that fails.
+    pub(super) fn reread(&mut self, target: &Target, backups: &[Backup]) -> Result<()> {
+        for suspect in Vec::from_iter(self.first_seen.keys().cloned()) {
+            let Suspect::Object(folder, object) = &suspect else { continue };
+
+            if let Some(backup) = backups.iter().find(|backup| backup.folder == *folder)
+                && !backup.bad_objects.contains(object)
+                && backup.needs(*object)
+            {
+                backup.locate_damage(*object, target.get(&object.path(folder)))?;
+            }
+            self.first_seen.remove(&suspect);
+        }
+        Ok(())
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.first_seen.clear();
+    }
+}
+
+/// Chooses the marked backups that a leader proves again.
+#[derive(Default)]
+pub(super) struct Retrials {
+    /// The number of proofs that this leader has begun, by folder.
+    attempts: BTreeMap<String, u32>,
+}
+
+/// A marked backup whose marked objects can be read now.
+pub(super) struct Retrial {
+    /// The backup as it is listed.
+    pub(super) marked: Backup,
+    /// The same backup without its marks.
+    unmarked: Backup,
+}
+
+impl Retrials {
+    /// Finds the next backup that deserves another proof.
+    pub(super) fn next(&mut self, target: &Target, backups: &[Backup]) -> Result<Option<Retrial>> {
+        self.attempts.retain(|folder, _| backups.iter().any(|backup| backup.folder == *folder));
+
+        for marked in backups.iter().filter(|backup| backup.has_damage_marks()) {
+            let attempts = self.attempts.entry(marked.folder.clone()).or_default();
+            if *attempts == RETRIALS_MAX {
+                continue;
+            }
+
+            let unmarked = marked.reexamine(target)?;
+            let seems_intact = unmarked.is_restorable && unmarked.flaw.is_none() && unmarked.bad_objects.is_empty();
+            if seems_intact {
+                *attempts += 1;
+                return Ok(Some(Retrial { marked: marked.clone(), unmarked }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Retrial {
+    /// Proves the backup, and then removes its marks from the target.
+    ///
+    /// # Errors
+    ///
+    /// Those of the proof, or the target's.
+    pub(super) fn prove_and_unmark(&self, target: &Target, budget: &Budget, after_read: AfterRead<'_>) -> Result<()> {
+        let mut proof = Proof::begin(target, &self.unmarked, budget, after_read)?;
+        proof.advance(target, &self.unmarked, None, after_read)?;
+        drop(proof);
+
+        // Without the marks of the objects, the mark `damaged` would condemn the whole backup. So it goes first.
+        let folder = &self.marked.folder;
+        target.remove(&[Object::Damaged.path(folder)])?;
+
+        let bad_objects = self.marked.bad_objects.iter();
+        let paths: Vec<_> = bad_objects.map(|object| format!("{folder}/{}", object.bad_mark())).collect();
+        target.remove(&paths)
+    }
+}

@@ -1,0 +1,259 @@
+//! The `AWS_` variables, read as AWS's SDKs read them.
+
+use super::transport::{Transport, is_local};
+use anyhow::{Context, Result, anyhow, ensure};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use http::{HeaderMap, Uri};
+use hyper_util::client::proxy::matcher::Matcher;
+use md5::{Digest, Md5};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::{ClientOptions, RetryConfig};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// The variables with the address of S3; the first one that is set counts.
+const S3_ENDPOINTS: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
+
+/// The variables with the address of STS, in the same order.
+const STS_ENDPOINTS: [&str; 2] = ["AWS_ENDPOINT_URL_STS", "AWS_ENDPOINT_URL"];
+
+/// The variables of each source of credentials that an operator can name.
+const CREDENTIALS: [&[&str]; 5] = [
+    &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
+    &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
+    &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
+    &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
+    &["AWS_EC2_METADATA_SERVICE_ENDPOINT"],
+];
+
+/// The other variables that object_store gets. It knows more, which have no effect on Mechi's requests.
+const PASSED: [&str; 15] = [
+    "AWS_SESSION_TOKEN",
+    "AWS_TOKEN",
+    "AWS_ROLE_SESSION_NAME",
+    "AWS_METADATA_ENDPOINT",
+    "AWS_IMDSV1_FALLBACK",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AWS_SERVER_SIDE_ENCRYPTION",
+    "AWS_SSE_KMS_KEY_ID",
+    "AWS_SSE_BUCKET_KEY_ENABLED",
+    "AWS_SSE_CUSTOMER_KEY_BASE64",
+    "AWS_CHECKSUM_ALGORITHM",
+    "AWS_UNSIGNED_PAYLOAD",
+    "AWS_SKIP_SIGNATURE",
+    "AWS_REQUEST_PAYER",
+];
+
+/// A configured client of one bucket.
+pub(super) struct Client {
+    pub(super) store: AmazonS3,
+    /// Makes stores that share the credentials and connections of `store`; `None` if uploads carry no `Content-MD5`.
+    upload_builder: Option<AmazonS3Builder>,
+}
+
+impl Client {
+    /// A store that sends the `Content-MD5` of `bytes`. Object Lock demands a checksum, and this one is widely known.
+    ///
+    /// AWS refuses the header unless the signature covers it, and object_store signs further headers only if they are
+    /// the defaults of a store. Building a store sends nothing.
+    pub(super) fn store_for_upload(&self, bytes: &[u8]) -> Result<AmazonS3> {
+        let Some(builder) = self.upload_builder.clone() else { return Ok(self.store.clone()) };
+
+        let mut sum = Md5::new();
+        for piece in bytes.chunks(mechi_bulk::PIECE_BYTES) {
+            mechi_bulk::give_way();
+            sum.update(piece);
+        }
+
+        let mut headers = HeaderMap::new();
+        headers.insert("content-md5", BASE64_STANDARD.encode(sum.finalize()).parse()?);
+        builder
+            .with_client_options(ClientOptions::new().with_default_headers(headers))
+            .build()
+            .map_err(super::flatten_error)
+    }
+}
+
+/// The environment variables that are set, and not empty.
+struct Variables {
+    values: BTreeMap<String, String>,
+}
+
+impl Variables {
+    fn new(variables: impl Iterator<Item = (String, String)>) -> Self {
+        // A value from a file often ends with a line break.
+        let trimmed = variables.map(|(name, value)| (name, value.trim().to_owned()));
+        Self { values: trimmed.filter(|(_, value)| !value.is_empty()).collect() }
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(String::as_str)
+    }
+
+    /// The value of the first of these variables that is set.
+    fn first(&self, names: &[&str]) -> Option<&str> {
+        names.iter().find_map(|name| self.get(name))
+    }
+
+    /// Whether a variable has this value, in any case.
+    fn equals(&self, name: &str, wanted: &str) -> bool {
+        self.get(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted))
+    }
+
+    /// Parses a switch, which is off unless it is set.
+    fn switch(&self, name: &str) -> Result<bool> {
+        match self.get(name).map(str::to_ascii_lowercase).as_deref() {
+            None | Some("0" | "false" | "off" | "no" | "n") => Ok(false),
+            Some("1" | "true" | "on" | "yes" | "y") => Ok(true),
+            Some(_) => Err(anyhow!("{name} must be true or false")),
+        }
+    }
+}
+
+/// Checks the variables, and makes the client of a bucket. It sends nothing, and no error shows a value.
+pub(super) fn client(bucket: &str, variables: impl Iterator<Item = (String, String)>) -> Result<Client> {
+    let variables = Variables::new(variables);
+    check_credentials(&variables)?;
+    let builder = pass_variables(&variables)?;
+
+    for name in S3_ENDPOINTS.iter().chain(&STS_ENDPOINTS) {
+        if let Some(value) = variables.get(name) {
+            check_endpoint(name, value, variables.equals("AWS_ALLOW_HTTP", "true"))?;
+        }
+    }
+    let is_express = variables.switch("AWS_S3_EXPRESS")?;
+    ensure!(
+        !is_express || variables.first(&S3_ENDPOINTS).is_none(),
+        "AWS_S3_EXPRESS would send the credentials to AWS, whatever endpoint is set: unset one of the two"
+    );
+
+    let builder = with_endpoints(builder, &variables, bucket)?
+        .with_bucket_name(bucket)
+        .with_s3_express(is_express)
+        // Not all providers have DeleteObjects.
+        .with_config(Key::DisableBulkDelete, "true")
+        // The module `retry` repeats requests.
+        .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+        .with_http_connector(transport(&variables)?);
+    let store = builder.clone().build().map_err(super::flatten_error)?;
+
+    // A directory bucket has no Object Lock, and each further store would open a session of its own.
+    let upload_builder = if is_express { None } else { Some(builder.with_credentials(store.credentials().clone())) };
+    Ok(Client { store, upload_builder })
+}
+
+/// Fails unless the operator has named a source of credentials. Without one, object_store would ask the instance
+/// metadata service.
+fn check_credentials(variables: &Variables) -> Result<()> {
+    let has_source = CREDENTIALS.iter().any(|names| names.iter().all(|name| variables.get(name).is_some()));
+    ensure!(
+        has_source || variables.equals("AWS_EC2_METADATA_DISABLED", "false"),
+        "there are no credentials for S3: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or \
+         AWS_EC2_METADATA_DISABLED=false for the role of an EC2 instance"
+    );
+    Ok(())
+}
+
+/// Makes a builder with the variables that object_store interprets itself.
+fn pass_variables(variables: &Variables) -> Result<AmazonS3Builder> {
+    let mut builder = AmazonS3Builder::new();
+    for name in CREDENTIALS.into_iter().flatten().chain(&PASSED) {
+        let Some(value) = variables.get(name) else { continue };
+        let key = match *name {
+            "AWS_EC2_METADATA_SERVICE_ENDPOINT" => Key::MetadataEndpoint,
+            name => name.to_ascii_lowercase().parse()?,
+        };
+
+        let is_path = name.ends_with("_FILE");
+        let is_printable = value.bytes().all(|byte| byte.is_ascii_graphic());
+        ensure!(is_path || is_printable, "{name} has a blank, a line break or a character that is not ASCII");
+        builder = builder.with_config(key, value);
+    }
+    Ok(builder)
+}
+
+/// Sets the addresses of S3 and STS, and whether the bucket is named in the host or in the path.
+fn with_endpoints(mut builder: AmazonS3Builder, variables: &Variables, bucket: &str) -> Result<AmazonS3Builder> {
+    let mut is_virtual = variables.switch("AWS_VIRTUAL_HOSTED_STYLE_REQUEST")?;
+    if let Some(endpoint) = variables.first(&S3_ENDPOINTS) {
+        let endpoint = endpoint.trim_end_matches('/');
+        let virtual_endpoint = if is_virtual { with_bucket(endpoint, bucket) } else { None };
+        is_virtual = virtual_endpoint.is_some();
+        builder = builder.with_endpoint(virtual_endpoint.as_deref().unwrap_or(endpoint));
+    }
+
+    if let Some(endpoint) = variables.first(&STS_ENDPOINTS) {
+        builder = builder.with_config(Key::StsEndpoint, endpoint);
+    }
+    Ok(builder.with_virtual_hosted_style_request(is_virtual))
+}
+
+/// Makes the HTTP client, with the operator's proxies and certificate authorities.
+fn transport(variables: &Variables) -> Result<Transport> {
+    let proxy = |name: &str| variables.first(&[name, &name.to_ascii_uppercase()]).unwrap_or_default();
+    let proxies = Matcher::builder().https(proxy("https_proxy")).http(proxy("http_proxy")).no(proxy("no_proxy"));
+
+    Transport::new(variables.get("AWS_CA_BUNDLE"), proxies.build()).context("AWS_CA_BUNDLE")
+}
+
+/// The address of a bucket in virtual-hosted style; `None` if the endpoint is an IP address, which has no subdomains.
+fn with_bucket(endpoint: &str, bucket: &str) -> Option<String> {
+    let uri: Uri = endpoint.parse().ok()?;
+    let host = uri.host()?.trim_matches(['[', ']']);
+
+    let is_in_host = host == bucket || host.starts_with(&format!("{bucket}."));
+    let is_in_path = uri.path().rsplit('/').next() == Some(bucket);
+    if is_in_host || is_in_path {
+        return Some(endpoint.to_owned());
+    }
+
+    if host.parse::<IpAddr>().is_ok() {
+        return None;
+    }
+    Some(endpoint.replacen("://", &format!("://{bucket}."), 1))
+}
+
+/// Fails unless the variable `name` has a plain URL that uses TLS, or leads to this machine, or HTTP is allowed.
+fn check_endpoint(name: &str, value: &str, allows_http: bool) -> Result<()> {
+    let has_extras = value.contains(['@', '?', '#']);
+    let uri = if has_extras { None } else { value.parse::<Uri>().ok() };
+    let parts = uri.as_ref().and_then(|uri| Some((uri.scheme_str()?, uri.host()?)));
+    let Some((scheme @ ("http" | "https"), host)) = parts else {
+        return Err(anyhow!("{name} must be a URL like https://s3.example.com:9000, without a user or a query"));
+    };
+
+    ensure!(
+        scheme == "https" || is_local(host) || allows_http,
+        "{name} has no TLS, so the network could read and change the backups: use https, or set AWS_ALLOW_HTTP=true"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_names_each_variable_and_object_store_knows_it() {
+        let manual =
+            std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/buckets.md")).unwrap();
+        for name in CREDENTIALS.into_iter().flatten().chain(&PASSED).chain(&S3_ENDPOINTS).chain(&STS_ENDPOINTS) {
+            assert!(manual.contains(&format!("`{name}`")), "{name}");
+        }
+        assert!(PASSED.iter().all(|name| name.to_ascii_lowercase().parse::<Key>().is_ok()));
+    }
+
+    #[test]
+    fn a_virtual_host_names_the_bucket_once() {
+        for (endpoint, wanted) in [
+            ("https://s3.invalid:9000", Some("https://one.s3.invalid:9000")),
+            ("https://one.s3.invalid", Some("https://one.s3.invalid")),
+            ("https://s3.invalid/one", Some("https://s3.invalid/one")),
+            ("http://[::1]:9000", None),
+        ] {
+            assert_eq!(with_bucket(endpoint, "one").as_deref(), wanted);
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! How a leader gets its current backup: it continues the newest one, or begins a new one with a full copy.
+
+use super::Leadership;
+use crate::backup::chain::Backup;
+use crate::backup::layout::{Cluster, Object, Point};
+use crate::backup::{POLL_INTERVAL, coverage, now_ms};
+use crate::storage::recovery::SNAP_DIR;
+use anyhow::{Context, Result, ensure};
+use mechi_core::disk;
+use mechi_core::snapshot;
+use mechi_core::snapshot::chunk::{self, Chunk};
+use mechi_core::types::Index;
+use std::time::Instant;
+
+impl Leadership<'_> {
+    /// Opens a backup that has a complete full copy, and returns its folder.
+    pub(super) fn resume_or_begin(&mut self) -> Result<String> {
+        if !self.has_tried_resume {
+            self.refuse_plaintext()?;
+            let resumed = self.resume()?;
+            self.has_tried_resume = true;
+            if let Some(folder) = resumed {
+                return Ok(folder);
+            }
+        }
+        self.begin()
+    }
+
+    /// Fails if this member has no key, and the cluster's newest backup is encrypted.
+    fn refuse_plaintext(&self) -> Result<()> {
+        if self.cluster.key.is_some() {
+            return Ok(());
+        }
+
+        for other in Cluster::all(&self.target)? {
+            if !other.is_same(&self.cluster) || other.key.is_none() {
+                continue;
+            }
+
+            let encrypted_index = self.newest_index(&other)?;
+            let plain_index = self.newest_index(&self.cluster)?.unwrap_or(0);
+            ensure!(
+                encrypted_index.is_none_or(|index| index < plain_index),
+                "the backups in {other} are encrypted, and this member has no --backup-key-file: restart it with the \
+                 key. Backups without a key need a --backup-to of their own"
+            );
+        }
+        Ok(())
+    }
+
+    /// The last entry that a backup in the folder of `cluster` names; `None` if there is no backup.
+    fn newest_index(&self, cluster: &Cluster) -> Result<Option<Index>> {
+        let backups = coverage::list(&self.target, cluster, |_| true)?;
+        Ok(backups.iter().map(|backup| backup.newest.index).max())
+    }
+
+    /// Opens the newest complete backup, if it has no flaw, is of this member's history, and the tap has all that it
+    /// lacks.
+    fn resume(&self) -> Result<Option<String>> {
+        let Some(backup) = self.newest_complete()? else { return Ok(None) };
+
+        // The tap can judge the backup's end only when this member has applied all that is committed.
+        self.shared.catch_up()?;
+        let tap = &self.shared.source.tap;
+        if backup.flaw.is_some() || tap.contradicts(backup.end) || !tap.has_all_after(backup.end.index) {
+            return Ok(None);
+        }
+
+        tracing::info!(backup = backup.folder, revision = backup.end.revision, "this member continues the backup");
+        self.shared.shipper.open(&backup.folder, backup.end);
+        if let Some(point) = backup.proven {
+            self.publish_proven(point);
+        }
+        Ok(Some(backup.folder))
+    }
+
+    fn newest_complete(&self) -> Result<Option<Backup>> {
+        for folder in self.cluster.folders(&self.target)?.iter().rev() {
+            let backup = Backup::list(&self.target, folder)?;
+            if backup.start.is_some() {
+                return Ok(Some(backup));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Begins a new backup, and writes its full copy.
+    fn begin(&mut self) -> Result<String> {
+        self.close_unproven();
+        let folder = self.cluster.next_folder(&self.target, self.shared.source.member)?;
+
+        // A backup that cannot be listed keeps the new one from being proven, but not from being written.
+        let is_listed = self.refresh(None).is_ok();
+        let time_ms = now_ms();
+        self.shared.catch_up()?;
+        if is_listed {
+            self.mark_forks(&folder)?;
+        }
+
+        // The changes begin before the snapshot, which may take longer than the tap reaches back.
+        let before_snapshot = Point { time_ms, ..self.shared.source.tap.newest() };
+        self.shared.shipper.open(&folder, before_snapshot);
+
+        if let Err(error) = self.write_full_copy(&folder, before_snapshot.index) {
+            self.close_unproven();
+            // If this fails too, the cleanup removes what is left.
+            let _ = Backup::remove(&self.target, &folder);
+            return Err(error);
+        }
+        Ok(folder)
+    }
+
+    /// Makes a snapshot that has the entry `index`, and copies it. The manifest goes last, and completes the copy.
+    fn write_full_copy(&self, folder: &str, index: Index) -> Result<()> {
+        let source = &self.shared.source;
+        let began = Instant::now();
+        tracing::info!(backup = folder, "a new backup begins with a full copy");
+
+        source.keeper.snapshot();
+        let time_ms = now_ms();
+        let (mut manifests, _damaged) = snapshot::list(&source.disk, SNAP_DIR)?;
+        let newest = manifests.pop().filter(|manifest| manifest.index() >= index);
+        drop(manifests);
+        let manifest = newest.context("this member cannot make a snapshot: see its log")?;
+        let _pin = source.pins.hold(&manifest);
+
+        let chunk_count = manifest.chunks.len() as u64;
+        for (position, chunk) in manifest.chunks.iter().enumerate() {
+            let content = self.read_chunk(chunk).inspect_err(|_| source.keeper.repair(&chunk.name()))?;
+            self.put(folder, Object::Chunk(position as u64), &content)?;
+            source.metrics.mechi.backup_copied_ratio.set(position as f64 / chunk_count as f64);
+        }
+
+        // The older backup must reach this one's beginning, since no later leader continues it.
+        self.flush_changes(folder)?;
+
+        let revision = manifest.meta.revision;
+        let start = Point { index: manifest.index(), time_ms, revision, digest: manifest.meta.chain_digest };
+        self.put(folder, Object::Full(start, chunk_count), &manifest.encode())?;
+        source.metrics.mechi.backup_copied_ratio.set(1.0);
+
+        let took = format!("{:.1?}", began.elapsed());
+        tracing::info!(backup = folder, revision, bytes = manifest.bytes(), took, "the full copy is written");
+        Ok(())
+    }
+
+    /// Reads a chunk of this member's snapshot, and checks it.
+    fn read_chunk(&self, chunk: &Chunk) -> Result<Vec<u8>> {
+        let path = disk::join(SNAP_DIR, &chunk.name());
+        let content = disk::read(&self.shared.source.disk, &path)?;
+        chunk::check(chunk, &content, &path)?;
+        Ok(content)
+    }
+
+    /// Writes an object of the full copy in `folder`.
+    fn put(&self, folder: &str, object: Object, content: &[u8]) -> Result<()> {
+        self.ensure_still_open(folder)?;
+        let written_bytes = self.target.put(&object.path(folder), content)?;
+        self.shared.source.metrics.mechi.backup_written_bytes_total.inc_by(written_bytes);
+        Ok(())
+    }
+
+    /// Waits until the shipper has tried to bring all open backups up to now. Fails if `folder` is closed meanwhile.
+    fn flush_changes(&self, folder: &str) -> Result<()> {
+        self.shared.shipper.request_flush();
+        while self.shared.shipper.is_flush_pending() {
+            self.ensure_still_open(folder)?;
+            self.shared.sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,316 @@
+//! Finds the entry at which a time ends, or refuses a time that the clocks of the members disagree on.
+//!
+//! The order of the entries is certain, and their times are not: each is by the clock of the member that received the
+//! request. The names of objects add the leader's clock. A time is clear only if all these stamps, in the order of the
+//! entries, pass it once. Which clock was wrong cannot be told, so otherwise the operator must choose a revision.
+//!
+//! A *stamp* is the time of a request, or that in the name of an object. It is *due* if it is not after the wanted
+//! time, and *later* otherwise.
+
+use super::Damage;
+use super::chain::Backup;
+use super::layout::Point;
+use super::limits::{POINT_DISORDER_MS_MAX, REQUEST_DISORDER_MS_MAX};
+use super::proof::AfterRead;
+use super::replay::decode_batch;
+use super::restore::with_relisting;
+use super::target::Target;
+use anyhow::Result;
+use mechi_core::types::Index;
+use mechi_core::types::entry::Entry;
+use mechi_proto::mechipb::Command;
+use mechi_proto::mechipb::command::Request;
+use std::collections::{BTreeSet, VecDeque};
+
+/// What a time means in a backup.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Meaning {
+    /// The state after this entry.
+    After(Index),
+    /// The stamps contradict each other.
+    Unclear(Contradiction),
+}
+
+/// Two stamps in the wrong order, and the states that the time may mean because of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Contradiction {
+    /// The time of the stamp that comes first in the order of the entries.
+    pub(super) first_ms: i64,
+    /// The time of the stamp that follows it, which is earlier.
+    pub(super) second_ms: i64,
+    /// The earliest state that the time may mean.
+    pub(super) earliest: State,
+    /// The latest state that the time may mean.
+    pub(super) latest: State,
+}
+
+impl Contradiction {
+    fn new(first: Stamp, second: Stamp, earliest: State, latest: State) -> Self {
+        Self { first_ms: first.time_ms, second_ms: second.time_ms, earliest, latest }
+    }
+}
+
+/// A state of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct State {
+    /// The last applied entry.
+    pub(super) index: Index,
+    /// Its revision, if the name of an object has it. Otherwise only a replay can tell.
+    pub(super) revision: Option<i64>,
+}
+
+/// The time of a request or of a point.
+#[derive(Clone, Copy, Debug)]
+struct Stamp {
+    time_ms: i64,
+    /// By how much it may be off although its clock was right.
+    margin_ms: i64,
+    /// The states around it, which are the same for a point.
+    before: State,
+    after: State,
+}
+
+impl Stamp {
+    fn of_request(index: Index, time_ms: i64) -> Self {
+        let state = |index| State { index, revision: None };
+        Self { time_ms, margin_ms: REQUEST_DISORDER_MS_MAX / 2, before: state(index - 1), after: state(index) }
+    }
+
+    fn of_point(point: Point) -> Self {
+        let state = State { index: point.index, revision: Some(point.revision) };
+        Self { time_ms: point.time_ms, margin_ms: POINT_DISORDER_MS_MAX, before: state, after: state }
+    }
+
+    fn earliest_ms(&self) -> i64 {
+        self.time_ms.saturating_sub(self.margin_ms)
+    }
+
+    /// Whether the entries up to it were received by `time_ms`, if its clock was right. A point is dated before its
+    /// last entries are known.
+    fn vouches_for(&self, time_ms: i64) -> bool {
+        let is_point = self.before == self.after;
+        self.time_ms.saturating_add(if is_point { self.margin_ms } else { 0 }) <= time_ms
+    }
+
+    /// Whether its time is before that of `other` beyond doubt.
+    fn predates(&self, other: &Self) -> bool {
+        self.time_ms.saturating_add(self.margin_ms) < other.earliest_ms()
+    }
+}
+
+/// The search for one time, which gets all stamps in the order of the entries.
+pub(super) struct Timeline {
+    wanted_ms: i64,
+    /// The points that are yet to be added, ascending.
+    points: VecDeque<Point>,
+    /// The last entry that was added.
+    index: Index,
+    /// The stamp with the latest time so far.
+    highest: Option<Stamp>,
+    /// The first later stamp.
+    first_later: Option<Stamp>,
+    /// The first later stamp of a request.
+    first_later_request: Option<Stamp>,
+    /// Whether a due request comes before that one.
+    has_due_request: bool,
+    /// What makes the time unclear so far.
+    contradiction: Option<Contradiction>,
+}
+
+/// Finds what `time_ms` means in `backup`, which is one of `backups`. It reads all changes, and applies none.
+///
+/// # Errors
+///
+/// An object that the state at that time needs is damaged, or the target fails.
+pub(super) fn find(
+    target: &Target,
+    backups: &[Backup],
+    backup: &Backup,
+    time_ms: i64,
+    after_read: AfterRead<'_>,
+) -> Result<Meaning> {
+    let timeline = scan(target, backups, backup, time_ms, after_read)?;
+    if timeline.has_due_request {
+        return Ok(timeline.finish());
+    }
+
+    // Only the date of the full copy says that its content is due. The backup before it has the times of that content.
+    let start = backup.start.unwrap_or_default();
+    let reaches_here =
+        |older: &&Backup| older.is_restorable && older.start < backup.start && older.end.time_ms >= time_ms;
+    let Some(older) = backups.iter().rfind(reaches_here) else { return Ok(timeline.finish()) };
+
+    let later = match scan(target, backups, older, time_ms, after_read) {
+        Ok(timeline) => timeline.first_later_request.filter(|later| later.after.index <= start.index),
+        Err(error) if error.is::<Damage>() => None,
+        Err(error) => return Err(error),
+    };
+    let Some(later) = later else { return Ok(timeline.finish()) };
+
+    let before = older.points().filter(|point| point.index <= later.before.index).max().unwrap_or_default();
+    Ok(Meaning::Unclear(Contradiction {
+        first_ms: later.time_ms,
+        second_ms: start.time_ms,
+        earliest: Stamp::of_point(before).after,
+        latest: Stamp::of_point(start).after,
+    }))
+}
+
+/// Adds the requests of `backup` to a search.
+fn scan(
+    target: &Target,
+    backups: &[Backup],
+    backup: &Backup,
+    time_ms: i64,
+    after_read: AfterRead<'_>,
+) -> Result<Timeline> {
+    let mut timeline = Timeline::new(backups, backup.start.unwrap_or_default().index, time_ms);
+    let read = with_relisting(target, backup, |backup| {
+        let known_count = backup.changes.partition_point(|listed| listed.object.indexes().end <= timeline.index + 1);
+        for read in backup.read_entries(target, &backup.changes[known_count..]) {
+            let (_, entries) = read?;
+            after_read()?;
+            timeline.add_entries(&entries)?;
+        }
+        Ok(())
+    });
+
+    match read {
+        // The wanted state does not need that object. The points still stand for the times after it.
+        Err(error) if error.is::<Damage>() && timeline.first_later.is_some() => {}
+        read => read?,
+    }
+    Ok(timeline)
+}
+
+impl Timeline {
+    /// Begins a search in the entries after `index`.
+    pub(super) fn new(backups: &[Backup], index: Index, wanted_ms: i64) -> Self {
+        let mut points = BTreeSet::new();
+        for backup in backups {
+            // A backup that has lost its full copy still shows how late it was.
+            let Some(start) = backup.start.or(backup.proven) else { continue };
+
+            // An object that was written without a quorum, or in a backlog, repeats an earlier time. So only the first
+            // point with each time counts.
+            let mut seen_ms = BTreeSet::new();
+            for point in BTreeSet::from_iter(backup.points()) {
+                let is_new_time = seen_ms.insert(point.time_ms);
+                if is_new_time && point >= start {
+                    points.insert(point);
+                }
+            }
+        }
+
+        Self {
+            wanted_ms,
+            points: points.into_iter().collect(),
+            index,
+            highest: None,
+            first_later: None,
+            first_later_request: None,
+            has_due_request: false,
+            contradiction: None,
+        }
+    }
+
+    /// Adds the stamps of the entries that are new, and of the points among them.
+    fn add_entries(&mut self, entries: &[Entry]) -> Result<()> {
+        for entry in entries {
+            if entry.index <= self.index {
+                continue;
+            }
+
+            match decode_batch(entry)? {
+                Some(batch) if batch.wall_ms > 0 && batch.commands.iter().any(is_restored) => {
+                    self.add_request(entry.index, batch.wall_ms);
+                }
+                _ => self.add_points_before(entry.index + 1),
+            }
+            self.index = entry.index;
+        }
+
+        self.add_points_before(self.index + 1);
+        Ok(())
+    }
+
+    /// Adds the stamp of the request in the entry `index`, after the points before it.
+    pub(super) fn add_request(&mut self, index: Index, time_ms: i64) {
+        self.add_points_before(index);
+
+        let stamp = Stamp::of_request(index, time_ms);
+        self.add(stamp);
+        if time_ms > self.wanted_ms {
+            self.first_later_request.get_or_insert(stamp);
+        }
+        if self.first_later_request.is_none() {
+            self.has_due_request = true;
+        }
+    }
+
+    fn add_points_before(&mut self, index: Index) {
+        while let Some(point) = self.points.front().copied().filter(|point| point.index < index) {
+            self.points.pop_front();
+            self.add(Stamp::of_point(point));
+        }
+    }
+
+    fn add(&mut self, stamp: Stamp) {
+        match self.first_later {
+            None => self.add_before_crossing(stamp),
+            Some(first_later) => self.add_after_crossing(stamp, first_later),
+        }
+
+        if self.highest.is_none_or(|highest| stamp.earliest_ms() > highest.earliest_ms()) {
+            self.highest = Some(stamp);
+        }
+    }
+
+    /// Adds a stamp while all earlier ones are due.
+    fn add_before_crossing(&mut self, stamp: Stamp) {
+        if stamp.time_ms > self.wanted_ms {
+            self.first_later = Some(stamp);
+        } else if let Some(highest) = self.highest_after(stamp) {
+            // If this stamp's clock is behind, it may belong after the wanted time.
+            self.contradiction = Some(Contradiction::new(highest, stamp, highest.after, stamp.after));
+        } else if stamp.vouches_for(self.wanted_ms) {
+            // A due stamp in the right order shows that all before it are due, too.
+            self.contradiction = None;
+        }
+    }
+
+    /// Adds a stamp that follows `first_later`.
+    fn add_after_crossing(&mut self, stamp: Stamp, first_later: Stamp) {
+        if stamp.time_ms <= self.wanted_ms
+            && let Some(highest) = self.highest_after(stamp)
+        {
+            // The stamps go back across the wanted time.
+            let earliest = self.contradiction.map_or(first_later.before, |known| known.earliest);
+            self.contradiction = Some(Contradiction::new(highest, stamp, earliest, stamp.after));
+        } else if stamp.predates(&first_later) && self.contradiction.is_none() {
+            // If the clock of the first later stamp is ahead, that stamp may belong before the wanted time.
+            self.contradiction = Some(Contradiction::new(first_later, stamp, first_later.before, stamp.before));
+        }
+    }
+
+    /// The stamp with the latest time so far, if it is dated after `stamp` beyond doubt.
+    fn highest_after(&self, stamp: Stamp) -> Option<Stamp> {
+        self.highest.filter(|highest| stamp.predates(highest))
+    }
+
+    /// Adds the remaining points, and returns the result of the search.
+    pub(super) fn finish(mut self) -> Meaning {
+        self.add_points_before(Index::MAX);
+
+        match (self.contradiction, self.first_later_request) {
+            (Some(contradiction), _) => Meaning::Unclear(contradiction),
+            (None, Some(later)) => Meaning::After(later.before.index),
+            (None, None) => Meaning::After(self.index),
+        }
+    }
+}
+
+/// Whether a restore has the effect of a command. A member that only starts with a wrong clock makes no time unclear.
+fn is_restored(command: &Command) -> bool {
+    !matches!(command.request, Some(Request::MemberPublish(_) | Request::FeatureLevel(_) | Request::TokenGrant(_)))
+}

@@ -1,0 +1,250 @@
+//! Computes the state of a stopped member from its files, which it only reads.
+//!
+//! The usual way is that of a start without a database: the newest intact snapshot, and the WAL after it. If these are
+//! damaged, a salvage looks for another copy of each record. If even that leaves gaps, the operator must accept them
+//! with `--allow-loss`.
+
+use super::arguments::Arguments;
+use super::losses;
+use crate::cli::dump::ReadOnly;
+use crate::limits::EXPORT_RESIDENT_BYTES_MAX;
+use crate::storage::disk::RealDisk;
+use crate::storage::recovery::identity::{self, Identity, UnknownFormat};
+use crate::storage::recovery::salvage::DatabaseFiles;
+use crate::storage::recovery::wal_pair::{self, Tie};
+use crate::storage::recovery::wal_tag;
+use crate::storage::store::SledStore;
+use anyhow::{Context, Result, ensure};
+use mechi_core::apply::state::State;
+use mechi_core::disk::{Disk, sectors};
+use mechi_core::outcome::Fatal;
+use mechi_core::recovery::restore;
+use mechi_core::recovery::salvage::{self, Damaged, Evidence, Reading, Remains, Salvage};
+use mechi_core::snapshot;
+use mechi_core::snapshot::manifest::Manifest;
+use mechi_core::store::catalog::{Catalog, Sizes};
+use mechi_core::types::MemberId;
+use mechi_core::wal::{Recovered, inspect};
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+/// The folder of the WAL, below `member/`.
+const WAL: &str = "wal";
+
+/// The folder of the snapshots, below `member/` and in the scratch folder.
+pub(super) const SNAP: &str = "snap";
+
+const UNREADABLE: &str = "check disk, mount and permissions";
+
+/// Computes the state, with its older values in `store`. Adds to `notes` what the operator should know about it.
+pub(super) fn read(
+    arguments: &Arguments,
+    scratch_dir: &Path,
+    store: &SledStore,
+    notes: &mut Vec<String>,
+) -> Result<(State, Catalog)> {
+    let disk = &ReadOnly::new(&arguments.data_dir.join("member"), arguments.wal_dir.as_deref());
+    let Identity { cluster_id, member_id, voters, .. } = read_identity(&arguments.data_dir, notes)?;
+
+    let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir);
+    let database = DatabaseFiles::fullest(&databases);
+    // The versions without this database had no file `vouched` either.
+    let has_had_vouched = wal_tag::is_in(disk, "") || !database.generations().is_empty();
+    let member = Damaged { disk, wal: WAL, snapshots: SNAP, has_had_vouched, member_id, cluster_id, voters: &voters };
+    let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE)?;
+
+    let scratch_disk = &RealDisk::new(scratch_dir).with_syncs(false);
+    scratch_disk.create_dir(SNAP)?;
+    let scratch = salvage::Scratch { disk: scratch_disk, dir: SNAP, store, resident_bytes: EXPORT_RESIDENT_BYTES_MAX };
+    let mut salvage = Salvage::new(member, database, &evidence, scratch);
+
+    if arguments.without_log {
+        let newest = salvage.newest()?.context(
+            "without its WAL the directory has no complete snapshot or checkpoint: --allow-loss saves what is left",
+        )?;
+        notes.push(format!("the WAL was ignored: all writes after revision {} are missing", newest.meta.revision));
+        return Ok(salvage.load(Some(&newest))?);
+    }
+
+    check_pair(disk, arguments)?;
+    let reader = Reader { arguments, disk, store, evidence: &evidence, voters: &voters };
+    reader.read(&mut salvage, notes)
+}
+
+/// Reads the member's ids. If their file is missing or damaged, they are 0, which a salvage takes for unknown.
+fn read_identity(data_dir: &Path, notes: &mut Vec<String>) -> Result<Identity> {
+    let bytes = fs::read(data_dir.join(identity::PATH)).map_err(anyhow::Error::from);
+    match bytes.and_then(|bytes| Identity::decode(&bytes)) {
+        Ok(identity) => Ok(identity),
+        Err(error) if error.is::<UnknownFormat>() => Err(error.context(identity::PATH)),
+        Err(error) => {
+            notes.push(format!("{} was not used: {error:#}", identity::PATH));
+            Ok(Identity { cluster_id: 0, member_id: 0, token: String::new(), voters: Vec::new() })
+        }
+    }
+}
+
+/// Reads a member with its WAL.
+struct Reader<'a> {
+    arguments: &'a Arguments,
+    disk: &'a ReadOnly,
+    store: &'a SledStore,
+    evidence: &'a Evidence,
+    voters: &'a [u64],
+}
+
+/// A state after the replay of the WAL.
+struct Replayed {
+    state: State,
+    catalog: Catalog,
+    /// The number of entries at the WAL's end that are not known to be committed.
+    uncertain_entries: u64,
+}
+
+impl Reader<'_> {
+    fn read<R: Remains>(
+        &self,
+        salvage: &mut Salvage<'_, ReadOnly, R, RealDisk, SledStore>,
+        notes: &mut Vec<String>,
+    ) -> Result<(State, Catalog)> {
+        let newest = self.newest_snapshot(notes)?;
+        let wal = self.open_wal(newest.as_ref());
+        if let Ok(wal) = &wal {
+            self.evidence
+                .check_origin(self.disk, wal)
+                .context("nothing was exported; --without-log ignores the WAL")?;
+        }
+
+        let from_snapshot = wal.and_then(|wal| {
+            self.evidence.check_wal(self.disk, &wal)?;
+            let (state, catalog) = match &newest {
+                Some(manifest) => restore::rebuild(self.store, self.disk, SNAP, manifest, Sizes::default())?,
+                None => salvage.load(None)?,
+            };
+            self.replay(state, catalog, wal)
+        });
+
+        let replayed = match from_snapshot {
+            Ok(replayed) => replayed,
+            Err(error) if is_damage(&error) => {
+                eprintln!("the intact snapshots and the WAL do not suffice ({error}): looking for intact copies");
+                let Some(complete) = salvage.complete()? else {
+                    let takes_uncommitted = !self.arguments.only_committed;
+                    return losses::accept(salvage.partial(takes_uncommitted)?, self.arguments.allow_loss, notes);
+                };
+
+                notes.push("files are damaged, but all data had an intact copy: nothing is missing".into());
+                let (state, catalog) = salvage.load(Some(&complete))?;
+                self.replay(state, catalog, self.open_wal(Some(&complete))?)?
+            }
+            Err(error @ Fatal::Io { .. }) => return Err(error).context(UNREADABLE),
+            Err(error) => return Err(error.into()),
+        };
+
+        ensure!(!replayed.state.members.is_empty(), "{} holds no cluster's data", self.arguments.data_dir.display());
+        self.note_uncertain_entries(&replayed, notes);
+        Ok((replayed.state, replayed.catalog))
+    }
+
+    /// The newest intact snapshot. Adds a note about the damaged ones.
+    ///
+    /// # Errors
+    ///
+    /// The folder cannot be read, or this version is too old for a snapshot.
+    fn newest_snapshot(&self, notes: &mut Vec<String>) -> Result<Option<Manifest>> {
+        let (newest, errors) = match snapshot::newest_verified(self.disk, SNAP) {
+            Err(Fatal::Io { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(None),
+            listed => listed?,
+        };
+
+        for error in errors {
+            if matches!(error, Fatal::TooOld { .. }) {
+                return Err(error.into());
+            }
+            notes.push(format!("a snapshot was not used: {error}"));
+        }
+        notes.dedup();
+        Ok(newest)
+    }
+
+    /// Reads the WAL after the snapshot `base`.
+    fn open_wal(&self, base: Option<&Manifest>) -> Result<Recovered, Fatal> {
+        let position = base.map(|base| (base.index(), base.term()));
+        inspect::recovered(self.disk, WAL, position, EXPORT_RESIDENT_BYTES_MAX)
+    }
+
+    /// Applies the WAL to a whole state.
+    fn replay(&self, mut state: State, mut catalog: Catalog, mut wal: Recovered) -> Result<Replayed, Fatal> {
+        state.found(self.voters.iter().copied().map(MemberId));
+
+        // The commit index is recorded late, so a kill leaves acknowledged writes above it.
+        let commit = wal.hard_state.commit.max(state.applied_index);
+        let last = wal.last_index;
+        if !self.arguments.only_committed {
+            wal.hard_state.commit = last;
+        }
+        self.evidence.replay((&mut state, &mut catalog), self.store, self.disk, wal, EXPORT_RESIDENT_BYTES_MAX)?;
+
+        let last_certain = if self.arguments.only_committed { state.applied_index } else { commit };
+        Ok(Replayed { state, catalog, uncertain_entries: last.saturating_sub(last_certain) })
+    }
+
+    fn note_uncertain_entries(&self, replayed: &Replayed, notes: &mut Vec<String>) {
+        let count = replayed.uncertain_entries;
+        let only_committed = self.arguments.only_committed;
+
+        // The only member of a cluster commits all entries of its WAL, so including them needs no note.
+        let needs_note = only_committed || replayed.state.members.len() > 1;
+        if count > 0 && needs_note {
+            let fate = if only_committed { "left out" } else { "included" };
+            notes.push(format!("the last {count} entries of the WAL are not known to be committed, and were {fate}"));
+        }
+    }
+}
+
+/// Whether a file is corrupt, missing or has unreadable sectors, so that a salvage may help.
+fn is_damage(error: &Fatal) -> bool {
+    match error {
+        Fatal::Io { source, .. } => source.kind() == ErrorKind::NotFound || sectors::is_unreadable(source),
+        Fatal::Corrupt { .. } => true,
+        _ => false,
+    }
+}
+
+/// Refuses a missing WAL, and that of another member.
+fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
+    let data_dir = arguments.data_dir.display();
+    let wal_path = disk.resolve(WAL);
+    let wal_dir = wal_path.display();
+
+    if !wal_pair::has_log(disk, WAL)? {
+        let hint = match Tie::read(disk, "") {
+            Ok(Some(tie)) => format!("; it was last in {}", tie.other),
+            _ => String::new(),
+        };
+        ensure!(
+            arguments.allow_loss,
+            "{wal_dir} holds no WAL{hint}: name its folder with --wal-dir. If it is lost, --allow-loss saves what is \
+             left"
+        );
+        return Ok(());
+    }
+
+    ensure!(
+        !wal_tag::differ(disk, "", WAL),
+        "the WAL in {wal_dir} is not that of data directory {data_dir}, but of another member or cluster"
+    );
+
+    if arguments.wal_dir.is_some() {
+        let data_tie = Tie::read(disk, "")?;
+        let wal_tie = Tie::read(disk, WAL)?;
+        let ties_fit = Tie::fits(data_tie.as_ref(), wal_tie.as_ref(), &wal_pair::place(&arguments.data_dir));
+
+        // A WAL without a file `pair` was in the data directory.
+        let usual_path = arguments.data_dir.join("member").join(WAL);
+        let is_in_place = wal_tie.is_some() || wal_pair::place(&wal_path) == wal_pair::place(&usual_path);
+        ensure!(ties_fit && is_in_place, "the WAL in {wal_dir} is not that of data directory {data_dir}");
+    }
+    Ok(())
+}

@@ -1,0 +1,138 @@
+//! Reads the listen URLs together with their TLS settings, because whether a URL is safe depends on both.
+
+use super::addresses::{self, Reach};
+use super::flag_reader::FlagReader;
+use super::flags::Flags;
+use super::notice::Notice;
+use super::tls::{self, Tls};
+use super::urls::{self, Url};
+use std::path::Path;
+
+/// The TLS settings of both sides. A side is `None` if it has no TLS, or if its settings are refused.
+pub(super) struct Security {
+    pub(super) clients: Option<Tls>,
+    pub(super) peers: Option<Tls>,
+    /// Whether the settings of a side are refused.
+    is_refused: bool,
+}
+
+/// The listeners for clients, health probes and metrics.
+pub(super) struct ClientListeners {
+    pub(super) urls: Vec<Url>,
+    pub(super) http_urls: Vec<Url>,
+    pub(super) metrics_urls: Vec<Url>,
+    /// Whether only passwords keep other machines out.
+    pub(super) requires_authentication: bool,
+}
+
+impl Security {
+    /// Reads the settings, and has `check` load their files.
+    pub(super) fn read(read: &mut FlagReader<'_>, data_dir: &Path, check: tls::Check) -> Self {
+        let flags = read.flags;
+        for (auto, certificate) in [("auto-tls", "cert-file"), ("peer-auto-tls", "peer-cert-file")] {
+            if read.boolean(auto) && read.text(certificate).is_some() {
+                read.note(Notice::warn(format!("--{auto} is ignored, since --{certificate} names a certificate")));
+            }
+        }
+
+        // A generated certificate names the hosts of these URLs.
+        let client_urls =
+            valid_urls(flags, &["listen-client-urls", "listen-client-http-urls", "advertise-client-urls"]);
+        let peer_urls = valid_urls(flags, &["listen-peer-urls", "initial-advertise-peer-urls"]);
+
+        let mut is_refused = false;
+        let mut accept = |settings| match check_files(settings, check) {
+            Ok(settings) => settings,
+            Err((flag, reason)) => {
+                is_refused = true;
+                read.refuse(&[flag], reason);
+                None
+            }
+        };
+        let clients = accept(tls::clients(flags, data_dir, &client_urls));
+        let peers = accept(tls::peers(flags, data_dir, &peer_urls));
+
+        let weak_suites = tls::suites_not_offered(flags);
+        let has_tls = clients.is_some() || peers.is_some();
+        if has_tls && !weak_suites.is_empty() {
+            let notice = Notice::warn("these cipher suites are not offered, since they are weak");
+            read.note(notice.with("cipher-suites", weak_suites.join(",")));
+        }
+
+        Self { clients, peers, is_refused }
+    }
+
+    /// Reads `--listen-peer-urls`.
+    pub(super) fn peer_listeners(&self, read: &mut FlagReader<'_>) -> Vec<Url> {
+        let insecure = read.boolean("insecure-peers");
+        let urls = self.listeners(read, "listen-peer-urls", Reach::Members { insecure });
+
+        if insecure {
+            let notice = Notice::warn(
+                "--insecure-peers allows peer URLs without certificates: every machine that reaches such a URL can act \
+                 as a member, and so read and change all data, also while authentication is on",
+            );
+            read.note(if urls.is_empty() { notice } else { notice.with("urls", addresses::join(&urls)) });
+        }
+        urls
+    }
+
+    /// Reads the other listen URLs. `may_have_users` says that the cluster is not new.
+    pub(super) fn client_listeners(&self, read: &mut FlagReader<'_>, may_have_users: bool) -> ClientListeners {
+        let insecure = read.boolean("insecure-listen");
+        let reach = Reach::Clients { insecure, may_have_users };
+        let urls = self.listeners(read, "listen-client-urls", reach);
+        let http_urls = self.listeners(read, "listen-client-http-urls", reach);
+        let metrics_urls = self.listeners(read, "listen-metrics-urls", Reach::Everyone);
+
+        let remote: Vec<Url> = urls.iter().chain(&http_urls).filter(|url| !url.is_local()).cloned().collect();
+        let asks_for_certificates = self.clients.as_ref().is_some_and(|tls| tls.authorities.is_some());
+        let is_unprotected = !remote.is_empty() && !asks_for_certificates;
+        if insecure {
+            warn_of_open_urls(read, remote, asks_for_certificates);
+        }
+
+        ClientListeners { urls, http_urls, metrics_urls, requires_authentication: is_unprotected && !insecure }
+    }
+
+    fn listeners(&self, read: &mut FlagReader<'_>, name: &str, reach: Reach) -> Vec<Url> {
+        let tls = if matches!(reach, Reach::Members { .. }) { &self.peers } else { &self.clients };
+        match addresses::listeners(read.flags, name, reach, tls.as_ref()) {
+            // The error may only follow from the refused TLS settings.
+            Err(_) if self.is_refused => Vec::new(),
+            result => read.take(&[name], result),
+        }
+    }
+}
+
+/// The URLs of the flags called `names`. An invalid list is left out here, and reported where its flag is read.
+fn valid_urls(flags: &Flags, names: &[&str]) -> Vec<Url> {
+    names.iter().flat_map(|name| urls::parse_list(flags.get(name)).unwrap_or_default()).collect()
+}
+
+fn check_files(settings: Result<Option<Tls>, tls::Fault>, check: tls::Check) -> Result<Option<Tls>, tls::Fault> {
+    let Some(settings) = settings? else { return Ok(None) };
+    check(&settings)?;
+    Ok(Some(settings))
+}
+
+/// Warns of those `remote` client URLs that `--insecure-listen` opens to every machine.
+fn warn_of_open_urls(read: &mut FlagReader<'_>, remote: Vec<Url>, asks_for_certificates: bool) {
+    let (with_tls, without_tls): (Vec<Url>, Vec<Url>) = remote.into_iter().partition(Url::is_secure);
+
+    if !without_tls.is_empty() {
+        let notice = Notice::warn(
+            "--insecure-listen serves clients of other machines without TLS: every machine that reaches these URLs can \
+             read and change all data, and passwords cross the network in clear text",
+        );
+        read.note(notice.with("urls", addresses::join(&without_tls)));
+    }
+
+    if !with_tls.is_empty() && !asks_for_certificates {
+        let notice = Notice::warn(
+            "--insecure-listen serves clients of other machines without certificates: until authentication is on, \
+             every machine that reaches these URLs can read and change all data",
+        );
+        read.note(notice.with("urls", addresses::join(&with_tls)));
+    }
+}

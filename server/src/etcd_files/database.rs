@@ -1,0 +1,366 @@
+//! Reads etcd's database as the state of a member.
+//!
+//! A database may be larger than memory. So its values stay in the file, and each pass over the changes reads them
+//! again. Only the key index is in memory, and the changes that the WAL adds.
+//!
+//! A [`Content`] is read first, then gets the entries of the WAL, and is then finished. Only a finished one gives out
+//! its changes.
+
+use super::buckets::QUOTA_RULES;
+use super::members::Members;
+use super::small_buckets::{SmallBuckets, decode_number};
+use anyhow::{Context, Result, bail, ensure};
+use mechi_core::apply::state::State;
+use mechi_core::feature_level;
+use mechi_core::limits::{SLICE_KEYS_MAX, SNAPSHOT_CHUNK_BYTES};
+use mechi_core::mvcc::{Mvcc, Restored};
+use mechi_core::outcome::Fatal;
+use mechi_core::store::{Values, entry};
+use mechi_core::types::record::Record;
+use mechi_core::types::{Index, Revision, Term};
+use mechi_etcd::database::{Bucket, Database, Entries, Seen};
+use mechi_etcd::schema::{self, meta};
+use mechi_proto::mechi::v1::QuotaRule;
+use mechi_proto::mechipb::StateMeta;
+use std::collections::BTreeMap;
+
+/// The position at which every imported cluster begins. The source's would differ between members with equal data.
+const FIRST: Position = Position { term: 1, index: 1 };
+
+/// The place of an entry in a log. The greater of two is the more up to date, by raft's rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    pub(super) term: Term,
+    pub(super) index: Index,
+}
+
+/// The first two numbers of a version of etcd.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Version {
+    pub(super) major: u32,
+    pub(super) minor: u32,
+}
+
+/// Everything in a database, and what was applied to it since.
+pub struct Content {
+    /// Keys, leases, alarms and users.
+    pub(super) state: State,
+    /// The members of the source.
+    pub(super) members: Members,
+    /// The last entry in the database. Its term or its index is 0 if the database does not say.
+    pub(super) applied: Position,
+    /// The version of the source's cluster; empty if it does not say.
+    pub(super) version_text: String,
+    pub(super) stored: Stored,
+    /// The quota rules. They are not in `state`, since etcd has applied the requests of its WAL without them.
+    quota_rules: Vec<QuotaRule>,
+    /// The changes after those of the database; [`Content::finish`] gathers them.
+    later: Vec<entry::Entry>,
+    /// The revisions after those of the database, ascending.
+    later_revisions: Vec<LaterRevision>,
+}
+
+/// A revision, and the entry of the WAL that has made it.
+struct LaterRevision {
+    revision: i64,
+    index: Index,
+}
+
+/// The changes in a database.
+pub(super) struct Stored {
+    database: Database,
+    keys: Bucket,
+    /// The newest revision.
+    pub(super) revision: i64,
+    /// The state beside keys and members.
+    meta: StateMeta,
+}
+
+impl Content {
+    /// Reads and checks a database.
+    ///
+    /// # Errors
+    ///
+    /// The database holds data that no etcd could have written.
+    pub(super) fn read(database: Database) -> Result<Self> {
+        Self::read_while(database, |_| ()).map(|(content, ())| content)
+    }
+
+    /// Like [`Content::read`]. While it reads the keys, another thread runs `work` on the content without them.
+    pub(super) fn read_while<T: Send>(database: Database, work: impl FnOnce(&Self) -> T + Send) -> Result<(Self, T)> {
+        let mut seen = Seen::default();
+        let without_keys = Self::without_keys(database, &mut seen)?;
+
+        let (state, work_result) = std::thread::scope(|scope| {
+            let worker = scope.spawn(|| work(&without_keys));
+            let state = without_keys.stored.read_state(seen);
+            let work_result = worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            (state, work_result)
+        });
+        Ok((Self { state: state?, ..without_keys }, work_result))
+    }
+
+    /// Reads all of a database but its keys.
+    pub(super) fn without_keys(database: Database, seen: &mut Seen) -> Result<Self> {
+        let mut buckets: BTreeMap<_, _> = database.buckets(seen)?.into_iter().collect();
+        let keys = buckets.remove(schema::KEY).context("it has no bucket `key`: it is no database of etcd")?;
+        let small = SmallBuckets::read(&database, buckets, seen)?;
+        let state_meta = small.state(FIRST.index)?;
+
+        // A compaction may have removed the newest revision.
+        let newest = database.last_key(&keys)?.as_deref().and_then(schema::Revision::decode);
+        let revision = newest.map_or(1, |newest| newest.main).max(state_meta.compact_revision).max(1);
+        let stored = Stored { database, keys, revision, meta: state_meta };
+
+        let version = small.get(schema::CLUSTER, schema::CLUSTER_VERSION).unwrap_or_default();
+        Ok(Self {
+            state: stored.state_with(std::iter::empty()).context("it is damaged")?,
+            members: small.members()?,
+            applied: Position {
+                term: small.number(schema::META, meta::TERM)?,
+                index: small.number(schema::META, meta::INDEX)?,
+            },
+            version_text: String::from_utf8_lossy(version).into_owned(),
+            stored,
+            quota_rules: small.decode(QUOTA_RULES)?,
+            later: Vec::new(),
+            later_revisions: Vec::new(),
+        })
+    }
+
+    /// Gives a content [without keys](Self::without_keys) these records of its database, which are ascending.
+    pub(super) fn load_keys(&mut self, records: Vec<entry::Head>) -> Result<()> {
+        self.state = self.stored.state_with(records.into_iter())?;
+        Ok(())
+    }
+
+    /// The cluster's version; 0.0 if it has none yet.
+    pub(super) fn version(&self) -> Version {
+        let mut numbers = self.version_text.split('.').map(|number| number.parse::<u32>().unwrap_or(0));
+        let major = numbers.next().unwrap_or(0);
+        let minor = numbers.next().unwrap_or(0);
+        Version { major, minor }
+    }
+
+    /// Records the revision that the WAL's entry at `index` has just made, if it has made one.
+    pub(super) fn record_revision(&mut self, index: Index) {
+        let revision = self.state.mvcc.revision();
+        let recorded = self.later_revisions.last().map_or(self.stored.revision, |last| last.revision);
+        if revision > recorded {
+            self.later_revisions.push(LaterRevision { revision, index });
+        }
+    }
+
+    /// The first entry of the WAL that has made a revision above `revision`, which must not be below the database's.
+    pub(super) fn first_entry_after(&self, revision: i64) -> Option<Index> {
+        self.later_revisions.iter().find(|later| later.revision > revision).map(|later| later.index)
+    }
+
+    /// The last change of the database's newest revision, if it is a put.
+    pub(super) fn newest_put(&self) -> Result<Option<Record>> {
+        let Stored { database, keys, revision, .. } = &self.stored;
+        let Some(key) = database.last_key(keys)? else { return Ok(None) };
+
+        let is_newest_put = schema::Revision::decode(&key).is_some_and(|at| at.main == *revision && !at.tombstone);
+        if !is_newest_put {
+            return Ok(None);
+        }
+        Ok(database.get(keys, &key)?.as_deref().map(Record::from_wire))
+    }
+
+    /// Ends the changes, and removes what is compacted.
+    ///
+    /// A `bump` above 0 raises the newest revision by that much, and compacts all older ones. Clients that know later
+    /// revisions than a backup must then read everything again.
+    pub(super) fn finish(&mut self, bump: i64) -> Result<()> {
+        let mvcc = &mut self.state.mvcc;
+        let later = mvcc.changes(self.stored.revision + 1);
+        self.later = later.map(|change| entry::Entry::new(change.revision, change.tombstone, change.head)).collect();
+
+        if bump > 0 {
+            ensure!(bump < i64::MAX - mvcc.revision(), "--bump-revision is too high");
+            mvcc.bump_revision(bump);
+            mvcc.compact(mvcc.revision())?;
+        }
+
+        while !mvcc.sweep(i64::MAX, SLICE_KEYS_MAX).done {}
+        Ok(())
+    }
+
+    /// The state beside keys and values for a new cluster, which has no id and no members yet.
+    pub(super) fn meta(&self) -> StateMeta {
+        let StateMeta { revision, compact_revision, content_sum, mut leases, alarms, mut auth, .. } =
+            self.state.to_meta();
+
+        // Members with equal data must get equal states, so nothing may depend on the entries that led to the data.
+        for lease in &mut leases {
+            lease.grant_index = FIRST.index;
+        }
+        if let Some(auth) = &mut auth {
+            for user in &mut auth.users {
+                user.since = 0;
+            }
+        }
+
+        StateMeta {
+            applied_index: FIRST.index,
+            applied_term: FIRST.term,
+            begins_at: FIRST.index,
+            feature_level: feature_level::LEVEL,
+            predecessors: self.members.predecessors(),
+            quota_rules: self.quota_rules.clone(),
+            revision,
+            compact_revision,
+            content_sum,
+            leases,
+            alarms,
+            auth,
+            ..StateMeta::default()
+        }
+    }
+
+    /// The number of keys that exist.
+    pub fn live_keys(&self) -> u64 {
+        self.state.mvcc.live_keys()
+    }
+
+    /// Passes all changes that are not compacted to `add`, in the order of their revisions, a few at a time.
+    pub(super) fn changes(&self, add: impl FnMut(Vec<entry::Entry>) -> Result<()>) -> Result<()> {
+        self.changes_from(0, |entry| self.state.mvcc.holds(entry.record.key(), entry.revision), add)
+    }
+
+    /// Like [`Content::changes`], but passes all that `is_wanted`, and reads no revision of the database before `main`.
+    pub(super) fn changes_from(
+        &self,
+        main: i64,
+        is_wanted: impl Fn(&entry::Entry) -> bool,
+        mut add: impl FnMut(Vec<entry::Entry>) -> Result<()>,
+    ) -> Result<()> {
+        let mut changes = self.stored.changes_from(main);
+        let all = changes.by_ref().chain(self.later.iter().cloned());
+
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        for entry in all.filter(is_wanted) {
+            batch_bytes += entry.record.wire().len();
+            batch.push(entry);
+            if batch_bytes >= SNAPSHOT_CHUNK_BYTES {
+                add(std::mem::take(&mut batch))?;
+                batch_bytes = 0;
+            }
+        }
+
+        changes.finish()?;
+        add(batch)
+    }
+}
+
+impl Stored {
+    /// Passes the records from revision `main` on to `visit`, ascending.
+    pub(super) fn visit_from(&self, main: i64, mut visit: impl FnMut(entry::Entry) -> Result<()>) -> Result<()> {
+        let mut changes = self.changes_from(main);
+        for entry in changes.by_ref() {
+            visit(entry)?;
+        }
+        changes.finish()
+    }
+
+    /// The summary of the database's own record in the place of this one; `None` if it has none.
+    pub(super) fn find(&self, record: entry::Summary) -> Result<Option<entry::Summary>> {
+        let entry::Summary { revision, tombstone, .. } = record;
+        let key = schema::Revision { main: revision.main, sub: revision.sub.into(), tombstone }.encode();
+        let wire = self.database.get(&self.keys, &key)?;
+        Ok(wire.map(|wire| entry::Entry::new(revision, tombstone, Record::from_wire(&wire)).summary()))
+    }
+
+    fn changes_from(&self, main: i64) -> Changes<'_> {
+        let from = schema::Revision { main, sub: 0, tombstone: false }.encode();
+        Changes::new(self.database.entries_from(&self.keys, from), Seen::default())
+    }
+
+    /// Reads all records, and builds the database's state.
+    fn read_state(&self, seen: Seen) -> Result<State> {
+        let mut changes = Changes::new(self.database.entries(&self.keys), seen);
+        let state = self.state_with(changes.by_ref().map(|entry| entry::Head::from(entry).without_value()));
+
+        // A read error is reported first, since to the restore it looked like the end of the changes.
+        changes.finish()?;
+        state.context("it is damaged")
+    }
+
+    /// The database's state, with these records as its keys.
+    fn state_with(&self, records: impl Iterator<Item = entry::Head>) -> Result<State> {
+        let revision = self.revision;
+        let Restored { mvcc, attachments, .. } = Mvcc::restore(revision, self.meta.compact_revision, records)?;
+        let content_sum = mvcc.content_sum();
+        let meta = StateMeta { revision, content_sum, feature_level: feature_level::LEVEL, ..self.meta.clone() };
+
+        let mut state = State::from_meta(meta, mvcc)?;
+        for (key, lease) in attachments {
+            state.leases.attach(&key, lease);
+        }
+        Ok(state)
+    }
+}
+
+impl Values for Stored {
+    fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
+        let mut records = Vec::with_capacity(revisions.len());
+        for at in revisions {
+            let key = schema::Revision { main: at.main, sub: at.sub.into(), tombstone: false }.encode();
+            let wire = self.database.get(&self.keys, &key);
+            let wire = wire.map_err(|why| Fatal::EngineLost(format!("read revision {at}: {why}")))?;
+            records.push(wire.as_deref().map(Record::from_wire));
+        }
+        Ok(records)
+    }
+}
+
+/// The index of the last request in a database; 0 in an empty one.
+pub(super) fn applied_index(database: &Database) -> Result<Index> {
+    let bucket = database.bucket(schema::META)?.context("it has no bucket `meta`")?;
+    database.get(&bucket, meta::INDEX)?.as_deref().map_or(Ok(0), decode_number)
+}
+
+/// The changes in the bucket of keys. An error ends the iteration, and [`Changes::finish`] returns it.
+struct Changes<'a> {
+    entries: Entries<'a>,
+    seen: Seen,
+    failed: Option<anyhow::Error>,
+}
+
+impl<'a> Changes<'a> {
+    fn new(entries: Entries<'a>, seen: Seen) -> Self {
+        Self { entries, seen, failed: None }
+    }
+
+    /// Fails if an error has ended the iteration.
+    fn finish(self) -> Result<()> {
+        self.failed.map_or(Ok(()), Err)
+    }
+
+    fn read(&mut self) -> Result<Option<entry::Entry>> {
+        let Some(entry) = self.entries.next(&mut self.seen)? else { return Ok(None) };
+        let Some(schema::Revision { main, sub, tombstone }) = schema::Revision::decode(entry.key) else {
+            bail!("{:?} is no revision", entry.key)
+        };
+
+        let sub = u32::try_from(sub).with_context(|| format!("revision {main} has a change {sub}"))?;
+        ensure!(main > 0, "there is no revision {main}");
+        Ok(Some(entry::Entry::new(Revision::new(main, sub), tombstone, Record::from_wire(entry.value))))
+    }
+}
+
+impl Iterator for Changes<'_> {
+    type Item = entry::Entry;
+
+    fn next(&mut self) -> Option<entry::Entry> {
+        if self.failed.is_some() {
+            return None;
+        }
+        self.read().unwrap_or_else(|error| {
+            self.failed = Some(error);
+            None
+        })
+    }
+}

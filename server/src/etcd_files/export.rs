@@ -1,0 +1,167 @@
+//! A state as etcd's snapshot, made part by part as a client or a file takes it.
+//!
+//! A snapshot is a bbolt database, and then its checksum. The database begins with its meta pages, which say how large
+//! it is, and it may not fit into memory. So an export makes two passes. The first only measures the pages, from the
+//! lengths of the records. The second makes them from the records themselves, and must arrive at the same layout.
+
+use super::buckets;
+use crate::limits::EXPORT_PART_BYTES;
+use anyhow::{Context, Result, ensure};
+use mechi_bulk::give_way;
+use mechi_core::store::entry::{Entry, Summary};
+use mechi_etcd::database::{Layout, Writer};
+use mechi_etcd::schema;
+use mechi_etcd::snapshot::{Check, Sum};
+use mechi_proto::mechipb::StateMeta;
+use std::fs::{self, File, OpenOptions};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// A snapshot in etcd's form, which is made from the records that `E` yields.
+pub struct Export<E> {
+    meta: StateMeta,
+    entries: E,
+    layout: Layout,
+    writer: Writer,
+    sum: Sum,
+    next: Next,
+}
+
+/// The part of the snapshot that comes next.
+enum Next {
+    Metas,
+    Pages,
+    Sum,
+    Nothing,
+}
+
+impl<E: Iterator<Item = Result<Entry>>> Export<E> {
+    /// Measures the database.
+    ///
+    /// `summaries` and `entries` must be those of the same records, in revision order.
+    pub fn new(meta: StateMeta, summaries: impl Iterator<Item = Result<Summary>>, entries: E) -> Result<Self> {
+        let mut writer = Writer::measuring();
+        let mut zeros = Vec::new();
+        for summary in summaries {
+            give_way();
+            let Summary { revision, tombstone, wire_len, .. } = summary?;
+
+            // Only the length of a value matters here.
+            zeros.resize(zeros.len().max(wire_len as usize), 0);
+            writer.put(&key(revision, tombstone), &zeros[..wire_len as usize]);
+        }
+
+        let layout = finish(&mut writer, &meta);
+        Ok(Self { meta, entries, layout, writer: Writer::new(), sum: Sum::default(), next: Next::Metas })
+    }
+
+    /// Bytes of the database, without its checksum.
+    pub fn bytes(&self) -> u64 {
+        self.layout.bytes()
+    }
+
+    /// Makes the next part and passes it to `send`: about [`EXPORT_PART_BYTES`], and after the last one the
+    /// checksum. Returns `None` once there is nothing left.
+    pub fn next<T>(&mut self, send: impl FnOnce(&[u8]) -> T) -> Result<Option<T>> {
+        match self.next {
+            Next::Metas => {
+                self.next = Next::Pages;
+                let metas = self.layout.metas();
+                self.sum.add(&metas);
+                Ok(Some(send(&metas)))
+            }
+            Next::Pages => {
+                self.make_pages()?;
+                self.sum.add(self.writer.pages());
+                Ok(Some(send(self.writer.pages())))
+            }
+            Next::Sum => {
+                self.next = Next::Nothing;
+                Ok(Some(send(std::mem::take(&mut self.sum).finish().as_ref())))
+            }
+            Next::Nothing => Ok(None),
+        }
+    }
+
+    /// Writes the snapshot to a file that only its owner can read. The file gets its name once it is durable and was
+    /// read back. `progress` gets the bytes that are written, and those of the whole database.
+    pub fn save(mut self, path: &Path, progress: impl FnMut(u64, u64)) -> Result<()> {
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(".part");
+        let temporary = Path::new(&temporary);
+
+        // An old file would keep its permissions.
+        let _ = fs::remove_file(temporary);
+        let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary);
+        let mut file = created.with_context(|| format!("create {}", temporary.display()))?;
+
+        let saved = self.write_to(&mut file, progress).and_then(|()| check_and_rename(temporary, path));
+        if saved.is_err() {
+            // Only the first error is reported.
+            let _ = fs::remove_file(temporary);
+        }
+        saved.with_context(|| format!("write {}", path.display()))
+    }
+
+    /// Writes all parts to a file, and syncs it.
+    fn write_to(&mut self, file: &mut File, mut progress: impl FnMut(u64, u64)) -> Result<()> {
+        let mut written_bytes: u64 = 0;
+        while let Some(written) = self.next(|part| file.write_all(part).map(|()| part.len() as u64))? {
+            written_bytes += written?;
+            progress(written_bytes.min(self.bytes()), self.bytes());
+        }
+
+        file.sync_all()?;
+        Ok(())
+    }
+
+    /// Puts the next records into the database, and after the last one the other buckets.
+    fn make_pages(&mut self) -> Result<()> {
+        self.writer.forget();
+
+        let mut bytes = 0;
+        while bytes < EXPORT_PART_BYTES {
+            give_way();
+            let Some(entry) = self.entries.next().transpose()? else {
+                let layout = finish(&mut self.writer, &self.meta);
+                ensure!(layout.metas() == self.layout.metas(), "the records are not those that were measured");
+                self.next = Next::Sum;
+                break;
+            };
+
+            let key = key(entry.revision, entry.tombstone);
+            self.writer.put(&key, entry.record.wire());
+            bytes += key.len() + entry.record.wire().len();
+        }
+        Ok(())
+    }
+}
+
+/// Reads a snapshot file back, and then durably gives it its name.
+fn check_and_rename(temporary: &Path, path: &Path) -> Result<()> {
+    let (_, has_sum) = Check::new(temporary)?.finish()?;
+    ensure!(has_sum, "it was read back without its checksum");
+
+    fs::rename(temporary, path)?;
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()?;
+    Ok(())
+}
+
+/// The key of a record in etcd's bucket of keys.
+fn key(revision: mechi_core::types::Revision, tombstone: bool) -> Vec<u8> {
+    schema::Revision { main: revision.main, sub: revision.sub.into(), tombstone }.encode()
+}
+
+/// Ends the bucket of keys, and writes all others.
+fn finish(writer: &mut Writer, meta: &StateMeta) -> Layout {
+    writer.end_bucket(schema::KEY);
+    for bucket in buckets::encode(meta) {
+        for (key, value) in &bucket.entries {
+            writer.put(key, value);
+        }
+        writer.end_bucket(bucket.name);
+    }
+    writer.finish()
+}

@@ -1,0 +1,284 @@
+//! Reads a stopped member of etcd from a preparation and from what has changed since, without reading the older data.
+//!
+//! The preparation had the member's records when its WAL ended at the [`Anchor`]. If the WAL still has that entry, the
+//! database has changed only by the entries after it. These add records above the preparation's, which are read from
+//! the database. They also remove some by compactions, which is known from the records themselves, with one exception:
+//! a key whose deletion is compacted has left no trace. But an entry must have named that key or its lease. So only
+//! the records of such *touched* keys are looked up in the database.
+//!
+//! A key with one record that no entry has touched is *settled*. No entry of the WAL depends on it and no compaction
+//! changes it, so it needs no place in the index. It only counts in the sums and in the list of records.
+//!
+//! Each error means that the argument does not apply. The caller then reads all files.
+
+use super::anchor::Anchor;
+use super::database::Content;
+use super::limits::{SAMPLES_MAX, TOUCHED_BYTES_MAX};
+use super::requests::Step;
+use super::stopped_member::{self, Stopped};
+use super::wal_tail::Tail;
+use anyhow::{Context, Result, bail, ensure};
+use bytes::Bytes;
+use mechi_core::store::entry::{Head, Summary};
+use mechi_core::types::{Bound, Index, KeyRange};
+use mechi_etcd::database::Seen;
+use mechi_etcd::wal::Ending;
+use mechi_proto::etcdserverpb::request_op::Request as Op;
+use mechi_proto::etcdserverpb::{PutRequest, TxnRequest};
+use mechi_proto::mechipb::command::Request;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::Path;
+
+/// What a member's files have after an anchor.
+pub struct Since {
+    content: Content,
+    /// The index that the WAL must reach.
+    installed: Index,
+    tail: Tail,
+    touched: Touched,
+    /// The revision of the preparation's last record.
+    revision: i64,
+    /// The database's records after that.
+    later: Vec<Head>,
+}
+
+impl Since {
+    /// Reads the WAL from the anchor's segment on, and of the database the small buckets and the later records.
+    pub fn read(anchor: &Anchor, data_dir: &Path, wal_dir: &Path) -> Result<Self> {
+        let (database, installed) = stopped_member::open(data_dir)?;
+        let content = Content::without_keys(database, &mut Seen::default())?;
+        let is_later = content.stored.revision >= anchor.revision
+            && content.state.mvcc.compact_revision() >= anchor.compact_revision;
+        ensure!(is_later, "etcd's database is older than the preparation");
+
+        let mut touched = Touched::default();
+        let mut observed = Ok(());
+        let mut observe = |index: Index, step: Option<&Step>| {
+            if index > anchor.entry.index && observed.is_ok() {
+                observed = touched.add(step, anchor.member).with_context(|| format!("entry {index}"));
+            }
+        };
+        let tail = Tail::read_from(Some(anchor), data_dir, wal_dir, &content, Ending::AnyRecord, &mut observe)?;
+        ensure!(
+            anchor.is_in(tail.members.cluster_id, tail.member, &tail.marks),
+            "etcd's WAL does not have the preparation's entry {}",
+            anchor.entry.index
+        );
+        observed?;
+
+        let mut later = Vec::new();
+        content.stored.visit_from(anchor.revision + 1, |entry| {
+            later.push(Head::from(entry).without_value());
+            Ok(())
+        })?;
+        Ok(Self { content, installed, tail, touched, revision: anchor.revision, later })
+    }
+
+    /// Completes the member with the heads of the `prepared` records, which are ascending.
+    pub fn onto(self, prepared: &[Head], data_dir: &Path) -> Result<Stopped> {
+        let Self { mut content, installed, tail, touched, revision, later } = self;
+        let last = prepared.last().map_or(0, |head| head.summary.revision.main);
+        ensure!(last == revision, "the preparation ends at revision {last}, and its anchor at {revision}");
+
+        let later_records = later.len();
+        let compact_revision = content.state.mvcc.compact_revision();
+        let (indexed, settled) = split(prepared, later, &touched, compact_revision, |at| content.stored.find(at))?;
+        tracing::info!(
+            prepared_records = prepared.len(),
+            later_records,
+            indexed_records = indexed.len(),
+            wal_requests = tail.marks.len(),
+            "reads only what has changed since the preparation"
+        );
+
+        content.load_keys(indexed)?;
+        Stopped::new(content, settled, tail, installed, data_dir)
+    }
+}
+
+/// Divides the database's records into those that the index needs and the settled ones; both are ascending. `find`
+/// looks a record up in the database.
+fn split(
+    prepared: &[Head],
+    later: Vec<Head>,
+    touched: &Touched,
+    compact_revision: i64,
+    find: impl Fn(Summary) -> Result<Option<Summary>>,
+) -> Result<(Vec<Head>, Vec<Summary>)> {
+    let is_stored = |record: Summary| -> Result<bool> {
+        let at = record.revision;
+        match find(record)? {
+            Some(found) if found == record => Ok(true),
+            None if at.main <= compact_revision => Ok(false),
+            _ => bail!("etcd's revision {at} is not the preparation's"),
+        }
+    };
+
+    // A few lookups show whether this is still the database that was prepared.
+    let sample_distance = prepared.len().div_ceil(SAMPLES_MAX).max(1);
+    for sample in prepared.iter().rev().step_by(sample_distance) {
+        is_stored(sample.summary)?;
+    }
+
+    let unsettled = unsettled_keys(prepared, &later, touched);
+    let mut indexed = Vec::new();
+    let mut settled = Vec::with_capacity(prepared.len());
+    for head in prepared {
+        if unsettled.contains(head.record.key()) {
+            indexed.push(head);
+        } else {
+            settled.push(head.summary);
+        }
+    }
+
+    // Of a key's versions up to the compaction, only the newest can be left. The index drops the others by itself.
+    let is_compacted = |head: &Head| head.summary.revision.main <= compact_revision;
+    let compacted = indexed.iter().copied().chain(&later).filter(|head| is_compacted(head));
+    let newest: HashMap<&[u8], &Head> = compacted.map(|head| (head.record.key(), head)).collect();
+
+    // That version is gone too if the key was deleted before the compaction. Only the database can tell.
+    let last_prepared = prepared.last().map_or(0, |head| head.summary.revision.main);
+    let mut vanished = HashSet::new();
+    for (key, head) in newest {
+        let revision = head.summary.revision.main;
+        let may_have_vanished = if head.summary.tombstone {
+            // Only some releases of etcd keep the tombstones of the compaction's own revision.
+            revision == compact_revision
+        } else {
+            compact_revision > last_prepared && touched.has(head)
+        };
+        let needs_lookup = may_have_vanished && revision <= last_prepared;
+        if needs_lookup && !is_stored(head.summary)? {
+            vanished.insert(key);
+        }
+    }
+
+    indexed.retain(|head| !(is_compacted(head) && vanished.contains(head.record.key())));
+    let mut indexed: Vec<Head> = indexed.into_iter().cloned().collect();
+    indexed.extend(later);
+    Ok((indexed, settled))
+}
+
+/// The keys that have several records, a later one or a tombstone, or that an entry has touched.
+fn unsettled_keys<'a>(prepared: &'a [Head], later: &'a [Head], touched: &Touched) -> HashSet<&'a [u8]> {
+    let mut unsettled: HashSet<&[u8]> = later.iter().map(|head| head.record.key()).collect();
+
+    let mut seen = HashSet::with_capacity(prepared.len());
+    for head in prepared {
+        let key = head.record.key();
+        let is_first_record = seen.insert(key);
+        if !is_first_record || head.summary.tombstone || touched.has(head) {
+            unsettled.insert(key);
+        }
+    }
+    unsettled
+}
+
+/// The keys that some entries may have written, deleted or compared. Refused requests count too.
+#[derive(Default)]
+struct Touched {
+    keys: HashSet<Vec<u8>>,
+    /// Ranges that do not overlap: the first key of each, and the key before which it ends, if it does.
+    ranges: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// A revoke deletes the keys of its lease, and a put needs the permission for them.
+    leases: HashSet<i64>,
+    /// The memory of the keys, ranges and leases.
+    bytes: usize,
+}
+
+impl Touched {
+    /// Adds an entry of this `member`'s WAL.
+    fn add(&mut self, step: Option<&Step>, member: u64) -> Result<()> {
+        match step.context("it cannot be decoded")? {
+            Step::ConfChange(_) => bail!("it changes the members"),
+            Step::OldWrite => bail!("it writes a key of the v2 API"),
+            // Each start of etcd publishes its name. While it was stopped, its database may have been replaced.
+            Step::Publish(published) if published.id == member => bail!("etcd has restarted"),
+            Step::Publish(_) | Step::Version(_) | Step::Nothing => {}
+            Step::Request(command) => match &command.request {
+                Some(Request::Put(put)) => self.add_put(put),
+                Some(Request::DeleteRange(delete)) => self.add_range(&delete.key, &delete.range_end),
+                Some(Request::Txn(txn)) => self.add_txn(txn),
+                Some(Request::LeaseRevoke(revoke)) => self.add_lease(revoke.id),
+                _ => {}
+            },
+        }
+
+        ensure!(self.bytes <= TOUCHED_BYTES_MAX, "more than {TOUCHED_BYTES_MAX} bytes of keys have changed");
+        Ok(())
+    }
+
+    fn add_txn(&mut self, txn: &TxnRequest) {
+        for compare in &txn.compare {
+            self.add_range(&compare.key, &compare.range_end);
+        }
+        for op in txn.success.iter().chain(&txn.failure) {
+            match &op.request {
+                Some(Op::RequestPut(put)) => self.add_put(put),
+                Some(Op::RequestDeleteRange(delete)) => self.add_range(&delete.key, &delete.range_end),
+                Some(Op::RequestTxn(nested)) => self.add_txn(nested),
+                Some(Op::RequestRange(_)) | None => {}
+            }
+        }
+    }
+
+    fn add_put(&mut self, put: &PutRequest) {
+        self.add_key(&put.key);
+        self.add_lease(put.lease);
+    }
+
+    fn add_key(&mut self, key: &[u8]) {
+        if !self.keys.contains(key) {
+            self.bytes += key.len() + size_of::<Vec<u8>>();
+            self.keys.insert(key.to_vec());
+        }
+    }
+
+    fn add_lease(&mut self, id: i64) {
+        if id != 0 && self.leases.insert(id) {
+            self.bytes += size_of::<i64>();
+        }
+    }
+
+    fn add_range(&mut self, key: &Bytes, range_end: &Bytes) {
+        let mut end = match KeyRange::new(key, range_end).to {
+            Bound::Single => return self.add_key(key),
+            Bound::Before(end) if end <= *key => return,
+            Bound::Before(end) => Some(end.to_vec()),
+            Bound::Open => None,
+        };
+        self.bytes += key.len() + range_end.len();
+
+        // The new range absorbs all that it overlaps.
+        let first = self.range_with(key).unwrap_or(&key[..]).to_vec();
+        let later = self.ranges.range(first.clone()..).map(|(other, _)| other);
+        let overlapped: Vec<_> = later.take_while(|other| is_before(other, end.as_deref())).cloned().collect();
+        for other in overlapped {
+            let other_end = self.ranges.remove(&other).flatten();
+            // If either end is open, so is the merged one.
+            end = end.zip(other_end).map(|(one, other)| one.max(other));
+        }
+        self.ranges.insert(first, end);
+    }
+
+    /// The first key of the range that has this key.
+    fn range_with(&self, key: &[u8]) -> Option<&[u8]> {
+        let up_to_key = (std::ops::Bound::Unbounded, std::ops::Bound::Included(key));
+        let (first, end) = self.ranges.range::<[u8], _>(up_to_key).next_back()?;
+        is_before(key, end.as_deref()).then_some(&first[..])
+    }
+
+    /// Whether an entry has named the key of a record, or its lease.
+    fn has(&self, head: &Head) -> bool {
+        let key = head.record.key();
+        self.keys.contains(key) || self.leases.contains(&head.lease) || self.range_with(key).is_some()
+    }
+}
+
+/// Whether `key` comes before the `end` of a range. `None` is an open end.
+fn is_before(key: &[u8], end: Option<&[u8]>) -> bool {
+    end.is_none_or(|end| key < end)
+}
+
+#[cfg(test)]
+mod tests;

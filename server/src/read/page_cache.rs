@@ -1,0 +1,71 @@
+//! Caches the remaining totals of a paged list, so that the next page need not count again.
+
+use crate::limits::PAGES_MAX;
+use bytes::Bytes;
+use mechi_core::mvcc::Totals;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The remaining totals of the newest pages. An entry never becomes stale, since the keys at a revision never change.
+#[derive(Default)]
+pub struct PageCounts(Mutex<Inner>);
+
+/// The request for the next page of a list.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Page {
+    revision: i64,
+    key: Bytes,
+    range_end: Bytes,
+}
+
+#[derive(Default)]
+struct Inner {
+    left: BTreeMap<Page, Totals>,
+    /// The keys of `left`, oldest first.
+    order: VecDeque<Page>,
+}
+
+impl PageCounts {
+    /// The remaining totals from `key` on at `revision`, if the page before was served here.
+    pub fn get(&self, revision: i64, key: &Bytes, range_end: &Bytes) -> Option<Totals> {
+        let inner = self.0.lock();
+        if inner.left.is_empty() {
+            return None;
+        }
+        inner.left.get(&Page { revision, key: key.clone(), range_end: range_end.clone() }).copied()
+    }
+
+    /// Caches the remaining totals from `key` on, and forgets the oldest page at the bound.
+    pub fn put(&self, revision: i64, key: Bytes, range_end: Bytes, left: Totals) {
+        // The copy keeps the cache from holding on to the request's buffer.
+        let page = Page { revision, key, range_end: Bytes::copy_from_slice(&range_end) };
+
+        let mut inner = self.0.lock();
+        if inner.left.insert(page.clone(), left).is_none() {
+            inner.order.push_back(page);
+        }
+        if inner.order.len() > PAGES_MAX
+            && let Some(oldest) = inner.order.pop_front()
+        {
+            inner.left.remove(&oldest);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forgets_the_oldest_page_at_its_bound() {
+        let pages = PageCounts::default();
+        let end = Bytes::from_static(b"z");
+        let key = |n: usize| Bytes::from(format!("k{n}"));
+        for n in 0..=PAGES_MAX {
+            pages.put(7, key(n), end.clone(), Totals { keys: n as u64, framed_bytes: 0 });
+        }
+        assert_eq!(pages.get(7, &key(0), &end), None);
+        assert_eq!(pages.get(7, &key(1), &end).map(|totals| totals.keys), Some(1));
+        assert_eq!(pages.get(8, &key(1), &end), None, "another revision is another list");
+    }
+}

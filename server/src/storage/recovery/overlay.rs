@@ -1,0 +1,152 @@
+//! The store of a rehearsal: it reads the sealed generations of the member's database, and keeps its writes apart.
+//!
+//! They go to the scratch folder. A member must start on a full disk too, so once the disk has no room even without
+//! the ballast, further blocks stay in memory.
+
+use super::salvage::{self, SCRATCH_DIR};
+use super::{SNAP_DIR, free_space};
+use crate::limits::REHEARSAL_SPARE_BYTES;
+use crate::storage::disk::RealDisk;
+use crate::storage::space::size_of;
+use crate::storage::store::SledStore;
+use mechi_core::disk::{self, join};
+use mechi_core::outcome::Fatal;
+use mechi_core::store::Store;
+use mechi_core::store::entry::Entry;
+use mechi_core::types::Revision;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ops::{Range, RangeInclusive};
+
+/// The share of the process's memory that blocks may take. The replay's own values take another one.
+const MEMORY_SHARE: u64 = 4;
+
+/// See the module's documentation.
+pub(super) struct Overlay<'a> {
+    disk: &'a RealDisk,
+    database: Option<&'a SledStore>,
+    sealed: Vec<u64>,
+    scratch: SledStore,
+    checkpoint: RefCell<Option<Vec<u8>>>,
+    /// The blocks for which the disk had no room, by generation and number. They follow all others.
+    in_memory: RefCell<BTreeMap<(u64, u32), Vec<u8>>>,
+    /// Bytes that may still be added to them.
+    memory_left: Cell<u64>,
+    has_written: Cell<bool>,
+    lacks_room: Cell<bool>,
+}
+
+impl<'a> Overlay<'a> {
+    /// An overlay over the `sealed` generations of a `database`, in a process that may use `memory_bytes`.
+    pub(super) fn new(
+        disk: &'a RealDisk,
+        database: Option<&'a SledStore>,
+        sealed: Vec<u64>,
+        memory_bytes: u64,
+    ) -> Self {
+        Self {
+            disk,
+            database,
+            sealed,
+            scratch: SledStore::new(disk.clone().with_syncs(false), &join(SCRATCH_DIR, "store"), SNAP_DIR),
+            checkpoint: RefCell::default(),
+            in_memory: RefCell::default(),
+            memory_left: Cell::new(memory_bytes / MEMORY_SHARE),
+            has_written: Cell::new(false),
+            lacks_room: Cell::new(false),
+        }
+    }
+
+    /// Whether it reads the member's database.
+    pub(super) fn has_database(&self) -> bool {
+        self.database.is_some()
+    }
+
+    /// Whether it has taken any write.
+    pub(super) fn has_written(&self) -> bool {
+        self.has_written.get()
+    }
+
+    /// Whether it has refused a write, since disk and memory were full.
+    pub(super) fn lacks_room(&self) -> bool {
+        self.lacks_room.get()
+    }
+
+    /// The store that has this generation.
+    fn store_of(&self, id: u64) -> &SledStore {
+        self.database.filter(|_| self.sealed.contains(&id)).unwrap_or(&self.scratch)
+    }
+
+    /// Whether so many `bytes` go to the scratch folder. sled does not survive a full disk.
+    fn fits_on_disk(&self, bytes: u64) -> bool {
+        let fits = || size_of(self.disk.root()).is_none_or(|size| size.free >= REHEARSAL_SPARE_BYTES + 2 * bytes);
+        // If the ballast cannot be removed, memory serves.
+        self.in_memory.borrow().is_empty() && (fits() || free_space::free_ballast(self.disk).is_ok() && fits())
+    }
+}
+
+impl Store for Overlay<'_> {
+    fn append(&self, id: u64, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal> {
+        let bytes = blocks.iter().map(|block| block.len() as u64).sum();
+        self.has_written.set(true);
+        if self.fits_on_disk(bytes) {
+            if first == 0 {
+                disk::ensure_dir(self.disk, SCRATCH_DIR).map_err(disk::fatal(format!("create {SCRATCH_DIR}")))?;
+            }
+            return self.scratch.append(id, first, blocks);
+        }
+
+        let Some(left) = self.memory_left.get().checked_sub(bytes) else {
+            self.lacks_room.set(true);
+            return Err(Fatal::EngineLost(
+                "the replay fits neither on the disk nor into memory. Remove other programs' files, or give the member \
+                 a larger disk or more memory, and start it again"
+                    .into(),
+            ));
+        };
+        self.memory_left.set(left);
+        self.in_memory.borrow_mut().extend((first..).map(|number| (id, number)).zip(blocks));
+        Ok(())
+    }
+
+    fn read(&self, id: u64, blocks: Range<u32>) -> Result<Option<Vec<u8>>, Fatal> {
+        // The blocks of a frame are appended together, so they are all in one place.
+        let in_memory = self.in_memory.borrow();
+        if !in_memory.contains_key(&(id, blocks.start)) {
+            return self.store_of(id).read(id, blocks);
+        }
+        let found: Option<Vec<&[u8]>> = blocks.map(|number| in_memory.get(&(id, number)).map(Vec::as_slice)).collect();
+        Ok(found.map(|blocks| blocks.concat()))
+    }
+
+    /// A seal only lets sled free its memory here, so a full disk does without it.
+    fn seal(&self, id: u64) -> Result<(), Fatal> {
+        if self.in_memory.borrow().is_empty() { self.scratch.seal(id) } else { Ok(()) }
+    }
+
+    fn retain(&self, kept: &[u64]) -> Result<(), Fatal> {
+        self.scratch.retain(kept)
+    }
+
+    fn checkpoint(&self) -> Result<Option<Vec<u8>>, Fatal> {
+        Ok(self.checkpoint.borrow().clone())
+    }
+
+    fn set_checkpoint(&self, bytes: &[u8]) -> Result<(), Fatal> {
+        self.has_written.set(true);
+        self.checkpoint.replace(Some(bytes.to_vec()));
+        Ok(())
+    }
+
+    fn salvage(&self, id: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
+        self.store_of(id).salvage(id, revisions)
+    }
+}
+
+impl Drop for Overlay<'_> {
+    fn drop(&mut self) {
+        // Its files are removed anyway.
+        let _ = self.scratch.close();
+        salvage::remove_scratch(self.disk);
+    }
+}

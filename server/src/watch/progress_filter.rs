@@ -1,0 +1,40 @@
+//! A Bloom filter of the keys whose read may prompt a progress notification, so that other reads do not wake the hub.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// The size of the filter, in words of 64 bits.
+const WORDS: usize = 1 << 10;
+
+/// One bit for each key. Bits of ended watches stay until [`Folders::clear`]; a false hit only wakes the hub.
+#[derive(Debug)]
+pub(super) struct Folders([AtomicU64; WORDS]);
+
+impl Default for Folders {
+    fn default() -> Self {
+        Self([const { AtomicU64::new(0) }; WORDS])
+    }
+}
+
+impl Folders {
+    /// The word that holds the bit of `key`, and the mask of that bit.
+    fn place(&self, key: &[u8]) -> (&AtomicU64, u64) {
+        let hash = crc32c::crc32c(key) as usize;
+        (&self.0[hash / 64 % WORDS], 1 << (hash % 64))
+    }
+
+    pub(super) fn insert(&self, key: &[u8]) {
+        let (word, bit) = self.place(key);
+        word.fetch_or(bit, Relaxed);
+    }
+
+    pub(super) fn may_have(&self, key: &[u8]) -> bool {
+        let (word, bit) = self.place(key);
+        word.load(Relaxed) & bit != 0
+    }
+
+    pub(super) fn clear(&self) {
+        for word in &self.0 {
+            word.store(0, Relaxed);
+        }
+    }
+}

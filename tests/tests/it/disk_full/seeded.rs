@@ -1,0 +1,228 @@
+//! Three members with default flags on small disks, which clients and another program fill again and again.
+//!
+//! No member ends, reads go on, and after a delete and a compaction every member takes puts without a further step.
+
+use futures_util::future::join_all;
+use mechi_harness::client::Client;
+use mechi_harness::cluster::{Cluster, Setup};
+use mechi_harness::process::Kind;
+use mechi_harness::rng::Rng;
+use mechi_harness::size;
+use mechi_harness::small_disk::SmallDisk;
+use mechi_harness::wait::until;
+use mechi_proto::etcdserverpb as pb;
+use pb::alarm_request::AlarmAction;
+use std::time::Instant;
+use tonic::Code;
+
+const MEMBERS: usize = 3;
+
+/// One filling of the cluster, and the way out of it.
+#[derive(Debug)]
+struct Episode {
+    value_bytes: usize,
+    /// Clients of each member.
+    writers: usize,
+    /// Clients first rewrite a part of the data several times, and compact.
+    rewrites: bool,
+    /// A follower is killed before the cluster is filled, and starts again afterwards.
+    loses_follower: bool,
+    /// Another program takes the rest of all disks.
+    is_rest_taken: bool,
+}
+
+impl Episode {
+    fn draw(rng: &mut Rng) -> Self {
+        Self {
+            value_bytes: *rng.pick(&[4 << 10, 64 << 10, 1 << 20]),
+            writers: *rng.pick(&[2, 4, 8]),
+            rewrites: rng.chance(50),
+            loses_follower: rng.chance(50),
+            is_rest_taken: rng.chance(60),
+        }
+    }
+}
+
+struct Site {
+    cluster: Cluster,
+    /// With their sizes in MiB.
+    disks: Vec<(SmallDisk, u64)>,
+}
+
+impl Site {
+    fn start(sizes: [u64; MEMBERS]) -> Self {
+        let mut cluster = Cluster::prepare(&Setup::new(Kind::Mechi, MEMBERS, &[])).expect("ports");
+        let disks =
+            cluster.members.iter_mut().zip(sizes).map(|(member, mib)| (member.on_small_disk(mib), mib)).collect();
+        Self { cluster: cluster.started().expect("they serve"), disks }
+    }
+
+    fn smallest_mib(&self) -> u64 {
+        self.disks.iter().map(|(_, mib)| *mib).min().expect("there are members")
+    }
+
+    async fn run(&self, episode: &Episode) {
+        println!("{episode:?}");
+        if episode.rewrites {
+            self.rewrite(episode).await;
+        }
+
+        let leader = self.cluster.leader().await.expect("one leads");
+        let lost = episode.loses_follower.then_some((leader + 1) % MEMBERS);
+        if let Some(lost) = lost {
+            self.cluster.kill(lost).expect("it ends");
+        }
+        self.fill(episode, lost).await;
+
+        if episode.is_rest_taken {
+            for (disk, _) in &self.disks {
+                disk.fill();
+            }
+        }
+        if let Some(lost) = lost {
+            self.cluster.spawn_only(lost).expect("it starts");
+        }
+
+        self.delete_and_compact().await;
+        let compacted = Instant::now();
+        // A larger disk needs more room for its WAL than the cluster's data has taken.
+        for (disk, _) in self.disks.iter().filter(|(_, mib)| *mib > self.smallest_mib()) {
+            disk.remove_filler();
+        }
+        for n in 0..MEMBERS {
+            until("every member takes puts again", async || self.put_after_disarming(n).await).await;
+        }
+        println!("  every member takes puts {:.1?} after the compaction", compacted.elapsed());
+
+        for (disk, _) in &self.disks {
+            disk.remove_filler();
+        }
+        self.cluster.wait_until_equal().await.expect("the members agree");
+    }
+
+    /// Writes as much as the smallest disk has to keys that take a fifth of it. Only a lack of pacing could fill it.
+    async fn rewrite(&self, episode: &Episode) {
+        let keys = (self.smallest_mib() << 20) as usize / 5 / episode.value_bytes;
+        let writers = MEMBERS * episode.writers;
+        let between_compactions = (keys / 16 / writers).max(1);
+        let write = async |writer: usize| {
+            let mut client = self.cluster.members[writer % MEMBERS].client().await;
+            for (count, n) in (writer..5 * keys).step_by(writers).enumerate() {
+                let value = Rng::new(n as u64).bytes(episode.value_bytes);
+                let key = format!("rewritten/{}", n % keys);
+                loop {
+                    let put = client.put(key.clone(), value.clone()).await;
+                    if put.is_err() || count % between_compactions == 0 {
+                        until("a compaction", async || compact(&mut client).await).await;
+                    }
+                    if put.is_ok() {
+                        break;
+                    }
+                    until("growth returns", async || self.put_after_disarming(writer % MEMBERS).await).await;
+                }
+            }
+        };
+        join_all((0..writers).map(write)).await;
+    }
+
+    /// Adds keys through all members but the `lost` one, without a compaction, until each refuses.
+    async fn fill(&self, episode: &Episode, lost: Option<usize>) {
+        let largest = self.disks.iter().map(|(_, mib)| mib << 20).max().expect("there are members") as usize;
+        let write = async |writer: usize| {
+            let mut client = self.cluster.members[writer % MEMBERS].client().await;
+            let mut rng = Rng::new(writer as u64);
+            for n in 0..largest / episode.value_bytes {
+                let put = until("a put is acknowledged or refused", async || {
+                    match client.put(format!("added/{writer}/{n}"), rng.bytes(episode.value_bytes)).await {
+                        Err(status) if status.code() != Code::ResourceExhausted => Err(status),
+                        answered => Ok(answered),
+                    }
+                });
+                if put.await.is_err() {
+                    return n;
+                }
+            }
+            panic!("one client has written a whole disk");
+        };
+
+        let writers = (0..MEMBERS * episode.writers).filter(|writer| Some(writer % MEMBERS) != lost);
+        let puts: usize = join_all(writers.map(write)).await.into_iter().sum();
+        let live_mib = self.at_leader().await.status().await.expect("answers").db_size_in_use >> 20;
+        println!("  refused after {puts} puts, with {live_mib} MiB of data");
+        assert!(live_mib as u64 >= self.smallest_mib() / 6, "growth is refused with {live_mib} MiB of data");
+    }
+
+    async fn at_leader(&self) -> Client {
+        self.assert_none_has_ended();
+        self.cluster.members[self.cluster.leader().await.expect("one leads")].client().await
+    }
+
+    async fn delete_and_compact(&self) {
+        until("a full cluster reads", async || self.at_leader().await.get("added/0/0").await).await;
+        let delete = pb::DeleteRangeRequest { key: vec![0].into(), range_end: vec![0].into(), prev_kv: false };
+        until("a full cluster deletes", async || self.at_leader().await.kv.delete_range(delete.clone()).await).await;
+        until("a full cluster compacts", async || compact(&mut self.at_leader().await).await).await;
+    }
+
+    /// Whether member `n` takes a put. On a large disk, the data may have reached the quota first.
+    async fn put_after_disarming(&self, n: usize) -> anyhow::Result<()> {
+        self.assert_none_has_ended();
+        let mut client = self.cluster.connect(n).await?;
+        for pb::AlarmMember { member_id, alarm } in client.alarms().await? {
+            let action = AlarmAction::Deactivate as i32;
+            client.maintenance.alarm(pb::AlarmRequest { action, member_id, alarm }).await?;
+        }
+        client.put("again", "grown").await?;
+        Ok(())
+    }
+
+    fn assert_none_has_ended(&self) {
+        for (n, member) in self.cluster.members.iter().enumerate() {
+            assert_eq!(self.cluster.ended(n), None, "{}", member.log_tail());
+        }
+    }
+}
+
+/// Compacts all history.
+async fn compact(client: &mut Client) -> Result<(), tonic::Status> {
+    let revision = client.get("none").await?.header.expect("a header").revision;
+    match client.kv.compact(pb::CompactionRequest { revision, physical: false }).await {
+        // Another client was faster.
+        Err(status) if status.code() != Code::OutOfRange => Err(status),
+        _ => Ok(()),
+    }
+}
+
+/// Runs so many `episodes` on disks with some of these `sizes`, which are equal for an even `seed`.
+async fn run(seed: u64, sizes: &[u64], episodes: usize) {
+    let mut rng = Rng::new(seed);
+    let mut drawn = [(); MEMBERS].map(|()| *rng.pick(sizes));
+    if seed.is_multiple_of(2) {
+        drawn = [drawn.into_iter().min().expect("there are members"); MEMBERS];
+    }
+    println!("seed {seed}: disks of {drawn:?} MiB");
+
+    let site = Site::start(drawn);
+    for _ in 0..episodes {
+        site.run(&Episode::draw(&mut rng)).await;
+    }
+    site.assert_none_has_ended();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_on_small_disks_takes_puts_again_after_a_delete_and_a_compaction() {
+    for seed in size::seeds(2, 6) {
+        run(seed, &[100, 128, 200], 1).await;
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_cluster_on_disks_of_up_to_two_gibibytes_is_filled_and_freed_again_and_again() {
+        for seed in size::seeds(4, 4) {
+            run(seed, &[100, 200, 512, 2_048], 3).await;
+        }
+    }
+}
