@@ -1,6 +1,7 @@
 //! Measures Mechi and etcd. `README.md` describes the programs and how to read their results.
 
 pub mod arguments;
+pub mod chart;
 pub mod control;
 pub mod load;
 pub mod machine;
@@ -12,4 +13,5 @@ pub mod results;
 pub mod scenario;
 pub mod servers;
 pub mod soak;
+pub mod steal;
 pub mod table;

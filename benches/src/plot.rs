@@ -1,59 +1,12 @@
-//! Writes SVG plots: ratios as bars, and lines over time.
+//! Writes SVG: plots of lines over time, and the shapes of all plots.
 
-use crate::metrics::METRICS;
-use crate::results::Results;
-use crate::table::{Row, number};
+use crate::table::number;
 use std::fmt::Write;
 
-const WIDTH: f64 = 960.0;
-const LEFT: f64 = 430.0;
-const RIGHT: f64 = 60.0;
-const ROW: f64 = 22.0;
+pub(crate) const WIDTH: f64 = 960.0;
 const TOP: f64 = 50.0;
 const FONT: &str = "font-family=\"sans-serif\" font-size=\"12\"";
-const COLOURS: [&str; 6] = ["#1f6f8b", "#d1603d", "#4a7c3a", "#7a4a8c", "#b8860b", "#555555"];
-
-/// Plots how many times better Mechi is than etcd on a logarithmic axis: a bar for the medians, and a dot for each round.
-pub fn ratios(results: &Results) -> String {
-    let charted = METRICS.iter().filter(|metric| metric.is_charted);
-    let rows: Vec<_> = charted.filter_map(|metric| Some((metric, Row::of(results, metric)?))).collect();
-    let rows: Vec<_> = rows.iter().filter_map(|(metric, row)| Some((*metric, row, row.ratio?))).collect();
-    let exponents = || rows.iter().map(|(_, _, ratio)| ratio.log2());
-    let (least, most) = (exponents().fold(0.0, f64::min).floor(), exponents().fold(1.0, f64::max).ceil());
-    let x = |ratio: f64| LEFT + (ratio.log2() - least) / (most - least) * (WIDTH - LEFT - RIGHT);
-    let height = TOP + ROW * rows.len() as f64 + 20.0;
-    let mut svg = begin("Times better than etcd (bars are medians, dots are rounds)", height);
-    let mut exponent = least;
-    while exponent <= most {
-        let ratio = exponent.exp2();
-        let colour = if exponent == 0.0 { "#333" } else { "#ddd" };
-        line(&mut svg, (x(ratio), TOP - 8.0), (x(ratio), height - 20.0), colour, "");
-        text(&mut svg, x(ratio), height - 6.0, "middle", &number(ratio));
-        exponent += 1.0;
-    }
-    for (n, (metric, row, ratio)) in rows.iter().enumerate() {
-        let y = TOP + ROW * n as f64;
-        text(&mut svg, LEFT - 8.0, y + 13.0, "end", metric.title);
-        let (from, to) = (x(1.0).min(x(*ratio)), x(1.0).max(x(*ratio)));
-        let colour = if *ratio >= 1.0 { COLOURS[0] } else { COLOURS[1] };
-        let _ = write!(
-            svg,
-            "<rect x=\"{from:.1}\" y=\"{:.1}\" width=\"{:.1}\" height=\"14\" fill=\"{colour}\" opacity=\"0.75\"/>",
-            y + 2.0,
-            (to - from).max(1.0)
-        );
-        let (etcd, mechi) = row.values();
-        for (etcd, mechi) in etcd.iter().zip(&mechi) {
-            let ratio = metric.ratio(*etcd, *mechi);
-            if ratio.is_finite() && ratio > 0.0 {
-                let at = x(ratio).clamp(LEFT, WIDTH - RIGHT);
-                let _ = write!(svg, "<circle cx=\"{at:.1}\" cy=\"{:.1}\" r=\"2.5\" fill=\"#222\"/>", y + 9.0);
-            }
-        }
-        text(&mut svg, WIDTH - 12.0, y + 13.0, "end", &number(*ratio));
-    }
-    svg + "</svg>\n"
-}
+pub(crate) const COLOURS: [&str; 6] = ["#1f6f8b", "#d1603d", "#4a7c3a", "#7a4a8c", "#b8860b", "#555555"];
 
 /// A line of a plot over time.
 pub struct Series {
@@ -99,7 +52,7 @@ pub fn lines(title: &str, unit: &str, series: &[Series], bound: Option<f64>) -> 
     svg + "</svg>\n"
 }
 
-fn begin(title: &str, height: f64) -> String {
+pub(crate) fn begin(title: &str, height: f64) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" width=\"{WIDTH}\" \
          height=\"{height}\" {FONT}>\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>"
@@ -108,7 +61,7 @@ fn begin(title: &str, height: f64) -> String {
     svg
 }
 
-fn line(svg: &mut String, from: (f64, f64), to: (f64, f64), colour: &str, more: &str) {
+pub(crate) fn line(svg: &mut String, from: (f64, f64), to: (f64, f64), colour: &str, more: &str) {
     // Writing into a string cannot fail.
     let _ = writeln!(
         svg,
@@ -117,7 +70,7 @@ fn line(svg: &mut String, from: (f64, f64), to: (f64, f64), colour: &str, more: 
     );
 }
 
-fn text(svg: &mut String, x: f64, y: f64, anchor: &str, text: &str) {
+pub(crate) fn text(svg: &mut String, x: f64, y: f64, anchor: &str, text: &str) {
     let _ = writeln!(svg, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>", escape(text));
 }
 
@@ -128,41 +81,6 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::results::Run;
-    use crate::scenario::Sample;
-
-    #[test]
-    fn a_figure_of_one_server_has_no_bar() {
-        let run = |server: &str, metric: &str, value| Run {
-            round: 1,
-            scenario: metric.into(),
-            server: server.into(),
-            load_average: [0.0; 3],
-            seconds: 1.0,
-            samples: vec![Sample { metric: metric.into(), value, server_us: None, client_us: None }],
-        };
-        let results = Results {
-            command: String::new(),
-            date: String::new(),
-            machine: String::new(),
-            etcd: String::new(),
-            mechi: String::new(),
-            commit: String::new(),
-            half_rate: None,
-            runs: vec![
-                run("etcd", "put_3", 10.0),
-                run("mechi", "put_3", 40.0),
-                run("etcd", "lone_put_1_p50", 1.0),
-                run("mechi", "lone_put_1_p50", 2.0),
-                run("etcd", "keep_alive", 5.0),
-            ],
-        };
-        let svg = ratios(&results);
-        assert_eq!(svg.matches("<circle").count(), 2, "one round of two figures: {svg}");
-        assert!(svg.contains(">4.00<") && svg.contains(">0.50<") && svg.contains(COLOURS[1]));
-        assert!(!svg.contains("keep-alives"), "a figure of one server has no bar");
-        assert!(svg.ends_with("</svg>\n") && !svg.contains("NaN") && !svg.contains("inf"));
-    }
 
     #[test]
     fn lines_stay_within_their_plot() {

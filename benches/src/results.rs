@@ -2,6 +2,7 @@
 
 use crate::scenario::Sample;
 use crate::servers::Programs;
+use crate::steal::CpuTicks;
 use crate::table::number;
 use crate::{machine, process};
 use anyhow::{Context, Result, ensure};
@@ -22,6 +23,8 @@ pub struct Run {
     pub server: String,
     /// The machine's load averages before the run.
     pub load_average: [f64; 3],
+    /// The steal time during the run, if it was recorded.
+    pub steal_percent: Option<f64>,
     /// Its duration, with start and stop of the servers.
     pub seconds: f64,
     /// Its figures.
@@ -72,9 +75,15 @@ impl Run {
         client: &str,
         measure: impl FnOnce() -> Result<Vec<Sample>>,
     ) -> Result<Self> {
-        let (load_average, begun, server) = (process::load_average(), Instant::now(), server(kind));
+        let server = server(kind);
         print!("  {round} {scenario:<14} {server:<6}");
+
+        let load_average = process::load_average();
+        let ticks = CpuTicks::now()?;
+        let begun = Instant::now();
         let samples = measure().with_context(|| format!("{scenario} with {server}"))?;
+        let steal_percent = Some(CpuTicks::now()?.steal_percent_since(ticks));
+
         for sample in &samples {
             print!(" {} {}", sample.metric, number(sample.value));
             if let (Some(servers), Some(clients)) = (sample.server_us, sample.client_us) {
@@ -83,7 +92,15 @@ impl Run {
         }
         println!("; load average {:.1}", load_average[0]);
         let seconds = begun.elapsed().as_secs_f64();
-        Ok(Self { round, scenario: scenario.into(), server: server.into(), load_average, seconds, samples })
+        Ok(Self {
+            round,
+            scenario: scenario.into(),
+            server: server.into(),
+            load_average,
+            steal_percent,
+            seconds,
+            samples,
+        })
     }
 }
 
@@ -155,6 +172,7 @@ mod tests {
             scenario: "put_1".into(),
             server: server.into(),
             load_average: [0.5, 1.0, 1.5],
+            steal_percent: Some(0.5),
             seconds: 2.0,
             samples: vec![sample(value)],
         };

@@ -34,6 +34,9 @@ fn body(page: &mut String, results: &Results) -> std::fmt::Result {
     let (least, most) = (loads().fold(f64::MAX, f64::min), loads().fold(0.0, f64::max));
     let middle = median(loads()).unwrap_or_default();
     writeln!(page, "- Load average (one minute) before each run: {least:.1} to {most:.1}, median {middle:.1}")?;
+    if let Some(percent) = results.runs.iter().filter_map(|run| run.steal_percent).reduce(f64::max) {
+        writeln!(page, "- Steal time during each run: at most {percent:.1} %")?;
+    }
     if let Some(rate) = results.half_rate {
         writeln!(page, "- Half of etcd's maximum on three members: {rate:.0} puts/s")?;
     }
@@ -116,12 +119,6 @@ impl<'a> Row<'a> {
         let ratio = both.map(|(etcd, mechi)| metric.ratio(etcd, mechi)).filter(|ratio| ratio.is_finite());
         Some(Self { etcd, mechi, ratio })
     }
-
-    /// The values of etcd and of Mechi, in the order of the rounds.
-    pub fn values(&self) -> (Vec<f64>, Vec<f64>) {
-        let values = |column: &Column<'_>| column.0.iter().map(|sample| sample.value).collect();
-        (values(&self.etcd), values(&self.mechi))
-    }
 }
 
 /// Formats a number with three significant digits, or as a whole number from 100 on.
@@ -154,6 +151,7 @@ mod tests {
             scenario: metric.into(),
             server: server.into(),
             load_average: [round as f64, 0.0, 0.0],
+            steal_percent: None,
             seconds: 1.0,
             samples: vec![Sample { metric: metric.into(), value, server_us, client_us: Some(2.0) }],
         }

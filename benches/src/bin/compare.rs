@@ -1,8 +1,8 @@
 //! Compares Mechi with etcd.
 //!
-//! Each scenario starts fresh servers of one kind and then of the other; the next round swaps the order. After each run
-//! the program writes `DIR/results.json`, the table `DIR/RESULTS.md` and the plots, so `--resume` can continue an
-//! interrupted comparison.
+//! Each scenario starts fresh servers of one kind and then of the other; the next round swaps the order. If steal time
+//! disturbs either run, both are repeated. After each scenario the program writes `DIR/results.json`, the table
+//! `DIR/RESULTS.md` and the chart, so `--resume` can continue an interrupted comparison.
 
 use anyhow::Result;
 use clap::Parser;
@@ -10,7 +10,8 @@ use clap::builder::PossibleValuesParser;
 use mechi_benches::arguments::BothPrograms;
 use mechi_benches::results::{Results, Run, median, order, server};
 use mechi_benches::scenario::{LONG, SCENARIOS, Scale, Scenario, Setting};
-use mechi_benches::{plot, process, table};
+use mechi_benches::steal::{STEAL_PERCENT_MAX, repeat_until_undisturbed};
+use mechi_benches::{chart, process, table};
 use mechi_harness::arguments;
 use mechi_harness::process::Kind;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use std::time::Instant;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Compare Mechi with etcd in several rounds, and write tables and plots after each run
+/// Compare Mechi with etcd in several rounds, and write tables and plots after each scenario
 #[derive(Debug, Parser)]
 #[command(after_help = after_help(), allow_negative_numbers = true)]
 struct Options {
@@ -46,6 +47,9 @@ struct Options {
     /// Leave out the runs of etcd; --resume without this flag adds them later
     #[arg(long)]
     without_etcd: bool,
+    /// Keep the runs that steal time has disturbed, instead of repeating them
+    #[arg(long)]
+    keep_disturbed: bool,
 }
 
 /// Scenario names in one line of the help.
@@ -74,31 +78,52 @@ fn main() -> Result<()> {
     let path = options.out.join("results.json");
     let fresh = Results::begin(&programs);
     let mut results = if options.resume { Results::resume(&path, &fresh)? } else { fresh };
-    let total = options.rounds * scenarios.len() * 2;
-    let (begun, mut done, mut skipped) = (Instant::now(), 0, 0);
+
+    let steal_percent_max = if options.keep_disturbed { f64::INFINITY } else { STEAL_PERCENT_MAX };
+    let begun = Instant::now();
+    let mut runs_left = options.rounds * scenarios.len() * 2;
+    let mut runs_done = 0;
+
     for round in 1..=options.rounds {
         println!("round {round} of {}; load average {:?}", options.rounds, process::load_average());
         for scenario in &scenarios {
-            for kind in order(round) {
-                if results.has(round, scenario.name, server(kind)) || options.without_etcd && kind == Kind::Etcd {
-                    skipped += 1;
-                    continue;
-                }
-                let setting = Setting { programs: programs.clone(), scale: Scale::FULL, half_rate: results.half_rate };
-                let run = Run::measure(round, scenario.name, kind, "load", || (scenario.run)(&setting, kind));
-                results.runs.push(run?);
-                learn_half_rate(&mut results, round);
-                write(&results, &options.out, &path)?;
-                done += 1;
-                let left = total - skipped - done;
-                let minutes = begun.elapsed().as_secs_f64() / 60.0 / f64::from(done as u32) * left as f64;
-                println!("    {left} runs left, about {minutes:.0} minutes");
+            let mut kinds = order(round).to_vec();
+            runs_left -= kinds.len();
+            kinds.retain(|kind| !results.has(round, scenario.name, server(*kind)));
+            if options.without_etcd {
+                kinds.retain(|kind| *kind != Kind::Etcd);
             }
+            if kinds.is_empty() {
+                continue;
+            }
+
+            let setting = Setting { programs: programs.clone(), scale: Scale::FULL, half_rate: results.half_rate };
+            results.runs.extend(measure(round, scenario, &setting, &kinds, steal_percent_max)?);
+            learn_half_rate(&mut results, round);
+            write(&results, &options.out, &path)?;
+
+            runs_done += kinds.len();
+            let minutes = begun.elapsed().as_secs_f64() / 60.0 / runs_done as f64 * runs_left as f64;
+            println!("    {runs_left} runs left, about {minutes:.0} minutes");
         }
     }
+
     println!("\n{}", table::page(&results));
     println!("written to {}", options.out.display());
     Ok(())
+}
+
+/// Runs a scenario with each kind of server, until one attempt is undisturbed for all of them.
+fn measure(
+    round: usize,
+    scenario: &Scenario,
+    setting: &Setting,
+    kinds: &[Kind],
+    steal_percent_max: f64,
+) -> Result<Vec<Run>> {
+    let run = |kind: &Kind| Run::measure(round, scenario.name, *kind, "load", || (scenario.run)(setting, *kind));
+    let highest_steal = |runs: &Vec<Run>| runs.iter().filter_map(|run| run.steal_percent).fold(0.0, f64::max);
+    repeat_until_undisturbed(steal_percent_max, || kinds.iter().map(run).collect(), highest_steal)
 }
 
 /// Sets the rate of the open loop after etcd's puts of the first round. All rounds use it.
@@ -111,7 +136,7 @@ fn learn_half_rate(results: &mut Results, round: usize) {
 fn write(results: &Results, out: &Path, path: &Path) -> Result<()> {
     results.save(path)?;
     std::fs::write(out.join("RESULTS.md"), table::page(results) + "\n![Times better than etcd](ratios.svg)\n")?;
-    std::fs::write(out.join("ratios.svg"), plot::ratios(results))?;
+    std::fs::write(out.join("ratios.svg"), chart::ratios(results))?;
     Ok(())
 }
 

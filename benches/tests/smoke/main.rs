@@ -9,7 +9,7 @@ use mechi_benches::results::{Results, Run};
 use mechi_benches::scenario::{SCENARIOS, Scale, Setting};
 use mechi_benches::servers::Programs;
 use mechi_benches::soak::{self, Plan};
-use mechi_benches::{plot, table};
+use mechi_benches::{chart, table};
 use mechi_harness::oracle;
 use mechi_harness::process::Kind;
 use std::time::Duration;
@@ -43,6 +43,7 @@ fn bench_every_scenario_gives_its_figures() {
             scenario: scenario.name.into(),
             server,
             load_average: [0.0; 3],
+            steal_percent: None,
             seconds: 0.0,
             samples,
         });
@@ -68,7 +69,7 @@ fn bench_every_scenario_gives_its_figures() {
     for metric in METRICS {
         assert!(page.contains(metric.title), "{} is missing in the table", metric.title);
     }
-    assert!(plot::ratios(&results).contains("puts, three members"));
+    assert!(chart::ratios(&results).contains("Writes per second"));
 }
 
 #[test]
