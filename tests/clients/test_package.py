@@ -55,7 +55,7 @@ def out(launchers: Path) -> Path:
     out = launchers / "with a space"
     line = [TOP / "deploy/release", "--programs=.", "--out", out, "archive", "deb", "chart"]
     passes(*line, cwd=launchers, env=os.environ | {"DEBFULLNAME": "A Maintainer", "DEBEMAIL": "mechi@debian.org"})
-    assert passes("sha256sum", "--check", "SHA256SUMS", cwd=out).count(": OK") == 6
+    assert passes("sha256sum", "--check", "SHA256SUMS", cwd=out).count(": OK") == 9
     (out / "archive").mkdir()
     passes("tar", "-xf", *out.glob(f"mechi-{VERSION}-linux-*.tar.gz"), "--strip-components=1", cwd=out / "archive")
     passes("dpkg-deb", "--raw-extract", *out.glob(f"mechi_{VERSION}_*.deb"), out / "deb")
@@ -140,6 +140,21 @@ def test_each_component_is_in_the_sboms_and_has_its_licence_text(out: Path) -> N
     assert "GNU LESSER GENERAL PUBLIC LICENSE" in sections["glibc"]
     assert archive.name.replace(".tar.gz", ".source.tar") in sections["glibc"]
     assert f"Built-Using: glibc (= {listed['glibc']['version']})\n" in (out / "deb/DEBIAN/control").read_text()
+
+
+def test_each_accepted_advisory_has_a_vex_statement_that_links_to_the_sbom(out: Path) -> None:
+    [archive] = out.glob("*.tar.gz")
+    file = Path(f"{archive}.vex.json")
+    passes(sys.executable, "-c", VALIDATOR, file, env=os.environ | {"PYTHONPATH": str(ORACLES / "cyclonedx-11.12.0")})
+
+    stated = {entry["id"]: entry for entry in json.loads(file.read_text())["vulnerabilities"]}
+    accepted = tomllib.loads((TOP / "deploy/advisories.toml").read_text())["advisories"]["ignore"]
+    assert set(stated) == {advisory["id"] for advisory in accepted}
+
+    serial = json.loads(Path(f"{archive}.cdx.json").read_text())["serialNumber"].removeprefix("urn:uuid:")
+    protobuf = components(archive)["protobuf"]["bom-ref"]
+    assert stated["RUSTSEC-2024-0437"]["affects"] == [{"ref": f"urn:cdx:{serial}/1#{protobuf}"}]
+    assert json.loads((out / f"mechi-{VERSION}.tgz.vex.json").read_text())["vulnerabilities"] == []
 
 
 def test_a_crate_without_the_notice_that_its_licence_demands_is_refused(tmp_path: Path) -> None:
