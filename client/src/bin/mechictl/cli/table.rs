@@ -2,10 +2,10 @@
 
 use super::backup::BACKUP;
 use super::command::{Action, Command};
+use super::extensions::{COMPLETION, DOCTOR, DOWNGRADE, HISTORY, LS, MIGRATE, OPTIONS, SECURITY, UNDO};
 use super::flags::{Flag, Kind};
 use super::inspect::{DU, MEMBER_VERSIONS, TOP, UI};
 use super::mirror::MAKE_MIRROR;
-use super::own::{COMPLETION, DOCTOR, DOWNGRADE, HISTORY, LS, MIGRATE, OPTIONS, SECURITY, UNDO};
 use super::quota::QUOTA;
 
 /// The flag of every command; the command's name is appended to its text.

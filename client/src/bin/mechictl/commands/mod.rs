@@ -14,6 +14,7 @@ mod elect;
 mod endpoint;
 mod execute;
 mod get;
+mod help;
 mod history;
 mod inspect;
 mod lease;
@@ -23,7 +24,6 @@ mod member;
 mod migrate;
 mod mirror;
 mod move_leader;
-mod own;
 mod put;
 mod role;
 mod security;
@@ -96,7 +96,7 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::DowngradeEnable => downgrade::run(call, DowngradeAction::Enable).await,
         Action::DowngradeCancel => downgrade::run(call, DowngradeAction::Cancel).await,
         Action::DowngradeStatus => downgrade::status(call).await,
-        Action::Version => own::version(call),
+        Action::Version => help::version(call),
         Action::Du => inspect::du::run(call).await,
         Action::QuotaSet => inspect::quota::set(call).await,
         Action::QuotaDelete => inspect::quota::delete(call).await,
@@ -107,9 +107,9 @@ pub(crate) async fn run(action: Action, call: &mut Call) -> Result<(), Exit> {
         Action::Ls => ls::run(call).await,
         Action::History => history::run(call).await,
         Action::Undo => undo::run(call).await,
-        Action::Help => own::help(call),
-        Action::Options => own::options(call),
-        Action::Completion => own::completion(call),
+        Action::Help => help::help(call),
+        Action::Options => help::options(call),
+        Action::Completion => help::completion(call),
         Action::SnapshotSave => snapshot::save(call).await,
         Action::SnapshotStatus => snapshot::status(call),
         Action::SnapshotRestore => snapshot::restore(call),
