@@ -1,8 +1,7 @@
 //! The commands for continuous backups. Their flags go to `mechi backup` as they are.
 
 use super::command::{Action, Command};
-use super::flags::Flag;
-use super::table::bytes;
+use super::flags::{Flag, bytes};
 
 const SOURCE_FLAGS: &[Flag] = &[
     bytes("key-file", "", "the file that the members' --backup-key-file names"),

@@ -1,8 +1,7 @@
 //! The commands that etcdctl 3.5 does not have.
 
 use super::command::{Action, Command};
-use super::flags::{Flag, Kind};
-use super::table::{bytes, switch, text};
+use super::flags::{Flag, Kind, SECOND, bytes, switch, text};
 
 pub(super) static DOWNGRADE: Command = Command::group(
     "downgrade",
@@ -151,7 +150,7 @@ $ mechictl undo --prefix /config/ --from backup.db
             switch("terminating", "also write objects of Kubernetes whose deletion had begun"),
             switch("dry-run", "show all changes, and write nothing"),
             switch("yes", "do not ask").short('y'),
-            Flag::new("pause", Kind::Duration(2_000_000_000), "time for Kubernetes' controllers between two steps"),
+            Flag::new("pause", Kind::Duration(2 * SECOND), "time for Kubernetes' controllers between two steps"),
             KEY_FILE,
             switch("other-cluster", "accept a backup of another cluster"),
             CLUSTER,

@@ -55,6 +55,25 @@ impl Flag {
     }
 }
 
+pub(super) const fn switch(name: &'static str, help: &'static str) -> Flag {
+    Flag::new(name, Kind::Bool(false), help)
+}
+
+pub(super) const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+    Flag::new(name, Kind::Text(default), help)
+}
+
+pub(super) const fn bytes(name: &'static str, default: &'static str, help: &'static str) -> Flag {
+    Flag::new(name, Kind::Bytes(default), help)
+}
+
+pub(super) const fn number(name: &'static str, default: i64, help: &'static str) -> Flag {
+    Flag::new(name, Kind::Number(default), help)
+}
+
+/// A second, for the default of a [`Kind::Duration`].
+pub(super) const SECOND: i64 = 1_000_000_000;
+
 /// The value of a flag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Value {

@@ -1,8 +1,7 @@
 //! The commands that show what fills the store and who loads it.
 
 use super::command::{Action, Command};
-use super::flags::{Flag, Kind};
-use super::table::{number, switch, text};
+use super::flags::{Flag, Kind, SECOND, number, switch, text};
 
 pub(super) static DU: Command =
     Command::new("du", "du [options] [prefix]", "Shows the keys and bytes of each folder", Action::Du)
@@ -35,7 +34,7 @@ $ mechictl top --once -w json
         )
         .flags(&[
             switch("once", "print one view and exit; it first waits for a longer --window to fill"),
-            Flag::new("window", Kind::Duration(2_000_000_000), "the time over which rates are averaged, from 2s to 1m"),
+            Flag::new("window", Kind::Duration(2 * SECOND), "the time over which rates are averaged, from 2s to 1m"),
             text("sort", "requests", "requests, bytes or time"),
             number("limit", 10, "rows of each list"),
         ]);

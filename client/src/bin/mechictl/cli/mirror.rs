@@ -1,8 +1,7 @@
 //! The flags of `make-mirror`.
 
 use super::command::{Action, Command};
-use super::flags::{Flag, Kind};
-use super::table::{bytes, number, switch, text};
+use super::flags::{Flag, Kind, bytes, number, switch, text};
 
 pub(super) static MAKE_MIRROR: Command = Command::new(
     "make-mirror",

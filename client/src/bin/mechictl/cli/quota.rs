@@ -1,8 +1,7 @@
 //! The commands for quotas by prefix.
 
 use super::command::{Action, Command};
-use super::flags::{Flag, Kind};
-use super::table::{bytes, number, switch, text};
+use super::flags::{Flag, Kind, SECOND, bytes, number, switch, text};
 
 const SET: Command = Command::new("set", "set <prefix> [options]", "Sets the limits of a prefix", Action::QuotaSet)
     .long(
@@ -35,11 +34,7 @@ $ mechictl quota propose --apply=report
         .flags(&[
             text("apply", "", "also set the rules: report, or enforce"),
             bytes("etcd-prefix", "/registry", "kube-apiserver's flag of this name"),
-            Flag::new(
-                "etcd-compaction-interval",
-                Kind::Duration(300_000_000_000),
-                "kube-apiserver's flag of this name",
-            ),
+            Flag::new("etcd-compaction-interval", Kind::Duration(300 * SECOND), "kube-apiserver's flag of this name"),
         ]);
 
 pub(super) static QUOTA: Command =

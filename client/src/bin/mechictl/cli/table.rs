@@ -3,31 +3,13 @@
 use super::backup::BACKUP;
 use super::command::{Action, Command};
 use super::extensions::{COMPLETION, DOCTOR, DOWNGRADE, HISTORY, LS, MIGRATE, OPTIONS, SECURITY, UNDO};
-use super::flags::{Flag, Kind};
+use super::flags::{Flag, Kind, SECOND, bytes, number, switch, text};
 use super::inspect::{DU, MEMBER_VERSIONS, TOP, UI};
 use super::mirror::MAKE_MIRROR;
 use super::quota::QUOTA;
 
 /// The flag of every command; the command's name is appended to its text.
 pub(crate) const HELP_FLAG: Flag = Flag::new("help", Kind::Bool(false), "help for ").short('h');
-
-pub(super) const fn switch(name: &'static str, help: &'static str) -> Flag {
-    Flag::new(name, Kind::Bool(false), help)
-}
-
-pub(super) const fn text(name: &'static str, default: &'static str, help: &'static str) -> Flag {
-    Flag::new(name, Kind::Text(default), help)
-}
-
-pub(super) const fn bytes(name: &'static str, default: &'static str, help: &'static str) -> Flag {
-    Flag::new(name, Kind::Bytes(default), help)
-}
-
-pub(super) const fn number(name: &'static str, default: i64, help: &'static str) -> Flag {
-    Flag::new(name, Kind::Number(default), help)
-}
-
-const SECOND: i64 = 1_000_000_000;
 
 const GLOBAL: &[Flag] = &[
     Flag::new("endpoints", Kind::List("127.0.0.1:2379"), "gRPC endpoints"),
@@ -99,7 +81,7 @@ pub(crate) static ETCDCTL: Command = Command::group(
 )
 .persistent(GLOBAL);
 
-/// The commands under any other name, which are more.
+/// The commands of a program with any other name: etcdctl's, and Mechi's own.
 pub(crate) static MECHICTL: Command = Command::group(
     "mechictl",
     "mechictl",
@@ -521,13 +503,7 @@ static ELECT: Command = Command::new(
 )
 .flags(&[switch("listen", "observation mode").short('l')]);
 
-static MECHICTL_ELECT: Command = Command::new(
-    "elect",
-    "elect <election-name> [proposal [-- command arg1 ...]]",
-    "Observes and participates in leader election",
-    Action::Elect,
-)
-.flags(&[switch("listen", "observation mode").short('l')]);
+static MECHICTL_ELECT: Command = Command { usage: "elect <election-name> [proposal [-- command arg1 ...]]", ..ELECT };
 
 static AUTH: Command = Command::group(
     "auth",

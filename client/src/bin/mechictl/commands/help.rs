@@ -1,4 +1,4 @@
-//! Commands about the program itself.
+//! Commands about the program itself: `version`, `help`, `options` and `completion`.
 
 use crate::call::Call;
 use crate::cli::{complete, find, usage};

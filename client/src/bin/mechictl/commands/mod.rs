@@ -1,4 +1,10 @@
 //! The commands: they build and send requests. One file for each group.
+//!
+//! A new command needs:
+//!
+//! 1. A variant of [`Action`].
+//! 2. A `Command` with its flags and help in `cli/`, which `MECHICTL` in `cli/table.rs` lists.
+//! 3. A function here, and its arm in [`run`]. `compaction.rs` is a short example.
 
 mod alarm;
 mod auth;
