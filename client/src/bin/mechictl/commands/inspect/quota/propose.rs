@@ -14,9 +14,11 @@ use crate::limits::DU_ROWS_MAX;
 use crate::output::{complain, say};
 use crate::session::Session;
 use bytes::Bytes;
+use mechi_client::Client;
 use mechi_client::proto::mechi::v1::{QuotaRule, Space, SpaceRequest};
 use mechi_text::size::rounded_bytes;
 
+/// The number of shares into which the free space is divided.
 const SHARES: u64 = 9;
 
 /// The bytes of a share for each of its keys. A scope may exceed its limit by 1 KiB for each key.
@@ -25,94 +27,171 @@ const KEY_BYTES: u64 = 2_048;
 /// The server's burst of a write rate.
 const BURST_SECONDS: u64 = 60;
 
+/// The value of `--apply`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Apply {
+    /// Only print the rules.
+    Nothing,
+    /// Set rules that count what they would refuse.
+    Report,
+    Enforce,
+}
+
+/// The store's present use. At least a quarter of the quota is free.
+struct Usage {
+    quota_bytes: u64,
+    used_bytes: u64,
+    /// The folders directly below Kubernetes' prefix.
+    folders: Vec<Space>,
+}
+
 pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
-    let only_reports = match call.flags.text("apply") {
-        _ if !call.args().is_empty() => return Err(bad_args("quota propose takes no argument")),
-        "" if !call.flags.changed("apply") => None,
-        "report" => Some(true),
-        "enforce" => Some(false),
-        _ => return Err(bad_args("--apply must be report or enforce")),
-    };
-    let interval = call.flags.duration("etcd-compaction-interval").as_secs();
-    if interval == 0 {
+    if !call.args().is_empty() {
+        return Err(bad_args("quota propose takes no argument"));
+    }
+    let apply = read_apply(call)?;
+    let interval_seconds = call.flags.duration("etcd-compaction-interval").as_secs();
+    if interval_seconds == 0 {
         return Err(bad_args("--etcd-compaction-interval must be 1s or more: only compactions bound the history"));
     }
-    let parts = call.flags.bytes("etcd-prefix").split(|byte| *byte == b'/').filter(|part| !part.is_empty());
-    let prefix = Bytes::from_iter(parts.flat_map(|part| [b"/", part].concat()).chain(*b"/"));
+    let prefix = normalize_prefix(call.flags.bytes("etcd-prefix"));
+
     let client = Session::open(call).await?.client;
-    let refuse = |why: String| Exit::new(ERROR, why);
     if wants_json(call)? {
         return Err(bad_args("quota propose prints commands; `quota list` has JSON"));
     }
-    let existing = existing(&client).await?;
-    let status = client.status().await.map_err(|error| refuse(why_not("its status", &error)))?;
-    let request = SpaceRequest { prefix: prefix.clone(), depth: 1, limit: DU_ROWS_MAX };
-    let measured = du::measure(&client, request).await.map_err(refuse)?;
-    let folders = Vec::from_iter(measured.tree.children.into_iter().map(|it| it.space).filter(|it| !it.is_key));
-    let [quota, used] = [status.db_size_quota, status.db_size_in_use].map(|bytes| u64::try_from(bytes).unwrap_or(0));
-    let [shown_quota, shown_used] = [quota, used].map(rounded_bytes);
-    if measured.is_partial {
-        return Err(refuse("this user may not read all keys of Kubernetes, so their use is not known".to_owned()));
-    } else if folders.is_empty() {
-        return Err(refuse("there is no key of Kubernetes under --etcd-prefix: start kube-apiserver first".to_owned()));
-    } else if quota == 0 {
-        return Err(refuse("this member has no quota to share out: see --quota-backend-bytes".to_owned()));
-    } else if used > quota / 4 * 3 {
-        return Err(refuse(format!(
-            "{shown_used} of the quota of {shown_quota} are used, and a proposal needs a quarter of it free. \
-             `mechictl du` shows what fills it; `mechictl quota set` stops a flood now"
-        )));
-    }
-    let share = (quota - used) / SHARES;
+    let old_rules = existing(&client).await?;
+    let usage = measure(&client, &prefix).await.map_err(|why| Exit::new(ERROR, why))?;
+
+    let share_bytes = (usage.quota_bytes - usage.used_bytes) / SHARES;
     say!(
-        "# {shown_used} of {shown_quota} are used. Each resource may grow by {}, and its history too.",
-        rounded_bytes(share)
+        "# {} of {} are used. Each resource may grow by {}, and its history too.",
+        rounded_bytes(usage.used_bytes),
+        rounded_bytes(usage.quota_bytes),
+        rounded_bytes(share_bytes)
     );
-    let mut rules = rules(&prefix, &folders, share, interval);
-    for rule in &mut rules {
-        rule.only_reports = only_reports == Some(true);
+    let mut proposed = rules(&prefix, &usage.folders, share_bytes, interval_seconds);
+    for rule in &mut proposed {
+        rule.only_reports = apply == Apply::Report;
         say!("{}", command(rule));
     }
-    let is_proposed = |it: &QuotaRule| rules.iter().any(|rule| (&rule.prefix, rule.depth) == (&it.prefix, it.depth));
-    if let Some(rule) = existing.iter().find(|it| only_reports == Some(true) && !it.only_reports && is_proposed(it)) {
-        let rule = pattern(rule);
-        return Err(refuse(format!("the rule {rule} is enforced, and would then only report: use --apply=enforce")));
-    }
-    for rule in existing.iter().filter(|rule| !is_proposed(rule)) {
-        complain(&format!("the rule {} exists, and is no part of this proposal", pattern(rule)));
-    }
-    if only_reports.is_none() {
+
+    check_old_rules(&old_rules, &proposed, apply)?;
+    if apply == Apply::Nothing {
         complain("Nothing was changed. --apply=report sets these rules to count only, and --apply=enforce to refuse.");
         return Ok(());
     }
-    for rule in &rules {
-        replace(&client, rule, &existing).await?;
+
+    for rule in &proposed {
+        replace(&client, rule, &old_rules).await?;
     }
-    say!("# These {} rules are set.", rules.len());
+    say!("# These {} rules are set.", proposed.len());
     Ok(())
 }
 
-/// The rule for all folders comes last, so that it never limits one that is to have its own.
-fn rules(prefix: &Bytes, folders: &[Space], share: u64, interval: u64) -> Vec<QuotaRule> {
-    // A compaction keeps the last interval, so the history holds one to two.
-    let rate = share / (2 * interval + BURST_SECONDS);
-    let rule = |folder: &Space, depth| QuotaRule {
+fn read_apply(call: &Call) -> Result<Apply, Exit> {
+    match call.flags.text("apply") {
+        "" if !call.flags.changed("apply") => Ok(Apply::Nothing),
+        "report" => Ok(Apply::Report),
+        "enforce" => Ok(Apply::Enforce),
+        _ => Err(bad_args("--apply must be report or enforce")),
+    }
+}
+
+/// Puts exactly one slash before, between and after the parts of a prefix.
+fn normalize_prefix(given: &[u8]) -> Bytes {
+    let mut prefix = vec![b'/'];
+    for part in given.split(|byte| *byte == b'/').filter(|part| !part.is_empty()) {
+        prefix.extend_from_slice(part);
+        prefix.push(b'/');
+    }
+    prefix.into()
+}
+
+/// Measures the store, or explains why its state allows no proposal.
+async fn measure(client: &Client, prefix: &Bytes) -> Result<Usage, String> {
+    let status = client.status().await.map_err(|error| why_not("its status", &error))?;
+    let measured = du::measure(client, SpaceRequest { prefix: prefix.clone(), depth: 1, limit: DU_ROWS_MAX }).await?;
+    if measured.is_partial {
+        return Err("this user may not read all keys of Kubernetes, so their use is not known".to_owned());
+    }
+
+    let children = measured.tree.children.into_iter().map(|child| child.space);
+    let folders: Vec<Space> = children.filter(|space| !space.is_key).collect();
+    if folders.is_empty() {
+        return Err("there is no key of Kubernetes under --etcd-prefix: start kube-apiserver first".to_owned());
+    }
+
+    let quota_bytes = u64::try_from(status.db_size_quota).unwrap_or(0);
+    let used_bytes = u64::try_from(status.db_size_in_use).unwrap_or(0);
+    if quota_bytes == 0 {
+        return Err("this member has no quota to share out: see --quota-backend-bytes".to_owned());
+    }
+    if used_bytes > quota_bytes / 4 * 3 {
+        return Err(format!(
+            "{} of the quota of {} are used, and a proposal needs a quarter of it free. \
+             `mechictl du` shows what fills it; `mechictl quota set` stops a flood now",
+            rounded_bytes(used_bytes),
+            rounded_bytes(quota_bytes)
+        ));
+    }
+    Ok(Usage { quota_bytes, used_bytes, folders })
+}
+
+/// Refuses to turn an enforced rule into one that only reports, and points out the rules that the proposal leaves.
+fn check_old_rules(old_rules: &[QuotaRule], proposed: &[QuotaRule], apply: Apply) -> Result<(), Exit> {
+    let is_replaced = |old: &QuotaRule| proposed.iter().any(|new| new.prefix == old.prefix && new.depth == old.depth);
+
+    if apply == Apply::Report
+        && let Some(enforced) = old_rules.iter().find(|old| !old.only_reports && is_replaced(old))
+    {
+        let name = pattern(enforced);
+        let message = format!("the rule {name} is enforced, and would then only report: use --apply=enforce");
+        return Err(Exit::new(ERROR, message));
+    }
+
+    for rule in old_rules.iter().filter(|old| !is_replaced(old)) {
+        complain(&format!("the rule {} exists, and is no part of this proposal", pattern(rule)));
+    }
+    Ok(())
+}
+
+/// Computes a rule for each folder of leases, one for each large folder, and one for all other folders.
+fn rules(prefix: &Bytes, folders: &[Space], share_bytes: u64, interval_seconds: u64) -> Vec<QuotaRule> {
+    // A compaction keeps the last interval, so the history holds one to two intervals.
+    let extra_rate = share_bytes / (2 * interval_seconds + BURST_SECONDS);
+    let rule_for = |folder: &Space| QuotaRule {
         prefix: folder.name.clone(),
-        depth,
-        keys: round(folder.keys + share / KEY_BYTES, 10),
-        bytes: round(folder.live_bytes + share, 2),
-        write_rate: round(folder.history_bytes / interval + rate, 2),
+        depth: 0,
+        keys: round(folder.keys + share_bytes / KEY_BYTES, 10),
+        bytes: round(folder.live_bytes + share_bytes, 2),
+        write_rate: round(folder.history_bytes / interval_seconds + extra_rate, 2),
         only_reports: false,
     };
-    let is_large = |it: &&Space| it.live_bytes.max(it.keys * KEY_BYTES).max(2 * it.history_bytes) > share / 2;
-    // Leaders and nodes renew their leases here. A flood of other leases must not delay them.
-    let leases = ["leases/", "masterleases/"].map(|name| Bytes::from([prefix, name.as_bytes()].concat()));
-    let of_leases = leases.iter().map(|name| {
-        let none = Space { name: name.clone(), ..Space::default() };
-        QuotaRule { write_rate: 0, ..rule(folders.iter().find(|it| it.name == name).unwrap_or(&none), 0) }
-    });
-    let large = folders.iter().filter(is_large).filter(|it| !leases.contains(&it.name)).map(|it| rule(it, 0));
-    of_leases.chain(large).chain([rule(&Space { name: prefix.clone(), ..Space::default() }, 1)]).collect()
+    let mut rules = Vec::new();
+
+    // Leaders and nodes renew their leases here. With a write rate, a flood of other leases would delay them.
+    let lease_folders = ["leases/", "masterleases/"].map(|name| Bytes::from([prefix, name.as_bytes()].concat()));
+    for name in &lease_folders {
+        let empty = empty_folder(name);
+        let folder = folders.iter().find(|folder| folder.name == name).unwrap_or(&empty);
+        rules.push(QuotaRule { write_rate: 0, ..rule_for(folder) });
+    }
+
+    for folder in folders {
+        let needed_bytes = folder.live_bytes.max(folder.keys * KEY_BYTES).max(2 * folder.history_bytes);
+        if needed_bytes > share_bytes / 2 && !lease_folders.contains(&folder.name) {
+            rules.push(rule_for(folder));
+        }
+    }
+
+    // The general rule is set last, so that it never limits a folder that is about to get its own.
+    rules.push(QuotaRule { depth: 1, ..rule_for(&empty_folder(prefix)) });
+    rules
+}
+
+fn empty_folder(name: &Bytes) -> Space {
+    Space { name: name.clone(), ..Space::default() }
 }
 
 /// Rounds down by less than 2 %, to a number with few digits in this base.
