@@ -23,13 +23,13 @@ pub const PAUSE_MS_MAX: u64 = 10_000;
 /// Minutes of load of one run of the control plane.
 pub const CONTROL_MINUTES_MAX: f64 = 24.0 * 60.0;
 
-/// Fake nodes of such a run.
+/// Simulated nodes in a run of the control plane.
 pub const CONTROL_NODES_MAX: u64 = 5_000;
 
 /// With fewer nodes, the Deployments of [`CONTROL_USERS_MAX`] users would not fit.
 pub const CONTROL_NODES_MIN: u64 = 20;
 
-/// Users of such a run.
+/// Users in a run of the control plane.
 pub const CONTROL_USERS_MAX: u64 = 8;
 
 /// How long the control plane may take to reach the desired state after healing. It evicts the pods of only one silent
@@ -42,7 +42,7 @@ pub const QUIET: Duration = Duration::from_secs(5);
 /// How long one request of a user may take, with the client's retries.
 pub const REQUEST_MAX: Duration = Duration::from_secs(20);
 
-/// Between two tries to watch the store again.
+/// The pause between two tries to watch the store again.
 pub const FOLLOW_RETRY: Duration = Duration::from_millis(100);
 
 /// Findings that are kept; more are counted.

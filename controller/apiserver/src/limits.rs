@@ -67,7 +67,7 @@ pub(crate) const OBJECT_COST_MAX: u64 = 10_000_000;
 /// Estimated cost of a rule on the largest object that its schema allows, as in Kubernetes; its CRD is refused.
 pub(crate) const RULE_ESTIMATE_MAX: u64 = 10_000_000;
 
-/// The same for all rules of a schema.
+/// Estimated cost of all rules of a schema together; beyond, its CRD is refused.
 pub(crate) const SCHEMA_ESTIMATE_MAX: u64 = 100_000_000;
 
 /// Cost of a check on a thread that serves requests; before a more expensive one, another thread takes over its tasks.
@@ -194,13 +194,13 @@ pub(crate) const FAILING_LOGS_MAX: usize = 20;
 /// The last lines of a log that `failing` shows.
 pub(crate) const FAILING_LINES_MAX: usize = 5;
 
-/// Characters of such a line, or of a kubelet's message; the rest is cut.
+/// Characters of a log's line in `failing`, or of a kubelet's message; the rest is cut.
 pub(crate) const FAILING_CHARACTERS_MAX: usize = 300;
 
 /// From so many restarts on, `failing` lists a running container whose last run has just ended.
 pub(crate) const LOOP_RESTARTS_MIN: i64 = 2;
 
-/// For how many seconds after that end.
+/// For how many seconds after the end of its last run `failing` lists a container that keeps restarting.
 pub(crate) const LOOP_SECONDS_MAX: i64 = 60;
 
 /// How long `failing` waits for a log.
@@ -236,5 +236,5 @@ pub(crate) const SUITE_POLL_MAX: Duration = Duration::from_millis(2_500);
 /// How long the script that answers an `exec` may run; then the request fails.
 pub(crate) const EXEC_SCRIPT_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes of each of its outputs; with more, the request fails.
+/// Bytes of each output of an `exec`'s script; with more, the request fails.
 pub(crate) const EXEC_OUTPUT_BYTES_MAX: usize = 1 << 20;

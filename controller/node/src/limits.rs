@@ -44,7 +44,7 @@ pub(super) const STOP_MAX: Duration = Duration::from_secs(30);
 /// Wait before a program is started again; doubled while it keeps ending.
 pub(super) const RESTART_PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// The longest of these waits.
+/// The longest wait before a program is started again.
 pub(super) const RESTART_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// A program's log is rotated at this size; one older file is kept.
@@ -68,7 +68,7 @@ pub(super) const FORWARDED_MAX: usize = 128;
 /// The machine's name servers that are asked, as in the C library.
 pub(super) const NAME_SERVERS_MAX: usize = 3;
 
-/// Timeout of one of them.
+/// Timeout of a query to one name server.
 pub(super) const FORWARD_MAX: Duration = Duration::from_millis(1_500);
 
 /// A DNS connection is closed after this time.

@@ -9,7 +9,7 @@ pub(crate) const CREATE_RETRY_MS: u64 = 5_000;
 /// Seconds that a Job waits after a failed pod. They double with each further failure.
 pub(crate) const JOB_BACKOFF_SECONDS: i64 = 10;
 
-/// The longest such wait.
+/// The longest wait of a Job after a failed pod.
 pub(crate) const JOB_BACKOFF_SECONDS_MAX: i64 = 600;
 
 /// The age at which an ended pod of a StatefulSet or DaemonSet is replaced, so that a node which rejects it causes no

@@ -42,7 +42,8 @@ object! {
 
     /// The observed state of a node.
     NodeStatus [
-        "config", "daemonEndpoints", "features", "images", "phase", "runtimeHandlers", "volumesAttached", "volumesInUse",
+        "config", "daemonEndpoints", "features", "images", "phase", "runtimeHandlers", "volumesAttached",
+        "volumesInUse",
     ] {
         /// The capacity.
         capacity: Resources = "capacity",
@@ -65,7 +66,10 @@ object! {
     }
 
     /// Information about a node's machine.
-    NodeSystemInfo ["bootID", "containerRuntimeVersion", "kernelVersion", "kubeProxyVersion", "machineID", "osImage", "swap", "systemUUID"] {
+    NodeSystemInfo [
+        "bootID", "containerRuntimeVersion", "kernelVersion", "kubeProxyVersion", "machineID", "osImage", "swap",
+        "systemUUID",
+    ] {
         /// The architecture.
         architecture: String = "architecture",
         /// The operating system.

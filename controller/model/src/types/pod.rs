@@ -230,7 +230,9 @@ object! {
     }
 
     /// The state of a container.
-    ContainerStatus ["allocatedResources", "allocatedResourcesStatus", "resources", "stopSignal", "user", "volumeMounts"] {
+    ContainerStatus [
+        "allocatedResources", "allocatedResourcesStatus", "resources", "stopSignal", "user", "volumeMounts",
+    ] {
         /// The container's name.
         name: String = "name",
         /// The current state.

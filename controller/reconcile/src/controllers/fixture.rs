@@ -14,9 +14,12 @@ pub(crate) const NOW: Now = Now { ms: 1_000_000, time: Time(1_800_000_000) };
 
 /// A cache of the store's current state.
 pub(crate) fn cache_of(store: &Memory) -> Cache {
-    let (mut cache, mut staged) = (Cache::default(), Default::default());
     let end = keys::prefix_end(keys::ROOT).into();
-    let page = store.range(&Range { key: keys::ROOT.into(), end, limit: 0, revision: 0 }).expect("now");
+    let page =
+        store.range(&Range { key: keys::ROOT.into(), end, limit: 0, revision: 0 }).expect("nothing is compacted");
+
+    let mut cache = Cache::default();
+    let mut staged = Default::default();
     cache.stage(&mut staged, page.cluster_id, page.items);
     cache.replace(staged, page.cluster_id, page.revision);
     cache
@@ -25,26 +28,34 @@ pub(crate) fn cache_of(store: &Memory) -> Cache {
 /// Runs all controllers on all objects until nothing is written any more. Returns the final state.
 pub(crate) fn settle(kv: &Local) -> Cache {
     for _ in 0..100 {
-        let (seen, before) = kv.with(|store| (cache_of(store), store.revision()));
-        let mut all = Changes::default();
-        for kind in Kind::ALL {
-            let is_new =
-                |(key, object): (&_, &_)| Change { key: Clone::clone(key), old: None, new: Some(Clone::clone(object)) };
-            all.objects.extend(seen.keys(kind).map(is_new));
-        }
+        let cache = kv.with(|store| cache_of(store));
+        let revision_before = kv.with(|store| store.revision());
+
         let mut manager = Manager::default();
-        manager.changed(&seen, &all, Priority::Change);
-        while let Some((work, plan)) = manager.next(&seen, NOW) {
+        manager.changed(&cache, &all_as_new(&cache), Priority::Change);
+        while let Some((work, plan)) = manager.next(&cache, NOW) {
             for txn in &plan.txns {
                 kv.with(|store| store.txn(txn)).expect("the store takes it");
             }
             manager.ended(&work, &PlanResult::Written(None), NOW);
         }
-        if kv.with(|store| store.revision()) == before {
-            return seen;
+
+        if kv.with(|store| store.revision()) == revision_before {
+            return cache;
         }
     }
     panic!("the controllers do not come to rest");
+}
+
+/// Reports every object of the cache as created, as a first list does.
+fn all_as_new(cache: &Cache) -> Changes {
+    let mut changes = Changes::default();
+    for kind in Kind::ALL {
+        for (key, object) in cache.keys(kind) {
+            changes.objects.push(Change { key: key.clone(), old: None, new: Some(object.clone()) });
+        }
+    }
+    changes
 }
 
 /// The name and the uid of every pod.

@@ -31,9 +31,14 @@ impl Bench {
         store.txn(&Txn::new().put(keys::election(COMPONENT), "it leads")).expect("written");
         let token = store.revision();
         let mut bench = Self { store, cache: SchedulerCache::default(), scheduler: Scheduler::default(), token };
-        objects.iter().for_each(|object| bench.put(object));
-        let (key, end) = (keys::ROOT.into(), keys::prefix_end(keys::ROOT).into());
-        let page = bench.store.range(&Range { key, end, limit: 0, revision: 0 }).expect("it is now");
+        for object in objects {
+            bench.put(object);
+        }
+
+        let key = keys::ROOT.into();
+        let end = keys::prefix_end(keys::ROOT).into();
+        let page = bench.store.range(&Range { key, end, limit: 0, revision: 0 }).expect("nothing is compacted");
+
         let mut staged = Default::default();
         bench.cache.stage(&mut staged, CLUSTER, page.items);
         let events = bench.cache.replace(staged, CLUSTER, page.revision);
@@ -42,7 +47,7 @@ impl Bench {
     }
 
     pub(super) fn put(&mut self, object: &Value) {
-        let resource = BUILTIN.iter().find(|one| one.kind == object.text("kind")).expect("a kind");
+        let resource = BUILTIN.iter().find(|resource| resource.kind == object.text("kind")).expect("a kind");
         let namespace = Some(object.namespace()).filter(|name| !name.is_empty()).unwrap_or("a");
         let key = resource.key(if resource.is_namespaced { namespace } else { "" }, object.name());
         self.store.txn(&Txn::new().put(key, object.to_string())).expect("written");
@@ -54,7 +59,8 @@ impl Bench {
 
     /// Updates the scheduler's cache.
     pub(super) fn update_cache(&mut self, now: Now) {
-        let (key, end) = (keys::ROOT.into(), keys::prefix_end(keys::ROOT).into());
+        let key = keys::ROOT.into();
+        let end = keys::prefix_end(keys::ROOT).into();
         let batch = self.store.events(&key, &end, self.cache.at() + 1, usize::MAX).expect("nothing is compacted");
         let events = self.cache.apply(batch);
         self.scheduler.cache_changed(&mut self.cache, &events, now);
@@ -67,6 +73,7 @@ impl Bench {
         if bind.is_some() {
             return bind;
         }
+
         let victims = self.scheduler.victims()?;
         let read: Vec<KeyValue> = victims.iter().filter_map(|key| self.item(key)).collect();
         self.scheduler.preempt(&mut self.cache, &read, self.token, now)
@@ -116,16 +123,16 @@ pub(super) fn key(pod: &str) -> ObjectKey {
 }
 
 pub(super) fn node(name: &str, cpu: &str) -> Value {
-    let has = json!({"cpu": cpu, "memory": "8Gi", "pods": "10"});
-    json!({"kind": "Node", "metadata": {"name": name}, "status": {"allocatable": has}})
+    let allocatable = json!({"cpu": cpu, "memory": "8Gi", "pods": "10"});
+    json!({"kind": "Node", "metadata": {"name": name}, "status": {"allocatable": allocatable}})
 }
 
 /// A pod that is bound to a node, or pending if the node's name is empty.
-pub(super) fn pod(name: &str, priority: i32, cpu: &str, on: &str) -> Value {
+pub(super) fn pod(name: &str, priority: i32, cpu: &str, node: &str) -> Value {
     json!({
         "kind": "Pod", "metadata": {"name": name, "namespace": "a"},
         "spec": {
-            "priority": priority, "nodeName": on, "terminationGracePeriodSeconds": 30,
+            "priority": priority, "nodeName": node, "terminationGracePeriodSeconds": 30,
             "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}],
         },
     })

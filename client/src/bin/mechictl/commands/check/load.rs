@@ -21,7 +21,7 @@ impl Pace {
         Self { gap: Duration::from_secs(1) / per_second, last: Mutex::new(Instant::now()) }
     }
 
-    async fn turn(&self) {
+    async fn wait_for_slot(&self) {
         let slot = {
             let mut last = self.last.lock().expect("no thread panics while it has the lock");
             *last = (*last + self.gap).max(Instant::now());
@@ -79,8 +79,8 @@ pub(super) async fn run(clients: Vec<Client>, load: Load, done: Arc<AtomicU64>) 
     for client in clients {
         writers.spawn(write(client, load.clone(), next.clone(), done.clone(), random.clone()));
     }
-    let mut stats = Stats::default();
 
+    let mut stats = Stats::default();
     while let Some(writer) = writers.join_next().await {
         let part = writer.expect("no writer panics or is aborted");
         stats.latencies.extend(part.latencies);
@@ -109,7 +109,7 @@ async fn write(
             return stats;
         }
         if let Some(pace) = &load.pace {
-            pace.turn().await;
+            pace.wait_for_slot().await;
         }
         if load.end.is_some_and(|end| Instant::now() >= end) {
             return stats;

@@ -71,7 +71,7 @@ impl Cause {
     }
 }
 
-/// As in the alerts.
+/// How urgent a finding is. The alerting rules have the same two levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
     /// Requests fail, or data is at risk.
@@ -145,7 +145,7 @@ pub(super) fn listed(names: &[String]) -> String {
     }
 }
 
-/// A duration in its largest unit that leaves at least two.
+/// Formats a duration in the largest unit that it contains at least twice: "90 min", "2 h".
 pub(super) fn age(seconds: f64) -> String {
     let units = [(86_400.0, "days"), (3_600.0, "h"), (60.0, "min")];
     let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2.0 * size).unwrap_or((1.0, "s"));
