@@ -199,7 +199,12 @@ impl Client {
         };
         let connection = &mut self.connections[self.last_member];
 
-        self.recorder.invoke(Level::Request, self.thread, Value::Ask(request.clone()), Some(&connection.member_name));
+        self.recorder.invoke(
+            Level::Request,
+            self.thread,
+            Value::Request(request.clone()),
+            Some(&connection.member_name),
+        );
         let mut outcome = connection.send(request.clone(), self.timeout).await;
         if request.is_read() {
             outcome = outcome.map_err(Failure::into_definite);
@@ -216,10 +221,10 @@ impl Client {
                 Completion {
                     revision: response.header().map(|header| header.revision),
                     raft_term: response.header().map(|header| header.raft_term),
-                    ..Completion::new(Kind::Ok, Value::Answer(response.clone()))
+                    ..Completion::new(Kind::Ok, Value::Response(response.clone()))
                 }
             }
-            Err(failure) => Completion::with_error(failure.kind(), Value::Ask(request), failure.reason()),
+            Err(failure) => Completion::with_error(failure.kind(), Value::Request(request), failure.reason()),
         };
         self.recorder.complete(Level::Request, self.thread, completion);
     }

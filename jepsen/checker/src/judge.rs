@@ -64,7 +64,7 @@ pub fn judge(evidence: &Evidence<'_>) -> Result<Results, Malformed> {
     if evidence.has_value(|value| matches!(value, Value::Lock(_) | Value::Election(_))) {
         results.add("lock", lock::check(history)?);
     }
-    if evidence.has_value(|value| matches!(value, Value::Ask(_))) || !evidence.streams.is_empty() {
+    if evidence.has_value(|value| matches!(value, Value::Request(_))) || !evidence.streams.is_empty() {
         judge_store(evidence, &mut results)?;
     }
     if let Some(hashes) = evidence.hashes {
@@ -79,11 +79,11 @@ fn judge_store(evidence: &Evidence<'_>, results: &mut Results) -> Result<(), Mal
     let replay = revision::check_watched(history, evidence.log, evidence.streams)?;
     results.add("revision", replay.verdict.clone());
 
-    if evidence.has_value(|value| matches!(value, Value::Ask(request) if request.is_serializable())) {
+    if evidence.has_value(|value| matches!(value, Value::Request(request) if request.is_serializable())) {
         results.add("serializable", serializable::check(history, &replay)?);
     }
 
-    if evidence.has_value(|value| matches!(value, Value::Ask(Request::LeaseGrant(_)))) {
+    if evidence.has_value(|value| matches!(value, Value::Request(Request::LeaseGrant(_)))) {
         // A replay that is not valid may lack the writer of a revision, which would look like the end of a lease.
         let valid_replay = if replay.verdict.is_valid() { Some(&replay) } else { None };
         results.add("lease", lease::check(history, valid_replay, &evidence.leases)?);

@@ -141,14 +141,14 @@ mod tests {
             history.push(Op::new(history.ops().len() as u64, kind, Process::Client(client), value));
         };
         let answered = |model: &mut Model, ask: Request, line: &mut dyn FnMut(Kind, u64, Value)| {
-            line(Kind::Invoke, 0, Value::Ask(ask.clone()));
+            line(Kind::Invoke, 0, Value::Request(ask.clone()));
             let answer = model.respond(&ask).expect("is known").expect("is right");
-            line(Kind::Ok, 0, Value::Answer(answer));
+            line(Kind::Ok, 0, Value::Response(answer));
         };
         answered(&mut model, put(key(0), "first"), &mut line);
         for (ask, client) in unknown.iter().zip(1..) {
-            line(Kind::Invoke, client, Value::Ask(ask.clone()));
-            line(Kind::Info, client, Value::Ask(ask.clone()));
+            line(Kind::Invoke, client, Value::Request(ask.clone()));
+            line(Kind::Info, client, Value::Request(ask.clone()));
         }
         let _ = model.respond(&unknown[happened]);
         answered(&mut model, put(key(0), "last"), &mut line);
@@ -179,27 +179,27 @@ mod tests {
             history.push(Op::new(history.ops().len() as u64, kind, Process::Client(client), value));
         };
         for (ask, client) in unknown.iter().zip(1..) {
-            line(Kind::Invoke, client, Value::Ask(ask.clone()));
-            line(Kind::Info, client, Value::Ask(ask.clone()));
+            line(Kind::Invoke, client, Value::Request(ask.clone()));
+            line(Kind::Info, client, Value::Request(ask.clone()));
         }
         let _ = model.respond(&unknown[first]);
         let Request::Range(read) = get(key(first as u64 + 1)) else { panic!("a get is a range") };
         let read = Request::Range(pb::RangeRequest { serializable: true, count_only: true, ..read });
         let answer = model.respond(&read).expect("is known").expect("is right");
-        line(Kind::Invoke, 0, Value::Ask(read));
-        line(Kind::Ok, 0, Value::Answer(answer));
+        line(Kind::Invoke, 0, Value::Request(read));
+        line(Kind::Ok, 0, Value::Response(answer));
         for ask in unknown.iter().enumerate().filter(|(place, _)| *place != first).map(|(_, ask)| ask) {
             let _ = model.respond(ask);
         }
         let last = put(key(0), "last");
-        line(Kind::Invoke, 0, Value::Ask(last.clone()));
-        line(Kind::Ok, 0, Value::Answer(model.respond(&last).expect("is known").expect("is right")));
+        line(Kind::Invoke, 0, Value::Request(last.clone()));
+        line(Kind::Ok, 0, Value::Response(model.respond(&last).expect("is known").expect("is right")));
         let read = get(key(0));
         let mut wrong = model.respond(&read).expect("is known").expect("is right");
         let Response::Range(range) = &mut wrong else { panic!("a get is a range") };
         range.kvs[0].value = "another".into();
-        line(Kind::Invoke, 0, Value::Ask(read));
-        line(Kind::Ok, 0, Value::Answer(wrong));
+        line(Kind::Invoke, 0, Value::Request(read));
+        line(Kind::Ok, 0, Value::Response(wrong));
         let replay = revision::check(&history, None).expect("is well formed");
         assert!(matches!(replay.verdict, Verdict::Unknown(_)) && replay.certain == 1, "{:?}", replay.verdict);
         check(&history, &replay).expect("is well formed")

@@ -51,7 +51,8 @@ pub(crate) fn store(seed: u64, shape: &Shape) -> (History, Vec<Logged>) {
         }
 
         let request = random_request(&mut rng, &model, number, shape.keys);
-        let invoke = Op::new(invoked_ns, Kind::Invoke, Process::Client(thread.process), Value::Ask(request.clone()));
+        let invoke =
+            Op::new(invoked_ns, Kind::Invoke, Process::Client(thread.process), Value::Request(request.clone()));
 
         let mut done = Op { time_ns: returned_ns, node: Some(format!("n{}", 1 + position % 3)), ..invoke.clone() };
         if rng.chance(shape.unknown_percent) {
@@ -84,7 +85,7 @@ fn complete(done: &mut Op, result: Result<Response, Error>) {
         Ok(response) => {
             done.kind = Kind::Ok;
             done.revision = Some(response.revision());
-            done.value = Value::Answer(response);
+            done.value = Value::Response(response);
         }
         Err(error) => {
             done.kind = Kind::Fail;

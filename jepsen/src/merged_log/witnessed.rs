@@ -23,7 +23,7 @@ pub fn from_witnesses(streams: &[Stream], requests: &History) -> Option<Vec<Logg
 
     let mut last_revision = *events_by_revision.keys().next_back()?;
     for op in requests.ops() {
-        if let (Kind::Ok, Value::Answer(response)) = (op.kind, &op.value) {
+        if let (Kind::Ok, Value::Response(response)) = (op.kind, &op.value) {
             last_revision = last_revision.max(response.revision());
         }
     }
@@ -60,7 +60,7 @@ mod tests {
 
     fn answered(revision: i64) -> History {
         let header = Some(pb::ResponseHeader { revision, ..Default::default() });
-        let value = Value::Answer(Response::Put(pb::PutResponse { header, prev_kv: None }));
+        let value = Value::Response(Response::Put(pb::PutResponse { header, prev_kv: None }));
         History::from_ops(vec![Op::new(0, Kind::Ok, Process::Client(0), value)])
     }
 

@@ -128,9 +128,9 @@ impl Workload {
             Self::Set => matches!(value, Value::Set(Set::Add(_))),
             Self::Lock | Self::LockFenced => matches!(value, Value::Lock(Lock::Acquire { .. })),
             Self::Election => matches!(value, Value::Election(Election::Campaign { .. })),
-            Self::Lease => matches!(value, Value::Answer(Response::LeaseGrant(_))),
-            Self::Compact => matches!(value, Value::Answer(Response::Compaction(_))),
-            _ => matches!(value, Value::Answer(Response::Put(_) | Response::Txn(_))),
+            Self::Lease => matches!(value, Value::Response(Response::LeaseGrant(_))),
+            Self::Compact => matches!(value, Value::Response(Response::Compaction(_))),
+            _ => matches!(value, Value::Response(Response::Put(_) | Response::Txn(_))),
         }
     }
 }

@@ -132,7 +132,7 @@ async fn client(machine: usize, endpoint: String, seen: Arc<Mutex<Seen>>, seed: 
         let put = pb::PutRequest { key: KEY.into(), value: format!("{machine}/{number}").into(), ..Default::default() };
         let get = pb::RangeRequest { key: KEY.into(), ..Default::default() };
         let is_write = rng.chance(70);
-        let asked = Value::Ask(if is_write { Request::Put(put.clone()) } else { Request::Range(get.clone()) });
+        let asked = Value::Request(if is_write { Request::Put(put.clone()) } else { Request::Range(get.clone()) });
         // Each request is a process of its own, whose outcome is unknown until a response replaces it.
         let process = Process::Client(number << 8 | machine as u64);
         let op = |kind, value| Op::new(epoch.elapsed().as_nanos() as u64, kind, process, value);
@@ -162,7 +162,7 @@ async fn client(machine: usize, endpoint: String, seen: Arc<Mutex<Seen>>, seed: 
             range.kvs.iter_mut().for_each(|kv| subtract(kv, earlier));
         }
         let (program, revision) = (before.last().copied().filter(|_| before == starts()), response.revision());
-        lock(&seen).ops[end] = op(Kind::Ok, Value::Answer(response));
+        lock(&seen).ops[end] = op(Kind::Ok, Value::Response(response));
         lock(&seen).writes.extend(is_write.then_some(Write { machine, program, revision, begun }));
         sleep(AGAIN).await;
     }

@@ -94,8 +94,8 @@ pub(crate) fn value_to_edn(value: &Value, form: Form) -> Edn {
         Value::Set(Set::Add(element)) => Edn::from(*element),
         Value::Set(Set::Read(None)) => Edn::Nil,
         Value::Set(Set::Read(Some(elements))) => Edn::Set(elements.iter().copied().map(Edn::from).collect()),
-        Value::Ask(request) => request.to_edn(),
-        Value::Answer(response) => response.to_edn(),
+        Value::Request(request) => request.to_edn(),
+        Value::Response(response) => response.to_edn(),
         Value::Lock(Lock::Acquire { name, fence, until_ns }) => ownership_map(name, *fence, *until_ns, None),
         Value::Lock(Lock::Release { name }) => ownership_map(name, None, None, None),
         Value::Election(election) => match election {
@@ -244,9 +244,9 @@ fn read_store_value(function: &str, value: &Edn, kind: Kind) -> Result<Option<Va
     }
 
     if kind == Kind::Ok {
-        Ok(Response::from_edn(function, value)?.map(Value::Answer))
+        Ok(Response::from_edn(function, value)?.map(Value::Response))
     } else {
-        Ok(Request::from_edn(function, value)?.map(Value::Ask))
+        Ok(Request::from_edn(function, value)?.map(Value::Request))
     }
 }
 

@@ -120,7 +120,7 @@ impl<'a> Pair<'a> {
     /// The request, if this is an operation on the whole store.
     pub fn request(&self) -> Option<&'a Request> {
         match &self.invoke.value {
-            Value::Ask(request) => Some(request),
+            Value::Request(request) => Some(request),
             _ => None,
         }
     }
@@ -128,7 +128,7 @@ impl<'a> Pair<'a> {
     /// The response, if this is a successful operation on the whole store.
     pub fn response(&self) -> Option<&'a Response> {
         match &self.done.value {
-            Value::Answer(response) if self.is_ok() => Some(response),
+            Value::Response(response) if self.is_ok() => Some(response),
             _ => None,
         }
     }

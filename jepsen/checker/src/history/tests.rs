@@ -149,10 +149,10 @@ fn each_kind_of_operation_is_read_back() {
             Kind::Fail,
             register(RegisterCall::Cas { from: 1, to: 2 }, None),
         ),
-        (Value::Ask(ask), Kind::Ok, Value::Answer(answer)),
-        (Value::Ask(Request::LeaseTimeToLive(ttl)), Kind::Ok, Value::Answer(Response::LeaseTimeToLive(lives))),
-        (Value::Ask(grant.clone()), Kind::Fail, Value::Ask(grant)),
-        (Value::Ask(compact), Kind::Info, Value::Other { function: "compact".into(), value: Edn::Nil }),
+        (Value::Request(ask), Kind::Ok, Value::Response(answer)),
+        (Value::Request(Request::LeaseTimeToLive(ttl)), Kind::Ok, Value::Response(Response::LeaseTimeToLive(lives))),
+        (Value::Request(grant.clone()), Kind::Fail, Value::Request(grant)),
+        (Value::Request(compact), Kind::Info, Value::Other { function: "compact".into(), value: Edn::Nil }),
         (lock(None), Kind::Ok, lock(Some(6))),
     ]);
     let set = history([

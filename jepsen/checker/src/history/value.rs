@@ -12,9 +12,9 @@ pub enum Value {
     /// An operation on the one set.
     Set(Set),
     /// A request to the whole store.
-    Ask(Request),
+    Request(Request),
     /// The store's response.
-    Answer(Response),
+    Response(Response),
     /// An operation on a lock.
     Lock(Lock),
     /// An operation of an election.
@@ -39,8 +39,8 @@ impl Value {
             },
             Self::Set(Set::Add(_)) => "add",
             Self::Set(Set::Read(_)) => "read",
-            Self::Ask(request) => request.function(),
-            Self::Answer(response) => response.function(),
+            Self::Request(request) => request.function(),
+            Self::Response(response) => response.function(),
             Self::Lock(Lock::Acquire { .. }) => "acquire",
             Self::Lock(Lock::Release { .. }) => "release",
             Self::Election(election) => election.function(),

@@ -35,7 +35,7 @@ fn valid_histories_are_valid_with_and_without_logs() {
 
 /// Changes one response; returns what, or `None` if there is nothing to change.
 fn tamper(rng: &mut Rng, op: &mut Op) -> Option<&'static str> {
-    let Value::Answer(answer) = &mut op.value else { return None };
+    let Value::Response(answer) = &mut op.value else { return None };
     match (answer, rng.below(3)) {
         (Response::Range(it), 0) => {
             it.kvs.first_mut()?.value = Bytes::from_static(b"never written");
@@ -132,11 +132,11 @@ fn script(requests: &[(Request, Option<Kind>)]) -> History {
     let mut history = History::default();
     for ((ask, kind), number) in requests.iter().zip(0..) {
         let process = Process::Client(number);
-        history.push(Op::new(number * 10, Kind::Invoke, process, Value::Ask(ask.clone())));
+        history.push(Op::new(number * 10, Kind::Invoke, process, Value::Request(ask.clone())));
         let answer = model.respond(ask);
         let op = match (kind, answer) {
-            (None, Some(Ok(answer))) => Op::new(number * 10 + 5, Kind::Ok, process, Value::Answer(answer)),
-            (kind, _) => Op::new(number * 10 + 5, kind.expect("an answer"), process, Value::Ask(ask.clone())),
+            (None, Some(Ok(answer))) => Op::new(number * 10 + 5, Kind::Ok, process, Value::Response(answer)),
+            (kind, _) => Op::new(number * 10 + 5, kind.expect("an answer"), process, Value::Request(ask.clone())),
         };
         history.push(op);
     }
@@ -205,9 +205,9 @@ fn a_revision_must_be_refused_exactly_if_it_is_compacted_or_in_the_future() {
         let before =
             script(&[(put(key(1), "a"), None), (put(key(1), "b"), None), (put(key(1), "c"), None), (at(2), None)]);
         let process = Process::Client(9);
-        history.push(Op::new(100, Kind::Invoke, process, Value::Ask(last.clone())));
+        history.push(Op::new(100, Kind::Invoke, process, Value::Request(last.clone())));
         let (kind, value) =
-            if answered { (Kind::Ok, before.ops()[7].value.clone()) } else { (Kind::Fail, Value::Ask(last)) };
+            if answered { (Kind::Ok, before.ops()[7].value.clone()) } else { (Kind::Fail, Value::Request(last)) };
         history.push(Op { error: Some(error.into()), ..Op::new(110, kind, process, value) });
         rules(&history)
     };
@@ -229,9 +229,9 @@ fn the_first_compact_revision_is_below_zero() {
         let ask = Request::Compaction(pb::CompactionRequest { revision, physical: false });
         let mut history = script(&[(put(key(1), "a"), None)]);
         let process = Process::Client(9);
-        history.push(Op::new(100, Kind::Invoke, process, Value::Ask(ask.clone())));
+        history.push(Op::new(100, Kind::Invoke, process, Value::Request(ask.clone())));
         let error = Some("etcdserver: mvcc: required revision has been compacted".into());
-        history.push(Op { error, ..Op::new(110, Kind::Fail, process, Value::Ask(ask)) });
+        history.push(Op { error, ..Op::new(110, Kind::Fail, process, Value::Request(ask)) });
         rules(&history)
     };
     assert_eq!(refused(-1), []);
