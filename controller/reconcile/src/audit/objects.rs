@@ -8,12 +8,12 @@
 //! - S14: a namespace or a CRD is removed only after all its objects.
 
 use super::violations::{Violations, created_object, earlier_state};
-use mechi_model::api::defaults::Defaults;
 use mechi_model::cache::{Any, AnyChange, Cache, Cached as _, Change, Object};
+use mechi_model::client::defaults::Defaults;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Revision;
-use mechi_model::objects::delete::{FOREGROUND, ORPHAN};
-use mechi_model::objects::resources::{DEFINITIONS, find_builtin};
+use mechi_model::rules::delete::{FOREGROUND, ORPHAN};
+use mechi_model::rules::resources::{DEFINITIONS, find_builtin};
 use mechi_model::types::meta::ObjectMeta;
 use mechi_model::types::node::Namespace;
 use mechi_model::types::pod::Pod;

@@ -12,7 +12,7 @@ use crate::controllers::{cron_job, daemon_set, job, stateful_set};
 use mechi_model::cache::{Any, AnyChange, Cache, Changes, View};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
-use mechi_model::objects::resources::{CLAIMS, CRON_JOBS, DAEMON_SETS, JOBS, STATEFUL_SETS, VOLUMES};
+use mechi_model::rules::resources::{CLAIMS, CRON_JOBS, DAEMON_SETS, JOBS, STATEFUL_SETS, VOLUMES};
 use mechi_model::types::pod::Pod;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};

@@ -42,8 +42,8 @@ impl PlanResult {
 /// ```
 /// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
 /// use mechi_controller::cache::{Cache, Reflector, Request};
-/// use mechi_controller::control::dispatch::{Dispatcher, PlanResult};
-/// use mechi_controller::control::{Now, reconciler::Reconciler};
+/// use mechi_controller::controllers::dispatch::{Dispatcher, PlanResult};
+/// use mechi_controller::controllers::{Now, reconciler::Reconciler};
 /// use mechi_controller::kv::{Kv, Local, Watch};
 /// use mechi_controller::types::{node::Namespace, pod::Pod, time::Time, workload::Deployment};
 /// use mechi_controller::{api, keys, queue::Priority};

@@ -21,9 +21,9 @@ use mechi_model::cache::{Cache, View};
 use mechi_model::digest::{fnv, letters, mix};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
-use mechi_model::objects;
-use mechi_model::objects::delete::{FOREGROUND, ORPHAN};
-use mechi_model::objects::resources::{self, ENDPOINTS, SLICES};
+use mechi_model::rules;
+use mechi_model::rules::delete::{FOREGROUND, ORPHAN};
+use mechi_model::rules::resources::{self, ENDPOINTS, SLICES};
 use mechi_model::types::node::Node;
 use mechi_model::types::pod::Pod;
 use serde_json::{Value, json};
@@ -327,7 +327,7 @@ fn create_or_update(step: &mut Step<'_>, resource: &str, mut desired: Value) -> 
     };
 
     // The cached object has all defaults, so the comparison needs them on both sides.
-    objects::complete(&resources::named(resource), &mut desired);
+    rules::complete(&resources::named(resource), &mut desired);
     let mut paths = vec!["metadata.labels", "endpoints", "ports", "subsets"];
     // Endpoints that a user or an earlier Service has left keep their owners.
     if existing.meta.owner_references.is_empty() {

@@ -1,13 +1,13 @@
 //! The rules that all controllers of pods share: admission, ownership, and the guards of a deletion.
 
 use crate::limits::REPLACE_AFTER_SECONDS;
-use mechi_model::api::change::seen;
 use mechi_model::cache::{Cache, View};
+use mechi_model::client::change::seen;
 use mechi_model::json::Json;
 use mechi_model::kv::Txn;
 use mechi_model::limits::KEPT_GUARDS_MAX;
-use mechi_model::objects::resources::{ACCOUNTS, PRIORITIES};
-use mechi_model::objects::{account, pod_security, priority};
+use mechi_model::rules::resources::{ACCOUNTS, PRIORITIES};
+use mechi_model::rules::{account, pod_security, priority};
 use mechi_model::types::node::Namespace;
 use mechi_model::types::percent::IntOrPercent;
 use mechi_model::types::pod::Pod;

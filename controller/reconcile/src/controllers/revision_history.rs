@@ -10,9 +10,9 @@ use mechi_model::cache::View;
 use mechi_model::digest::{fnv, letters};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
-use mechi_model::objects::defaults;
-use mechi_model::objects::resources::REVISIONS;
-use mechi_model::objects::schema::{builtin, decode};
+use mechi_model::rules::defaults;
+use mechi_model::rules::resources::REVISIONS;
+use mechi_model::rules::schema::{builtin, decode};
 use serde_json::{Value, json};
 
 /// The label that names the revision of a pod.

@@ -13,8 +13,8 @@ use mechi_model::cache::Cache;
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
-use mechi_model::objects::fixed::CA_BUNDLE;
-use mechi_model::objects::resources::{CONFIG_MAPS, TRUST_BUNDLES};
+use mechi_model::rules::fixed::CA_BUNDLE;
+use mechi_model::rules::resources::{CONFIG_MAPS, TRUST_BUNDLES};
 use mechi_model::writes;
 use serde_json::json;
 

@@ -25,7 +25,7 @@ use crate::limits::FINALIZER_RECHECK_MS;
 use mechi_model::cache::{Cache, View};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
-use mechi_model::objects::resources::CLAIMS;
+use mechi_model::rules::resources::CLAIMS;
 use mechi_model::types::pod::Pod;
 use mechi_model::writes::retain;
 use serde_json::{Value, json};

@@ -15,20 +15,20 @@
 use super::fields::{self, add_seconds};
 use super::{Now, Plan, pods};
 use crate::limits::{CREATE_RETRY_MS, STATUS_BYTES_MAX};
-use mechi_model::api::change::{attempt, generated};
 use mechi_model::cache::{Cache, View};
+use mechi_model::client::change::{attempt, generated};
 use mechi_model::digest::fnv;
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
 use mechi_model::limits::{REPLICA_BATCH_MAX, TXN_BYTES_MAX};
-use mechi_model::objects::resources::{JOBS, Resource};
-use mechi_model::objects::write::{self, Change};
+use mechi_model::rules::resources::{JOBS, Resource};
+use mechi_model::rules::write::{self, Change};
 use mechi_model::types::meta::ObjectMeta;
 use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::{Resource as _, Stored};
 use mechi_model::types::time::Time;
-use mechi_model::{objects, writes};
+use mechi_model::{rules, writes};
 use serde_json::{Value, json};
 
 /// One reconcile of an owner, with the writes that it has collected so far.
@@ -79,7 +79,7 @@ impl<'a> Step<'a> {
 
         // The cached owner has all defaults, so the comparison needs them on both sides.
         let resource = Resource::of_key(owner.key);
-        objects::complete(&resource, &mut updated_owner);
+        rules::complete(&resource, &mut updated_owner);
         let is_changed = updated_owner != *owner.object;
         if !is_changed && txn.is_empty() {
             return plan;
@@ -169,7 +169,7 @@ impl Step<'_> {
     /// A dependent with the metadata and the spec of a template.
     pub(super) fn instantiate(&self, template: &Value, name: &str) -> Value {
         let mut object = json!({"metadata": {"name": name, "ownerReferences": [self.owner_reference()]}});
-        for path in ["metadata.labels", "metadata.annotations", objects::FINALIZERS, "spec"] {
+        for path in ["metadata.labels", "metadata.annotations", rules::FINALIZERS, "spec"] {
             object.copy(path, template);
         }
         object

@@ -20,7 +20,7 @@ use mechi_model::kv::{Error, Guard, LeaseId, Outcome, Revision, Txn};
 use mechi_model::limits::{
     EVENT_LEASE_MS, EVENT_TRIES_MAX, EVENT_TTL_MS, EVENTS_BATCH_MAX, EVENTS_KNOWN_MAX, EVENTS_WAITING_MAX,
 };
-use mechi_model::objects::resources::Resource;
+use mechi_model::rules::resources::Resource;
 use mechi_model::types::event::{Event as EventObject, EventSource, ObjectReference};
 use mechi_model::types::meta::ObjectMeta;
 use std::collections::{BTreeMap, VecDeque};

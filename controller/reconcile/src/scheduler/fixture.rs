@@ -8,7 +8,7 @@ use mechi_model::json::Json;
 use mechi_model::keys::{self, Kind, ObjectKey};
 use mechi_model::kv::memory::Memory;
 use mechi_model::kv::{KeyValue, Outcome, Range, Revision, Txn};
-use mechi_model::objects::resources::BUILTIN;
+use mechi_model::rules::resources::BUILTIN;
 use mechi_model::types::fields;
 use mechi_model::types::pod::Pod;
 use mechi_model::types::time::Time;

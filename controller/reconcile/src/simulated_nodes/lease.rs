@@ -1,13 +1,13 @@
 //! A simulated node's Lease object, for programs that read it. The node controller follows the node's heartbeat.
 
 use crate::limits::NODE_LEASE_RENEWALS_PER_SECOND_MAX;
-use mechi_model::api::change::alive;
 use mechi_model::cache::{Cache, ReflectorCache as _};
+use mechi_model::client::change::alive;
 use mechi_model::identity::derived;
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
-use mechi_model::objects::{self, resources, write};
+use mechi_model::rules::{self, resources, write};
 use mechi_model::types::node::{Namespace, Node};
 use mechi_model::types::resource::Stored;
 use mechi_model::types::time::Time;
@@ -112,5 +112,5 @@ fn fill_in(lease: &mut Value, node: &Node, schedule: RenewalSchedule, now: Time)
     lease.set("spec.leaseDurationSeconds", schedule.interval_seconds * 4 / 3);
     // Clients parse this field only with its microseconds.
     lease.set("spec.renewTime", now.to_string().replace('Z', ".000000Z"));
-    objects::complete(&resources::named(RESOURCE), lease);
+    rules::complete(&resources::named(RESOURCE), lease);
 }

@@ -2,8 +2,8 @@
 
 use super::addresses::{self, Addresses, UNREGISTERED};
 use super::{NodeTemplate, SIMULATED};
-use mechi_model::api::change::{self, UpdateScope, alive, update};
 use mechi_model::cache::{Cache, ReflectorCache as _};
+use mechi_model::client::change::{self, UpdateScope, alive, update};
 use mechi_model::identity::derived;
 use mechi_model::json::Json;
 use mechi_model::keys;

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::audit::journals::Journals;
-use mechi_model::api::change::{self, Deletion};
-use mechi_model::api::read;
 use mechi_model::cache::{Reflector, Request};
+use mechi_model::client::change::{self, Deletion};
+use mechi_model::client::read;
 use mechi_model::json::Json;
 use mechi_model::keys;
 use mechi_model::kv::memory::Memory;
@@ -91,7 +91,7 @@ impl World {
             annotations: annotations.into_iter().collect(),
             ..Default::default()
         };
-        mechi_model::api::defaults::Defaults::fill_in(&mut pod);
+        mechi_model::client::defaults::Defaults::fill_in(&mut pod);
         self.store.txn(&Txn::new().put(pod.key().to_string(), pod.to_stored())).expect("written");
     }
 

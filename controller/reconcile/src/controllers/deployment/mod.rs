@@ -23,8 +23,8 @@ pub use replica_sets::{HASH_LABEL, undo};
 pub use strategy::bounds;
 
 use super::{Now, Plan, pods};
-use mechi_model::api::change::{self, Deletion, seen};
 use mechi_model::cache::Cache;
+use mechi_model::client::change::{self, Deletion, seen};
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Guard, Txn};
 use mechi_model::limits::{HISTORY_BATCH_MAX, HISTORY_GUARDS_MAX};

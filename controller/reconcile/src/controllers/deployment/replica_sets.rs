@@ -1,8 +1,8 @@
 //! A Deployment's ReplicaSets: which one is the new one, and how it is made and kept up to date.
 
 use super::annotations::{self, revision};
-use mechi_model::api::defaults::Defaults as _;
 use mechi_model::cache::Cache;
+use mechi_model::client::defaults::Defaults as _;
 use mechi_model::digest::{fnv, letters};
 use mechi_model::identity::derived;
 use mechi_model::keys::{Kind, ObjectKey};

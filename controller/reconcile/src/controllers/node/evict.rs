@@ -3,8 +3,8 @@
 
 use super::{NodeStep, health};
 use crate::controllers::{Event, Now};
-use mechi_model::api::change::{Rules as _, seen};
 use mechi_model::cache::Cache;
+use mechi_model::client::change::{Rules as _, seen};
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{Guard, Txn};
 use mechi_model::limits::EVICT_BATCH_MAX;

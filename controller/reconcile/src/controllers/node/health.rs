@@ -1,7 +1,7 @@
 //! A node's conditions when its heartbeat is missing, and the taints that follow from conditions.
 
-use mechi_model::api::defaults::{NOT_READY, UNREACHABLE};
 use mechi_model::cache::Cache;
+use mechi_model::client::defaults::{NOT_READY, UNREACHABLE};
 use mechi_model::keys;
 use mechi_model::types::meta::{Condition, set_condition};
 use mechi_model::types::node::{Node, Taint};

@@ -35,8 +35,8 @@ pub use health::{has_heartbeat, has_heartbeat as is_heard, no_execute_taint, no_
 pub use zone::{Brake, Disruption, zone_of};
 
 use super::{Event, InvolvedObject, Now, Plan};
-use mechi_model::api::change::{Rules as _, seen};
 use mechi_model::cache::Cache;
+use mechi_model::client::change::{Rules as _, seen};
 use mechi_model::keys::{self, ObjectKey};
 use mechi_model::kv::{Guard, Txn};
 use mechi_model::limits::{EVICTION_SECONDS_MIN, NODE_STARTUP_SECONDS};

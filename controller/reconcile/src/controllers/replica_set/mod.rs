@@ -16,9 +16,9 @@
 
 use super::{Now, Plan, pods};
 use crate::limits::CREATE_RETRY_MS;
-use mechi_model::api::change::{self, Deletion, attempt, generated, seen};
-use mechi_model::api::defaults::Defaults as _;
 use mechi_model::cache::Cache;
+use mechi_model::client::change::{self, Deletion, attempt, generated, seen};
+use mechi_model::client::defaults::Defaults as _;
 use mechi_model::identity::derived;
 use mechi_model::keys::{Kind, ObjectKey};
 use mechi_model::kv::{Guard, Txn};

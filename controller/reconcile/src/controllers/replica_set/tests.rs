@@ -6,7 +6,7 @@ use mechi_model::cache::ReflectorCache as _;
 use mechi_model::keys::{self, prefix_end};
 use mechi_model::kv::memory::Memory;
 use mechi_model::limits::{NAME_BEGIN_CHARS_MAX, OBJECT_BYTES_MAX, READ_BYTES_MAX};
-use mechi_model::objects::resources::{DAEMON_SETS, STATEFUL_SETS};
+use mechi_model::rules::resources::{DAEMON_SETS, STATEFUL_SETS};
 use mechi_model::types::workload::Deployment;
 use serde_json::{Value, json};
 

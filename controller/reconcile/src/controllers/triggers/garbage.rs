@@ -5,8 +5,8 @@ use crate::controllers::reconciler::Reconciler;
 use mechi_model::cache::{Any, AnyChange};
 use mechi_model::finalize::waits_for;
 use mechi_model::keys::{Kind, ObjectKey};
-use mechi_model::objects::delete::FOREGROUND;
-use mechi_model::objects::resources::DEFINITIONS;
+use mechi_model::rules::delete::FOREGROUND;
+use mechi_model::rules::resources::DEFINITIONS;
 use mechi_model::types::meta::{ObjectMeta, OwnerReference};
 
 impl Triggers<'_> {

@@ -6,7 +6,7 @@ use crate::controllers::{disruption, endpoints, fields, job, root_ca, volumes};
 use mechi_model::cache::{Any, AnyChange};
 use mechi_model::json::Json;
 use mechi_model::keys::{Kind, ObjectKey};
-use mechi_model::objects::resources::{
+use mechi_model::rules::resources::{
     ACCOUNTS, BUDGETS, CLAIMS, CONFIG_MAPS, CRON_JOBS, DAEMON_SETS, DEFINITIONS, ENDPOINTS, JOBS, REVISIONS, SERVICES,
     STATEFUL_SETS, STORAGE_CLASSES, TRUST_BUNDLES, VOLUMES,
 };

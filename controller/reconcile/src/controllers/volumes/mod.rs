@@ -16,12 +16,12 @@ pub(super) use simulated::class_key as simulated_class_key;
 
 use super::step::Step;
 use super::{Now, Plan};
-use mechi_model::api::change::alive;
 use mechi_model::cache::{Cache, View};
+use mechi_model::client::change::alive;
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
-use mechi_model::objects::resources::{CLAIMS, VOLUMES};
+use mechi_model::rules::resources::{CLAIMS, VOLUMES};
 use mechi_model::types::pod::Pod;
 use mechi_model::writes;
 use serde_json::{Value, json};

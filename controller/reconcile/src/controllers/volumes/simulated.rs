@@ -7,7 +7,7 @@ use mechi_model::cache::{Cache, View};
 use mechi_model::json::Json;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::Txn;
-use mechi_model::objects::resources::{STORAGE_CLASSES, VOLUMES};
+use mechi_model::rules::resources::{STORAGE_CLASSES, VOLUMES};
 use mechi_model::types::node::Node;
 use mechi_model::types::placement::SIMULATED;
 use mechi_model::writes;

@@ -5,7 +5,7 @@ use crate::scheduler::filter::{PEERS, ROOM, STORAGE};
 use crate::scheduler::profile::{Profile, Term};
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::KeyValue;
-use mechi_model::objects::resources::{CLAIMS, STORAGE_CLASSES, VOLUMES};
+use mechi_model::rules::resources::{CLAIMS, STORAGE_CLASSES, VOLUMES};
 use mechi_model::types::fields;
 use mechi_model::types::node::Namespace;
 use mechi_model::types::selector::Labels;

@@ -3,7 +3,7 @@
 use super::Count;
 use crate::scheduler::profile::Profile;
 use bytes::Bytes;
-use mechi_model::api::defaults::SCHEDULER;
+use mechi_model::client::defaults::SCHEDULER;
 use mechi_model::keys::ObjectKey;
 use mechi_model::kv::{KeyValue, Revision};
 use mechi_model::limits::INTERNED_MAX;

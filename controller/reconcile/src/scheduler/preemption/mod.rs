@@ -8,7 +8,7 @@
 use super::pending_pod::{PendingPod, PodId};
 use crate::controllers::node::delete_with_reason;
 use crate::controllers::{Event, InvolvedObject, Now};
-use mechi_model::api::defaults::SCHEDULER;
+use mechi_model::client::defaults::SCHEDULER;
 use mechi_model::keys;
 use mechi_model::kv::{Guard, KeyValue, Txn};
 use mechi_model::types::meta::Condition;

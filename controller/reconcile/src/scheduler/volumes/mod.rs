@@ -17,7 +17,7 @@ use super::unsupported::not_implemented;
 use crate::controllers::fields::set_annotation;
 use mechi_model::json::Json;
 use mechi_model::kv::{Guard, KeyValue, Txn};
-use mechi_model::objects::resources::{CLAIMS, STORAGE_CLASSES, VOLUMES};
+use mechi_model::rules::resources::{CLAIMS, STORAGE_CLASSES, VOLUMES};
 use mechi_model::types::node::Node;
 use mechi_model::types::pod::{NodeSelector, Pod};
 use serde::Deserialize as _;
