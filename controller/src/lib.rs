@@ -90,8 +90,8 @@
 //! | read and write objects | [`api`], [`types`] |
 //! | write a controller | [`cache`], [`queue`], [`elect`], [`events`] |
 //! | reach a store, or simulate one | [`kv`], [`keys`] |
-//! | run the built-in controllers and the scheduler | [`control`], [`sched`] |
-//! | test with simulated nodes, and check every revision | [`fake`], [`audit`] |
+//! | run the built-in controllers and the scheduler | [`controllers`], [`scheduler`] |
+//! | test with simulated nodes, and check every revision | [`simulated_nodes`], [`audit`] |
 //! | serve Kubernetes' API | `apiserver`, with the default feature `api-server` |
 //! | check and migrate the stored data | [`format`](mod@format), [`migrate`] |
 //!
@@ -100,6 +100,7 @@
 //! delay, lose or repeat any of them.
 //!
 //! This crate is the stable interface. It re-exports the crates below `controller/`, which are internal.
+//! `control`, `sched` and `fake` are other names of `controllers`, `scheduler` and `simulated_nodes`.
 
 #[cfg(feature = "api-server")]
 #[doc(inline)]

@@ -48,6 +48,37 @@ pub type Ask = Request;
 ///
 /// It knows at most [`EVENTS_KNOWN_MAX`] events, of which at most [`EVENTS_WAITING_MAX`] wait to be written. One
 /// request is in flight at a time.
+///
+/// # Examples
+///
+/// ```
+/// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
+/// use mechi_controller::controllers::{Event, InvolvedObject, Now};
+/// use mechi_controller::events::{Recorder, Request};
+/// use mechi_controller::keys::{EVENTS, Kind, ObjectKey, prefix_end};
+/// use mechi_controller::kv::{Range, memory::Memory};
+///
+/// let key = ObjectKey::new(Kind::Pod, "shop", "web");
+/// let pod = InvolvedObject { key, uid: String::new(), resource_version: String::new() };
+/// let event = Event { about: Some(pod), is_warning: true, reason: "NoTeam", message: "it has no team".into() };
+///
+/// let now = Now::default();
+/// let mut recorder = Recorder::new("replica-1");
+/// recorder.record("team-controller", &[event.clone(), event], now);
+///
+/// let mut store = Memory::new(1);
+/// while let Some(request) = recorder.next_request(now.ms) {
+///     match request {
+///         Request::Grant(ttl_ms) => recorder.granted(Ok(store.grant(ttl_ms, now.ms)), now.ms, now.ms),
+///         Request::Write(txn) => recorder.written(&store.txn(&txn), now.ms),
+///     }
+/// }
+///
+/// // One event counts both reports.
+/// let events = store.range(&Range { key: EVENTS.into(), end: prefix_end(EVENTS).into(), ..Range::default() })?;
+/// assert_eq!(events.items.len(), 1);
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Recorder {
     /// The name of this process, which makes the events' names unique.

@@ -89,6 +89,48 @@ pub type Bind = (u64, Txn);
 /// 2. It calls [`Scheduler::plan`] until that returns `None`, and writes each transaction.
 /// 3. If [`Scheduler::victims`] names pods, it reads them from the store, and passes them to [`Scheduler::preempt`].
 /// 4. It passes each response to [`Scheduler::answered`].
+///
+/// # Examples
+///
+/// ```
+/// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
+/// use mechi_controller::cache::{Reflector, Request};
+/// use mechi_controller::controllers::Now;
+/// use mechi_controller::keys::{self, Kind, ObjectKey};
+/// use mechi_controller::kv::{Txn, memory::Memory};
+/// use mechi_controller::scheduler::{COMPONENT, Scheduler, cache::SchedulerCache};
+/// use mechi_controller::types::{fields, pod::Pod};
+///
+/// // A store with a node and a pending pod.
+/// let node = r#"{"metadata": {"name": "n1"}, "status": {"allocatable": {"cpu": "2", "memory": "1Gi", "pods": "9"}}}"#;
+/// let pod = r#"{"metadata": {"namespace": "shop", "name": "web"}, "spec": {"containers": [{"name": "web"}]}}"#;
+/// let node_key = ObjectKey::new(Kind::Node, "", "n1").to_string();
+/// let pod_key = ObjectKey::new(Kind::Pod, "shop", "web").to_string();
+/// let mut store = Memory::new(1);
+/// store.txn(&Txn::new().put(node_key, node).put(pod_key.clone(), pod))?;
+///
+/// // Only the leader may bind. A real replica gets its fencing token from an `Elector`.
+/// store.txn(&Txn::new().put(keys::election(COMPONENT), "this replica"))?;
+/// let token = store.revision();
+///
+/// let now = Now::default();
+/// let mut scheduler = Scheduler::default();
+/// let mut cache = SchedulerCache::default();
+/// let mut reflector = Reflector::default();
+/// while let Request::List(range) = reflector.next_request(&cache) {
+///     if let Some(events) = reflector.listed(&mut cache, store.range(&range))? {
+///         scheduler.cache_changed(&mut cache, &events, now);
+///     }
+/// }
+///
+/// while let Some((id, txn)) = scheduler.plan(&mut cache, token, now) {
+///     scheduler.answered(&mut cache, id, store.txn(&txn), now);
+/// }
+///
+/// let stored = store.get(pod_key.as_bytes()).expect("the pod exists");
+/// assert_eq!(fields::read::<Pod>(&stored.value).expect("a valid pod").spec.node_name, "n1");
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Scheduler {
     queues: Queues,

@@ -80,6 +80,39 @@ pub struct Counters {
 /// The caller grants a lease for each of its [groups](Fleet::groups), and keeps those alive. It passes each update of
 /// the cache to [`Fleet::changed`], writes the transactions of [`Fleet::plan`], and passes their responses to
 /// [`Fleet::answered`].
+///
+/// # Examples
+///
+/// ```
+/// # mod mechi_controller { pub use {mechi_model::*, mechi_reconcile::*}; }
+/// use mechi_controller::cache::{Cache, Reflector, Request};
+/// use mechi_controller::controllers::Now;
+/// use mechi_controller::keys;
+/// use mechi_controller::kv::memory::Memory;
+/// use mechi_controller::simulated_nodes::{Fleet, HEARTBEAT_TTL_MS, NodeTemplate};
+///
+/// let mut store = Memory::new(1);
+/// let now = Now::default();
+/// let mut fleet = Fleet::new(NodeTemplate::default(), ["n1".to_owned(), "n2".to_owned()]);
+/// for group in 0..fleet.groups() {
+///     fleet.leased(group, store.grant(HEARTBEAT_TTL_MS, now.ms));
+/// }
+///
+/// let mut cache = Cache::default();
+/// let mut reflector = Reflector::default();
+/// while let Request::List(range) = reflector.next_request(&cache) {
+///     if let Some(changes) = reflector.listed(&mut cache, store.range(&range))? {
+///         fleet.changed(&cache, &changes);
+///     }
+/// }
+///
+/// // The nodes register, each with a heartbeat.
+/// while let Some((id, txn)) = fleet.plan(&cache, now) {
+///     fleet.answered(id, &store.txn(&txn), now);
+/// }
+/// assert!(store.get(keys::heartbeat("n2").as_bytes()).is_some());
+/// # anyhow::Ok(())
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Fleet {
     template: NodeTemplate,
