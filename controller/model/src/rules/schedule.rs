@@ -2,10 +2,12 @@
 //!
 //! A schedule speaks of local time, which skips or repeats an hour when the clocks change. So the search never converts
 //! a local time to UTC. It walks through UTC in quarters of an hour, in which no zone changes its offset, and matches
-//! the local time of each. A skipped local time is then never named, and a repeated one is named twice.
+//! the local time of each. A skipped local time is then never named, and a repeated one is named twice. The
+//! crate `croner` treats both cases differently, and has no `@every`.
 
 use crate::limits::SCHEDULE_DAYS_MAX;
 use crate::types::time::{DAY_SECONDS, Date, Time};
+use mechi_text::duration;
 use std::ops::RangeInclusive;
 
 /// Every zone's offset from UTC is a multiple of so many seconds, and changes only at such a multiple.
@@ -71,9 +73,9 @@ impl Schedule {
                 return Err("cannot use TZ or CRON_TZ in schedule, use timeZone field instead".to_owned());
             }
             _ if text.starts_with('@') => {
-                let seconds = text.strip_prefix("@every ").and_then(parse_duration);
-                let seconds = seconds.ok_or("unrecognized descriptor, or malformed duration")?;
-                return Ok(Self::Every((seconds as i64).max(1)));
+                let nanos = text.strip_prefix("@every ").and_then(|period| duration::parse(period).ok());
+                let nanos = nanos.ok_or("unrecognized descriptor, or malformed duration")?;
+                return Ok(Self::Every((nanos / 1_000_000_000).max(1)));
             }
             _ => text,
         };
@@ -204,29 +206,6 @@ impl FieldSyntax {
     }
 }
 
-/// Parses a duration in Go's form, such as `1h30m`, into seconds.
-fn parse_duration(text: &str) -> Option<f64> {
-    const UNITS: [(&str, f64); 8] =
-        [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("μs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
-
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if rest == "0" {
-        return Some(0.0);
-    }
-
-    let mut seconds = 0.0;
-    loop {
-        let (number, after_number) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '.')?);
-        let (unit, unit_seconds) = UNITS.iter().find(|(unit, _)| after_number.starts_with(unit))?;
-        seconds += number.parse::<f64>().ok()? * unit_seconds;
-
-        rest = &after_number[unit.len()..];
-        if rest.is_empty() {
-            return Some(if text.starts_with('-') { -seconds } else { seconds });
-        }
-    }
-}
-
 /// A time zone. Only the feature `time-zones` carries the tz database; without it there is only UTC.
 pub struct Zone(#[cfg(feature = "time-zones")] chrono_tz::Tz);
 
@@ -259,6 +238,16 @@ impl Zone {
 #[cfg(all(test, feature = "time-zones"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_period_is_exact_and_within_the_range_of_a_go_duration() {
+        for (text, seconds) in [("@every 4.1m", 246), ("@every 1500ms", 1), ("@every 0", 1), ("@every -1h", 1)] {
+            assert!(matches!(Schedule::parse(text), Ok(Schedule::Every(period)) if period == seconds), "{text}");
+        }
+        for text in ["@every ", "@every 5", "@every 1d", "@every 9999999h"] {
+            assert!(Schedule::parse(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn the_last_and_the_next_time_follow_fields_zones_and_clock_changes() {
