@@ -46,9 +46,11 @@ impl Builder {
         let mut compiler = protox::Compiler::new([self.folder.as_str(), env!("CARGO_MANIFEST_DIR")])?;
         let encoded = compiler.include_imports(true).open_file(PROTO)?.encode_file_descriptor_set();
         let files = FileDescriptorSet::parse_from_bytes(&encoded)?;
+
         let out = Path::new(&std::env::var("OUT_DIR")?).join("protos");
         fs::create_dir_all(&out)?;
         protobuf_codegen::gen_and_write(files.get_file(), &[PROTO.to_owned()], &out, &Default::default())?;
+
         // An unknown value of an enum must fail the parse: as the default it would be another kind of raft message.
         let lenient = regex::Regex::new(r"::protobuf::rt::read_proto3_enum_\w+\(wire_type, is, &mut (self\.\w+).*\?")?;
         let strict = "match wire_type { ::protobuf::wire_format::WireTypeVarint => $1 = is.read_enum()?, \
@@ -56,6 +58,7 @@ impl Builder {
         let code = fs::read_to_string(out.join("eraftpb.rs"))?;
         assert!(lenient.is_match(&code), "protobuf-codegen reads enums in another way");
         fs::write(out.join("eraftpb.rs"), &*lenient.replace_all(&code, strict))?;
+
         Ok(fs::write(out.join("mod.rs"), "pub mod eraftpb;\n")?)
     }
 }
