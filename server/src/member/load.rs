@@ -16,13 +16,13 @@ use mechi_core::types::MemberId;
 use mechi_core::wal::WalOptions;
 use mechi_proto::etcdserverpb as pb;
 
-/// The share that the WAL's entries may take, during an open and for members that lag.
+/// The part (1/n) of the memory limit that the WAL's entries may take, during an opening and for members that lag.
 pub(super) const LOG_SHARE: u64 = 4;
 
-/// The largest share of a WAL segment, which is read whole.
+/// The largest part (1/n) of the memory limit that one WAL segment may take, since a segment is read whole.
 const SEGMENT_SHARE: u64 = 8;
 
-/// A data directory that is read, and whose member does not take part yet.
+/// A data directory that has been read. Its member does not take part in the cluster yet.
 pub struct Loaded {
     pub(super) settings: Settings,
     pub(super) opened: Opened,
@@ -33,8 +33,10 @@ pub struct Loaded {
 impl Loaded {
     /// Opens the data directory, and checks the flags against it.
     ///
-    /// - Errors: a sentence for the person who starts the member.
-    pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings) -> Result<Self> {
+    /// # Errors
+    ///
+    /// The directory cannot be used, or the flags contradict it. The message is written for the operator.
+    pub fn open(config: &Config, bootstrap: &Bootstrap, surroundings: &Surroundings) -> Result<Self> {
         let settings = settings(config, bootstrap)?;
         let opened = recovery::open(&settings)?;
         tracing::info!(
@@ -44,12 +46,14 @@ impl Loaded {
             rebuilt = opened.rebuilt.as_ref().map(ToString::to_string),
             "opened the data directory"
         );
+
         bootstrap.check(config, &opened.state)?;
         recovery::free_space::tidy(&settings.data_dir);
-        if let Some(tls) = &around.tls {
-            let others = reachable(&Addresses::new(config), bootstrap.peers(&opened.state));
+        if let Some(tls) = &surroundings.tls {
+            let others = peer_urls(&Addresses::new(config), bootstrap.peers(&opened.state));
             tls.set_members(others.iter().flat_map(|(_, urls)| urls));
         }
+
         let Opened { boot, tail, .. } = &opened;
         let last = tail.entries.last().map_or(tail.before.0, |entry| entry.index);
         let position = outdated::as_first_refused(config, Position { boot: *boot, last, term: tail.hard_state.term })?;
@@ -67,18 +71,20 @@ impl Loaded {
     }
 }
 
-/// These members, and where to reach them.
-pub(super) fn reachable<'a>(
+/// Pairs the id of each member with the URLs at which to reach it.
+pub(super) fn peer_urls<'a>(
     addresses: &Addresses,
     members: impl Iterator<Item = &'a pb::Member>,
 ) -> Vec<(MemberId, Vec<Url>)> {
     members.map(|member| (MemberId(member.id), addresses.of(member))).collect()
 }
 
-/// What opening the data directory needs.
+/// Derives the settings with which the data directory is opened.
 pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
-    let log = config.wal_dir.as_ref().unwrap_or(&config.data_dir);
-    let segment_bytes = space::segment_bytes(space::size_of(log).map(|size| size.total));
+    let wal_dir = config.wal_dir.as_ref().unwrap_or(&config.data_dir);
+    let segment_bytes = space::segment_bytes(space::size_of(wal_dir).map(|size| size.total));
+    let segment_mib_max = (config.memory_limit / SEGMENT_SHARE) >> 20;
+
     Ok(Settings {
         data_dir: config.data_dir.clone(),
         wal_dir: config.wal_dir.clone(),
@@ -86,7 +92,7 @@ pub fn settings(config: &Config, bootstrap: &Bootstrap) -> Result<Settings> {
         identity: bootstrap.identity.clone(),
         founders: bootstrap.members.clone(),
         wal: WalOptions {
-            segment_bytes: segment_bytes.min((config.memory_limit / SEGMENT_SHARE) >> 20 << 20),
+            segment_bytes: segment_bytes.min(segment_mib_max << 20),
             reserve_segments: WAL_RESERVE_SEGMENTS,
             memory_bytes: (config.memory_limit / LOG_SHARE).min(LOG_MEMORY_BYTES_MAX as u64),
         },

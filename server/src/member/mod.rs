@@ -1,7 +1,10 @@
 //! An open member, and its orderly stop.
 //!
-//! In reading order: [`bootstrap`] (its identity), `load` (its data directory), `open` (its threads), [`handle`] (what
-//! services call).
+//! One process can open its member several times, such as to install a snapshot; [`Reopen`] lists the reasons.
+//! [`Member`] owns everything that lasts for one opening, and [`Surroundings`] everything that outlives it.
+//!
+//! In reading order: [`bootstrap`] finds the member's identity, `load` reads its data directory, `open` starts its
+//! threads, and the services call it through [`handle`].
 
 pub mod bootstrap;
 pub mod identity;
@@ -50,16 +53,16 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use tokio::sync::{mpsc, watch as signals};
 
-/// What a member shares with the process around it, over all its openings.
+/// The parts of the process that outlive each opening of the member.
 #[derive(Clone)]
 pub struct Surroundings {
-    /// Counts on over a reopening.
+    /// The metrics; a reopening does not reset them.
     pub metrics: Arc<Metrics>,
-    /// Where a member asks to be opened again; one wish at a time is enough.
+    /// Takes the member's requests to be opened again. One pending request is enough.
     pub reopen: mpsc::Sender<Reopen>,
     /// TLS between members.
     pub tls: Option<Arc<Tls>>,
-    /// The keys of signed tokens, if users have these.
+    /// The keys of signed tokens, if `--auth-token` selects JWT.
     pub jwt: Option<Arc<Jwt>>,
     /// The target and the key of continuous backups, if they are made.
     pub backups: Option<Arc<backup::Setup>>,
@@ -69,7 +72,7 @@ pub struct Surroundings {
 pub struct Member {
     /// The handle that services use.
     pub handle: MemberHandle,
-    /// The data directory's room.
+    /// The free space of the data directory's disks.
     pub space: Arc<Space>,
     /// The clients that wait for outcomes.
     pub pending: Pending,
@@ -84,7 +87,7 @@ pub struct Member {
     _locks: recovery::Locks,
 }
 
-/// The threads that [`Member::stop`] waits for, in its order.
+/// The threads that [`Member::stop`] joins, in that order.
 struct Threads {
     driver: JoinHandle<()>,
     apply: JoinHandle<()>,
@@ -93,12 +96,12 @@ struct Threads {
 }
 
 impl Member {
-    /// What answers the other members' calls.
+    /// The service that answers the other members' calls.
     pub fn peer_service(&self) -> Router {
         self.peers.service()
     }
 
-    /// Whether a connection to another member stands.
+    /// Whether at least one other member is connected.
     pub fn reaches_others(&self) -> bool {
         self.peers.status().iter().any(|peer| peer.active_since.is_some())
     }
@@ -114,8 +117,7 @@ impl Member {
         self.handle.watches().stop();
     }
 
-    /// Leaves raft, and fails the calls that wait for it. A member that is to be opened again may never get their
-    /// entries.
+    /// Stops the driver, which fails all calls that wait for raft. Before a reopening, their entries may never come.
     pub fn fail_calls(&self) {
         self.driver.stop();
     }
@@ -125,6 +127,7 @@ impl Member {
         self.end_streams();
         self.driver.stop();
         join(self.threads.driver).await?;
+
         // The driver's last messages still leave, such as the one that makes another member the leader.
         self.peers.stop().await;
         join(self.threads.apply).await?;
@@ -132,29 +135,33 @@ impl Member {
         if let Some(archive) = self.archive {
             archive.stop().await;
         }
+
         let keeper = self.keeper.clone();
         let checkpoint = tokio::task::spawn_blocking(move || keeper.stop()).await?;
         let database = self.database.clone();
-        let closed = tokio::task::spawn_blocking(move || database.store.close());
-        match (closed.await?, checkpoint) {
+        let closed = tokio::task::spawn_blocking(move || database.store.close()).await?;
+
+        // The WAL records a clean stop only if the database has its last checkpoint and is closed.
+        match (closed, checkpoint) {
             (Ok(()), Some(applied)) => {
                 failpoint!("ckpt_after_fsync_before_record");
                 self.wal.close_clean(applied).await;
                 failpoint!("ckpt_after_record");
             }
-            (closed, _) => {
-                if let Err(error) = closed {
-                    tracing::warn!(%error, "the database is not closed cleanly");
-                }
+            (Ok(()), None) => self.wal.stop(),
+            (Err(error), _) => {
+                tracing::warn!(%error, "the database is not closed cleanly");
                 self.wal.stop();
             }
         }
         join(self.threads.wal).await?;
+
         tracing::info!("the member has stopped");
         Ok(())
     }
 }
 
+/// Waits for the end of a thread without blocking the runtime.
 async fn join(thread: JoinHandle<()>) -> Result<()> {
     let name = thread.thread().name().unwrap_or("unnamed").to_owned();
     let joined = tokio::task::spawn_blocking(move || thread.join()).await?;

@@ -1,10 +1,16 @@
 //! Starts the threads of a member, and connects them.
+//!
+//! The threads feed each other in a circle: the driver feeds the WAL and apply, and both report back to it. So an
+//! opening first makes the queues and the shared state (`Parts`), and then starts the threads. Where a lower module
+//! must call a higher one, it gets a callback that is made here.
+//!
+//! The driver starts after all threads that it feeds, because from then on the member takes part in its cluster.
 
 use super::bootstrap::Bootstrap;
 use super::bootstrap::moved::Addresses;
 use super::bootstrap::outdated::Position;
 use super::handle::{Inner, MemberHandle};
-use super::load::{LOG_SHARE, Loaded, reachable};
+use super::load::{LOG_SHARE, Loaded, peer_urls};
 use super::peer_callbacks::local_member;
 use super::quota::QuotaGuard;
 use super::{Member, Reopen, Surroundings, Threads};
@@ -53,83 +59,124 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch as signals};
 
-/// The share of the memory limit that all reads together may hold.
+/// The part (1/n) of the memory limit that all reads together may hold.
 const READS_SHARE: u64 = 8;
 
-/// The largest share of sled's caches.
+/// The largest part (1/n) of the memory limit that sled's caches may take.
 const CACHE_SHARE: u64 = 8;
 
-/// The share of the budget of unsent responses beyond which watch streams get less.
+/// The part (1/n) of the response budget that watch streams may hold together; beyond it, each stream gets less.
 const WATCH_UNSENT_SHARE: usize = 4;
 
+/// The context of the error if a thread cannot be started.
 const SPAWN: &str = "start a thread";
 
-/// What a thread calls when it cannot go on.
+/// The handler of errors after which a thread cannot go on.
 type OnFatal = Arc<dyn Fn(&Fatal) + Send + Sync>;
 
 impl Member {
     /// Starts every thread of the member.
     ///
-    /// - Errors: a thread cannot be started.
-    pub fn open(config: &Config, bootstrap: &Bootstrap, around: &Surroundings, loaded: Loaded) -> Result<Self> {
+    /// # Errors
+    ///
+    /// The core refuses the loaded data, or a thread cannot be started.
+    pub fn open(config: &Config, bootstrap: &Bootstrap, surroundings: &Surroundings, loaded: Loaded) -> Result<Self> {
         let Loaded { settings, opened, position } = loaded;
         response_budget::configure(config.memory_limit);
-        let Opened { disk, locks, boot, state, database, snapshots, wal: log, applied, tail, audit, .. } = opened;
+        let Opened { disk, locks, boot, state, database, snapshots, wal, applied, tail, audit, .. } = opened;
+        let (applied_index, _) = applied;
         let space = Arc::new(Space::new(disk.clone()));
 
-        // The threads feed each other, so all queues come before the first thread.
+        // The queues.
         let replies = Replies::start();
         let pending = Pending::new(replies.clone());
-        let (driver, driver_queue) = driver::queue(pending.clone(), request_timeout(config));
-        let (wal, queue) = wal_queue();
-        let (stopping, stopped) = signals::channel(false);
-        let fatal = on_fatal(database.clone(), space.clone(), pending.clone(), around.reopen.clone());
-        let (progress, state) = (Arc::new(Progress::at(&state)), Arc::new(RwLock::new(state)));
-        let (views, pins) = Default::default();
-        let health = Arc::new(DiskHealth::new(&disk.resolve(recovery::WAL_DIR), &around.metrics));
-        around.metrics.mechi.repaired_from_peers_timestamp_seconds.set(recovery::replace::done_at(&disk));
-        #[rustfmt::skip]
+        let (driver_handle, driver_queue) = driver::queue(pending.clone(), request_timeout(config));
+        let (wal_handle, wal_queue) = wal_queue();
+        let (stopping_tx, stopping_rx) = signals::channel(false);
+        // The core bounds this queue: it refuses proposals above `APPLY_BACKLOG_BYTES_MAX`.
+        let apply_stage = Stage::new("apply");
+
+        // The shared state.
+        let metrics = &surroundings.metrics;
+        let fatal = on_fatal(database.clone(), space.clone(), pending.clone(), surroundings.reopen.clone());
+        let progress = Arc::new(Progress::at(&state));
+        let health = Arc::new(DiskHealth::new(&disk.resolve(recovery::WAL_DIR), metrics));
+        metrics.mechi.repaired_from_peers_timestamp_seconds.set(recovery::replace::done_at(&disk));
         let parts = Parts {
-            config, bootstrap, around, settings, boot, disk, space, database, state, progress, views, pins, replies,
-            pending, driver, wal, health, fatal,
+            config,
+            bootstrap,
+            surroundings,
+            settings,
+            boot,
+            disk,
+            space,
+            database,
+            state: Arc::new(RwLock::new(state)),
+            progress,
+            views: Arc::default(),
+            pins: Arc::default(),
+            replies,
+            pending,
+            driver: driver_handle,
+            wal: wal_handle,
+            health,
+            fatal,
         };
 
-        let (term, snapshot) = (tail.hard_state.term, snapshots.last().map_or(0, Manifest::index));
-        let tap = around.backups.as_ref().map(|setup| setup.tap(&parts.state.read(), &tail.entries));
-        let core = parts.core(tail, applied.0, snapshots.last())?;
-        let (watches, watch) = parts.start_watches(term).context(SPAWN)?;
+        let term = tail.hard_state.term;
+        let snapshot_index = snapshots.last().map_or(0, Manifest::index);
+        let tap = surroundings.backups.as_ref().map(|setup| setup.tap(&parts.state.read(), &tail.entries));
+        let core = parts.core(tail, applied_index, snapshots.last())?;
+
+        // The threads and tasks that the write path calls.
+        let (watches, watch_thread) = parts.start_watches(term).context(SPAWN)?;
         let keeper = Arc::new(parts.start_keeper(snapshots, watches.clone()).context(SPAWN)?);
         keeper.scrub(audit);
         let peers = Arc::new(parts.start_peers(keeper.clone(), position));
-        let handle = parts.handle(&watches, &keeper, &peers, tap.clone(), stopped);
-        // The core refuses proposals while too many committed bytes wait (`APPLY_BACKLOG_BYTES_MAX`).
-        let stage = Stage::new("apply");
-        let apply = stage.spawn(parts.applier(&handle, &keeper, &peers, tap.clone())).context(SPAWN)?;
-        let (driver, space, metrics) = (parts.driver.clone(), parts.space.clone(), around.metrics.clone());
-        let health = parts.health.clone();
-        let wal = WalThread { wal: log, snapshot, queue, driver, space, health, metrics }.spawn().context(SPAWN)?;
-        // With the driver, the member begins to take part in its cluster.
-        let driver = parts.driver(core, driver_queue, stage, keeper.clone(), peers.clone()).spawn().context(SPAWN)?;
-        let archive = parts.start_archive(tap, &keeper).transpose().context(SPAWN)?;
+        let handle = parts.handle(&watches, &keeper, &peers, tap.clone(), stopping_rx);
 
-        let threads = Threads { driver, apply, watch, wal };
-        let Parts { space, pending, driver, wal, database, .. } = parts;
-        #[rustfmt::skip]
-        let member = Self {
-            handle, space, pending, keeper, driver, wal, peers, database, threads, archive, stopping, _locks: locks,
+        // The write path, from its last stage to its first.
+        let apply_thread = apply_stage.spawn(parts.applier(&handle, &keeper, &peers, tap.clone())).context(SPAWN)?;
+        let wal_stage = WalThread {
+            wal,
+            snapshot: snapshot_index,
+            queue: wal_queue,
+            driver: parts.driver.clone(),
+            space: parts.space.clone(),
+            health: parts.health.clone(),
+            metrics: metrics.clone(),
         };
-        Ok(member)
+        let wal_thread = wal_stage.spawn().context(SPAWN)?;
+        let driver = parts.driver(core, driver_queue, apply_stage, keeper.clone(), peers.clone());
+        let driver_thread = driver.spawn().context(SPAWN)?;
+
+        let archive = parts.start_backups(tap, &keeper).context(SPAWN)?;
+        Ok(Self {
+            handle,
+            space: parts.space,
+            pending: parts.pending,
+            keeper,
+            driver: parts.driver,
+            wal: parts.wal,
+            peers,
+            database: parts.database,
+            threads: Threads { driver: driver_thread, apply: apply_thread, watch: watch_thread, wal: wal_thread },
+            archive,
+            stopping: stopping_tx,
+            _locks: locks,
+        })
     }
 }
 
-/// What the threads of a member share.
+/// The settings, state and queues that the threads of a member share.
 struct Parts<'a> {
     config: &'a Config,
     bootstrap: &'a Bootstrap,
-    around: &'a Surroundings,
+    surroundings: &'a Surroundings,
     settings: Settings,
     /// The number of this start.
     boot: u64,
+
     disk: RealDisk,
     space: Arc<Space>,
     database: Arc<Database>,
@@ -137,6 +184,7 @@ struct Parts<'a> {
     progress: Arc<Progress>,
     views: Arc<Views>,
     pins: Arc<Pins>,
+
     replies: Replies,
     pending: Pending,
     driver: DriverHandle,
@@ -150,10 +198,13 @@ impl Parts<'_> {
         self.settings.identity.member_id
     }
 
-    fn core(&self, tail: LogTail, applied: Index, newest: Option<&Manifest>) -> Result<Core> {
-        let (config, state) = (self.config, self.state.read());
+    /// Makes the core's state machine, and queues the inputs that it must see first.
+    fn core(&self, tail: LogTail, applied: Index, newest_snapshot: Option<&Manifest>) -> Result<Core> {
+        let config = self.config;
+        let state = self.state.read();
+
         // A snapshot of an earlier cluster is not offered to new members.
-        let snapshot = newest.filter(|manifest| manifest.index() >= state.begins_at);
+        let snapshot = newest_snapshot.filter(|manifest| manifest.index() >= state.begins_at);
         let core = Core::new(MemberConfig {
             replica: replica_config(config, self.id(), self.boot, &state),
             tail,
@@ -164,6 +215,7 @@ impl Parts<'_> {
             feature_level: state.feature_level,
             roster: state.roster(),
         })?;
+
         if state.is_unproven() {
             // After a takeover from etcd or a restore, clients wait for the first leader.
             self.driver.feed(Input::Leaderless);
@@ -187,21 +239,28 @@ impl Parts<'_> {
         };
         let header = watch::Header { cluster_id: self.settings.identity.cluster_id, member_id: self.id(), raft_term };
         let revision = self.state.read().mvcc.revision();
-        let (state, progress, driver) = (self.state.clone(), self.progress.clone(), self.driver.clone());
+
+        let state = self.state.clone();
+        let progress = self.progress.clone();
+        let driver = self.driver.clone();
         let source = Box::new(move |visit: &mut dyn FnMut(&Mvcc, &Auth, u64)| {
             let state = state.read();
             visit(&state.mvcc, &state.auth, progress.term(&driver));
         });
-        let (replies, fatal) = (self.replies.clone(), self.fatal.clone());
+
+        let replies = self.replies.clone();
         let deliver = Box::new(move |batch: Vec<_>| {
             replies.send(batch.into_iter().map(|(slot, message)| Reply::Watch(slot, message)).collect());
         });
+
+        let fatal = self.fatal.clone();
         let on_fatal = Box::new(move |error| fatal(&error));
         Watches::spawn(config, header, revision, source, self.database.clone(), deliver, on_fatal)
     }
 
     fn start_keeper(&self, snapshots: Vec<Manifest>, watches: Watches) -> io::Result<Keeper> {
-        let (views, space) = (self.views.clone(), self.space.clone());
+        let views = self.views.clone();
+        let space = self.space.clone();
         let hooks = Hooks {
             disk: self.disk.clone(),
             state: self.state.clone(),
@@ -214,9 +273,10 @@ impl Parts<'_> {
             space: self.space.clone(),
             wal: self.wal.clone(),
             driver: self.driver.clone(),
-            metrics: self.around.metrics.clone(),
+            metrics: self.surroundings.metrics.clone(),
             pins: self.pins.clone(),
         };
+
         let policy = Policy {
             budget: MemoryBudget { limit: self.settings.resident_bytes },
             flush_age: match self.config.store_flush_interval {
@@ -227,37 +287,59 @@ impl Parts<'_> {
             ..Policy::for_disk(self.space.total_bytes(), self.settings.wal.segment_bytes)
         };
         self.database.catalog.write().set_generation_bytes(policy.generation_bytes);
-        let (folder, cache_bytes) = (recovery::SNAP_DIR.to_owned(), self.config.memory_limit / CACHE_SHARE);
-        let (member, scrub_period) = (self.id(), self.config.scrub_period);
-        Keeper::start(KeeperConfig { snapshots: folder, member, cache_bytes, policy, scrub_period }, snapshots, hooks)
+
+        let config = KeeperConfig {
+            snapshots: recovery::SNAP_DIR.to_owned(),
+            member: self.id(),
+            cache_bytes: self.config.memory_limit / CACHE_SHARE,
+            policy,
+            scrub_period: self.config.scrub_period,
+        };
+        Keeper::start(config, snapshots, hooks)
     }
 
-    fn start_archive(&self, tap: Option<Arc<Tap>>, keeper: &Arc<Keeper>) -> Option<io::Result<Archive>> {
-        Some(Archive::start(backup::Source {
-            setup: self.around.backups.clone()?,
+    /// Starts the continuous backups, if they are configured.
+    fn start_backups(&self, tap: Option<Arc<Tap>>, keeper: &Arc<Keeper>) -> io::Result<Option<Archive>> {
+        let Some(setup) = self.surroundings.backups.clone() else { return Ok(None) };
+        let Some(tap) = tap else { return Ok(None) };
+
+        let source = backup::Source {
+            setup,
             member: self.id(),
-            tap: tap?,
+            tap,
             state: Arc::downgrade(&self.state),
             driver: self.driver.clone(),
             keeper: keeper.clone(),
             pins: self.pins.clone(),
             disk: self.disk.clone(),
-            metrics: self.around.metrics.clone(),
-        }))
+            metrics: self.surroundings.metrics.clone(),
+        };
+        Archive::start(source).map(Some)
     }
 
     fn start_peers(&self, keeper: Arc<Keeper>, position: Position) -> Peers {
-        let Self { config, bootstrap, around, .. } = self;
-        let (state, weak, progress) = (self.state.read(), Arc::downgrade(&self.state), self.progress.clone());
-        let (founders, space) = (bootstrap.members.clone(), self.space.clone());
-        let local = local_member(&self.driver, progress.clone(), weak, (self.boot, position), &around.reopen, founders);
-        let peers = PeersConfig {
+        let Self { config, bootstrap, surroundings, .. } = self;
+        let state = self.state.read();
+
+        let local = local_member(
+            &self.driver,
+            self.progress.clone(),
+            Arc::downgrade(&self.state),
+            self.boot,
+            position,
+            &surroundings.reopen,
+            bootstrap.members.clone(),
+        );
+
+        let progress = self.progress.clone();
+        let space = self.space.clone();
+        let peers_config = PeersConfig {
             cluster_id: self.settings.identity.cluster_id,
             own: MemberId(self.id()),
             own_urls: bootstrap.own_urls(config, &state),
-            others: reachable(&Addresses::new(config), bootstrap.peers(&state)),
-            removed: removed(&state),
-            tls: around.tls.clone(),
+            others: peer_urls(&Addresses::new(config), bootstrap.peers(&state)),
+            removed: removed_members(&state),
+            tls: surroundings.tls.clone(),
             source: config.peer_source,
             disk: self.disk.clone(),
             snapshots: recovery::SNAP_DIR.to_owned(),
@@ -269,10 +351,11 @@ impl Parts<'_> {
             snapshot_silence: Timeouts::snapshot_silence(config.election_timeout),
             reserve_bytes: STORE_SPARE_BYTES,
             free_spare: Arc::new(move |missing| space.free_spare(missing)),
-            metrics: around.metrics.network.clone(),
+            metrics: surroundings.metrics.network.clone(),
         };
         drop(state);
-        Peers::start(peers, local)
+
+        Peers::start(peers_config, local)
     }
 
     fn handle(
@@ -283,12 +366,15 @@ impl Parts<'_> {
         tap: Option<Arc<Tap>>,
         stopping: signals::Receiver<bool>,
     ) -> MemberHandle {
-        let Self { config, around, .. } = self;
-        let (budget, on_error) = (config.memory_limit / READS_SHARE, unreadable(stopping.clone(), self.fatal.clone()));
+        let Self { config, surroundings, .. } = self;
+
+        let budget = config.memory_limit / READS_SHARE;
+        let on_error = on_read_error(stopping.clone(), self.fatal.clone());
         let reads = Reads::new(self.state.clone(), self.database.clone(), self.views.clone(), budget, on_error)
             .caching_up_to(self.settings.resident_bytes);
         let authenticator =
-            Authenticator::new(&config.auth_token, around.jwt.clone(), config.auth_token_ttl, config.bcrypt_cost);
+            Authenticator::new(&config.auth_token, surroundings.jwt.clone(), config.auth_token_ttl, config.bcrypt_cost);
+
         MemberHandle::new(Inner {
             range_times: Default::default(),
             member_id: self.id(),
@@ -296,7 +382,7 @@ impl Parts<'_> {
             founders: self.settings.identity.voters.clone(),
             strict_changes: config.strict_changes,
             learners_max: config.learners_max,
-            peer_tls: around.tls.clone(),
+            peer_tls: surroundings.tls.clone(),
             peer_source: config.peer_source,
             election_timeout: config.election_timeout,
             driver: self.driver.clone(),
@@ -311,7 +397,7 @@ impl Parts<'_> {
             tap,
             database: self.database.clone(),
             disk_health: self.health.clone(),
-            metrics: around.metrics.clone(),
+            metrics: surroundings.metrics.clone(),
             request_timeout: request_timeout(config),
             peers: peers.clone(),
             stopping,
@@ -325,36 +411,57 @@ impl Parts<'_> {
         peers: &Arc<Peers>,
         tap: Option<Arc<Tap>>,
     ) -> Applier {
-        let (id, addresses, tls) = (self.id(), Addresses::new(self.config), self.around.tls.clone());
-        let (peers, driver, reopen) = (peers.clone(), self.driver.clone(), self.around.reopen.clone());
-        let members_changed = Box::new(move |state: &State| {
-            let others = reachable(&addresses, state.members.values().filter(|member| member.id != id));
-            if let Some(tls) = &tls {
-                tls.set_members(others.iter().flat_map(|(_, urls)| urls));
-            }
-            peers.set_members(others, removed(state));
-            driver.feed(Input::Members(state.roster()));
-            if state.left(MemberId(id)) {
-                let _ = reopen.try_send(Reopen::Removed(Removal::Removed));
-            }
-        });
-        let (evicting, measuring, told) = (keeper.clone(), keeper.clone(), keeper.clone());
         Applier {
-            members_changed,
-            applied: Box::new(move |entry, state| tap.iter().for_each(|tap| tap.add(entry, state))),
+            members_changed: Box::new(self.on_members_changed(peers.clone())),
+            applied: Box::new(move |entry, state| {
+                if let Some(tap) = &tap {
+                    tap.add(entry, state);
+                }
+            }),
             state: self.state.clone(),
             values: self.database.clone(),
-            answer: AnswerTo { member: id, boot: self.boot },
+            answer: AnswerTo { member: self.id(), boot: self.boot },
             pending: self.pending.clone(),
             driver: self.driver.clone(),
             progress: self.progress.clone(),
-            wait_for_memory: Box::new(move |timeout| evicting.wait_for_room(timeout)),
-            has_memory: Box::new(move |state| measuring.has_room(state)),
-            tell_keeper: Box::new(move |has_compacted| told.applied(has_compacted)),
+            wait_for_memory: {
+                let keeper = keeper.clone();
+                Box::new(move |timeout| keeper.wait_for_room(timeout))
+            },
+            has_memory: {
+                let keeper = keeper.clone();
+                Box::new(move |state| keeper.has_room(state))
+            },
+            tell_keeper: {
+                let keeper = keeper.clone();
+                Box::new(move |has_compacted| keeper.applied(has_compacted))
+            },
             watches: handle.watches().clone(),
             authenticator: handle.0.authenticator.clone(),
-            metrics: self.around.metrics.clone(),
+            metrics: self.surroundings.metrics.clone(),
             fatal: self.fatal.clone(),
+        }
+    }
+
+    /// Makes apply's callback for a new member list, which passes the list on to TLS, the connections and the driver.
+    fn on_members_changed(&self, peers: Arc<Peers>) -> impl Fn(&State) + use<> {
+        let id = self.id();
+        let addresses = Addresses::new(self.config);
+        let tls = self.surroundings.tls.clone();
+        let driver = self.driver.clone();
+        let reopen = self.surroundings.reopen.clone();
+
+        move |state: &State| {
+            let others = peer_urls(&addresses, state.members.values().filter(|member| member.id != id));
+            if let Some(tls) = &tls {
+                tls.set_members(others.iter().flat_map(|(_, urls)| urls));
+            }
+            peers.set_members(others, removed_members(state));
+            driver.feed(Input::Members(state.roster()));
+
+            if state.left(MemberId(id)) {
+                let _ = reopen.try_send(Reopen::Removed(Removal::Removed));
+            }
         }
     }
 
@@ -366,9 +473,11 @@ impl Parts<'_> {
         keeper: Arc<Keeper>,
         peers: Arc<Peers>,
     ) -> Driver {
-        let late_heartbeats = self.around.metrics.server.heartbeat_send_failures_total.clone();
-        let (interval, reopen) = (self.config.heartbeat_interval, self.around.reopen.clone());
+        let late_heartbeats = self.surroundings.metrics.server.heartbeat_send_failures_total.clone();
+        let interval = self.config.heartbeat_interval;
+        let reopen = self.surroundings.reopen.clone();
         let health = self.health.clone();
+
         Driver {
             id: MemberId(self.id()),
             member,
@@ -381,12 +490,13 @@ impl Parts<'_> {
             build_snapshot: Box::new(move || keeper.want_snapshot()),
             slow_disk: Box::new(move |to, own_ms, others_ms| health.handed_over(&to.to_string(), own_ms, others_ms)),
             leader_ticked: Box::new(move |delay| late_heartbeats.inc_by((delay > interval).into())),
-            // A request to reopen that waits already serves this one too.
+            // If the channel is full, the member is about to be reopened anyway.
             diverged: Box::new(move |index| drop(reopen.try_send(Reopen::Diverged { index }))),
         }
     }
 }
 
+/// How long a request may wait for its outcome. It allows for an election.
 fn request_timeout(config: &Config) -> Duration {
     Duration::from_secs(5) + config.election_timeout * 2
 }
@@ -394,6 +504,8 @@ fn request_timeout(config: &Config) -> Duration {
 /// The core's identity and timing.
 fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> ReplicaConfig {
     let tick = config.heartbeat_interval;
+    let log_memory_bytes = config.snapshot_log_bytes.min(config.memory_limit / LOG_SHARE);
+
     ReplicaConfig {
         member: MemberId(own),
         conf: state.conf.clone(),
@@ -402,47 +514,51 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
         tick_ms: millis(tick),
         heartbeat_ticks: 1,
         election_ticks: ticks(config.election_timeout, tick),
-        log_memory_bytes: usize::try_from(config.snapshot_log_bytes.min(config.memory_limit / LOG_SHARE))
-            .unwrap_or(usize::MAX),
+        log_memory_bytes: usize::try_from(log_memory_bytes).unwrap_or(usize::MAX),
         linger_ms: mechi_core::limits::LINGER_MS,
         avoids_leadership: config.avoids_leadership,
     }
 }
 
-/// The function for an error that this member cannot go on from. If only the database is lost, the program starts
-/// again, else the process ends.
+/// Makes the handler of fatal errors. If only the database is lost, the program restarts. Any other error ends it.
 fn on_fatal(database: Arc<Database>, space: Arc<Space>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
-    Arc::new(move |error| match error {
-        Fatal::EngineLost(why) => {
-            // This comes first: from here on no reader and no snapshot uses a state that was changed in part.
-            let _ = database.store.lose(why.clone());
-            // A full disk is no evidence of damage either, and has no room for a rebuild.
-            let is_disk_full = space.measure().data.is_some_and(|free| free < STORE_SPARE_BYTES);
-            // A request to reopen that waits already serves this one too.
-            let request =
-                if database.store.has_hung() || is_disk_full { Reopen::StoreHangs } else { Reopen::StoreLost };
-            let message = request.to_string();
-            if reopen.try_send(request).is_ok() {
-                tracing::error!(why, "{message}");
-            }
-            // This comes last: a start whose proposal fails must find the request to reopen.
-            pending.stop();
+    Arc::new(move |error| {
+        let Fatal::EngineLost(why) = error else { end_process(error) };
+
+        // This comes first: from here on no reader and no snapshot uses a state that was changed in part.
+        let _ = database.store.lose(why.clone());
+
+        // Neither a hang nor a full disk is evidence of damage, and a full disk has no room for a rebuild.
+        let is_disk_full = space.measure().data.is_some_and(|free| free < STORE_SPARE_BYTES);
+        let reason = if database.store.has_hung() || is_disk_full { Reopen::StoreHangs } else { Reopen::StoreLost };
+
+        // If the channel is full, the member is about to be reopened anyway.
+        let message = reason.to_string();
+        if reopen.try_send(reason).is_ok() {
+            tracing::error!(why, "{message}");
         }
-        error => end_process(error),
+
+        // This comes last: a start whose proposal fails must find the request to reopen.
+        pending.stop();
     })
 }
 
-/// The function for a store that fails under a read. While the member stops, a read that is still open finds the store
-/// closed, which is no damage.
-fn unreadable(stopped: signals::Receiver<bool>, fatal: OnFatal) -> OnFatal {
-    Arc::new(move |error| match *stopped.borrow() {
-        true => tracing::warn!(%error, "a read is cut off, since the member stops"),
-        false => fatal(error),
+/// Makes the handler for a failure of the database during a read.
+///
+/// While the member stops, an open read finds the database closed. That is no damage, and so is not fatal.
+fn on_read_error(stopping: signals::Receiver<bool>, fatal: OnFatal) -> OnFatal {
+    Arc::new(move |error| {
+        let is_stopping = stopping.borrow();
+        if *is_stopping {
+            tracing::warn!(%error, "a read is cut off, since the member stops");
+        } else {
+            fatal(error);
+        }
     })
 }
 
-/// Former members.
-fn removed(state: &State) -> BTreeSet<MemberId> {
+/// The ids of the cluster's former members.
+fn removed_members(state: &State) -> BTreeSet<MemberId> {
     state.members_removed.iter().copied().map(MemberId).collect()
 }
 

@@ -25,7 +25,8 @@ pub(super) fn local_member(
     driver: &DriverHandle,
     progress: Arc<Progress>,
     state: Weak<RwLock<State>>,
-    (boot, own): (u64, Position),
+    boot: u64,
+    own: Position,
     reopen: &mpsc::Sender<Reopen>,
     founders: Vec<pb::Member>,
 ) -> LocalMember {

@@ -1,5 +1,6 @@
-//! Asks other members over HTTP on their peer URLs: this member may not have an identity yet, which their other
-//! connections need.
+//! Asks other members over HTTP on their peer URLs.
+//!
+//! Unlike the connections that carry raft, these requests work before this member has an identity.
 
 use crate::config::urls::Url;
 use crate::limits::{KNOWN_ANSWER_BYTES_MAX, QUOTED_BODY_BYTES_MAX};

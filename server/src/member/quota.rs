@@ -1,11 +1,14 @@
 //! The quota on live bytes. A request that needs more space is checked before it is proposed, never when it is applied.
 //!
-//! A member above its quota raises the alarm NOSPACE, which is replicated: until it is disarmed, every member refuses such
-//! requests. A disk that is almost full ends by itself, so the member refuses them without an alarm. The others go
-//! on, unless a quorum is short of room: the core refuses them then.
+//! A member above its quota raises the alarm NOSPACE. The alarm is replicated: until an operator disarms it, every
+//! member refuses such requests.
 //!
-//! Since the alarm stops the whole cluster until an operator acts, no passing condition of one member may raise it:
-//! neither what other programs have on its disk, nor a state that it only passes through while it catches up.
+//! Since the alarm stops the whole cluster, no temporary condition of one member may raise it:
+//!
+//! - A member whose disk is almost full refuses such requests without an alarm, since other programs may free the space
+//!   again. The other members go on, unless a quorum is short of space; the core handles that case.
+//! - A member that catches up may pass through an old state above the quota. So it first waits for a read index, and
+//!   then checks the quota again.
 
 use crate::config::Quota;
 use crate::pipeline::apply::Progress;
@@ -41,12 +44,21 @@ struct Guard {
     member_id: u64,
     reads: Reads,
     space: Arc<Space>,
-    /// The alarm is being proposed; once is enough.
-    raising: AtomicBool,
+    /// Whether a task is proposing the alarm; one is enough.
+    is_raising: AtomicBool,
+    /// Notified when this member has raised the alarm.
     raised: Notify,
     refusals: AtomicU64,
-    /// The last such request was refused because the disk is almost full.
+    /// Whether a request was refused because the disk is almost full, and none has been admitted since.
     refused_for_disk: AtomicBool,
+}
+
+/// The facts of the applied state by which a request is judged.
+#[derive(Clone, Copy)]
+struct Usage {
+    live_bytes: u64,
+    /// Whether any member's NOSPACE is raised.
+    is_alarmed: bool,
 }
 
 impl QuotaGuard {
@@ -69,7 +81,7 @@ impl QuotaGuard {
             member_id,
             reads,
             space,
-            raising: AtomicBool::new(false),
+            is_raising: AtomicBool::new(false),
             raised: Notify::new(),
             refusals: AtomicU64::new(0),
             refused_for_disk: AtomicBool::new(false),
@@ -102,45 +114,57 @@ impl QuotaGuard {
         self.0.refused_for_disk.load(Relaxed) && self.0.space.is_short()
     }
 
-    /// Refuses a request that needs more space while NOSPACE is raised, above the quota, or on a disk that is almost full.
-    /// Deletes, compactions and revokes always pass.
+    /// Checks a request that needs more space. Deletes, compactions and revokes always pass.
     ///
-    /// - Errors: `NoSpace`; above the quota, the alarm is raised first.
+    /// # Errors
+    ///
+    /// `NoSpace` while NOSPACE is raised, on a disk that is almost full, or above the quota. In the last case, the
+    /// alarm is raised first.
     pub async fn admit(&self, driver: &DriverHandle, progress: &Progress, request: &Request) -> Result<(), Error> {
         let cost = quota_cost(request);
         if cost == 0 {
             return Ok(());
         }
-        let (guard, quota) = (&*self.0, self.bytes());
-        let exceeds = |live: u64| quota != 0 && live.saturating_add(cost) > quota;
-        // The state's lock would make this thread wait for apply. Only a refusal needs it: a sweep may have freed space.
-        let (live, is_alarmed) = match (progress.live_bytes.load(Relaxed), progress.is_out_of_space.load(Relaxed)) {
-            (live, false) if !exceeds(live) => (live, false),
-            _ => self.look(),
-        };
-        let (is_short, is_full) = (guard.space.is_short(), exceeds(live));
-        if is_alarmed || is_short || is_full {
-            guard.refusals.fetch_add(1, Relaxed);
-            guard.refused_for_disk.fetch_or(is_short, Relaxed);
-            if is_full && !is_alarmed {
-                // In a task of its own, so that it is finished even if the client gives up.
-                let (raising, driver) = (self.clone(), driver.clone());
-                let _ = tokio::spawn(async move { raising.raise(&driver, cost).await }).await;
+
+        let guard = &*self.0;
+        let quota = self.bytes();
+        let exceeds_quota = |usage: Usage| quota != 0 && usage.live_bytes.saturating_add(cost) > quota;
+
+        // The state's lock would make this thread wait for apply, so a request is admitted by apply's published copy.
+        // A refusal needs the state itself, because a sweep may have freed space since.
+        let published =
+            Usage { live_bytes: progress.live_bytes.load(Relaxed), is_alarmed: progress.is_out_of_space.load(Relaxed) };
+        let usage = if published.is_alarmed || exceeds_quota(published) { self.usage() } else { published };
+
+        let is_disk_short = guard.space.is_short();
+        let is_above_quota = exceeds_quota(usage);
+        let is_refused = usage.is_alarmed || is_disk_short || is_above_quota;
+        if !is_refused {
+            if guard.refused_for_disk.load(Relaxed) {
+                guard.refused_for_disk.store(false, Relaxed);
             }
-            return Err(Error::NoSpace);
+            return Ok(());
         }
-        if guard.refused_for_disk.load(Relaxed) {
-            guard.refused_for_disk.store(false, Relaxed);
+
+        guard.refusals.fetch_add(1, Relaxed);
+        guard.refused_for_disk.fetch_or(is_disk_short, Relaxed);
+        if is_above_quota && !usage.is_alarmed {
+            // A task of its own raises the alarm even if the client gives up.
+            let quota_guard = self.clone();
+            let driver = driver.clone();
+            let _ = tokio::spawn(async move { quota_guard.raise(&driver, cost).await }).await;
         }
-        Ok(())
+        Err(Error::NoSpace)
     }
 
-    /// Raises NOSPACE whenever the applied data is above the quota; runs for ever. Other members judge requests by their own
-    /// quota, which may be larger.
+    /// Raises NOSPACE whenever the applied data is above the quota; runs until it is dropped.
+    ///
+    /// [`QuotaGuard::admit`] is not enough, since other members admit requests by their own quota, which may be larger.
     pub async fn guard_applied(self, driver: DriverHandle, progress: Arc<Progress>) {
         loop {
             progress.outgrown.notified().await;
             progress.quota.store(self.bytes(), Relaxed);
+
             while self.is_alarm_due(0) {
                 if !self.raise(&driver, 0).await {
                     tokio::time::sleep(RAISE_RETRY).await;
@@ -149,40 +173,48 @@ impl QuotaGuard {
         }
     }
 
-    /// The live bytes, and whether any member's NOSPACE is raised.
-    fn look(&self) -> (u64, bool) {
+    /// Reads the usage under the state's lock.
+    fn usage(&self) -> Usage {
         let state = self.0.reads.state.read();
-        (state.mvcc.live_bytes(), state.alarms.raised(pb::AlarmType::Nospace))
+        Usage { live_bytes: state.mvcc.live_bytes(), is_alarmed: state.alarms.raised(pb::AlarmType::Nospace) }
     }
 
     /// Whether `cost` more bytes exceed the quota, and no NOSPACE is raised.
     fn is_alarm_due(&self, cost: u64) -> bool {
-        let (live, is_alarmed) = self.look();
-        !is_alarmed && live.saturating_add(cost) > self.bytes()
+        let usage = self.usage();
+        !usage.is_alarmed && usage.live_bytes.saturating_add(cost) > self.bytes()
     }
 
-    /// Proposes this member's NOSPACE, if `cost` more bytes exceed the quota in the cluster's current state. Returns
-    /// whether that is decided. Only one call does so at a time.
+    /// Raises this member's NOSPACE if it is due. Returns false if the attempt has failed, or another one is under way.
     async fn raise(&self, driver: &DriverHandle, cost: u64) -> bool {
         let guard = &*self.0;
-        if guard.raising.swap(true, Relaxed) {
+        if guard.is_raising.swap(true, Relaxed) {
             return false;
         }
-        let alarm = pb::AlarmRequest {
-            action: AlarmAction::Activate as i32,
-            member_id: guard.member_id,
-            alarm: pb::AlarmType::Nospace as i32,
-        };
-        let raised = match driver.read().await {
-            Ok(_) if self.is_alarm_due(cost) => driver.propose(&Caller::Member, Request::Alarm(alarm)).await.map(Some),
-            read => read.map(|_| None),
-        };
-        guard.raising.store(false, Relaxed);
-        match &raised {
-            Ok(None) => {}
-            Ok(Some(_)) => guard.raised.notify_one(),
+        let result = self.propose_alarm_if_due(driver, cost).await;
+        guard.is_raising.store(false, Relaxed);
+
+        match &result {
+            Ok(true) => guard.raised.notify_one(),
+            Ok(false) => {}
             Err(error) => tracing::warn!(quota = self.bytes(), %error, "raise NOSPACE"),
         }
-        raised.is_ok()
+        result.is_ok()
+    }
+
+    /// Proposes NOSPACE if `cost` more bytes exceed the quota in the cluster's current state. Returns whether it did.
+    async fn propose_alarm_if_due(&self, driver: &DriverHandle, cost: u64) -> Result<bool, Error> {
+        driver.read().await?;
+        if !self.is_alarm_due(cost) {
+            return Ok(false);
+        }
+
+        let alarm = pb::AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id: self.0.member_id,
+            alarm: pb::AlarmType::Nospace as i32,
+        };
+        driver.propose(&Caller::Member, Request::Alarm(alarm)).await?;
+        Ok(true)
     }
 }

@@ -1,4 +1,7 @@
 //! Quotas by prefix at this member: the check before the log, the use of each rule, and its metrics.
+//!
+//! Limits on keys and bytes are enforced in apply, where all members agree. A write rate depends on a clock, so only
+//! the member that receives a write can enforce it, before the log.
 
 use super::handle::MemberHandle;
 use crate::admission::fair_queue::Queues;
@@ -19,20 +22,30 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl MemberHandle {
-    /// Refuses a write above a write rate. It also refuses one that apply would, so that a flood does not fill the WAL.
+    /// Refuses a write above a write rate.
+    ///
+    /// It also refuses a write that apply is expected to refuse, so that a flood of those does not fill the WAL.
     pub(super) async fn precheck_quota_rules(&self, caller: &Caller, request: &Request) -> Result<(), Error> {
         let rates = &self.0.progress.rates;
-        let refusal = || {
+        let find_refusal = || {
             let state = self.0.reads.state.read();
-            rates.refusal(state.permit(caller, request).map(|()| predict(&state, request)).unwrap_or_default())
+            // A caller without permission must learn nothing about the rules.
+            let is_permitted = state.permit(caller, request).is_ok();
+            let events = if is_permitted { predict(&state, request) } else { Vec::new() };
+            rates.refusal(events)
         };
-        let mut refused = refusal();
-        if refused.as_ref().is_some_and(|(_, excess)| excess.kind != Limit::WriteRate) {
+
+        let mut refusal = find_refusal();
+        if refusal.as_ref().is_some_and(|(_, excess)| excess.kind != Limit::WriteRate) {
             // A client may have made room through another member just now.
             self.linearize().await?;
-            refused = refusal();
+            refusal = find_refusal();
         }
-        refused.map_or(Ok(()), |refusal| Err(self.refuse_by_rule(refusal)))
+
+        match refusal {
+            Some(refusal) => Err(self.refuse_by_rule(refusal)),
+            None => Ok(()),
+        }
     }
 
     /// Empties the branch of a txn that a rule refuses, unless it is expected to run. The rest can then be proposed.
@@ -41,6 +54,7 @@ impl MemberHandle {
         if !rates.needs_precheck() || !matches!(request, Request::Txn(_)) {
             return None;
         }
+
         let state = self.0.reads.state.read();
         state.permit(caller, &*request).ok()?;
         remove_refused_branch(&state, request, |events| rates.refusal(events)).map(Box::new)
@@ -57,7 +71,9 @@ impl MemberHandle {
         self.0.progress.rates.with(|meter, _| meter.review(&state.quotas, &state.mvcc));
     }
 
-    /// The rules, each with the `scopes_max` fullest of its scopes that the caller may read. Each slice takes a seat.
+    /// Lists the rules, each with the `scopes_max` fullest of its scopes that the caller may read.
+    ///
+    /// The keys are counted in slices. Each slice takes a seat in `queues`, as a slice of a list does.
     pub async fn quota_rules(
         &self,
         caller: &Caller,
@@ -77,13 +93,16 @@ impl MemberHandle {
                 })
             })
         };
+
         loop {
             let _seat = list_seat(queues).await;
-            if !step(&mut survey) {
+            let has_more = step(&mut survey);
+            if !has_more {
                 break;
             }
             tokio::task::yield_now().await;
         }
+
         let mut statuses = survey.finish();
         for status in &mut statuses {
             let labels = labels(&status.rule.clone().unwrap_or_default());
@@ -94,27 +113,43 @@ impl MemberHandle {
 
     /// Updates the metrics of the rules, and their ceilings; runs until it is dropped.
     pub async fn gauge_quota_rules(self) {
-        let metrics = &self.0.metrics.mechi;
         loop {
             self.review_ceilings();
-            let mut current = BTreeSet::new();
-            for status in self.quota_rules(&Caller::Member, 1, None).await {
-                let (labels, fullest) = (labels(&status.rule.unwrap_or_default()), status.uses.first());
-                metrics.prefix_quota_used_ratio.with_label_values(&labels).set(fullest.map_or(0.0, |it| it.used_ratio));
-                current.insert(labels);
-            }
-            // A rule may have been set, counted and deleted since the last round.
-            for series in metrics.prefix_quota_refusals_total.collect().iter().flat_map(|family| family.get_metric()) {
-                let value =
-                    |name| series.get_label().iter().find(|it| it.name() == name).map(|it| it.value().to_owned());
-                let labels = ["rule", "mode"].map(|name| value(name).unwrap_or_default());
-                if !current.contains(&labels) {
-                    // An error says that there is no such series.
-                    let _ = metrics.prefix_quota_used_ratio.remove_label_values(&labels);
-                    let _ = metrics.prefix_quota_refusals_total.remove_label_values(&labels);
-                }
-            }
+            let current_labels = self.publish_used_ratios().await;
+            self.remove_series_of_deleted_rules(&current_labels);
+
             tokio::time::sleep(QUOTA_METRICS_PAUSE).await;
+        }
+    }
+
+    /// Sets the gauge of each rule to the use of its fullest scope. Returns the labels of all rules.
+    async fn publish_used_ratios(&self) -> BTreeSet<[String; 2]> {
+        let mut all_labels = BTreeSet::new();
+        for status in self.quota_rules(&Caller::Member, 1, None).await {
+            let labels = labels(&status.rule.unwrap_or_default());
+            let used_ratio = status.uses.first().map_or(0.0, |fullest| fullest.used_ratio);
+            self.0.metrics.mechi.prefix_quota_used_ratio.with_label_values(&labels).set(used_ratio);
+            all_labels.insert(labels);
+        }
+        all_labels
+    }
+
+    fn remove_series_of_deleted_rules(&self, current_labels: &BTreeSet<[String; 2]>) {
+        let metrics = &self.0.metrics.mechi;
+
+        // Only the counter knows all series: a rule may have been set, counted and deleted since the last round.
+        let families = metrics.prefix_quota_refusals_total.collect();
+        for series in families.iter().flat_map(|family| family.get_metric()) {
+            let labels = ["rule", "mode"].map(|name| {
+                let label = series.get_label().iter().find(|label| label.name() == name);
+                label.map(|label| label.value().to_owned()).unwrap_or_default()
+            });
+
+            if !current_labels.contains(&labels) {
+                // An error says that there is no such series.
+                let _ = metrics.prefix_quota_used_ratio.remove_label_values(&labels);
+                let _ = metrics.prefix_quota_refusals_total.remove_label_values(&labels);
+            }
         }
     }
 }

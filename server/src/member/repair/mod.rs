@@ -1,7 +1,12 @@
 //! Repairs a member from its peers when its own files cannot start it.
 //!
-//! The member takes no part in raft meanwhile. It finds a donor, which commits a barrier without it, and fetches a
-//! snapshot that covers the barrier. Only then are the damaged files moved aside.
+//! Such a member may have forgotten its votes and the entries that it has acknowledged, so it takes no part in raft
+//! until the repair is complete. [`mechi_core::recovery::repair`] has the rule. The steps:
+//!
+//! 1. The member finds a *donor*: another member of its cluster that knows a leader.
+//! 2. The donor commits a *barrier*, an entry that shows that the others have a majority without this member.
+//! 3. The member fetches a snapshot that covers the barrier.
+//! 4. Only then are the damaged files moved aside, so a repair that fails earlier leaves them for a salvage.
 
 pub mod donor;
 
@@ -11,6 +16,7 @@ use super::peer_info::ClusterInfo;
 use super::peer_probe::{self, Reply};
 use super::{peer_client, settings};
 use crate::config::Config;
+use crate::config::urls::Url;
 use crate::limits::{CALLERS_WAIT, REPAIR_ATTEMPTS_MAX, REPAIR_MAJORITY_WAIT_MAX, REPAIR_SNAPSHOT_WAIT_MAX};
 use crate::peer::hello::Expecting;
 use crate::peer::{Peers, PeersConfig, Timeouts, Transport, peers};
@@ -55,92 +61,122 @@ pub struct Repair<'a, F> {
 struct Donor {
     reply: Reply,
     info: ClusterInfo,
+    /// The request that asks it for a snapshot; it names the barrier.
     request: Request,
 }
 
 impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
     /// Replaces the damaged files, and opens the directory once to check the result.
     ///
-    /// - Errors: why the others cannot repair this member.
+    /// # Errors
+    ///
+    /// The others cannot repair this member. The message says why.
     pub async fn run(&self) -> Result<()> {
         let Config { data_dir, wal_dir, .. } = self.config;
         ensure!(!Note::Removed.is_in(data_dir)?, "it was removed from its cluster");
         ensure!(!self.config.forces_new_cluster || Note::Forced.is_in(data_dir)?, "--force-new-cluster is given");
+
         let disk = RealDisk::new(data_dir).with_log_in(wal_dir.clone());
         let (remains, locks) = replace::examine(&disk)?;
-        let mut attempts = 0;
-        let (donor, snapshot) = loop {
-            let donor = self.find_donor(&remains).await?;
-            attempts += 1;
-            match self.fetch(&disk, &donor).await {
-                Ok(snapshot) => break (donor, snapshot),
-                Err(error) if attempts >= REPAIR_ATTEMPTS_MAX => return Err(error),
-                Err(error) => tracing::warn!(why = format!("{error:#}"), "the repair begins again"),
-            }
-        };
-        let Donor { info, request: Request { cluster_id, member_id, .. }, .. } = donor;
-        let token = self.config.cluster_token.clone();
-        let identity = remains.identity.unwrap_or(Identity { cluster_id, member_id, token, voters: info.founders });
-        let bootstrap = Bootstrap { identity, members: info.members.into_iter().map(Into::into).collect() };
-        let (settings, index, aside) =
-            (settings(self.config, &bootstrap)?, snapshot.index(), disk.resolve(DAMAGED_DIR));
+        let (donor, snapshot) = self.fetch_from_any_donor(&disk, &remains).await?;
+
+        // If the member's own identity is lost too, the donor's response replaces it.
+        let identity = remains.identity.unwrap_or(Identity {
+            cluster_id: donor.request.cluster_id,
+            member_id: donor.request.member_id,
+            token: self.config.cluster_token.clone(),
+            voters: donor.info.founders,
+        });
+        let bootstrap = Bootstrap { identity, members: donor.info.members.into_iter().map(Into::into).collect() };
+        let settings = settings(self.config, &bootstrap)?;
+
+        let index = snapshot.index();
+        let aside = disk.resolve(DAMAGED_DIR);
         let install = move || {
             replace::install(&disk, &settings, &snapshot).context("replace the damaged files")?;
             drop(locks);
             recovery::open(&settings).map(drop)
         };
         tokio::task::spawn_blocking(install).await??;
+
         tracing::warn!(index, aside = %aside.display(), "repaired this member from its peers: check the disk");
         Ok(())
     }
 
-    /// Finds a member of this one's cluster that commits a barrier.
+    /// Fetches a snapshot. After a failure it begins again with a new barrier, perhaps from another donor.
+    async fn fetch_from_any_donor(&self, disk: &RealDisk, remains: &Remains) -> Result<(Donor, Manifest)> {
+        let mut attempts = 0;
+        loop {
+            let donor = self.find_donor(remains).await?;
+            attempts += 1;
+            match self.fetch(disk, &donor).await {
+                Ok(snapshot) => return Ok((donor, snapshot)),
+                Err(error) if attempts >= REPAIR_ATTEMPTS_MAX => return Err(error),
+                Err(error) => tracing::warn!(why = format!("{error:#}"), "the repair begins again"),
+            }
+        }
+    }
+
+    /// Asks the peers in rounds, until one of them commits a barrier.
     async fn find_donor(&self, remains: &Remains) -> Result<Donor> {
         let cluster_id = remains.cluster_id.context("no intact file says which cluster this member belongs to")?;
-        let (began, patience) = (Instant::now(), REPAIR_MAJORITY_WAIT_MAX + self.config.election_timeout * 2);
+        let began = Instant::now();
+        let patience = REPAIR_MAJORITY_WAIT_MAX + self.config.election_timeout * 2;
+
         loop {
             let peers = self.peers(remains, cluster_id);
-            let places = peers.iter().map(|member| (member, peer_probe::listed_urls(member)));
-            let replies = peer_probe::survey(places, self.config, self.tls.as_deref()).await;
-            let mut said = Vec::new();
+            let targets = peers.iter().map(|member| (member, peer_probe::listed_urls(member)));
+            let replies = peer_probe::survey(targets, self.config, self.tls.as_deref()).await;
+
+            let mut failures = Vec::new();
             for reply in replies {
-                match reply.info().filter(|info| info.has_leader).cloned() {
-                    None => said.push(reply.to_string()),
-                    Some(info) => match self.ask_for_barrier(remains, cluster_id, &reply, &info).await {
-                        Ok(request) => return Ok(Donor { reply, info, request }),
-                        Err(error) => said.push(format!("{} at {}: {error:#}", reply.label(), reply.url)),
-                    },
+                let Some(info) = reply.info().filter(|info| info.has_leader).cloned() else {
+                    failures.push(reply.to_string());
+                    continue;
+                };
+                match self.ask_for_barrier(remains, cluster_id, &reply, &info).await {
+                    Ok(request) => return Ok(Donor { reply, info, request }),
+                    Err(error) => failures.push(format!("{} at {}: {error:#}", reply.label(), reply.url)),
                 }
             }
+
+            // Even if no file or flag names a peer, a running one calls within this time.
             ensure!(!peers.is_empty() || began.elapsed() < CALLERS_WAIT, "it knows no other member");
-            if began.elapsed() >= patience {
-                bail!(
-                    "they have no healthy majority ({}). If they can have one, start them and then this member, which repairs \
-                     itself",
-                    said.join("; ")
-                );
-            }
+            ensure!(
+                began.elapsed() < patience,
+                "they have no healthy majority ({}). If they can have one, start them and then this member, which \
+                 repairs itself",
+                failures.join("; ")
+            );
             sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// The other members that files and flags name, and the one that has called; each address once.
+    /// Lists the possible donors: the other members in the flags, those in the intact files, and the last caller.
     fn peers(&self, remains: &Remains, cluster_id: u64) -> Vec<pb::Member> {
-        let texts = |urls: &[_]| -> Vec<String> { urls.iter().map(crate::config::urls::Url::to_string).collect() };
-        let member =
-            |id, name: &str, urls| pb::Member { id, name: name.into(), peer_ur_ls: urls, ..Default::default() };
-        let named = self.config.initial_cluster.iter().flatten().filter(|(name, _)| **name != self.config.name);
-        let caller = (self.caller)().filter(|caller| caller.cluster == cluster_id);
-        let own = remains.identity.as_ref().map(|identity| identity.member_id);
-        let mut peers: Vec<_> = named.map(|(name, urls)| member(0, name, texts(urls))).collect();
-        peers.extend(remains.members.iter().filter(|member| Some(member.id) != own).cloned());
-        peers.extend(caller.map(|caller| member(caller.member.0, "", texts(&caller.urls))));
-        let mut seen = texts(&self.config.advertise_peer_urls);
-        peers.retain_mut(|peer| {
+        let mut peers = Vec::new();
+        for (name, urls) in self.config.initial_cluster.iter().flatten() {
+            if *name != self.config.name {
+                peers.push(pb::Member { name: name.clone(), peer_ur_ls: url_texts(urls), ..Default::default() });
+            }
+        }
+
+        let own_id = remains.identity.as_ref().map(|identity| identity.member_id);
+        peers.extend(remains.members.iter().filter(|member| Some(member.id) != own_id).cloned());
+
+        if let Some(caller) = (self.caller)()
+            && caller.cluster == cluster_id
+        {
+            peers.push(pb::Member { id: caller.member.0, peer_ur_ls: url_texts(&caller.urls), ..Default::default() });
+        }
+
+        // Each URL is asked once, and this member's own URLs are not asked.
+        let mut seen = url_texts(&self.config.advertise_peer_urls);
+        for peer in &mut peers {
             peer.peer_ur_ls.retain(|url| !seen.contains(url));
             seen.extend_from_slice(&peer.peer_ur_ls);
-            !peer.peer_ur_ls.is_empty()
-        });
+        }
+        peers.retain(|peer| !peer.peer_ur_ls.is_empty());
         peers
     }
 
@@ -153,23 +189,31 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         info: &ClusterInfo,
     ) -> Result<Request> {
         ensure!(info.cluster_id == cluster_id, "it is of cluster {:x}, not of {cluster_id:x}", info.cluster_id);
-        ensure!([0, info.founding].contains(&remains.founding), "its cluster was founded again, without this data");
-        let here = info.member_at(&self.config.advertise_peer_urls).await.map(|member| member.id);
-        let member_id = match (remains.identity.as_ref().map(|identity| identity.member_id), here) {
-            (Some(own), Some(here)) if own != here => {
-                bail!("the flags are those of member {here:x}, and the data directory is that of member {own:x}")
+        let may_be_same_founding = remains.founding == 0 || remains.founding == info.founding;
+        ensure!(may_be_same_founding, "its cluster was founded again, without this data");
+
+        let listed_id = info.member_at(&self.config.advertise_peer_urls).await.map(|member| member.id);
+        let stored_id = remains.identity.as_ref().map(|identity| identity.member_id);
+        let member_id = match (stored_id, listed_id) {
+            (Some(stored), Some(listed)) if stored != listed => {
+                bail!("the flags are those of member {listed:x}, and the data directory is that of member {stored:x}")
             }
-            (own, here) => own.or(here).context("it lists no member at --initial-advertise-peer-urls")?,
+            _ => stored_id.or(listed_id).context("it lists no member at --initial-advertise-peer-urls")?,
         };
+
         let request = Request { cluster_id, member_id, barrier: None };
-        Ok(Request { barrier: Some(self.ask(reply, request).await?.barrier), ..request })
+        let donation = self.ask(reply, request).await?;
+        Ok(Request { barrier: Some(donation.barrier), ..request })
     }
 
+    /// Sends one request to a donor.
     async fn ask(&self, donor: &Reply, request: Request) -> Result<Donation> {
         let stream = Transport::brief(self.config, self.tls.as_deref()).dial(&donor.url, b"http/1.1").await?;
-        let (body, patience) =
-            (serde_json::to_string(&request)?, REPAIR_MAJORITY_WAIT_MAX + self.config.election_timeout);
-        match timeout(patience, peer_client::exchange(stream, donor::PATH, &body)).await.context("no response")?? {
+        let body = serde_json::to_string(&request)?;
+
+        let patience = REPAIR_MAJORITY_WAIT_MAX + self.config.election_timeout;
+        let exchange = peer_client::exchange(stream, donor::PATH, &body);
+        match timeout(patience, exchange).await.context("no response")?? {
             (200, body) => Ok(serde_json::from_slice(&body)?),
             (404, _) => bail!("its version repairs no other member"),
             (_, body) => bail!("{}", String::from_utf8_lossy(&body).trim().escape_debug()),
@@ -178,22 +222,14 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
 
     /// Waits for the donor's snapshot and fetches it, with a log line from time to time.
     async fn fetch(&self, disk: &RealDisk, donor: &Donor) -> Result<Manifest> {
-        // The manifest says how much room the chunks need, but must fit itself.
-        let (total, free) = space::disk_bytes(disk.root()).context("query the disk's free space")?;
-        if free < space::part_bytes(total) && free_evidence(disk)? == 0 {
-            free_ballast(disk)?;
-        }
+        make_room_for_manifest(disk)?;
         disk::ensure_dir(disk, FETCHED_DIR).with_context(|| format!("create {FETCHED_DIR}"))?;
+
         let from = donor.reply.label();
         tracing::info!(from, barrier = donor.request.barrier, "a majority is healthy: fetching a snapshot");
-        let fetched = async {
-            let made = timeout(REPAIR_SNAPSHOT_WAIT_MAX, self.wait_for_snapshot(donor)).await;
-            let (index, term) = made.context("it has made no snapshot")??;
-            let id = MemberId(donor.info.member_id);
-            Peers::fetch_donated(self.peers_config(disk, donor)?, id, index, term).await.map_err(|why| anyhow!(why))?;
-            anyhow::Ok(read_manifest(disk, &join(FETCHED_DIR, &manifest::name(index, term)))?)
-        };
+        let fetched = self.fetch_when_ready(disk, donor);
         tokio::pin!(fetched);
+
         let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         loop {
             tokio::select! {
@@ -205,6 +241,16 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         }
     }
 
+    async fn fetch_when_ready(&self, disk: &RealDisk, donor: &Donor) -> Result<Manifest> {
+        let waited = timeout(REPAIR_SNAPSHOT_WAIT_MAX, self.wait_for_snapshot(donor)).await;
+        let (index, term) = waited.context("it has made no snapshot")??;
+
+        let config = self.peers_config(disk, donor)?;
+        Peers::fetch_donated(config, MemberId(donor.info.member_id), index, term).await.map_err(|why| anyhow!(why))?;
+        Ok(read_manifest(disk, &join(FETCHED_DIR, &manifest::name(index, term)))?)
+    }
+
+    /// Polls the donor until it has a snapshot that covers the barrier. Returns the snapshot's last entry.
     async fn wait_for_snapshot(&self, donor: &Donor) -> Result<(Index, Term)> {
         loop {
             match self.ask(&donor.reply, donor.request).await?.snapshot {
@@ -214,14 +260,11 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         }
     }
 
+    /// The settings of a connection that only fetches from `donor`.
     fn peers_config(&self, disk: &RealDisk, donor: &Donor) -> Result<PeersConfig> {
         let election_timeout = self.config.election_timeout;
         let (total, _) = space::disk_bytes(disk.root()).context("query the disk's size")?;
-        // The damaged files themselves stay until the snapshot is complete.
-        let own = disk.clone();
-        let free_spare = move |_| {
-            free_evidence(&own).is_ok_and(|bytes| bytes > 0) || matches!(free_ballast(&own), Ok(Freed::Ballast(_)))
-        };
+
         Ok(PeersConfig {
             cluster_id: donor.request.cluster_id,
             own: MemberId(donor.request.member_id),
@@ -239,8 +282,36 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
             message_bytes_max: peers::message_bytes_max(),
             snapshot_silence: Timeouts::snapshot_silence(election_timeout),
             reserve_bytes: space::part_bytes(total),
-            free_spare: Arc::new(free_spare),
+            free_spare: {
+                let disk = disk.clone();
+                Arc::new(move |_| free_spare_files(&disk))
+            },
             metrics: self.metrics.network.clone(),
         })
     }
+}
+
+/// Frees space on a full disk. The manifest says how much room the chunks need, but must first fit itself.
+fn make_room_for_manifest(disk: &RealDisk) -> Result<()> {
+    let (total, free) = space::disk_bytes(disk.root()).context("query the disk's free space")?;
+    if free >= space::part_bytes(total) {
+        return Ok(());
+    }
+
+    let freed_bytes = free_evidence(disk)?;
+    if freed_bytes == 0 {
+        free_ballast(disk)?;
+    }
+    Ok(())
+}
+
+/// Frees the evidence of earlier damage, or else the ballast. Returns whether it has freed anything.
+///
+/// The files that this repair replaces stay until the snapshot is complete.
+fn free_spare_files(disk: &RealDisk) -> bool {
+    free_evidence(disk).is_ok_and(|bytes| bytes > 0) || matches!(free_ballast(disk), Ok(Freed::Ballast(_)))
+}
+
+fn url_texts(urls: &[Url]) -> Vec<String> {
+    urls.iter().map(Url::to_string).collect()
 }
