@@ -1,6 +1,6 @@
 //! Snapshots for a damaged member, which takes no part in raft: the donor pins one, and that member fetches it.
 
-use super::fetch::{Offer, Taking};
+use super::fetch::{Offer, SnapshotFetch};
 use super::hello::{History, PROTOCOL};
 use super::peers::{Peers, PeersConfig};
 use super::{LocalMember, offer};
@@ -30,12 +30,12 @@ impl Peers {
     pub async fn fetch_donated(config: PeersConfig, donor: MemberId, index: Index, term: Term) -> Result<u64, String> {
         let urls = config.others.iter().filter(|(id, _)| *id == donor).flat_map(|(_, urls)| urls.clone()).collect();
         let peers = Self::idle(config, no_member(), PROTOCOL);
-        let member = peers.shared.know(donor, urls);
+        let member = peers.shared.add_idle_member(donor, urls);
 
         // A fetch gives up unless its offer is the wanted one.
         let offer = Offer { from: donor, index, term };
         peers.shared.wanted.send_replace(Some(offer.clone()));
-        Taking::new(peers.shared.clone(), offer).run(&member).await.map_err(|error| error.to_string())
+        SnapshotFetch::new(peers.shared.clone(), offer).run(&member).await.map_err(|error| error.to_string())
     }
 }
 

@@ -1,11 +1,17 @@
-//! Fetches snapshots that other members offer: one at a time, file by file, each checked; the manifest comes last.
+//! Fetches the snapshots that other members offer, one at a time.
 //!
-//! A file is written under a temporary name, and an interrupted fetch continues, also after a restart. Chunks that this
-//! member has already are not fetched: equal names mean equal bytes. Writes continue meanwhile; opening the member
-//! again installs the snapshot. If memory allows, its state is restored while the chunks arrive.
+//! A snapshot is a manifest and the chunks that it lists. The manifest is pulled first, and then each chunk that this
+//! member lacks: chunks with equal names have equal bytes. An interrupted fetch resumes, also after a restart. The
+//! member keeps running meanwhile, and installs the snapshot when it is opened again.
+//!
+//! A crash must never leave files that look like a whole snapshot and are none. So:
+//!
+//! - Each file is written under a temporary name, and gets its final name only once it is checked and durable.
+//! - The manifest gets its final name last.
+//! - A failed sync ends the process.
 
 use super::offer;
-use super::pull::Puller;
+use super::pull::{Puller, Start};
 use super::shared::{Member, Shared};
 use crate::failpoint::failpoint;
 use crate::fatal::end_process;
@@ -71,14 +77,15 @@ pub(super) fn discard(error: Fatal, disk: &impl Disk, path: &str) -> FetchError 
     FetchError::Unsynced(error)
 }
 
-fn durable(synced: Result<(), Fatal>, disk: &impl Disk, path: &str) -> Result<(), FetchError> {
+/// Passes on the result of a sync, and [`discard`]s the file at `path` if the sync has failed.
+fn check_sync(synced: Result<(), Fatal>, disk: &impl Disk, path: &str) -> Result<(), FetchError> {
     synced.map_err(|error| discard(error, disk, path))
 }
 
 /// Makes a fetched file durable, under its temporary name.
-fn sync_part(disk: &impl Disk, path: &str) -> Result<(), FetchError> {
-    failpoint!("snap_recv_before_sync", |why| durable(Err(sync_error(io::Error::other(why))), disk, path));
-    durable(disk.open(path)?.sync().map_err(sync_error), disk, path)
+fn sync_temporary(disk: &impl Disk, path: &str) -> Result<(), FetchError> {
+    failpoint!("snap_recv_before_sync", |why| Err(discard(sync_error(io::Error::other(why)), disk, path)));
+    check_sync(disk.open(path)?.sync().map_err(sync_error), disk, path)
 }
 
 impl From<io::Error> for FetchError {
@@ -96,15 +103,19 @@ pub(super) async fn run(shared: Arc<Shared>) {
             () = shared.stopped() => return,
             _ = wanted.changed() => {}
         }
+
         let offer = wanted.borrow_and_update().clone();
         let Some(offer) = offer else { continue };
         let Some(member) = shared.member(offer.from) else { continue };
         let is_needed = (shared.config.applied)() < offer.index;
-        let ok = !is_needed || take(&shared, &member, &offer).await;
-        // Before the member stops to install it. Without a connection the answer is lost, and the offer is repeated.
+        let ok = !is_needed || fetch_and_report(&shared, &member, &offer).await;
+
+        // The answer is queued before this member stops to install the snapshot. Without a connection it is lost, and
+        // the other member repeats its offer.
         member.bulk.push(Message::Taken(SnapshotTaken { index: offer.index, ok }));
+
         if is_needed && ok {
-            // The same offer may have been repeated during the fetch.
+            // Skip repetitions of this offer that came during the fetch, but keep an offer of another snapshot.
             if wanted.borrow_and_update().as_ref().is_some_and(|next| next.index != offer.index) {
                 wanted.mark_changed();
             }
@@ -113,41 +124,46 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Fetches one snapshot; returns whether it is complete.
-async fn take(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
+/// Fetches one snapshot, and reports the result to the log and the metrics. Returns whether the snapshot is complete.
+async fn fetch_and_report(shared: &Arc<Shared>, member: &Member, offer: &Offer) -> bool {
     let Offer { index, term, .. } = *offer;
-    let (network, label) = (&shared.config.metrics, [member.label.as_str()]);
+    let metrics = &shared.config.metrics;
+    let label = [member.label.as_str()];
+
     let began = Instant::now();
     tracing::info!(from = member.label, index, term, "receiving database snapshot");
-    network.snapshot_receive_inflights_total.with_label_values(&label).inc();
-    let mut taking = Taking::new(shared.clone(), offer.clone());
-    let result = taking.run(member).await;
-    network.snapshot_receive_inflights_total.with_label_values(&label).dec();
+    metrics.snapshot_receive_inflights_total.with_label_values(&label).inc();
+    let mut fetch = SnapshotFetch::new(shared.clone(), offer.clone());
+    let result = fetch.run(member).await;
+    metrics.snapshot_receive_inflights_total.with_label_values(&label).dec();
+
     match result {
         Ok(bytes) => {
             tracing::info!(from = member.label, index, term, bytes, "received and saved database snapshot");
-            network.snapshot_receive_success.with_label_values(&label).inc();
-            let took = began.elapsed().as_secs_f64();
-            network.snapshot_receive_total_duration_seconds.with_label_values(&label).observe(took);
-            network.snap_db_save_total_duration_seconds.observe(took);
+            metrics.snapshot_receive_success.with_label_values(&label).inc();
+            let seconds = began.elapsed().as_secs_f64();
+            metrics.snapshot_receive_total_duration_seconds.with_label_values(&label).observe(seconds);
+            metrics.snap_db_save_total_duration_seconds.observe(seconds);
             true
         }
         Err(FetchError::Unsynced(error)) => end_process(&error),
         Err(error) => {
-            network.snapshot_receive_failures.with_label_values(&label).inc();
+            metrics.snapshot_receive_failures.with_label_values(&label).inc();
             tracing::warn!(from = member.label, index, term, why = %error, "failed to receive a snapshot");
             if let FetchError::Full(_) = error {
-                taking.remove_all().await;
+                fetch.remove_files().await;
             }
             false
         }
     }
 }
 
-/// Gives up spare files until `bytes` are free; refuses the snapshot if there are no more.
-fn make_room(Shared { config, .. }: &Shared, bytes: u64) -> Result<(), FetchError> {
+/// Removes spare files until `bytes` are free; fails if there are no more of them.
+fn ensure_free(shared: &Shared, bytes: u64) -> Result<(), FetchError> {
+    let config = &shared.config;
     while let Some(size) = space::size_of(config.disk.root()).filter(|size| size.free < bytes) {
-        if !(config.free_spare)(bytes - size.free) {
+        let has_freed = (config.free_spare)(bytes - size.free);
+        if !has_freed {
             return Err(FetchError::Full(format!("{bytes} bytes must be free, and {} are", size.free)));
         }
     }
@@ -155,44 +171,43 @@ fn make_room(Shared { config, .. }: &Shared, bytes: u64) -> Result<(), FetchErro
 }
 
 /// The fetch of one snapshot.
-pub(super) struct Taking {
+pub(super) struct SnapshotFetch {
     shared: Arc<Shared>,
     offer: Offer,
-    /// Files of this attempt, complete or in part.
-    fetched: Vec<String>,
+    /// The names that this attempt may have created, temporary and final. They are removed if the disk is full.
+    file_names: Vec<String>,
 }
 
-impl Taking {
+impl SnapshotFetch {
     pub(super) fn new(shared: Arc<Shared>, offer: Offer) -> Self {
-        Self { shared, offer, fetched: Vec::new() }
+        Self { shared, offer, file_names: Vec::new() }
     }
 
-    /// Returns the number of fetched bytes.
+    /// Fetches the snapshot from `member`, and makes it durable. Returns the number of received bytes.
     pub(super) async fn run(&mut self, member: &Member) -> Result<u64, FetchError> {
         let Offer { index, term, .. } = self.offer;
         let name = offer::name(index, term);
         self.shared.config.pins.fetch_manifest(&name);
-        if self.is_there(&name).await? {
+        if self.is_on_disk(&name).await? {
             return Ok(0);
         }
+
         let mut puller = Puller::new(self.shared.clone(), member.id, self.offer.clone());
-        // The manifest says how much room the chunks need, but must fit itself.
-        self.on_disk(|shared| make_room(shared, STORE_SPARE_BYTES)).await?;
-        // Manifests of different members differ, so a part of one is not continued.
-        self.fetched.push(part(&name));
-        puller.pull(&name, None, PEER_MANIFEST_BYTES_MAX, false).await?;
-        let manifest = self.decode(&name).await?;
+        let manifest = self.fetch_manifest(&mut puller, &name).await?;
         self.shared.config.pins.fetch(&manifest);
-        let missing = self.missing(&manifest).await?;
-        // On a full disk, their parts from earlier attempts are removed too.
-        self.fetched.extend(missing.iter().map(|chunk| part(&chunk.name())));
+
+        let missing = self.missing_chunks(&manifest).await?;
+        // If the chunks do not fit, their temporary files from earlier attempts are removed too.
+        self.file_names.extend(missing.iter().map(|chunk| temporary_name(&chunk.name())));
         self.make_room(&manifest, &missing).await?;
-        self.fetched.extend(missing.iter().map(Chunk::name));
+
+        self.file_names.extend(missing.iter().map(Chunk::name));
         for chunk in &missing {
             self.fetch_chunk(&mut puller, chunk).await?;
         }
+
         let _timer = self.shared.config.metrics.snap_db_fsync_duration_seconds.start_timer();
-        self.finish(manifest).await?;
+        self.commit_manifest(manifest).await?;
         Ok(puller.bytes)
     }
 
@@ -206,32 +221,45 @@ impl Taking {
     }
 
     /// Whether the whole snapshot is here already, as after a kill before its installation.
-    async fn is_there(&self, name: &str) -> Result<bool, FetchError> {
+    async fn is_on_disk(&self, name: &str) -> Result<bool, FetchError> {
         let name = name.to_owned();
         self.on_disk(move |shared| {
-            let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
+            let disk = &shared.config.disk;
+            let dir = &shared.config.snapshots;
             let path = join(dir, &name);
+
             let bytes = match disk::read(disk, &path) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
                 bytes => bytes?,
             };
             let Ok(manifest) = Manifest::decode(&bytes, &path) else { return Ok(false) };
+
             shared.config.pins.fetch(&manifest);
             if snapshot::verify(disk, dir, &manifest).is_err() {
                 return Ok(false);
             }
-            durable(snapshot::make_durable(disk, dir, &manifest), disk, &path)?;
+            check_sync(snapshot::make_durable(disk, dir, &manifest), disk, &path)?;
             Ok(true)
         })
         .await
     }
 
-    async fn decode(&self, name: &str) -> Result<Manifest, FetchError> {
-        let (path, offer) = (part(name), self.offer.clone());
+    /// Pulls the manifest to its temporary name, and checks that it is the offered one.
+    async fn fetch_manifest(&mut self, puller: &mut Puller, name: &str) -> Result<Manifest, FetchError> {
+        // The manifest says how much room the chunks need, but must first fit itself.
+        self.on_disk(|shared| ensure_free(shared, STORE_SPARE_BYTES)).await?;
+
+        // Manifests of the same name differ between members, so the pull does not resume an earlier one.
+        let temporary = temporary_name(name);
+        self.file_names.push(temporary.clone());
+        puller.pull(name, None, PEER_MANIFEST_BYTES_MAX, Start::Anew).await?;
+
+        let offer = self.offer.clone();
         self.on_disk(move |shared| {
-            let path = join(&shared.config.snapshots, &path);
+            let path = join(&shared.config.snapshots, &temporary);
             let bytes = disk::read(&shared.config.disk, &path)?;
             let manifest = Manifest::decode(&bytes, &path).map_err(|error| FetchError::Failed(error.to_string()))?;
+
             if (manifest.index(), manifest.term()) != (offer.index, offer.term) {
                 let found = format!("index {} of term {}", manifest.index(), manifest.term());
                 return Err(FetchError::Failed(format!("the manifest that came is of {found}")));
@@ -241,14 +269,22 @@ impl Taking {
         .await
     }
 
-    /// Returns the missing chunks. Removes parts of earlier attempts that this one does not need.
-    async fn missing(&self, manifest: &Manifest) -> Result<Vec<Chunk>, FetchError> {
+    /// Returns the missing chunks. Removes the temporary files of earlier attempts that this one cannot resume.
+    async fn missing_chunks(&self, manifest: &Manifest) -> Result<Vec<Chunk>, FetchError> {
         let manifest = manifest.clone();
         self.on_disk(move |shared| {
-            let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
-            let wanted: BTreeSet<String> =
-                manifest.chunks.iter().map(Chunk::name).chain([manifest.name()]).map(|name| part(&name)).collect();
+            let disk = &shared.config.disk;
+            let dir = &shared.config.snapshots;
+
+            let wanted: BTreeSet<String> = manifest
+                .chunks
+                .iter()
+                .map(Chunk::name)
+                .chain([manifest.name()])
+                .map(|name| temporary_name(&name))
+                .collect();
             own_files::remove_all(disk, Folder::Snapshots, dir, |name| name.ends_with(PART) && !wanted.contains(name));
+
             let mut missing = Vec::new();
             let mut seen = BTreeSet::new();
             for chunk in &manifest.chunks {
@@ -268,11 +304,13 @@ impl Taking {
 
     /// Makes room for the chunks, and for the database that the next start must rebuild from them.
     async fn make_room(&self, manifest: &Manifest, missing: &[Chunk]) -> Result<(), FetchError> {
-        let snapshot = manifest.bytes();
-        let missing = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
+        let snapshot_bytes = manifest.bytes();
+        let missing_bytes = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
+
         self.on_disk(move |shared| {
-            let database = folder::bytes(&shared.config.disk.resolve(STORE_DIR));
-            make_room(shared, bytes_to_install(snapshot, missing, database).saturating_add(shared.config.reserve_bytes))
+            let database_bytes = folder::bytes(&shared.config.disk.resolve(STORE_DIR));
+            let install_bytes = bytes_to_install(snapshot_bytes, missing_bytes, database_bytes);
+            ensure_free(shared, install_bytes.saturating_add(shared.config.reserve_bytes))
         })
         .await
     }
@@ -280,43 +318,52 @@ impl Taking {
     async fn fetch_chunk(&self, puller: &mut Puller, chunk: &Chunk) -> Result<(), FetchError> {
         let name = chunk.name();
         let bytes = u64::from(chunk.file_bytes);
-        let continued = puller.pull(&name, Some(bytes), bytes, true).await?;
-        match self.keep_chunk(*chunk).await {
-            // The part of an earlier attempt was damaged: fetch the whole file.
-            Err(FetchError::Failed(_)) if continued => {
-                puller.pull(&name, Some(bytes), bytes, false).await?;
-                self.keep_chunk(*chunk).await
+
+        let is_resumed = puller.pull(&name, Some(bytes), bytes, Start::Resume).await?;
+        match self.commit_chunk(*chunk).await {
+            // The bytes of the earlier attempt may be the damaged ones, so the whole file is pulled once more.
+            Err(FetchError::Failed(_)) if is_resumed => {
+                puller.pull(&name, Some(bytes), bytes, Start::Anew).await?;
+                self.commit_chunk(*chunk).await
             }
-            kept => kept,
+            result => result,
         }
     }
 
-    /// Checks a chunk against the manifest, makes it durable, and gives it its name.
-    async fn keep_chunk(&self, chunk: Chunk) -> Result<(), FetchError> {
+    /// Checks a chunk against the manifest, makes it durable, and gives it its final name.
+    async fn commit_chunk(&self, chunk: Chunk) -> Result<(), FetchError> {
         self.on_disk(move |shared| {
-            let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
-            let (path, temporary) = (join(dir, &chunk.name()), join(dir, &part(&chunk.name())));
+            let disk = &shared.config.disk;
+            let dir = &shared.config.snapshots;
+            let path = join(dir, &chunk.name());
+            let temporary = join(dir, &temporary_name(&chunk.name()));
+
             if let Err(error) = chunk::check_file(&chunk, disk, &temporary) {
                 disk.unlink(&temporary)?;
                 return Err(FetchError::Failed(error.to_string()));
             }
-            sync_part(disk, &temporary)?;
+
+            sync_temporary(disk, &temporary)?;
             disk.rename(&temporary, &path)?;
             Ok(())
         })
         .await
     }
 
-    /// Makes the names of the chunks durable, then gives the manifest its name, then reads all chunks back.
-    async fn finish(&self, manifest: Manifest) -> Result<(), FetchError> {
+    /// Makes the names of the chunks durable, then gives the manifest its final name, then reads all chunks back.
+    async fn commit_manifest(&self, manifest: Manifest) -> Result<(), FetchError> {
         self.on_disk(move |shared| {
-            let (disk, dir) = (&shared.config.disk, &shared.config.snapshots);
-            let (path, temporary) = (join(dir, &manifest.name()), join(dir, &part(&manifest.name())));
-            let sync_names = || durable(disk.sync_dir(dir).map_err(sync_error), disk, &path);
-            sync_part(disk, &temporary)?;
+            let disk = &shared.config.disk;
+            let dir = &shared.config.snapshots;
+            let path = join(dir, &manifest.name());
+            let temporary = join(dir, &temporary_name(&manifest.name()));
+            let sync_names = || check_sync(disk.sync_dir(dir).map_err(sync_error), disk, &path);
+
+            sync_temporary(disk, &temporary)?;
             sync_names()?;
             disk.rename(&temporary, &path)?;
             sync_names()?;
+
             if let Err(error) = snapshot::verify(disk, dir, &manifest) {
                 // A manifest must not exist without its chunks.
                 disk.unlink(&path)?;
@@ -329,22 +376,22 @@ impl Taking {
     }
 
     /// Removes the files of this attempt from a full disk.
-    async fn remove_all(&mut self) {
-        let names = std::mem::take(&mut self.fetched);
+    async fn remove_files(&mut self) {
+        let names = std::mem::take(&mut self.file_names);
         let removed = self.on_disk(move |shared| {
             for name in names {
-                // Most were renamed, or never created.
+                // Most of these names do not exist: the file was renamed, or never created.
                 own_files::remove(&shared.config.disk, Folder::Snapshots, &shared.config.snapshots, &name);
             }
             Ok(())
         });
-        // The next collection of garbage removes the rest.
+        // If this fails, the keeper's next garbage collection removes the files.
         let _ = removed.await;
     }
 }
 
 /// The temporary name of an incomplete file.
-pub(super) fn part(name: &str) -> String {
+pub(super) fn temporary_name(name: &str) -> String {
     format!("{name}{PART}")
 }
 
@@ -359,14 +406,14 @@ mod tests {
             let disk = SimDisk::new();
             disk.create("chunk.part").unwrap().write_at(b"fetched", 0).unwrap();
             disk.fail_at(disk.operations(), fault);
-            let error = sync_part(&disk, "chunk.part").unwrap_err();
+            let error = sync_temporary(&disk, "chunk.part").unwrap_err();
             assert!(matches!(error, FetchError::Unsynced(Fatal::Io { .. })), "{error:?}");
             // If it existed, its next sync would succeed, as it does on the simulated disk.
             assert_eq!(disk.list("").unwrap(), [""; 0], "{fault:?}");
         }
         let disk = SimDisk::new();
         disk.create("chunk.part").unwrap().write_at(b"fetched", 0).unwrap();
-        sync_part(&disk, "chunk.part").unwrap();
+        sync_temporary(&disk, "chunk.part").unwrap();
         assert_eq!(disk.list("").unwrap(), ["chunk.part"]);
     }
 }

@@ -1,4 +1,7 @@
-//! The handle to all other members.
+//! The handle through which a member talks to all others.
+//!
+//! The driver calls [`Peers::send`], and must never wait for the network. So a message is only queued here, and the
+//! task of its lane sends it. If a raft message or an offer cannot be queued, the driver gets an input that says so.
 
 use super::dial::Dialer;
 use super::fence;
@@ -6,7 +9,7 @@ use super::fetch;
 use super::hello::{Hello, Lane, PROTOCOL};
 use super::inbound::Inbound;
 use super::lease;
-use super::shared::Shared;
+use super::shared::{Member, Shared};
 use super::timeouts::Timeouts;
 use super::{LocalMember, Outgoing};
 use crate::admission::request_budget::bodies;
@@ -58,7 +61,7 @@ pub struct PeersConfig {
     pub snapshots: String,
     /// Pinned files of that directory, which the keeper must not remove; shared with the keeper.
     pub pins: Arc<Pins>,
-    /// Reports a file of a snapshot that has failed a check, by its name; returns once it is repaired, or that has failed.
+    /// Repairs the snapshot's file of this name, which has failed a check. Blocks until the attempt has ended.
     pub repair: Arc<dyn Fn(&str) + Send + Sync>,
     /// Returns this member's applied index; older snapshots are not fetched.
     pub applied: Arc<dyn Fn() -> Index + Send + Sync>,
@@ -70,8 +73,7 @@ pub struct PeersConfig {
     pub snapshot_silence: Duration,
     /// Bytes of the disk that a fetched snapshot must leave free, for the WAL and the database.
     pub reserve_bytes: u64,
-    /// Gives up something that this member can do without, for a snapshot that lacks so many bytes; returns whether it
-    /// has.
+    /// Removes a spare file when a snapshot lacks this many bytes of disk. Returns whether it has freed any.
     pub free_spare: Arc<dyn Fn(u64) -> bool + Send + Sync>,
     /// Where traffic is counted.
     pub metrics: Network,
@@ -103,8 +105,10 @@ impl Peers {
         Self::start_as(config, local, PROTOCOL)
     }
 
+    /// Like [`Peers::start`], with any version of the protocol.
     pub(super) fn start_as(config: PeersConfig, local: LocalMember, protocol: u64) -> Self {
         let peers = Self::idle(config, local, protocol);
+
         let shared = &peers.shared;
         shared.set_members(shared.config.others.clone(), shared.config.removed.clone());
         shared.spawn(fetch::run(shared.clone()));
@@ -126,8 +130,7 @@ impl Peers {
         Self { shared: Arc::new(Shared::new(config, local, dialer)) }
     }
 
-    /// The cluster's members changed: connects to these, and no longer to others. The `removed` ones learn of their
-    /// removal when they call.
+    /// Connects to the `others`, and no longer to the `removed` members, which learn of their removal when they call.
     pub fn set_members(&self, others: Vec<(MemberId, Vec<Url>)>, removed: BTreeSet<MemberId>) {
         self.shared.set_members(others, removed);
     }
@@ -135,6 +138,7 @@ impl Peers {
     /// The service for HTTP/2 on the peer URLs.
     pub fn service(&self) -> Router {
         let server = || PeerServer::new(Inbound(self.shared.clone()));
+
         // Only a stream of messages carries entries, and only after its handshake. Other calls keep tonic's small
         // bound.
         let streams = server().max_decoding_message_size(self.shared.config.message_bytes_max);
@@ -148,11 +152,13 @@ impl Peers {
     pub fn send(&self, to: MemberId, outgoing: Outgoing) {
         let Some(member) = self.shared.member(to) else {
             tracing::debug!(%to, "nothing is sent to a member that is not known");
-            return self.undelivered(to, &outgoing);
+            return self.report_undelivered(to, &outgoing);
         };
+
         let (lane, message) = match &outgoing {
             Outgoing::Raft { message, urgent } => {
-                (if *urgent { Lane::Urgent } else { Lane::Bulk }, Message::Raft(message.clone()))
+                let lane = if *urgent { Lane::Urgent } else { Lane::Bulk };
+                (lane, Message::Raft(message.clone()))
             }
             Outgoing::Batch(batch) => (Lane::Bulk, Message::Batch(batch.clone())),
             Outgoing::Refused { boot, number, why } => {
@@ -161,20 +167,28 @@ impl Peers {
             Outgoing::Digest { index, chain } => (Lane::Bulk, Message::Digest(Digest { index: *index, chain: *chain })),
             Outgoing::Snapshot { index, term } => {
                 if member.offers.try_send((*index, *term)).is_err() {
-                    self.undelivered(to, &outgoing);
+                    self.report_undelivered(to, &outgoing);
                 }
                 return;
             }
         };
-        let metrics = &self.shared.config.metrics;
+
+        // The receiver would break the connection at each attempt to send an oversized message.
         let bytes = message.encoded_len();
-        // The receiver would break the connection, each time again.
         if bytes > self.shared.config.message_bytes_max {
             tracing::error!(%to, bytes, "a message to another member is larger than any may be");
-            metrics.peer_sent_failures_total.with_label_values(&[&member.label]).inc();
-            return self.undelivered(to, &outgoing);
+            self.shared.config.metrics.peer_sent_failures_total.with_label_values(&[&member.label]).inc();
+            return self.report_undelivered(to, &outgoing);
         }
+
+        self.enqueue(&member, lane, message, bytes);
+    }
+
+    /// Queues a message of `bytes`. A full queue drops this message or older ones, which is counted and reported.
+    fn enqueue(&self, member: &Member, lane: Lane, message: Message, bytes: usize) {
         let pushed = member.queue(lane).push(message);
+
+        let metrics = &self.shared.config.metrics;
         if pushed.taken.is_some() {
             metrics.peer_sent_bytes_total.with_label_values(&[&member.label]).inc_by(bytes as u64);
         }
@@ -182,12 +196,14 @@ impl Peers {
         if failures > 0 {
             metrics.peer_sent_failures_total.with_label_values(&[&member.label]).inc_by(failures as u64);
         }
+
         if pushed.dropped_raft > 0 {
-            (self.shared.local.input)(Input::Unreachable(to));
+            (self.shared.local.input)(Input::Unreachable(member.id));
         }
     }
 
-    fn undelivered(&self, to: MemberId, outgoing: &Outgoing) {
+    /// Tells the driver of a message that was not queued, if raft must know.
+    fn report_undelivered(&self, to: MemberId, outgoing: &Outgoing) {
         match outgoing {
             Outgoing::Raft { .. } => (self.shared.local.input)(Input::Unreachable(to)),
             Outgoing::Snapshot { .. } => (self.shared.local.input)(Input::SnapshotSent { to, ok: false }),
@@ -197,12 +213,14 @@ impl Peers {
 
     /// Renews a lease at the leader; returns its new time to live in seconds, 0 or less if there is no such lease.
     ///
-    /// - Errors: the lessor's own; `NoLeader` without a connection, `LeaderChanged` if it broke, `Timeout`.
+    /// # Errors
+    ///
+    /// The lessor's own error, `NoLeader` without a connection, `LeaderChanged` if the connection broke, or `Timeout`.
     pub async fn keep_alive(&self, leader: MemberId, id: LeaseId) -> Result<i64, Error> {
         lease::keep_alive(&self.shared, leader, id, self.call_timeout()).await
     }
 
-    /// Asks the leader how long a lease has left; errors: the same as [`Peers::keep_alive`].
+    /// Asks the leader how long a lease has left. It fails like [`Peers::keep_alive`].
     pub async fn time_to_live(&self, leader: MemberId, id: LeaseId) -> Result<Option<Remaining>, Error> {
         lease::time_to_live(&self.shared, leader, id, self.call_timeout()).await
     }
@@ -211,21 +229,22 @@ impl Peers {
         Duration::from_millis(READ_TIMEOUT_MS) + self.shared.config.election_timeout * 2
     }
 
-    /// Resolves once another member has responded to a new request. An open connection proves less: it outlasts a member
-    /// that hangs or has vanished by several election timeouts.
+    /// Resolves once another member has responded to a new request.
+    ///
+    /// An open connection proves less: it outlasts a member that hangs or has vanished by several election timeouts.
     pub async fn responds(&self, id: MemberId) {
-        loop {
-            let connected = self.shared.member(id).and_then(|member| member.channel.lock().clone());
-            if let Some((channel, _)) = connected
-                && PeerClient::new(channel)
-                    .probe(self.shared.dialer.request(PeerProbe {}, id, Lane::Urgent))
-                    .await
-                    .is_ok()
-            {
-                return;
-            }
+        while !self.probe(id).await {
             tokio::time::sleep(PEER_DIAL_PAUSE_MIN).await;
         }
+    }
+
+    /// Sends one probe over the urgent connection. Returns whether the member has responded.
+    async fn probe(&self, id: MemberId) -> bool {
+        let connection = self.shared.member(id).and_then(|member| member.channel.lock().clone());
+        let Some((channel, _)) = connection else { return false };
+
+        let request = self.shared.dialer.request(PeerProbe {}, id, Lane::Urgent);
+        PeerClient::new(channel).probe(request).await.is_ok()
     }
 
     /// Resolves once another member has said that an operator removed this one.
@@ -249,11 +268,13 @@ impl Peers {
     /// Sends the waiting messages, ends every connection in order, and waits for all tasks. The service then refuses
     /// calls.
     pub async fn stop(&self) {
+        // The flag is set under the lock, so that no task is added after these are taken.
         let mut tasks = {
             let mut tasks = self.shared.tasks.lock();
             self.shared.stop.send_replace(true);
             std::mem::take(&mut *tasks)
         };
+
         while let Some(ended) = tasks.join_next().await {
             if let Err(error) = ended {
                 tracing::error!(%error, "a task between members failed");

@@ -4,7 +4,7 @@
 //! a damaged part, the next attempt asks for the rest from the same offset on. The pull fails only after several
 //! attempts in a row without progress. Every wait ends early if a newer snapshot is offered or this member stops.
 
-use super::fetch::{FetchError, Offer, discard, part, sync_error};
+use super::fetch::{FetchError, Offer, discard, sync_error, temporary_name};
 use super::hello::Lane;
 use super::shared::Shared;
 use crate::failpoint::failpoint;
@@ -34,6 +34,15 @@ pub(super) struct Puller {
     client: Option<PeerClient<Channel>>,
     /// Received bytes.
     pub(super) bytes: u64,
+}
+
+/// Where a pull begins if an earlier one has left a temporary file.
+#[derive(Clone, Copy)]
+pub(super) enum Start {
+    /// At the first byte.
+    Anew,
+    /// At the end of that file.
+    Resume,
 }
 
 /// A file that is being pulled.
@@ -74,15 +83,18 @@ impl Puller {
 
     /// Pulls a file to its temporary name. `length` is its exact length if that is known, and `bytes_max` its bound.
     ///
-    /// With `may_resume`, the pull continues the temporary file of an earlier one. Returns whether it did.
+    /// Returns whether the pull has resumed an earlier one.
     pub(super) async fn pull(
         &mut self,
         name: &str,
         length: Option<u64>,
         bytes_max: u64,
-        may_resume: bool,
+        start: Start,
     ) -> Result<bool, FetchError> {
-        let kept_bytes_max = if may_resume { length } else { Some(0) };
+        let kept_bytes_max = match start {
+            Start::Anew => Some(0),
+            Start::Resume => length,
+        };
         let (file, offset) = self.open(name, kept_bytes_max).await?;
         let is_resumed = offset > 0;
         let mut download = Download { name, file, offset, length, bytes_max };
@@ -118,7 +130,7 @@ impl Puller {
     /// Opens the temporary file, and returns it with its length. An existing one is kept only up to `bytes_max`.
     async fn open(&self, name: &str, bytes_max: Option<u64>) -> Result<(Arc<RealFile>, u64), FetchError> {
         let shared = self.shared.clone();
-        let path = join(&shared.config.snapshots, &part(name));
+        let path = join(&shared.config.snapshots, &temporary_name(name));
 
         let opened = spawn_blocking(move || {
             let disk = &shared.config.disk;
@@ -181,7 +193,7 @@ impl Puller {
     /// Writes a part at the download's offset. If a sync fails, the temporary file is discarded.
     async fn write(&self, download: &Download<'_>, received: FetchPart) -> Result<(), FetchError> {
         let disk = self.shared.config.disk.clone();
-        let path = join(&self.shared.config.snapshots, &part(download.name));
+        let path = join(&self.shared.config.snapshots, &temporary_name(download.name));
         let on_sync_error = move |error| discard(sync_error(error), &disk, &path);
 
         let file = download.file.clone();

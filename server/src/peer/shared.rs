@@ -166,7 +166,7 @@ impl Shared {
     }
 
     /// Adds another member without starting its tasks.
-    pub(super) fn know(&self, id: MemberId, urls: Vec<Url>) -> Arc<Member> {
+    pub(super) fn add_idle_member(&self, id: MemberId, urls: Vec<Url>) -> Arc<Member> {
         let member = Arc::new(Member::new(id, urls, mpsc::channel(1).0, mpsc::channel(1).0));
         self.known.write().members.insert(id, member.clone());
         member
