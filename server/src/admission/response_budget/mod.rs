@@ -1,11 +1,14 @@
 //! One bound of memory for all responses and watch events that wait for their clients.
 //!
-//! Each connection has an [`Outbox`], and a response counts there until the socket has taken it. Nothing waits for
-//! memory that a range or a watch holds, since their client may read them only later:
+//! Each connection has an [`Outbox`], and a response counts there, as a [`Charge`], until the socket has taken it.
+//!
+//! A client may leave a range or a watch unread until another of its calls has returned. If that call waited for their
+//! memory, the client would deadlock. So nothing waits for memory that a range or a watch holds:
 //!
 //! - A range without room is sent in pieces that its client's window takes at once ([`Outbox::piece_turn`]).
 //! - A watch without room continues from history.
-//! - Any other response waits, but only for others of its kind, which gRPC's libraries read by themselves.
+//! - Any other response waits, but only for others in its *lane*, the small or the large responses of its connection.
+//!   gRPC's libraries read those without the application's help.
 //!
 //! If connections together use up the budget or the process's memory, [`Budget::shed`] closes some.
 
@@ -43,9 +46,11 @@ pub struct Budget {
     large: AtomicUsize,
     /// Memory is critical, so even the smallest responses count.
     counts_all: AtomicBool,
+    /// Notified when the number of connections or open calls has grown by a step.
     crowding: Notify,
-    /// Responses that wait for room; only the first of each lane listens to `released`.
+    /// Counts the responses that wait for `released`. Only the first response of each lane does.
     waiting: AtomicUsize,
+    /// Notified when bytes return to the budget.
     released: Notify,
     outboxes: Mutex<Vec<Weak<Outbox>>>,
 }
@@ -79,7 +84,7 @@ impl Budget {
         self.bytes_max().saturating_sub(self.used())
     }
 
-    /// The bytes that the kernel may hold for one client and not have sent.
+    /// The bound on the unsent bytes that the kernel holds for one client.
     pub fn socket_bytes_max(&self) -> u32 {
         (self.bytes_max() / SOCKET_UNSENT_SHARE).min(SOCKET_UNSENT_BYTES_MAX) as u32
     }
@@ -105,42 +110,47 @@ impl Budget {
             why_closed: OnceLock::new(),
         });
 
+        // Closed connections are forgotten whenever the list would have to grow.
         let mut outboxes = self.outboxes.lock();
         if outboxes.len() == outboxes.capacity() {
             outboxes.retain(|outbox| outbox.strong_count() > 0);
         }
         outboxes.push(Arc::downgrade(&outbox));
+
         if outboxes.len().is_multiple_of(MEMORY_CHECK_GROWTH) {
             self.crowding.notify_one();
         }
         outbox
     }
 
-    /// Resolves when connections or open calls have become more.
+    /// Resolves when the number of connections or open calls has grown enough to check the memory early.
     pub async fn crowding(&self) {
         self.crowding.notified().await;
     }
 
     /// Counts a piece that several connections share, until the last one has sent it.
     pub fn share(&'static self, piece: Bytes) -> Bytes {
-        Bytes::from_owner(Guarded(self.take(piece.len()), piece))
+        Bytes::from_owner(Guarded { _guard: self.take(piece.len()), bytes: piece })
     }
 
     fn take(&'static self, bytes: usize) -> Used {
         self.used.fetch_add(bytes, SeqCst);
-        Used(self, bytes)
+        Used { budget: self, bytes }
     }
 }
 
 /// Bytes of a budget, until this is dropped.
 #[derive(Debug)]
-struct Used(&'static Budget, usize);
+struct Used {
+    budget: &'static Budget,
+    bytes: usize,
+}
 
 impl Drop for Used {
     fn drop(&mut self) {
-        self.0.used.fetch_sub(self.1, SeqCst);
-        if self.0.waiting.load(SeqCst) > 0 {
-            self.0.released.notify_waiters();
+        self.budget.used.fetch_sub(self.bytes, SeqCst);
+        if self.budget.waiting.load(SeqCst) > 0 {
+            self.budget.released.notify_waiters();
         }
     }
 }
@@ -150,16 +160,22 @@ impl Drop for Used {
 pub struct Outbox {
     budget: &'static Budget,
     socket: Option<Arc<Socket>>,
-    /// By [`Kind`]. Watch events are in none, so an unread watch does not stall its client's reads.
+
+    /// One lane for each [`Kind`]. Watch events are in none, so an unread watch does not stall its client's reads.
     lanes: [Lane; 3],
-    /// The turns of pieces without room.
+    /// Bounds the pieces of ranges that are sent without room in the budget.
     pieces: Arc<Semaphore>,
-    /// All bytes, shared ones included.
+    /// All bytes, including those that are shared with other connections.
     held: AtomicUsize,
+
+    /// Counts the open calls.
     calls: AtomicUsize,
+    /// The highest count of open calls that has prompted a check of the memory.
     calls_peak: AtomicUsize,
+
+    /// Whether the client has taken any bytes since the last check.
     has_progressed: AtomicBool,
-    /// For how long the checks have found bytes and no progress, if the last one has.
+    /// For how long the client has taken none of its waiting bytes; `None` if the last check found no stall.
     stalled_for: Mutex<Option<Duration>>,
     closed: Notify,
     why_closed: OnceLock<&'static str>,
@@ -168,8 +184,9 @@ pub struct Outbox {
 /// The lane of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// It fits into a stream's first window.
+    /// A response that fits into a stream's first window.
     Small,
+    /// A larger response that is no range.
     Large,
     /// A large range.
     List,
@@ -181,10 +198,12 @@ impl Kind {
     }
 }
 
+/// The responses of one kind on one connection.
 #[derive(Debug, Default)]
 struct Lane {
+    /// Their bytes.
     held: AtomicUsize,
-    /// Waiting responses take it in the order of their arrival.
+    /// Waiting responses take this lock in the order of their arrival.
     turn: tokio::sync::Mutex<()>,
 }
 
@@ -195,8 +214,11 @@ impl Outbox {
             let counts = self.budget.counts_all.load(Relaxed);
             return Some(if counts { self.charge_admitted(bytes, 0) } else { Charge::default() });
         }
-        let _turn = self.lane(Kind::of(bytes)).turn.try_lock().ok()?;
-        self.has_room(bytes).then(|| self.response(Kind::of(bytes), bytes))
+
+        // The response must not overtake one that waits in its lane.
+        let kind = Kind::of(bytes);
+        let _turn = self.lane(kind).turn.try_lock().ok()?;
+        if self.has_room(bytes) { Some(self.charge_lane(kind, bytes)) } else { None }
     }
 
     /// Counts a range that holds `bytes` while it is sent, if there is room now.
@@ -204,13 +226,13 @@ impl Outbox {
         if bytes <= UNSENT_SMALL_BYTES { self.try_charge(bytes) } else { self.try_charge_list(bytes) }
     }
 
-    /// The same for bytes that may wait for their stream's window for any time.
+    /// Counts bytes that may wait indefinitely for their stream's window, if there is room now.
     ///
-    /// They leave a quarter of the budget free, so that no connection is closed for them alone.
+    /// Such bytes leave a quarter of the budget free, so that no connection is closed for them alone.
     pub fn try_charge_list(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         let quarter = self.budget.bytes_max() / 4;
         let fits = self.lane(Kind::List).held.load(SeqCst) + bytes <= quarter && self.budget.room() >= quarter + bytes;
-        fits.then(|| self.response(Kind::List, bytes))
+        if fits { Some(self.charge_lane(Kind::List, bytes)) } else { None }
     }
 
     /// Waits until the connection may hold one more piece that its stream's window has room for.
@@ -222,8 +244,11 @@ impl Outbox {
     /// Counts a call until the result is dropped.
     pub fn open_call(self: &Arc<Self>) -> OpenCall {
         let calls = self.calls.fetch_add(1, Relaxed) + 1;
-        if calls.is_multiple_of(MEMORY_CHECK_GROWTH) && self.calls_peak.fetch_max(calls, Relaxed) < calls {
-            self.budget.crowding.notify_one();
+        if calls.is_multiple_of(MEMORY_CHECK_GROWTH) {
+            let earlier_peak = self.calls_peak.fetch_max(calls, Relaxed);
+            if calls > earlier_peak {
+                self.budget.crowding.notify_one();
+            }
         }
         OpenCall(self.clone())
     }
@@ -233,38 +258,42 @@ impl Outbox {
         if let Some(charge) = self.try_charge(bytes) {
             return charge;
         }
+
         let _turn = self.lane(Kind::of(bytes)).turn.lock().await;
         let _waiting = Waiting::begin(self.budget);
         loop {
+            // Listening before the check ensures that no release is missed.
             let released = self.budget.released.notified();
             if self.has_room(bytes) {
-                return self.response(Kind::of(bytes), bytes);
+                return self.charge_lane(Kind::of(bytes), bytes);
             }
             released.await;
         }
     }
 
     /// Runs a read, and counts the `bytes` of its result. Without room the result is dropped, so that it holds no
-    /// memory, and the read runs again once there is.
+    /// memory, and the read runs again once room is reserved.
     pub async fn read<T, E, F: Future<Output = Result<T, E>>>(
         self: &Arc<Self>,
         read: impl Fn() -> F,
         bytes: impl Fn(&T) -> usize,
     ) -> Result<(T, Charge), E> {
-        let mut reserved = None;
+        let mut reserved: Option<Charge> = None;
         loop {
             let needed = {
                 let result = read().await?;
                 let needed = bytes(&result);
-                match reserved
-                    .take()
-                    .map(|_reserved: Charge| self.response(Kind::of(needed), needed))
-                    .or_else(|| self.try_charge(needed))
-                {
-                    Some(charge) => return Ok((result, charge)),
-                    None => needed,
+                let charge = match reserved.take() {
+                    // The second result replaces the reservation even if it has grown, so no read runs three times.
+                    Some(_reservation) => Some(self.charge_lane(Kind::of(needed), needed)),
+                    None => self.try_charge(needed),
+                };
+                if let Some(charge) = charge {
+                    return Ok((result, charge));
                 }
+                needed
             };
+
             reserved = Some(Box::pin(self.charge(needed)).await);
         }
     }
@@ -300,22 +329,29 @@ impl Outbox {
         self.closed.notify_one();
     }
 
-    /// A connection may hold a quarter of the budget while half of that is free, and then ever less. Large responses
-    /// together always have a quarter, whatever ranges and watches hold.
+    /// Whether the lane of a response of `bytes` has room for it. A lane's bound shrinks as the budget fills.
     fn has_room(&self, bytes: usize) -> bool {
-        let (held, bytes_max) = (self.lane(Kind::of(bytes)).held.load(SeqCst), self.budget.bytes_max());
-        match self.budget.room() {
-            0 => held == 0 && (bytes <= UNSENT_SMALL_BYTES || self.budget.large.load(SeqCst) < bytes_max / 4),
-            room if room >= bytes_max / 2 + bytes => held == 0 || held + bytes <= bytes_max / 4,
-            _ => held == 0 || held + bytes <= UNSENT_CONNECTION_BYTES_MIN,
+        let held = self.lane(Kind::of(bytes)).held.load(SeqCst);
+        let bytes_max = self.budget.bytes_max();
+        let room = self.budget.room();
+
+        // Ranges and watches may hold the whole budget. An empty lane then still takes one small response, or one large
+        // response while all large ones together are below a quarter.
+        if room == 0 {
+            return held == 0 && (bytes <= UNSENT_SMALL_BYTES || self.budget.large.load(SeqCst) < bytes_max / 4);
         }
+
+        let leaves_half_free = room >= bytes_max / 2 + bytes;
+        let lane_bytes_max = if leaves_half_free { bytes_max / 4 } else { UNSENT_CONNECTION_BYTES_MIN };
+        held == 0 || held + bytes <= lane_bytes_max
     }
 
     fn lane(&self, kind: Kind) -> &Lane {
         &self.lanes[kind as usize]
     }
 
-    fn response(self: &Arc<Self>, kind: Kind, bytes: usize) -> Charge {
+    /// Counts a response in its lane, whether or not there is room.
+    fn charge_lane(self: &Arc<Self>, kind: Kind, bytes: usize) -> Charge {
         self.lane(kind).held.fetch_add(bytes, SeqCst);
         if kind == Kind::Large {
             self.budget.large.fetch_add(bytes, SeqCst);
@@ -323,9 +359,10 @@ impl Outbox {
         self.hold(Some(kind), bytes, bytes)
     }
 
-    fn hold(self: &Arc<Self>, kind: Option<Kind>, bytes: usize, own: usize) -> Charge {
+    /// Counts `bytes` for this connection, and the `unshared` ones among them in the budget.
+    fn hold(self: &Arc<Self>, kind: Option<Kind>, bytes: usize, unshared: usize) -> Charge {
         self.held.fetch_add(bytes, Relaxed);
-        Charge(Some(Held { outbox: self.clone(), kind, bytes, _used: self.budget.take(own) }))
+        Charge(Some(Held { outbox: self.clone(), kind, bytes, _used: self.budget.take(unshared) }))
     }
 }
 
@@ -336,7 +373,7 @@ pub struct PieceTurn {
 }
 
 impl PieceTurn {
-    /// Returns the same bytes, which count and keep the turn until they are sent.
+    /// Wraps `piece`, so that it is counted and keeps the turn until it is sent.
     pub fn attach(self, piece: Bytes) -> Bytes {
         let charge = self.outbox.charge_admitted(piece.len(), 0);
         guarded(piece, (charge, self.permit))
@@ -389,6 +426,7 @@ impl Drop for Held {
         if self.kind == Some(Kind::Large) {
             self.outbox.budget.large.fetch_sub(self.bytes, SeqCst);
         }
+
         self.outbox.held.fetch_sub(self.bytes, Relaxed);
         self.outbox.note_progress();
     }
@@ -397,19 +435,23 @@ impl Drop for Held {
 impl Charge {
     /// Notes that the client has taken a part of the response.
     pub fn note_progress(&self) {
-        self.0.iter().for_each(|held| held.outbox.note_progress());
+        if let Some(held) = &self.0 {
+            held.outbox.note_progress();
+        }
     }
 
     /// Cuts a message into pieces that keep this charge until the last of them is sent.
     pub fn attach(self, mut message: Bytes) -> impl Iterator<Item = Bytes> {
         let charge = self.0.is_some().then(|| Arc::new(self));
-        std::iter::from_fn(move || match &charge {
-            _ if message.is_empty() => None,
-            None => Some(std::mem::take(&mut message)),
-            Some(charge) => {
-                let piece = message.split_to(message.len().min(UNSENT_PIECE_BYTES));
-                Some(guarded(piece, Progress(charge.clone())))
+        std::iter::from_fn(move || {
+            if message.is_empty() {
+                return None;
             }
+            // A message that is not counted goes out in one piece.
+            let Some(charge) = &charge else { return Some(std::mem::take(&mut message)) };
+
+            let piece = message.split_to(message.len().min(UNSENT_PIECE_BYTES));
+            Some(guarded(piece, Progress(charge.clone())))
         })
     }
 }
@@ -423,16 +465,19 @@ impl Drop for Progress {
     }
 }
 
-/// Returns the same bytes; `guard` is dropped with them.
+/// Wraps `bytes`, so that `guard` is dropped with their last reference.
 pub fn guarded(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
-    Bytes::from_owner(Guarded(guard, bytes))
+    Bytes::from_owner(Guarded { _guard: guard, bytes })
 }
 
-struct Guarded<G>(G, Bytes);
+struct Guarded<G> {
+    _guard: G,
+    bytes: Bytes,
+}
 
 impl<G> AsRef<[u8]> for Guarded<G> {
     fn as_ref(&self) -> &[u8] {
-        &self.1
+        &self.bytes
     }
 }
 

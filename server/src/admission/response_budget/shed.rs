@@ -26,13 +26,14 @@ impl Budget {
     /// - While the budget is used up, sockets included, it closes the stalled connections that hold most, until a
     ///   quarter would be free.
     /// - While memory is short, it closes all stalled ones, since their open calls take memory outside the budget.
-    /// - While memory is critical, it waits less for those, and closes the connections with the most open calls.
+    /// - While memory is critical, a shorter stall is enough, and it also closes those with the most open calls.
     pub fn shed(&self, memory: Usage, elapsed: Duration) -> bool {
-        let (is_short, is_critical) = (memory.exceeds(MEMORY_SHORT_PERCENT), memory.exceeds(MEMORY_CRITICAL_PERCENT));
+        let is_short = memory.exceeds(MEMORY_SHORT_PERCENT);
+        let is_critical = memory.exceeds(MEMORY_CRITICAL_PERCENT);
         self.counts_all.store(is_critical, Relaxed);
 
         let outboxes: Vec<_> = self.outboxes.lock().iter().filter_map(Weak::upgrade).collect();
-        let mut holders: Vec<_> = outboxes.into_iter().map(|outbox| outbox.look(elapsed)).collect();
+        let mut holders: Vec<_> = outboxes.into_iter().map(|outbox| outbox.measure(elapsed)).collect();
         let used = self.used() + holders.iter().map(|holder| holder.socket_bytes).sum::<usize>();
         let is_used_up = used >= self.bytes_max();
         if is_critical {
@@ -85,14 +86,16 @@ fn close_crowded(holders: &[Holder], memory: Usage) {
 }
 
 impl Outbox {
-    fn look(self: Arc<Self>, elapsed: Duration) -> Holder {
-        let queued = self.socket.as_ref().map(|socket| socket.look()).unwrap_or_default();
+    /// Measures the connection's bytes, and adds `elapsed` to its stall or ends the stall.
+    fn measure(self: Arc<Self>, elapsed: Duration) -> Holder {
+        let queued = self.socket.as_ref().map(|socket| socket.measure()).unwrap_or_default();
         let held = self.held.load(Relaxed);
-        let is_stalled = (!self.has_progressed.swap(false, Relaxed) && held > 0) || queued.is_stuck;
+        let has_progressed = self.has_progressed.swap(false, Relaxed);
+        let is_stalled = (!has_progressed && held > 0) || queued.is_stuck;
 
         let stalled_for = {
             let mut stalled_for = self.stalled_for.lock();
-            // At the first such check, the bytes may have come just now.
+            // A stall begins at zero, since the bytes may have come just before this check.
             *stalled_for = is_stalled.then(|| stalled_for.map_or(Duration::ZERO, |before| before + elapsed));
             stalled_for.unwrap_or_default()
         };

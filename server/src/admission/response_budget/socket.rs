@@ -17,15 +17,15 @@ pub struct Socket {
 #[derive(Debug)]
 struct Open {
     descriptor: RawFd,
-    /// The queue at the last look.
+    /// The queue at the last measurement.
     queue: SendQueue,
 }
 
-/// One look at a socket's queue.
+/// One measurement of a socket's queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Queued {
     pub(super) bytes: usize,
-    /// The client has taken none of them since the last look.
+    /// The client has taken none of them since the last measurement.
     pub(super) is_stuck: bool,
 }
 
@@ -53,7 +53,7 @@ impl Socket {
     }
 
     /// Asks the kernel, unless the socket is idle.
-    pub(super) fn look(&self) -> Queued {
+    pub(super) fn measure(&self) -> Queued {
         let mut open = self.open.lock();
         let Some(open) = open.as_mut() else { return Queued::default() };
         if !self.has_written.swap(false, Relaxed) && open.queue.bytes <= UNSENT_FREE_BYTES {
