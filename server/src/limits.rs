@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+// The process.
+
 /// How long the process may take to end after SIGTERM or SIGINT; then it ends at once, and its last log line says what
 /// did not end. With [`mechi_logging::limits::FLUSH_MAX`] for that line it stays below the 10 s that containers give.
 pub const STOP_TIME_MAX: Duration = Duration::from_secs(8);
@@ -12,12 +14,6 @@ pub const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 /// How long the service manager may take to receive a message; then the member goes on without it.
 pub const NOTIFY_MAX: Duration = Duration::from_secs(1);
 
-/// Days that a certificate can be valid; more are refused.
-pub const CERTIFICATE_DAYS_MAX: u32 = 36_500;
-
-/// Characters of a common name in a certificate, by X.520; a longer name is refused.
-pub const CERTIFICATE_NAME_CHARS_MAX: usize = 64;
-
 /// File descriptors that are withheld from clients, up to half of all: they are for connections of other members and to
 /// them, for metrics, data files and log files.
 pub const RESERVED_FDS: u64 = 1_024;
@@ -25,14 +21,65 @@ pub const RESERVED_FDS: u64 = 1_024;
 /// The least limit of file descriptors with which a member is known to work well; below it there is a warning.
 pub const FDS_LEAST: u64 = 256;
 
-/// Places for passwords that wait to be hashed or checked; above: `too many requests`, except for the only small request
-/// of a connection.
+// Memory.
+
+/// The least bytes of memory for a record whose value is only in the database: index, log and a short key.
+pub const INDEX_RECORD_BYTES: u64 = 150;
+
+/// The memory limit at and above which freed pages are kept for a moment; below it the system gets them back at once.
+pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;
+
+/// The share of one core at which a member counts as busy, and may keep freed pages.
+pub const KEEPS_PAGES_CPU_MIN: f64 = 0.75;
+
+/// The revisions per second at which a member counts as busy, whatever its CPU time is.
+pub const KEEPS_PAGES_WRITES_MIN: f64 = 2_000.0;
+
+/// A thread frees its empty pages after this time without work, and in this interval unless the member is busy.
+pub const TIDY_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The part (1/n) of `--memory-limit` for the key index and cached values; above it, values are evicted.
+pub const RESIDENT_MEMORY_SHARE: u64 = 2;
+
+// Certificates.
+
+/// Days that a certificate can be valid; more are refused.
+pub const CERTIFICATE_DAYS_MAX: u32 = 36_500;
+
+/// Characters of a common name in a certificate, by X.520; a longer name is refused.
+pub const CERTIFICATE_NAME_CHARS_MAX: usize = 64;
+
+/// Bytes of a file with certificates, a key or revocations; a larger one is refused.
+pub const TLS_FILE_BYTES_MAX: u64 = 8 << 20;
+
+/// Time between two polls of the TLS files. A changed file is loaded once two polls find the same contents.
+pub const TLS_LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long certificates of a CA are accepted after it was taken out of its file; a restart ends it at once.
+pub const FORMER_CA_TIME: Duration = Duration::from_secs(600);
+
+/// This long before a certificate expires, the member begins to warn, and replaces it if it was generated.
+pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 86_400);
+
+/// Time between two warnings that a certificate expires.
+pub const CERTIFICATE_WARNING_PAUSE: Duration = Duration::from_secs(86_400);
+
+/// Host names of a member's certificate that are looked up; the rest does not count.
+pub const CERTIFICATE_HOSTS_MAX: usize = 64;
+
+/// Host names of a certificate that are looked up at once; the others wait.
+pub const CERTIFICATE_LOOKUPS_MAX: usize = 8;
+
+// Passwords and tokens.
+
+/// Places in the queue of passwords that wait to be hashed or checked. A further request gets `too many requests`,
+/// unless it is small and the only one of its connection.
 pub const PASSWORDS_WAITING_MAX: usize = 4_096;
 
-/// Those of them that one connection may have; above: `too many requests`.
+/// Places in the queue of passwords that one connection may have; a further request gets `too many requests`.
 pub const PASSWORDS_CONNECTION_WAITING_MAX: usize = 1_024;
 
-/// A request with a password takes one more place for each so many bytes.
+/// A request with a password takes one more place in the queue for each multiple of this size.
 pub const PASSWORD_PLACE_BYTES: usize = 4 << 10;
 
 /// Bytes of a password; a longer one is refused, since bcrypt ignores what is beyond.
@@ -48,30 +95,110 @@ pub const TOKEN_BYTES_MAX: usize = 16 << 10;
 /// again.
 pub const TOKENS_MAX: usize = 65_536;
 
-/// Snapshots that clients are sent at once, each with 24 bytes for each version and up to 32 MiB more; further ones are
-/// refused.
-pub const EXPORTS_MAX: usize = 4;
+// Fair queues.
 
-/// Bytes of values, and of the WAL, that `mechi export` keeps in memory; the others wait on disk.
-pub const EXPORT_RESIDENT_BYTES_MAX: u64 = 64 << 20;
+/// Seats that one identity has for keep-alives, and as many for writes and for point reads; further requests wait.
+pub const IDENTITY_SEATS_MAX: u32 = 512;
 
-/// Time between two lines of progress of `mechi export`.
-pub const EXPORT_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Seats that all identities together have in each class but that of lists; further requests wait.
+pub const CLASS_SEATS_MAX: u32 = 8_192;
+
+/// A write takes one more seat for each multiple of this size.
+pub const SEAT_BYTES: usize = 16 << 10;
+
+/// Seats that one identity may wait for in one class; a further request is refused with `too many requests`.
+pub const WAITING_SEATS_MAX: u32 = 16_384;
+
+/// Seats that all identities together may wait for in one class; beyond, an identity that already waits is refused.
+pub const CLASS_WAITING_SEATS_MAX: i64 = 32_768;
+
+/// How long a request may wait for its seats; then it is refused with `too many requests`.
+pub const SEAT_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Bytes per second that the lists of one identity may read while other identities are active; further slices wait.
+pub const LIST_BYTES_PER_SECOND: u64 = 128 << 20;
+
+/// The time by which lists may be ahead of [`LIST_BYTES_PER_SECOND`], so that a short list never waits.
+pub const LIST_BURST: Duration = Duration::from_millis(250);
+
+// The response budget.
+
+/// The response budget: the part (1/n) of `--memory-limit` for all responses that wait for their clients.
+pub const UNSENT_MEMORY_SHARE: u64 = 4;
+
+/// The largest size of the response budget.
+pub const UNSENT_BYTES_MAX: usize = 256 << 20;
+
+/// A response of up to this many bytes is not counted: the state of its call takes as much.
+pub const UNSENT_FREE_BYTES: usize = 4 << 10;
+
+/// A response of up to this many bytes does not wait behind the larger ones of its connection.
+pub const UNSENT_SMALL_BYTES: usize = 64 << 10;
+
+/// Bytes of small responses, and of large ones, that any connection may hold until the budget is used up.
+pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
+
+/// A connection shows progress by taking a piece of this many bytes.
+pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
+
+/// Bytes of one piece of a range that is sent without room in the budget.
+pub const WINDOWED_PIECE_BYTES: usize = 64 << 10;
+
+/// Pieces of [`WINDOWED_PIECE_BYTES`] that one connection may hold; further ones wait for its socket.
+pub const WINDOWED_PIECES_MAX: usize = 2;
+
+/// Unsent bytes in one client's socket, as a part (1/n) of the response budget; then writes to the socket wait.
+pub const SOCKET_UNSENT_SHARE: usize = 512;
+
+/// Unsent bytes in one client's socket, however large the response budget is.
+pub const SOCKET_UNSENT_BYTES_MAX: usize = 128 << 10;
+
+// Closing connections for lack of memory.
+
+/// After this time without progress, a connection counts as stalled, and may be closed.
+pub const STALL_TIME_MAX: Duration = Duration::from_secs(3);
+
+/// Above this percentage of its cgroup's or machine's memory, a member closes all stalled connections.
+pub const MEMORY_SHORT_PERCENT: u64 = 75;
+
+/// Above this percentage, memory is critical: the rest is needed for the program's code and the page cache.
+pub const MEMORY_CRITICAL_PERCENT: u64 = 85;
+
+/// Replaces [`STALL_TIME_MAX`] while memory is critical.
+pub const STALL_CRITICAL_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// The part (1/n) of the cgroup's or machine's memory that connections and open calls may take while memory is
+/// critical; beyond, connections are closed.
+pub const CALLS_MEMORY_SHARE: u64 = 8;
+
+/// The estimated bytes of an open call; a watch stream takes as many.
+pub const CALL_BYTES: u64 = 12 << 10;
+
+/// The estimated bytes of a connection without calls.
+pub const CONNECTION_BYTES: u64 = 48 << 10;
+
+/// The time between two checks of the memory.
+pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time between two checks while memory is short, or the response budget is used up.
+pub const MEMORY_CHECK_TIGHT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// So many more connections, or more open calls on one, bring the next check forward.
+pub const MEMORY_CHECK_GROWTH: usize = 32;
+
+/// The least time between two checks.
+pub const MEMORY_CHECK_PAUSE_MIN: Duration = Duration::from_millis(20);
+
+// Reads and watches.
 
 /// Revisions that one call of `Audit.Revisions` looks at; the client asks again for older ones.
 pub const HISTORY_REVISIONS_MAX: i64 = 10_000;
 
-/// Bytes of a key in its response; the rest is cut.
+/// Bytes of a key in the response of `Audit.Revisions`; the rest is cut.
 pub const HISTORY_KEY_BYTES_MAX: usize = 256;
-
-/// Bytes of records that an export turns into pages at once; the record that crosses it still belongs to the part.
-pub const EXPORT_PART_BYTES: usize = 1 << 20;
 
 /// Bytes of an answer that is gathered in memory; a longer one streams out under flow control.
 pub const READY_BYTES_MAX: u64 = 1 << 20;
-
-/// Bytes that a record takes in memory at the least while its value is in the database: index, log and a short key.
-pub const INDEX_RECORD_BYTES: u64 = 150;
 
 /// Pieces of a response of up to this many bytes are copied into a common buffer; longer ones travel as they are,
 /// uncopied.
@@ -83,29 +210,39 @@ pub const ITEM_BYTES: u64 = 128;
 /// Pages of lists whose remaining count is cached; beyond, the oldest is dropped and its next page counts again.
 pub const PAGES_MAX: usize = 4_096;
 
-/// Bytes that the scrubber reads in a second.
-pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
+/// Revisions by which a watch hub without streams may lag; then its thread is woken.
+pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
 
-/// After its first pass, it reads this many times faster while the member is at rest.
-pub const SCRUB_REST_SPEEDUP: u32 = 8;
+/// Reads that wait for the watch hub to prompt progress notifications; further ones prompt none.
+pub const HUB_READS_MAX: usize = 1_024;
 
-/// A step of the scrubber counts as at least so many bytes, which bounds its reads of small files.
-pub const SCRUB_STEP_BYTES_MIN: u64 = 64 << 10;
+// Exports.
 
-/// Bytes a second that the scrubber spends on a file that keeps growing; a larger one is read again less often.
-pub const SCRUB_GROWING_BYTES_PER_SECOND: u64 = 128 << 10;
+/// Snapshots that are sent to clients at once; further ones are refused. Each takes 24 bytes of memory per version of a
+/// key, and up to 32 MiB more.
+pub const EXPORTS_MAX: usize = 4;
 
-/// The pause before each pass of the scrubber.
-pub const SCRUB_PAUSE: Duration = Duration::from_secs(5);
+/// Bytes of values, and of the WAL, that `mechi export` keeps in memory; the others wait on disk.
+pub const EXPORT_RESIDENT_BYTES_MAX: u64 = 64 << 20;
 
-/// Damaged files that the message of a failed start names; `mechi dump` shows all.
-pub const DAMAGED_FILES_NAMED_MAX: usize = 8;
+/// Time between two lines of progress of `mechi export`.
+pub const EXPORT_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Requests in the keeper's queue; further callers wait.
-pub const KEEPER_REQUESTS_MAX: usize = 64;
+/// Bytes of records that an export turns into pages at once; the record that crosses it still belongs to the part.
+pub const EXPORT_PART_BYTES: usize = 1 << 20;
 
-/// Unreadable blocks in a row after which a salvage takes a generation to have ended.
-pub const SALVAGE_MISSES_MAX: u32 = 256;
+// The fast path.
+
+/// Bytes that one turn of the log or of apply handles on the fast path; more go to the stage's thread.
+pub const FAST_PATH_BYTES_MAX: usize = 16 << 10;
+
+/// After a turn of the log that took longer than this, its own thread does the next fsync.
+pub const FAST_PATH_DISK_TIME: Duration = Duration::from_millis(2);
+
+/// How often in a row the fast path polls woken connections to other members; the runtime does the rest.
+pub const EAGER_ROUNDS_MAX: usize = 4;
+
+// The WAL and its disk.
 
 /// The pause in writes after which the next tick has the WAL record its commit index and how far it is durable.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
@@ -119,6 +256,17 @@ pub const DISK_PART_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of two WAL segments on the smallest disk.
 pub const DISK_PART_BYTES_MIN: u64 = 1 << 20;
 
+/// A write or fsync of the WAL that takes this long is reported.
+pub const DISK_SLOW_TIME: Duration = Duration::from_millis(250);
+
+/// How long the disk counts as slow after a slow write or fsync. It is reported at most once in this time.
+pub const DISK_SLOW_HOLD: Duration = Duration::from_secs(10);
+
+/// A write or fsync of the WAL that takes this long fails `/livez`.
+pub const DISK_HANG_TIME: Duration = Duration::from_secs(5);
+
+// The database.
+
 /// Chunks that are read from the database at once; more wait their turn. A hundred at once were found to hold ten
 /// times their bytes in the store's and the allocator's per-thread memory, and to be no faster.
 pub const STORE_READS_MAX: usize = 4;
@@ -129,14 +277,14 @@ pub const SLED_MESSAGE_BYTES_MAX: u64 = 2 * mechi_core::limits::BLOCK_BYTES_MAX 
 /// Threads that call sled; more calls wait for their turn.
 pub const STORE_WORKERS: usize = 6;
 
-/// Calls that wait for such a thread; with more the database counts as lost, since each caller has one under way and a
-/// process has fewer threads.
+/// Calls that wait for one of the [`STORE_WORKERS`]; with more, the database counts as lost. Load alone cannot reach
+/// this bound: each thread makes one call at a time, and the process has fewer threads.
 pub const STORE_CALLS_WAITING_MAX: usize = 1_024;
 
 /// A read or write of sled that takes longer, while the disk responds, counts as a hang.
 pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for the open, the seal and the close of one generation.
+/// Like [`STORE_TIMEOUT`], for opening, sealing or closing one generation.
 pub const STORE_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// While a call of sled is late, the disk is probed at this interval. A probe that takes as long shows that the disk
@@ -146,84 +294,121 @@ pub const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// If sled hangs within this time of a restart for a hang, the database is rebuilt: its content may be the cause.
 pub const STORE_HANGS_AGAIN_TIME: Duration = Duration::from_secs(600);
 
-/// Free bytes that a start leaves on the disk while it rehearses its replay; with fewer it goes on in memory.
-pub const REHEARSAL_SPARE_BYTES: u64 = 16 << 20;
-
 /// Records that are loaded from the database under one lock of its catalog; the keeper waits for these at most.
 pub const STORE_LOAD_RECORDS: usize = 256;
 
 /// Bytes of changes that are not flushed; above this apply waits for the keeper.
 pub const UNFLUSHED_BYTES_MAX: u64 = 16_000_000;
 
-/// A process exits if it loses a database that it has just rebuilt, within this time of its start; else it restarts itself.
+/// If a process loses a freshly rebuilt database within this time of its start, it exits. After any other loss of the
+/// database, it restarts itself.
 pub const STORE_LOST_SOON: Duration = Duration::from_secs(10);
 
-/// Other members that one member knows, including those whose removal it has not learned of. Beyond, callers that are
-/// not on its list of members are refused.
-pub const PEERS_KNOWN_MAX: usize = 2 * mechi_core::limits::MEMBERS_MAX;
+// sled's caches.
 
-/// How long a member without data repeats its question to a peer that listens but is loading its data or does not respond.
-/// Then the other peers decide.
+/// Bytes of blocks that sled's caches may always hold.
+pub const STORE_CACHE_BYTES_MIN: u64 = 8 << 20;
+
+/// Above [`STORE_CACHE_BYTES_MIN`], the fullest cache is emptied once in this time; that takes 9 ms.
+pub const STORE_CACHE_TRIM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After this time without a read or a write, the caches are emptied altogether.
+pub const STORE_CACHE_IDLE_TIME: Duration = Duration::from_secs(8);
+
+/// Bytes of all caches above which the fullest is emptied at once, if it has [`STORE_CACHE_TRIM_BYTES_MIN`]. That
+/// happens during a merge or a snapshot, which read one generation after the other.
+pub const STORE_CACHE_SCAN_BYTES_MAX: u64 = 12 << 20;
+
+/// Bytes of a cache that is worth emptying early. Random reads spread over all generations, and fill none that far.
+pub const STORE_CACHE_TRIM_BYTES_MIN: u64 = 4 << 20;
+
+/// Bytes of all caches above which the fullest is emptied at once, however small it is.
+pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
+
+/// This part (1/n) of the database replaces [`STORE_CACHE_BYTES_MAX`] if it is larger. The bound is at most an eighth
+/// of `--memory-limit`.
+pub const STORE_CACHE_FRACTION: u64 = 64;
+
+// The keeper and its scrubber.
+
+/// Bytes that the scrubber reads in a second.
+pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
+
+/// After its first pass, the scrubber reads this many times faster while the member is at rest.
+pub const SCRUB_REST_SPEEDUP: u32 = 8;
+
+/// A step of the scrubber counts as at least so many bytes, which bounds its reads of small files.
+pub const SCRUB_STEP_BYTES_MIN: u64 = 64 << 10;
+
+/// Bytes a second that the scrubber spends on a file that keeps growing; a larger one is read again less often.
+pub const SCRUB_GROWING_BYTES_PER_SECOND: u64 = 128 << 10;
+
+/// The pause before each pass of the scrubber.
+pub const SCRUB_PAUSE: Duration = Duration::from_secs(5);
+
+/// Requests in the keeper's queue; further callers wait.
+pub const KEEPER_REQUESTS_MAX: usize = 64;
+
+// Recovery and repair.
+
+/// Damaged files that the message of a failed start names; `mechi dump` shows all.
+pub const DAMAGED_FILES_NAMED_MAX: usize = 8;
+
+/// Unreadable blocks in a row after which a salvage takes a generation to have ended.
+pub const SALVAGE_MISSES_MAX: u32 = 256;
+
+/// Free bytes that a start leaves on the disk while it rehearses its replay; with fewer it goes on in memory.
+pub const REHEARSAL_SPARE_BYTES: u64 = 16 << 20;
+
+/// If a member differs from the majority again within this time, it stops instead of restoring its state once more.
+pub const DIVERGED_AGAIN_TIME: Duration = Duration::from_secs(3600);
+
+/// How long a damaged member looks for a healthy majority, beside two election timeouts; then it refuses to start.
+pub const REPAIR_MAJORITY_WAIT_MAX: Duration = Duration::from_secs(8);
+
+/// How long a damaged member waits for its donor to make a snapshot; then the attempt has failed.
+pub const REPAIR_SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// A damaged member's attempts to get a snapshot, each with a new barrier; then it refuses to start.
+pub const REPAIR_ATTEMPTS_MAX: usize = 5;
+
+// Founding, joining and replacing a cluster.
+
+/// How long a member without data repeats its question to a peer that listens but is loading its data or does not
+/// respond. Then the other peers decide.
 pub const KNOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the only member of a new cluster listens for members of a running cluster that expect one at its address. It is
-/// longer than [`PEER_DIAL_PAUSE_MAX`].
+/// How long the only member of a new cluster listens for members of a running cluster that expect one at its address.
+/// It is longer than [`PEER_DIAL_PAUSE_MAX`].
 pub const CALLERS_WAIT: Duration = Duration::from_millis(400);
 
 /// For how long after a recovery the members call the addresses of the replaced cluster. Later the addresses may have
 /// other users, and an old member is only stopped when it calls.
 pub const FENCE_CALLS_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// The longest pause between two of these calls.
+/// The longest pause between two calls to an address of a replaced cluster.
 pub const FENCE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Bytes of such an answer that are read; a longer one is an error.
+/// Bytes of a peer's response to a question over HTTP; a longer one is an error.
 pub const KNOWN_ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes of an unexpected response that a message quotes; the rest is dropped.
 pub const QUOTED_BODY_BYTES_MAX: usize = 256;
 
-/// If a member differs from the majority again within this time, it stops instead of restoring its state once more.
-pub const DIVERGED_AGAIN_TIME: Duration = Duration::from_secs(3600);
+/// How long a request to join may take, from its connection to its answer; then the connection is closed.
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Bytes of a local cluster's plan; a longer file is truncated and fails to parse.
-pub const LOCAL_PLAN_BYTES_MAX: u64 = 64 << 10;
+/// Bytes of a request to join; a longer one is refused.
+pub const JOIN_REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes of a local member's answer over HTTP that are read; the needed part is within them.
-pub const LOCAL_ANSWER_BYTES_MAX: usize = 1 << 20;
+/// Seconds that a join token can be valid; more are refused.
+pub const JOIN_TOKEN_SECONDS_MAX: i64 = 24 * 60 * 60;
 
-/// The delay before an exited member of a local cluster is restarted; it doubles with each exit before serving.
-pub const LOCAL_BACKOFF_MIN: Duration = Duration::from_secs(1);
+// Connections between members.
 
-/// The longest such time.
-pub const LOCAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
-
-/// Consecutive exits of a member before serving, after which a local cluster gives up, unless a majority is left.
-pub const LOCAL_FAILURES_MAX: u32 = 5;
-
-/// How long the members of a local cluster may take to stop; then they are killed.
-pub const LOCAL_STOP_MAX: Duration = Duration::from_secs(10);
-
-/// Bytes of a file with certificates, a key or revocations; a larger one is refused.
-pub const TLS_FILE_BYTES_MAX: u64 = 8 << 20;
-
-/// Time between two polls of the TLS files. A changed file is loaded once two polls find the same contents.
-pub const TLS_LOOK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How long certificates of a CA are accepted after it was taken out of its file; a restart ends it at once.
-pub const FORMER_CA_TIME: Duration = Duration::from_secs(600);
-
-/// This long before a certificate expires, the member begins to warn, and replaces it if it was generated.
-pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 86_400);
-
-/// Time between two such warnings.
-pub const CERTIFICATE_WARNING_PAUSE: Duration = Duration::from_secs(86_400);
-
-/// Host names of a member's certificate that are looked up; the rest does not count.
-pub const CERTIFICATE_HOSTS_MAX: usize = 64;
-
-/// Those of them that are looked up at once; the others wait.
-pub const CERTIFICATE_LOOKUPS_MAX: usize = 8;
+/// Other members that one member knows, including those whose removal it has not learned of. Beyond, callers that are
+/// not on its list of members are refused.
+pub const PEERS_KNOWN_MAX: usize = 2 * mechi_core::limits::MEMBERS_MAX;
 
 /// Messages that wait on one connection to another member; beyond, the oldest append is dropped, since raft sends it
 /// again.
@@ -248,7 +433,7 @@ pub const PEER_RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// How long a connection between members may be silent, plus [`PEER_SILENCE_ELECTIONS`]; then it is made anew.
 pub const PEER_SILENCE_MIN: Duration = Duration::from_secs(1);
 
-/// The election timeouts that are added to it; by default 5 s together, as with etcd.
+/// The election timeouts that are added to [`PEER_SILENCE_MIN`]. By default the sum is 5 s, as in etcd.
 pub const PEER_SILENCE_ELECTIONS: u32 = 4;
 
 /// The first pause before a member that could not be reached is dialled again; each is twice the one before.
@@ -256,9 +441,6 @@ pub const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The longest pause before a member is dialled again.
 pub const PEER_DIAL_PAUSE_MAX: Duration = Duration::from_millis(320);
-
-/// An offer of a snapshot is repeated whenever its receiver has asked for nothing for this time.
-pub const PEER_OFFER_REPEAT: Duration = Duration::from_millis(250);
 
 /// A connection that was up for this long is dialled again at once when it breaks; a shorter one after a pause, so that
 /// a member that breaks every connection is not dialled without end.
@@ -270,7 +452,7 @@ pub const PEER_PING_MIN: Duration = Duration::from_millis(25);
 /// How often the round trip to another member is measured (etcd: 4 s).
 pub const PEER_PROBE_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How long what is queued may take to leave when the member stops.
+/// How long queued messages may take to leave when the member stops.
 pub const PEER_STOP_GRACE: Duration = Duration::from_millis(200);
 
 /// The minimum time between two log lines about the same peer error.
@@ -280,6 +462,15 @@ pub const PEER_LOG_PAUSE: Duration = Duration::from_secs(60);
 /// oldest is forgotten and may be logged again.
 pub const PEER_LOG_TEXTS_MAX: usize = 4;
 
+/// Calls that one connection of another member may have open; more wait. `--max-concurrent-streams` applies only to
+/// clients: with a small value, the long-lived message stream would block all other calls on its connection.
+pub const PEER_STREAMS_MAX: u32 = 1_024;
+
+// Snapshots between members.
+
+/// An offer of a snapshot is repeated whenever its receiver has asked for nothing for this time.
+pub const PEER_OFFER_REPEAT: Duration = Duration::from_millis(250);
+
 /// Offers of snapshots to one member that wait for the one before; beyond, they fail at once.
 pub const PEER_OFFERS_MAX: usize = 4;
 
@@ -287,15 +478,11 @@ pub const PEER_OFFERS_MAX: usize = 4;
 /// removed.
 pub const PEER_SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
-/// That time in election timeouts, if it is longer.
+/// This many election timeouts replace [`PEER_SNAPSHOT_SILENCE`] if they are longer.
 pub const PEER_SNAPSHOT_SILENCE_ELECTIONS: u32 = 30;
 
 /// Files of snapshots that this member sends at once; more wait at the members that fetch them.
 pub const PEER_FETCHES_MAX: usize = 4;
-
-/// Calls that one connection of another member may have open; more wait. `--max-concurrent-streams` applies only to
-/// clients: with a small value, the long-lived message stream would block all other calls on its connection.
-pub const PEER_STREAMS_MAX: u32 = 1_024;
 
 /// Bytes of one part of a snapshot's file.
 pub const PEER_PART_BYTES: usize = 256 << 10;
@@ -315,144 +502,7 @@ pub const PEER_FETCH_ATTEMPTS_MAX: u32 = 5;
 /// The least time that the next part of a file may take; then the connection is made anew.
 pub const PEER_PART_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes of blocks that sled's caches may always hold.
-pub const STORE_CACHE_BYTES_MIN: u64 = 8 << 20;
-
-/// Above that, the fullest cache is emptied once in this time; that takes 9 ms.
-pub const STORE_CACHE_TRIM_INTERVAL: Duration = Duration::from_secs(1);
-
-/// After this time without a read or a write, the caches are emptied altogether.
-pub const STORE_CACHE_IDLE_TIME: Duration = Duration::from_secs(8);
-
-/// Above this many bytes it is emptied at once if that pays, as during a merge or a snapshot, which read one generation
-/// after the other.
-pub const STORE_CACHE_SCAN_BYTES_MAX: u64 = 12 << 20;
-
-/// It pays if the cache has so many bytes. Random reads spread over all generations, and fill none that far.
-pub const STORE_CACHE_TRIM_BYTES_MIN: u64 = 4 << 20;
-
-/// Above this many bytes it is emptied at once in any case.
-pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
-
-/// That bound is this part of the database (1/n) if that is more, but at most an eighth of `--memory-limit`.
-pub const STORE_CACHE_FRACTION: u64 = 64;
-
-/// How long a request to join may take, from its connection to its answer; then the connection is closed.
-pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Bytes of a request to join; a longer one is refused.
-pub const JOIN_REQUEST_BYTES_MAX: usize = 64 << 10;
-
-/// Seconds that a join token can be valid; more are refused.
-pub const JOIN_TOKEN_SECONDS_MAX: i64 = 24 * 60 * 60;
-
-/// Bytes that one turn of the log or of apply handles on the fast path; more go to the stage's thread.
-pub const FAST_PATH_BYTES_MAX: usize = 16 << 10;
-
-/// After a turn of the log that took longer than this, its own thread does the next fsync.
-pub const FAST_PATH_DISK_TIME: Duration = Duration::from_millis(2);
-
-/// How often in a row the fast path polls woken connections to other members; the runtime does the rest.
-pub const EAGER_ROUNDS_MAX: usize = 4;
-
-/// Revisions by which a watch hub without streams may lag; then its thread is woken.
-pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
-
-/// The memory limit at and above which freed pages are kept for a moment; below it the system gets them back at once.
-pub const KEEPS_PAGES_BYTES_MIN: u64 = 1 << 30;
-
-/// The share of one core from which on a member counts as busy, and may keep them.
-pub const KEEPS_PAGES_CPU_MIN: f64 = 0.75;
-
-/// Revisions a second from which on it counts as busy, too.
-pub const KEEPS_PAGES_WRITES_MIN: f64 = 2_000.0;
-
-/// A thread frees its empty pages after this time without work, and in this interval unless the member is busy.
-pub const TIDY_INTERVAL: Duration = Duration::from_secs(3);
-
-/// Responses that wait for their clients share this part (1/n) of `--memory-limit`.
-pub const UNSENT_MEMORY_SHARE: u64 = 4;
-
-/// The most bytes of that share.
-pub const UNSENT_BYTES_MAX: usize = 256 << 20;
-
-/// A response of up to this many bytes is not counted: the state of its call takes as much.
-pub const UNSENT_FREE_BYTES: usize = 4 << 10;
-
-/// A response of up to this many bytes does not wait behind the larger ones of its connection.
-pub const UNSENT_SMALL_BYTES: usize = 64 << 10;
-
-/// Bytes of small responses, and of large ones, that any connection may hold until the budget is used up.
-pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
-
-/// A connection shows progress by taking a piece of this many bytes.
-pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
-
-/// Bytes of one piece of a range that is sent without room in the budget.
-pub const WINDOWED_PIECE_BYTES: usize = 64 << 10;
-
-/// Such pieces that one connection may hold; further ones wait for its socket.
-pub const WINDOWED_PIECES_MAX: usize = 2;
-
-/// The part (1/n) of the budget that the kernel may hold for one client and not have sent; then writes to it wait.
-pub const SOCKET_UNSENT_SHARE: usize = 512;
-
-/// The most bytes of that part.
-pub const SOCKET_UNSENT_BYTES_MAX: usize = 128 << 10;
-
-/// After this time without progress, a connection may be closed.
-pub const STALL_TIME_MAX: Duration = Duration::from_secs(3);
-
-/// Above this percentage of its cgroup's or machine's memory, a member closes all such connections.
-pub const MEMORY_SHORT_PERCENT: u64 = 75;
-
-/// Above this percentage, memory is critical: the rest is needed for the program's code and the page cache.
-pub const MEMORY_CRITICAL_PERCENT: u64 = 85;
-
-/// The time without progress after which a connection is closed then.
-pub const STALL_CRITICAL_TIME_MAX: Duration = Duration::from_millis(500);
-
-/// The part (1/n) of that memory that connections and open calls may take then; beyond, connections are closed.
-pub const CALLS_MEMORY_SHARE: u64 = 8;
-
-/// The estimated bytes of an open call; a watch stream takes as many.
-pub const CALL_BYTES: u64 = 12 << 10;
-
-/// The estimated bytes of a connection without calls.
-pub const CONNECTION_BYTES: u64 = 48 << 10;
-
-/// The time between two checks of the memory.
-pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// That time while memory is short, or the budget of unsent responses is used up.
-pub const MEMORY_CHECK_TIGHT_INTERVAL: Duration = Duration::from_millis(250);
-
-/// So many more connections, or more open calls on one, bring the next check forward.
-pub const MEMORY_CHECK_GROWTH: usize = 32;
-
-/// The least time between two checks.
-pub const MEMORY_CHECK_PAUSE_MIN: Duration = Duration::from_millis(20);
-
-/// The part (1/n) of `--memory-limit` for the key index and cached values; above it, values are evicted.
-pub const RESIDENT_MEMORY_SHARE: u64 = 2;
-
-/// Seats that one identity has for keep-alives, and as many for writes and for point reads; further requests wait.
-pub const IDENTITY_SEATS_MAX: u32 = 512;
-
-/// Seats that all identities together have in each of these classes; further requests wait.
-pub const CLASS_SEATS_MAX: u32 = 8_192;
-
-/// A write takes one more seat for each so many bytes.
-pub const SEAT_BYTES: usize = 16 << 10;
-
-/// Seats that one identity may wait for in one class; a further request is refused with `too many requests`.
-pub const WAITING_SEATS_MAX: u32 = 16_384;
-
-/// Seats that all identities together may wait for in one class; beyond, an identity that already waits is refused.
-pub const CLASS_WAITING_SEATS_MAX: i64 = 32_768;
-
-/// How long a request may wait for its seats; then it is refused with `too many requests`.
-pub const SEAT_WAIT_MAX: Duration = Duration::from_secs(5);
+// Traces, and reports of load and quotas.
 
 /// Spans that wait for the collector; further ones are dropped.
 pub const SPANS_WAITING_MAX: usize = 4_096;
@@ -481,35 +531,28 @@ pub const LOGGED_PREFIXES_MAX: usize = 5;
 /// The shortest time between two warnings that the quota is almost used up.
 pub const QUOTA_WARNING_PAUSE: Duration = Duration::from_secs(600);
 
-/// Bytes per second that the lists of one identity may read while other identities are active; further slices wait.
-pub const LIST_BYTES_PER_SECOND: u64 = 128 << 20;
-
-/// The time by which its lists may be ahead of that rate, so that a short list never waits.
-pub const LIST_BURST: Duration = Duration::from_millis(250);
-
-/// How long a damaged member looks for a healthy majority, beside two election timeouts; then it refuses to start.
-pub const REPAIR_MAJORITY_WAIT_MAX: Duration = Duration::from_secs(8);
-
-/// How long it waits for the snapshot that another member makes for it; then it refuses to start.
-pub const REPAIR_SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30 * 60);
-
-/// Its attempts to get a snapshot, each with a new barrier; then it refuses to start.
-pub const REPAIR_ATTEMPTS_MAX: usize = 5;
-
-/// A write or fsync of the WAL that takes this long is reported.
-pub const DISK_SLOW_TIME: Duration = Duration::from_millis(250);
-
-/// The disk counts as slow for so long afterwards, and is reported no more often.
-pub const DISK_SLOW_HOLD: Duration = Duration::from_secs(10);
-
-/// One that takes this long fails `/livez`.
-pub const DISK_HANG_TIME: Duration = Duration::from_secs(5);
-
-/// Reads that wait for the watch hub to prompt progress notifications; further ones prompt none.
-pub const HUB_READS_MAX: usize = 1_024;
-
 /// The least time between two log lines about writes that quota rules refuse.
 pub const QUOTA_REFUSAL_LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// The time between two measurements of the quota rules' use, for the metrics.
 pub const QUOTA_METRICS_PAUSE: Duration = Duration::from_secs(5);
+
+// `mechi local`.
+
+/// Bytes of a local cluster's plan; a longer file is truncated and fails to parse.
+pub const LOCAL_PLAN_BYTES_MAX: u64 = 64 << 10;
+
+/// Bytes of a local member's answer over HTTP that are read; the needed part is within them.
+pub const LOCAL_ANSWER_BYTES_MAX: usize = 1 << 20;
+
+/// The delay before an exited member of a local cluster is restarted; it doubles with each exit before serving.
+pub const LOCAL_BACKOFF_MIN: Duration = Duration::from_secs(1);
+
+/// The longest delay before an exited member of a local cluster is restarted.
+pub const LOCAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// Consecutive exits of a member before serving, after which a local cluster gives up, unless a majority is left.
+pub const LOCAL_FAILURES_MAX: u32 = 5;
+
+/// How long the members of a local cluster may take to stop; then they are killed.
+pub const LOCAL_STOP_MAX: Duration = Duration::from_secs(10);
