@@ -16,8 +16,8 @@ pub const GREETINGS_MAX: usize = 1_024;
 /// The part (1/n) of all connections that may be in a handshake, if that is less than [`GREETINGS_MAX`].
 pub const GREETINGS_PART: usize = 4;
 
-/// After this time a connection in a handshake is slow. While none is silent or slow, a new one is closed: otherwise
-/// many reconnecting clients would evict each other, and no handshake would end.
+/// After this time a connection in a handshake counts as slow. If none is silent or slow at [`GREETINGS_MAX`], the new
+/// connection is closed: otherwise many reconnecting clients would evict each other, and no handshake would end.
 pub const GREETING_YOUNG: Duration = Duration::from_secs(1);
 
 /// How long a TLS handshake may take; then the connection is closed.

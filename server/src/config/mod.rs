@@ -86,7 +86,7 @@ pub struct Config {
     /// The client URLs that `MemberList` returns.
     pub advertise_client_urls: Vec<Url>,
 
-    /// Members of a new cluster and their peer URLs, or what is wrong with them: they matter only at the first start.
+    /// Members of a new cluster and their peer URLs, or the flag's error, which fails only a first start.
     pub initial_cluster: Result<BTreeMap<String, Vec<Url>>, String>,
     /// DNS discovery, which replaces `initial_cluster`.
     pub discovery: Option<Discovery>,

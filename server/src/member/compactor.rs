@@ -20,7 +20,7 @@ const SAMPLES_PER_INTERVAL: u32 = 10;
 /// The shortest time between two samples, however short the period is.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// What is kept (`--auto-compaction-mode`, `--auto-compaction-retention`).
+/// The history that is kept (`--auto-compaction-mode`, `--auto-compaction-retention`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     /// Nothing is compacted by the server itself.
@@ -31,7 +31,7 @@ pub enum Retention {
     Revisions(i64, Duration),
 }
 
-/// Compacts for ever, until the task is dropped; only the leader does.
+/// Compacts by `retention` whenever this member leads; runs until it is dropped.
 pub async fn run(handle: MemberHandle, retention: Retention) {
     match retention {
         Retention::Off => {}

@@ -1,4 +1,4 @@
-//! What fills the store and who loads this member: for `Usage.Inspect`, and for the log lines about the quota.
+//! Measures the space by prefix and the load by client, for `Usage.Inspect` and the log lines about the quota.
 
 use super::handle::MemberHandle;
 use crate::admission::fair_queue::Queues;
@@ -21,12 +21,12 @@ use std::time::{Duration, Instant};
 const QUOTA_CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 impl MemberHandle {
-    /// The accounts of requests.
+    /// The load by client and prefix.
     pub fn traffic(&self) -> &Traffic {
         &self.0.traffic
     }
 
-    /// Measures the state as it stands, and returns its revision. Each slice takes a seat from `queues`.
+    /// Measures the space by prefix, and returns it with the measured revision. Each slice takes a seat from `queues`.
     ///
     /// # Errors
     ///

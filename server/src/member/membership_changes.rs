@@ -63,7 +63,7 @@ impl MemberHandle {
     pub async fn in_effect(&self, id: u64, is_done: impl Fn(&State, MemberId) -> bool) -> Result<(), Error> {
         let has_left = || self.0.reads.state.read().left(MemberId(self.0.member_id));
         let effect = async {
-            self.until(|state| is_done(state, MemberId(id))).await;
+            self.wait_until(|state| is_done(state, MemberId(id))).await;
 
             // The heartbeats of a read carry the commit index to a quorum. A removed member cannot begin a read.
             while !has_left() && self.driver().read().await.is_err() {
@@ -74,13 +74,13 @@ impl MemberHandle {
     }
 
     /// Resolves once member `id` is a voter in raft's configuration, or at once if the list does not make it one.
-    pub async fn has_its_part(&self, id: u64) {
+    pub async fn wait_until_voter(&self, id: u64) {
         let id = MemberId(id);
-        self.until(|state| state.conf.is_voter(id) || !state.roster().voters.contains(&id)).await;
+        self.wait_until(|state| state.conf.is_voter(id) || !state.roster().voters.contains(&id)).await;
     }
 
     /// Polls the applied state until `is_done` holds.
-    async fn until(&self, is_done: impl Fn(&State) -> bool) {
+    async fn wait_until(&self, is_done: impl Fn(&State) -> bool) {
         while !is_done(&self.0.reads.state.read()) {
             sleep(POLL_INTERVAL).await;
         }
@@ -126,7 +126,7 @@ impl MemberHandle {
         // Let earlier removals finish. If that fails, the check below runs on older state, and apply repeats it.
         let earlier_changes = async {
             let _ = self.driver().read().await;
-            self.until(|state| !state.has_removal_under_way()).await;
+            self.wait_until(|state| !state.has_removal_under_way()).await;
         };
         let _ = timeout(patience * 2, earlier_changes).await;
 

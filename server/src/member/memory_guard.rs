@@ -10,7 +10,7 @@ use crate::limits::{
 use std::time::{Duration, Instant};
 
 impl MemberHandle {
-    /// Checks the memory until it is dropped. It does not touch the disk, which may hang.
+    /// Checks the memory periodically; runs until it is dropped. It does not touch the disk, which may hang.
     ///
     /// The member was opened with `memory_limit` and `max_request_bytes`.
     pub async fn guard_memory(self, mut memory_limit: u64, max_request_bytes: usize) {
@@ -18,8 +18,10 @@ impl MemberHandle {
         let mut elapsed = Duration::ZERO;
         loop {
             let usage = gauge.read();
-            // If the keeper's queue is full, the next check tries again.
-            if let Some(derived) = usage.derived_limit().filter(|derived| *derived != memory_limit)
+
+            // If the keeper's queue is full, `resize` fails, and the next check tries again.
+            if let Some(derived) = usage.derived_limit()
+                && derived != memory_limit
                 && self.0.keeper.resize(derived / RESIDENT_MEMORY_SHARE)
             {
                 tracing::info!(from = memory_limit, to = derived, "the available memory has changed --memory-limit");
@@ -34,6 +36,7 @@ impl MemberHandle {
             if tokio::time::timeout(interval, response_budget::BUDGET.crowding()).await.is_ok() {
                 tokio::time::sleep(MEMORY_CHECK_PAUSE_MIN).await;
             }
+
             // A pause of the process does not count: clients cannot read meanwhile.
             elapsed = began.elapsed().min(interval);
         }

@@ -219,7 +219,7 @@ pub struct Census<'a> {
 }
 
 impl<'a> Census<'a> {
-    /// Sorts the replies; `belongs` says whether what has responded is a member of the cluster.
+    /// Sorts the replies; `belongs` says whether the process that has responded is a member of the cluster.
     pub fn of(replies: impl IntoIterator<Item = &'a Reply>, belongs: impl Fn(&Reply) -> bool) -> Self {
         let mut census = Self::default();
         for reply in replies {

@@ -1,4 +1,4 @@
-//! What the member's handle does for the Auth service: it identifies callers, gives tokens, and reads users and roles.
+//! The member's side of the Auth service: it identifies callers, grants tokens, and reads users and roles.
 
 use super::handle::MemberHandle;
 use crate::auth::password_queue::Applicant;
@@ -53,16 +53,16 @@ impl MemberHandle {
     ///
     /// `AuthNotEnabled`, `AuthFailed`, `NoPasswordUser`, or `TooManyRequests` if too many others log in.
     pub async fn log_in(&self, applicant: Applicant<'_>, password: Secret<String>) -> Result<String, Error> {
-        let may_save = || {
+        let may_save_snapshot = || {
             let state = self.0.reads.state.read();
             let caller = Caller::User { name: applicant.user.into(), revision: state.auth.revision() };
             state.permit(&caller, &pb::SnapshotRequest {}).is_ok()
         };
 
-        if self.has_leader_for_streams() || !may_save() {
+        if self.has_leader_for_streams() || !may_save_snapshot() {
             match self.log_in_to_cluster(applicant, &password).await {
                 // On a full disk, the WAL may not take the grant.
-                Err(Error::Timeout | Error::NoLeader) if may_save() => {}
+                Err(Error::Timeout | Error::NoLeader) if may_save_snapshot() => {}
                 token => return token,
             }
         }

@@ -27,7 +27,7 @@ use tonic::transport::{Channel, Endpoint};
 #[derive(Clone, Debug)]
 pub(super) struct Dialer {
     pub(super) hello: Hello,
-    /// For URLs that ask for it.
+    /// TLS between members, for `https` and `unixs` URLs.
     pub(super) tls: Option<Arc<Tls>>,
     /// The local address; `None` leaves it to the system.
     pub(super) source: Option<IpAddr>,
@@ -88,7 +88,7 @@ pub(crate) type Connection = Either<Socket, Box<TlsStream<Socket>>>;
 /// The settings of all connections from this member to others.
 #[derive(Clone, Copy, Debug)]
 pub struct Transport<'a> {
-    /// For URLs that ask for it.
+    /// TLS between members, for `https` and `unixs` URLs.
     pub tls: Option<&'a Tls>,
     /// The local address; `None` leaves it to the system.
     pub source: Option<IpAddr>,
@@ -110,13 +110,13 @@ impl<'a> Transport<'a> {
     /// refuses, because the guards of a recovery take that as proof that no member listens.
     pub(crate) async fn dial(&self, url: &Url, protocol: &[u8]) -> io::Result<Connection> {
         let Timeouts { connect, silence } = self.timeouts;
-        let late = |what, time| io::Error::new(ErrorKind::TimedOut, format!("no {what} within {time:?}"));
+        let timed_out = |what, time| io::Error::new(ErrorKind::TimedOut, format!("no {what} within {time:?}"));
         let host = host(url);
 
         let socket = match url.socket_path() {
             Some(path) => {
                 let connected = timeout(connect, UnixStream::connect(path)).await;
-                Either::Right(connected.map_err(|_| late("connection", connect))??)
+                Either::Right(connected.map_err(|_| timed_out("connection", connect))??)
             }
             None => {
                 let connector = Connector { source: self.source, ..Connector::new(connect) };
@@ -130,7 +130,7 @@ impl<'a> Transport<'a> {
         let needed = "https between members needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file";
         let tls = self.tls.ok_or_else(|| io::Error::new(ErrorKind::Unsupported, needed))?;
         let handshake = timeout(silence, tls.connect(host, socket, protocol)).await;
-        let secured = handshake.map_err(|_| late("TLS handshake", silence))??;
+        let secured = handshake.map_err(|_| timed_out("TLS handshake", silence))??;
         Ok(Either::Right(Box::new(secured)))
     }
 }

@@ -1,8 +1,8 @@
 //! Stops the members of a cluster that this one has replaced, so that only one of the two accepts writes.
 //!
-//! An old member that calls is refused with its removal. After a recovery, or a restore at an old address, the members
-//! also call the old addresses, since the old members may not know theirs. If such a call finds a second successor, the
-//! one with fewer members stops.
+//! If an old member calls, the refusal tells it that it was removed. But the old members may not know the new ones'
+//! addresses. So after a recovery, or a restore at an old address, the new members also call the old addresses. If such
+//! a call finds a second successor, the successor with fewer members stops.
 
 use super::hello::{self, Lane, Removal};
 use super::shared::Shared;
@@ -63,9 +63,9 @@ pub(super) fn check(shared: &Shared, metadata: &MetadataMap) -> Result<(), Statu
 
     // Of two successors, the one with more members goes on. The higher id breaks a tie.
     let own_rank = (fence.members as u64, own);
-    let caller_rank = (hello::members(metadata), cluster);
+    let caller_rank = (hello::member_count(metadata), cluster);
     if own_rank > caller_rank {
-        return Err(hello::outranking(own));
+        return Err(hello::outranked_refusal(own));
     }
     (shared.local.outranked)(cluster);
     Err(giving_way_to(cluster))
@@ -109,11 +109,11 @@ async fn call_in_rounds(shared: &Shared) {
     }
 }
 
-/// Names the replaced `clusters` to one address. A failure does not matter: the call is repeated.
+/// Tells one address that the `clusters` were replaced. A failure does not matter: the call is repeated.
 async fn call(shared: &Shared, clusters: Vec<u64>, members: usize, member: MemberId, url: Url) {
     let Ok(channel) = shared.dialer.connect(&url).await else { return };
 
-    let request = hello::replacing(shared.dialer.request(PeerProbe {}, member, Lane::Urgent), &clusters, members);
+    let request = hello::with_fence(shared.dialer.request(PeerProbe {}, member, Lane::Urgent), &clusters, members);
     let answer = timeout(shared.dialer.timeouts.first_response(&url), PeerClient::new(channel).probe(request)).await;
 
     if let Ok(Err(refusal)) = answer

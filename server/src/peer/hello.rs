@@ -60,11 +60,11 @@ impl Lane {
 /// The handshake of this member.
 #[derive(Clone, Debug)]
 pub struct Hello {
-    /// The cluster of both.
+    /// This member's cluster.
     pub cluster: u64,
     /// This member.
     pub own: MemberId,
-    /// Its peer URLs, with commas.
+    /// Its peer URLs, separated by commas.
     pub urls: String,
     /// [`PROTOCOL`] except in tests.
     pub protocol: u64,
@@ -77,7 +77,7 @@ pub struct Caller {
     pub from: MemberId,
     /// Its release, for display.
     pub version: String,
-    /// The connection that it calls on, where it matters.
+    /// The lane of the call; it matters only for a stream of messages.
     pub lane: Lane,
     /// The feature level that it supports.
     pub feature_level: u32,
@@ -175,26 +175,26 @@ fn peer_urls(metadata: &MetadataMap) -> Vec<Url> {
 }
 
 /// Makes `request` a fence's call: it names the clusters that this one has replaced, and the number of its members.
-pub(super) fn replacing<T>(mut request: Request<T>, clusters: &[u64], members: usize) -> Request<T> {
+pub(super) fn with_fence<T>(mut request: Request<T>, clusters: &[u64], members: usize) -> Request<T> {
     request.metadata_mut().insert(REPLACES_KEY, hexadecimal(clusters));
     request.metadata_mut().insert(MEMBERS_KEY, MetadataValue::from(members));
     request
 }
 
 /// The number of members that a fence's call names.
-pub(super) fn members(metadata: &MetadataMap) -> u64 {
+pub(super) fn member_count(metadata: &MetadataMap) -> u64 {
     number(metadata, MEMBERS_KEY, 10).unwrap_or_default()
 }
 
 /// The refusal of a member whose cluster must give way to `own`, which was made from the same one.
-pub(super) fn outranking(own: u64) -> Status {
+pub(super) fn outranked_refusal(own: u64) -> Status {
     let mut refusal =
         Status::failed_precondition(format!("cluster {own:x} was made from the same cluster, and continues"));
     refusal.metadata_mut().insert(RIVAL_KEY, hexadecimal(&[own]));
     refusal
 }
 
-/// The cluster that goes on, if `refusal` was made by [`outranking`].
+/// The cluster that goes on, if `refusal` was made by [`outranked_refusal`].
 pub(super) fn rival(refusal: &Status) -> Option<u64> {
     number(refusal.metadata(), RIVAL_KEY, 16)
 }

@@ -46,9 +46,9 @@ impl Peer for Inbound {
         let Caller { lane, version, feature_level, urls, .. } = caller;
 
         let (number, replaced) = member.begin_inbound(lane);
-        member.heard();
+        member.note_alive();
         if !urls.is_empty() {
-            member.moved(urls);
+            member.set_announced_urls(urls);
         }
 
         tracing::debug!(member = member.label, lane = lane.name(), version, feature_level, "another member talks");
@@ -146,7 +146,7 @@ impl Receiving {
             match message {
                 Ok(Some(message)) => {
                     received.inc_by(message.encoded_len() as u64);
-                    member.heard();
+                    member.note_alive();
                     self.dispatch(member, message);
                 }
                 Ok(None) => {
@@ -195,6 +195,6 @@ impl Receiving {
         let why = status.message();
         tracing::warn!(member = member.label, lane = self.lane.name(), why, "another member's connection broke");
         self.shared.config.metrics.peer_received_failures_total.with_label_values(&[&member.label]).inc();
-        self.shared.broke(member);
+        self.shared.report_reset(member);
     }
 }

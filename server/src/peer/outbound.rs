@@ -78,7 +78,7 @@ async fn open(shared: &Shared, member: &Member, lane: Lane) -> Result<Connection
         };
         match opened {
             Ok(connection) => {
-                member.reached(url);
+                member.note_reached_at(url);
                 return Ok(connection);
             }
             Err(why) => reasons.push(why),
@@ -143,14 +143,14 @@ async fn keep_open(shared: &Shared, member: &Member, lane: Lane, connection: Con
         Err(status) => {
             let why = status.message();
             tracing::warn!(member = member.label, lane = lane.name(), why, "lost the connection with another member");
-            shared.broke(member);
+            shared.report_reset(member);
         }
     }
 }
 
 /// Opens the lane's queue. The member counts as active while its urgent lane is up.
 fn mark_up(shared: &Shared, member: &Member, lane: Lane, channel: &Channel) {
-    member.heard();
+    member.note_alive();
     member.queue(lane).set_up();
 
     if lane == Lane::Urgent {

@@ -266,7 +266,7 @@ impl Shared {
     }
 
     /// Reports that an established connection with `member` broke, unless that is known already.
-    pub(super) fn broke(&self, member: &Member) {
+    pub(super) fn report_reset(&self, member: &Member) {
         if !member.is_reset_reported.swap(true, AcqRel) {
             (self.local.input)(Input::Reset(member.id));
         }
@@ -314,12 +314,12 @@ impl Member {
     }
 
     /// Records that it has accepted a handshake at `url`.
-    pub(super) fn reached(&self, url: Url) {
+    pub(super) fn note_reached_at(&self, url: Url) {
         *self.reached_at.lock() = Some(url);
     }
 
     /// Takes its URLs from a handshake: its address may have changed while it was down.
-    pub(super) fn moved(&self, urls: Vec<Url>) {
+    pub(super) fn set_announced_urls(&self, urls: Vec<Url>) {
         let known = self.urls();
         if urls.iter().any(|url| !known.contains(url)) {
             let shown = urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -347,7 +347,7 @@ impl Member {
     }
 
     /// Records that it is alive, so that the next break is reported again.
-    pub(super) fn heard(&self) {
+    pub(super) fn note_alive(&self) {
         self.is_reset_reported.store(false, Release);
     }
 

@@ -5,7 +5,7 @@
 //! 1. It waits for memory, and loads the values that the entries need from the database.
 //! 2. It applies each entry under the state's write lock.
 //! 3. It publishes the progress, and wakes the watches and the keeper.
-//! 4. It tells the driver, and last the clients. So all of these know a write before its client does.
+//! 4. It tells the driver, and last the clients. So every part of the member knows a write before its client does.
 
 use crate::auth::Authenticator;
 use crate::failpoint::failpoint;
@@ -115,7 +115,7 @@ pub struct Applier {
     pub state: Arc<RwLock<State>>,
     /// The values that have left memory.
     pub values: Arc<Database>,
-    /// This member and its boot. Only the commands that they have proposed are answered.
+    /// This member and its boot. Only the commands that were proposed in this boot are answered.
     pub answer: AnswerTo,
     /// The waiting clients.
     pub pending: Pending,

@@ -297,7 +297,7 @@ struct Batch {
     ticket: Option<Ticket>,
     snapshot_index: Option<Index>,
     trim_index: Option<Index>,
-    // The scrubber has only one request open at a time, so none of these two is overwritten.
+    // The scrubber has only one request open at a time, so neither of these two is overwritten.
     survey: Option<SyncSender<Survey>>,
     retire: Option<Retire>,
     close_clean: Option<CloseClean>,

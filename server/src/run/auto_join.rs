@@ -29,7 +29,7 @@ pub(super) async fn decide(config: &Config, tls: &Sides) -> Result<Config> {
 
     // A member that may found a cluster tells its peers which one.
     let mut founding = Router::new();
-    if let Some(cluster) = newcomer.founds() {
+    if let Some(cluster) = newcomer.cluster_to_found() {
         current.set_blank();
         founding = founding.route(FOUNDING_PATH, get(move || async move { cluster.to_string() }));
     }

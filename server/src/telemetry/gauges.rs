@@ -1,4 +1,4 @@
-//! Counts applied entries and their outcomes, and shows what the database and memory hold.
+//! Counts applied entries and their outcomes, and sets the gauges of the database and of memory.
 
 use crate::telemetry::metrics::Metrics;
 use mechi_core::apply::{Counts, Outcomes};
@@ -26,8 +26,8 @@ pub fn entry(metrics: &Metrics, mvcc: &Mvcc, from: i64, seconds: f64) {
 }
 
 /// Counts the outcomes of entries whose application took `seconds`.
-pub fn outcomes(metrics: &Metrics, out: &Outcomes, seconds: f64) {
-    let Counts { ranges, puts, deletes, txns, commands } = &out.counts;
+pub fn outcomes(metrics: &Metrics, outcomes: &Outcomes, seconds: f64) {
+    let Counts { ranges, puts, deletes, txns, commands } = &outcomes.counts;
     metrics.mvcc.range_total.inc_by(*ranges);
     metrics.mvcc.put_total.inc_by(*puts);
     metrics.mvcc.delete_total.inc_by(*deletes);
@@ -44,7 +44,7 @@ pub fn outcomes(metrics: &Metrics, out: &Outcomes, seconds: f64) {
         }
     }
 
-    for event in &out.lease_events {
+    for event in &outcomes.lease_events {
         match event {
             LeaseEvent::Granted { ttl, .. } => {
                 metrics.lease.granted_total.inc();
@@ -55,15 +55,15 @@ pub fn outcomes(metrics: &Metrics, out: &Outcomes, seconds: f64) {
         }
     }
 
-    if out.compaction.is_some() {
+    if outcomes.compaction.is_some() {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         metrics.mvcc.db_compaction_last.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
     }
 }
 
-/// Shows what the database holds, and counts its `reads` since the last call.
+/// Sets the gauges of the database's size, and counts its `reads` since the last call.
 pub fn database(metrics: &Metrics, catalog: &Catalog, reads: u64) {
-    let sum = |of: fn(&Generation) -> u64| gauge(catalog.generations().map(of).sum());
+    let sum = |measure: fn(&Generation) -> u64| gauge(catalog.generations().map(measure).sum());
     metrics.mechi.store_generations.set(sum(|_| 1));
     metrics.mechi.store_records.set(sum(|generation| generation.live_records().into()));
     metrics.mechi.store_stored_bytes.set(sum(Generation::stored_bytes));
@@ -72,7 +72,7 @@ pub fn database(metrics: &Metrics, catalog: &Catalog, reads: u64) {
     metrics.mechi.store_reads_total.inc_by(reads);
 }
 
-/// Shows what memory holds, and what the database lacks.
+/// Sets the gauges of the keys in memory, and of the changes that are not flushed yet.
 pub fn memory(metrics: &Metrics, mvcc: &Mvcc) {
     metrics.mechi.store_flushed_revision.set(mvcc.flushed());
     metrics.mechi.store_unflushed_bytes.set(gauge(mvcc.unflushed_bytes()));
@@ -82,7 +82,7 @@ pub fn memory(metrics: &Metrics, mvcc: &Mvcc) {
     memory_part(metrics, "records", mvcc.resident_bytes() - mvcc.index_bytes());
 }
 
-/// Shows the bytes of one use of memory.
+/// Sets the gauge of one `part` of the process's memory.
 pub fn memory_part(metrics: &Metrics, part: &str, bytes: u64) {
     metrics.mechi.memory_bytes.with_label_values(&[part]).set(gauge(bytes));
 }

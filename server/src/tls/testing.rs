@@ -19,7 +19,9 @@ pub(crate) struct Ends {
 impl Ends {
     /// A member whose certificate and whose CA are of `authority`.
     pub(crate) fn peer(authority: &Authority) -> Self {
-        let (dir, made) = (tempfile::tempdir().unwrap(), authority.issue_with(Wanted::default()));
+        let dir = tempfile::tempdir().unwrap();
+        let made = authority.issue_with(Wanted::default());
+
         let file = |flag, name: &str| File { flag, path: dir.path().join(name) };
         let pair = Pair { certificate: file("peer-cert-file", "cert.pem"), key: file("peer-key-file", "key.pem") };
         let settings = Settings {
@@ -35,6 +37,7 @@ impl Ends {
             checks_address: true,
             protocol: Protocol { tls12: true, tls13: true, suites: Vec::new() },
         };
+
         let ends = Self { dir, made, settings };
         ends.write("cert.pem", &ends.made.certificate);
         ends.write("key.pem", &ends.made.key);
@@ -61,7 +64,7 @@ impl Ends {
     }
 }
 
-/// A handshake, and a word in each direction; errors: both ends' reasons, the server's first.
+/// Runs a handshake, and sends a byte in each direction. An error has the results of both ends.
 pub(crate) async fn shake(server: &Tls, client: &Tls) -> Result<(), String> {
     let (near, far) = tokio::io::duplex(16 << 10);
     let answering = async {
@@ -74,6 +77,7 @@ pub(crate) async fn shake(server: &Tls, client: &Tls) -> Result<(), String> {
         stream.write_all(b"b").await?;
         stream.read_u8().await
     };
+
     match tokio::join!(answering, asking) {
         (Ok(b'b'), Ok(b'a')) => Ok(()),
         (server, client) => Err(format!("server: {server:?}; client: {client:?}")),

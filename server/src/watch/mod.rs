@@ -32,7 +32,7 @@ use mechi_core::store::Values;
 use mechi_core::watch::{Load, StreamId, WatchHub, prompting_key};
 use mechi_proto::mechi::v1::LaggingWatcher;
 use parking_lot::{Condvar, Mutex};
-use progress_filter::Folders;
+use progress_filter::FolderFilter;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
@@ -91,7 +91,7 @@ struct Shared {
 
     has_streams: AtomicBool,
     next_stream_id: AtomicU64,
-    folders: Folders,
+    folders: FolderFilter,
     metrics: Metrics,
 }
 

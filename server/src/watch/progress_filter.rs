@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// The size of the filter, in words of 64 bits.
 const WORDS: usize = 1 << 10;
 
-/// One bit for each key. Bits of ended watches stay until [`Folders::clear`]; a false hit only wakes the hub.
+/// One bit for each key. Bits of ended watches stay until [`FolderFilter::clear`]; a false hit only wakes the hub.
 #[derive(Debug)]
-pub(super) struct Folders([AtomicU64; WORDS]);
+pub(super) struct FolderFilter([AtomicU64; WORDS]);
 
-impl Default for Folders {
+impl Default for FolderFilter {
     fn default() -> Self {
         Self([const { AtomicU64::new(0) }; WORDS])
     }
 }
 
-impl Folders {
+impl FolderFilter {
     /// The word that holds the bit of `key`, and the mask of that bit.
     fn place(&self, key: &[u8]) -> (&AtomicU64, u64) {
         let hash = crc32c::crc32c(key) as usize;

@@ -12,8 +12,8 @@ const CONTENDED: Duration = Duration::from_secs(1);
 
 /// The debt of one identity's lists.
 pub(super) struct Pace {
-    /// The requests of other identities, as of the last slice.
-    others: Option<u64>,
+    /// The number of requests of other identities, as of the last slice.
+    other_requests: Option<u64>,
     /// Slices count until this time.
     contended_until: Instant,
     /// The time at which the rate has caught up with all slices so far.
@@ -22,15 +22,15 @@ pub(super) struct Pace {
 
 impl Pace {
     pub(super) fn new(now: Instant) -> Self {
-        Self { others: None, contended_until: now, paid_at: now }
+        Self { other_requests: None, contended_until: now, paid_at: now }
     }
 
-    /// Counts a slice. `others` is the number of requests of other identities so far.
-    pub(super) fn charge(&mut self, bytes: u64, others: u64, now: Instant) {
-        if self.others.is_some_and(|before| before < others) {
+    /// Counts a slice. `other_requests` is the number of requests of other identities so far.
+    pub(super) fn charge(&mut self, bytes: u64, other_requests: u64, now: Instant) {
+        if self.other_requests.is_some_and(|before| before < other_requests) {
             self.contended_until = now + CONTENDED;
         }
-        self.others = self.others.max(Some(others));
+        self.other_requests = self.other_requests.max(Some(other_requests));
 
         if now < self.contended_until {
             let cost = Duration::from_secs_f64(bytes as f64 / LIST_BYTES_PER_SECOND as f64);

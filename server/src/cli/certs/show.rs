@@ -35,7 +35,7 @@ pub(super) fn text(done: &Done) -> String {
                 folder.display(),
                 hosts.join(", "),
                 date(*until),
-                lines(&member_flags(folder)),
+                shell_lines(&member_flags(folder)),
             )
         }
         Done::Client { folder, name, until, members } => format!(
@@ -44,36 +44,36 @@ pub(super) fn text(done: &Done) -> String {
              Flags for kube-apiserver:\n\n{}{}",
             folder.display(),
             date(*until),
-            lines(&client_flags(folder, members)),
-            lines(&apiserver_flags(folder, members)),
+            shell_lines(&client_flags(folder, members)),
+            shell_lines(&apiserver_flags(folder, members)),
             if members.is_empty() {
                 "\nBoth need the members' URLs, too: --endpoints and --etcd-servers.\n"
             } else {
                 ""
             },
         ),
-        Done::Renewed(renewal) if renewal.renewed.is_empty() => listed(renewal, "renewed"),
+        Done::Renewed(renewal) if renewal.renewed.is_empty() => file_list(renewal, "renewed"),
         Done::Renewed(renewal) => {
-            listed(renewal, "renewed")
+            file_list(renewal, "renewed")
                 + "\nCopy renewed files to the machines that use them. Keys are unchanged, and members read the files \
                    again without a restart.\n"
         }
         Done::Rotated { files, .. } if !files.failed.is_empty() => format!(
             "{}\nThe step is incomplete: correct the failed files, and run it again. If a certificate is unusable,\n\
              {RECREATE}.\n",
-            listed(files, "changed"),
+            file_list(files, "changed"),
         ),
         Done::Rotated { folder, step, files } => format!(
             "{}\nCopy each folder in members/ and clients/ to its machine. Members reload the files; restart the \
              clients\nthat do not, such as kube-apiserver.\n{}\n",
-            listed(files, "changed"),
-            next(folder, *step),
+            file_list(files, "changed"),
+            next_instructions(folder, *step),
         ),
     }
 }
 
-/// What follows a step of a rotation.
-fn next(folder: &Path, step: Step) -> String {
+/// Tells the operator what to do after a step of a rotation.
+fn next_instructions(folder: &Path, step: Step) -> String {
     let run = |name| format!("Only when ALL of them have the new files, run {}.", command(folder, name));
     match step {
         Step::Trust { .. } => run("issue"),
@@ -85,7 +85,7 @@ fn next(folder: &Path, step: Step) -> String {
 }
 
 /// A line for each file; `verb` says what has happened to those that were replaced.
-fn listed(Renewal { renewed, kept, failed }: &Renewal, verb: &str) -> String {
+fn file_list(Renewal { renewed, kept, failed }: &Renewal, verb: &str) -> String {
     let mut text = String::new();
     for (what, certificates) in [(verb, renewed), ("kept", kept)] {
         for Valid { path, until } in certificates {
@@ -154,15 +154,15 @@ fn member_flags(folder: &Path) -> Vec<String> {
 }
 
 fn client_flags(folder: &Path, members: &[Host]) -> Vec<String> {
-    client("endpoints", ["cacert", "cert", "key"], folder, members)
+    connection_flags("endpoints", ["cacert", "cert", "key"], folder, members)
 }
 
 fn apiserver_flags(folder: &Path, members: &[Host]) -> Vec<String> {
-    client("etcd-servers", ["etcd-cafile", "etcd-certfile", "etcd-keyfile"], folder, members)
+    connection_flags("etcd-servers", ["etcd-cafile", "etcd-certfile", "etcd-keyfile"], folder, members)
 }
 
 /// A client's flags. `urls_flag` takes the members' URLs, and `file_flags` take the CA, the certificate and the key.
-fn client(urls_flag: &str, file_flags: [&str; 3], folder: &Path, members: &[Host]) -> Vec<String> {
+fn connection_flags(urls_flag: &str, file_flags: [&str; 3], folder: &Path, members: &[Host]) -> Vec<String> {
     let url = |host: &Host| match host {
         Host::Address(IpAddr::V6(address)) => format!("https://[{address}]:{CLIENT_PORT}"),
         host => format!("https://{host}:{CLIENT_PORT}"),
@@ -179,7 +179,7 @@ fn client(urls_flag: &str, file_flags: [&str; 3], folder: &Path, members: &[Host
 }
 
 /// Flags on a line each, which a shell reads as one line.
-fn lines(flags: &[String]) -> String {
+fn shell_lines(flags: &[String]) -> String {
     let flags: Vec<String> = flags.iter().map(|flag| format!("  {}", mechi_text::quote::shell_word(flag))).collect();
     format!("{}\n", flags.join(" \\\n"))
 }
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn flags_can_be_pasted_into_a_shell() {
         let flags = ["--client-cert-auth".to_owned(), "--cert=/a folder/it's.crt".to_owned()];
-        assert_eq!(lines(&flags), "  --client-cert-auth \\\n  '--cert=/a folder/it'\\''s.crt'\n");
+        assert_eq!(shell_lines(&flags), "  --client-cert-auth \\\n  '--cert=/a folder/it'\\''s.crt'\n");
     }
 
     #[test]

@@ -13,8 +13,8 @@ pub(super) const WAL_FOLDER: &str = "wal";
 #[derive(Clone, Debug)]
 pub(in crate::cli) struct ReadOnly {
     root: PathBuf,
-    /// Where the log is, if not in [`WAL_FOLDER`] below the root.
-    log: Option<PathBuf>,
+    /// Where the WAL is, if not in [`WAL_FOLDER`] below the root.
+    wal_dir: Option<PathBuf>,
 }
 
 /// An open file.
@@ -24,15 +24,15 @@ pub(in crate::cli) struct ReadOnlyFile {
 }
 
 impl ReadOnly {
-    pub(in crate::cli) fn new(root: &Path, log: Option<&Path>) -> Self {
-        Self { root: root.to_owned(), log: log.map(Path::to_owned) }
+    pub(in crate::cli) fn new(root: &Path, wal_dir: Option<&Path>) -> Self {
+        Self { root: root.to_owned(), wal_dir: wal_dir.map(Path::to_owned) }
     }
 
     /// The path as the operating system knows it.
     pub(in crate::cli) fn resolve(&self, path: &str) -> PathBuf {
-        match (&self.log, Path::new(path).strip_prefix(WAL_FOLDER)) {
-            (Some(log), Ok(below)) if below.as_os_str().is_empty() => log.clone(),
-            (Some(log), Ok(below)) => log.join(below),
+        match (&self.wal_dir, Path::new(path).strip_prefix(WAL_FOLDER)) {
+            (Some(wal_dir), Ok(below)) if below.as_os_str().is_empty() => wal_dir.clone(),
+            (Some(wal_dir), Ok(below)) => wal_dir.join(below),
             _ => self.root.join(path),
         }
     }
@@ -112,7 +112,7 @@ impl disk::File for ReadOnlyFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.file.metadata().map(|found| found.len())
+        self.file.metadata().map(|metadata| metadata.len())
     }
 
     fn allocate(&self, _: u64) -> io::Result<()> {

@@ -1,4 +1,4 @@
-//! The next steps that refused starts name. Each must be safe to follow word by word.
+//! The advice in the messages of refused starts. An operator must be able to follow each word by word without harm.
 
 use crate::config::Config;
 use crate::member::peer_info::ClusterInfo;

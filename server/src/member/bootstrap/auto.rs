@@ -74,7 +74,7 @@ impl<'a> Newcomer<'a> {
     }
 
     /// The id of the cluster that this member would found; `None` if it only joins.
-    pub fn founds(&self) -> Option<u64> {
+    pub fn cluster_to_found(&self) -> Option<u64> {
         let may_found = !self.config.joins && self.removed_from.is_none();
         may_found.then_some(self.planned.identity.cluster_id)
     }
@@ -82,7 +82,7 @@ impl<'a> Newcomer<'a> {
     /// Waits until a cluster expects this member, or all members agree to found one. Returns the configuration with
     /// which the member then starts.
     ///
-    /// The caller must serve [`Newcomer::founds`] at [`FOUNDING_PATH`] meanwhile.
+    /// The caller must serve [`Newcomer::cluster_to_found`] at [`FOUNDING_PATH`] meanwhile.
     ///
     /// # Errors
     ///
@@ -92,7 +92,7 @@ impl<'a> Newcomer<'a> {
         let transport = Transport::brief(config, tls);
         let mut warned_at = Instant::now();
 
-        // An earlier start may have crashed before it had deleted all of it.
+        // An earlier start may have crashed before it had deleted the whole discarded folder.
         self.delete_discarded();
         if self.planned.others().next().is_none() {
             return Ok(config.clone());
@@ -127,7 +127,7 @@ impl<'a> Newcomer<'a> {
             // If no member knows a leader, all members must agree to found the cluster.
             if obstacles.is_empty() {
                 obstacles = self.obstacles_to_founding(&replies, transport).await;
-                if obstacles.is_empty() && self.founds().is_some() {
+                if obstacles.is_empty() && self.cluster_to_found().is_some() {
                     return Ok(config.clone());
                 }
             }
@@ -161,7 +161,7 @@ impl<'a> Newcomer<'a> {
             Found::Member(info) if info.members.is_empty() => Some(info.cluster_id),
             _ => None,
         };
-        its_cluster_id.is_some() && its_cluster_id == self.founds()
+        its_cluster_id.is_some() && its_cluster_id == self.cluster_to_found()
     }
 
     /// Asks the member at `url` to add this one to its cluster.

@@ -1,4 +1,4 @@
-//! New peer URLs: this member's since its last start, and those of the others in `--initial-cluster`.
+//! Handles members whose peer URLs have changed.
 //!
 //! A member's peer URLs change in two ways: by its flags, and by `member update`. So the member records the URLs that
 //! its flags had at the last start, and publishes them only if they differ now. Otherwise each restart would undo a
@@ -27,7 +27,7 @@ const PATH: &str = "member/advertised";
 pub(crate) struct Addresses(BTreeMap<String, Vec<Url>>);
 
 impl Addresses {
-    /// Reads them from the flags; a member with data starts without them if they are wrong.
+    /// Reads the other members' URLs from the flags. An invalid flag gives none, since a member with data needs none.
     pub(crate) fn new(config: &Config) -> Self {
         let mut named = config.initial_cluster.clone().unwrap_or_default();
         named.remove(&config.name);
@@ -88,12 +88,12 @@ impl Bootstrap {
             return None;
         }
 
-        let is_repeated = match disk::read(&RealDisk::new(&config.data_dir), PATH) {
+        let are_flags_unchanged = match disk::read(&RealDisk::new(&config.data_dir), PATH) {
             Ok(before) => String::from_utf8_lossy(&before).lines().eq(urls.iter().map(String::as_str)),
             // An earlier version wrote no such file. Its members' ids are made of the URLs of the first start.
             Err(_) => identity::member_id(&urls, &self.identity.token, None).0 == self.identity.member_id,
         };
-        if is_repeated && !known.is_empty() { None } else { Some(urls) }
+        if are_flags_unchanged && !known.is_empty() { None } else { Some(urls) }
     }
 
     /// Where the others are to reach this member.

@@ -1,8 +1,10 @@
 //! Refuses a data directory that is older than what the other members know of this one: a restored backup, or a copy.
 //!
 //! Such a member has forgotten votes and entries. It must not vote again in terms in which it has voted, nor help to
-//! elect a leader that lacks what it acknowledged. So it asks before raft starts. A member that starts later names the
-//! boot that it knows in its handshake, and a leader finds the loss in the member's responses.
+//! elect a leader that lacks entries which it acknowledged. So it asks the other members before raft starts.
+//!
+//! If they are down then, two later checks remain. Each peer's handshake names the newest boot that it knows of this
+//! member, and a leader notices lost entries in this member's responses.
 
 use super::{Bootstrap, advice};
 use crate::config::Config;

@@ -57,7 +57,7 @@ impl Bootstrap {
         self.publish(handle, config).await?;
 
         // An operator who finds a new member ready counts on its vote.
-        let _ = timeout(config.election_timeout * 2, handle.has_its_part(self.identity.member_id)).await;
+        let _ = timeout(config.election_timeout * 2, handle.wait_until_voter(self.identity.member_id)).await;
 
         // etcd's test suites wait for these two lines.
         tracing::info!(cluster_version = CLUSTER_VERSION, "enabled capabilities for version");

@@ -89,8 +89,9 @@ impl Bootstrap {
         peer_probe::survey(targets, config, tls).await
     }
 
-    /// Before a lone member begins its cluster, asks an old member that calls: it may be at an address that this
-    /// member's data does not have.
+    /// Before a lone member begins its cluster, waits for a call from a member of the predecessor, and probes it.
+    ///
+    /// That member may have an address that this one's data does not list.
     pub(super) async fn survey_caller(
         &self,
         config: &Config,

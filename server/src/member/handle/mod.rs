@@ -72,15 +72,16 @@ pub struct Inner {
     pub peer_tls: Option<Arc<Tls>>,
     /// The local address of connections to other members.
     pub peer_source: Option<std::net::IpAddr>,
-    /// After three of these without a leader, streams that require one end.
+    /// The value of `--election-timeout`, from which several waits are derived.
     pub election_timeout: Duration,
+
     /// The driver.
     pub driver: DriverHandle,
     /// Reads of the state.
     pub reads: Reads,
     /// The watches.
     pub watches: Watches,
-    /// The accounts of requests.
+    /// The load by client and prefix.
     pub traffic: Traffic,
     /// The progress of this member.
     pub progress: Arc<Progress>,
@@ -127,17 +128,17 @@ impl MemberHandle {
     /// Outside of a tokio runtime.
     pub fn new(inner: Inner) -> Self {
         inner.progress.quota.store(inner.quota.bytes(), Relaxed);
-        let guarding = inner.quota.clone().guard_applied(inner.driver.clone(), inner.progress.clone());
+        let guard_quota = inner.quota.clone().guard_applied(inner.driver.clone(), inner.progress.clone());
         let mut stopping = inner.stopping.clone();
 
         let handle = Self(Arc::new(inner));
-        let observing = handle.clone().observe();
+        let observe = handle.clone().observe();
         tokio::spawn(async move {
             tokio::select! {
                 // An error says that the member has ended.
                 _ = stopping.wait_for(|stopping| *stopping) => {}
-                () = guarding => {}
-                () = observing => {}
+                () = guard_quota => {}
+                () = observe => {}
             }
         });
         handle
@@ -163,7 +164,7 @@ impl MemberHandle {
         &self.0.watches
     }
 
-    /// Whether permissions are enforced: only then calls need credentials.
+    /// Whether permissions are enforced: only then do calls need credentials.
     #[inline]
     pub fn enforces_permissions(&self) -> bool {
         self.0.progress.auth_revision.load(Relaxed) != 0
@@ -304,7 +305,7 @@ impl MemberHandle {
         };
         let _reservation = self.0.reads.reserve(response_bytes_max).await;
 
-        // A large txn takes no turn: it would stall other store reads, and the byte budget already limits its kind.
+        // A large txn takes no turn at the store, where it would stall other reads. Its reservation bounds it instead.
         let turn = if response_bytes_max <= READY_BYTES_MAX { Some(self.0.reads.store_turn().await) } else { None };
         let reads = self.0.reads.clone();
         let read = move || {
@@ -495,10 +496,10 @@ impl MemberHandle {
 
         // A full disk shows as this member's NOSPACE alarm, even if the replicated state has none.
         let mut alarms = state.alarms.list(pb::AlarmType::None);
-        let no_disk = pb::AlarmMember { member_id: self.0.member_id, alarm: pb::AlarmType::Nospace as i32 };
+        let own_alarm = pb::AlarmMember { member_id: self.0.member_id, alarm: pb::AlarmType::Nospace as i32 };
         let is_disk_full = self.0.quota.lacks_disk();
-        if is_disk_full && !alarms.contains(&no_disk) {
-            alarms.push(no_disk);
+        if is_disk_full && !alarms.contains(&own_alarm) {
+            alarms.push(own_alarm);
             alarms.sort_by_key(|alarm| (alarm.alarm, alarm.member_id));
         }
 

@@ -69,7 +69,7 @@ pub struct Certificates {
 /// The token is not valid, the name or a URL is invalid or taken, the keys cannot be signed, or the proposal fails.
 pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Result<Admission> {
     // The token comes first: without one, a caller learns nothing and causes no entry in the log.
-    let token_hash = token::stored(&request.secret);
+    let token_hash = token::secret_hash(&request.secret);
     member.linearize().await?;
     member.reads().state.read().usable_join_token(&token_hash, now_ms())?;
 

@@ -33,7 +33,7 @@ impl MemberHandle {
         let token = Token { secret: random_letters()?, authorities };
 
         let stored =
-            JoinToken { hash: token::stored(&token.secret), ttl_ms, expires_ms: now_ms() + ttl_ms, member_id: 0 };
+            JoinToken { hash: token::secret_hash(&token.secret), ttl_ms, expires_ms: now_ms() + ttl_ms, member_id: 0 };
         self.propose(caller, Request::JoinToken(stored)).await?;
 
         // With TLS, this member offers its own URL only if it can sign the new member's certificates.

@@ -44,6 +44,6 @@ impl Token {
 }
 
 /// The form in which the cluster stores a secret.
-pub(super) fn stored(secret: &str) -> Bytes {
+pub(super) fn secret_hash(secret: &str) -> Bytes {
     hash(secret.as_bytes()).to_vec().into()
 }

@@ -1,6 +1,6 @@
 //! Begins a new cluster with the data of one member, after a majority of the old one was lost for good.
 //!
-//! The member's log gets one more entry, and counts as committed up to there. Entries behind its commit index may be
+//! The member's log gets one more entry, and counts as committed up to there. Entries beyond its commit index may be
 //! acknowledged writes, so they are kept. The new entry resets the cluster: it gets a new id, this member as its only
 //! one, and the old cluster as a predecessor.
 //!
@@ -154,8 +154,7 @@ pub fn check_flags(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Does what `--force-new-cluster` asks for, unless it has done so at an earlier start. Returns how the member starts
-/// then.
+/// Recovers for `--force-new-cluster`, unless an earlier start has done so. Returns the identity to start with.
 ///
 /// # Errors
 ///
