@@ -307,8 +307,8 @@ mod tests {
         assert_eq!(
             shown.errors,
             [
-                "couldn't find local name \"default\" in the initial cluster configuration (this matters at a member's first \
-              start only)"
+                "couldn't find local name \"default\" in the initial cluster configuration (this matters at a member's \
+                 first start only)"
             ]
         );
         assert_eq!(row(&shown, "initial-cluster").0, "b=http://localhost:1");

@@ -84,8 +84,8 @@ impl JwtOptions {
         let method = take("sign-method").unwrap_or_default().to_owned();
         if !jwt::knows(&method) {
             return Err(format!(
-                "--auth-token=jwt needs sign-method=METHOD, one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, \
-                 PS512, ES256, ES384, EdDSA (set to {method:?})"
+                "--auth-token=jwt needs sign-method=METHOD, one of HS256, HS384, HS512, RS256, RS384, RS512, PS256, \
+                 PS384, PS512, ES256, ES384, EdDSA (set to {method:?})"
             ));
         }
 

@@ -185,7 +185,8 @@ mod tests {
             (
                 "ETCD_NAME",
                 "node-1 # the first",
-                "invalid value \"node-1 # the first\" for ETCD_NAME: files of variables have no comments behind a value",
+                "invalid value \"node-1 # the first\" for ETCD_NAME: files of variables have no comments behind a \
+                 value",
             ),
             (
                 "ETCD_BACKUP_RETENTION",
@@ -199,7 +200,8 @@ mod tests {
             (
                 "ETCD_DISCOVERY_PASSWORD",
                 "hunter2 # x",
-                "invalid value \"(hidden)\" for ETCD_DISCOVERY_PASSWORD: files of variables have no comments behind a value",
+                "invalid value \"(hidden)\" for ETCD_DISCOVERY_PASSWORD: files of variables have no comments behind a \
+                 value",
             ),
         ] {
             let (_, findings) = run(&[], &[(name, value)]);

@@ -331,11 +331,13 @@ mod tests {
             (&["--grpc-keepalive-min-time=5"], "invalid value \"5\" for flag -grpc-keepalive-min-time: parse error"),
             (
                 &["--max-concurrent-streams=-1"],
-                "invalid value \"-1\" for flag -max-concurrent-streams: strconv.ParseUint: parsing \"-1\": invalid syntax",
+                "invalid value \"-1\" for flag -max-concurrent-streams: strconv.ParseUint: parsing \"-1\": invalid \
+                 syntax",
             ),
             (
                 &["--listen-client-urls=foo"],
-                "invalid value \"foo\" for flag -listen-client-urls: URL scheme must be http, https, unix, or unixs: foo",
+                "invalid value \"foo\" for flag -listen-client-urls: URL scheme must be http, https, unix, or unixs: \
+                 foo",
             ),
             (
                 &["--initial-cluster-state=maybe"],
@@ -392,8 +394,8 @@ mod tests {
                 "flag provided but not defined: -root-password",
                 "flag provided but not defined: -root-password",
                 "invalid value \"(hidden)\" for flag -discovery-password: it has a no-break space (U+00A0)",
-                "invalid value \"ftp://xxxxx@a:1\" for flag -advertise-client-urls: URL scheme must be http, https, unix, \
-                 or unixs: ftp://xxxxx@a:1",
+                "invalid value \"ftp://xxxxx@a:1\" for flag -advertise-client-urls: URL scheme must be http, https, \
+                 unix, or unixs: ftp://xxxxx@a:1",
                 "invalid value \"many\" for flag -max-txn-ops: parse error",
                 "\"false\" is not a valid flag",
             ]

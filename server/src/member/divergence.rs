@@ -30,9 +30,9 @@ impl Divergences {
         let has_diverged_recently = folder::diverged(&member)?.into_iter().any(|(_, age)| age < DIVERGED_AGAIN_TIME);
         if self.diverged_at.is_some() || has_diverged_recently {
             bail!(
-                "this member's state differs from the majority's again, at index {index}, after it was rebuilt from its \
-                 own snapshot and WAL: they cannot be trusted. Keep {} for the developers, then remove the directory's \
-                 contents and add the member to the cluster as a new one",
+                "this member's state differs from the majority's again, at index {index}, after it was rebuilt from \
+                 its own snapshot and WAL: they cannot be trusted. Keep {} for the developers, then remove the \
+                 directory's contents and add the member to the cluster as a new one",
                 data_dir.display()
             );
         }

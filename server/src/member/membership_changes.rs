@@ -152,8 +152,9 @@ impl MemberHandle {
         if gathered.is_none() {
             tracing::warn!(
                 member = format!("{id:x}"),
-                "refused a removal: the members that respond would be no quorum without it, or another removal is under way. \
-                 Start or remove the members that are down first; --strict-reconfig-check=false turns the check off"
+                "refused a removal: the members that respond would be no quorum without it, or another removal is \
+                 under way. Start or remove the members that are down first; --strict-reconfig-check=false turns the \
+                 check off"
             );
         }
         gathered.ok_or(Error::UnhealthyCluster)

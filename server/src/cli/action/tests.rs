@@ -133,27 +133,27 @@ fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
         ),
         (
             &["--listen-client-urls=http://0.0.0.0:1", LISTEN],
-            "--listen-client-urls=http://0.0.0.0:1 is refused: without TLS only loopback addresses and unix sockets are safe \
-             to listen on: use https with --cert-file, --key-file, --trusted-ca-file and --client-cert-auth; \
+            "--listen-client-urls=http://0.0.0.0:1 is refused: without TLS only loopback addresses and unix sockets \
+             are safe to listen on: use https with --cert-file, --key-file, --trusted-ca-file and --client-cert-auth; \
              --insecure-listen allows clients from other machines all the same",
         ),
         (
             &["--listen-client-http-urls=http://10.0.0.1:1"],
-            "--listen-client-http-urls=http://10.0.0.1:1 is refused: without TLS only loopback addresses and unix sockets are \
-             safe to listen on: use https with --cert-file, --key-file, --trusted-ca-file and --client-cert-auth; \
-             --insecure-listen allows clients from other machines all the same",
+            "--listen-client-http-urls=http://10.0.0.1:1 is refused: without TLS only loopback addresses and unix \
+             sockets are safe to listen on: use https with --cert-file, --key-file, --trusted-ca-file and \
+             --client-cert-auth; --insecure-listen allows clients from other machines all the same",
         ),
         (
             &["--insecure-listen", "--listen-peer-urls=http://10.0.0.1:1"],
-            "--listen-peer-urls=http://10.0.0.1:1 is refused: without certificates of all members only loopback addresses and \
-             unix sockets are safe to listen on: use https with --peer-cert-file, --peer-key-file and \
+            "--listen-peer-urls=http://10.0.0.1:1 is refused: without certificates of all members only loopback \
+             addresses and unix sockets are safe to listen on: use https with --peer-cert-file, --peer-key-file and \
              --peer-trusted-ca-file; in a private network, --insecure-peers (ETCD_INSECURE_PEERS=true) allows members \
              without certificates",
         ),
         (
             &["--listen-peer-urls=https://127.0.0.1:1"],
-            "--listen-peer-urls=https://127.0.0.1:1 needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file, or \
-             --peer-auto-tls",
+            "--listen-peer-urls=https://127.0.0.1:1 needs --peer-cert-file, --peer-key-file and \
+             --peer-trusted-ca-file, or --peer-auto-tls",
         ),
         (
             &["--listen-client-urls=unixs://a:1", LISTEN],
@@ -178,14 +178,14 @@ fn conflicting_or_unsafe_flags_fail_the_start_with_a_reason() {
         (&["--cert-file", "a"], "--cert-file needs --key-file"),
         (
             &["--auto-tls", "--listen-client-urls=https://0.0.0.0:1", LISTEN],
-            "--listen-client-urls=https://0.0.0.0:1 is refused: without client certificates only loopback addresses and unix \
-             sockets are safe to listen on: add --trusted-ca-file and --client-cert-auth; or first start on loopback and \
-             run `mechictl auth enable`; or let every machine in with --insecure-listen",
+            "--listen-client-urls=https://0.0.0.0:1 is refused: without client certificates only loopback addresses \
+             and unix sockets are safe to listen on: add --trusted-ca-file and --client-cert-auth; or first start on \
+             loopback and run `mechictl auth enable`; or let every machine in with --insecure-listen",
         ),
         (
             &["--peer-auto-tls", "--listen-peer-urls=https://0.0.0.0:1"],
-            "--listen-peer-urls=https://0.0.0.0:1 is refused: without certificates of all members only loopback addresses and \
-             unix sockets are safe to listen on: use https with --peer-cert-file, --peer-key-file and \
+            "--listen-peer-urls=https://0.0.0.0:1 is refused: without certificates of all members only loopback \
+             addresses and unix sockets are safe to listen on: use https with --peer-cert-file, --peer-key-file and \
              --peer-trusted-ca-file; in a private network, --insecure-peers (ETCD_INSECURE_PEERS=true) allows members \
              without certificates",
         ),
@@ -339,8 +339,8 @@ fn insecure_listen_opens_client_urls_on_any_address_with_a_warning() {
     assert_eq!(
         warnings,
         [
-            "--insecure-listen serves clients of other machines without TLS: every machine that reaches these URLs can read \
-          and change all data, and passwords cross the network in clear text urls=http://0.0.0.0:1"
+            "--insecure-listen serves clients of other machines without TLS: every machine that reaches these URLs can \
+             read and change all data, and passwords cross the network in clear text urls=http://0.0.0.0:1"
         ]
     );
 }

@@ -6,9 +6,10 @@ use crate::member::peer_info::ClusterInfo;
 /// How a member whose data is lost or outdated gets a new place in its cluster.
 pub(crate) fn replace(config: &Config, member: u64) -> String {
     format!(
-        "If --data-dir is wrong or its volume is not mounted, correct that. Otherwise start the other members, run `mechictl \
-         member replace {member:x}` against them, move {} aside, and start this member with the initial cluster and its state \
-         as that command prints them. If the others are no majority, follow `mechi recover --help` on one of them",
+        "If --data-dir is wrong or its volume is not mounted, correct that. Otherwise start the other members, run \
+         `mechictl member replace {member:x}` against them, move {} aside, and start this member with the initial \
+         cluster and its state as that command prints them. If the others are no majority, follow `mechi recover \
+         --help` on one of them",
         config.data_dir.display()
     )
 }
@@ -16,8 +17,8 @@ pub(crate) fn replace(config: &Config, member: u64) -> String {
 /// How a machine that is not on the cluster's list becomes a member.
 pub(crate) fn add(config: &Config) -> String {
     format!(
-        "run `mechictl member add {} --peer-urls={}` against a running member, and start this one with the initial cluster and \
-         its state as that command prints them",
+        "run `mechictl member add {} --peer-urls={}` against a running member, and start this one with the initial \
+         cluster and its state as that command prints them",
         config.name,
         super::url_texts(&config.advertise_peer_urls).join(",")
     )
@@ -26,7 +27,8 @@ pub(crate) fn add(config: &Config) -> String {
 /// How a machine that still has the data of a former member becomes a member again.
 pub(crate) fn add_again(config: &Config) -> String {
     format!(
-        "move {} aside, {}. If the cluster still lists this machine, use `mechictl member replace` instead of `member add`",
+        "move {} aside, {}. If the cluster still lists this machine, use `mechictl member replace` instead of `member \
+         add`",
         config.data_dir.display(),
         add(config)
     )

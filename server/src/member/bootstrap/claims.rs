@@ -42,9 +42,9 @@ pub(super) fn check_restored(config: &Config, state: &State) -> Result<()> {
 
     if was_restored_without_flags && listed.len() > 1 && !is_default_url_listed {
         bail!(
-            "data directory {} was restored as a cluster of one member, but --initial-cluster lists {}: each would take \
-             writes alone. Move it aside, and restore again on every member with its --name, --initial-cluster and \
-             --initial-advertise-peer-urls. To run only this member, list no other in --initial-cluster",
+            "data directory {} was restored as a cluster of one member, but --initial-cluster lists {}: each would \
+             take writes alone. Move it aside, and restore again on every member with its --name, --initial-cluster \
+             and --initial-advertise-peer-urls. To run only this member, list no other in --initial-cluster",
             config.data_dir.display(),
             listed.len()
         );
@@ -77,8 +77,8 @@ pub(super) fn check_members(config: &Config, own: u64, state: &State, at_first_s
 /// Fails because `flag` belongs to member `other`, while the data directory belongs to member `own`.
 fn refuse(config: &Config, own: u64, flag: &str, other: u64) -> Result<()> {
     bail!(
-        "{flag} belongs to member {other:x}, but data directory {} holds the data of member {own:x}: two processes must \
-         never share one member's vote; give each member its own --data-dir and flags",
+        "{flag} belongs to member {other:x}, but data directory {} holds the data of member {own:x}: two processes \
+         must never share one member's vote; give each member its own --data-dir and flags",
         config.data_dir.display()
     )
 }

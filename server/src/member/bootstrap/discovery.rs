@@ -22,7 +22,8 @@ pub(super) fn resolve(config: Config) -> Result<Config> {
         // DNS is not authenticated, so a record must not turn TLS off.
         ensure!(
             url.is_secure() == config.peer_tls.is_some(),
-            "--discovery-srv={domain} names {url}: a member with TLS between members needs https records, and one without needs http"
+            "--discovery-srv={domain} names {url}: a member with TLS between members needs https records, and one \
+             without needs http"
         );
 
         let is_own = config.advertise_peer_urls.contains(&url)

@@ -40,8 +40,8 @@ impl Bootstrap {
         if others.is_empty() {
             bail!(
                 "--initial-cluster-state=existing needs other members to join: name them, and this one, in \
-                 --initial-cluster. Data directory {} is empty: if this member had data, correct --data-dir or mount its \
-                 volume; if it was the only member and its data is lost, use `mechictl snapshot restore`",
+                 --initial-cluster. Data directory {} is empty: if this member had data, correct --data-dir or mount \
+                 its volume; if it was the only member and its data is lost, use `mechictl snapshot restore`",
                 config.data_dir.display()
             );
         }
@@ -112,8 +112,8 @@ impl Bootstrap {
         };
         if own.has_taken_part() {
             bail!(
-                "member {:x} has already taken part in cluster {:x}, but its data directory {} is empty. It may have voted for \
-                 and acknowledged what it does not know any more. {}",
+                "member {:x} has already taken part in cluster {:x}, but its data directory {} is empty. It may have \
+                 voted for and acknowledged what it does not know any more. {}",
                 own.id,
                 info.cluster_id,
                 config.data_dir.display(),

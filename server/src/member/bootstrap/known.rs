@@ -40,8 +40,8 @@ impl Bootstrap {
         match self.confirm_new(config, tls, caller).await {
             Ok(()) => Note::Unconfirmed.remove(&config.data_dir),
             Err(refusal) if Note::Unconfirmed.is_in(&config.data_dir)? => bail!(
-                "{refusal:#}. Data directory {} and any --wal-dir hold only the flags of a first start that never took part: \
-                 empty them before the next start",
+                "{refusal:#}. Data directory {} and any --wal-dir hold only the flags of a first start that never took \
+                 part: empty them before the next start",
                 config.data_dir.display()
             ),
             Err(refusal) => Err(refusal),
@@ -147,22 +147,22 @@ impl Bootstrap {
                 bail!(advice::other_token(config, info, known.id, url))
             }
             Some(known) if known.has_taken_part() => bail!(
-                "member {:x} has already been bootstrapped: its cluster knows it, but its data directory is empty. It may \
-                 have voted for and acknowledged what it does not know any more. {}",
+                "member {:x} has already been bootstrapped: its cluster knows it, but its data directory is empty. It \
+                 may have voted for and acknowledged what it does not know any more. {}",
                 known.id,
                 advice::replace(config, known.id)
             ),
             // The cluster waits for the first start of this founder.
             Some(_) if by_id.is_some() => Ok(()),
             Some(known) => bail!(
-                "cluster {cluster:x} at {url} exists already, and expects this machine as member {:x}; these flags would \
-                 found another cluster: start this member with --initial-cluster-state=existing. If that cluster was \
-                 just restored and has no leader yet, restore the same snapshot for this member instead",
+                "cluster {cluster:x} at {url} exists already, and expects this machine as member {:x}; these flags \
+                 would found another cluster: start this member with --initial-cluster-state=existing. If that cluster \
+                 was just restored and has no leader yet, restore the same snapshot for this member instead",
                 known.id
             ),
             None => bail!(
-                "cluster {cluster:x} at {url} exists already, and does not list this member; these flags would found another \
-                 cluster beside it. To join it, {}",
+                "cluster {cluster:x} at {url} exists already, and does not list this member; these flags would found \
+                 another cluster beside it. To join it, {}",
                 advice::add(config)
             ),
         }
@@ -180,11 +180,11 @@ fn is_given_up(config: &Config, info: &ClusterInfo, own: u64) -> bool {
 fn refuse_expected(config: &Config, caller: Option<Expecting>) -> Result<()> {
     match caller {
         Some(Expecting { cluster, member, .. }) if !peer_probe::is_assumed_lost(config, member.0) => bail!(
-            "member {member} of cluster {cluster:x} expects a member at this address, but data directory {} is empty, and \
-             these flags would found another cluster. If --data-dir is wrong or its volume is not mounted, correct that. \
-             Otherwise run `mechictl member replace {}` against that cluster, and start this member with the initial cluster \
-             and its state as that command prints them. To found a new cluster here all the same, stop that cluster, or name \
-             the ids of its members in --assume-lost",
+            "member {member} of cluster {cluster:x} expects a member at this address, but data directory {} is empty, \
+             and these flags would found another cluster. If --data-dir is wrong or its volume is not mounted, correct \
+             that. Otherwise run `mechictl member replace {}` against that cluster, and start this member with the \
+             initial cluster and its state as that command prints them. To found a new cluster here all the same, stop \
+             that cluster, or name the ids of its members in --assume-lost",
             config.data_dir.display(),
             config.name
         ),

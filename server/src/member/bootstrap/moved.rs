@@ -73,9 +73,9 @@ impl Bootstrap {
 
         let Some(twin) = replies.iter().find(is_twin) else { return Ok(()) };
         bail!(
-            "member {own:x} already runs at {}, and data directory {} is a copy of its data: two processes must never share \
-             one member's vote. To move the member, stop it there first, and copy its directory again. For a separate cluster \
-             with this data, use `mechictl snapshot save` and `mechictl snapshot restore`",
+            "member {own:x} already runs at {}, and data directory {} is a copy of its data: two processes must never \
+             share one member's vote. To move the member, stop it there first, and copy its directory again. For a \
+             separate cluster with this data, use `mechictl snapshot save` and `mechictl snapshot restore`",
             twin.url,
             config.data_dir.display()
         )

@@ -102,9 +102,10 @@ impl Bootstrap {
             String::new()
         };
         anyhow!(
-            "data directory {} is older than what its cluster knows of member {member:x}: it has been started {} times, and \
-             the cluster knows of {} starts{entries}. It is a restored backup or a copy, and has forgotten votes and writes \
-             that the cluster relies on. If the member runs elsewhere with its newest data, leave this one stopped. {}",
+            "data directory {} is older than what its cluster knows of member {member:x}: it has been started {} \
+             times, and the cluster knows of {} starts{entries}. It is a restored backup or a copy, and has forgotten \
+             votes and writes that the cluster relies on. If the member runs elsewhere with its newest data, leave \
+             this one stopped. {}",
             config.data_dir.display(),
             own.boot - 1,
             known.boot,

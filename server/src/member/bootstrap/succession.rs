@@ -148,10 +148,10 @@ impl Bootstrap {
             reply.info().is_some_and(|info| info.cluster_id == own && state.was_founded_apart(info.founding));
         ensure!(
             !is_namesake,
-            "the member at {} belongs to a cluster that was founded again with the same flags, and so has this one's id {own:x}, \
-             but none of its writes. To continue with this member's data, stop the members of that cluster, move their data \
-             directories aside, and follow `mechi recover --help` here; writes to that cluster are lost. To continue with that \
-             cluster and lose this data, {}",
+            "the member at {} belongs to a cluster that was founded again with the same flags, and so has this one's \
+             id {own:x}, but none of its writes. To continue with this member's data, stop the members of that \
+             cluster, move their data directories aside, and follow `mechi recover --help` here; writes to that \
+             cluster are lost. To continue with that cluster and lose this data, {}",
             reply.url,
             advice::add_again(config)
         );
@@ -177,16 +177,16 @@ impl Bootstrap {
         let are_both_alone = state.members.len() == 1 && info.members.len() == 1;
         ensure!(
             !info.is_unproven || are_both_alone,
-            "this member is of cluster {own:x} and the one at {url} of cluster {other:x}: their data directories were made \
-             from different data or with different flags (compare the fingerprints that the imports printed), and cannot form one cluster. Stop all members, move these \
-             directories aside, and repeat the import or restore on each with copies of one source, the same \
-             --initial-cluster and the same token"
+            "this member is of cluster {own:x} and the one at {url} of cluster {other:x}: their data directories were \
+             made from different data or with different flags (compare the fingerprints that the imports printed), and \
+             cannot form one cluster. Stop all members, move these directories aside, and repeat the import or restore \
+             on each with copies of one source, the same --initial-cluster and the same token"
         );
         bail!(
-            "cluster {other:x} at {url} and this member's cluster {own:x} were both made from the same cluster, and only one \
-             of them may accept writes; those that only the other holds are lost. That one has {} members and revision {}, \
-             this one {} and {}. To continue with that one, {}. To continue with this one instead, stop that one permanently, and \
-             start this member again",
+            "cluster {other:x} at {url} and this member's cluster {own:x} were both made from the same cluster, and \
+             only one of them may accept writes; those that only the other holds are lost. That one has {} members and \
+             revision {}, this one {} and {}. To continue with that one, {}. To continue with this one instead, stop \
+             that one permanently, and start this member again",
             info.members.len(),
             info.revision,
             state.members.len(),
@@ -219,9 +219,9 @@ impl Bootstrap {
         let running = || census.running.values().copied();
         if census.has_leader() || is_majority(old, |id| census.running.contains_key(&id)) {
             bail!(
-                "this member begins a cluster that replaces another one, which still serves and may have newer writes ({}). To \
-                 keep the old cluster, {}. To lose those writes and go on with this data instead, stop those members, and \
-                 start this one again; {} skips this check",
+                "this member begins a cluster that replaces another one, which still serves and may have newer writes \
+                 ({}). To keep the old cluster, {}. To lose those writes and go on with this data instead, stop those \
+                 members, and start this one again; {} skips this check",
                 peer_probe::describe(running()),
                 advice::add_again(config),
                 peer_probe::override_flag(config, running())
@@ -230,8 +230,9 @@ impl Bootstrap {
 
         if is_majority(old, |id| census.may_run(id)) {
             bail!(
-                "this member begins a cluster that replaces another one, and cannot tell whether that still serves ({}). If it \
-                 does, both accept writes. Make sure that these members are stopped, and start this one with {}",
+                "this member begins a cluster that replaces another one, and cannot tell whether that still serves \
+                 ({}). If it does, both accept writes. Make sure that these members are stopped, and start this one \
+                 with {}",
                 peer_probe::describe(census.unknown.values().copied()),
                 peer_probe::override_flag(config, census.unknown.values().copied())
             );

@@ -130,15 +130,15 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
     let (common_names, host_names) = peers.allowed_names();
     ensure!(
         common_names.is_empty() || common_names.split(',').any(|allowed| allowed == request.name),
-        "the members would refuse a certificate for the name {:?}, since --peer-cert-allowed-cn allows only {common_names}: join \
-         with one of these as --name",
+        "the members would refuse a certificate for the name {:?}, since --peer-cert-allowed-cn allows only \
+         {common_names}: join with one of these as --name",
         request.name
     );
     let is_allowed = |name: &str| name.parse().is_ok_and(|allowed| hosts.contains(&allowed));
     ensure!(
         host_names.is_empty() || host_names.split(',').any(is_allowed),
-        "the members would refuse a certificate for the hosts in this machine's URLs, since --peer-cert-allowed-hostname \
-         allows only {host_names}: advertise one of these"
+        "the members would refuse a certificate for the hosts in this machine's URLs, since \
+         --peer-cert-allowed-hostname allows only {host_names}: advertise one of these"
     );
 
     // The new member must accept the same certificates as this one.

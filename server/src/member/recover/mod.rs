@@ -147,8 +147,8 @@ pub fn check_flags(config: &Config) -> Result<()> {
 
     ensure!(
         !config.forces_new_cluster || is_lone_founder || !recovery::is_blank(&config.data_dir)?,
-        "--force-new-cluster begins a cluster of one member with that member's data, but data directory {} holds none. To \
-         recover a cluster, name the directory with its data. To start a new member, remove the flag",
+        "--force-new-cluster begins a cluster of one member with that member's data, but data directory {} holds none. \
+         To recover a cluster, name the directory with its data. To start a new member, remove the flag",
         config.data_dir.display()
     );
     Ok(())
@@ -162,8 +162,8 @@ pub fn check_flags(config: &Config) -> Result<()> {
 pub async fn forced(config: &Config, bootstrap: Bootstrap, tls: Option<&Tls>) -> Result<Bootstrap> {
     if Note::Forced.is_in(&config.data_dir)? {
         tracing::warn!(
-            "--force-new-cluster has acted at an earlier start, and this member stays in the cluster that it began then: \
-             remove the flag. It acts again only after a start without it"
+            "--force-new-cluster has acted at an earlier start, and this member stays in the cluster that it began \
+             then: remove the flag. It acts again only after a start without it"
         );
         return Ok(bootstrap);
     }
