@@ -44,8 +44,8 @@ pub(super) struct Arguments {
     /// This member's peer URLs
     #[arg(long, value_name = "URLS", default_value = "http://localhost:2380")]
     initial_advertise_peer_urls: String,
-    /// Bump the revision by this amount and compact all older ones, so that clients that know later revisions than a backup read
-    /// everything again
+    /// Bump the revision by this amount and compact all older ones, so that clients that know later revisions than
+    /// a backup read everything again
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..))]
     bump_revision: i64,
     /// Import a file without a checksum, as one that was copied from a data directory
@@ -57,7 +57,8 @@ pub(super) struct Arguments {
     /// The directory of etcd's WAL, if it has a --wal-dir
     #[arg(long, value_name = "DIR")]
     etcd_wal_dir: Option<PathBuf>,
-    /// What to do with the last writes in the WAL of one of several members, if it does not say whether they were committed
+    /// What to do with the last writes in the WAL of one of several members, if it does not say whether they were
+    /// committed
     #[arg(long, value_name = "ACTION")]
     uncommitted: Option<Uncommitted>,
     /// Import a data directory whose cluster has more members than --initial-cluster; all of those must stay stopped

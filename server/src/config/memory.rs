@@ -43,7 +43,7 @@ pub fn default_limit() -> u64 {
     default_limit_of(1)
 }
 
-/// The same for each of `members` processes that share it.
+/// The default memory limit for each of `members` processes that share this machine or cgroup.
 pub fn default_limit_of(members: usize) -> u64 {
     share(total() / members.max(1) as u64)
 }

@@ -28,7 +28,8 @@ fn is_typographic_quote(c: char) -> bool {
 
 fn is_hidden(c: char) -> bool {
     c.is_control()
-        || matches!(c, '\u{a0}' | '\u{ad}' | '\u{2000}'..='\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202f}')
+        || matches!(c, '\u{a0}' | '\u{ad}' | '\u{2000}'..='\u{200b}' | '\u{200e}' | '\u{200f}')
+        || matches!(c, '\u{2028}'..='\u{202f}')
         || matches!(c, '\u{205f}'..='\u{2064}' | '\u{3000}' | '\u{feff}' | char::REPLACEMENT_CHARACTER)
 }
 

@@ -1,8 +1,8 @@
 //! Sends a range for which the budget of unsent responses has no room.
 //!
-//! Such a range must not wait for room. Other streams hold that, perhaps of the same client, which may read them only
+//! Such a range must not wait for room. The room may be held by other streams of the same client, which reads them only
 //! after this one. So the range reads, at its pinned revision, no more than the client's window takes at once. While
-//! the window is closed it holds no value, and its pieces wait for nothing but the socket.
+//! the window is closed it holds no value, and its pieces wait only for the socket.
 //!
 //! A key-value that is larger than the window leaves in slices, and is read again for each. Once the budget has room
 //! for its rest, that is sent whole.
@@ -24,7 +24,9 @@ const STREAM_HEAD_BYTES_MAX: usize = 16;
 
 /// The key-values of `reader` as one `RangeResponse`; `rest` has its other fields.
 ///
-/// - Errors: a response longer than gRPC allows.
+/// # Errors
+///
+/// The response is longer than gRPC allows.
 pub(super) fn range(reader: Reader, mut rest: pb::RangeResponse, outbox: Arc<Outbox>) -> Result<Outflow, Status> {
     let header = pb::RangeResponse { header: rest.header.take(), ..Default::default() }.encode_to_vec();
     let tail = rest.encode_to_vec();
@@ -42,14 +44,17 @@ pub(super) fn range_stream(reader: Reader, rest: &pb::RangeResponse, outbox: Arc
 
 fn outflow(reader: Reader, framing: Framing, tail: Bytes, outbox: Arc<Outbox>) -> Outflow {
     let window = Window::default();
-    let left = reader.framed_bytes();
-    let sender = Sender { reader, outbox, window: window.clone(), framing, tail, left, sent: 0 };
+    let remaining_bytes = reader.framed_bytes();
+    let sender = Sender { reader, outbox, window: window.clone(), framing, tail, remaining_bytes, chunk_offset: 0 };
+
     let steps = stream::try_unfold(sender, async |mut sender| {
-        Ok::<_, End>(sender.next().await?.map(|pieces| (stream::iter(pieces.into_iter().map(Ok)), sender)))
+        let Some(pieces) = sender.next().await? else { return Ok::<_, End>(None) };
+        Ok(Some((stream::iter(pieces.into_iter().map(Ok)), sender)))
     });
     Outflow { pieces: Box::pin(steps.try_flatten()), window: Some(window) }
 }
 
+/// How the key-values are divided into gRPC messages.
 enum Framing {
     /// `head` precedes the first key-value, and is empty once that is sent.
     OneMessage {
@@ -58,6 +63,7 @@ enum Framing {
     MessagePerChunk,
 }
 
+/// A range that is being sent.
 struct Sender {
     reader: Reader,
     outbox: Arc<Outbox>,
@@ -66,42 +72,48 @@ struct Sender {
     /// The fields behind the last key-value.
     tail: Bytes,
     /// Bytes of the key-values that are not sent whole, each with tag and length.
-    left: u64,
+    remaining_bytes: u64,
     /// The sent bytes of the next chunk with its framing. Only a chunk of one key-value is ever sent in part.
-    sent: usize,
+    chunk_offset: usize,
 }
 
 impl Sender {
     /// The next pieces; the window must be open.
     async fn next(&mut self) -> Result<Option<Vec<Bytes>>, End> {
-        if self.left == 0 {
+        if self.remaining_bytes == 0 {
             return Ok(None);
         }
+
         let turn = self.outbox.piece_turn().await;
         let window = self.window.bytes();
-        let target = if self.sent > 0 { 0 } else { window.saturating_sub(self.framing_bytes_max()) };
+
+        // A target of 0 reads a single key-value: the one that was sent in part.
+        let target = if self.chunk_offset > 0 { 0 } else { window.saturating_sub(self.framing_bytes_max()) };
         let chunk = self.reader.next(target).await.map_err(|error| self.end(error.into()))?;
         let chunk = chunk.ok_or_else(|| self.end(Status::bug("a list ended before its length")))?;
 
         let kvs_bytes = chunk.kvs.iter().map(|kv| range_body::framed_len(kv.len()) as u64).sum();
-        let left = self.left.checked_sub(kvs_bytes);
-        let left = left.ok_or_else(|| self.end(Status::bug("a list went on past its length")))?;
-        let parts = self.frame(chunk.kvs.clone(), kvs_bytes, left == 0)?;
-        let unsent = parts.iter().map(Bytes::len).sum::<usize>() - self.sent;
+        let Some(remaining_bytes) = self.remaining_bytes.checked_sub(kvs_bytes) else {
+            return Err(self.end(Status::bug("a list went on past its length")));
+        };
+        let parts = self.frame(chunk.kvs.clone(), kvs_bytes, remaining_bytes == 0)?;
+        let unsent = parts.iter().map(Bytes::len).sum::<usize>() - self.chunk_offset;
 
         let pieces = if unsent <= window {
-            vec![turn.attach(copy(&parts, self.sent, unsent))]
+            vec![turn.attach(copy(&parts, self.chunk_offset, unsent))]
         } else if let Some(charge) = self.outbox.try_charge_list(unsent) {
-            charge.attach(copy(&parts, self.sent, unsent)).collect()
+            charge.attach(copy(&parts, self.chunk_offset, unsent)).collect()
         } else {
+            // Neither the window nor the budget has room, so one slice leaves, and the chunk is read again later.
             assert_eq!(chunk.kvs.len(), 1, "a chunk of several key-values fits its target");
-            let slice = copy(&parts, self.sent, window);
-            self.sent += window;
+            let slice = copy(&parts, self.chunk_offset, window);
+            self.chunk_offset += window;
             self.reader.put_back(chunk);
             return Ok(Some(vec![turn.attach(slice)]));
         };
 
-        (self.left, self.sent) = (left, 0);
+        self.remaining_bytes = remaining_bytes;
+        self.chunk_offset = 0;
         if let Framing::OneMessage { head } = &mut self.framing {
             head.clear();
         }
@@ -125,10 +137,10 @@ impl Sender {
         Ok([vec![head], range_body::pieces(kvs), vec![tail]].concat())
     }
 
-    /// Within a message, only a reset tells the client that the rest will not come.
+    /// Ends the call with `status`. Within a message, only a reset tells the client that the rest will not come.
     fn end(&self, status: Status) -> End {
         let has_begun = matches!(&self.framing, Framing::OneMessage { head } if head.is_empty());
-        if has_begun || self.sent > 0 { End::Reset(status.to_string()) } else { End::Status(status) }
+        if has_begun || self.chunk_offset > 0 { End::Reset(status.to_string()) } else { End::Status(status) }
     }
 }
 
