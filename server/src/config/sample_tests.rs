@@ -74,9 +74,12 @@ fn the_sample_file_means_the_same_however_it_is_saved() {
         });
         lines.collect::<Vec<_>>().join("\n").into_bytes()
     };
-    let quoted = |key: &str, value: &str| match value.starts_with('\'') || value.is_empty() {
-        true => format!("{key}: {value}"),
-        false => format!("{key}: \"{value}\""),
+    let quoted = |key: &str, value: &str| {
+        if value.starts_with('\'') || value.is_empty() {
+            format!("{key}: {value}")
+        } else {
+            format!("{key}: \"{value}\"")
+        }
     };
     for (saved, bytes) in [
         ("with a byte order mark", format!("\u{feff}{text}").into_bytes()),

@@ -33,12 +33,11 @@ fn filled() -> TempDir {
 fn files(dir: &Path) -> Vec<(PathBuf, u32, Vec<u8>)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).expect("a folder").map(|entry| entry.expect("readable").path()) {
-        match entry.is_dir() {
-            true => found.extend(files(&entry)),
-            false => {
-                let mode = entry.metadata().expect("readable").permissions().mode() & 0o777;
-                found.push((entry.clone(), mode, fs::read(&entry).expect("readable")));
-            }
+        if entry.is_dir() {
+            found.extend(files(&entry));
+        } else {
+            let mode = entry.metadata().expect("readable").permissions().mode() & 0o777;
+            found.push((entry.clone(), mode, fs::read(&entry).expect("readable")));
         }
     }
     found.sort();
