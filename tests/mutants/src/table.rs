@@ -405,7 +405,7 @@ pub const TABLE: &[Mutant] = &[
         "overdue_snapshot_yields",
         "a late snapshot and its merges pause and yield the CPU like any other",
         &[Simulator(3, "V7")],
-        &[instead("keeper/mod.rs", "self.is_snapshot_overdue(&usage)", "false")],
+        &[instead("keeper/usage.rs", "self.is_snapshot_overdue(&usage)", "false")],
     ),
     mutant(
         "free_space_ignored",

@@ -1,17 +1,21 @@
 //! The ballast: a file that keeps other programs from taking the last space of the disk.
 //!
-//! The keeper shrinks it for work that frees space, by as much as that needs, and grows it again afterwards. A program
-//! that is still writing would take what is given up, and the database would then fail in the middle of a write. So on
-//! a full disk the keeper first gives up a small *probe*, and more only if that stays free.
+//! Work that frees space first needs some. The keeper shrinks the ballast by as much as that work needs, and grows it
+//! again afterwards.
+//!
+//! A program that is still writing would take the released space, and the database would then fail in the middle of a
+//! write. So on a full disk the keeper first releases a small *probe*, and more only if the probe stays free.
 
-use super::{FreeSpace, Host, Keeper, Pressure, Usage};
+use super::free_space::Pressure;
+use super::usage::Usage;
+use super::{FreeSpace, Host, Keeper};
 use crate::disk::Disk;
 use std::time::Duration;
 
 /// A probe has this part of a step of the ballast (1/n).
 const PROBE_FRACTION: u64 = 16;
 
-/// What the keeper remembers about the ballast.
+/// The state of the ballast between two steps. The host measures its size.
 #[derive(Default)]
 pub(super) struct Ballast {
     /// Since when the disk has had half a probe free at every step.
@@ -22,12 +26,13 @@ pub(super) struct Ballast {
     denied_at: Option<Duration>,
 }
 
+/// A small release of ballast, which shows whether another program takes free space.
 #[derive(Clone, Copy)]
 struct Probe {
     at: Duration,
-    /// The time until the next one. It doubles, so that probes do not use up the ballast.
+    /// The time until the next probe. It doubles, so that probes do not use up the ballast.
     pause: Duration,
-    /// The compact revision at that time. After a further compaction, an operator waits for the keeper.
+    /// The compact revision at that time. A later compaction resets the pause, since an operator may wait for it.
     compacted: i64,
 }
 
@@ -39,89 +44,116 @@ impl Ballast {
 }
 
 impl<D: Disk> Keeper<D> {
-    /// Whether `bytes` can be written beside the database's spare.
+    /// Whether `bytes` fit into the free space, and leave the database its spare bytes.
     pub(super) fn fits(&self, host: &impl Host, bytes: u64) -> bool {
         self.missing_bytes(host.free_space(), bytes) == 0
     }
 
-    /// Whether they could be written with the ballast's space.
-    pub(super) fn could_fit(&self, host: &impl Host, bytes: u64) -> bool {
+    /// Whether `bytes` would fit if the whole ballast were released.
+    pub(super) fn fits_with_ballast(&self, host: &impl Host, bytes: u64) -> bool {
         let space = host.free_space();
         self.missing_bytes(space, bytes) <= space.ballast
     }
 
-    /// Makes room for `bytes` from the ballast, unless another program would take it; returns whether they fit now.
-    pub(super) fn make_way(&self, host: &impl Host, bytes: u64) -> bool {
-        self.fits(host, bytes) || self.is_left_alone(host) && self.give_up_ballast(host, bytes)
+    /// Releases the ballast that `bytes` need, unless another program would take it. Returns whether they fit now.
+    pub(super) fn claim_space(&self, host: &impl Host, bytes: u64) -> bool {
+        if self.fits(host, bytes) {
+            return true;
+        }
+        self.is_space_uncontested(host) && self.release_ballast(host, bytes)
     }
 
-    /// Gives up as much of the ballast as `bytes` need, if that suffices; returns whether they fit now.
-    pub(super) fn give_up_ballast(&self, host: &impl Host, bytes: u64) -> bool {
+    /// Releases the ballast that `bytes` need, or none if it is too small. Returns whether they fit now.
+    pub(super) fn release_ballast(&self, host: &impl Host, bytes: u64) -> bool {
         let space = host.free_space();
         let missing = self.missing_bytes(space, bytes);
         let Some(rest) = space.ballast.checked_sub(missing) else { return false };
-        host.resize_ballast(rest - rest % self.policy.ballast_step());
+
+        host.resize_ballast(self.policy.round_down_ballast(rest));
         self.fits(host, bytes)
-    }
-
-    fn missing_bytes(&self, space: FreeSpace, bytes: u64) -> u64 {
-        space.data.map_or(0, |free| bytes.saturating_add(self.policy.store_spare_bytes).saturating_sub(free))
-    }
-
-    /// Whether free space has stayed free for a moment.
-    fn is_left_alone(&self, host: &impl Host) -> bool {
-        self.ballast.untouched_since.is_some_and(|since| host.now() >= since + self.policy.moment())
     }
 
     /// Finds out whether another program takes all space that becomes free.
     pub(super) fn probe_disk(&mut self, host: &impl Host, usage: &Usage) {
-        let Some(free) = usage.space.data else { return };
-        let probe_bytes = self.policy.ballast_step() / PROBE_FRACTION;
+        let Some(free_bytes) = usage.space.data else { return };
         let now = host.now();
-        if free >= probe_bytes / 2 {
-            self.ballast.untouched_since.get_or_insert(now);
-            if self.is_left_alone(host) {
-                self.ballast.probe = None;
-            }
+
+        if free_bytes < self.probe_bytes() / 2 {
+            self.ballast.untouched_since = None;
+            self.release_probe(host, usage, now);
             return;
         }
 
-        self.ballast.untouched_since = None;
+        self.ballast.untouched_since.get_or_insert(now);
+        if self.is_space_uncontested(host) {
+            self.ballast.probe = None;
+        }
+    }
+
+    /// Brings the ballast to the size that suits the data, without taking the space that work in progress needs.
+    pub(super) fn adjust_ballast(&mut self, host: &impl Host, usage: &Usage, is_reclaiming: bool) {
+        let wanted_bytes = self.policy.ballast_for(usage.live_bytes);
+        if usage.space.data.is_some() && usage.space.ballast < wanted_bytes {
+            if self.may_grow_ballast(host, usage, is_reclaiming) {
+                self.grow_ballast(host, wanted_bytes);
+            }
+            return;
+        }
+        self.ballast.denied_at = None;
+
+        // Deletes leave the ballast too large. The excess stays until writes need it, or another program would take it.
+        let do_writes_need_space = usage.pressure >= Pressure::Tight && !self.is_short();
+        if usage.space.ballast > wanted_bytes && do_writes_need_space {
+            host.resize_ballast(wanted_bytes);
+        }
+    }
+
+    fn may_grow_ballast(&self, host: &impl Host, usage: &Usage, is_reclaiming: bool) -> bool {
+        match self.ballast.denied_at {
+            Some(denied_at) => !is_reclaiming && host.now() >= denied_at + self.policy.settle_time(),
+            None => !is_reclaiming || usage.pressure < Pressure::Pressed,
+        }
+    }
+
+    /// Grows the ballast towards `wanted_bytes`. One step of it stays free for the member's small files.
+    fn grow_ballast(&mut self, host: &impl Host, wanted_bytes: u64) {
+        let space = host.free_space();
+        let available_bytes = space.data.unwrap_or(0).saturating_add(space.ballast);
+        let possible_bytes = available_bytes.saturating_sub(self.policy.ballast_step());
+        let bytes = wanted_bytes.min(self.policy.round_down_ballast(possible_bytes));
+
+        if bytes > space.ballast {
+            let is_granted = host.resize_ballast(bytes);
+            self.ballast.denied_at = if is_granted { None } else { Some(host.now()) };
+        }
+    }
+
+    /// Releases a probe, if the pause after the last one is over.
+    fn release_probe(&mut self, host: &impl Host, usage: &Usage, now: Duration) {
         let compacted = host.state().mvcc.compact_revision();
-        let last = self.ballast.probe;
-        let pause = last.filter(|last| last.compacted == compacted).map_or(self.policy.patience, |last| last.pause);
-        if last.is_none_or(|last| now >= last.at + pause) {
-            host.resize_ballast(usage.space.ballast.saturating_sub(probe_bytes));
+        let pause = match self.ballast.probe {
+            Some(last) if last.compacted == compacted => last.pause,
+            _ => self.policy.patience,
+        };
+
+        if self.ballast.probe.is_none_or(|last| now >= last.at + pause) {
+            host.resize_ballast(usage.space.ballast.saturating_sub(self.probe_bytes()));
             self.ballast.probe = Some(Probe { at: now, pause: pause * 2, compacted });
         }
     }
 
-    /// Brings the ballast to its size. While the keeper `is_working`, that must not take space that the work needs.
-    pub(super) fn tend_ballast(&mut self, host: &impl Host, usage: &Usage, is_working: bool) {
-        let (wanted, step) = (self.policy.ballast_for(usage.live), self.policy.ballast_step());
-        if usage.space.data.is_none() || usage.space.ballast >= wanted {
-            self.ballast.denied_at = None;
-            // After deletes, growth may use what the ballast has too much. Until then another program would take it.
-            if usage.space.ballast > wanted && usage.pressure >= Pressure::Tight && !self.is_short() {
-                host.resize_ballast(wanted);
-            }
-            return;
-        }
+    /// Whether free space has stayed free for so long that no other program seems to wait for it.
+    fn is_space_uncontested(&self, host: &impl Host) -> bool {
+        self.ballast.untouched_since.is_some_and(|since| host.now() >= since + self.policy.settle_time())
+    }
 
-        let must_wait = match self.ballast.denied_at {
-            Some(at) => is_working || host.now() < at + self.policy.moment(),
-            None => is_working && usage.pressure >= Pressure::Pressed,
-        };
-        if must_wait {
-            return;
-        }
+    /// The free space that is missing for `bytes` and the database's spare bytes.
+    fn missing_bytes(&self, space: FreeSpace, bytes: u64) -> u64 {
+        let needed_bytes = bytes.saturating_add(self.policy.store_spare_bytes);
+        space.data.map_or(0, |free_bytes| needed_bytes.saturating_sub(free_bytes))
+    }
 
-        // One step stays free for the member's small files.
-        let space = host.free_space();
-        let possible = space.data.unwrap_or(0).saturating_add(space.ballast).saturating_sub(step);
-        let bytes = wanted.min(possible - possible % step);
-        if bytes > space.ballast {
-            self.ballast.denied_at = (!host.resize_ballast(bytes)).then(|| host.now());
-        }
+    fn probe_bytes(&self) -> u64 {
+        self.policy.ballast_step() / PROBE_FRACTION
     }
 }

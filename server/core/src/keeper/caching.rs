@@ -1,7 +1,17 @@
-//! Evicts flushed values from memory: history, values that no client reads, and the oldest ones above the budget.
+//! Decides when flushed values leave memory. [`Mvcc`] does the evicting.
+//!
+//! Each step does one slice of the first of these jobs that has work:
+//!
+//! 1. It evicts history: the versions that later changes have replaced.
+//! 2. Above the memory budget, it evicts the oldest values, and then the queued ones, down to the budget's target.
+//! 3. It ages the [queues](Queue), which evicts the large values that no client reads.
+//!
+//! Keys carry no timestamps, so a queue ages in *rounds*. A round counts the keys in the queue, waits for the queue's
+//! age, and then visits that many. Each of these keys has thus been queued for at least that long.
 
 use super::pacing::{Pause, SliceSize};
-use super::{Host, Keeper, Policy, Usage};
+use super::usage::Usage;
+use super::{Host, Keeper, MemoryBudget, Policy};
 use crate::disk::Disk;
 use crate::mvcc::{Mvcc, Queue};
 use crate::outcome::Fatal;
@@ -10,35 +20,83 @@ use std::time::Duration;
 /// The pause after a slice, as a multiple of the time for which it held the state's lock.
 const PAUSE_MULTIPLE: u32 = 2;
 
+/// The state of eviction between two steps. Its arrays are indexed by [`Queue`].
 pub(super) struct Caching {
-    /// Bytes that the last eviction has left in memory, beside unflushed changes.
-    pub(super) floor: u64,
+    /// The memory that the last eviction has left in use, not counting unflushed changes.
+    floor_bytes: u64,
     /// Memory has exceeded its limit, and is not down at the target yet.
     is_evicting: bool,
     /// The revision up to which history is evicted.
     history_evicted: i64,
-    /// By [`Queue`].
     rounds: [Round; 2],
-    /// Keys that the queues may still give up in this eviction; `None` while older values are left.
-    to_drain: Option<[usize; 2]>,
-    size: SliceSize,
+    /// The queued keys that this eviction has yet to visit; `None` until it turns to the queues. The count ends the
+    /// eviction although unflushed keys return to a queue.
+    keys_to_drain: Option<[usize; 2]>,
+    slice_size: SliceSize,
     pub(super) pause: Pause,
 }
 
-/// The keys that were in a queue at one moment. They are judged when they have reached the queue's age.
+/// The keys that were in a queue at one moment.
 #[derive(Clone, Copy, Default)]
 struct Round {
     began: Duration,
-    /// The newest revision at that time.
+    /// The newest revision at that moment. A value that was written later is too young to leave.
     revision: i64,
-    keys: usize,
+    keys_left: usize,
+}
+
+impl<D: Disk> Keeper<D> {
+    /// Changes the memory budget. The next step begins to evict the excess.
+    pub fn set_budget(&mut self, budget: MemoryBudget) {
+        self.policy.budget = budget;
+    }
+
+    /// The memory budget in force. It is above the configured one if the index alone nearly fills that.
+    pub fn budget(&self) -> MemoryBudget {
+        self.policy.budget.above(self.caching.floor_bytes)
+    }
+
+    pub(super) fn exceeds_budget(&self, usage: &Usage) -> bool {
+        usage.resident_bytes > self.budget().limit
+    }
+
+    /// Evicts one slice. Returns whether there may be more to do at once.
+    pub(super) fn step_cache(&mut self, host: &impl Host, usage: &Usage) -> Result<bool, Fatal> {
+        self.caching.floor_bytes = self.caching.floor_bytes.min(usage.resident_bytes);
+        self.caching.is_evicting |= self.exceeds_budget(usage);
+
+        let caching = &mut self.caching;
+        if caching.pause.is_on(host.now()) && !caching.is_evicting {
+            return Ok(false);
+        }
+        caching.pause.end();
+
+        if caching.evict_history(host) {
+            return Ok(true);
+        }
+        if caching.is_evicting {
+            return caching.evict_to_target(host, self.policy.budget.target());
+        }
+        for queue in Queue::ALL {
+            if caching.age_queue(host, queue, self.policy.value_ages[queue as usize]) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
 }
 
 impl Caching {
     pub(super) fn new(policy: &Policy) -> Self {
-        let size = SliceSize::new(policy.slice_keys);
-        let (rounds, pause) = Default::default();
-        Self { floor: 0, is_evicting: false, history_evicted: 0, rounds, to_drain: None, size, pause }
+        Self {
+            floor_bytes: 0,
+            is_evicting: false,
+            history_evicted: 0,
+            rounds: [Round::default(); 2],
+            keys_to_drain: None,
+            slice_size: SliceSize::new(policy.slice_keys),
+            pause: Pause::default(),
+        }
     }
 
     /// Whether no value will leave memory soon.
@@ -47,94 +105,97 @@ impl Caching {
         self.history_evicted >= mvcc.flushed() && mvcc.queued(Queue::Unread) == 0
     }
 
-    /// Returns whether any history was left.
+    /// Evicts one slice of history. Returns false if there was none to evict.
     fn evict_history(&mut self, host: &impl Host) -> bool {
-        // Synced watchers may still need the previous values of later changes.
+        // Synced watchers may still need the previous values of the changes that they have not received.
         let through = host.dispatched().min(host.state().mvcc.flushed());
         if self.history_evicted >= through {
             return false;
         }
-        if self.locked(host, |mvcc, keys| mvcc.evict_history(through, keys)) {
+
+        let key_count = self.slice_size.keys();
+        let is_done = self.run_slice(host, |mvcc| mvcc.evict_history(through, key_count));
+        if is_done {
             self.history_evicted = through;
         }
         true
     }
 
-    /// Evicts the oldest values, down to `target` bytes; returns whether that has to go on.
-    fn evict_newest(&mut self, host: &impl Host, target: u64) -> Result<bool, Fatal> {
-        let from = host.state().mvcc.cached_from();
-        let heads = host.catalog().heads_from(host.store(), from)?;
-        self.is_evicting = !heads.is_empty();
-        for heads in heads.chunks(self.size.keys()) {
-            self.is_evicting &= self.locked(host, |mvcc, _| mvcc.evict(heads, target));
+    /// Evicts some values if more than `target` bytes are resident. Returns whether the eviction goes on.
+    fn evict_to_target(&mut self, host: &impl Host, target: u64) -> Result<bool, Fatal> {
+        if self.evict_oldest(host, target)? || self.drain_queues(host, target) {
+            return Ok(true);
         }
-        self.is_evicting = self.is_evicting || self.drain(host, target);
-        if !self.is_evicting {
-            self.to_drain = None;
-            let state = host.state();
-            self.floor = state.mvcc.resident_bytes().saturating_sub(state.mvcc.unflushed_bytes());
-        }
-        Ok(self.is_evicting)
+
+        self.is_evicting = false;
+        self.keys_to_drain = None;
+        let mvcc = &host.state().mvcc;
+        self.floor_bytes = mvcc.resident_bytes().saturating_sub(mvcc.unflushed_bytes());
+        Ok(false)
     }
 
-    /// Evicts one slice of the queued values, read or not, while more than `target` bytes are resident; returns whether
-    /// it has.
-    fn drain(&mut self, host: &impl Host, target: u64) -> bool {
-        let mut left = self.to_drain.unwrap_or_else(|| Queue::ALL.map(|queue| host.state().mvcc.queued(queue)));
-        let queue = Queue::ALL.into_iter().find(|queue| left[*queue as usize] > 0);
-        let Some(queue) = queue.filter(|_| host.state().mvcc.resident_bytes() > target) else { return false };
-        let count = left[queue as usize].min(self.size.keys());
-        self.locked(host, |mvcc, _| mvcc.age(queue, count, i64::MAX, false));
-        left[queue as usize] -= count;
-        self.to_drain = Some(left);
+    /// Evicts the oldest values, as many as one frame of the database lists. Returns whether more may follow.
+    fn evict_oldest(&mut self, host: &impl Host, target: u64) -> Result<bool, Fatal> {
+        let from = host.state().mvcc.cached_from();
+        let heads = host.catalog().heads_from(host.store(), from)?;
+
+        let mut has_more = !heads.is_empty();
+        for slice in heads.chunks(self.slice_size.keys()) {
+            has_more &= self.run_slice(host, |mvcc| mvcc.evict(slice, target));
+        }
+        Ok(has_more)
+    }
+
+    /// Evicts one slice of queued values, even if clients read them. Returns false at the `target`, or if none is left.
+    fn drain_queues(&mut self, host: &impl Host, target: u64) -> bool {
+        let count_queued = || Queue::ALL.map(|queue| host.state().mvcc.queued(queue));
+        let mut keys_left = self.keys_to_drain.unwrap_or_else(count_queued);
+        let Some(queue) = Queue::ALL.into_iter().find(|queue| keys_left[*queue as usize] > 0) else { return false };
+        if host.state().mvcc.resident_bytes() <= target {
+            return false;
+        }
+
+        let key_count = keys_left[queue as usize].min(self.slice_size.keys());
+        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, i64::MAX, false));
+        keys_left[queue as usize] -= key_count;
+        self.keys_to_drain = Some(keys_left);
+
+        // The keys came from the front of the queue, where those of its round are.
         let round = &mut self.rounds[queue as usize];
-        round.keys = round.keys.saturating_sub(count);
+        round.keys_left = round.keys_left.saturating_sub(key_count);
         true
     }
 
-    /// Judges one slice of a queue's round once that has this `age`, or begins the next round. Returns whether it has
-    /// judged one.
-    fn age(&mut self, host: &impl Host, queue: Queue, age: Duration) -> bool {
-        let (round, now) = (self.rounds[queue as usize], host.now());
-        if round.keys == 0 {
+    /// Visits one slice of a round that has reached its `age`, or begins the next round. Returns true after a slice.
+    fn age_queue(&mut self, host: &impl Host, queue: Queue, age: Duration) -> bool {
+        let round = self.rounds[queue as usize];
+        let now = host.now();
+        if round.keys_left == 0 {
             let mvcc = &host.state().mvcc;
-            self.rounds[queue as usize] = Round { began: now, revision: mvcc.revision(), keys: mvcc.queued(queue) };
+            let keys_left = mvcc.queued(queue);
+            self.rounds[queue as usize] = Round { began: now, revision: mvcc.revision(), keys_left };
             return false;
         }
         if now < round.began + age {
             return false;
         }
-        let count = round.keys.min(self.size.keys());
-        self.locked(host, |mvcc, _| mvcc.age(queue, count, round.revision, true));
-        self.rounds[queue as usize].keys -= count;
+
+        let key_count = round.keys_left.min(self.slice_size.keys());
+        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, round.revision, true));
+        self.rounds[queue as usize].keys_left -= key_count;
         true
     }
 
-    /// Runs `slice` under the state's write lock with the number of keys that it may visit, and begins a pause.
-    fn locked<T>(&mut self, host: &impl Host, slice: impl FnOnce(&mut Mvcc, usize) -> T) -> T {
-        let (began, result, ended) = host.with_mvcc(|mvcc| (host.now(), slice(mvcc, self.size.keys()), host.now()));
-        self.size.took(ended - began);
-        self.pause.begin(ended, (ended - began) * PAUSE_MULTIPLE);
-        result
-    }
-}
+    /// Runs `slice` under the state's write lock. Its time sets the size of the next slice, and the pause before it.
+    fn run_slice<T>(&mut self, host: &impl Host, slice: impl FnOnce(&mut Mvcc) -> T) -> T {
+        host.with_mvcc(|mvcc| {
+            let began = host.now();
+            let result = slice(mvcc);
+            let ended = host.now();
 
-impl<D: Disk> Keeper<D> {
-    /// Does one slice; returns whether there is more to do at once.
-    pub(super) fn step_cache(&mut self, host: &impl Host, usage: &Usage) -> Result<bool, Fatal> {
-        self.caching.floor = self.caching.floor.min(usage.resident);
-        self.caching.is_evicting |= usage.resident > self.budget().limit;
-        let (caching, Policy { budget, value_ages, .. }) = (&mut self.caching, self.policy);
-        if caching.pause.is_on(host.now()) && !caching.is_evicting {
-            return Ok(false);
-        }
-        caching.pause.end();
-        if caching.evict_history(host) {
-            Ok(true)
-        } else if caching.is_evicting {
-            caching.evict_newest(host, budget.target())
-        } else {
-            Ok(Queue::ALL.into_iter().any(|queue| caching.age(host, queue, value_ages[queue as usize])))
-        }
+            self.slice_size.adapt(ended - began);
+            self.pause.begin(ended, (ended - began) * PAUSE_MULTIPLE);
+            result
+        })
     }
 }

@@ -5,7 +5,8 @@
 //! [free space](super::free_space). The member's throttle spends them ever more slowly. Near a bound the keeper frees
 //! all that it can, without pauses.
 
-use super::{Event, Host, Keeper, Usage};
+use super::usage::Usage;
+use super::{Event, Host, Keeper};
 use crate::disk::Disk;
 use crate::input::Room;
 use crate::limits::{BALLAST_BYTES_USUAL, DISK_COPIES, DISK_LIVE_MULTIPLE, WAL_LIVE_MULTIPLE};
@@ -21,80 +22,109 @@ const STUCK_FRACTION: u64 = 8;
 /// The shortest time between two reports, unless the room has shrunk by a quarter.
 const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The same on an idle member while the room stays the same.
+/// The time between two reports of an idle member whose room does not change.
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The fixed part of the bounds is at least this multiple of `--snapshot-log-bytes`. That covers the WAL before the
+/// newest snapshot, and the WAL until a late next one.
+const SNAPSHOT_LOG_MULTIPLE: u64 = 6;
+
+/// The state of the bounds between two steps.
 pub(super) struct DiskBound {
     /// The most live bytes so far.
-    peak: u64,
-    /// The last report, and its time.
-    reported: Option<(Room, Duration)>,
+    peak_bytes: u64,
+    last_report: Option<Report>,
+}
+
+struct Report {
+    room: Room,
+    at: Duration,
+}
+
+/// The distance of the files from their two bounds.
+pub(super) struct RoomBelowBounds {
+    /// Bytes of entries that may still be appended.
+    writable: u64,
+    /// Whether one of the bounds is near.
+    pub(super) is_near: bool,
+    /// Whether the bound on all files would be near if the older snapshot stayed while the next one is written.
+    pub(super) is_near_with_third_snapshot: bool,
 }
 
 impl DiskBound {
-    /// The snapshots of an earlier process show how much data it had.
+    /// Takes the peak of an earlier process from its `snapshots`.
     pub(super) fn new(snapshots: &[Manifest]) -> Self {
-        Self { peak: snapshots.iter().map(|manifest| manifest.tally.bytes).max().unwrap_or(0), reported: None }
+        let peak_bytes = snapshots.iter().map(|manifest| manifest.tally.bytes).max().unwrap_or(0);
+        Self { peak_bytes, last_report: None }
     }
-}
 
-/// What is left of the bounds.
-pub(super) struct Left {
-    /// Bytes of entries that may still be appended.
-    writable: u64,
-    /// Whether one of the two bounds is near.
-    pub(super) is_near: bool,
-    /// Whether it would be near with a third snapshot.
-    pub(super) lacks_third_snapshot: bool,
+    fn is_report_due(&self, room: Room, is_idle: bool, now: Duration) -> bool {
+        let Some(last) = &self.last_report else { return true };
+        let has_shrunk = room.writable < last.room.writable - last.room.writable / 4;
+        if has_shrunk || room.is_short != last.room.is_short {
+            return true;
+        }
+
+        let is_steady = is_idle && room.writable == last.room.writable;
+        let interval = if is_steady { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL };
+        now >= last.at + interval
+    }
 }
 
 impl<D: Disk> Keeper<D> {
-    pub(super) fn left_of_bounds(&mut self, host: &impl Host, usage: &Usage) -> Left {
-        // Revisions that an open view keeps from the sweep count as live: a slow reader must not stop writes.
-        let held = if self.sweeping.is_held_back { usage.unreclaimed } else { 0 };
-        self.bound.peak = self.bound.peak.max(usage.live + held);
-        // A larger `--snapshot-log-bytes` asks for more WAL: that before the newest snapshot, and a late one after it.
-        let fixed = self.policy.disk_fixed_bytes.max(self.policy.snapshot_log_bytes.saturating_mul(6));
-        let bound = |multiple: u64| fixed.saturating_add(self.bound.peak.saturating_mul(multiple));
-        let (all_max, wal_max) = (bound(DISK_LIVE_MULTIPLE), bound(WAL_LIVE_MULTIPLE));
+    /// Tells the member how much it may write. `is_reclaiming` says that work is under way which will free space.
+    pub(super) fn report_room(&mut self, host: &impl Host, is_idle: bool, is_reclaiming: bool) {
+        // The step has changed the sizes since its beginning.
+        let usage = self.measure_sizes(host);
+        let writable_min = if is_reclaiming { 0 } else { self.policy.segment_bytes / STUCK_FRACTION };
+        let below_bounds = self.room_below_bounds(host, &usage).writable.max(writable_min);
 
-        let next = usage.live + usage.unreclaimed;
-        let kept: u64 = self.snapshots.iter().map(Manifest::bytes).sum();
-        // The older snapshot can be removed before the next one begins.
-        let removable = match &self.snapshots[..] {
-            [older, _] if !self.snapshotting.is_building() => older.bytes().min(next),
-            _ => 0,
-        };
-        let database = host.catalog().disk_bytes_max() + usage.unflushed;
-        let wal = host.wal_bytes() + self.policy.disk_spare_bytes;
-        let ballast = self.policy.ballast_for(self.bound.peak).saturating_sub(BALLAST_BYTES_USUAL);
-        let all_left = all_max.saturating_sub(wal + ballast + kept + next - removable + database + database / 8);
-        let wal_left = wal_max.saturating_sub(wal);
-        Left {
-            writable: (all_left / DISK_COPIES).min(wal_left),
-            is_near: all_left < all_max / NEAR_FRACTION || wal_left < wal_max / NEAR_FRACTION,
-            lacks_third_snapshot: all_left.saturating_sub(removable) < all_max / NEAR_FRACTION,
+        let now = host.now();
+        let on_disk = self.free_room(host, &usage, is_reclaiming, now);
+        let room = Room { writable: on_disk.writable.min(below_bounds), ..on_disk };
+
+        if self.bound.is_report_due(room, is_idle, now) {
+            self.bound.last_report = Some(Report { room, at: now });
+            host.report(Event::Room(room));
         }
     }
 
-    /// Tells the member how much it may write. `is_reclaiming` says that work is under way which will free space.
-    pub(super) fn report_room(&mut self, host: &impl Host, is_idle: bool, is_reclaiming: bool) {
-        let usage = self.sizes(host);
-        let least = if is_reclaiming { 0 } else { self.policy.segment_bytes / STUCK_FRACTION };
-        let below_bounds = self.left_of_bounds(host, &usage).writable.max(least);
-        let now = host.now();
-        let free = self.free_room(host, &usage, is_reclaiming, now);
-        let room = Room { writable: free.writable.min(below_bounds), ..free };
+    /// Updates the peak, and compares the files with the bounds. The next flush, merge and snapshot count as written.
+    pub(super) fn room_below_bounds(&mut self, host: &impl Host, usage: &Usage) -> RoomBelowBounds {
+        // Revisions that an open view keeps from the sweep count as live: a slow reader must not stop writes.
+        self.bound.peak_bytes = self.bound.peak_bytes.max(self.unsweepable_bytes(usage));
+        let total_max = self.bound_bytes(DISK_LIVE_MULTIPLE);
+        let wal_max = self.bound_bytes(WAL_LIVE_MULTIPLE);
 
-        let is_due = |(last, at): (Room, Duration)| {
-            let is_same = is_idle && room.writable == last.writable;
-            now >= at + if is_same { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL }
-                || room.writable < last.writable - last.writable / 4
-                || room.is_short != last.is_short
+        // The older snapshot can be removed before the next one begins.
+        let next_snapshot = usage.live_bytes + usage.unreclaimed_bytes;
+        let removable = match &self.snapshots[..] {
+            [older, _] if !self.snapshotting.is_building() => older.bytes().min(next_snapshot),
+            _ => 0,
         };
-        if self.bound.reported.is_none_or(is_due) {
-            self.bound.reported = Some((room, now));
-            host.report(Event::Room(room));
+        let snapshots = self.snapshots.iter().map(Manifest::bytes).sum::<u64>() + next_snapshot - removable;
+
+        // The database's files are about an eighth larger than its blocks.
+        let blocks = host.catalog().disk_bytes_max() + usage.unflushed_bytes;
+        let database = blocks + blocks / 8;
+
+        // The spare bytes include a ballast of the usual size.
+        let wal = host.wal_bytes() + self.policy.disk_spare_bytes;
+        let extra_ballast = self.policy.ballast_for(self.bound.peak_bytes).saturating_sub(BALLAST_BYTES_USUAL);
+
+        let total_left = total_max.saturating_sub(snapshots + database + wal + extra_ballast);
+        let wal_left = wal_max.saturating_sub(wal);
+        RoomBelowBounds {
+            writable: (total_left / DISK_COPIES).min(wal_left),
+            is_near: total_left < total_max / NEAR_FRACTION || wal_left < wal_max / NEAR_FRACTION,
+            is_near_with_third_snapshot: total_left.saturating_sub(removable) < total_max / NEAR_FRACTION,
         }
+    }
+
+    /// The bound that allows this `multiple` of the peak.
+    fn bound_bytes(&self, multiple: u64) -> u64 {
+        let log_bytes = self.policy.snapshot_log_bytes.saturating_mul(SNAPSHOT_LOG_MULTIPLE);
+        let fixed_bytes = self.policy.disk_fixed_bytes.max(log_bytes);
+        fixed_bytes.saturating_add(self.bound.peak_bytes.saturating_mul(multiple))
     }
 }

@@ -1,7 +1,14 @@
-//! Appends changes to the database, and makes checkpoints.
+//! Decides when to flush changes to the database, and writes the flush slice by slice.
+//!
+//! The WAL already makes a change durable. Its flush lets the value leave memory, and a checkpoint at the end of a
+//! flush shortens the next replay, frees merged generations, and is the source of a snapshot.
+//!
+//! The database does not survive a full disk. So a flush begins only if all of it fits, and it ends early if another
+//! program takes the space meanwhile.
 
-use super::free_space::stored;
-use super::{Event, Host, Keeper, Usage};
+use super::free_space::database_bytes;
+use super::usage::Usage;
+use super::{Event, Host, Keeper};
 use crate::disk::Disk;
 use crate::flush::Flush;
 use crate::outcome::Fatal;
@@ -11,16 +18,26 @@ use crate::store::generation::Generation;
 use crate::types::Index;
 use std::time::Duration;
 
+/// The state of flushes between two steps.
 #[derive(Default)]
 pub(super) struct Flushing {
     /// The flush in progress.
-    pub(super) flush: Option<Flush>,
-    /// When the oldest change that waits was first seen.
+    flush: Option<Flush>,
+    /// When the keeper first saw the oldest unflushed change.
     dirty_since: Option<Duration>,
-    /// The last flush did not begin, since the disk had too little room.
-    pub(super) lacks_room: bool,
     /// Since the start, a flush has begun or a sweep has ended.
     pub(super) has_flushed_or_swept: bool,
+}
+
+/// How a flush ends, and which space it may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FlushKind {
+    /// It only appends the changes.
+    Plain,
+    /// It ends with a checkpoint.
+    Checkpoint,
+    /// It ends with a checkpoint, and may use the ballast's space.
+    CheckpointWithBallast,
 }
 
 impl<D: Disk> Keeper<D> {
@@ -29,35 +46,20 @@ impl<D: Disk> Keeper<D> {
         self.flushing.flush.is_some()
     }
 
-    /// Whether the first flush waits for the sweep. A replay does not sweep, so it may leave far more compacted
-    /// revisions than live ones. Flushed, they would fill the database and the next snapshot, and throttle writes.
-    pub(super) fn sweeps_first(&self, host: &impl Host, usage: &Usage) -> bool {
-        !self.flushing.has_flushed_or_swept && usage.unflushed.min(usage.unreclaimed) >= self.policy.flush_bytes && {
-            let mvcc = &host.state().mvcc;
-            mvcc.compact_revision() > mvcc.flushed()
-        }
-    }
-
-    /// Begins a flush if one is due, and writes one slice; returns whether it has.
-    ///
-    /// Snapshots and merges get a slice in each step, too. So they keep pace with writes, which wait for the flush.
+    /// Begins a flush if one is due, and writes one slice. Returns whether it has written one.
     pub(super) fn step_flush(&mut self, host: &impl Host, usage: &Usage) -> Result<bool, Fatal> {
         if usage.sweeps_first {
             return Ok(false);
         }
+
         if !self.is_flushing() {
-            let with_checkpoint = self.snapshotting.wanted_at.is_some() || {
-                let catalog = host.catalog();
-                catalog.wants_checkpoint() || self.repairs.generations.iter().any(|id| catalog.is_open(*id))
-            };
-            // The ballast is for a checkpoint, which frees space, and is not spent on records that a sweep removes.
-            let is_swept = usage.unreclaimed == 0 || self.sweeping.is_held_back;
-            let may_use_ballast = with_checkpoint && is_swept;
-            let is_due = self.is_flush_due(host, usage) || with_checkpoint;
-            if !is_due || !self.begin_flush(host, with_checkpoint, may_use_ballast) {
+            let kind = self.next_flush_kind(host, usage);
+            let is_due = self.are_changes_due(host, usage) || kind != FlushKind::Plain;
+            if !is_due || !self.begin_flush(host, kind) {
                 return Ok(false);
             }
         }
+
         if let Some(checkpoint) = self.flush_slice(host)?
             && self.snapshotting.wanted_at.is_some_and(|index| checkpoint.meta.applied_index >= index)
         {
@@ -66,79 +68,138 @@ impl<D: Disk> Keeper<D> {
         Ok(true)
     }
 
-    fn is_flush_due(&mut self, host: &impl Host, usage: &Usage) -> bool {
-        if !usage.is_dirty {
+    /// Whether the first flush after the start must wait for the sweep.
+    ///
+    /// A replay does not sweep, so it may leave far more compacted revisions than live ones. If they were flushed, they
+    /// would fill the database and the next snapshot, and throttle writes.
+    pub(super) fn sweeps_first(&self, host: &impl Host, usage: &Usage) -> bool {
+        let avoidable_bytes = usage.unflushed_bytes.min(usage.unreclaimed_bytes);
+        if self.flushing.has_flushed_or_swept || avoidable_bytes < self.policy.flush_bytes {
             return false;
         }
-        let now = host.now();
-        now >= *self.flushing.dirty_since.get_or_insert(now) + self.policy.flush_age
-            || usage.unflushed >= self.policy.flush_bytes
-            || usage.resident > self.budget().limit
-    }
 
-    /// Begins a flush if the disk has room for it; returns whether it has.
-    fn begin_flush(&mut self, host: &impl Host, with_checkpoint: bool, may_use_ballast: bool) -> bool {
-        let bytes = stored(host.state().mvcc.unflushed_bytes());
-        let has_room = if may_use_ballast { self.make_way(host, bytes) } else { self.fits(host, bytes) };
-        self.flushing.lacks_room = !has_room;
-        if self.flushing.lacks_room {
-            self.snapshotting.wanted_at = None;
-            return false;
-        }
-        let state = host.state();
-        self.flushing.flush = Some(Flush::begin(&state.mvcc, with_checkpoint.then(|| state.to_meta())));
-        (self.flushing.dirty_since, self.flushing.has_flushed_or_swept) = (None, true);
-        true
-    }
-
-    /// Writes one slice of the flush in progress. Returns its checkpoint once that is committed.
-    fn flush_slice(&mut self, host: &impl Host) -> Result<Option<Checkpoint>, Fatal> {
-        let Some(mut flush) = self.flushing.flush.take() else { return Ok(None) };
-        // Another program has taken the space. The flush cannot wait for more, since no sweep runs meanwhile.
-        if host.free_space().data.is_some_and(|free| free < self.policy.store_spare_bytes / 2) {
-            flush.cut_short();
-            self.give_up_ballast(host, 0);
-        }
-
-        let (store, began) = (host.store(), host.now());
-        let slice = flush.slice(&host.state().mvcc);
-        if let Some(entries) = slice {
-            host.catalog_mut().append(store, &entries)?;
-            host.report(Event::Written(host.now() - began));
-            self.flushing.flush = Some(flush);
-            self.files.disk.give_way();
-            return Ok(None);
-        }
-        let revision = flush.revision();
-        let checkpoint = flush.finish(&mut host.catalog_mut(), store)?;
-        let newest = host.catalog().generations().next_back().map(Generation::id);
-        match &checkpoint {
-            Some(checkpoint) => checkpoint.commit(store)?,
-            None => newest.into_iter().try_for_each(|id| store.flush(id))?,
-        }
-        host.report(Event::Written(host.now() - began));
-        host.with_mvcc(|mvcc| mvcc.set_flushed(revision));
-        Ok(checkpoint)
+        let mvcc = &host.state().mvcc;
+        mvcc.compact_revision() > mvcc.flushed()
     }
 
     /// Makes a checkpoint of all applied changes, as [`Keeper::close`] describes.
     pub(super) fn last_checkpoint(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
         let has_backlog = host.state().mvcc.unflushed_bytes() > self.policy.backlog_bytes;
         let deadline = if has_backlog { host.now() + self.policy.close_time } else { Duration::MAX };
-        // A flush in progress began with an older state.
-        self.finish_flush(host, deadline)?;
-        if self.is_flushing() {
+
+        // A flush in progress began with an older state, so another one must follow it.
+        self.flush_until(host, deadline)?;
+        if self.is_flushing() || !self.begin_flush(host, FlushKind::Checkpoint) {
             return Ok(None);
         }
-        self.begin_flush(host, true, false);
-        Ok(self.finish_flush(host, deadline)?.map(|checkpoint| checkpoint.meta.applied_index))
+
+        let checkpoint = self.flush_until(host, deadline)?;
+        Ok(checkpoint.map(|checkpoint| checkpoint.meta.applied_index))
     }
 
-    fn finish_flush(&mut self, host: &impl Host, deadline: Duration) -> Result<Option<Checkpoint>, Fatal> {
+    fn next_flush_kind(&self, host: &impl Host, usage: &Usage) -> FlushKind {
+        if !self.wants_checkpoint(host) {
+            return FlushKind::Plain;
+        }
+
+        // A checkpoint frees space, so it deserves the ballast. Records that the sweep is about to remove do not.
+        let is_swept = usage.unreclaimed_bytes == 0 || self.sweeping.is_held_back;
+        if is_swept { FlushKind::CheckpointWithBallast } else { FlushKind::Checkpoint }
+    }
+
+    fn wants_checkpoint(&self, host: &impl Host) -> bool {
+        if self.snapshotting.wanted_at.is_some() {
+            return true;
+        }
+
+        // A merge can replace a damaged generation only after a checkpoint has closed it.
+        let catalog = host.catalog();
+        catalog.wants_checkpoint() || self.repairs.generations.iter().any(|id| catalog.is_open(*id))
+    }
+
+    /// Whether the unflushed changes are old or large enough for a flush, or must leave memory.
+    fn are_changes_due(&mut self, host: &impl Host, usage: &Usage) -> bool {
+        if !usage.is_dirty {
+            return false;
+        }
+
+        let now = host.now();
+        let dirty_since = *self.flushing.dirty_since.get_or_insert(now);
+        let is_old = now >= dirty_since + self.policy.flush_age;
+        is_old || usage.unflushed_bytes >= self.policy.flush_bytes || self.exceeds_budget(usage)
+    }
+
+    /// Begins a flush. Returns false if the disk has no room for it.
+    fn begin_flush(&mut self, host: &impl Host, kind: FlushKind) -> bool {
+        assert!(!self.is_flushing(), "one flush runs at a time");
+
+        let bytes = database_bytes(host.state().mvcc.unflushed_bytes());
+        let has_room = match kind {
+            FlushKind::Plain | FlushKind::Checkpoint => self.fits(host, bytes),
+            FlushKind::CheckpointWithBallast => self.claim_space(host, bytes),
+        };
+        self.lacks_room = !has_room;
+        if !has_room {
+            // The next step plans the snapshot again if it is still due.
+            self.snapshotting.wanted_at = None;
+            return false;
+        }
+
+        let state = host.state();
+        let meta = (kind != FlushKind::Plain).then(|| state.to_meta());
+        self.flushing.flush = Some(Flush::begin(&state.mvcc, meta));
+        self.flushing.dirty_since = None;
+        self.flushing.has_flushed_or_swept = true;
+        true
+    }
+
+    /// Writes slices until the flush ends or the `deadline` passes. Returns the flush's checkpoint, if it has made one.
+    fn flush_until(&mut self, host: &impl Host, deadline: Duration) -> Result<Option<Checkpoint>, Fatal> {
         let mut checkpoint = None;
         while self.is_flushing() && host.now() < deadline {
             checkpoint = self.flush_slice(host)?;
         }
         Ok(checkpoint)
     }
+
+    /// Writes one slice of the flush in progress. Returns the flush's checkpoint once that is committed.
+    fn flush_slice(&mut self, host: &impl Host) -> Result<Option<Checkpoint>, Fatal> {
+        let mut flush = self.flushing.flush.take().expect("a flush is in progress");
+
+        // If another program has taken the space, the flush cannot wait for more, since it blocks the sweep.
+        let is_disk_full = host.free_space().data.is_some_and(|free| free < self.policy.store_spare_bytes / 2);
+        if is_disk_full {
+            flush.cut_short();
+            self.release_ballast(host, 0);
+        }
+
+        let began = host.now();
+        let slice = flush.slice(&host.state().mvcc);
+        let Some(entries) = slice else { return commit_flush(host, flush, began) };
+        host.catalog_mut().append(host.store(), &entries)?;
+        host.report(Event::Written(host.now() - began));
+
+        self.flushing.flush = Some(flush);
+        self.files.disk.give_way();
+        Ok(None)
+    }
+}
+
+/// Ends a flush after its last slice, and commits its checkpoint if it has one.
+fn commit_flush(host: &impl Host, flush: Flush, began: Duration) -> Result<Option<Checkpoint>, Fatal> {
+    let store = host.store();
+    let revision = flush.revision();
+    let checkpoint = flush.finish(&mut host.catalog_mut(), store)?;
+
+    let newest_generation = host.catalog().generations().next_back().map(Generation::id);
+    if let Some(checkpoint) = &checkpoint {
+        checkpoint.commit(store)?;
+    } else if let Some(id) = newest_generation {
+        store.flush(id)?;
+    }
+    host.report(Event::Written(host.now() - began));
+
+    // Only now can the database serve the values, so only now may they be evicted.
+    host.with_mvcc(|mvcc| mvcc.set_flushed(revision));
+    Ok(checkpoint)
 }

@@ -1,4 +1,4 @@
-//! What the keeper needs of the member around it, and what it reports.
+//! The keeper's interface to its member: the clock, state and disks that it uses, and the events that it reports.
 
 use super::FreeSpace;
 use crate::apply::state::State;
@@ -25,7 +25,7 @@ pub trait Host {
     /// Runs `change` under the state's write lock.
     fn with_mvcc<T>(&self, change: impl FnOnce(&mut Mvcc) -> T) -> T;
 
-    /// The catalog, for reading. The keeper does not ask for the state while it holds this.
+    /// The catalog, for reading. To avoid deadlocks, the keeper never locks the state while it holds the catalog.
     fn catalog(&self) -> impl Deref<Target = Catalog>;
 
     /// The catalog, for writing.
@@ -49,7 +49,7 @@ pub trait Host {
     /// Measures the free space of the member's disks.
     fn free_space(&self) -> FreeSpace;
 
-    /// Grows or shrinks the ballast to so many `bytes`. Returns false only if the disk says that it is full.
+    /// Grows or shrinks the ballast to `bytes`. Returns false only if the disk says that it is full.
     fn resize_ballast(&self, bytes: u64) -> bool;
 
     /// Deletes the files that are kept only for operators, such as a database that was set aside.
@@ -58,17 +58,17 @@ pub trait Host {
     /// Whether another thread may have deleted an older snapshot to free space.
     fn may_have_deleted_snapshots(&self) -> bool;
 
-    /// Whether a file of the snapshots' folder must stay, as for a transfer.
+    /// Whether a file of the snapshots' folder must stay, for example because a peer is fetching it.
     fn is_pinned(&self, name: &str) -> bool;
 
-    /// Whether a failed check says something about its file, and not only about this process.
+    /// Whether the `error` of a check proves damage. A lack of memory or of file descriptors does not.
     fn is_evidence(&self, error: &Fatal) -> bool;
 
-    /// Takes an event, at the moment when it happens.
+    /// Handles an event. The keeper waits meanwhile.
     fn report(&self, event: Event<'_>);
 }
 
-/// What the keeper has done, or asks for.
+/// A report of the keeper's work, or a request to its host.
 #[derive(Debug)]
 pub enum Event<'a> {
     /// A write to the database took this long.
@@ -104,7 +104,7 @@ pub enum Event<'a> {
     SnapshotMade {
         /// The snapshot.
         manifest: &'a Manifest,
-        /// The index of the older snapshot, as long as that one is kept.
+        /// The first entry that the WAL must keep, which depends on the oldest kept snapshot.
         trim: Index,
     },
     /// The host must trim the WAL below this index.
@@ -119,7 +119,7 @@ pub enum Event<'a> {
     Unrepairable(&'a str, &'a io::Error),
     /// This file is repaired.
     Repaired(&'a str),
-    /// The member begins or ends to refuse growth for lack of disk space.
+    /// The member starts or stops refusing growth for lack of disk space.
     Short {
         /// Whether it refuses from now on.
         is_short: bool,

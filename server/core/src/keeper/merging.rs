@@ -1,41 +1,70 @@
-//! Merges generations of the database, which frees disk space and replaces damaged ones.
+//! Decides when to merge generations of the database, which frees disk space and replaces damaged generations.
+//!
+//! The catalog chooses the generations. The keeper fits the merge in between sweeps and snapshots, and finds the space
+//! for its copy. After each slice it pauses as long as the slice took, unless the disk is nearly full or a snapshot is
+//! overdue.
 
-use super::free_space::stored;
-use super::{Event, Host, Keeper, Pressure, Usage};
+use super::free_space::{Pressure, database_bytes};
+use super::usage::Usage;
+use super::{Event, Host, Keeper, Pause};
 use crate::disk::Disk;
 use crate::outcome::Fatal;
 
+/// The state of merges between two steps. The catalog holds the merge in progress.
+#[derive(Default)]
+pub(super) struct Merging {
+    /// The last merge that was due has found no room on the disk.
+    pub(super) lacks_room: bool,
+    pub(super) pause: Pause,
+}
+
 impl<D: Disk> Keeper<D> {
-    /// Copies one slice, and then pauses as long unless the disk is almost full or a snapshot is overdue. Returns
-    /// whether it has copied one.
-    ///
-    /// A new merge waits for the end of the sweep (`is_swept`), so that it does not copy what is about to die. It
-    /// waits at most until the next compaction, or until a snapshot is overdue.
+    /// Begins a merge if one is due, and copies one slice. Returns whether it has copied one.
     pub(super) fn step_merge(&mut self, host: &impl Host, usage: &Usage, is_swept: bool) -> Result<bool, Fatal> {
-        if self.merge_pause.is_on(host.now()) && usage.pressure == Pressure::None && !usage.is_overdue {
+        let may_pause = usage.pressure == Pressure::None && !usage.is_overdue;
+        if self.merging.pause.is_on(host.now()) && may_pause {
             return Ok(false);
         }
-        self.merge_pause.end();
-        let may_begin = is_swept || !self.is_flushing() && (usage.is_overdue || self.is_sweep_overtaken(host));
-        let damaged = &self.repairs.generations;
-        // A snapshot reads the generations of its checkpoint.
-        if self.snapshotting.is_building() || !host.catalog().wants_merge(may_begin, damaged) {
+        self.merging.pause.end();
+
+        // A snapshot reads the generations of its checkpoint, so they must stay.
+        if self.snapshotting.is_building() {
             return Ok(false);
         }
-        let (mut catalog, began) = (host.catalog_mut(), host.now());
-        // Only the checkpoint after the merge frees space, so its flush must fit too.
-        let has_room = |bytes| bytes == 0 || self.make_way(host, stored(bytes + usage.unflushed));
-        let has_begun = catalog.begin_merge(damaged, has_room);
-        self.merge_lacks_room = !has_begun;
-        if !has_begun {
-            // A merge that waits for space would keep smaller ones from freeing it.
+
+        // A new merge waits for the sweep, so that it does not copy records that are about to die.
+        let may_begin = is_swept || self.may_merge_before_sweep(host, usage);
+        if !host.catalog().wants_merge(may_begin, &self.repairs.generations) {
+            return Ok(false);
+        }
+        self.merge_slice(host, usage)
+    }
+
+    /// Whether a merge has waited long enough: until a snapshot is overdue, or until the next compaction.
+    fn may_merge_before_sweep(&self, host: &impl Host, usage: &Usage) -> bool {
+        !self.is_flushing() && (usage.is_overdue || self.is_sweep_overtaken(host))
+    }
+
+    /// Copies one slice. Returns false, and gives the merge up, if the rest of it does not fit on the disk.
+    fn merge_slice(&mut self, host: &impl Host, usage: &Usage) -> Result<bool, Fatal> {
+        let mut catalog = host.catalog_mut();
+        let began = host.now();
+
+        // Only the checkpoint after the merge frees space, so the flush of that checkpoint must fit too.
+        let has_room = |bytes| bytes == 0 || self.claim_space(host, database_bytes(bytes + usage.unflushed_bytes));
+        let may_copy = catalog.begin_merge(&self.repairs.generations, has_room);
+        self.merging.lacks_room = !may_copy;
+        if !may_copy {
+            // A merge that waited for space would keep smaller ones from freeing it.
             catalog.abandon_merge();
             return Ok(false);
         }
+
         catalog.step_merge(host.store())?;
         host.report(Event::Merged);
+
         let now = host.now();
-        self.merge_pause.begin(now, now - began);
+        self.merging.pause.begin(now, now - began);
         Ok(true)
     }
 }

@@ -1,18 +1,34 @@
-//! The keeper: decides when to flush changes to the database, evict values, take snapshots, sweep compacted revisions,
-//! merge generations and slow down writes, and does that work in small slices.
+//! The keeper does a member's background work on memory and disk.
 //!
-//! One owner does all of this because the order matters: nothing is swept during a flush, no generation is merged while
-//! a snapshot reads it, and a value is evicted only after its flush. The server calls [`Keeper::step`] on a thread, and
-//! the simulator as an event; both are its [`Host`].
+//! A write ends in the WAL and in memory, and both would grow without bound. So the keeper flushes changes to the
+//! database, evicts flushed values, sweeps compacted revisions, merges generations, and takes the snapshots that let
+//! the WAL be trimmed. If that does not keep up, or the disk fills, it has the member slow down or refuse writes.
+//!
+//! Each [`Keeper::step`] measures the member, and then does one slice of every job that is due. Writes wait for the
+//! flush, so they cannot outrun the jobs that take turns with it. The server runs the steps on a thread, and the
+//! simulator as events. Both implement [`Host`].
+//!
+//! # Invariants
+//!
+//! The jobs have one owner because they restrict each other:
+//!
+//! - No revision is swept during a flush, whose checkpoint describes the state at its beginning.
+//! - No generation is merged while a snapshot reads it.
+//! - A value is evicted only after its flush.
+//! - The WAL is trimmed only up to a snapshot that is durable and verified.
 
 mod host;
 mod pacing;
 mod policy;
+mod usage;
 mod free_space;
 mod ballast;
 mod disk_bound;
 mod flushing;
+mod snapshot_schedule;
 mod snapshots;
+mod snapshot_retention;
+mod snapshot_checks;
 mod repairs;
 mod sweeping;
 mod merging;
@@ -31,11 +47,13 @@ use ballast::Ballast;
 use caching::Caching;
 use disk_bound::DiskBound;
 use flushing::Flushing;
-use free_space::{Pressure, Shortage};
+use free_space::Shortage;
+use merging::Merging;
 use repairs::Repairs;
 use snapshots::Snapshotting;
 use std::time::Duration;
-use sweeping::Sweeping;
+use sweeping::{SweepStatus, Sweeping};
+use usage::{IdleTimer, Usage};
 
 /// Where a member's files are.
 #[derive(Clone, Debug)]
@@ -50,7 +68,7 @@ pub struct Files<D> {
     pub member: u64,
 }
 
-/// What callers wait for. The keeper does not pause meanwhile.
+/// The work that callers wait for. Sweeps and snapshots do not pause meanwhile.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Awaited {
     /// Whether any caller waits.
@@ -64,7 +82,7 @@ pub struct Awaited {
 pub struct Step {
     /// The next step should follow at once.
     pub has_more: bool,
-    /// Otherwise, the time after which paused work continues.
+    /// The time until paused work continues.
     pub pause: Option<Duration>,
     /// Whether the keeper should yield the CPU to other threads while it works.
     pub yields: bool,
@@ -74,7 +92,7 @@ pub struct Step {
     pub is_repairing: bool,
     /// A flush or a snapshot is due, and has failed or lacks disk space.
     pub is_stuck: bool,
-    /// The applied index, if no work will be due for seconds unless a further entry is applied.
+    /// The applied index, if the keeper is at rest. The host may then sleep for seconds, or until the next entry.
     pub rests_at: Option<Index>,
 }
 
@@ -84,112 +102,92 @@ pub struct Keeper<D> {
     policy: Policy,
     /// The verified snapshots, oldest first.
     snapshots: Vec<Manifest>,
-    /// The applied index at the last step, and since when it has not changed.
-    applied: (Index, Duration),
+    idle_timer: IdleTimer,
+
     flushing: Flushing,
     snapshotting: Snapshotting<D>,
     sweeping: Sweeping,
-    merge_pause: Pause,
-    /// The last merge that was due has found no room on the disk.
-    merge_lacks_room: bool,
+    merging: Merging,
     caching: Caching,
     repairs: Repairs,
+
     bound: DiskBound,
     shortage: Shortage,
     ballast: Ballast,
-}
-
-/// The measurements at the beginning of a step.
-#[derive(Default)]
-struct Usage {
-    applied: Index,
-    /// Bytes of records in memory, of live data, and of compacted revisions that no sweep has reached.
-    resident: u64,
-    live: u64,
-    unreclaimed: u64,
-    /// Whether there is a revision to flush, and the bytes of all such.
-    is_dirty: bool,
-    unflushed: u64,
-    /// Bytes of WAL since the newest snapshot.
-    log_since: u64,
-    /// The entry that a snapshot must cover before a downgrade.
-    downgraded_at: Index,
-    /// Nothing was applied for [`Policy::idle_after`].
-    is_idle: bool,
-    /// The files are near their [bound](disk_bound).
-    is_near_bound: bool,
-    /// The disk's free space, and what follows from it.
-    space: FreeSpace,
-    pressure: Pressure,
-    /// The first flush after the start waits for the sweep.
-    sweeps_first: bool,
-    /// A caller, a peer or the flush waits, or memory or disk space runs short: the keeper must not pause.
-    is_urgent: bool,
-    /// The snapshot is late: it and the merges that it waits for neither pause nor yield the CPU.
-    is_overdue: bool,
+    /// In the current step, a flush or a snapshot could not begin for lack of disk space.
+    lacks_room: bool,
 }
 
 impl<D: Disk> Keeper<D> {
-    /// A keeper of these `files`, among which are the verified `snapshots`, oldest first.
+    /// Makes the keeper of these `files`. `snapshots` are the verified ones among them, oldest first.
     pub fn new(files: Files<D>, policy: Policy, snapshots: Vec<Manifest>) -> Self {
         Self {
-            applied: (Index::MAX, Duration::ZERO),
+            idle_timer: IdleTimer::default(),
             flushing: Flushing::default(),
-            snapshotting: Snapshotting::default(),
+            snapshotting: Snapshotting::new(),
             sweeping: Sweeping::new(&policy),
-            merge_pause: Pause::default(),
-            merge_lacks_room: false,
+            merging: Merging::default(),
             caching: Caching::new(&policy),
             repairs: Repairs::default(),
             bound: DiskBound::new(&snapshots),
             shortage: Shortage::default(),
             ballast: Ballast::default(),
+            lacks_room: false,
             files,
             policy,
             snapshots,
         }
     }
 
-    /// Does one slice of all work that is due.
+    /// Does one slice of every job that is due.
     ///
-    /// - Errors: the member's state or disk can no longer be trusted.
+    /// # Errors
+    ///
+    /// If the member's state or disk can no longer be trusted.
     pub fn step(&mut self, host: &impl Host, awaited: Awaited) -> Result<Step, Fatal> {
+        // Measure, and plan.
+        self.lacks_room = false;
         let usage = self.measure(host, awaited);
-        self.economize(host, &usage);
+        self.adapt_to_pressure(host, &usage);
         self.probe_disk(host, &usage);
         self.plan_snapshot(host, &usage, awaited.snapshot);
+
+        // Write changes to the database, and the database to a snapshot.
         let mut has_more = self.step_flush(host, &usage)?;
         self.finish_repairs(host, &usage)?;
-        self.free_older(host, &usage)?;
+        self.remove_older_if_scarce(host, &usage)?;
         has_more |= self.step_snapshot(host, &usage)?;
-        let swept = self.step_sweep(host, &usage)?;
-        self.flushing.has_flushed_or_swept |= swept.is_complete;
-        has_more |= !swept.is_finished || usage.sweeps_first;
-        has_more |= self.step_merge(host, &usage, swept.is_complete)?;
-        let is_reclaiming = has_more || !swept.is_complete || self.snapshotting.is_building();
+
+        // Free the space of compacted revisions.
+        let sweep = self.step_sweep(host, &usage)?;
+        let is_swept = sweep == SweepStatus::Complete;
+        self.flushing.has_flushed_or_swept |= is_swept;
+        has_more |= sweep == SweepStatus::Running || usage.sweeps_first;
+        has_more |= self.step_merge(host, &usage, is_swept)?;
+
+        // All jobs so far lead to free disk space. Eviction frees only memory.
+        let is_reclaiming = has_more || !is_swept || self.snapshotting.is_building();
         has_more |= self.step_cache(host, &usage)?;
-        self.tend_ballast(host, &usage, is_reclaiming);
+
+        self.adjust_ballast(host, &usage, is_reclaiming);
         self.report_room(host, usage.is_idle, is_reclaiming);
-        let now = host.now();
-        let pauses = [&self.snapshotting.pause, &self.sweeping.pause, &self.caching.pause, &self.merge_pause];
-        let is_done = usage.is_idle && !usage.is_dirty && !is_reclaiming && self.caching.is_at_rest(host);
-        let is_troubled = usage.is_urgent
-            || self.sweeping.is_held_back
-            || self.snapshotting.has_failed()
-            || self.unrepaired_files() > 0;
+
+        let is_at_rest = !has_more && !is_reclaiming && self.may_rest(host, &usage);
         Ok(Step {
-            rests_at: (is_done && !has_more && !is_troubled).then_some(usage.applied),
             has_more,
-            pause: pauses.into_iter().filter_map(|pause| pause.left(now)).min(),
+            pause: self.shortest_pause(host.now()),
             yields: !usage.is_overdue,
-            is_swept: swept.is_complete,
+            is_swept,
             is_repairing: self.repairs.is_due(usage.applied),
-            is_stuck: self.snapshotting.has_failed() | std::mem::take(&mut self.flushing.lacks_room),
+            is_stuck: self.snapshotting.has_failed() || self.lacks_room,
+            rests_at: is_at_rest.then_some(usage.applied),
         })
     }
 
-    /// Ends all work with a checkpoint of the applied changes. Returns its index; `None` if the disk has no room for
-    /// it, or if a backlog takes longer than [`Policy::close_time`]. The WAL has the changes in any case.
+    /// Ends all work with a checkpoint of the applied changes, and returns its index.
+    ///
+    /// Returns `None` if the disk has no room for the checkpoint, or if a backlog takes longer than
+    /// [`Policy::close_time`]. The next start then replays the changes from the WAL.
     pub fn close(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
         self.snapshotting.abandon();
         self.last_checkpoint(host)
@@ -205,52 +203,16 @@ impl<D: Disk> Keeper<D> {
         self.snapshots.last().map_or(0, Manifest::index)
     }
 
-    /// Changes the memory budget. The next step evicts what exceeds it.
-    pub fn set_budget(&mut self, budget: MemoryBudget) {
-        self.policy.budget = budget;
+    /// Whether no job will become due soon unless an entry is applied.
+    fn may_rest(&self, host: &impl Host, usage: &Usage) -> bool {
+        let must_retry = self.sweeping.is_held_back || self.snapshotting.has_failed() || self.unrepaired_files() > 0;
+        let is_quiet = usage.is_idle && !usage.is_dirty && !usage.is_urgent;
+        is_quiet && !must_retry && self.caching.is_at_rest(host)
     }
 
-    /// The memory budget in force, which allows for an index that cannot be evicted.
-    pub fn budget(&self) -> MemoryBudget {
-        self.policy.budget.above(self.caching.floor)
-    }
-
-    fn measure(&mut self, host: &impl Host, awaited: Awaited) -> Usage {
-        let mut usage = self.sizes(host);
-        let now = host.now();
-        if self.applied.0 != usage.applied {
-            self.applied = (usage.applied, now);
-        }
-        usage.is_idle = now >= self.applied.1 + self.policy.idle_after;
-        usage.is_near_bound = self.left_of_bounds(host, &usage).is_near;
-        usage.space = host.free_space();
-        usage.pressure = self.headroom(host, &usage, usage.space).pressure;
-        usage.is_overdue = self.is_snapshot_overdue(&usage);
-        usage.sweeps_first = self.sweeps_first(host, &usage);
-        usage.is_urgent = awaited.is_any
-            || usage.sweeps_first
-            || self.is_peer_waiting()
-            || usage.is_near_bound
-            || usage.pressure >= Pressure::Tight
-            || usage.resident > self.budget().limit;
-        usage
-    }
-
-    /// The numbers of a [`Usage`], without conclusions.
-    fn sizes(&self, host: &impl Host) -> Usage {
-        let log_since = host.wal_bytes_since(self.snapshot_index());
-        let state = host.state();
-        let mvcc = &state.mvcc;
-        Usage {
-            applied: state.applied_index,
-            resident: mvcc.resident_bytes(),
-            live: mvcc.live_bytes(),
-            unreclaimed: mvcc.unreclaimed_bytes(),
-            is_dirty: mvcc.revision() > mvcc.flushed(),
-            unflushed: mvcc.unflushed_bytes(),
-            log_since,
-            downgraded_at: state.downgraded_at,
-            ..Usage::default()
-        }
+    /// The time until the first paused job continues.
+    fn shortest_pause(&self, now: Duration) -> Option<Duration> {
+        let pauses = [&self.snapshotting.pause, &self.sweeping.pause, &self.caching.pause, &self.merging.pause];
+        pauses.into_iter().filter_map(|pause| pause.left(now)).min()
     }
 }

@@ -3,7 +3,7 @@
 use crate::limits::KEEPER_LOCK_TIME;
 use std::time::Duration;
 
-/// The pause of one kind of work; at first there is none. Times are those of [`Host::now`](super::Host::now).
+/// The pause between two slices of a job. Times are those of [`Host::now`](super::Host::now).
 #[derive(Debug, Default)]
 pub struct Pause {
     until: Option<Duration>,
@@ -36,13 +36,15 @@ impl Pause {
 #[derive(Debug)]
 pub(super) struct SliceSize {
     keys: usize,
-    bounds: (usize, usize),
+    keys_min: usize,
+    keys_max: usize,
 }
 
 impl SliceSize {
     /// Begins with the smallest slice.
-    pub(super) fn new(bounds: (usize, usize)) -> Self {
-        Self { keys: bounds.0, bounds }
+    pub(super) fn new((keys_min, keys_max): (usize, usize)) -> Self {
+        assert!((1..=keys_max).contains(&keys_min), "a slice has at least one key, and its bounds are in order");
+        Self { keys: keys_min, keys_min, keys_max }
     }
 
     /// Keys of the next slice.
@@ -50,10 +52,10 @@ impl SliceSize {
         self.keys
     }
 
-    /// Halves the size if the last slice took too long a `time`, and else adds a quarter.
-    pub(super) fn took(&mut self, time: Duration) {
-        self.keys = if time > KEEPER_LOCK_TIME { self.keys / 2 } else { self.keys + self.keys.div_ceil(4) };
-        self.keys = self.keys.clamp(self.bounds.0, self.bounds.1);
+    /// Halves the size if the last slice `took` too long, and otherwise adds a quarter.
+    pub(super) fn adapt(&mut self, took: Duration) {
+        let keys = if took > KEEPER_LOCK_TIME { self.keys / 2 } else { self.keys + self.keys.div_ceil(4) };
+        self.keys = keys.clamp(self.keys_min, self.keys_max);
     }
 }
 
@@ -68,11 +70,17 @@ mod tests {
         let mut slice = SliceSize::new((16, 1_000));
         for round in 0..100 {
             assert!(round < 20 || (60..=160).contains(&slice.keys()), "{slice:?}");
-            slice.took(per_key(4_000, &slice));
+            slice.adapt(per_key(4_000, &slice));
         }
-        (0..100).for_each(|_| slice.took(per_key(1_000_000, &slice)));
+
+        for _ in 0..100 {
+            slice.adapt(per_key(1_000_000, &slice));
+        }
         assert_eq!(slice.keys(), 16);
-        (0..100).for_each(|_| slice.took(Duration::ZERO));
+
+        for _ in 0..100 {
+            slice.adapt(Duration::ZERO);
+        }
         assert_eq!(slice.keys(), 1_000);
     }
 }

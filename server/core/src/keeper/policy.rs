@@ -3,6 +3,9 @@
 use crate::limits;
 use std::time::Duration;
 
+/// Neither the ballast nor the upkeep takes more than this part of a disk (1/n), so that tiny disks have room for data.
+const RESERVE_DISK_FRACTION: u64 = 8;
+
 /// The keeper's thresholds; [`Policy::default`] has those of production.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
@@ -34,7 +37,7 @@ pub struct Policy {
     pub segment_bytes: u64,
     /// The fixed part of the bound on the member's files.
     pub disk_fixed_bytes: u64,
-    /// The part of that which the keeper does not see coming: the ballast, small files, and the WAL's next segment.
+    /// The allowance in that bound for unmeasured files: the usual ballast, small files, and the WAL's next segment.
     pub disk_spare_bytes: u64,
     /// Bytes of a full generation while the database is small; the host passes it to its catalog.
     pub generation_bytes: u64,
@@ -75,7 +78,7 @@ impl Default for Policy {
     }
 }
 
-/// A new segment also makes the WAL allocate its reserve anew.
+/// The usual [`Policy::upkeep_bytes`]. When the WAL begins a segment, it may also allocate its whole reserve anew.
 fn upkeep_bytes(segment_bytes: u64) -> u64 {
     (limits::WAL_RESERVE_SEGMENTS as u64 + 1) * segment_bytes
         + limits::STORE_SPARE_BYTES
@@ -88,47 +91,65 @@ impl Policy {
     /// On a small disk, flushes and generations are small enough for its ballast.
     pub fn for_disk(total: Option<u64>, segment_bytes: u64) -> Self {
         let usual = Self::default();
-        let (least, most) = usual.ballast_bytes;
-        let most = total.map_or(most, |total| (total / limits::BALLAST_DISK_FRACTION).clamp(2 * least, most));
-        // The smallest disks would have no room for data beside the ballast.
-        let most = total.map_or(most, |total| most.min(total / 8));
+        let (ballast_min, mut ballast_max) = usual.ballast_bytes;
+        let mut upkeep_bytes = upkeep_bytes(segment_bytes);
+
+        if let Some(total) = total {
+            let reserve_max = total / RESERVE_DISK_FRACTION;
+            ballast_max = (total / limits::BALLAST_DISK_FRACTION).clamp(2 * ballast_min, ballast_max).min(reserve_max);
+            upkeep_bytes = upkeep_bytes.min(reserve_max);
+        }
+
+        let working_bytes = ballast_max.max(ballast_min);
         Self {
-            flush_bytes: usual.flush_bytes.min(most.max(least) / 4),
-            generation_bytes: usual.generation_bytes.min(most.max(least) / 2),
+            flush_bytes: usual.flush_bytes.min(working_bytes / 4),
+            generation_bytes: usual.generation_bytes.min(working_bytes / 2),
             segment_bytes,
-            upkeep_bytes: total.map_or(u64::MAX, |total| total / 8).min(upkeep_bytes(segment_bytes)),
-            ballast_bytes: (least, most),
+            upkeep_bytes,
+            ballast_bytes: (ballast_min, ballast_max),
             ..usual
         }
     }
 
-    /// The ballast's size with `live` bytes of data: enough to copy all of them, or the largest generation.
-    pub(super) fn ballast_for(&self, live: u64) -> u64 {
-        let (least, most) = self.ballast_bytes;
-        let for_merges = (live / limits::GENERATION_FRACTION).max(limits::BALLAST_BYTES_USUAL);
-        let bytes = live.saturating_add(least).min(for_merges).next_multiple_of(self.ballast_step());
-        bytes.min(most - most % self.ballast_step())
+    /// The ballast's size for `live_bytes` of data: enough to copy all of a small store, or one generation of a large.
+    pub(super) fn ballast_for(&self, live_bytes: u64) -> u64 {
+        let (ballast_min, ballast_max) = self.ballast_bytes;
+        let for_all_data = live_bytes.saturating_add(ballast_min);
+        let for_one_generation = (live_bytes / limits::GENERATION_FRACTION).max(limits::BALLAST_BYTES_USUAL);
+
+        let bytes = for_all_data.min(for_one_generation).next_multiple_of(self.ballast_step());
+        bytes.min(self.round_down_ballast(ballast_max))
     }
 
-    /// A short wait for the disk's free space to change.
-    pub(super) fn moment(&self) -> Duration {
+    /// Rounds `bytes` down to whole steps of the ballast.
+    pub(super) fn round_down_ballast(&self, bytes: u64) -> u64 {
+        bytes - bytes % self.ballast_step()
+    }
+
+    /// Less room than this counts as none, since throttled writes never use up all of it.
+    pub(super) fn margin_bytes(&self) -> u64 {
+        self.upkeep_bytes / 8
+    }
+
+    /// How long the keeper waits to see whether another thread or program changes the disk's free space.
+    pub(super) fn settle_time(&self) -> Duration {
         self.patience / 8
     }
 
-    /// The ballast's size is a multiple of this.
+    /// The ballast grows and shrinks in steps of this many bytes.
     pub(super) fn ballast_step(&self) -> u64 {
         self.store_spare_bytes / 2
     }
 
-    /// The WAL that grows between two snapshots of `live` bytes.
+    /// Bytes of WAL after which the next snapshot of `live` bytes of data is due.
     pub(super) fn log_between(&self, live: u64) -> u64 {
         (live / limits::SNAPSHOT_LOG_FRACTION).max(self.snapshot_log_bytes)
     }
 
     /// Whether the older snapshot and its WAL may stay beside the newest.
     ///
-    /// - Units: bytes; `used` counts snapshots, WAL, and a snapshot that is about to be written; `coming` is the WAL
-    ///   that grows until the older snapshot is removed anyway.
+    /// `used` counts the bytes of the snapshots, of the WAL, and of a snapshot that is about to be written. `coming`
+    /// counts the bytes by which the WAL grows until the older snapshot is removed anyway.
     pub(super) fn keeps_older(&self, used: u64, coming: u64, live: u64) -> bool {
         let standing = self.segment_bytes * limits::WAL_STANDING_SEGMENTS;
         let bound = live.saturating_mul(limits::SNAPSHOT_DISK_HALVES) / 2;
@@ -154,8 +175,9 @@ impl MemoryBudget {
         self.limit - self.limit / 8
     }
 
-    /// The budget when `floor` bytes cannot leave memory, as the index. It allows an eighth more than those; else a
-    /// large index would cause a flush for every entry.
+    /// The budget when `floor` bytes cannot leave memory, such as the index.
+    ///
+    /// An eighth of the limit stays available above them. Otherwise a large index would cause a flush for every entry.
     pub fn above(&self, floor: u64) -> Self {
         Self { limit: self.limit.max(floor.saturating_add(self.limit / 8)) }
     }

@@ -3,13 +3,14 @@
 //! Small files are written again at once. Chunks, manifests and segments are all repaired in one way: a new snapshot is
 //! made from the database, every chunk of it is checked, and then all older snapshots and the log that it covers are
 //! removed. A merge replaces a damaged generation of the database.
+//!
+//! The host hears of each damaged file once, however often a check finds it before its repair.
 
-use super::{Event, Host, Keeper, Usage};
-use crate::disk::{Disk, join};
+use super::usage::Usage;
+use super::{Event, Host, Keeper};
+use crate::disk::{self, Disk};
 use crate::outcome::Fatal;
-use crate::snapshot::chunk::Chunk;
-use crate::snapshot::manifest::Manifest;
-use crate::snapshot::{self, Damage};
+use crate::snapshot::Damage;
 use crate::store::generation::Generation;
 use crate::types::Index;
 use std::collections::BTreeSet;
@@ -22,7 +23,7 @@ pub(super) struct Repairs {
     by_snapshot: BTreeSet<String>,
     /// The index that this snapshot must reach.
     index: Index,
-    /// The snapshot in progress is the one: it reaches that index, and began after the last of these files was found.
+    /// The snapshot in progress repairs these files: it reaches that index, and began after the last one was found.
     is_building: bool,
     /// Files whose repair has failed; the scrubber's next pass tries again.
     failed: BTreeSet<String>,
@@ -31,9 +32,14 @@ pub(super) struct Repairs {
 }
 
 impl Repairs {
-    /// Whether a snapshot of the state at `applied` would repair something.
+    /// Whether any damaged file waits for a snapshot.
+    pub(super) fn needs_snapshot(&self) -> bool {
+        !self.by_snapshot.is_empty()
+    }
+
+    /// Whether a snapshot of the state at `applied` would repair those files.
     pub(super) fn is_due(&self, applied: Index) -> bool {
-        !self.by_snapshot.is_empty() && applied >= self.index
+        self.needs_snapshot() && applied >= self.index
     }
 
     /// Whether the snapshot in progress is a repair.
@@ -63,25 +69,29 @@ impl<D: Disk> Keeper<D> {
         if self.awaits_snapshot(&damage.path) {
             return;
         }
-        if !self.repairs.failed.remove(&damage.path) {
-            host.report(Event::Damaged(&damage));
-        }
+
+        self.begin_repair(host, &damage);
         self.repairs.by_snapshot.insert(damage.path);
         self.repairs.index = self.repairs.index.max(index);
+        // A snapshot in progress may already share the damaged file.
         self.repairs.is_building = false;
     }
 
     /// Reports a chunk that the snapshot in progress could not share, and has written again.
     pub(super) fn replaced_by_builder(&mut self, host: &impl Host, damage: Damage) {
-        let repairs_all = self.repairs.is_building || self.repairs.by_snapshot.is_empty();
+        // The snapshot counts as a repair, unless other files already wait for a later one.
+        let repairs_all = self.repairs.is_building || !self.repairs.needs_snapshot();
         self.replace_by_snapshot(host, damage, 0);
         self.repairs.is_building = repairs_all;
     }
 
     /// Ends the repair, once the damaged files are replaced or removed.
     pub(super) fn snapshot_has_repaired(&mut self, host: &impl Host) {
-        (self.repairs.is_building, self.repairs.index) = (false, 0);
-        std::mem::take(&mut self.repairs.by_snapshot).iter().for_each(|path| host.report(Event::Repaired(path)));
+        self.repairs.is_building = false;
+        self.repairs.index = 0;
+        for path in std::mem::take(&mut self.repairs.by_snapshot) {
+            host.report(Event::Repaired(&path));
+        }
     }
 
     /// Reports a damaged file, and the result of writing it again.
@@ -89,13 +99,12 @@ impl<D: Disk> Keeper<D> {
         if let Err(error) = written {
             return self.not_repaired(host, damage, &error);
         }
-        if !self.repairs.failed.remove(&damage.path) {
-            host.report(Event::Damaged(damage));
-        }
+
+        self.begin_repair(host, damage);
         host.report(Event::Repaired(&damage.path));
     }
 
-    /// Reports a damaged file that cannot be repaired now, once.
+    /// Reports a damaged file that cannot be repaired now.
     pub fn not_repaired(&mut self, host: &impl Host, damage: &Damage, error: &io::Error) {
         if self.repairs.failed.insert(damage.path.clone()) {
             host.report(Event::Damaged(damage));
@@ -103,7 +112,7 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Reports a damaged generation, once, and plans its merge; unless a merge has replaced it already.
+    /// Reports a damaged generation and plans its merge, unless a merge has replaced it already.
     pub fn merge_damaged(&mut self, host: &impl Host, id: u64, error: Fatal) {
         let is_present = host.catalog().generations().any(|generation| generation.id() == id);
         if is_present && self.repairs.generations.insert(id) {
@@ -111,20 +120,26 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Forgets failed repairs that are not needed any more.
+    /// Forgets the failed repairs of the paths for which `is_over` is true.
     pub fn forget_damage(&mut self, is_over: impl Fn(&str) -> bool) {
         self.repairs.failed.retain(|path| !is_over(path));
     }
 
-    /// Ends the repairs that a merge has completed, and that of a member which has applied nothing and so needs no
-    /// snapshot.
-    pub(super) fn finish_repairs(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
-        if !self.repairs.generations.is_empty() {
-            let present: BTreeSet<u64> = host.catalog().generations().map(Generation::id).collect();
-            self.repairs.generations.difference(&present).for_each(|_| host.report(Event::Repaired(&self.files.store)));
-            self.repairs.generations.retain(|id| present.contains(id));
+    /// Creates a folder of the member again if it was deleted.
+    pub fn restore_folder(&self, path: &str) {
+        if self.files.disk.list(path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            // If this fails, the next write into the folder fails too, and reports the error.
+            let _ = disk::ensure_dir(&self.files.disk, path);
         }
-        if usage.applied == 0 && !self.snapshotting.is_building() && self.repairs.is_due(0) {
+    }
+
+    /// Ends the repairs that need no snapshot.
+    pub(super) fn finish_repairs(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
+        self.finish_generation_repairs(host);
+
+        // A member that has applied no entry has no state to save, so it only removes the damaged files.
+        let has_no_state = usage.applied == 0 && !self.snapshotting.is_building();
+        if has_no_state && self.repairs.is_due(0) {
             self.restore_folder(&self.files.snapshots);
             self.collect_garbage(host)?;
             host.report(Event::Trim(1));
@@ -133,62 +148,24 @@ impl<D: Disk> Keeper<D> {
         Ok(())
     }
 
-    /// Checks the manifest or chunk with this name, if a kept snapshot has it, and plans its repair.
-    pub fn check_file(&mut self, host: &impl Host, name: &str) {
-        let mut chunks = self.snapshots.iter().flat_map(|manifest| &manifest.chunks);
-        match chunks.find(|chunk| chunk.name() == name).copied() {
-            Some(chunk) => self.check_chunk(host, &chunk),
-            None => self.check_manifest(host, name),
-        };
-    }
-
-    /// Checks the newest manifest, which is read by a caller that asks for a snapshot when nothing was applied since.
-    pub fn check_newest_manifest(&mut self, host: &impl Host) {
-        if let Some(name) = self.snapshots.last().map(Manifest::name) {
-            self.check_manifest(host, &name);
+    /// Reports the damaged generations that merges have replaced, and forgets them.
+    fn finish_generation_repairs(&mut self, host: &impl Host) {
+        if self.repairs.generations.is_empty() {
+            return;
         }
-    }
 
-    /// Checks all files of the newest snapshot; returns whether it is known to be intact.
-    pub(super) fn check_newest(&mut self, host: &impl Host) -> bool {
-        let Some(newest) = self.snapshots.last().cloned() else { return false };
-        self.check_manifest(host, &newest.name()) && newest.chunks.iter().all(|chunk| self.check_chunk(host, chunk))
-    }
-
-    /// Checks the manifest of a kept snapshot, and plans its repair; returns whether it is known to be intact.
-    pub fn check_manifest(&mut self, host: &impl Host, name: &str) -> bool {
-        let path = join(&self.files.snapshots, name);
-        self.files.disk.uncache(&path);
-        let checked = snapshot::read_manifest(&self.files.disk, &path).map(drop);
-        self.judge(host, path, checked, |manifest| manifest.name() == name)
-    }
-
-    /// The same for a chunk.
-    pub fn check_chunk(&mut self, host: &impl Host, chunk: &Chunk) -> bool {
-        let checked = snapshot::scrub_chunk(&self.files.disk, &self.files.snapshots, chunk);
-        let path = join(&self.files.snapshots, &chunk.name());
-        self.judge(host, path, checked, |manifest| manifest.chunks.contains(chunk))
-    }
-
-    /// Plans a repair if a check has failed and a kept snapshot `needs` the file; returns whether it has passed.
-    fn judge(
-        &mut self,
-        host: &impl Host,
-        path: String,
-        checked: Result<(), Fatal>,
-        needs: impl Fn(&Manifest) -> bool,
-    ) -> bool {
-        let Err(error) = checked else { return true };
-        // On a full disk other threads remove older snapshots, the manifest first.
-        if host.may_have_deleted_snapshots() {
-            let (files, newest) = (&self.files, self.snapshots.pop());
-            let open = |older: &Manifest| files.disk.open(&join(&files.snapshots, &older.name()));
-            self.snapshots.retain(|older| !open(older).is_err_and(|error| error.kind() == ErrorKind::NotFound));
-            self.snapshots.extend(newest);
+        let present: BTreeSet<u64> = host.catalog().generations().map(Generation::id).collect();
+        for _replaced in self.repairs.generations.difference(&present) {
+            host.report(Event::Repaired(&self.files.store));
         }
-        if host.is_evidence(&error) && self.snapshots.iter().any(needs) {
-            self.replace_by_snapshot(host, Damage { path, error }, 0);
+        self.repairs.generations.retain(|id| present.contains(id));
+    }
+
+    /// Reports the damage, unless an earlier repair of the file has reported it and failed.
+    fn begin_repair(&mut self, host: &impl Host, damage: &Damage) {
+        let was_reported = self.repairs.failed.remove(&damage.path);
+        if !was_reported {
+            host.report(Event::Damaged(damage));
         }
-        false
     }
 }

@@ -1,0 +1,127 @@
+//! Decides which snapshots stay, and how far the WAL is trimmed.
+//!
+//! The member needs only its newest snapshot and the WAL after it. While there is room, it also keeps the snapshot
+//! before that one, the *older* snapshot, with its WAL. A start falls back on them if the newest one is damaged.
+//!
+//! # Invariants
+//!
+//! - The WAL keeps all entries after the oldest kept snapshot.
+//! - The keeper removes the older snapshot only right after it has verified a newer one.
+
+use super::free_space::Pressure;
+use super::usage::Usage;
+use super::{Event, Host, Keeper};
+use crate::disk::Disk;
+use crate::outcome::Fatal;
+use crate::snapshot;
+use crate::snapshot::manifest::Manifest;
+use crate::types::Index;
+
+impl<D: Disk> Keeper<D> {
+    /// Takes a new, durable snapshot. The one before it stays if the disk has room and no file is damaged.
+    pub(super) fn snapshot_made(
+        &mut self,
+        host: &impl Host,
+        manifest: Manifest,
+        pressure: Pressure,
+    ) -> Result<(), Fatal> {
+        let live_bytes = host.state().mvcc.live_bytes();
+        let log_bytes = host.wal_bytes_since(self.snapshot_index());
+        self.snapshotting.older_log_bytes = Some(log_bytes);
+
+        let used_bytes = self.snapshots.last().map_or(0, Manifest::bytes) + manifest.bytes() + log_bytes;
+        let coming_bytes = self.policy.log_between(live_bytes);
+        let has_room = pressure == Pressure::None && self.policy.keeps_older(used_bytes, coming_bytes, live_bytes);
+        let is_repair = self.repairs.is_building();
+
+        // After a downgrade, the older version could not read a snapshot of a higher level.
+        self.snapshots.retain(|older| older.meta.feature_level <= manifest.meta.feature_level);
+        // A repair may have written the newest manifest again.
+        self.snapshots.retain(|older| older.index() < manifest.index());
+        self.snapshots.push(manifest);
+        self.keep_newest(host, if has_room && !is_repair { 2 } else { 1 })?;
+
+        // A repair trims the snapshot's last entry too, since a damaged segment may end with it.
+        let trim = self.snapshots[0].index() + Index::from(is_repair);
+        let manifest = self.snapshots.last().expect("the new snapshot is kept");
+        host.report(Event::SnapshotMade { manifest, trim });
+
+        if is_repair {
+            self.snapshot_has_repaired(host);
+        }
+        Ok(())
+    }
+
+    /// Removes the older snapshot if there is no room for a third, and the files that an interrupted one has left.
+    pub(super) fn make_room_for_snapshot(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
+        if let [older, newest] = &self.snapshots[..] {
+            // The third snapshot will be about as large as the newest.
+            let used_bytes = older.bytes() + 2 * newest.bytes() + self.kept_log_bytes(host, usage);
+            let may_keep = self.policy.keeps_older(used_bytes, 0, usage.live_bytes) && usage.pressure == Pressure::None;
+            if !may_keep || self.room_below_bounds(host, usage).is_near_with_third_snapshot {
+                self.remove_older(host)?;
+            }
+        }
+
+        // The files of a damaged snapshot may have the only second copy of some records.
+        if self.repairs.needs_snapshot() {
+            return Ok(());
+        }
+        self.collect_garbage(host)
+    }
+
+    /// Removes the older snapshot and its WAL if space is scarce.
+    ///
+    /// This cannot wait for the next snapshot, which may never come while writes wait or are refused.
+    pub(super) fn remove_older_if_scarce(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
+        // An earlier process may have ended before its trim, or have installed a peer's snapshot.
+        let may_have_older_log = !self.snapshots.is_empty() && self.snapshotting.older_log_bytes.is_none();
+        let has_older_files = self.has_older_snapshot() || may_have_older_log;
+        let are_files_needed = self.snapshotting.is_building() || self.repairs.needs_snapshot();
+
+        if usage.is_space_scarce() && has_older_files && !are_files_needed {
+            self.remove_older(host)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_older_snapshot(&self) -> bool {
+        self.snapshots.len() > 1
+    }
+
+    /// Bytes of WAL since the older snapshot.
+    pub(super) fn kept_log_bytes(&self, host: &impl Host, usage: &Usage) -> u64 {
+        match self.snapshotting.older_log_bytes {
+            Some(older_log_bytes) => older_log_bytes + usage.new_log_bytes,
+            None => host.wal_bytes(),
+        }
+    }
+
+    /// Deletes the manifests and chunks that no kept snapshot has, unless the host has pinned them.
+    pub(super) fn collect_garbage(&self, host: &impl Host) -> Result<(), Fatal> {
+        assert!(!self.snapshotting.is_building(), "the chunks of a snapshot in progress would count as garbage");
+
+        let kept: Vec<&Manifest> = self.snapshots.iter().collect();
+        snapshot::collect_garbage_but(&self.files.disk, &self.files.snapshots, &kept, &|name| host.is_pinned(name))?;
+        Ok(())
+    }
+
+    /// Removes all snapshots but the newest, and their WAL, if the newest is intact.
+    fn remove_older(&mut self, host: &impl Host) -> Result<(), Fatal> {
+        if !self.check_newest_snapshot(host) {
+            return Ok(());
+        }
+
+        self.keep_newest(host, 1)?;
+        host.report(Event::Trim(self.snapshot_index()));
+        self.snapshotting.older_log_bytes = Some(0);
+        Ok(())
+    }
+
+    /// Removes all but the newest `count` snapshots.
+    fn keep_newest(&mut self, host: &impl Host, count: usize) -> Result<(), Fatal> {
+        self.snapshots.drain(..self.snapshots.len().saturating_sub(count));
+        assert!(!self.snapshots.is_empty(), "the newest snapshot stays");
+        self.collect_garbage(host)
+    }
+}

@@ -1,0 +1,158 @@
+//! Decides when a snapshot is due.
+//!
+//! A snapshot may write all the data, so the keeper takes one only for one of these reasons:
+//!
+//! - A caller, a lagging peer or a downgrade needs it.
+//! - The WAL has grown in proportion to the data. This is the usual reason.
+//! - It frees space: the WAL of an idle member, or the WAL and deleted records on a nearly full disk.
+//! - It [replaces damaged files](super::repairs).
+//!
+//! The decision only asks for a checkpoint. The snapshot begins when a flush has committed that checkpoint.
+
+use super::free_space::{Pressure, database_bytes};
+use super::usage::Usage;
+use super::{Host, Keeper};
+use crate::disk::Disk;
+use crate::store::catalog::Catalog;
+use crate::store::generation::Generation;
+use crate::types::Index;
+
+/// A snapshot waits for merges until the WAL has this multiple of the size that triggers it.
+const MERGE_DELAY_MULTIPLE: u64 = 3;
+
+/// On a tight disk, a snapshot is due once this part of the live data (1/n) was deleted since the last one.
+const TIGHT_DELETED_FRACTION: u64 = 8;
+
+/// Once a full disk has room again, the pause after the failure shrinks to this part (1/n).
+const FULL_RETRY_FRACTION: u32 = 10;
+
+impl<D: Disk> Keeper<D> {
+    /// Plans a snapshot of all applied entries, for a peer.
+    ///
+    /// The keeper retries until it has one: if writes wait for that peer, no other snapshot becomes due.
+    pub fn want_snapshot(&mut self, host: &impl Host) {
+        self.snapshotting.needed_by_peer = host.state().applied_index;
+        self.check_newest_manifest(host);
+    }
+
+    /// Whether a peer needs a newer snapshot than the member has.
+    pub(super) fn is_peer_waiting(&self) -> bool {
+        self.snapshotting.needed_by_peer > self.snapshot_index()
+    }
+
+    /// Decides whether the next checkpoint becomes a snapshot. Callers wait for one that reaches the index `awaited`.
+    pub(super) fn plan_snapshot(&mut self, host: &impl Host, usage: &Usage, awaited: Index) {
+        if !self.is_snapshot_due(host, usage, awaited) {
+            return;
+        }
+        // A snapshot in progress may be enough. If it is not, the step after its end plans another.
+        if self.snapshotting.is_building() || !self.may_retry_snapshot(host) {
+            return;
+        }
+
+        if self.could_snapshot_fit(host, usage) {
+            self.snapshotting.wanted_at.get_or_insert(usage.applied);
+        } else {
+            self.lacks_room = true;
+        }
+    }
+
+    /// Whether space runs out, or writes go on although the WAL is well past the size that triggers a snapshot.
+    pub(super) fn is_snapshot_overdue(&self, usage: &Usage) -> bool {
+        let trigger = self.policy.log_between(usage.live_bytes);
+        let minimum = self.policy.snapshot_log_bytes;
+        let late_bytes = trigger.saturating_add(trigger / 4).max(minimum.saturating_add(minimum / 2));
+
+        let is_late = usage.new_log_bytes >= late_bytes && !usage.is_idle;
+        is_late || usage.is_near_bound || usage.pressure == Pressure::Exhausted
+    }
+
+    fn is_snapshot_due(&self, host: &impl Host, usage: &Usage, awaited: Index) -> bool {
+        // Only a repair takes a second snapshot at the same index.
+        if usage.applied > 0 && self.repairs.is_due(usage.applied) {
+            return true;
+        }
+        let newest = self.snapshot_index();
+        if usage.applied <= newest {
+            return false;
+        }
+
+        let is_needed = awaited.max(usage.downgraded_at) > newest || self.is_peer_waiting();
+        is_needed || self.is_log_long(host, usage) || self.frees_idle_log(host, usage) || self.frees_space(host, usage)
+    }
+
+    /// Whether the WAL has grown enough for a snapshot.
+    ///
+    /// No merge runs during a snapshot, so due merges go first for a while. Near the bound, they go first as long as
+    /// they free more than the snapshot would.
+    fn is_log_long(&self, host: &impl Host, usage: &Usage) -> bool {
+        let catalog = host.catalog();
+        let trigger = self.policy.log_between(usage.live_bytes);
+        let due_bytes = if usage.is_near_bound { self.policy.segment_bytes.min(trigger) } else { trigger };
+        if usage.new_log_bytes < due_bytes {
+            return false;
+        }
+
+        let merges_first_below =
+            if usage.is_near_bound { dead_bytes(&catalog) } else { trigger.saturating_mul(MERGE_DELAY_MULTIPLE) };
+        usage.new_log_bytes >= merges_first_below || !catalog.wants_merge(true, &self.repairs.generations)
+    }
+
+    /// Whether a snapshot would bring the WAL of an idle member back to its usual size.
+    ///
+    /// The WAL reaches back to the older of two snapshots. Without further writes, that snapshot would stay for ever.
+    fn frees_idle_log(&self, host: &impl Host, usage: &Usage) -> bool {
+        let usual_bytes = self.policy.log_between(usage.live_bytes).saturating_add(self.policy.segment_bytes);
+        usage.is_idle && self.has_older_snapshot() && self.kept_log_bytes(host, usage) > usual_bytes
+    }
+
+    /// Whether a snapshot would free much space on a nearly full disk: the WAL, or deleted records of the last one.
+    fn frees_space(&self, host: &impl Host, usage: &Usage) -> bool {
+        let log_bytes_min = match usage.pressure {
+            Pressure::None => return false,
+            Pressure::Tight | Pressure::Pressed => self.tight_log_bytes(usage),
+            Pressure::Exhausted => self.policy.segment_bytes,
+        };
+        let tolerated_bytes = usage.live_bytes / TIGHT_DELETED_FRACTION;
+        let snapshot_bytes = self.snapshots.last().map_or(0, |manifest| manifest.tally.bytes);
+        let deleted_bytes = snapshot_bytes.saturating_sub(usage.live_bytes);
+        if usage.new_log_bytes < log_bytes_min && deleted_bytes <= tolerated_bytes {
+            return false;
+        }
+
+        // The snapshot would copy the revisions that are not swept yet.
+        let awaits_sweep = usage.unreclaimed_bytes > tolerated_bytes && !self.sweeping.is_held_back;
+
+        // It would also delay a merge that frees more.
+        let catalog = host.catalog();
+        let can_merge = !self.merging.lacks_room && catalog.wants_merge(true, &self.repairs.generations);
+        let awaits_merge = can_merge && dead_bytes(&catalog) > usage.new_log_bytes;
+        !awaits_sweep && !awaits_merge
+    }
+
+    /// Whether the pause after a failed snapshot is over.
+    fn may_retry_snapshot(&self, host: &impl Host) -> bool {
+        let Some(failure) = self.snapshotting.failure else { return true };
+        let waited = host.now() - failure.at;
+        if waited >= self.policy.retry_pause {
+            return true;
+        }
+
+        let may_retry_early = failure.was_disk_full && waited >= self.policy.retry_pause / FULL_RETRY_FRACTION;
+        may_retry_early && self.fits_with_ballast(host, self.snapshotting.expected_bytes)
+    }
+
+    /// Whether the disk may have room for a snapshot, and for the flush before it.
+    fn could_snapshot_fit(&self, host: &impl Host, usage: &Usage) -> bool {
+        // An older snapshot is removed first, which may make the room.
+        if usage.pressure == Pressure::None || self.has_older_snapshot() {
+            return true;
+        }
+        self.fits_with_ballast(host, self.unshared_bytes(host, usage) + database_bytes(usage.unflushed_bytes))
+    }
+}
+
+/// The most bytes that merges could free.
+fn dead_bytes(catalog: &Catalog) -> u64 {
+    catalog.generations().map(Generation::dead_bytes).sum()
+}
