@@ -64,6 +64,8 @@ pub(super) struct Shortage {
     exhausted_since: Option<Duration>,
     /// Whether room has ever been left since the start. A member that starts on a full disk is short at once.
     has_had_room: bool,
+    /// Whether the disk was exhausted at the beginning of the last step.
+    was_exhausted: bool,
 }
 
 impl Shortage {
@@ -178,17 +180,18 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Makes merges frugal on a pressed disk. On an exhausted one, deletes the files that only operators need.
-    pub(super) fn adapt_to_pressure(&self, host: &impl Host, usage: &Usage) {
+    pub(super) fn adapt_to_pressure(&mut self, host: &impl Host, usage: &Usage) {
         let is_pressed = usage.pressure >= Pressure::Pressed;
         if host.catalog().is_frugal() != is_pressed {
             host.catalog_mut().set_frugal(is_pressed);
         }
 
-        // The files are deleted once for each shortage, before growth is refused.
+        // The files are deleted once for each shortage.
         let is_exhausted = usage.pressure == Pressure::Exhausted;
-        if is_exhausted && self.shortage.exhausted_since.is_none() && !self.shortage.is_short {
+        if is_exhausted && !self.shortage.was_exhausted {
             host.delete_evidence();
         }
+        self.shortage.was_exhausted = is_exhausted;
     }
 
     /// Bytes of WAL at which a snapshot is due on a tight disk.

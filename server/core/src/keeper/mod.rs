@@ -216,3 +216,6 @@ impl<D: Disk> Keeper<D> {
         pauses.into_iter().filter_map(|pause| pause.left(now)).min()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,165 @@
+//! The keeper on a disk that another program fills at chosen moments.
+
+use super::*;
+use crate::apply::state::State;
+use crate::disk::sim::SimDisk;
+use crate::mvcc::Mvcc;
+use crate::store::Store;
+use crate::store::catalog::{Catalog, Sizes};
+use crate::store::in_memory::MemStore;
+use std::cell::{Cell, RefCell};
+use std::ops::{Deref, DerefMut};
+
+const MIB: u64 = 1 << 20;
+const AMPLE_BYTES: u64 = 1_024 * MIB;
+const STEPS_PER_SECOND: u32 = 10;
+
+/// A member whose own writes are too small to change the free space.
+struct Member {
+    state: RefCell<State>,
+    catalog: RefCell<Catalog>,
+    store: MemStore,
+    now: Cell<Duration>,
+    oldest_view: Cell<i64>,
+    log_bytes: Cell<u64>,
+    free_bytes: Cell<u64>,
+    ballast_bytes: Cell<u64>,
+    evidence_bytes: Cell<u64>,
+    /// Another program takes all free space right after the next write to the database.
+    fills_after_write: Cell<bool>,
+}
+
+fn start(free_bytes: u64) -> (Member, Keeper<SimDisk>) {
+    let member = Member {
+        state: RefCell::new(State::empty()),
+        catalog: RefCell::new(Catalog::new(Sizes::default())),
+        store: MemStore::default(),
+        now: Cell::default(),
+        oldest_view: Cell::new(i64::MAX),
+        log_bytes: Cell::new(0),
+        free_bytes: Cell::new(free_bytes),
+        ballast_bytes: Cell::new(0),
+        evidence_bytes: Cell::new(0),
+        fills_after_write: Cell::new(false),
+    };
+
+    let files = Files { disk: SimDisk::new(), snapshots: "snap".into(), store: "store".into(), member: 1 };
+    let policy = Policy { flush_age: Duration::ZERO, ..Policy::default() };
+    (member, Keeper::new(files, policy, Vec::new()))
+}
+
+impl Member {
+    fn apply(&self, change: impl FnOnce(&mut Mvcc)) {
+        let mut state = self.state.borrow_mut();
+        change(&mut state.mvcc);
+        state.applied_index += 1;
+        state.applied_term = 1;
+    }
+
+    fn put(&self) {
+        self.apply(|mvcc| mvcc.write().put(b"key", &[7; 1_000], 0));
+    }
+
+    fn step(&self, keeper: &mut Keeper<SimDisk>) -> Step {
+        self.now.set(self.now.get() + Duration::from_secs(1) / STEPS_PER_SECOND);
+        keeper.step(self, Awaited::default()).unwrap()
+    }
+
+    fn run_seconds(&self, keeper: &mut Keeper<SimDisk>, seconds: u32) {
+        for _ in 0..seconds * STEPS_PER_SECOND {
+            self.step(keeper);
+        }
+    }
+}
+
+impl Host for Member {
+    fn now(&self) -> Duration {
+        self.now.get()
+    }
+
+    fn state(&self) -> impl Deref<Target = State> {
+        self.state.borrow()
+    }
+
+    fn with_mvcc<T>(&self, change: impl FnOnce(&mut Mvcc) -> T) -> T {
+        change(&mut self.state.borrow_mut().mvcc)
+    }
+
+    fn catalog(&self) -> impl Deref<Target = Catalog> {
+        self.catalog.borrow()
+    }
+
+    fn catalog_mut(&self) -> impl DerefMut<Target = Catalog> {
+        self.catalog.borrow_mut()
+    }
+
+    fn store(&self) -> &impl Store {
+        &self.store
+    }
+
+    fn oldest_view(&self) -> i64 {
+        self.oldest_view.get()
+    }
+
+    fn dispatched(&self) -> i64 {
+        i64::MAX
+    }
+
+    fn wal_bytes(&self) -> u64 {
+        self.log_bytes.get()
+    }
+
+    fn wal_bytes_since(&self, _: Index) -> u64 {
+        self.log_bytes.get()
+    }
+
+    fn free_space(&self) -> FreeSpace {
+        FreeSpace { data: Some(self.free_bytes.get()), wal: None, ballast: self.ballast_bytes.get() }
+    }
+
+    fn resize_ballast(&self, bytes: u64) -> bool {
+        let available_bytes = self.free_bytes.get() + self.ballast_bytes.get();
+        let Some(free_bytes) = available_bytes.checked_sub(bytes) else { return false };
+        self.free_bytes.set(free_bytes);
+        self.ballast_bytes.set(bytes);
+        true
+    }
+
+    fn delete_evidence(&self) {
+        self.free_bytes.set(self.free_bytes.get() + self.evidence_bytes.take());
+    }
+
+    fn may_have_deleted_snapshots(&self) -> bool {
+        false
+    }
+
+    fn is_pinned(&self, _: &str) -> bool {
+        false
+    }
+
+    fn is_evidence(&self, _: &Fatal) -> bool {
+        true
+    }
+
+    fn report(&self, event: Event<'_>) {
+        if matches!(event, Event::Written(_)) && self.fills_after_write.take() {
+            self.free_bytes.set(0);
+        }
+    }
+}
+
+#[test]
+fn files_for_operators_are_deleted_if_the_disk_fills_during_a_step() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    for _shortage in 0..2 {
+        member.evidence_bytes.set(AMPLE_BYTES);
+        member.run_seconds(&mut keeper, 1);
+        assert_eq!(member.evidence_bytes.get(), AMPLE_BYTES, "they stay while there is room");
+
+        member.put();
+        member.fills_after_write.set(true);
+        member.run_seconds(&mut keeper, 5);
+        assert_eq!(member.evidence_bytes.get(), 0);
+        assert!(!keeper.is_short());
+    }
+}
