@@ -63,8 +63,17 @@ impl<D: Disk> Keeper<D> {
         self.is_space_uncontested(host) && self.release_ballast(host, bytes)
     }
 
+    /// Releases the database's spare bytes for a write that cannot wait, or all ballast if there is less.
+    pub(super) fn release_spare(&self, host: &impl Host) {
+        if self.fits_with_ballast(host, 0) {
+            self.release_ballast(host, 0);
+        } else {
+            host.resize_ballast(0);
+        }
+    }
+
     /// Releases the ballast that `bytes` need, or none if it is too small. Returns whether they fit now.
-    pub(super) fn release_ballast(&self, host: &impl Host, bytes: u64) -> bool {
+    fn release_ballast(&self, host: &impl Host, bytes: u64) -> bool {
         let space = host.free_space();
         let missing = self.missing_bytes(space, bytes);
         let Some(rest) = space.ballast.checked_sub(missing) else { return false };

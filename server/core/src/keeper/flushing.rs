@@ -170,7 +170,7 @@ impl<D: Disk> Keeper<D> {
         let is_disk_full = host.free_space().data.is_some_and(|free| free < self.policy.store_spare_bytes / 2);
         if is_disk_full {
             flush.cut_short();
-            self.release_ballast(host, 0);
+            self.release_spare(host);
         }
 
         let began = host.now();

@@ -163,3 +163,17 @@ fn files_for_operators_are_deleted_if_the_disk_fills_during_a_step() {
         assert!(!keeper.is_short());
     }
 }
+
+#[test]
+fn a_flush_that_meets_a_full_disk_gets_the_last_of_the_ballast() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    member.put();
+    member.step(&mut keeper);
+    assert!(keeper.is_flushing());
+
+    member.free_bytes.set(0);
+    member.ballast_bytes.set(MIB);
+    member.step(&mut keeper);
+    assert!(!keeper.is_flushing());
+    assert_eq!(member.free_bytes.get(), MIB);
+}
