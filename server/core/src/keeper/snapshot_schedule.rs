@@ -115,7 +115,7 @@ impl<D: Disk> Keeper<D> {
         };
         let tolerated_bytes = usage.live_bytes / TIGHT_DELETED_FRACTION;
         let snapshot_bytes = self.snapshots.last().map_or(0, |manifest| manifest.tally.bytes);
-        let deleted_bytes = snapshot_bytes.saturating_sub(usage.live_bytes);
+        let deleted_bytes = snapshot_bytes.saturating_sub(self.unsweepable_bytes(usage));
         if usage.new_log_bytes < log_bytes_min && deleted_bytes <= tolerated_bytes {
             return false;
         }

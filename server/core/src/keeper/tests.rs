@@ -12,6 +12,8 @@ use std::ops::{Deref, DerefMut};
 
 const MIB: u64 = 1 << 20;
 const AMPLE_BYTES: u64 = 1_024 * MIB;
+/// Enough for the reserves of the default policy, and little more.
+const TIGHT_BYTES: u64 = 170 * MIB;
 const STEPS_PER_SECOND: u32 = 10;
 
 /// A member whose own writes are too small to change the free space.
@@ -176,4 +178,25 @@ fn a_flush_that_meets_a_full_disk_gets_the_last_of_the_ballast() {
     member.step(&mut keeper);
     assert!(!keeper.is_flushing());
     assert_eq!(member.free_bytes.get(), MIB);
+}
+
+#[test]
+fn compacted_revisions_cause_a_snapshot_on_a_tight_disk_only_once_no_view_holds_them() {
+    let (member, mut keeper) = start(TIGHT_BYTES);
+    for _ in 0..20 {
+        member.put();
+    }
+    keeper.want_snapshot(&member);
+    member.run_seconds(&mut keeper, 3);
+    assert_eq!(keeper.snapshot_index(), 20);
+
+    member.oldest_view.set(2);
+    member.apply(|mvcc| mvcc.compact(mvcc.revision()).unwrap());
+    member.run_seconds(&mut keeper, 3);
+    assert_eq!(keeper.snapshot_index(), 20, "a new snapshot would have the same records");
+
+    member.oldest_view.set(i64::MAX);
+    member.run_seconds(&mut keeper, 3);
+    assert_eq!(keeper.snapshot_index(), 21);
+    assert_eq!(keeper.snapshots()[0].tally.records, 1);
 }
