@@ -43,8 +43,11 @@ impl<D: Disk> Keeper<D> {
     /// Decides whether the next checkpoint becomes a snapshot. Callers wait for one that reaches the index `awaited`.
     pub(super) fn plan_snapshot(&mut self, host: &impl Host, usage: &Usage, awaited: Index) {
         if !self.is_snapshot_due(host, usage, awaited) {
+            // No retry will clear an earlier failure, which would make the keeper look stuck.
+            self.snapshotting.failure.take_if(|failure| usage.measured_at >= failure.at + self.policy.retry_pause);
             return;
         }
+
         // A snapshot in progress may be enough. If it is not, the step after its end plans another.
         if self.snapshotting.is_building() || !self.may_retry_snapshot(host) {
             return;

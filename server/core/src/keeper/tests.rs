@@ -200,3 +200,21 @@ fn compacted_revisions_cause_a_snapshot_on_a_tight_disk_only_once_no_view_holds_
     assert_eq!(keeper.snapshot_index(), 21);
     assert_eq!(keeper.snapshots()[0].tally.records, 1);
 }
+
+#[test]
+fn a_failed_snapshot_that_is_no_longer_due_is_forgotten() {
+    let (member, mut keeper) = start(TIGHT_BYTES);
+    // This much WAL calls for a snapshot only on a tight disk.
+    member.log_bytes.set(40 * MIB);
+    member.put();
+    member.step(&mut keeper);
+
+    // The disk fills after the checkpoint, and so soon after the start that no ballast is released.
+    member.fills_after_write.set(true);
+    assert!(member.step(&mut keeper).is_stuck);
+
+    member.free_bytes.set(AMPLE_BYTES);
+    member.run_seconds(&mut keeper, 15);
+    assert_eq!(keeper.snapshot_index(), 0);
+    assert!(!member.step(&mut keeper).is_stuck);
+}

@@ -24,6 +24,7 @@ pub(super) struct Usage {
     pub(super) new_log_bytes: u64,
 
     // Only `Keeper::measure` sets the remaining fields.
+    pub(super) measured_at: Duration,
     pub(super) space: FreeSpace,
     pub(super) pressure: Pressure,
     /// No entry was applied for [`Policy::idle_after`](super::Policy::idle_after).
@@ -66,7 +67,8 @@ impl<D: Disk> Keeper<D> {
     /// Measures the sizes and the free space, and derives the urgency from them.
     pub(super) fn measure(&mut self, host: &impl Host, awaited: Awaited) -> Usage {
         let mut usage = self.measure_sizes(host);
-        usage.is_idle = self.idle_timer.observe(usage.applied, host.now()) >= self.policy.idle_after;
+        usage.measured_at = host.now();
+        usage.is_idle = self.idle_timer.observe(usage.applied, usage.measured_at) >= self.policy.idle_after;
 
         usage.is_near_bound = self.room_below_bounds(host, &usage).is_near;
         usage.space = host.free_space();
