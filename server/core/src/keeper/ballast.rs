@@ -4,12 +4,14 @@
 //! again afterwards.
 //!
 //! A program that is still writing would take the released space, and the database would then fail in the middle of a
-//! write. So on a full disk the keeper first releases a small *probe*, and more only if the probe stays free.
+//! write. So on a full disk the keeper first releases a small *probe*, and more only if the probe stays free. It
+//! probes only for work that waits, since a program that writes slowly would otherwise get the ballast piece by piece.
 
 use super::free_space::Pressure;
 use super::usage::Usage;
 use super::{FreeSpace, Host, Keeper};
 use crate::disk::Disk;
+use std::cell::Cell;
 use std::time::Duration;
 
 /// A probe has this part of a step of the ballast (1/n).
@@ -20,6 +22,8 @@ const PROBE_FRACTION: u64 = 16;
 pub(super) struct Ballast {
     /// Since when the disk has had half a probe free at every step.
     untouched_since: Option<Duration>,
+    /// In the last step, work that the ballast has room for had to wait for a probe.
+    needs_probe: Cell<bool>,
     /// The last probe, unless it has stayed free.
     probe: Option<Probe>,
     /// When the disk last refused ballast for which it claimed to have room, as under a quota of the file system.
@@ -60,7 +64,14 @@ impl<D: Disk> Keeper<D> {
         if self.fits(host, bytes) {
             return true;
         }
-        self.is_space_uncontested(host) && self.release_ballast(host, bytes)
+        if self.is_space_uncontested(host) {
+            return self.release_ballast(host, bytes);
+        }
+
+        if self.fits_with_ballast(host, bytes) {
+            self.ballast.needs_probe.set(true);
+        }
+        false
     }
 
     /// Releases the database's spare bytes for a write that cannot wait, or all ballast if there is less.
@@ -84,12 +95,15 @@ impl<D: Disk> Keeper<D> {
 
     /// Finds out whether another program takes all space that becomes free.
     pub(super) fn probe_disk(&mut self, host: &impl Host, usage: &Usage) {
+        let needs_probe = self.ballast.needs_probe.take();
         let Some(free_bytes) = usage.space.data else { return };
         let now = host.now();
 
         if free_bytes < self.probe_bytes() / 2 {
             self.ballast.untouched_since = None;
-            self.release_probe(host, usage, now);
+            if needs_probe {
+                self.release_probe(host, usage, now);
+            }
             return;
         }
 

@@ -218,3 +218,19 @@ fn a_failed_snapshot_that_is_no_longer_due_is_forgotten() {
     assert_eq!(keeper.snapshot_index(), 0);
     assert!(!member.step(&mut keeper).is_stuck);
 }
+
+#[test]
+fn a_program_that_writes_slowly_gets_no_ballast_while_the_keeper_has_no_work() {
+    let (member, mut keeper) = start(AMPLE_BYTES);
+    member.run_seconds(&mut keeper, 1);
+    for _ in 0..100 {
+        member.free_bytes.set(0);
+        member.run_seconds(&mut keeper, 1);
+    }
+    assert_eq!(member.ballast_bytes.get(), 4 * MIB);
+
+    member.put();
+    keeper.want_snapshot(&member);
+    member.run_seconds(&mut keeper, 3);
+    assert_eq!(keeper.snapshot_index(), 1, "work still gets the ballast");
+}
