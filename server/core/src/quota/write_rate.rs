@@ -31,40 +31,51 @@ pub type Refusal = (Arc<QuotaRule>, Excess);
 pub struct Meter {
     /// By the length of the rule's prefix, and by scope.
     buckets: BTreeMap<usize, BTreeMap<Vec<u8>, Bucket>>,
-    /// By the checksum of the key, and by rule.
-    loans: BTreeMap<(u32, usize, u32), Loan>,
-    /// Writes that have passed within their burst, in all scopes.
+    loans: BTreeMap<Borrower, Loan>,
+    /// Counts the writes that have passed within their burst. Each begins a new *round* of its bucket.
     rounds: u64,
     overdrafts: Overdrafts,
+    /// Until this time a rule may refuse writes, so they are checked before the log.
     precheck_until: Option<i64>,
 }
 
+/// The recent writes of one scope.
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
     /// In thousandths of a byte, so that a millisecond leaks a whole number.
     level: u128,
     /// The part of `level` that deletions have borrowed; it leaks first.
     borrowed: u128,
+    /// The time up to which the bucket has leaked.
     at: i64,
+    /// The bytes that leak in a second.
     rate: u64,
     /// [`Meter::rounds`] at the last write within the burst. The loans of earlier rounds are paid.
     round: u64,
+}
+
+/// A key under one rule. Keys with equal checksums share their loan.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Borrower {
+    key_crc: u32,
+    rule_prefix_bytes: usize,
+    rule_depth: u32,
 }
 
 /// What one key has borrowed in one round of its bucket.
 #[derive(Clone, Copy, Debug, Default)]
 struct Loan {
     round: u64,
-    /// Puts that have not shrunk the value: the mark, and updates of the status.
+    /// Puts that have not shrunk the value: the deletion timestamp, and updates of the status.
     puts: u64,
-    /// Bytes of the puts that have, as the removal of a finalizer does.
+    /// Bytes of the puts that have shrunk it, such as the removal of a finalizer.
     shrinking_bytes: u64,
 }
 
 impl Bucket {
     /// The bucket at `now`, under a rule with this `rate`.
     ///
-    /// If the rule has changed, the bucket has leaked at the higher of both rates, since the moment is not known.
+    /// The time of a change of the rule is not known, so the bucket leaks at the higher of the old and the new rate.
     fn leaked(self, now: i64, rate: u64) -> Self {
         let leak = now.saturating_sub(self.at).max(0) as u128 * u128::from(self.rate.max(rate));
         Self {
@@ -80,7 +91,7 @@ impl Bucket {
         u64::try_from(self.level / 1_000).unwrap_or(u64::MAX)
     }
 
-    /// A write of any size passes while the burst is not used up, so none is too large for ever.
+    /// Whether the burst is used up. Until then a write of any size passes, even one that is larger than the burst.
     fn is_full(&self) -> bool {
         self.bytes() >= self.rate.saturating_mul(QUOTA_BURST_SECONDS)
     }
@@ -95,7 +106,7 @@ fn reserve_bytes(rate: u64) -> u64 {
     rate.saturating_mul(RESERVE_SECONDS).max(RESERVE_BYTES_MIN)
 }
 
-/// Folders whose names begin alike for longer than any prefix share a bucket.
+/// Bounds the memory of a bucket's name. Very long scopes with the same beginning share a bucket.
 fn bucket_name(scope: &[u8]) -> &[u8] {
     &scope[..scope.len().min(2 * QUOTA_PREFIX_BYTES_MAX)]
 }
@@ -105,8 +116,12 @@ impl Written {
         &self.key[..self.scope_end]
     }
 
-    fn key_sum(&self) -> (u32, usize, u32) {
-        (crc32c::crc32c(&self.key), self.rule.prefix.len(), self.rule.depth)
+    fn borrower(&self) -> Borrower {
+        Borrower {
+            key_crc: crc32c::crc32c(&self.key),
+            rule_prefix_bytes: self.rule.prefix.len(),
+            rule_depth: self.rule.depth,
+        }
     }
 
     fn refusal(self, bucket: &Bucket) -> Refusal {
@@ -126,11 +141,12 @@ impl Meter {
         self.bucket(rule, scope, now).bytes()
     }
 
-    /// Takes an event of an applied write, which was proposed at `at`. Returns the rule that has refused it, or that
-    /// only reports and would have.
+    /// Takes an event of an applied write, which was proposed at `at`.
+    ///
+    /// Returns the rule that has refused the write, or a report-only rule that would have refused it.
     pub fn applied(&mut self, event: Event, at: i64) -> Option<Refusal> {
         match event {
-            Event::Written(written) => self.written(written, at),
+            Event::Written(written) => self.count_write(written, at),
             Event::Overdrawn(write) => {
                 self.overdrafts.applied(&write);
                 None
@@ -166,7 +182,8 @@ impl Meter {
         }
     }
 
-    fn written(&mut self, written: Written, at: i64) -> Option<Refusal> {
+    /// Adds an applied write to its bucket, unless a report-only rule would have refused it.
+    fn count_write(&mut self, written: Written, at: i64) -> Option<Refusal> {
         let mut bucket = self.bucket(&written.rule, written.scope(), at);
         if written.rule.only_reports && bucket.is_full() && !self.may_borrow(&written, &bucket) {
             return Some(written.refusal(&bucket));
@@ -177,32 +194,36 @@ impl Meter {
             self.rounds += 1;
             bucket.round = self.rounds;
         } else if may_be_terminating(&written.value) {
-            // Also if it is no small rewrite: it may have been one when it was checked.
+            // The put borrows even if it is no small rewrite now, since it may have been one when it was checked.
             bucket.borrowed += amount;
             self.lend(&written, &bucket);
         }
         bucket.level += amount;
 
-        if let Some(over_ms) = bucket.empty_in_ms().checked_sub(u128::from(QUOTA_BURST_SECONDS) * 1_000) {
-            self.expect_refusals(&written.rule, bucket.at.saturating_add(i64::try_from(over_ms).unwrap_or(i64::MAX)));
+        if let Some(full_for_ms) = bucket.empty_in_ms().checked_sub(u128::from(QUOTA_BURST_SECONDS) * 1_000) {
+            let full_until = bucket.at.saturating_add(i64::try_from(full_for_ms).unwrap_or(i64::MAX));
+            self.expect_refusals(&written.rule, full_until);
         }
         self.store(&written, bucket);
         None
     }
 
+    /// Whether the write looks like a step of a deletion, and both the reserve and the key's share have room.
     fn may_borrow(&self, written: &Written, bucket: &Bucket) -> bool {
         let reserve = reserve_bytes(bucket.rate);
         let loan = self.loan(written, bucket);
-        let has_share = match written.shrinks {
-            true => loan.shrinking_bytes < reserve / RESERVE_KEY_SHARE,
-            false => loan.puts < QUOTA_DELETION_PUTS_MAX,
+
+        let has_share = if written.shrinks {
+            loan.shrinking_bytes < reserve / RESERVE_KEY_SHARE
+        } else {
+            loan.puts < QUOTA_DELETION_PUTS_MAX
         };
         let has_reserve = bucket.borrowed / 1_000 < u128::from(reserve);
         has_share && has_reserve && written.is_small_rewrite && may_be_terminating(&written.value)
     }
 
     fn loan(&self, written: &Written, bucket: &Bucket) -> Loan {
-        let current = self.loans.get(&written.key_sum()).filter(|loan| loan.round == bucket.round);
+        let current = self.loans.get(&written.borrower()).filter(|loan| loan.round == bucket.round);
         current.copied().unwrap_or(Loan { round: bucket.round, ..Loan::default() })
     }
 
@@ -214,11 +235,11 @@ impl Meter {
             loan.puts += 1;
         }
 
-        // That renews only the keys' shares; the reserves still hold.
+        // Forgetting the loans renews the keys' shares, but the reserves still bound all borrowing.
         if self.loans.len() >= QUOTA_TERMINATING_KEYS_MAX {
             self.loans.clear();
         }
-        self.loans.insert(written.key_sum(), loan);
+        self.loans.insert(written.borrower(), loan);
     }
 
     fn bucket(&self, rule: &QuotaRule, scope: &[u8], now: i64) -> Bucket {
@@ -229,26 +250,35 @@ impl Meter {
     }
 
     fn store(&mut self, written: &Written, bucket: Bucket) {
-        let (name, length) = (bucket_name(written.scope()), written.rule.prefix.len());
-        match self.buckets.get_mut(&length).and_then(|scopes| scopes.get_mut(name)) {
+        let name = bucket_name(written.scope());
+        let prefix_bytes = written.rule.prefix.len();
+
+        match self.buckets.get_mut(&prefix_bytes).and_then(|scopes| scopes.get_mut(name)) {
             Some(stored) => *stored = bucket,
             None => {
                 self.make_room(bucket.at);
-                self.buckets.entry(length).or_default().insert(name.to_vec(), bucket);
+                self.buckets.entry(prefix_bytes).or_default().insert(name.to_vec(), bucket);
             }
         }
     }
 
     /// At the bound, forgets the half of the buckets that will be empty soonest.
     fn make_room(&mut self, now: i64) {
-        if self.buckets.values().map(BTreeMap::len).sum::<usize>() >= QUOTA_BUCKETS_MAX {
-            let left_ms = |bucket: &Bucket| bucket.leaked(now, bucket.rate).empty_in_ms();
-            let mut all = Vec::from_iter(self.buckets.values().flat_map(BTreeMap::values).map(left_ms));
-            let median = *all.select_nth_unstable(QUOTA_BUCKETS_MAX / 2).1;
-            self.buckets.values_mut().for_each(|scopes| scopes.retain(|_, bucket| left_ms(bucket) > median));
+        let bucket_count: usize = self.buckets.values().map(BTreeMap::len).sum();
+        if bucket_count < QUOTA_BUCKETS_MAX {
+            return;
+        }
+
+        let left_ms = |bucket: &Bucket| bucket.leaked(now, bucket.rate).empty_in_ms();
+        let mut times: Vec<u128> = self.buckets.values().flat_map(BTreeMap::values).map(left_ms).collect();
+        let (_, &mut median, _) = times.select_nth_unstable(QUOTA_BUCKETS_MAX / 2);
+
+        for scopes in self.buckets.values_mut() {
+            scopes.retain(|_, bucket| left_ms(bucket) > median);
         }
     }
 
+    /// Keeps the check before the log switched on for a while after `until`, unless the rule only reports.
     fn expect_refusals(&mut self, rule: &QuotaRule, until: i64) {
         if !rule.only_reports {
             self.precheck_until = self.precheck_until.max(Some(until.saturating_add(QUOTA_PRECHECK_MS)));

@@ -5,8 +5,8 @@
 //! leader appends no more than a quorum has reported. While no quorum without short members is left, it refuses growth,
 //! and its heartbeats tell the followers to refuse that of their own clients.
 //!
-//! A short follower that the quorum does not need falls behind, and keeps its reserves. The way out lies in entries
-//! that it cannot reach, so the leader offers it a snapshot once the data fits.
+//! A short follower that the quorum does not need falls behind, and keeps its reserves. The deletes that would
+//! help it lie behind puts that it cannot store. So the leader *rescues* it with a snapshot once the data fits.
 //!
 //! The reports use fields that raft ignores in these two messages. Older versions leave them 0, and count as having
 //! room. No report affects what is committed: a wrong or lost one only delays or refuses writes.
@@ -21,7 +21,7 @@ use raft::eraftpb::{EntryType, Message, MessageType};
 use raft::{ProgressState, StateRole};
 use std::collections::BTreeMap;
 
-/// A follower that becomes short still takes growth for this part of its usable bytes (1/n), which was under way.
+/// A follower that becomes short spends this part of its usable bytes (1/n) on growth that was already under way.
 const GRACE_FRACTION: u64 = 16;
 
 /// Election timeouts between two attempts of a short leader to hand over.
@@ -33,12 +33,16 @@ const STALLED_ELECTIONS: u64 = 3;
 /// Election timeouts between two such offers.
 const RESCUE_ELECTIONS: u64 = 10;
 
-/// The values of a response's `reject_hint`. A higher one is [`GROWTH_BASE`] plus the bytes of growth that fit.
+/// The `reject_hint` of a follower whose disk sets no limit.
 const UNLIMITED: u64 = 0;
+
+/// The `reject_hint` of a short follower, and of a leader whose quorum is short.
 const SHORT: u64 = 1;
+
+/// Any other `reject_hint` of a follower is this plus the bytes of growth that fit.
 const GROWTH_BASE: u64 = 2;
 
-/// What this member knows of its own room and of that of the others.
+/// What this member knows about the room of all members.
 #[derive(Default)]
 pub(super) struct Rooms {
     own: Room,
@@ -65,16 +69,28 @@ struct Leading {
     next_hand_over: MonoMillis,
 }
 
+/// A follower's last report, and the state of its rescue.
 struct Follower {
     heard: MonoMillis,
     /// The value of [`Leading::appended`] up to which it has room; `None` if it is short.
     limit: Option<u64>,
     /// See [`Room::usable`].
     usable: u64,
-    /// Its last entry, and since when it has lagged without getting further.
-    stalled: (Index, MonoMillis),
+    /// Its last entry.
+    matched: Index,
+    /// Since when it has lagged without getting further.
+    stalled_since: MonoMillis,
     rescue: Rescue,
     next_rescue: MonoMillis,
+}
+
+impl Follower {
+    /// Whether it lacks the room for entries or for the last snapshot, but has room for a snapshot of this size.
+    fn would_gain_from(&self, snapshot_bytes: u64) -> bool {
+        let lacks_room = self.limit.is_none() || self.rescue == Rescue::Declined;
+        // A follower whose disk sets no limit reports 0 usable bytes, and so is never rescued.
+        lacks_room && snapshot_bytes < self.usable
+    }
 }
 
 /// The steps by which a follower gets a snapshot that fits its disk.
@@ -85,6 +101,7 @@ enum Rescue {
     Declined,
     /// A snapshot that reaches this index is requested.
     Building(Index),
+    /// The snapshot is offered, and the transfer has not ended.
     Offered,
 }
 
@@ -114,18 +131,18 @@ impl Node {
         follower.is_some_and(|follower| follower.limit.is_none())
     }
 
-    /// Bytes of entries that this leader may append now. While it refuses growth, the rest needs no such limit.
+    /// Bytes of entries that this leader may append now. There is no limit while it refuses growth, so deletes pass.
     pub(crate) fn appendable_bytes(&self) -> u64 {
         match self.leading() {
             Some(leading) if !self.refuses_growth() => {
-                // Its own room is the throttle's matter, which also lets it hand over.
+                // The leader's own room never makes this 0: the throttle enforces it, and still allows a handover.
                 leading.limit.saturating_sub(leading.appended).min(self.rooms.own.growth.max(1))
             }
             _ => u64::MAX,
         }
     }
 
-    /// Counts entries of so many `bytes` that this member appends.
+    /// Counts `bytes` of entries that this member appends.
     pub(super) fn spend_room(&mut self, bytes: usize) {
         self.throttle.spend(self.now, bytes);
         self.rooms.own = self.rooms.own.after(bytes as u64);
@@ -134,7 +151,7 @@ impl Node {
         }
     }
 
-    /// Whether this follower has room for the entries of an `append`.
+    /// Whether this follower has room for the entries of an `append`. A short follower books the room that they take.
     pub(super) fn has_room_for(&mut self, append: &Message) -> bool {
         // raft stores nothing of an append that begins below the commit index. It only tells the leader where to go on,
         // which is how the leader learns that this member has installed a snapshot.
@@ -148,26 +165,37 @@ impl Node {
             return true;
         }
 
-        // The deletes that would free space wait behind entries that no quorum takes.
-        let is_needed = append.commit <= self.raw.raft.raft_log.last_index();
-        let election_ms = self.election_ms();
+        let is_awaited = self.has_leader_waited(append);
         let rooms = &mut self.rooms;
-        rooms.needed_since = is_needed.then(|| rooms.needed_since.unwrap_or(self.now));
-        let is_awaited = rooms.needed_since.is_some_and(|since| self.now.0 >= since.0 + election_ms);
-
-        let fits = growth * DISK_COPIES <= rooms.own.usable;
-        if !fits || rooms.grace == 0 && !is_awaited {
+        let may_use_reserves = rooms.grace > 0 || is_awaited;
+        let disk_bytes = growth * DISK_COPIES;
+        if !may_use_reserves || disk_bytes > rooms.own.usable {
             return false;
         }
+
         rooms.grace = rooms.grace.saturating_sub(growth);
-        rooms.own.usable -= growth * DISK_COPIES;
+        rooms.own.usable -= disk_bytes;
         true
+    }
+
+    /// Whether the leader has committed nothing beyond this follower's log for an election timeout.
+    ///
+    /// The quorum then needs this follower, and the deletes that would free space wait behind the entries of `append`.
+    fn has_leader_waited(&mut self, append: &Message) -> bool {
+        if append.commit > self.raw.raft.raft_log.last_index() {
+            self.rooms.needed_since = None;
+            return false;
+        }
+
+        let since = *self.rooms.needed_since.get_or_insert(self.now);
+        self.now.0 >= since.0 + self.election_ms()
     }
 
     /// Adds what this member knows about room to raft's outgoing heartbeats and their responses.
     pub(super) fn write_room(&mut self) {
         let is_quorum_short = self.leading().is_some_and(|leading| leading.is_quorum_short);
         let own = self.rooms.own;
+
         for message in &mut self.raw.raft.msgs {
             match message.get_msg_type() {
                 MessageType::MsgHeartbeat if is_quorum_short => message.reject_hint = SHORT,
@@ -180,7 +208,7 @@ impl Node {
         }
     }
 
-    /// Reads that from another member's message.
+    /// Reads the room that another member has added to a heartbeat or its response.
     pub(super) fn read_room(&mut self, message: &Message) {
         let raft = &self.raw.raft;
         match message.get_msg_type() {
@@ -194,8 +222,10 @@ impl Node {
 
     fn read_report(&mut self, response: &Message) {
         self.follow_term();
-        let (raft, now) = (&self.raw.raft, self.now);
-        let (Some(leading), Some(progress)) = (&mut self.rooms.leading, raft.prs().get(response.from)) else { return };
+        let raft = &self.raw.raft;
+        let now = self.now;
+        let Some(leading) = &mut self.rooms.leading else { return };
+        let Some(progress) = raft.prs().get(response.from) else { return };
 
         // The follower may not have seen the uncommitted entries yet.
         let seen = leading.appended.saturating_sub(raft.uncommitted_size() as u64);
@@ -205,27 +235,39 @@ impl Node {
             hint => Some(seen.saturating_add(hint - GROWTH_BASE)),
         };
 
-        let stalled = (progress.matched, now);
-        let new = Follower { heard: now, limit, usable: 0, stalled, rescue: Rescue::None, next_rescue: now };
-        let follower = leading.followers.entry(MemberId(response.from)).or_insert(new);
+        let follower = leading.followers.entry(MemberId(response.from)).or_insert(Follower {
+            heard: now,
+            limit,
+            usable: response.index,
+            matched: progress.matched,
+            stalled_since: now,
+            rescue: Rescue::None,
+            next_rescue: now,
+        });
         follower.heard = now;
         follower.limit = limit;
         follower.usable = response.index;
-        if progress.matched >= raft.raft_log.committed || follower.stalled.0 != progress.matched {
-            follower.stalled = stalled;
+
+        let has_caught_up = progress.matched >= raft.raft_log.committed;
+        if has_caught_up || follower.matched != progress.matched {
+            follower.matched = progress.matched;
+            follower.stalled_since = now;
         }
         self.judge_quorum();
     }
 
     /// Notes the end of an offer of a snapshot to `member`.
     pub(super) fn offer_ended(&mut self, member: MemberId, is_taken: bool) {
-        let follower = self.rooms.leading.as_mut().and_then(|leading| leading.followers.get_mut(&member));
-        if let Some(follower) = follower.filter(|follower| !matches!(follower.rescue, Rescue::Building(_))) {
+        let Some(leading) = &mut self.rooms.leading else { return };
+        let Some(follower) = leading.followers.get_mut(&member) else { return };
+
+        // The end of an earlier offer must not cancel the rescue that is being prepared.
+        if !matches!(follower.rescue, Rescue::Building(_)) {
             follower.rescue = if is_taken { Rescue::None } else { Rescue::Declined };
         }
     }
 
-    /// Lets a leader notice silent followers, hand over if it alone is short, and help followers that are.
+    /// Lets a leader notice silent followers, hand over if it alone is short, and rescue short followers.
     pub(super) fn tick_room(&mut self) {
         self.follow_term();
         self.judge_quorum();
@@ -233,6 +275,7 @@ impl Node {
         self.rescue_followers();
     }
 
+    /// The view of the followers, if this member still leads in the view's term.
     fn leading(&self) -> Option<&Leading> {
         let raft = &self.raw.raft;
         self.rooms.leading.as_ref().filter(|leading| raft.state == StateRole::Leader && leading.term == raft.term)
@@ -261,19 +304,23 @@ impl Node {
         self.now.0 <= time.0 + self.election_ms()
     }
 
+    /// Finds the highest limit that a quorum of responding members has room for.
     fn judge_quorum(&mut self) {
         let Some(leading) = self.leading() else { return };
-        let (conf, own) = (&self.members.conf, self.config.member);
+        let conf = &self.members.conf;
+        let own = self.config.member;
 
         // A follower that has had no time to report counts as having room.
         let responds = |member: MemberId| {
-            member == own || self.is_recent(leading.followers.get(&member).map_or(leading.since, |one| one.heard))
+            let heard = leading.followers.get(&member).map_or(leading.since, |follower| follower.heard);
+            member == own || self.is_recent(heard)
         };
         let limit_of = |member: MemberId| match leading.followers.get(&member) {
             Some(follower) => follower.limit,
             None if member == own && self.rooms.own.is_short => None,
             None => Some(u64::MAX),
         };
+
         let has_quorum = |limit: &u64| conf.has_quorum(|member| responds(member) && limit_of(member) >= Some(*limit));
         let limit = conf.all_voters().filter_map(limit_of).chain([u64::MAX]).filter(has_quorum).max();
 
@@ -287,8 +334,11 @@ impl Node {
 
     /// A short leader refuses the growth of all members, so it hands over if a quorum of the others has room.
     fn hand_over_for_room(&mut self) {
-        let is_due = |leading: &&Leading| self.rooms.own.is_short && self.now >= leading.next_hand_over;
-        let Some(leading) = self.leading().filter(is_due) else { return };
+        let Some(leading) = self.leading() else { return };
+        if !self.rooms.own.is_short || self.now < leading.next_hand_over {
+            return;
+        }
+
         let conf = &self.members.conf;
         let with_room = |member: MemberId| {
             leading.followers.get(&member).filter(|follower| follower.limit.is_some() && self.is_recent(follower.heard))
@@ -297,6 +347,7 @@ impl Node {
             return;
         }
 
+        // Voters that do not avoid leadership come first, and among them the one with the most room.
         let merit = |voter: &MemberId| Some((!self.avoids_leadership(*voter), with_room(*voter)?.limit, *voter));
         let Some((_, _, roomiest)) = conf.voters.iter().filter_map(merit).max() else { return };
 
@@ -309,22 +360,21 @@ impl Node {
 
     /// Offers a new snapshot to each follower that stands still for lack of room, if that fits its disk.
     fn rescue_followers(&mut self) {
-        let (now, election_ms) = (self.now, self.election_ms());
+        let now = self.now;
+        let election_ms = self.election_ms();
         let Some(leading) = &mut self.rooms.leading else { return };
         let applied = self.raw.raft.raft_log.applied;
         let (index, term) = self.raw.store().newest_snapshot();
 
         for (member, follower) in &mut leading.followers {
-            let (matched, since) = follower.stalled;
-            let is_stalled = matched < applied && follower.heard.0 >= since.0 + STALLED_ELECTIONS * election_ms;
-            let responds = now.0 <= follower.heard.0 + election_ms;
-            // A follower without a limit reports no usable bytes.
-            let fits = self.rooms.own.snapshot < follower.usable;
-            let lacks_room = follower.limit.is_none() || follower.rescue == Rescue::Declined;
+            let stalled_ms = follower.heard.0.saturating_sub(follower.stalled_since.0);
+            let is_stalled = follower.matched < applied && stalled_ms >= STALLED_ELECTIONS * election_ms;
 
             match follower.rescue {
                 Rescue::None | Rescue::Declined => {
-                    if is_stalled && responds && lacks_room && fits && now >= follower.next_rescue {
+                    let responds = now.0 <= follower.heard.0 + election_ms;
+                    let is_due = is_stalled && responds && now >= follower.next_rescue;
+                    if is_due && follower.would_gain_from(self.rooms.own.snapshot) {
                         follower.rescue = Rescue::Building(applied);
                         follower.next_rescue = MonoMillis(now.0 + RESCUE_ELECTIONS * election_ms);
                         self.due.push(Effect::BuildSnapshot);
