@@ -1,10 +1,19 @@
 //! Runs the goldenscripts in `testscripts/watch`.
 //!
-//! Commands: `open S`, `close S`, `watch S KEY [END] [start=] [id=] [prev] [notify] [fragment] [noput] [nodelete]`,
-//! `cancel S ID`, `progress S`, `read KEY`, `refuse S REASON`, `write KEY=VALUE KEY ...` (one transaction; a bare key
-//! is deleted),
-//! `fill KEY BYTES COUNT`, `compact REVISION`, `stall S`, `take S` (reads again), `tick MS`, `quiet`, `announce`,
-//! `restored REVISION`, `counters`. Each prints the responses to clients, as `stream/watch at header-revision: ...`.
+//! Each command prints the responses to clients, as `stream/watch at header-revision: ...`. `S` is a stream's number.
+//!
+//! | command | effect |
+//! | --- | --- |
+//! | `open S`, `close S` | opens or closes a stream |
+//! | `watch S KEY [end=] [start=] [id=] [prev] [notify] [fragment] [noput] [nodelete]` | creates a watch |
+//! | `cancel S ID`, `progress S` | sends that request |
+//! | `stall S`, `take S` | the client stops reading, or reads again |
+//! | `write KEY=VALUE KEY=*BYTES KEY ...` | writes one transaction; a bare key is deleted |
+//! | `fill KEY BYTES COUNT` | puts the key that many times |
+//! | `compact REVISION` | compacts the store |
+//! | `quiet`, `announce` | hides new revisions from the hub, or shows them again |
+//! | `read KEY`, `refuse S REASON`, `restored REVISION`, `tick MS` | feeds that input to the hub |
+//! | `counters` | prints the hub's counters |
 
 use super::testing::{self, World, show, small};
 use super::{Config, Input, StreamId};
@@ -23,13 +32,15 @@ impl goldenscript::Runner for Script {
         let mut args = command.consume_args();
         let mut number =
             || -> Result<i64, Box<dyn Error>> { Ok(args.next_pos().ok_or("a number is missing")?.parse()?) };
+
         match command.name.as_str() {
             "open" => world.open(number()? as u64),
             "close" => world.hub.feed(Input::Close(StreamId(number()? as u64))),
             "tick" => world.tick(number()? as u64),
             "progress" => world.ask(number()? as u64, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
             "cancel" => {
-                let (stream, watch_id) = (number()? as u64, number()?);
+                let stream = number()? as u64;
+                let watch_id = number()?;
                 world.ask(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
             }
             "compact" => world.mvcc.compact(number()?)?,
@@ -61,31 +72,18 @@ impl goldenscript::Runner for Script {
                 let key = args.next_pos().ok_or("a key is missing")?;
                 let bytes: usize = args.next_pos().ok_or("bytes are missing")?.parse()?;
                 let count: usize = args.next_pos().ok_or("a count is missing")?.parse()?;
-                (0..count).for_each(|_| {
+                for _ in 0..count {
                     world.write(&[(key, Some(&"x".repeat(bytes)))]);
-                });
+                }
             }
             "write" => {
-                let changes: Vec<(&str, Option<String>)> = command
-                    .args
-                    .iter()
-                    .map(|arg| match arg {
-                        Argument::KeyValue(key, value) => match value.strip_prefix('*') {
-                            Some(len) => Ok((key.as_str(), Some("x".repeat(len.parse()?)))),
-                            None => Ok((key.as_str(), Some(value.clone()))),
-                        },
-                        Argument::Positional(key) => Ok((key.as_str(), None)),
-                        _ => Err("unknown argument".into()),
-                    })
-                    .collect::<Result<_, Box<dyn Error>>>()?;
-                let changes: Vec<(&str, Option<&str>)> =
-                    changes.iter().map(|(key, value)| (*key, value.as_deref())).collect();
-                world.write(&changes);
+                write(world, &command.args)?;
                 while args.next().is_some() {}
             }
             "watch" => {
                 let stream = number()? as u64;
                 let key = args.next_pos().ok_or("a key is missing")?;
+
                 let mut request = testing::create(key, "");
                 request.start_revision = args.take_key("start").unwrap_or("0").parse()?;
                 request.watch_id = args.take_key("id").unwrap_or("0").parse()?;
@@ -93,23 +91,50 @@ impl goldenscript::Runner for Script {
                     request.range_end = end.to_owned().into();
                 }
                 while let Some(flag) = args.next_pos() {
-                    match flag {
-                        "prev" => request.prev_kv = true,
-                        "notify" => request.progress_notify = true,
-                        "fragment" => request.fragment = true,
-                        "noput" => request.filters.push(0),
-                        "nodelete" => request.filters.push(1),
-                        flag => return Err(format!("unknown flag {flag}").into()),
-                    }
+                    set_flag(&mut request, flag)?;
                 }
                 world.ask(stream, RequestUnion::CreateRequest(request));
             }
             name => return Err(format!("unknown command {name}").into()),
         }
         args.reject_next()?;
+
         let lines: Vec<String> = world.settle().iter().map(|(stream, response)| show(*stream, response)).collect();
         Ok(lines.join("\n"))
     }
+}
+
+/// Runs the command `write`.
+fn write(world: &mut World, args: &[Argument]) -> Result<(), Box<dyn Error>> {
+    let mut changes = Vec::new();
+    for arg in args {
+        let change = match arg {
+            Argument::KeyValue(key, value) => match value.strip_prefix('*') {
+                Some(bytes) => (key.as_str(), Some("x".repeat(bytes.parse()?))),
+                None => (key.as_str(), Some(value.clone())),
+            },
+            Argument::Positional(key) => (key.as_str(), None),
+            _ => return Err("unknown argument".into()),
+        };
+        changes.push(change);
+    }
+
+    let borrowed: Vec<_> = changes.iter().map(|(key, value)| (*key, value.as_deref())).collect();
+    world.write(&borrowed);
+    Ok(())
+}
+
+/// Takes a flag of the command `watch`.
+fn set_flag(request: &mut pb::WatchCreateRequest, flag: &str) -> Result<(), Box<dyn Error>> {
+    match flag {
+        "prev" => request.prev_kv = true,
+        "notify" => request.progress_notify = true,
+        "fragment" => request.fragment = true,
+        "noput" => request.filters.push(0),
+        "nodelete" => request.filters.push(1),
+        flag => return Err(format!("unknown flag {flag}").into()),
+    }
+    Ok(())
 }
 
 macro_rules! scripts {

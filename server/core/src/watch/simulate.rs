@@ -16,22 +16,37 @@ const STREAMS: u64 = 3;
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// One transaction: a value's length, or a deletion.
+    /// One transaction. Each change has the key's place in [`KEYS`], and the value's length or `None` for a deletion.
     Write(Vec<(usize, Option<usize>)>),
     /// Compacts so many revisions below the newest one.
     Compact(i64),
     Sweep,
     Evict,
-    /// Stream, key, end, start relative to the newest revision (none: 0), prev_kv, no_put, no_delete, fragment,
-    /// progress_notify.
-    Watch(u64, usize, Option<usize>, Option<i64>, [bool; 5]),
-    Cancel(u64, i64),
+    Watch(Watch),
+    Cancel {
+        stream: u64,
+        watch_id: i64,
+    },
     Progress(u64),
     Read,
     Tick,
     Take(u64),
     Step,
     Quiet(bool),
+}
+
+/// A request for a new watch.
+#[derive(Clone, Debug)]
+struct Watch {
+    stream: u64,
+    /// A place in [`KEYS`].
+    key: usize,
+    /// A place in [`KEYS`], or the one behind them for an open range.
+    end: Option<usize>,
+    /// The start relative to the newest revision.
+    start: Option<i64>,
+    /// The request's options, which [`Record::watch`] names.
+    flags: [bool; 5],
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -44,8 +59,8 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Just(Op::Sweep),
         2 => Just(Op::Evict),
         4 => (0..STREAMS, 0..KEYS.len(), end, start, any::<[bool; 5]>())
-            .prop_map(|(stream, key, end, start, flags)| Op::Watch(stream, key, end, start, flags)),
-        1 => (0..STREAMS, 0i64..6).prop_map(|(stream, id)| Op::Cancel(stream, id)),
+            .prop_map(|(stream, key, end, start, flags)| Op::Watch(Watch { stream, key, end, start, flags })),
+        1 => (0..STREAMS, 0i64..6).prop_map(|(stream, watch_id)| Op::Cancel { stream, watch_id }),
         2 => (0..STREAMS).prop_map(Op::Progress),
         2 => Just(Op::Read),
         1 => Just(Op::Tick),
@@ -61,7 +76,9 @@ struct Record {
     model: Model,
     /// The time: the number of operations so far.
     now: u64,
+    /// The revision and the time of each compaction.
     compactions: Vec<(i64, u64)>,
+    /// Each stream's unanswered requests, with their `progress_notify`.
     asked: BTreeMap<u64, VecDeque<(Request, bool)>>,
     /// The watches with `progress_notify`.
     notified: BTreeSet<(u64, i64)>,
@@ -71,14 +88,64 @@ struct Record {
 }
 
 impl Record {
+    fn perform(&mut self, world: &mut World, op: Op) {
+        self.now += 1;
+        match op {
+            Op::Write(changes) => self.write(world, &changes),
+            Op::Compact(distance) => {
+                let revision = world.mvcc.revision() - distance;
+                if world.mvcc.compact(revision).is_ok() {
+                    self.compactions.push((revision, self.now));
+                }
+            }
+            Op::Evict => world.evict(),
+            Op::Sweep => {
+                world.mvcc.sweep(i64::MAX, 1_000);
+            }
+            Op::Watch(watch) => self.watch(world, &watch),
+            Op::Cancel { stream, watch_id } => {
+                world.ask(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+            }
+            Op::Progress(stream) => world.ask(stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+            Op::Read => world.hub.feed(Input::Read("b".into(), world.mvcc.revision())),
+            Op::Tick => world.tick(5 * self.now),
+            Op::Take(stream) => world.take(StreamId(stream)),
+            Op::Step => {
+                let (_, responses) = world.step();
+                for (stream, response) in responses {
+                    self.receive(world, stream, &response);
+                }
+            }
+            Op::Quiet(quiet) => {
+                world.quiet = quiet;
+                world.announce();
+            }
+        }
+    }
+
+    fn watch(&mut self, world: &mut World, watch: &Watch) {
+        let [prev_kv, no_put, no_delete, fragment, progress_notify] = watch.flags;
+        let key = KEYS[watch.key].into();
+        let range_end = watch.end.map_or("", |end| KEYS.get(end).copied().unwrap_or("\0")).into();
+        let start_revision = watch.start.map_or(0, |start| (world.mvcc.revision() + start).max(-1));
+        let request = Request { asked_ns: 0, key, range_end, start_revision, prev_kv, no_put, no_delete, fragment };
+
+        let message = pb::WatchCreateRequest { progress_notify, ..request.to_message() };
+        world.ask(watch.stream, RequestUnion::CreateRequest(message));
+        self.asked.entry(watch.stream).or_default().push_back((request, progress_notify));
+    }
+
+    /// Writes a transaction to the store and to the model.
     fn write(&mut self, world: &mut World, changes: &[(usize, Option<usize>)]) {
         // As in etcd, a transaction changes a key once.
         let values: BTreeMap<_, _> =
             changes.iter().map(|(key, len)| (KEYS[*key], len.map(|len| "x".repeat(len)))).collect();
         let revision = world.write(&values.iter().map(|(key, value)| (*key, value.as_deref())).collect::<Vec<_>>());
-        let change = |(key, value): (&'static str, Option<String>)| {
+
+        let mut changes = Vec::new();
+        for (key, value) in values {
             let previous = self.model.get(key.as_bytes());
-            let now = value.map(|value| KeyValue {
+            let current = value.map(|value| KeyValue {
                 key: key.into(),
                 value: value.into(),
                 mod_revision: revision,
@@ -86,9 +153,11 @@ impl Record {
                 version: previous.map_or(1, |kv| kv.version + 1),
                 lease: 0,
             });
-            (now.is_some() || previous.is_some()).then(|| (key.into(), now))
-        };
-        let changes: Vec<_> = values.into_iter().filter_map(change).collect();
+            if current.is_some() || previous.is_some() {
+                changes.push((key.into(), current));
+            }
+        }
+
         if !changes.is_empty() {
             self.model.change(changes);
         }
@@ -97,32 +166,50 @@ impl Record {
 
     /// Adds a response to its watches, and checks what depends on the hub's state at this moment.
     fn receive(&mut self, world: &World, stream: u64, response: &pb::WatchResponse) {
-        let (received, id) = ((self.now, Received::from(response)), (stream, response.watch_id));
-        assert!(received.1.revision() <= world.mvcc.revision());
+        let id = (stream, response.watch_id);
+        let received = Received::from(response);
+        assert!(received.revision() <= world.mvcc.revision());
+
         if response.created {
-            let (request, notifies) =
-                self.asked.get_mut(&stream).and_then(VecDeque::pop_front).expect("created was asked for");
-            assert_eq!(received.1.revision(), world.mvcc.revision());
-            let is_invalid = KeyRange::new(&request.key, &request.range_end).is_empty() || request.start_revision < 0;
-            assert_eq!((response.canceled, response.watch_id == -1), (is_invalid, is_invalid));
-            self.notified.extend(notifies.then_some(id));
-            let number = (self.open.len() + self.canceled.len()) as u64;
-            let watch = Stream { id: number, node: String::new(), request, received: vec![received], closed_ns: None };
-            assert!(is_invalid || self.open.insert(id, watch).is_none(), "an id is given once");
+            assert_eq!(received.revision(), world.mvcc.revision());
+            self.created(stream, response);
         } else if response.canceled {
             let mut watch = self.open.remove(&id).expect("canceled once, after created");
             if response.compact_revision != 0 {
-                assert_eq!((received.1.revision(), response.compact_revision), (0, world.mvcc.compact_revision()));
+                assert_eq!((received.revision(), response.compact_revision), (0, world.mvcc.compact_revision()));
             }
-            watch.received.push(received);
+            watch.received.push((self.now, received));
             self.canceled.push(watch);
         } else if response.watch_id == -1 {
-            let watches = self.open.range_mut((stream, i64::MIN)..=(stream, i64::MAX));
-            watches.for_each(|(_, watch)| watch.received.push(received.clone()));
+            // The response to a progress request is for all watches of the stream.
+            for (_, watch) in self.open.range_mut((stream, i64::MIN)..=(stream, i64::MAX)) {
+                watch.received.push((self.now, received.clone()));
+            }
         } else {
             assert!(!response.events.is_empty() || self.notified.contains(&id), "it has not asked for notifications");
-            self.open.get_mut(&id).expect("events come after created").received.push(received);
+            self.open.get_mut(&id).expect("events come after created").received.push((self.now, received));
         }
+    }
+
+    /// Takes the response to the stream's oldest request for a watch.
+    fn created(&mut self, stream: u64, response: &pb::WatchResponse) {
+        let asked = self.asked.get_mut(&stream).and_then(VecDeque::pop_front);
+        let (request, notifies) = asked.expect("created was asked for");
+        let is_invalid = KeyRange::new(&request.key, &request.range_end).is_empty() || request.start_revision < 0;
+        assert_eq!((response.canceled, response.watch_id == -1), (is_invalid, is_invalid));
+        if is_invalid {
+            return;
+        }
+
+        let id = (stream, response.watch_id);
+        if notifies {
+            self.notified.insert(id);
+        }
+
+        let number = (self.open.len() + self.canceled.len()) as u64;
+        let received = vec![(self.now, Received::from(response))];
+        let watch = Stream { id: number, node: String::new(), request, received, closed_ns: None };
+        assert!(self.open.insert(id, watch).is_none(), "an id is given once");
     }
 
     fn judge(self) {
@@ -135,60 +222,31 @@ impl Record {
 }
 
 fn run(config: Config, ops: Vec<Op>) {
-    let (mut world, mut record) = (World::new(config), Record::default());
-    (0..STREAMS).for_each(|stream| world.open(stream));
-    for op in ops {
-        record.now += 1;
-        match op {
-            Op::Write(changes) => record.write(&mut world, &changes),
-            Op::Compact(back) => {
-                let revision = world.mvcc.revision() - back;
-                record.compactions.extend(world.mvcc.compact(revision).is_ok().then_some((revision, record.now)));
-            }
-            Op::Evict => world.evict(),
-            Op::Sweep => {
-                world.mvcc.sweep(i64::MAX, 1_000);
-            }
-            Op::Watch(stream, key, end, start, [prev_kv, no_put, no_delete, fragment, progress_notify]) => {
-                let end = match end {
-                    None => "",
-                    Some(end) => KEYS.get(end).copied().unwrap_or("\0"),
-                };
-                let (key, range_end) = (KEYS[key].into(), end.into());
-                let start_revision = start.map_or(0, |start| (world.mvcc.revision() + start).max(-1));
-                let request =
-                    Request { asked_ns: 0, key, range_end, start_revision, prev_kv, no_put, no_delete, fragment };
-                world.ask(
-                    stream,
-                    RequestUnion::CreateRequest(pb::WatchCreateRequest { progress_notify, ..request.to_message() }),
-                );
-                record.asked.entry(stream).or_default().push_back((request, progress_notify));
-            }
-            Op::Cancel(stream, watch_id) => {
-                world.ask(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
-            }
-            Op::Progress(stream) => world.ask(stream, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
-            Op::Read => world.hub.feed(Input::Read("b".into(), world.mvcc.revision())),
-            Op::Tick => world.tick(5 * record.now),
-            Op::Take(stream) => world.take(StreamId(stream)),
-            Op::Step => {
-                let (_, responses) = world.step();
-                responses.into_iter().for_each(|(stream, response)| record.receive(&world, stream, &response));
-            }
-            Op::Quiet(quiet) => {
-                world.quiet = quiet;
-                world.announce();
-            }
-        }
+    let mut world = World::new(config);
+    let mut record = Record::default();
+    for stream in 0..STREAMS {
+        world.open(stream);
     }
+
+    for op in ops {
+        record.perform(&mut world, op);
+    }
+
     // All clients read now: every watch that was not canceled by a compaction gets all its events.
     world.quiet = false;
     world.announce();
-    (0..STREAMS).for_each(|stream| world.take(StreamId(stream)));
-    world.settle().into_iter().for_each(|(stream, response)| record.receive(&world, stream, &response));
+    for stream in 0..STREAMS {
+        world.take(StreamId(stream));
+    }
+    for (stream, response) in world.settle() {
+        record.receive(&world, stream, &response);
+    }
     let counters = world.hub.counters();
     assert_eq!((counters.watchers, counters.slow_watchers), (record.open.len(), 0));
-    (0..STREAMS).for_each(|stream| world.hub.feed(Input::Close(StreamId(stream))));
+
+    for stream in 0..STREAMS {
+        world.hub.feed(Input::Close(StreamId(stream)));
+    }
     assert_eq!((world.hub.counters().streams, world.hub.counters().watchers), (0, 0));
     record.judge();
 }
@@ -218,6 +276,7 @@ fn ten_thousand_watchers_on_one_key_each_get_each_event_once() {
         }
     }
     assert_eq!(world.settle().len(), 10_000);
+
     for revision in 2..12 {
         world.write(&[("k", Some("v")), ("other", Some("v"))]);
         let sent = world.settle();
@@ -233,14 +292,19 @@ fn many_lagging_watchers_do_not_starve_another_one() {
     let mut world = World::new(small());
     world.open(1);
     world.open(2);
-    (0..400).for_each(|_| {
+    for _ in 0..400 {
         world.write(&[("k", Some("value"))]);
-    });
+    }
+
     let crowd = pb::WatchCreateRequest { start_revision: 2, ..create("k", "") };
-    (0..2_000).for_each(|_| world.ask(1, RequestUnion::CreateRequest(crowd.clone())));
+    for _ in 0..2_000 {
+        world.ask(1, RequestUnion::CreateRequest(crowd.clone()));
+    }
     let one = pb::WatchCreateRequest { start_revision: 300, ..create("k", "") };
     world.ask(2, RequestUnion::CreateRequest(one));
-    let (mut got, mut steps) = (0, 0);
+
+    let mut got = 0;
+    let mut steps = 0;
     while got < 102 {
         let (_, responses) = world.step();
         got += responses.iter().filter(|(stream, _)| *stream == 2).map(|(_, r)| r.events.len()).sum::<usize>();
@@ -253,25 +317,33 @@ fn many_lagging_watchers_do_not_starve_another_one() {
 
 #[test]
 fn while_history_is_being_loaded_the_hub_rests_and_other_watchers_get_their_events() {
-    let (mut world, value) = (World::new(Config::default()), "v".repeat(500));
+    let mut world = World::new(Config::default());
+    let value = "v".repeat(500);
     let cold = world.write(&[("a", Some(&value))]);
     world.evict();
     let warm = world.write(&[("a", Some(&value))]);
     world.settle();
+
     world.holds_history = true;
     for (stream, start_revision) in [(0, cold), (1, warm), (2, 0)] {
         world.open(stream);
         world.ask(stream, RequestUnion::CreateRequest(pb::WatchCreateRequest { start_revision, ..create("a", "") }));
     }
+
     let events = |world: &mut World| {
         let mut counts = [0; 3];
-        world.settle().iter().for_each(|(stream, response)| counts[*stream as usize] += response.events.len());
+        for (stream, response) in world.settle() {
+            counts[stream as usize] += response.events.len();
+        }
         counts
     };
     let mut got = events(&mut world);
     world.write(&[("a", Some(&value))]);
-    got.iter_mut().zip(events(&mut world)).for_each(|(got, more)| *got += more);
+    for (count, more) in got.iter_mut().zip(events(&mut world)) {
+        *count += more;
+    }
     assert_eq!(got, [0, 2, 1]);
+
     world.holds_history = false;
     assert_eq!(events(&mut world), [3, 0, 0]);
 }

@@ -18,22 +18,25 @@ use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
+/// A hub with the state that it reads, and the clients of its streams.
 pub(super) struct World {
     pub(super) mvcc: Mvcc,
     pub(super) auth: Auth,
     pub(super) hub: WatchHub,
     /// Cost of the messages that each stream has not taken.
-    pub(super) owed: BTreeMap<StreamId, usize>,
+    pub(super) unread_cost: BTreeMap<StreamId, usize>,
     /// Streams whose clients do not read.
     pub(super) stalled: BTreeSet<StreamId>,
     /// Changes are applied, but not announced to the hub.
     pub(super) quiet: bool,
-    /// The evicted records, and the loads that the next step ends, unless history is held.
     database: Evicted,
+    /// The loads that the next step completes.
     loads: Vec<Load>,
+    /// Loads of history stay incomplete, as on a slow disk.
     pub(super) holds_history: bool,
 }
 
+/// The evicted records.
 #[derive(Default)]
 struct Evicted(BTreeMap<Revision, Record>);
 
@@ -46,10 +49,17 @@ impl Values for Evicted {
 impl World {
     pub(super) fn new(config: Config) -> Self {
         let header = Header { cluster_id: 1, member_id: 2, raft_term: 3 };
-        let hub = WatchHub::new(config, header, 1);
-        let (owed, stalled) = (BTreeMap::new(), BTreeSet::new());
-        let (mvcc, auth, database, loads) = (Mvcc::new(), Auth::default(), Evicted::default(), Vec::new());
-        Self { mvcc, auth, hub, owed, stalled, quiet: false, database, loads, holds_history: false }
+        Self {
+            mvcc: Mvcc::new(),
+            auth: Auth::default(),
+            hub: WatchHub::new(config, header, 1),
+            unread_cost: BTreeMap::new(),
+            stalled: BTreeSet::new(),
+            quiet: false,
+            database: Evicted::default(),
+            loads: Vec::new(),
+            holds_history: false,
+        }
     }
 
     /// Moves all values that are long enough to the database.
@@ -58,11 +68,12 @@ impl World {
         let heads: Vec<Head> =
             changes.map(|change| Entry::new(change.revision, change.tombstone, change.head).into()).collect();
         self.database.0.extend(heads.iter().map(|head| (head.summary.revision, head.record.clone())));
+
         self.mvcc.set_flushed(self.mvcc.revision());
         self.mvcc.evict(&heads, 0);
     }
 
-    /// One transaction: `key=value` puts, a bare key deletes.
+    /// Writes one transaction, and returns the newest revision. A key without a value is deleted.
     pub(super) fn write(&mut self, changes: &[(&str, Option<&str>)]) -> i64 {
         let mut write = self.mvcc.write();
         for (key, value) in changes {
@@ -96,19 +107,21 @@ impl World {
         self.hub.feed(Input::Tick(MonoMillis(now)));
     }
 
-    /// Calls `settle` once; the messages cost until they are taken.
+    /// Lets the hub do one slice. Returns whether it has more to do, and its responses with their streams.
     pub(super) fn step(&mut self) -> (bool, Vec<(u64, pb::WatchResponse)>) {
-        let mut out = Out::new();
         let is_due = |load: &Load| !(load.is_history && self.holds_history);
         for load in self.loads.extract_if(.., |load| is_due(load)) {
             self.hub.feed(Input::Loaded(load.run(&self.database).unwrap()));
         }
+
+        let mut out = Out::new();
         let more = self.hub.settle(&self.mvcc, &self.auth, &mut out).unwrap();
         self.loads.extend(self.hub.take_loads());
         let more = more || self.loads.iter().any(is_due);
+
         let mut responses = Vec::new();
         for (stream, message) in out {
-            *self.owed.entry(stream).or_default() += message.cost();
+            *self.unread_cost.entry(stream).or_default() += message.cost();
             let wire: Vec<u8> = message.pieces.concat();
             let response = pb::WatchResponse::decode(&wire[..]).unwrap();
             let header = response.header.as_ref().expect("every response has a header, or clientv3 crashes");
@@ -120,7 +133,7 @@ impl World {
 
     /// Lets a stream's client take all its messages.
     pub(super) fn take(&mut self, stream: StreamId) {
-        let cost = self.owed.insert(stream, 0).unwrap_or(0);
+        let cost = self.unread_cost.insert(stream, 0).unwrap_or(0);
         self.hub.feed(Input::Credit(stream, cost));
     }
 
@@ -130,10 +143,13 @@ impl World {
         for _ in 0..100_000 {
             let (more, responses) = self.step();
             all.extend(responses);
-            let owing: Vec<StreamId> = self.owed.iter().filter(|(_, owed)| **owed > 0).map(|(id, _)| *id).collect();
-            for stream in owing.into_iter().filter(|id| !self.stalled.contains(id)).collect::<Vec<_>>() {
+
+            let can_read = |stream: &StreamId| self.unread_cost[stream] > 0 && !self.stalled.contains(stream);
+            let readers: Vec<StreamId> = self.unread_cost.keys().copied().filter(can_read).collect();
+            for stream in readers {
                 self.take(stream);
             }
+
             if !more && !self.hub.has_work() {
                 return all;
             }
@@ -151,14 +167,20 @@ pub(super) fn create(key: &str, end: &str) -> pb::WatchCreateRequest {
 pub(super) fn show(stream: u64, response: &pb::WatchResponse) -> String {
     let revision = response.header.as_ref().map_or(0, |header| header.revision);
     let mut line = format!("{stream}/{} at {revision}:", response.watch_id);
+
     let flags = [(response.created, " created"), (response.canceled, " canceled"), (response.fragment, " fragment")];
-    flags.iter().filter(|(set, _)| *set).for_each(|(_, name)| line.push_str(name));
+    for (is_set, name) in flags {
+        if is_set {
+            line.push_str(name);
+        }
+    }
     if response.compact_revision != 0 {
         write!(line, " compacted at {}", response.compact_revision).unwrap();
     }
     if !response.cancel_reason.is_empty() {
         write!(line, " because '{}'", response.cancel_reason).unwrap();
     }
+
     let events: Vec<String> = response.events.iter().map(show_event).collect();
     line.push_str(if events.is_empty() { "" } else { " " });
     line + &events.join("; ")
@@ -218,6 +240,7 @@ fn unread_streams_share_a_budget_and_miss_no_event_when_they_read_again() {
         world.ask(stream, RequestUnion::CreateRequest(create("k", "")));
     }
     world.settle();
+
     world.stalled.extend((1..=STREAMS).map(StreamId));
     let mut responses = Vec::new();
     for _ in 0..20 {
@@ -226,13 +249,14 @@ fn unread_streams_share_a_budget_and_miss_no_event_when_they_read_again() {
         }
         responses.extend(world.settle());
     }
+
     let revisions = |responses: &[(u64, pb::WatchResponse)], stream: u64| -> Vec<i64> {
         let events = responses.iter().filter(|(to, _)| *to == stream).flat_map(|(_, response)| &response.events);
         events.map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
     };
     let all: Vec<i64> = (2..=601).collect();
     assert_eq!(revisions(&responses, 0), all, "a client that reads is not held up");
-    let held: usize = world.owed.values().sum();
+    let held: usize = world.unread_cost.values().sum();
     assert!(world.hub.is_tight() && held < 100_000 + 8_000 + 50 * 1_500, "{held}");
 
     world.hub.feed(Input::Close(StreamId(STREAMS)));
