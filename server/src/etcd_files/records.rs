@@ -6,7 +6,7 @@
 
 use super::export::Export;
 use crate::limits::{EXPORT_PART_BYTES, EXPORTS_MAX, STORE_LOAD_RECORDS};
-use crate::read::view::{Reads, View};
+use crate::read::{Reads, View};
 use anyhow::{Result, bail};
 use mechi_core::mvcc::Retained;
 use mechi_core::store::entry::{Entry, Summary};

@@ -4,7 +4,7 @@ use super::*;
 use crate::pipeline::driver;
 use crate::pipeline::pending::Pending;
 use crate::pipeline::wal_stage::{Request as WalRequest, WalQueue, wal_queue};
-use crate::read::view::{Kvs, Reads};
+use crate::read::{Kvs, Reads};
 use crate::storage::space::Space;
 use crate::storage::store::{Database, SledStore};
 use crate::telemetry::metrics::Metrics;
@@ -26,7 +26,7 @@ use mechi_core::types::entry::{Entry, EntryKind};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
 use std::path::Path;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use tempfile::TempDir;
 
 const NOBODY: AnswerTo = AnswerTo { member: 0, boot: 0 };

@@ -3,7 +3,7 @@
 use super::handle::MemberHandle;
 use crate::admission::fair_queue::Queues;
 use crate::limits::{LOGGED_PREFIXES_MAX, QUOTA_WARNING_PAUSE};
-use crate::read::view::list_seat;
+use crate::read::list_seat;
 use crate::traffic::{Sketch, Traffic};
 use bytes::Bytes;
 use mechi_core::auth::Caller;

@@ -28,7 +28,7 @@ use crate::pipeline::pending::Pending;
 use crate::pipeline::replies::{Replies, Reply};
 use crate::pipeline::stage::Stage;
 use crate::pipeline::wal_stage::{WalHandle, WalThread, wal_queue};
-use crate::read::view::{Reads, Views};
+use crate::read::{Reads, Views};
 use crate::storage::disk::RealDisk;
 use crate::storage::health::DiskHealth;
 use crate::storage::pinned_files::Pins;

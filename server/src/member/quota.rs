@@ -13,7 +13,7 @@
 use crate::config::Quota;
 use crate::pipeline::apply::Progress;
 use crate::pipeline::driver::DriverHandle;
-use crate::read::view::Reads;
+use crate::read::Reads;
 use crate::storage::space::{Space, capacity};
 use mechi_core::auth::Caller;
 use mechi_core::command::quota_cost;

@@ -7,7 +7,7 @@ use super::handle::MemberHandle;
 use crate::admission::fair_queue::Queues;
 use crate::limits::QUOTA_METRICS_PAUSE;
 use crate::pipeline::write_rates::labels;
-use crate::read::view::list_seat;
+use crate::read::list_seat;
 use mechi_core::apply::quota::{RemovedBranch, predict, remove_refused_branch};
 use mechi_core::auth::Caller;
 use mechi_core::outcome::Error;

@@ -3,7 +3,7 @@
 use super::handle::MemberHandle;
 use crate::admission::fair_queue::Queues;
 use crate::limits::{HISTORY_KEY_BYTES_MAX, HISTORY_REVISIONS_MAX};
-use crate::read::view::list_seat;
+use crate::read::list_seat;
 use bytes::Bytes;
 use mechi_core::apply::state::State;
 use mechi_core::auth::Caller;

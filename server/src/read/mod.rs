@@ -1,4 +1,20 @@
-//! Reads at a pinned revision, in bounded memory.
+//! Reads at a pinned revision, in bounded memory: single keys, pages and whole lists.
+//!
+//! A long list must neither block writes nor exhaust memory. So a read holds the state's lock for one slice of keys at
+//! a time, and its [`View`] keeps the revision readable in between. Evicted values are loaded outside the lock. All
+//! reads share one budget of bytes, and wait for each other when it is used up.
+//!
+//! A list takes its client's seat first, then bytes of the budget, then a turn at the store. Another order can
+//! deadlock.
 
-pub mod view;
-pub mod page_cache;
+mod view;
+mod page_cache;
+mod resources;
+mod reader;
+mod sort;
+mod range;
+
+pub use range::{Kvs, RangeReply};
+pub use reader::{Chunk, Reader};
+pub use resources::{Reads, list_seat};
+pub use view::{View, Views};

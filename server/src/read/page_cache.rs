@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The remaining totals of the newest pages. An entry never becomes stale, since the keys at a revision never change.
 #[derive(Default)]
-pub struct PageCounts(Mutex<Inner>);
+pub(super) struct PageCounts {
+    inner: Mutex<Inner>,
+}
 
 /// The request for the next page of a list.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,28 +29,31 @@ struct Inner {
 
 impl PageCounts {
     /// The remaining totals from `key` on at `revision`, if the page before was served here.
-    pub fn get(&self, revision: i64, key: &Bytes, range_end: &Bytes) -> Option<Totals> {
-        let inner = self.0.lock();
+    pub(super) fn get(&self, revision: i64, key: &Bytes, range_end: &Bytes) -> Option<Totals> {
+        let inner = self.inner.lock();
         if inner.left.is_empty() {
             return None;
         }
+
         inner.left.get(&Page { revision, key: key.clone(), range_end: range_end.clone() }).copied()
     }
 
     /// Caches the remaining totals from `key` on, and forgets the oldest page at the bound.
-    pub fn put(&self, revision: i64, key: Bytes, range_end: Bytes, left: Totals) {
+    pub(super) fn put(&self, revision: i64, key: Bytes, range_end: Bytes, left: Totals) {
         // The copy keeps the cache from holding on to the request's buffer.
         let page = Page { revision, key, range_end: Bytes::copy_from_slice(&range_end) };
 
-        let mut inner = self.0.lock();
+        let mut inner = self.inner.lock();
         if inner.left.insert(page.clone(), left).is_none() {
             inner.order.push_back(page);
         }
+
         if inner.order.len() > PAGES_MAX
             && let Some(oldest) = inner.order.pop_front()
         {
             inner.left.remove(&oldest);
         }
+        debug_assert_eq!(inner.order.len(), inner.left.len());
     }
 }
 

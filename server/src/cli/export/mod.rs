@@ -12,7 +12,7 @@ pub(super) use arguments::Arguments;
 use super::output;
 use crate::etcd_files::Exports;
 use crate::limits::EXPORT_PROGRESS_INTERVAL;
-use crate::read::view::Reads;
+use crate::read::Reads;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::{LOCK, folder};
 use crate::storage::store::{Database, SledStore};
