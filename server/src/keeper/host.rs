@@ -15,6 +15,7 @@ use mechi_core::input::Input;
 use mechi_core::keeper::{Event, FreeSpace, Host};
 use mechi_core::mvcc::Mvcc;
 use mechi_core::outcome::Fatal;
+use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::Store;
 use mechi_core::store::catalog::Catalog;
 use mechi_core::types::Index;
@@ -51,6 +52,20 @@ pub struct Hooks {
     pub metrics: Arc<Metrics>,
     /// The origin of the keeper's clock.
     pub started: Instant,
+}
+
+impl Hooks {
+    /// Tells the WAL and the driver of a durable snapshot, and lets the WAL drop the entries below `trim`.
+    fn announce_snapshot(&self, manifest: &Manifest, trim: Index) {
+        let index = manifest.index();
+        let term = manifest.term();
+        assert!(trim <= index + 1, "the WAL keeps every entry after the newest snapshot");
+        tracing::info!(index, bytes = manifest.bytes(), trim, "saved snapshot");
+
+        self.wal.snapshot(index, term);
+        self.wal.trim(trim);
+        self.driver.feed(Input::SnapshotMade { index, term });
+    }
 }
 
 impl Host for Hooks {
@@ -125,6 +140,7 @@ impl Host for Hooks {
     fn report(&self, event: Event<'_>) {
         let Metrics { disk, mvcc, mechi, .. } = &*self.metrics;
         let millis = |time: Duration| time.as_secs_f64() * 1e3;
+
         match event {
             Event::Written(took) => disk.backend_commit_duration_seconds.observe(took.as_secs_f64()),
             Event::Merged => {
@@ -137,7 +153,9 @@ impl Host for Hooks {
                 failpoint!("compact_mid_batch");
             }
             Event::SweepEnded { compacted, took } => {
-                took.inspect(|took| mvcc.db_compaction_total_duration_milliseconds.observe(millis(*took)));
+                if let Some(took) = took {
+                    mvcc.db_compaction_total_duration_milliseconds.observe(millis(took));
+                }
                 failpoint!("compact_after_batch_before_finish");
                 tracing::info!("compact-revision" = compacted, "finished scheduled compaction");
                 failpoint!(if took.is_some(), "compact_after_finish");
@@ -150,13 +168,7 @@ impl Host for Hooks {
                 disk.snap_fsync_duration_seconds.observe(commit.as_secs_f64());
                 identity::mark_level(&self.disk, manifest.meta.feature_level);
             }
-            Event::SnapshotMade { manifest, trim } => {
-                let (index, term) = (manifest.index(), manifest.term());
-                tracing::info!(index, bytes = manifest.bytes(), trim, "saved snapshot");
-                self.wal.snapshot(index, term);
-                self.wal.trim(trim);
-                self.driver.feed(Input::SnapshotMade { index, term });
-            }
+            Event::SnapshotMade { manifest, trim } => self.announce_snapshot(manifest, trim),
             Event::Trim(index) => self.wal.trim(index),
             Event::DiskFull(error) => tracing::warn!(%error, "no snapshot: the disk is full"),
             Event::RepairFailed(error) => tracing::error!(%error, "damaged files cannot be repaired yet"),

@@ -10,26 +10,52 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Inode, length and time of the last change, and the bytes that a check covers.
-type Stamp = (u64, u64, (i64, i64), u64);
+/// The properties of a file that any write to it changes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    file_bytes: u64,
+    changed_seconds: i64,
+    changed_nanoseconds: i64,
+    /// The bytes that a check covers. They grow within a preallocated file.
+    covered_bytes: u64,
+}
 
 /// The last check of a file.
 #[derive(Clone, Copy)]
 struct Checked {
     stamp: Stamp,
     at: Duration,
-    /// When the next one is due if the file stays as it is.
+    /// When the next check is due if the file does not change.
     expires: Duration,
     /// The bytes that a check would have covered in the last pass.
     seen_bytes: u64,
 }
 
+impl Checked {
+    /// Whether this check still counts for a file that now has this `stamp`.
+    fn is_valid(&self, stamp: Stamp, now: Duration) -> bool {
+        if now >= self.expires {
+            return false;
+        }
+        if stamp == self.stamp {
+            return true;
+        }
+
+        let is_growing = stamp.covered_bytes > self.seen_bytes;
+        let reread_after = Duration::from_secs(stamp.covered_bytes / SCRUB_GROWING_BYTES_PER_SECOND);
+        is_growing && now < self.at + reread_after
+    }
+}
+
+/// The last check of each file.
 #[derive(Default)]
 pub(super) struct Ledger {
+    /// Every file is read within this time.
     period: Duration,
     /// The files of this pass.
     files: HashMap<PathBuf, Checked>,
-    /// Those of the pass before, which this one has not asked for yet.
+    /// The files of the last pass that this pass has not asked for yet.
     earlier: HashMap<PathBuf, Checked>,
 }
 
@@ -45,20 +71,33 @@ impl Ledger {
 
     /// Whether this pass must check `bytes` of a file. If so, the file counts as intact until [`Self::distrust`].
     pub(super) fn is_due(&mut self, path: PathBuf, bytes: u64, now: Duration) -> bool {
-        // The check finds out what is wrong.
+        // The check will report why the file cannot be reached.
         let Ok(file) = std::fs::metadata(&path) else { return true };
-        let stamp = (file.ino(), file.len(), (file.ctime(), file.ctime_nsec()), bytes);
-        let reread_after = Duration::from_secs(bytes / SCRUB_GROWING_BYTES_PER_SECOND);
-        let is_valid = |last: &Checked| {
-            now < last.expires && (last.stamp == stamp || bytes > last.seen_bytes && now < last.at + reread_after)
+        let stamp = Stamp {
+            inode: file.ino(),
+            file_bytes: file.len(),
+            changed_seconds: file.ctime(),
+            changed_nanoseconds: file.ctime_nsec(),
+            covered_bytes: bytes,
         };
-        let valid = self.earlier.remove(&path).filter(is_valid);
-        // Files of one age become due at different times. The last tenth of the period is left for reading them.
-        let share = 0.5 + (self.files.hasher().hash_one(&path) % 400) as f64 / 1_000.0;
-        let new =
-            Checked { stamp, at: now, expires: now.saturating_add(self.period.mul_f64(share)), seen_bytes: bytes };
-        self.files.insert(path, Checked { seen_bytes: bytes, ..valid.unwrap_or(new) });
-        valid.is_none()
+
+        if let Some(last) = self.earlier.remove(&path)
+            && last.is_valid(stamp, now)
+        {
+            self.files.insert(path, Checked { seen_bytes: bytes, ..last });
+            return false;
+        }
+
+        let expires = now.saturating_add(self.validity(&path));
+        self.files.insert(path, Checked { stamp, at: now, expires, seen_bytes: bytes });
+        true
+    }
+
+    /// How long a check of this file counts: 50 to 90 % of the period, so that files of one age become due at different
+    /// times. The last tenth is left for reading them.
+    fn validity(&self, path: &Path) -> Duration {
+        let share = 0.5 + (self.files.hasher().hash_one(path) % 400) as f64 / 1_000.0;
+        self.period.mul_f64(share)
     }
 
     /// Makes the next pass check a file again, since its check has not passed.

@@ -1,16 +1,20 @@
 //! The scrubber: reads all files again and again, at a bounded rate, so that damage is found while another file still
 //! has the data. A pass checks the small files, and those large ones that the ledger calls due.
 //!
-//! It runs on the keeper's thread, so no snapshot is replaced under it. The WAL is trimmed by another thread, which therefore
-//! has the last word on whether a segment that failed its check is damaged or just gone.
+//! A pass is a queue of short steps, each followed by a pause in proportion to the bytes that it has read. A step that
+//! has more to do, or waits for the WAL's thread, puts its continuation at the front of the queue.
+//!
+//! The scrubber runs on the keeper's thread, so no snapshot is replaced under it. The WAL is trimmed by another thread,
+//! which therefore decides whether a segment that failed its check is damaged or just gone.
 
 use super::scrub_ledger::Ledger;
-use super::worker::{POLL_INTERVAL, Work};
+use super::worker::{POLL_INTERVAL, Worker};
 use crate::limits::{SCRUB_BYTES_PER_SECOND, SCRUB_PAUSE, SCRUB_REST_SPEEDUP, SCRUB_STEP_BYTES_MIN};
 use crate::pipeline::wal_stage::{Retired, Survey};
 use crate::storage::damage::is_evidence;
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
 use crate::storage::recovery::small_files::SmallFile;
-use crate::storage::recovery::{Audit, SNAP_DIR, WAL_DIR, identity};
+use crate::storage::recovery::{Audit, identity};
 use crate::storage::store::Database;
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::keeper::{Host, Pause};
@@ -21,12 +25,10 @@ use mechi_core::snapshot::chunk::Chunk;
 use mechi_core::wal::SegmentCheck;
 use mechi_core::wal::inspect::VOUCHED;
 use std::collections::{BTreeSet, VecDeque};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
-
-/// The folder with all files of a member.
-const MEMBER: &str = "member";
 
 /// Frames of the database that one step checks.
 const STEP_FRAMES: usize = 8;
@@ -37,11 +39,11 @@ const PRESSED_SLOWDOWN: u32 = 4;
 /// The scrubber's progress.
 #[derive(Default)]
 pub(super) struct Scrubber {
-    /// The pause before its next step; there is none before [`Work::begin_scrubbing`].
+    /// The pause before the next step.
     pub(super) pause: Pause,
     pub(super) small_files: Vec<SmallFile>,
-    /// Device and inode of the member's folder; `None` while the scrubber is off.
-    folder: Option<(u64, u64)>,
+    /// The member's folder as it was opened; `None` while the scrubber is off.
+    folder: Option<FolderId>,
     /// The rest of this pass.
     steps: VecDeque<Step>,
     /// Whether a pass has ended.
@@ -53,36 +55,56 @@ impl Scrubber {
     pub(super) fn new(period: Duration) -> Self {
         Self { ledger: Ledger::new(period), ..Self::default() }
     }
+
+    /// Makes `step` the next one.
+    fn continue_with(&mut self, step: Step) {
+        self.steps.push_front(step);
+    }
 }
 
+/// Identifies a folder regardless of its path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FolderId {
+    device: u64,
+    inode: u64,
+}
+
+/// The steps of a pass, in their order.
 enum Step {
     Small(SmallFile),
     Manifest(String),
     Chunk(Chunk),
+    /// Asks the WAL's thread which segments it has.
     AskForSegments,
     AwaitSegments(Receiver<Survey>),
+    /// Drops a segment from the page cache, so that its check reads the disk.
     UncacheSegment(SegmentCheck),
     Segment(SegmentCheck),
-    /// A segment has failed its check.
+    /// Waits for the WAL's thread to retire a segment that has failed its check.
     AwaitRetired(Damage, Receiver<Retired>),
     Checkpoint,
-    /// A generation of the database, from this frame on.
-    Generation(u64, usize),
+    Generation {
+        id: u64,
+        first_frame: usize,
+    },
     End,
 }
 
-impl Work {
-    /// Reports the damage that the start has found, and plans the first pass.
+impl Worker {
+    /// Switches the scrubber on, and reports the damage that the start has found.
     pub(super) fn begin_scrubbing(&mut self, audit: Audit) {
         self.scrubber.small_files.extend(audit.small_files);
         self.scrubber.folder = self.member_folder().ok();
         if self.scrubber.folder.is_some() {
             self.scrubber.pause.begin(self.hooks.now(), SCRUB_PAUSE);
         }
+
         for damage in audit.repaired {
             self.keeper.rewritten(&self.hooks, &damage, Ok(()));
         }
-        audit.snapshots.into_iter().for_each(|damage| self.keeper.replace_by_snapshot(&self.hooks, damage, 0));
+        for damage in audit.snapshots {
+            self.keeper.replace_by_snapshot(&self.hooks, damage, 0);
+        }
     }
 
     /// Does one step, unless it is too early. While apply waits for memory, the pauses are longer.
@@ -90,85 +112,78 @@ impl Work {
         if self.scrubber.folder.is_none() || self.scrubber.pause.is_on(self.hooks.now()) {
             return Ok(());
         }
+
         let is_pressed = self.hooks.state.read().mvcc.resident_bytes() > self.keeper.budget().ceiling();
         // The first pass reads all that the member has, and later ones mostly what it has just written.
         let speedup = if self.scrubber.has_passed && self.is_resting() { SCRUB_REST_SPEEDUP } else { 1 };
-        let time = |bytes: u64| {
+        let pause_after = |bytes: u64| {
             let time = Duration::from_secs_f64(bytes.max(SCRUB_STEP_BYTES_MIN) as f64 / SCRUB_BYTES_PER_SECOND as f64);
             if is_pressed { time * PRESSED_SLOWDOWN } else { time / speedup }
         };
+
         let pause = if !self.owns_folder() {
             POLL_INTERVAL
+        } else if let Some(step) = self.scrubber.steps.pop_front() {
+            let between_passes = if matches!(step, Step::End) { SCRUB_PAUSE } else { Duration::ZERO };
+            let read_bytes = self.scrub(step)?;
+            pause_after(read_bytes) + between_passes
         } else {
-            match self.scrubber.steps.pop_front() {
-                None => {
-                    self.plan_pass();
-                    time(0)
-                }
-                Some(step @ Step::End) => time(self.scrub(step)?) + SCRUB_PAUSE,
-                Some(step) => time(self.scrub(step)?),
-            }
+            self.plan_pass();
+            pause_after(0)
         };
         self.scrubber.pause.begin(self.hooks.now(), pause);
         Ok(())
     }
 
     fn plan_pass(&mut self) {
-        let (Scrubber { steps, ledger, small_files, .. }, now) = (&mut self.scrubber, self.hooks.now());
-        ledger.begin_pass();
-        steps.extend(small_files.iter().cloned().map(Step::Small));
+        debug_assert!(self.scrubber.steps.is_empty(), "the ledger counts every planned file as checked");
+        let now = self.hooks.now();
+        self.scrubber.ledger.begin_pass();
+
+        self.scrubber.steps.extend(self.scrubber.small_files.iter().cloned().map(Step::Small));
+        self.plan_snapshots(now);
+        self.scrubber.steps.extend([Step::AskForSegments, Step::Checkpoint]);
+        self.plan_generations(now);
+        self.scrubber.steps.push_back(Step::End);
+    }
+
+    fn plan_snapshots(&mut self, now: Duration) {
+        let Scrubber { steps, ledger, .. } = &mut self.scrubber;
+
+        // Snapshots share chunks, and a pass reads each of them once.
         let mut planned = BTreeSet::new();
         let mut is_due = |name: String| {
             let path = self.hooks.disk.resolve(&join(SNAP_DIR, &name));
             planned.insert(name) && ledger.is_due(path, 0, now)
         };
+
         for manifest in self.keeper.snapshots().iter().rev() {
-            steps.extend(is_due(manifest.name()).then(|| Step::Manifest(manifest.name())));
-            steps.extend(manifest.chunks.iter().filter(|chunk| is_due(chunk.name())).copied().map(Step::Chunk));
-        }
-        steps.extend([Step::AskForSegments, Step::Checkpoint]);
-        let Database { catalog, store } = &*self.hooks.database;
-        let sizes: Vec<_> = catalog.read().generations().map(|it| (it.id(), it.stored_bytes())).collect();
-        let due = sizes.into_iter().filter(|(id, bytes)| ledger.is_due(store.file_of(*id), *bytes, now));
-        steps.extend(due.map(|(id, _)| Step::Generation(id, 0)));
-        steps.push_back(Step::End);
-    }
-
-    fn distrust(&mut self, path: &str) {
-        self.scrubber.ledger.distrust(&self.hooks.disk.resolve(path));
-    }
-
-    /// Checks some frames of a generation, unless a merge has replaced it; returns their bytes.
-    fn scrub_generation(&mut self, id: u64, first: usize) -> Result<u64, Fatal> {
-        let database = self.hooks.database.clone();
-        let catalog = database.catalog.read();
-        let Some(generation) = catalog.generations().find(|generation| generation.id() == id) else { return Ok(0) };
-        let mut bytes = 0;
-        for frame in first..first + STEP_FRAMES {
-            match generation.check(&database.store, frame)? {
-                Some(Ok(_)) if frame == 0 && database.store.is_deleted(id) => {
-                    self.keeper.merge_damaged(
-                        &self.hooks,
-                        id,
-                        Fatal::EngineLost(format!("the file of generation {id} was deleted")),
-                    );
-                    return Ok(bytes);
+            if is_due(manifest.name()) {
+                steps.push_back(Step::Manifest(manifest.name()));
+            }
+            for chunk in &manifest.chunks {
+                if is_due(chunk.name()) {
+                    steps.push_back(Step::Chunk(*chunk));
                 }
-                Some(Ok(checked)) => bytes += checked,
-                Some(Err(error)) => {
-                    self.keeper.merge_damaged(&self.hooks, id, error);
-                    return Ok(bytes);
-                }
-                None => return Ok(bytes),
             }
         }
-        self.scrubber.steps.push_front(Step::Generation(id, first + STEP_FRAMES));
-        Ok(bytes)
+    }
+
+    fn plan_generations(&mut self, now: Duration) {
+        // The sizes are copied, so that the catalog is not locked while the ledger asks the disk.
+        let Database { catalog, store } = &*self.hooks.database;
+        let sizes: Vec<_> =
+            catalog.read().generations().map(|generation| (generation.id(), generation.stored_bytes())).collect();
+
+        for (id, bytes) in sizes {
+            if self.scrubber.ledger.is_due(store.file_of(id), bytes, now) {
+                self.scrubber.steps.push_back(Step::Generation { id, first_frame: 0 });
+            }
+        }
     }
 
     /// Does a step; returns the bytes that it has read.
     fn scrub(&mut self, step: Step) -> Result<u64, Fatal> {
-        let disk = self.hooks.disk.clone();
         match step {
             Step::Small(file) => self.scrub_small(&file),
             Step::Manifest(name) => {
@@ -182,38 +197,16 @@ impl Work {
                 }
                 return Ok(chunk.file_bytes.into());
             }
-            Step::AskForSegments => {
-                // The WAL's thread checks this file, and then finds it in the page cache instead of waiting for the disk.
-                let path = join(WAL_DIR, VOUCHED);
-                disk.uncache(&path);
-                let _ = disk.open(&path).and_then(|file| disk::File::read_at(&file, &mut vec![0; FILE_PIECE_BYTES], 0));
-                self.keeper.restore_folder(WAL_DIR);
-                self.scrubber.steps.push_front(Step::AwaitSegments(self.hooks.wal.survey()));
-            }
-            Step::AwaitSegments(response) => match response.try_recv() {
-                Ok(survey) => self.surveyed(survey),
-                Err(TryRecvError::Empty) => self.scrubber.steps.push_front(Step::AwaitSegments(response)),
-                Err(TryRecvError::Disconnected) => {}
-            },
+            Step::AskForSegments => self.ask_for_segments(),
+            Step::AwaitSegments(response) => self.poll_survey(response),
             Step::UncacheSegment(check) => {
-                disk.uncache_beginning(&join(WAL_DIR, &check.name()), check.bytes_left());
-                self.scrubber.steps.push_front(Step::Segment(check));
+                self.hooks.disk.uncache_beginning(&join(WAL_DIR, &check.name()), check.bytes_left());
+                self.scrubber.continue_with(Step::Segment(check));
             }
             Step::Segment(check) => return Ok(self.scrub_segment(check)),
-            Step::AwaitRetired(damage, response) => match response.try_recv() {
-                Ok(Retired::NeedsSnapshot(index)) => self.keeper.replace_by_snapshot(&self.hooks, damage, index),
-                Ok(Retired::Full(error)) => self.keeper.not_repaired(&self.hooks, &damage, &error),
-                Ok(Retired::Trimmed) | Err(TryRecvError::Disconnected) => {}
-                Err(TryRecvError::Empty) => self.scrubber.steps.push_front(Step::AwaitRetired(damage, response)),
-            },
-            Step::Checkpoint => {
-                if let Some((path, bytes)) = self.hooks.database.store.checkpoint_file() {
-                    let length = bytes.len() as u64;
-                    self.scrub_small(&SmallFile::new(path, bytes));
-                    return Ok(length);
-                }
-            }
-            Step::Generation(id, frame) => return self.scrub_generation(id, frame),
+            Step::AwaitRetired(damage, response) => self.poll_retirement(damage, response),
+            Step::Checkpoint => return Ok(self.scrub_checkpoint()),
+            Step::Generation { id, first_frame } => return self.scrub_generation(id, first_frame),
             Step::End => {
                 self.scrubber.has_passed = true;
                 self.hooks.metrics.mechi.scrub_passes_total.inc();
@@ -222,91 +215,175 @@ impl Work {
         Ok(0)
     }
 
+    /// Makes the next pass check a file again.
+    fn distrust(&mut self, path: &str) {
+        self.scrubber.ledger.distrust(&self.hooks.disk.resolve(path));
+    }
+
+    /// Checks a small file, and rewrites it if it is damaged.
     fn scrub_small(&mut self, file: &SmallFile) {
         let error = match file.check(&self.hooks.disk) {
             Ok(()) => return self.keeper.forget_damage(|path| path == file.path),
             Err(error) if is_evidence(&error) => error,
             Err(_) => return,
         };
+
         self.keeper.restore_folder(disk::parent(&file.path));
         let written = file.rewrite(&self.hooks.disk);
-        if let Some(newest) = self.keeper.snapshots().last().filter(|_| file.path == identity::PATH) {
+        // The rewritten identity has the first format.
+        if file.path == identity::PATH
+            && let Some(newest) = self.keeper.snapshots().last()
+        {
             identity::mark_level(&self.hooks.disk, newest.meta.feature_level);
         }
+
         self.keeper.rewritten(&self.hooks, &Damage { path: file.path.clone(), error }, written);
     }
 
-    fn surveyed(&mut self, survey: Survey) {
-        // A segment that could not be retired may have been trimmed since.
-        let mut failing: BTreeSet<_> = survey.segments.iter().map(|check| join(WAL_DIR, &check.name())).collect();
-        failing.extend(self.scrubber.small_files.iter().map(|file| file.path.clone()));
-        if let Some((error, written)) = survey.vouched {
+    /// Checks the database's checkpoint; returns its bytes.
+    fn scrub_checkpoint(&mut self) -> u64 {
+        let Some((path, bytes)) = self.hooks.database.store.checkpoint_file() else { return 0 };
+        let length = bytes.len() as u64;
+        self.scrub_small(&SmallFile::new(path, bytes));
+        length
+    }
+
+    /// Checks some frames of a generation, unless a merge has replaced it; returns their bytes.
+    fn scrub_generation(&mut self, id: u64, first_frame: usize) -> Result<u64, Fatal> {
+        let database = self.hooks.database.clone();
+        let catalog = database.catalog.read();
+        let Some(generation) = catalog.generations().find(|generation| generation.id() == id) else { return Ok(0) };
+
+        let end_frame = first_frame + STEP_FRAMES;
+        let mut bytes = 0;
+        for frame in first_frame..end_frame {
+            let Some(mut checked) = generation.check(&database.store, frame)? else { return Ok(bytes) };
+            // An open file stays readable after its deletion.
+            if frame == 0 && checked.is_ok() && database.store.is_deleted(id) {
+                checked = Err(Fatal::EngineLost(format!("the file of generation {id} was deleted")));
+            }
+
+            match checked {
+                Ok(frame_bytes) => bytes += frame_bytes,
+                Err(error) => {
+                    self.keeper.merge_damaged(&self.hooks, id, error);
+                    return Ok(bytes);
+                }
+            }
+        }
+
+        self.scrubber.continue_with(Step::Generation { id, first_frame: end_frame });
+        Ok(bytes)
+    }
+
+    fn ask_for_segments(&mut self) {
+        // The WAL's thread checks the file `vouched`. Reading it from the disk here saves that thread the wait.
+        let disk = &self.hooks.disk;
+        let path = join(WAL_DIR, VOUCHED);
+        disk.uncache(&path);
+        let _ = disk.open(&path).and_then(|file| disk::File::read_at(&file, &mut vec![0; FILE_PIECE_BYTES], 0));
+
+        self.keeper.restore_folder(WAL_DIR);
+        self.scrubber.continue_with(Step::AwaitSegments(self.hooks.wal.survey()));
+    }
+
+    fn poll_survey(&mut self, response: Receiver<Survey>) {
+        match response.try_recv() {
+            Ok(Survey { segments, vouched }) => {
+                self.update_wal_damage(&segments, vouched);
+                self.plan_segments(segments);
+            }
+            Err(TryRecvError::Empty) => self.scrubber.continue_with(Step::AwaitSegments(response)),
+            Err(TryRecvError::Disconnected) => {}
+        }
+    }
+
+    /// Reports any damage of the file `vouched`, and forgets that of segments which were trimmed meanwhile.
+    fn update_wal_damage(&mut self, segments: &[SegmentCheck], vouched: Option<(Fatal, io::Result<()>)>) {
+        let mut maybe_damaged: BTreeSet<_> = segments.iter().map(|check| join(WAL_DIR, &check.name())).collect();
+        maybe_damaged.extend(self.scrubber.small_files.iter().map(|file| file.path.clone()));
+
+        if let Some((error, written)) = vouched {
             let path = join(WAL_DIR, VOUCHED);
-            failing.insert(path.clone());
+            maybe_damaged.insert(path.clone());
             self.keeper.rewritten(&self.hooks, &Damage { path, error }, written);
         }
-        self.keeper.forget_damage(|path| path.starts_with(WAL_DIR) && !failing.contains(path));
-        // The newest first: only there can damage hide entries that no snapshot has.
-        for check in survey.segments {
+
+        self.keeper.forget_damage(|path| path.starts_with(WAL_DIR) && !maybe_damaged.contains(path));
+    }
+
+    fn plan_segments(&mut self, segments: Vec<SegmentCheck>) {
+        // The newest segment ends up first, since its entries are the least likely to be in a snapshot.
+        for check in segments {
             let path = self.hooks.disk.resolve(&join(WAL_DIR, &check.name()));
             if self.scrubber.ledger.is_due(path, check.bytes_left(), self.hooks.now()) {
-                self.scrubber.steps.push_front(Step::UncacheSegment(check));
+                self.scrubber.continue_with(Step::UncacheSegment(check));
             }
         }
     }
 
+    /// Checks the next part of a segment; returns its bytes.
     fn scrub_segment(&mut self, mut check: SegmentCheck) -> u64 {
-        let (path, before) = (join(WAL_DIR, &check.name()), check.bytes_left());
+        let path = join(WAL_DIR, &check.name());
         if self.keeper.awaits_snapshot(&path) {
             return 0;
         }
+
+        let bytes_before = check.bytes_left();
         let file = self.hooks.disk.open_without_readahead(&path).map_err(disk::fatal("read WAL"));
         let checked = file.and_then(|file| check.step(&file));
-        let bytes = before - check.bytes_left();
-        if checked.is_err() {
-            self.distrust(&path);
-        }
+        let read_bytes = bytes_before - check.bytes_left();
+
         match checked {
-            Ok(()) if check.bytes_left() > 0 => self.scrubber.steps.push_front(Step::Segment(check)),
-            Err(error) if is_evidence(&error) => {
-                self.keeper.restore_folder(WAL_DIR);
-                let response = self.hooks.wal.retire(check.segment());
-                self.scrubber.steps.push_front(Step::AwaitRetired(Damage { path, error }, response));
+            Ok(()) if check.bytes_left() > 0 => self.scrubber.continue_with(Step::Segment(check)),
+            Ok(()) => {}
+            Err(error) => {
+                self.distrust(&path);
+                if is_evidence(&error) {
+                    self.keeper.restore_folder(WAL_DIR);
+                    let response = self.hooks.wal.retire(check.segment());
+                    self.scrubber.continue_with(Step::AwaitRetired(Damage { path, error }, response));
+                }
             }
-            Ok(()) | Err(_) => {}
         }
-        bytes
+        read_bytes
     }
 
-    /// Whether the member's folder is still the one that was opened. After it was moved, its path may lead to the files of another
-    /// member, which must not be repaired; the process ends then.
+    fn poll_retirement(&mut self, damage: Damage, response: Receiver<Retired>) {
+        match response.try_recv() {
+            Ok(Retired::NeedsSnapshot(index)) => self.keeper.replace_by_snapshot(&self.hooks, damage, index),
+            Ok(Retired::Full(error)) => self.keeper.not_repaired(&self.hooks, &damage, &error),
+            Ok(Retired::Trimmed) | Err(TryRecvError::Disconnected) => {}
+            Err(TryRecvError::Empty) => self.scrubber.continue_with(Step::AwaitRetired(damage, response)),
+        }
+    }
+
+    /// Whether the member's folder is still the one that was opened. If it was moved, this ends the process: its path
+    /// may now lead to another member's files, which must not be repaired.
     fn owns_folder(&mut self) -> bool {
         let error = match self.member_folder() {
             Ok(found) if Some(found) == self.scrubber.folder => {
-                self.keeper.forget_damage(|path| path == MEMBER);
+                self.keeper.forget_damage(|path| path == MEMBER_DIR);
                 return true;
             }
-            Ok(_) => std::io::Error::other("another folder has taken its place"),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => error,
+            Ok(_) => io::Error::other("another folder has taken its place"),
+            Err(error) if error.kind() == ErrorKind::NotFound => error,
             Err(error) => {
-                let damage =
-                    Damage { path: MEMBER.to_owned(), error: disk::fatal("list the member's directory")(error) };
-                self.keeper.not_repaired(
-                    &self.hooks,
-                    &damage,
-                    &std::io::Error::other("check disk, mount and permissions"),
-                );
+                let error = disk::fatal("list the member's directory")(error);
+                let advice = io::Error::other("check disk, mount and permissions");
+                self.keeper.not_repaired(&self.hooks, &Damage { path: MEMBER_DIR.to_owned(), error }, &advice);
                 return false;
             }
         };
+
         // The next start would not find the writes that this member acknowledged from here on.
-        (self.hooks.fatal)(&disk::fatal("the data directory was moved or removed; if it was moved, move it back")(
-            error,
-        ));
+        let fatal = disk::fatal("the data directory was moved or removed; if it was moved, move it back")(error);
+        (self.hooks.fatal)(&fatal);
         false
     }
 
-    fn member_folder(&self) -> std::io::Result<(u64, u64)> {
-        std::fs::metadata(self.hooks.disk.resolve(MEMBER)).map(|found| (found.dev(), found.ino()))
+    fn member_folder(&self) -> io::Result<FolderId> {
+        let metadata = std::fs::metadata(self.hooks.disk.resolve(MEMBER_DIR))?;
+        Ok(FolderId { device: metadata.dev(), inode: metadata.ino() })
     }
 }

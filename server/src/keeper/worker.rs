@@ -1,14 +1,20 @@
 //! The keeper's thread: takes requests, steps the core's keeper and the scrubber, and answers callers.
+//!
+//! Each turn takes at most one request, and does one step. A request for long work only records a goal, and its caller
+//! is released after the step that reaches it. So all callers that wait for a snapshot can share one.
 
+use super::backpressure::Backpressure;
+use super::host::Hooks;
 use super::scrubbing::Scrubber;
-use super::{Backpressure, Hooks, Request};
 use crate::limits::{SCRUB_PAUSE, STORE_CACHE_BYTES_MAX, STORE_CACHE_FRACTION, VOUCHED_SYNC_INTERVAL};
 use crate::storage::disk::RealDisk;
-use crate::storage::recovery::WAL_DIR;
+use crate::storage::layout::WAL_DIR;
+use crate::storage::recovery::Audit;
+use crate::storage::recovery::small_files::SmallFile;
 use crate::storage::store::Database;
 use crate::telemetry::gauges;
 use mechi_core::disk::{Disk, File, join};
-use mechi_core::keeper::{Awaited, Host, Keeper, Step};
+use mechi_core::keeper::{Awaited, Host, Keeper, MemoryBudget, Step};
 use mechi_core::outcome::Fatal;
 use mechi_core::store::generation::Generation;
 use mechi_core::types::Index;
@@ -21,7 +27,24 @@ use std::time::Duration;
 /// How often a keeper that is not at rest checks for work when nothing wakes it.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a caller waits for.
+/// A call of the handle's method with the same name. A sender takes the response.
+pub(super) enum Request {
+    Wake,
+    Resize(MemoryBudget),
+    Snapshot(SyncSender<()>),
+    Sweep(SyncSender<()>),
+    Scrub(Audit),
+    Guard(SmallFile),
+    Repair { name: String, done: SyncSender<()> },
+    Stop(SyncSender<Option<Index>>),
+}
+
+/// A caller that is blocked until its goal is reached.
+struct Waiter {
+    goal: Goal,
+    done: SyncSender<()>,
+}
+
 #[derive(Clone, Copy)]
 enum Goal {
     /// There is a snapshot at this index or above, and no repair is due.
@@ -30,19 +53,48 @@ enum Goal {
     Sweep,
 }
 
-pub(super) struct Work {
+impl Goal {
+    /// The index that a snapshot must reach for this goal; 0 if none is needed.
+    fn snapshot_index(self) -> Index {
+        match self {
+            Self::Snapshot(index) => index,
+            Self::Sweep => 0,
+        }
+    }
+
+    /// Whether the goal is reached after this `step`, or the keeper cannot reach it now.
+    fn is_settled(self, step: &Step, newest_snapshot: Index) -> bool {
+        match self {
+            Self::Snapshot(index) => {
+                let is_reached = newest_snapshot >= index && !step.is_repairing;
+                is_reached || step.is_stuck
+            }
+            Self::Sweep => step.is_swept,
+        }
+    }
+}
+
+/// The last sync of the file `vouched`.
+#[derive(Default)]
+struct VouchedSync {
+    at: Duration,
+    /// The WAL's number of fsyncs at that time.
+    wal_syncs: u64,
+}
+
+/// The state of the keeper's thread.
+pub(super) struct Worker {
     pub(super) keeper: Keeper<RealDisk>,
     pub(super) hooks: Hooks,
     pub(super) scrubber: Scrubber,
     backpressure: Arc<Backpressure>,
     /// The most that sled's caches may hold.
     cache_bytes: u64,
-    waiting: Vec<(Goal, SyncSender<()>)>,
-    /// The WAL's number of fsyncs when the file `vouched` was last synced, and that time.
-    vouched: (u64, Duration),
+    waiters: Vec<Waiter>,
+    vouched_sync: VouchedSync,
 }
 
-impl Work {
+impl Worker {
     pub(super) fn new(
         keeper: Keeper<RealDisk>,
         hooks: Hooks,
@@ -50,43 +102,65 @@ impl Work {
         cache_bytes: u64,
         scrubber: Scrubber,
     ) -> Self {
-        let (waiting, vouched) = Default::default();
-        Self { keeper, hooks, scrubber, backpressure, cache_bytes, waiting, vouched }
+        Self {
+            keeper,
+            hooks,
+            scrubber,
+            backpressure,
+            cache_bytes,
+            waiters: Vec::new(),
+            vouched_sync: VouchedSync::default(),
+        }
     }
 
     pub(super) fn run(mut self, queue: &Receiver<Request>) {
         if let Err(error) = self.serve(queue) {
             (self.hooks.fatal)(&error);
         }
-        *self.backpressure.cannot_evict.lock() = true;
-        self.backpressure.changed.notify_all();
+
+        // Apply must not wait for a thread that has ended.
+        self.backpressure.notify(false);
     }
 
     fn serve(&mut self, queue: &Receiver<Request>) -> Result<(), Fatal> {
         let mut wait = Duration::ZERO;
         loop {
             match queue.recv_timeout(wait) {
-                Ok(Request::Stop(done)) => {
-                    mechi_bulk::set_giving_way(false);
-                    let checkpoint = self.keeper.close(&self.hooks)?;
-                    if checkpoint.is_none() {
-                        let unflushed_bytes = self.hooks.state.read().mvcc.unflushed_bytes();
-                        tracing::info!(unflushed_bytes, "no checkpoint at this stop: the next start replays the WAL");
-                    }
-                    let _ = done.send(checkpoint);
-                    return Ok(());
-                }
-                Ok(request) => self.take(request),
+                Ok(Request::Stop(done)) => return self.stop(&done),
+                Ok(request) => self.handle(request),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
+
             mechi_bulk::give_way();
             crate::allocator::tidy_if_asked();
             let step = self.step()?;
-            let pauses = [step.pause, self.scrubber.pause.left(self.hooks.now())].into_iter().flatten();
-            let longest = if self.may_rest(&step) { SCRUB_PAUSE } else { POLL_INTERVAL };
-            wait = if step.has_more { Duration::ZERO } else { pauses.fold(longest, Duration::min) };
+            wait = self.pause_after(&step);
         }
+    }
+
+    /// Writes a last checkpoint if possible, and sends its index to `done`.
+    fn stop(&mut self, done: &SyncSender<Option<Index>>) -> Result<(), Fatal> {
+        mechi_bulk::set_giving_way(false);
+        let checkpoint = self.keeper.close(&self.hooks)?;
+        if checkpoint.is_none() {
+            let unflushed_bytes = self.hooks.state.read().mvcc.unflushed_bytes();
+            tracing::info!(unflushed_bytes, "no checkpoint at this stop: the next start replays the WAL");
+        }
+
+        let _ = done.send(checkpoint);
+        Ok(())
+    }
+
+    /// How long the thread waits for a request before its next step.
+    fn pause_after(&self, step: &Step) -> Duration {
+        let scrub_pause = self.scrubber.pause.left(self.hooks.now());
+        let longest = if self.announce_rest(step) { SCRUB_PAUSE } else { POLL_INTERVAL };
+        if step.has_more {
+            return Duration::ZERO;
+        }
+
+        [step.pause, scrub_pause].into_iter().flatten().fold(longest, Duration::min)
     }
 
     /// Whether the last step has found the member at rest.
@@ -94,23 +168,26 @@ impl Work {
         self.backpressure.is_resting.load(Relaxed)
     }
 
-    /// Whether the thread may sleep until apply wakes it. Apply sees the flag, or this sees apply's entry.
-    fn may_rest(&self, step: &Step) -> bool {
+    /// Tells apply whether the keeper rests, and returns whether the thread may sleep until apply wakes it.
+    ///
+    /// The flag is set before the index is read. So either apply sees the flag, or this thread sees apply's entry.
+    fn announce_rest(&self, step: &Step) -> bool {
         self.backpressure.is_resting.store(step.rests_at.is_some(), SeqCst);
         step.rests_at.is_some_and(|index| index == self.hooks.state.read().applied_index)
     }
 
-    fn take(&mut self, request: Request) {
+    fn handle(&mut self, request: Request) {
         match request {
             Request::Snapshot(done) => {
                 self.keeper.check_newest_manifest(&self.hooks);
-                self.waiting.push((Goal::Snapshot(self.hooks.state.read().applied_index), done));
+                let applied_index = self.hooks.state.read().applied_index;
+                self.waiters.push(Waiter { goal: Goal::Snapshot(applied_index), done });
             }
-            Request::Repair(name, done) => {
+            Request::Repair { name, done } => {
                 self.keeper.check_file(&self.hooks, &name);
-                self.waiting.push((Goal::Snapshot(0), done));
+                self.waiters.push(Waiter { goal: Goal::Snapshot(0), done });
             }
-            Request::Sweep(done) => self.waiting.push((Goal::Sweep, done)),
+            Request::Sweep(done) => self.waiters.push(Waiter { goal: Goal::Sweep, done }),
             Request::Scrub(audit) => self.begin_scrubbing(audit),
             Request::Guard(file) => self.scrubber.small_files.push(file),
             Request::Resize(budget) => self.keeper.set_budget(budget),
@@ -126,51 +203,70 @@ impl Work {
             let error = Fatal::EngineLost(format!("a block of generation {id} is damaged"));
             self.keeper.merge_damaged(&self.hooks, id, error);
         }
+
         self.step_scrub()?;
         self.sync_vouched();
-        let indexes = self.waiting.iter().map(|(goal, _)| if let Goal::Snapshot(index) = goal { *index } else { 0 });
-        let awaited = Awaited { is_any: !self.waiting.is_empty(), snapshot: indexes.max().unwrap_or(0) };
+
+        let snapshot = self.waiters.iter().map(|waiter| waiter.goal.snapshot_index()).max().unwrap_or(0);
+        let awaited = Awaited { is_any: !self.waiters.is_empty(), snapshot };
         let step = self.keeper.step(&self.hooks, awaited)?;
         mechi_bulk::set_giving_way(step.yields);
-        self.publish(&step);
-        let newest = self.keeper.snapshot_index();
-        let is_reached = |(goal, _): &mut (Goal, _)| match *goal {
-            Goal::Snapshot(index) => newest >= index && !step.is_repairing || step.is_stuck,
-            Goal::Sweep => step.is_swept,
-        };
-        // An error says that the caller has given up.
-        for (_, done) in self.waiting.extract_if(.., is_reached) {
-            let _ = done.send(());
-        }
+
+        self.tend_caches();
+        self.update_gauges();
+        self.update_backpressure(&step);
+        self.release_waiters(&step);
         Ok(step)
+    }
+
+    fn release_waiters(&mut self, step: &Step) {
+        let newest_snapshot = self.keeper.snapshot_index();
+        for waiter in self.waiters.extract_if(.., |waiter| waiter.goal.is_settled(step, newest_snapshot)) {
+            // An error says that the caller has given up.
+            let _ = waiter.done.send(());
+        }
     }
 
     /// Bounds how far the file `vouched` lags after a power cut, without an fsync on the path of a write.
     fn sync_vouched(&mut self) {
-        let (syncs, now) = (self.hooks.wal.syncs(), self.hooks.now());
-        if syncs != self.vouched.0 && now >= self.vouched.1 + VOUCHED_SYNC_INTERVAL {
-            self.vouched = (syncs, now);
+        let wal_syncs = self.hooks.wal.syncs();
+        let now = self.hooks.now();
+
+        let has_changed = wal_syncs != self.vouched_sync.wal_syncs;
+        if has_changed && now >= self.vouched_sync.at + VOUCHED_SYNC_INTERVAL {
+            self.vouched_sync = VouchedSync { at: now, wal_syncs };
             // After an error the file only lags further, and the scrubber reports it if it is damaged.
             let _ = self.hooks.disk.open(&join(WAL_DIR, VOUCHED)).and_then(|file| file.sync());
         }
     }
 
-    /// Updates the gauges, and tells apply whether to wait for memory: only while the keeper has more to do.
-    fn publish(&self, step: &Step) {
-        let (Database { catalog, store }, metrics) = (&*self.hooks.database, &self.hooks.metrics);
-        let stored: u64 = catalog.read().generations().map(Generation::stored_bytes).sum();
-        store.tend_caches((stored / STORE_CACHE_FRACTION).max(STORE_CACHE_BYTES_MAX).min(self.cache_bytes));
+    /// Lets sled's caches grow with the database, within the configured bound.
+    fn tend_caches(&self) {
+        let Database { catalog, store } = &*self.hooks.database;
+        let stored_bytes: u64 = catalog.read().generations().map(Generation::stored_bytes).sum();
+        let wanted_bytes = (stored_bytes / STORE_CACHE_FRACTION).max(STORE_CACHE_BYTES_MAX);
+        store.tend_caches(wanted_bytes.min(self.cache_bytes));
+    }
+
+    fn update_gauges(&self) {
+        let Database { catalog, store } = &*self.hooks.database;
+        let metrics = &self.hooks.metrics;
+
         gauges::database(metrics, &catalog.read(), store.take_reads());
         gauges::memory(metrics, &self.hooks.state.read().mvcc);
         gauges::memory_part(metrics, "store_cache", store.cached_bytes());
         metrics.mechi.unrepaired_files.set(i64::try_from(self.keeper.unrepaired_files()).unwrap_or(i64::MAX));
+    }
+
+    /// Publishes the result of a `step`. Apply waits for memory only while the keeper has more to do.
+    fn update_backpressure(&self, step: &Step) {
         let shared = &self.backpressure;
         if !self.keeper.is_flushing() && !step.is_stuck {
             shared.is_woken.store(false, Relaxed);
         }
+
         shared.snapshot_index.store(self.keeper.snapshot_index(), Relaxed);
         shared.ceiling.store(self.keeper.budget().ceiling(), Relaxed);
-        *shared.cannot_evict.lock() = !step.has_more;
-        shared.changed.notify_all();
+        shared.notify(step.has_more);
     }
 }
