@@ -55,7 +55,8 @@ pub fn decode(data: &Bytes) -> Result<Batch, Fatal> {
             Batch::decode(data.slice(1..)).map_err(|error| Fatal::Bug(format!("entry holds no batch: {error}")))
         }
         Some(version) => Err(Fatal::Bug(format!(
-            "entry format {version} is unknown, this version reads up to {ENTRY_VERSION_LEVELS}: it was written by a newer mechi"
+            "entry format {version} is unknown, this version reads up to {ENTRY_VERSION_LEVELS}: it was written by \
+             a newer mechi"
         ))),
         None => Err(Fatal::Bug("entry is empty and holds no batch".into())),
     }

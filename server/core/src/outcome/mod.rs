@@ -201,10 +201,11 @@ pub enum Fatal {
     },
     /// The log lacks entries that this member has acknowledged, as after its directory was restored from a backup.
     #[error(
-        "this data directory is older than what the member has acknowledged: that reaches up to entry {acknowledged}, the \
-         WAL up to entry {last}. It is a restored backup or a copy, and has forgotten votes and writes that the cluster \
-         relies on, so the member does not take part. If --data-dir is wrong, correct it. Otherwise run `mechictl member \
-         replace` for this member against the others, move the directory aside, and start the member as that command says"
+        "this data directory is older than what the member has acknowledged: that reaches up to entry \
+         {acknowledged}, the WAL up to entry {last}. It is a restored backup or a copy, and has forgotten votes and \
+         writes that the cluster relies on, so the member does not take part. If --data-dir is wrong, correct it. \
+         Otherwise run `mechictl member replace` for this member against the others, move the directory aside, and \
+         start the member as that command says"
     )]
     Outdated {
         /// The last entry that the member is known to have acknowledged.

@@ -49,7 +49,7 @@ pub enum Event {
 pub struct Written {
     pub(super) rule: Arc<QuotaRule>,
     pub(super) key: Bytes,
-    /// The key's first so many bytes are its scope.
+    /// The length of the key's prefix that is its scope.
     pub(super) scope_end: usize,
     /// The bytes that the put adds to the history.
     pub(super) bytes: u64,
@@ -250,7 +250,7 @@ struct ScopedPut<'a> {
     request: &'a pb::PutRequest,
     size: PutSize,
     rule: &'a Arc<QuotaRule>,
-    /// The key's first so many bytes are its scope under this rule.
+    /// The length of the key's prefix that is its scope under this rule.
     scope_end: usize,
 }
 

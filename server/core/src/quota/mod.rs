@@ -41,7 +41,7 @@ pub struct Rules {
 #[derive(Clone, Copy)]
 struct Match<'a> {
     rule: &'a Arc<QuotaRule>,
-    /// The key's first so many bytes are its scope under this rule.
+    /// The length of the key's prefix that is its scope under this rule.
     scope_end: usize,
 }
 

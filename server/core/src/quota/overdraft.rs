@@ -1,12 +1,12 @@
 //! A ceiling for each scope that is above its limit on bytes.
 //!
 //! Apply lets small rewrites pass above the limit, so that Kubernetes can still update and delete. The writer's own
-//! bytes and keys decide whether a put is such a rewrite, so apply alone bounds nothing. Each member therefore fixes a
+//! bytes and keys decide whether a put is such a rewrite, so apply alone bounds nothing. Each member therefore sets a
 //! ceiling when it sees a scope cross its limit, and refuses growth at that ceiling before the log. The upper half of
 //! the room is a reserve with a share for each key, so that one flooded object does not block the deletion of others.
 //!
 //! A ceiling never rises while its rule stays and its scope is above the limit. Like the write rates, ceilings are not
-//! replicated: after a restart, the member fixes them anew from the present use.
+//! replicated: after a restart, the member sets them anew from the present use.
 
 use super::Rules;
 use super::growth::Overdrawn;
@@ -27,15 +27,18 @@ pub(super) struct Overdrafts {
     /// The bytes that keys have taken of a reserve, by the id of its ceiling and the checksum of the key.
     taken: BTreeMap<(u64, u32), u64>,
     last_id: u64,
+    /// Some scope has grown into its reserve, so writes must be checked before the log.
     is_any_reserve_used: bool,
 }
 
+/// How far one scope may grow above its limit.
 #[derive(Clone, Debug)]
 struct Ceiling {
     id: u64,
     rule: Arc<QuotaRule>,
     /// The bytes of the scope at which its reserve begins.
     reserve_from: u64,
+    /// The bytes of the scope at which all growth is refused.
     bytes: u64,
 }
 
@@ -56,27 +59,27 @@ impl Overdrafts {
         let crosses_limit = write.used.framed_bytes <= write.rule.bytes;
         let ceiling = match self.ceiling(write) {
             Some(ceiling) if !crosses_limit => ceiling.clone(),
-            _ => self.fix_ceiling(write),
+            _ => self.set_ceiling(write),
         };
         if !ceiling.is_reserve_used_by(write) {
             return;
         }
 
         self.is_any_reserve_used = true;
-        // That renews only the keys' shares; the ceilings still hold.
+        // Forgetting these bytes renews the keys' shares, but the ceilings still bound all growth.
         if self.taken.len() >= QUOTA_TERMINATING_KEYS_MAX {
             self.taken.clear();
         }
-        for (key_sum, bytes) in &write.rewrites {
-            *self.taken.entry((ceiling.id, *key_sum)).or_default() += bytes;
+        for (key_crc, bytes) in &write.rewrites {
+            *self.taken.entry((ceiling.id, *key_crc)).or_default() += bytes;
         }
     }
 
     /// Whether `write` has no room below the ceiling of its scope.
     pub(super) fn refuses(&self, write: &Overdrawn) -> bool {
         let Some(ceiling) = self.ceiling(write) else { return self.is_full() };
-        let exceeds_share = |(key_sum, bytes): &(u32, u64)| {
-            self.taken.get(&(ceiling.id, *key_sum)).unwrap_or(&0) + bytes > QUOTA_REWRITE_BYTES_MAX
+        let exceeds_share = |(key_crc, bytes): &(u32, u64)| {
+            self.taken.get(&(ceiling.id, *key_crc)).unwrap_or(&0) + bytes > QUOTA_REWRITE_BYTES_MAX
         };
         write.used.framed_bytes >= ceiling.bytes
             || (ceiling.is_reserve_used_by(write) && write.rewrites.iter().any(exceeds_share))
@@ -96,14 +99,15 @@ impl Overdrafts {
         }
     }
 
-    fn fix_ceiling(&mut self, write: &Overdrawn) -> Ceiling {
+    /// Derives a new ceiling from the scope's present use, and stores it unless there are too many.
+    fn set_ceiling(&mut self, write: &Overdrawn) -> Ceiling {
         self.last_id += 1;
         let base = write.used.framed_bytes.max(write.rule.bytes);
         let room = write.used.keys * OVERDRAFT_KEY_BYTES_MAX;
         let ceiling =
             Ceiling { id: self.last_id, rule: write.rule.clone(), reserve_from: base + room / 2, bytes: base + room };
 
-        // The scope is a slice of an entry, which it would keep alive.
+        // The scope is copied, since it is a slice of an entry and would keep all of that alive.
         let name = (write.rule.prefix.len(), Bytes::copy_from_slice(&write.scope));
         if !self.is_full() || self.ceilings.contains_key(&name) {
             self.ceilings.insert(name, ceiling.clone());
@@ -111,7 +115,7 @@ impl Overdrafts {
         ceiling
     }
 
-    /// A rule that is set again is another rule, so an operator can renew the budget.
+    /// The ceiling of the write's scope. Setting the rule again voids it, so an operator can renew the budget.
     fn ceiling(&self, write: &Overdrawn) -> Option<&Ceiling> {
         let ceiling = self.ceilings.get(&(write.rule.prefix.len(), write.scope.clone()))?;
         Arc::ptr_eq(&ceiling.rule, &write.rule).then_some(ceiling)

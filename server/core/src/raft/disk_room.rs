@@ -17,8 +17,8 @@ use crate::effect::Effect;
 use crate::input::Room;
 use crate::limits::{DISK_COPIES, RAFT_NUMBER_MAX};
 use crate::types::{Index, MemberId, MonoMillis, Term};
+use raft::ProgressState;
 use raft::eraftpb::{EntryType, Message, MessageType};
-use raft::{ProgressState, StateRole};
 use std::collections::BTreeMap;
 
 /// A follower that becomes short spends this part of its usable bytes (1/n) on growth that was already under way.
@@ -188,7 +188,7 @@ impl Node {
         }
 
         let since = *self.rooms.needed_since.get_or_insert(self.now);
-        self.now.0 >= since.0 + self.election_ms()
+        self.now.0 >= since.0 + self.config.election_timeout_ms()
     }
 
     /// Adds what this member knows about room to raft's outgoing heartbeats and their responses.
@@ -277,14 +277,13 @@ impl Node {
 
     /// The view of the followers, if this member still leads in the view's term.
     fn leading(&self) -> Option<&Leading> {
-        let raft = &self.raw.raft;
-        self.rooms.leading.as_ref().filter(|leading| raft.state == StateRole::Leader && leading.term == raft.term)
+        self.rooms.leading.as_ref().filter(|leading| self.is_raft_leader() && leading.term == self.raw.raft.term)
     }
 
     /// Forgets the reports of an earlier term.
     fn follow_term(&mut self) {
         if self.leading().is_none() {
-            self.rooms.leading = (self.raw.raft.state == StateRole::Leader).then(|| Leading {
+            self.rooms.leading = self.is_raft_leader().then(|| Leading {
                 term: self.raw.raft.term,
                 since: self.now,
                 followers: BTreeMap::new(),
@@ -296,12 +295,8 @@ impl Node {
         }
     }
 
-    fn election_ms(&self) -> u64 {
-        self.config.tick_ms * self.config.election_ticks as u64
-    }
-
     fn is_recent(&self, time: MonoMillis) -> bool {
-        self.now.0 <= time.0 + self.election_ms()
+        self.now.0 <= time.0 + self.config.election_timeout_ms()
     }
 
     /// Finds the highest limit that a quorum of responding members has room for.
@@ -351,7 +346,7 @@ impl Node {
         let merit = |voter: &MemberId| Some((!self.avoids_leadership(*voter), with_room(*voter)?.limit, *voter));
         let Some((_, _, roomiest)) = conf.voters.iter().filter_map(merit).max() else { return };
 
-        let next = MonoMillis(self.now.0 + HAND_OVER_ELECTIONS * self.election_ms());
+        let next = MonoMillis(self.now.0 + HAND_OVER_ELECTIONS * self.config.election_timeout_ms());
         if let Some(leading) = &mut self.rooms.leading {
             leading.next_hand_over = next;
         }
@@ -361,7 +356,7 @@ impl Node {
     /// Offers a new snapshot to each follower that stands still for lack of room, if that fits its disk.
     fn rescue_followers(&mut self) {
         let now = self.now;
-        let election_ms = self.election_ms();
+        let election_ms = self.config.election_timeout_ms();
         let Some(leading) = &mut self.rooms.leading else { return };
         let applied = self.raw.raft.raft_log.applied;
         let (index, term) = self.raw.store().newest_snapshot();

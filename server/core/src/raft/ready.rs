@@ -138,7 +138,7 @@ impl Writes {
         hard_state.term != self.last_hard_state.term || hard_state.vote != self.last_hard_state.vote
     }
 
-    /// Has the `committed` entries applied, unless they must wait until the commit of a membership change is durable.
+    /// Passes the `committed` entries to apply, unless they wait for the durable commit of a membership change.
     fn apply_or_hold(&mut self, committed: &[Entry], commits_change: bool, effects: &mut Vec<Effect>) {
         // A change waits for the write that has its commit. Entries are applied in order, so later ones wait behind it.
         let awaited_write = if commits_change {

@@ -343,7 +343,7 @@ impl Reader<'_> {
     }
 }
 
-/// Builds the record that `head` describes, with this `value`. Returns `None` if that has not the head's checksum.
+/// Builds the record that `head` describes, with this `value`. Returns `None` if its checksum is not the head's.
 pub(super) fn record_with_value(head: &Head, value: &[u8]) -> Option<Record> {
     let summary = head.summary;
     let fields = head.record.fields()?;
