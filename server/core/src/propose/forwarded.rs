@@ -88,6 +88,7 @@ impl Forwarded {
         }
 
         self.bytes -= taken_bytes;
+        debug_assert_eq!(taken_count == self.waiting.len(), self.command_count == 0, "each waiting batch is counted");
         self.waiting.drain(..taken_count).collect()
     }
 

@@ -67,6 +67,7 @@ impl Queue {
         }
 
         self.bytes -= taken_bytes;
+        debug_assert!(taken_count < self.len() || self.bytes == 0, "an empty queue has no bytes");
         self.commands.drain(..taken_count).map(|waiting| waiting.command).collect()
     }
 

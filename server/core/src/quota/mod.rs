@@ -117,6 +117,7 @@ impl Rules {
     }
 
     fn rebuild_parents(&mut self) {
+        debug_assert!(self.sorted.is_sorted_by_key(|rule| &rule.prefix), "a parent comes before its children");
         self.parents.clear();
         for (position, rule) in self.sorted.iter().enumerate() {
             let parent = self.last_prefix_of(&rule.prefix, position);

@@ -199,6 +199,7 @@ impl Meter {
             self.lend(&written, &bucket);
         }
         bucket.level += amount;
+        debug_assert!(bucket.borrowed <= bucket.level, "borrowed bytes are a part of the level");
 
         if let Some(full_for_ms) = bucket.empty_in_ms().checked_sub(u128::from(QUOTA_BURST_SECONDS) * 1_000) {
             let full_until = bucket.at.saturating_add(i64::try_from(full_for_ms).unwrap_or(i64::MAX));

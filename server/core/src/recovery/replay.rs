@@ -177,6 +177,7 @@ pub fn catch_up<D: Disk>(
     let mut tail = tail(recovered, state.applied_index, state.applied_term)?;
     replay(state, store, catalog, &tail.entries, tail.hard_state.commit, resident_bytes)?;
 
+    debug_assert!(state.applied_index <= tail.hard_state.commit, "raft starts with only committed entries applied");
     tail.drop_predecessor_entries(state.begins_at);
     Ok(tail)
 }

@@ -259,6 +259,7 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
 
     /// Writes a snapshot of `meta` and the records at `revisions`, which ascend and all have a value.
     fn write_snapshot(&self, meta: StateMeta, author: u64, revisions: &[Revision]) -> Result<Manifest, Fatal> {
+        debug_assert!(revisions.is_sorted(), "a snapshot has its records in revision order");
         let mut reader = self.findings().copies.reader();
         let mut builder = Builder::new(self.scratch.disk.clone(), self.scratch.dir, author, meta, None);
         for revision in revisions {
