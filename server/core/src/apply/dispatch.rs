@@ -91,7 +91,7 @@ impl Dispatcher<'_> {
 
     fn put(&mut self, state: &mut State, put: &pb::PutRequest, out: &mut Outcomes) -> Answered<Response> {
         let before = Before { mvcc: &state.mvcc, leases: &state.leases, values: self.values };
-        if let Err(error) = before.put(put).and_then(|()| quota::check_put(state, put, &mut self.quota_events)) {
+        if let Err(error) = before.check_put(put).and_then(|()| quota::check_put(state, put, &mut self.quota_events)) {
             return Ok(Err(error));
         }
 

@@ -36,7 +36,7 @@ impl Before<'_> {
     ///
     /// - [`Error::LeaseNotFound`] if its lease does not exist.
     /// - Otherwise [`Error::KeyNotFound`] if it keeps the value or the lease of a key that does not exist.
-    pub(super) fn put(&self, request: &pb::PutRequest) -> Result<(), Error> {
+    pub(super) fn check_put(&self, request: &pb::PutRequest) -> Result<(), Error> {
         if request.lease != 0 && self.leases.get(LeaseId(request.lease)).is_none() {
             return Err(Error::LeaseNotFound);
         }
@@ -50,9 +50,9 @@ impl Before<'_> {
     ///
     /// # Errors
     ///
-    /// The first error of a step: those of [`Before::put`], or [`Error::FutureRevision`] and [`Error::Compacted`] for a
-    /// range.
-    pub(super) fn plan(&self, plan: &Plan<'_>) -> Result<(), Error> {
+    /// The first error of a step: those of [`Before::check_put`], or [`Error::FutureRevision`] and
+    /// [`Error::Compacted`] for a range.
+    pub(super) fn check_plan(&self, plan: &Plan<'_>) -> Result<(), Error> {
         self.check_steps(plan, &mut Vec::new())
     }
 
@@ -61,7 +61,7 @@ impl Before<'_> {
             match step {
                 Step::Range(range) => self.check_range(range)?,
                 Step::Put(put) => {
-                    self.put(put)?;
+                    self.check_put(put)?;
 
                     // etcd checks only the state before the txn. If the txn itself deletes the key first, all etcd
                     // members stop. Here the txn fails as if the key had not existed.

@@ -233,7 +233,7 @@ pub fn key_value(record: &Record) -> Result<KeyValue, Fatal> {
     })
 }
 
-/// Puts a key. The request has passed `Before::put`.
+/// Puts a key. The request has passed `Before::check_put`.
 pub(super) fn put(
     write: &mut Write<'_>,
     leases: &mut Leases,

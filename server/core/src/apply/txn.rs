@@ -64,7 +64,7 @@ impl<'a> Plan<'a> {
 ///
 /// # Errors
 ///
-/// Those of `Before::plan` and of the quota rules. Nothing is written then.
+/// Those of `Before::check_plan` and of the quota rules. Nothing is written then.
 pub(super) fn txn(
     state: &mut State,
     request: &pb::TxnRequest,
@@ -75,7 +75,7 @@ pub(super) fn txn(
     let before = Before { mvcc: &state.mvcc, leases: &state.leases, values };
     let plan = Plan::new(request, before)?;
 
-    if let Err(error) = before.plan(&plan).and_then(|()| quota::check_plan(state, &plan, events)) {
+    if let Err(error) = before.check_plan(&plan).and_then(|()| quota::check_plan(state, &plan, events)) {
         return Ok(Err(error));
     }
 
@@ -97,7 +97,7 @@ pub fn read(state: &State, request: &pb::TxnRequest, values: &dyn Values) -> Ans
     let before = Before { mvcc: &state.mvcc, leases: &state.leases, values };
     let plan = Plan::new(request, before)?;
 
-    if let Err(error) = before.plan(&plan) {
+    if let Err(error) = before.check_plan(&plan) {
         return Ok(Err(error));
     }
 
@@ -155,7 +155,7 @@ impl Executor<'_> {
     }
 }
 
-/// Reads a range whose revision `Before::plan` has checked, so that a refusal is a bug.
+/// Reads a range whose revision `Before::check_plan` has checked, so that a refusal is a bug.
 fn read_checked_range(
     mvcc: &Mvcc,
     range: &pb::RangeRequest,

@@ -26,8 +26,8 @@ struct Member {
 }
 
 impl Member {
-    /// A member with authentication enabled, the administrator root, and the user ann, who may read `r*`, write `w*`, and
-    /// do both with `b*`.
+    /// A member with authentication enabled, the administrator root, and the user ann, who may read `r*`, write `w*`,
+    /// and do both with `b*`.
     fn with_ann() -> Self {
         let mut member = Self::without_keys();
         for key in ["b1", "r1", "w1", "x1"] {

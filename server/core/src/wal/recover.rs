@@ -384,7 +384,7 @@ impl Replay {
             self.log.newest_uncopyable = header.at.segment;
         }
 
-        // For entries that were dropped from memory, the header has to tell.
+        // If the entries were dropped from memory, only the header has their highest index.
         let highest = records.iter().filter_map(Logged::entry).map(|entry| entry.index).max().unwrap_or(0);
         Ok(if kept == Kept::Nothing { highest.max(header.last_index()) } else { highest })
     }

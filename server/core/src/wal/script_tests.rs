@@ -97,8 +97,8 @@ impl goldenscript::Runner for Script {
                 let whole = disk::read(&self.disk, &path)?;
                 self.write_whole(&path, &whole[..bytes])?;
             }
-            // keep FILE, put_back FILE: restores the earlier content of a file, as if a version that does not know the file had
-            // run since.
+            // keep FILE, put_back FILE: restores the earlier content of a file, as if a version that does not know the
+            // file had run since.
             "keep" => {
                 let path = disk::join("wal", args.next_pos().ok_or("want a file")?);
                 self.kept = disk::read(&self.disk, &path)?;

@@ -42,7 +42,7 @@ impl WatchHub {
         }
     }
 
-    /// Makes a watcher synced that has caught up. The caller updates the ring.
+    /// Marks a watcher that has caught up as synced. The caller updates the ring.
     pub(super) fn sync(&mut self, slot: Slot, next_revision: i64) {
         assert!(next_revision > self.cursor, "a synced watcher has all events up to the cursor");
         self.stop_lagging(slot);

@@ -2,7 +2,10 @@
 //!
 //! Apply does not enforce the meter's limits, so the prediction must not miss a put. But which branch of a txn runs,
 //! and whether a write is valid, can change until it is applied. The prediction therefore covers every put that may
-//! run. So that a failed compare still is a conflict, a refused branch is first removed from its txn.
+//! run.
+//!
+//! A branch that will probably not run must not get its whole txn refused, or a conflict would look like an exceeded
+//! quota. Such a branch is emptied instead, and the client gets the refusal only if the txn chooses it after all.
 
 use super::evaluate::Before;
 use super::state::State;
@@ -38,6 +41,7 @@ fn check(state: &State, changes: &[Change<'_>], events: &mut Vec<Event>) -> Resu
     checked.map_err(|excess| Error::QuotaExceeded(Box::new(excess)))
 }
 
+/// Appends the puts and deletes of a plan and of its nested txns, in order.
 fn flatten<'a>(plan: &Plan<'a>, changes: &mut Vec<Change<'a>>) {
     for step in &plan.steps {
         match step {
@@ -56,12 +60,12 @@ pub fn predict(state: &State, request: &Request) -> Vec<Event> {
     // A refusal is among the events. Other errors, such as a value that is not in memory, are left to apply.
     match request {
         Request::Put(put) => {
-            let _ = before.put(put).and_then(|()| check_put(state, put, &mut events));
+            let _ = before.check_put(put).and_then(|()| check_put(state, put, &mut events));
             state.quotas.foresee((&state.mvcc, &state.leases), put, &mut events);
         }
         Request::Txn(txn) => {
             if let Ok(plan) = Plan::new(txn, before) {
-                let _ = before.plan(&plan).and_then(|()| check_plan(state, &plan, &mut events));
+                let _ = before.check_plan(&plan).and_then(|()| check_plan(state, &plan, &mut events));
             }
             foresee(state, &txn.success, &mut events);
             foresee(state, &txn.failure, &mut events);
@@ -71,6 +75,7 @@ pub fn predict(state: &State, request: &Request) -> Vec<Event> {
     events
 }
 
+/// Appends the events of every put in `branch`, including both branches of its nested txns.
 fn foresee(state: &State, branch: &[pb::RequestOp], events: &mut Vec<Event>) {
     for op in branch {
         match &op.request {
@@ -101,7 +106,7 @@ impl RemovedBranch {
 
 /// Empties the branch of a txn that is not expected to run, if `refusal` finds a rule against its puts.
 ///
-/// A refusal of the other branch needs no entry, and is left to [`predict`].
+/// If the expected branch is refused, the whole request is. [`predict`] covers that case.
 pub fn remove_refused_branch(
     state: &State,
     request: &mut Request,
