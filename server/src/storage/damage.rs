@@ -1,56 +1,70 @@
 //! Damaged files: which errors are evidence of damage, and how it is reported.
 
 use crate::storage::recovery::{wal_pair, wal_tag};
-use crate::telemetry::metrics::FILE_KINDS;
-use crate::telemetry::metrics::Metrics;
+use crate::telemetry::metrics::{FILE_KINDS, Metrics};
 use mechi_core::outcome::Fatal;
 use mechi_core::snapshot::Damage;
 use rustix::io::Errno;
 use std::io;
 
 /// The environment variable that carries the counts of damaged files over an `exec`.
-const COUNTS: &str = "MECHI_INHERITED_DAMAGE";
+const COUNTS_VARIABLE: &str = "MECHI_INHERITED_DAMAGE";
 
 /// Logs and counts a failed check.
 pub fn report(metrics: &Metrics, damage: &Damage) {
-    let path = damage.path.strip_suffix("/checkpoint").unwrap_or(&damage.path);
-    let name = path.rsplit('/').next().unwrap_or_default();
-    // Both tie the WAL to its data directory.
-    let name = if name == wal_tag::FILE { wal_pair::FILE } else { name };
-    let is_kind = |(_, part): &&(&str, &str)| name.ends_with(part) || name.starts_with(part);
-    let (kind, _) = FILE_KINDS.iter().find(is_kind).expect("the last kind matches every name");
+    let kind = file_kind(&damage.path);
     tracing::error!(file = damage.path, kind, error = %damage.error, "a file is damaged: check the disk");
     metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc();
 }
 
-/// Returns the variable for the counts. Without it, an `exec` could reset the counts before any scrape has seen them.
+/// The label under which the metrics count a file.
+fn file_kind(path: &str) -> &'static str {
+    // A checkpoint counts as the database in whose folder it is.
+    let path = path.strip_suffix("/checkpoint").unwrap_or(path);
+    let name = path.rsplit('/').next().unwrap_or_default();
+    // The tag and the pair both tie the WAL to its data directory, so they share a label.
+    let name = if name == wal_tag::FILE { wal_pair::FILE } else { name };
+
+    let found = FILE_KINDS.iter().find(|(_, affix)| name.ends_with(affix) || name.starts_with(affix));
+    let (kind, _) = found.expect("the last kind matches every name");
+    kind
+}
+
+/// Returns the name and value of the environment variable with the counts of damaged files.
+///
+/// Without it, an `exec` could reset the counts before any scrape has seen them.
 pub fn export_counts(metrics: &Metrics) -> (&'static str, String) {
-    let count = |(kind, _): (&str, &str)| {
-        format!("{kind}={}", metrics.mechi.damaged_files_total.with_label_values(&[kind]).get())
-    };
-    (COUNTS, FILE_KINDS.map(count).join(","))
+    let pairs = FILE_KINDS.map(|(kind, _)| {
+        let count = metrics.mechi.damaged_files_total.with_label_values(&[kind]).get();
+        format!("{kind}={count}")
+    });
+    (COUNTS_VARIABLE, pairs.join(","))
 }
 
 /// Adds the counts from before an `exec`, if there was one.
 pub fn import_counts(metrics: &Metrics) {
-    let counts = std::env::var(COUNTS).unwrap_or_default();
+    let counts = std::env::var(COUNTS_VARIABLE).unwrap_or_default();
     for (kind, count) in counts.split(',').filter_map(|pair| pair.split_once('=')) {
         metrics.mechi.damaged_files_total.with_label_values(&[kind]).inc_by(count.parse().unwrap_or(0));
     }
 }
 
-/// Whether a failed check says something about the file. It does not if the process lacked a descriptor or memory, or if a newer
-/// version wrote the file.
+/// Whether a failed check proves that the file is damaged.
+///
+/// It does not if the process lacked a descriptor or memory, or if a newer version wrote the file.
 pub fn is_evidence(error: &Fatal) -> bool {
     match error {
-        Fatal::Io { source, .. } => {
-            // The disk's errors have the system's text, but no longer its number.
-            let is = |errno: Errno| source.to_string().ends_with(&io::Error::from(errno).to_string());
-            ![Errno::MFILE, Errno::NFILE, Errno::NOMEM].into_iter().any(is)
-        }
+        Fatal::Io { source, .. } => !is_lack_of_resources(source),
         Fatal::TooOld { .. } => false,
         _ => true,
     }
+}
+
+fn is_lack_of_resources(error: &io::Error) -> bool {
+    // Adding the path to an error drops its number, so only the system's text is left to compare.
+    let text = error.to_string();
+    let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOMEM];
+    shortages.into_iter().any(|errno| text.ends_with(&io::Error::from(errno).to_string()))
 }
 
 #[cfg(test)]

@@ -1,26 +1,32 @@
 //! The real disk: implements the core's [`Disk`] with the operating system's files.
+//!
+//! Callers name files by their paths in the data directory. Only [`RealDisk::resolve`] knows that `--wal-dir` may put
+//! the WAL elsewhere. New files and folders are private to their owner.
 
+pub use super::file::RealFile;
+
+use super::file::PAGE_BYTES;
+#[cfg(feature = "failpoints")]
+use super::layout::SNAP_DIR;
+use super::layout::WAL_DIR;
 use crate::failpoint::failpoint;
 use crate::platform;
-use crate::storage::recovery::{SNAP_DIR, WAL_DIR};
 use mechi_bulk::{PIECE_BYTES, Steps, give_way};
 use mechi_core::disk::sectors::{self, Holes};
-use mechi_core::disk::{self, Disk, SECTOR_BYTES};
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
-use rustix::fs::{SeekFrom, seek};
-use rustix::io::{Errno, retry_on_intr};
+use mechi_core::disk::{self, Disk};
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::retry_on_intr;
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// NFS renames a file that is removed while it is open; the new name begins so and is gone once the file is closed.
+/// The prefix of the name under which NFS keeps a removed file until it is closed.
 const REMOVED_ON_NFS: &str = ".nfs";
 
-/// The directory tree below one real directory; the WAL may be in a folder of its own. Clones may be used by several threads.
+/// The files below one real directory, and those of its WAL. Several threads may use clones of it.
 #[derive(Clone, Debug)]
 pub struct RealDisk {
     tree: Arc<Tree>,
@@ -30,21 +36,10 @@ pub struct RealDisk {
 struct Tree {
     root: PathBuf,
     /// The WAL's folder, if it is not below the root (`--wal-dir`); it stands for [`WAL_DIR`].
-    log: Option<PathBuf>,
+    wal_folder: Option<PathBuf>,
     /// Whether a sync waits for the disk; with `--unsafe-no-fsync` it does nothing.
     syncs: bool,
     steps: Arc<Steps>,
-}
-
-/// An open file that remembers its path for errors.
-#[derive(Debug)]
-pub struct RealFile {
-    file: File,
-    /// For a segment of the WAL: the offset up to which [`RealFile::write_ahead`] has nothing to do.
-    prepared: Option<AtomicU64>,
-    steps: Arc<Steps>,
-    path: String,
-    syncs: bool,
 }
 
 /// A locked file; closing it releases the lock.
@@ -56,17 +51,17 @@ pub struct RealLock {
 impl RealDisk {
     /// Uses the existing directory `root` as the root of all paths.
     pub fn new(root: impl Into<PathBuf>) -> Self {
-        Self { tree: Arc::new(Tree { root: root.into(), log: None, syncs: true, steps: Arc::default() }) }
+        let tree = Tree { root: root.into(), wal_folder: None, syncs: true, steps: Arc::default() };
+        Self { tree: Arc::new(tree) }
     }
 
     /// Puts [`WAL_DIR`] into `folder`; `None` leaves it below the root.
     pub fn with_log_in(mut self, folder: Option<PathBuf>) -> Self {
-        Arc::make_mut(&mut self.tree).log = folder;
+        Arc::make_mut(&mut self.tree).wal_folder = folder;
         self
     }
 
-    /// With `syncs` false, syncs of files and directories return at once. What was written then survives the end of the
-    /// process, but perhaps not a power cut.
+    /// Sets whether syncs wait for the disk. If not, writes survive the end of the process, but perhaps no power cut.
     pub fn with_syncs(mut self, syncs: bool) -> Self {
         Arc::make_mut(&mut self.tree).syncs = syncs;
         self
@@ -84,16 +79,17 @@ impl RealDisk {
 
     /// Whether the WAL has a folder of its own outside the root.
     pub fn has_log_elsewhere(&self) -> bool {
-        self.tree.log.is_some()
+        self.tree.wal_folder.is_some()
     }
 
     /// The real path of `path`.
     pub fn resolve(&self, path: &str) -> PathBuf {
-        let below_log = path.strip_prefix(WAL_DIR).filter(|rest| rest.is_empty() || rest.starts_with('/'));
-        let (folder, path) = match (&self.tree.log, below_log) {
-            (Some(log), Some(rest)) => (log, rest.trim_start_matches('/')),
+        let below_wal = path.strip_prefix(WAL_DIR).filter(|rest| rest.is_empty() || rest.starts_with('/'));
+        let (folder, path) = match (&self.tree.wal_folder, below_wal) {
+            (Some(wal_folder), Some(rest)) => (wal_folder, rest.trim_start_matches('/')),
             _ => (&self.tree.root, path),
         };
+
         // Joining an empty path would leave a trailing slash in error texts.
         if path.is_empty() { folder.clone() } else { folder.join(path) }
     }
@@ -105,25 +101,24 @@ impl RealDisk {
 
     /// Drops the first `bytes` of a file from the page cache, as far as they are synced. Errors are ignored.
     pub fn uncache_beginning(&self, path: &str, bytes: u64) {
-        if let (Ok(file), Some(bytes)) =
-            (File::open(self.resolve(path)), NonZeroU64::new(bytes.next_multiple_of(PAGE_BYTES as u64)))
-        {
+        let Ok(file) = File::open(self.resolve(path)) else { return };
+        if let Some(bytes) = NonZeroU64::new(bytes.next_multiple_of(PAGE_BYTES as u64)) {
             platform::uncache(&file, Some(bytes));
         }
     }
 
-    /// Opens a file whose reads cache only the pages that they ask for. Cached pages behind the end of the WAL would make its
-    /// small writes slower.
+    /// Opens a file whose reads cache only the pages that they ask for. Cached pages behind the end of the WAL would
+    /// make its small writes slower.
     pub fn open_without_readahead(&self, path: &str) -> io::Result<RealFile> {
-        let opened = self.open(path)?;
-        platform::disable_readahead(&opened.file);
-        Ok(opened)
+        let file = self.open(path)?;
+        file.disable_readahead();
+        Ok(file)
     }
 
     /// Opens a file for reading only, which also works on a read-only disk.
     pub fn open_to_read(&self, path: &str) -> io::Result<RealFile> {
-        let file = File::open(self.resolve(path)).map_err(|e| disk::context(e, "open", path))?;
-        Ok(self.file(file, path))
+        let file = File::open(self.resolve(path)).map_err(|error| disk::context(error, "open", path))?;
+        Ok(self.wrap(file, path))
     }
 
     /// Copies a file to the path `to` outside this disk, with zeros in place of its unreadable sectors; returns those.
@@ -144,11 +139,8 @@ impl RealDisk {
         }
     }
 
-    fn file(&self, file: File, path: &str) -> RealFile {
-        // APFS copies on write, so writing ahead would save it nothing.
-        let writes_ahead = cfg!(target_os = "linux") && path.starts_with(WAL_DIR) && self.tree.syncs;
-        let prepared = writes_ahead.then(AtomicU64::default);
-        RealFile { file, prepared, steps: self.tree.steps.clone(), path: path.to_owned(), syncs: self.tree.syncs }
+    fn wrap(&self, file: File, path: &str) -> RealFile {
+        RealFile::new(file, path, self.tree.syncs, self.tree.steps.clone())
     }
 }
 
@@ -158,48 +150,50 @@ impl Disk for RealDisk {
 
     fn create(&self, path: &str) -> io::Result<RealFile> {
         let options = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).to_owned();
-        let file = options.open(self.resolve(path)).map_err(|e| disk::context(e, "create", path))?;
-        Ok(self.file(file, path))
+        let file = options.open(self.resolve(path)).map_err(|error| disk::context(error, "create", path))?;
+        Ok(self.wrap(file, path))
     }
 
     fn open(&self, path: &str) -> io::Result<RealFile> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(self.resolve(path))
-            .map_err(|e| disk::context(e, "open", path))?;
-        Ok(self.file(file, path))
+        let opened = OpenOptions::new().read(true).write(true).open(self.resolve(path));
+        let file = opened.map_err(|error| disk::context(error, "open", path))?;
+        Ok(self.wrap(file, path))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        failpoint!(if from.starts_with(SNAP_DIR), "snap_after_write_before_rename", |why| Err(full(why)));
-        fs::rename(self.resolve(from), self.resolve(to)).map_err(|e| disk::context(e, "rename", from))
+        failpoint!(if from.starts_with(SNAP_DIR), "snap_after_write_before_rename", |why| Err(disk_full(why)));
+        fs::rename(self.resolve(from), self.resolve(to)).map_err(|error| disk::context(error, "rename", from))
     }
 
     fn unlink(&self, path: &str) -> io::Result<()> {
-        fs::remove_file(self.resolve(path)).map_err(|e| disk::context(e, "remove", path))
+        fs::remove_file(self.resolve(path)).map_err(|error| disk::context(error, "remove", path))
     }
 
     fn create_dir(&self, path: &str) -> io::Result<()> {
-        DirBuilder::new().mode(0o700).create(self.resolve(path)).map_err(|e| disk::context(e, "create directory", path))
+        let created = DirBuilder::new().mode(0o700).create(self.resolve(path));
+        created.map_err(|error| disk::context(error, "create directory", path))
     }
 
     fn remove_dir(&self, path: &str) -> io::Result<()> {
-        fs::remove_dir(self.resolve(path)).map_err(|e| disk::context(e, "remove directory", path))
+        fs::remove_dir(self.resolve(path)).map_err(|error| disk::context(error, "remove directory", path))
     }
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
         failpoint!(if path == SNAP_DIR, "snap_after_rename_before_dirsync");
-        self.sync_path(&self.resolve(path)).map_err(|e| disk::context(e, "sync directory", path))
+        self.sync_path(&self.resolve(path)).map_err(|error| disk::context(error, "sync directory", path))
     }
 
     fn list(&self, path: &str) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(self.resolve(path)).map_err(|e| disk::context(e, "list", path))? {
-            let name = entry.map_err(|e| disk::context(e, "list", path))?.file_name();
+        for entry in fs::read_dir(self.resolve(path)).map_err(|error| disk::context(error, "list", path))? {
+            let name = entry.map_err(|error| disk::context(error, "list", path))?.file_name();
             // Mechi's own names are all UTF-8, so any other name belongs to another program.
-            names.extend(name.into_string().ok().filter(|name| !name.starts_with(REMOVED_ON_NFS)));
+            let Ok(name) = name.into_string() else { continue };
+            if !name.starts_with(REMOVED_ON_NFS) {
+                names.push(name);
+            }
         }
+
         names.sort_unstable();
         Ok(names)
     }
@@ -219,131 +213,21 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &str) -> io::Result<RealLock> {
-        // This is the first file that a start writes, so a read-only disk fails here: the error has to name the real path.
-        let shown = self.resolve(path).display().to_string();
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(self.resolve(path))
-            .map_err(|e| disk::context(e, "open", &shown))?;
+        // A start writes this file first, so a read-only disk fails here. The error has to name the real path.
+        let real_path = self.resolve(path);
+        let shown = real_path.display().to_string();
+        let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(real_path);
+        let file = opened.map_err(|error| disk::context(error, "open", &shown))?;
+
         retry_on_intr(|| flock(&file, FlockOperation::NonBlockingLockExclusive))
-            .map_err(|e| disk::context(e.into(), "lock", &shown))?;
+            .map_err(|error| disk::context(error.into(), "lock", &shown))?;
         Ok(RealLock { _file: file })
     }
 }
 
-impl disk::File for RealFile {
-    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        let mut done = 0;
-        while done < buffer.len() {
-            give_way();
-            let end = buffer.len().min(done + PIECE_BYTES);
-            match self.file.read_at(&mut buffer[done..end], offset + done as u64) {
-                Ok(0) => break,
-                Ok(read) => done += read,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(disk::context(error, "read", &self.path)),
-            }
-        }
-        Ok(done)
-    }
-
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        if self.path.starts_with(SNAP_DIR) {
-            return self
-                .write_in_steps(bytes, offset, PIECE_BYTES, |error| error)
-                .map_err(|e| disk::context(e, "write", &self.path));
-        }
-        if bytes.len() <= PAGE_BYTES {
-            // Without it the write is only slower.
-            let _ = self.write_ahead(offset + bytes.len() as u64);
-        }
-        // std repeats short and interrupted writes.
-        self.file.write_all_at(bytes, offset).map_err(|e| disk::context(e, "write", &self.path))
-    }
-
-    fn sync(&self) -> io::Result<()> {
-        if !self.syncs {
-            return Ok(());
-        }
-        // fdatasync also writes the length, which is all the metadata that reading back needs.
-        self.file.sync_data().map_err(|e| disk::context(e, "sync", &self.path))
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        Ok(self.file.metadata().map_err(|e| disk::context(e, "stat", &self.path))?.len())
-    }
-
-    fn allocate(&self, bytes: u64) -> io::Result<()> {
-        let old = disk::File::len(self)?;
-        if bytes <= old {
-            return Ok(());
-        }
-        match retry_on_intr(|| fallocate(&self.file, FallocateFlags::empty(), 0, bytes)) {
-            // Without fallocate, reserve the space by writing; otherwise the disk could fill in the middle of the WAL.
-            Err(error) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS].contains(&error) => self.fill(old, bytes),
-            other => other.map_err(io::Error::from),
-        }
-        .map_err(|e| disk::context(e, "allocate", &self.path))
-    }
-}
-
-/// The unit in which file systems write.
-const PAGE_BYTES: usize = 4 << 10;
-
-/// Pages that are written ahead at once.
-const AHEAD_PAGES: u64 = 64;
-
-impl RealFile {
-    /// Writes a part of a large file, and syncs it in [`Steps`]. `unsynced` converts the error of a sync, which no later sync
-    /// reports again.
-    pub fn write_in_steps<E: From<io::Error>>(
-        &self,
-        bytes: &[u8],
-        offset: u64,
-        step_bytes_min: usize,
-        unsynced: impl Fn(io::Error) -> E,
-    ) -> Result<(), E> {
-        self.steps.write(&self.file, bytes, offset, step_bytes_min, || disk::File::sync(self).map_err(&unsynced))
-    }
-
-    /// Writes zeros into the allocated, unwritten pages behind `offset`, which changes no byte. The first fsync of such a page also
-    /// writes the file system's metadata; this way many small writes share that.
-    fn write_ahead(&self, offset: u64) -> io::Result<()> {
-        let Some(prepared) = self.prepared.as_ref().filter(|prepared| prepared.load(Relaxed) < offset) else {
-            return Ok(());
-        };
-        let end = offset + AHEAD_PAGES * PAGE_BYTES as u64;
-        prepared.store(end, Relaxed);
-        let hole = seek(&self.file, SeekFrom::Hole(offset))?;
-        let data = match seek(&self.file, SeekFrom::Data(hole)) {
-            Err(Errno::NXIO) => self.file.metadata()?.len(),
-            data => data?,
-        };
-        // Page by page: the kernel would cache a larger write as one piece, and later write all of it for each change.
-        let mut pages = (hole..end).step_by(PAGE_BYTES).take_while(|page| page + PAGE_BYTES as u64 <= data);
-        pages.try_for_each(|page| self.file.write_all_at(&[0; PAGE_BYTES], page))
-    }
-
-    fn fill(&self, from: u64, to: u64) -> io::Result<()> {
-        let zeros = vec![0; 128 * SECTOR_BYTES];
-        let mut at = from;
-        while at < to {
-            let piece = (to - at).min(zeros.len() as u64);
-            self.file.write_all_at(&zeros[..piece as usize], at)?;
-            at += piece;
-        }
-        Ok(())
-    }
-}
-
-/// A full disk.
 #[cfg(feature = "failpoints")]
-fn full(why: String) -> io::Error {
-    io::Error::new(ErrorKind::StorageFull, why)
+fn disk_full(why: String) -> io::Error {
+    io::Error::new(io::ErrorKind::StorageFull, why)
 }
 
 #[cfg(test)]
@@ -353,6 +237,7 @@ mod tests {
     use mechi_core::types::entry::{Entry, EntryKind};
     use mechi_core::wal::record::Record;
     use mechi_core::wal::{Wal, WalOptions};
+    use std::io::ErrorKind;
     use std::os::unix::fs::PermissionsExt;
 
     fn disk() -> (tempfile::TempDir, RealDisk) {
@@ -399,7 +284,7 @@ mod tests {
         let (_dir, disk) = disk();
         let file = disk.create("file").unwrap();
         file.write_at(b"begin", 0).unwrap();
-        file.fill(5, 100_000).unwrap();
+        file.write_zeros(5, 100_000).unwrap();
         let bytes = disk::read(&disk, "file").unwrap();
         assert_eq!((bytes.len(), &bytes[..5]), (100_000, &b"begin"[..]));
         assert!(bytes[5..].iter().all(|&byte| byte == 0));

@@ -1,4 +1,7 @@
-//! How long the WAL's disk takes, and its name for log lines, metrics and `/livez`.
+//! Detects a slow or hanging disk under the WAL, and names it in log lines, metrics and `/livez`.
+//!
+//! A thread that hangs in an fsync cannot report that. So the WAL only records when each call begins and ends, and
+//! other threads judge these times.
 
 use crate::limits::{DISK_HANG_TIME, DISK_SLOW_HOLD, DISK_SLOW_TIME};
 use crate::telemetry::metrics::Metrics;
@@ -20,17 +23,24 @@ pub struct DiskHealth {
 
 #[derive(Debug, Default)]
 struct Times {
-    /// The beginning of the call that is under way.
-    began: Option<Instant>,
-    /// The end and the duration of the last slow call.
-    slow: Option<(Instant, Duration)>,
-    warned: Option<Instant>,
+    /// When the call that is under way began.
+    running_since: Option<Instant>,
+    last_slow_call: Option<SlowCall>,
+    warned_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SlowCall {
+    ended_at: Instant,
+    took: Duration,
 }
 
 impl DiskHealth {
     /// Finds the device that has the folder `dir`.
     pub fn new(dir: &Path, metrics: &Metrics) -> Self {
-        let (device, dir) = (device(dir).unwrap_or_else(|| "unknown".into()), dir.display().to_string());
+        let device = device_name(dir).unwrap_or_else(|| "unknown".into());
+        let dir = dir.display().to_string();
+
         let is_slow = metrics.mechi.wal_disk_slow.with_label_values(&[&device, &dir]);
         let hand_overs = metrics.mechi.slow_disk_handovers_total.with_label_values(&[&device, &dir]);
         Self { dir, device, times: Mutex::default(), is_slow, hand_overs }
@@ -39,12 +49,14 @@ impl DiskHealth {
     /// Runs a write or an fsync of the WAL, and measures it.
     pub fn measure<T>(&self, call: impl FnOnce() -> T) -> (T, Duration) {
         let began = Instant::now();
-        self.times.lock().began = Some(began);
+        self.times.lock().running_since = Some(began);
         let result = call();
-        let (took, mut times) = (began.elapsed(), self.times.lock());
-        times.began = None;
+        let took = began.elapsed();
+
+        let mut times = self.times.lock();
+        times.running_since = None;
         if took >= DISK_SLOW_TIME {
-            times.slow = Some((began + took, took));
+            times.last_slow_call = Some(SlowCall { ended_at: began + took, took });
         }
         (result, took)
     }
@@ -52,22 +64,26 @@ impl DiskHealth {
     /// Updates the gauge, and warns of a slow disk at most once in [`DISK_SLOW_HOLD`].
     pub fn report(&self) {
         let mut times = self.times.lock();
-        let open = times.began.map(|began| began.elapsed()).filter(|took| *took >= DISK_SLOW_TIME);
-        let ended = times.slow.filter(|(at, _)| at.elapsed() < DISK_SLOW_HOLD).map(|(_, took)| took);
-        self.is_slow.set(open.or(ended).is_some().into());
-        if let Some(took) = open.or(ended)
-            && times.warned.is_none_or(|at| at.elapsed() >= DISK_SLOW_HOLD)
-        {
-            times.warned = Some(Instant::now());
-            drop(times);
-            let (took, is_finished) = (format!("{took:.0?}"), open.is_none());
-            tracing::warn!(device = self.device, dir = self.dir, took, is_finished, "slow fdatasync: check the disk");
+        let running = times.running_since.map(|began| began.elapsed()).filter(|took| *took >= DISK_SLOW_TIME);
+        let recent = times.last_slow_call.filter(|call| call.ended_at.elapsed() < DISK_SLOW_HOLD);
+        let slow_time = running.or(recent.map(|call| call.took));
+        self.is_slow.set(slow_time.is_some().into());
+
+        let Some(took) = slow_time else { return };
+        if times.warned_at.is_some_and(|warned_at| warned_at.elapsed() < DISK_SLOW_HOLD) {
+            return;
         }
+        times.warned_at = Some(Instant::now());
+        drop(times);
+
+        let took = format!("{took:.0?}");
+        let is_finished = running.is_none();
+        tracing::warn!(device = self.device, dir = self.dir, took, is_finished, "slow fdatasync: check the disk");
     }
 
-    /// Says so if a write or an fsync has been under way for [`DISK_HANG_TIME`].
+    /// Describes the write or fsync that has been under way for [`DISK_HANG_TIME`], if there is one.
     pub fn hang(&self) -> Option<String> {
-        let took = self.times.lock().began?.elapsed();
+        let took = self.times.lock().running_since?.elapsed();
         let Self { dir, device, .. } = self;
         (took >= DISK_HANG_TIME).then(|| format!("disk {device} hangs: a write to {dir} began {took:.0?} ago"))
     }
@@ -81,9 +97,11 @@ impl DiskHealth {
 }
 
 /// The kernel's name of a folder's block device, or the device's numbers if the file system has none.
-fn device(dir: &Path) -> Option<String> {
+fn device_name(dir: &Path) -> Option<String> {
     let id = std::fs::metadata(dir).ok()?.dev() as rustix::fs::Dev;
     let numbers = format!("{}:{}", rustix::fs::major(id), rustix::fs::minor(id));
+
     let link = std::fs::read_link(format!("/sys/dev/block/{numbers}")).ok();
-    Some(link.and_then(|link| Some(link.file_name()?.to_str()?.to_owned())).unwrap_or(numbers))
+    let name = link.as_deref().and_then(|link| link.file_name()?.to_str());
+    Some(name.map_or(numbers, str::to_owned))
 }

@@ -1,9 +1,12 @@
 //! The data directory: its files, its disk space, and how a member opens it.
 
+pub mod layout;
+mod disk_size;
+mod file;
 pub mod disk;
+pub mod store;
 pub mod damage;
 pub mod recovery;
-pub mod store;
 pub mod space;
 pub mod health;
 pub mod pinned_files;

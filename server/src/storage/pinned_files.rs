@@ -1,4 +1,9 @@
-//! Files of the snapshots' folder that must not be removed although no own snapshot needs them.
+//! Protects the files of snapshots that are in use from the keeper, which removes all that its own snapshots lack.
+//!
+//! A file is pinned for one of three reasons:
+//! - It was offered to a peer. The peer may vanish, so this pin expires unless its requests renew it.
+//! - This member is fetching it. This pin lasts until the member fetches another snapshot.
+//! - A local reader, such as a backup, holds it. This pin lasts until its [`Held`] is dropped.
 
 use crate::limits::{PEER_PINS_MAX, PEER_SNAPSHOT_SILENCE};
 use mechi_core::snapshot::chunk::Chunk;
@@ -11,8 +16,7 @@ use std::time::{Duration, Instant};
 /// The suffix of an incomplete file.
 pub(crate) const PART: &str = ".part";
 
-/// The files that other members fetch, for a limited time, those that this member fetches, and those that are held. The
-/// keeper checks them before it removes a file.
+/// The pinned files, by name. The keeper checks them before it removes a file.
 #[derive(Debug, Default)]
 pub struct Pins {
     state: Mutex<State>,
@@ -30,17 +34,18 @@ struct State {
 
 #[derive(Debug)]
 struct Offered {
-    manifest: String,
+    manifest_name: String,
     names: BTreeSet<String>,
-    until: Instant,
+    expires_at: Instant,
 }
 
 impl Pins {
-    /// Whether a file must stay; cheap.
+    /// Whether a file must stay. This does no I/O.
     pub fn is_pinned(&self, name: &str) -> bool {
         let now = Instant::now();
         let mut state = self.state.lock();
-        state.offered.retain(|offered| offered.until > now);
+        state.offered.retain(|offered| offered.expires_at > now);
+
         state.fetching.contains(name.strip_suffix(PART).unwrap_or(name))
             || state.offered.iter().any(|offered| offered.names.contains(name))
             || state.held.iter().any(|names| names.contains(name))
@@ -48,37 +53,39 @@ impl Pins {
 
     /// Keeps the files of a snapshot until the result is dropped.
     pub fn hold(self: &Arc<Self>, manifest: &Manifest) -> Held {
-        let names = names(manifest);
+        let names = file_names(manifest);
         self.state.lock().held.push(names.clone());
         Held { pins: self.clone(), names }
     }
 
-    /// Pins the files of an offered snapshot, as long as the other member requests them.
+    /// Pins the files of an offered snapshot for `time`. At the bound, the offer that was unused for longest ends.
     pub(crate) fn offer(&self, manifest: &Manifest, time: Duration) {
         let mut state = self.state.lock();
-        let name = manifest.name();
-        state.offered.retain(|offered| offered.manifest != name);
+        let manifest_name = manifest.name();
+        state.offered.retain(|offered| offered.manifest_name != manifest_name);
         if state.offered.len() >= PEER_PINS_MAX {
             state.offered.remove(0);
         }
-        state.offered.push(Offered { names: names(manifest), manifest: name, until: Instant::now() + time });
+
+        state.offered.push(Offered { manifest_name, names: file_names(manifest), expires_at: Instant::now() + time });
     }
 
-    /// Whether a file belongs to an offered snapshot; extends the pin of its files.
+    /// Returns whether a file belongs to an offered snapshot, and if so renews the pin of that snapshot.
     pub(crate) fn serves(&self, name: &str) -> bool {
         let now = Instant::now();
         let mut state = self.state.lock();
-        let at = state.offered.iter().position(|offered| offered.until > now && offered.names.contains(name));
-        let Some(at) = at else { return false };
-        let mut offered = state.offered.remove(at);
-        offered.until = offered.until.max(now + PEER_SNAPSHOT_SILENCE);
+        let has_file = |offered: &Offered| offered.expires_at > now && offered.names.contains(name);
+        let Some(position) = state.offered.iter().position(has_file) else { return false };
+
+        let mut offered = state.offered.remove(position);
+        offered.expires_at = offered.expires_at.max(now + PEER_SNAPSHOT_SILENCE);
         state.offered.push(offered);
         true
     }
 
     /// Pins the files of the snapshot that this member fetches, and unpins those of earlier ones.
     pub(crate) fn fetch(&self, manifest: &Manifest) {
-        self.state.lock().fetching = names(manifest);
+        self.state.lock().fetching = file_names(manifest);
     }
 
     /// Pins the manifest of a snapshot whose other files are not known yet.
@@ -88,7 +95,7 @@ impl Pins {
     }
 }
 
-/// Keeps the files of a snapshot.
+/// Pins the files of a snapshot until it is dropped.
 #[derive(Debug)]
 pub struct Held {
     pins: Arc<Pins>,
@@ -98,12 +105,11 @@ pub struct Held {
 impl Drop for Held {
     fn drop(&mut self) {
         let mut state = self.pins.state.lock();
-        if let Some(place) = state.held.iter().position(|names| *names == self.names) {
-            state.held.swap_remove(place);
-        }
+        let position = state.held.iter().position(|names| *names == self.names);
+        state.held.swap_remove(position.expect("only its guard removes a hold"));
     }
 }
 
-fn names(manifest: &Manifest) -> BTreeSet<String> {
+fn file_names(manifest: &Manifest) -> BTreeSet<String> {
     manifest.chunks.iter().map(Chunk::name).chain([manifest.name()]).collect()
 }

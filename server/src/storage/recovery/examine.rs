@@ -5,16 +5,16 @@
 //! start first *rehearses*: it restores the checkpoint without sled, replays the WAL, and compares the result with the
 //! [`Evidence`]. Usually that state is then the member's, and nothing is done twice.
 //!
-//! What a rehearsal has to write, since it exceeds memory or rebuilds the database, goes to an [`Overlay`] and is
-//! discarded. If that has no room, the start cannot tell whether the WAL is complete, and refuses.
+//! A rehearsal has to write if it exceeds memory or rebuilds the database. These writes go to an [`Overlay`], and are
+//! discarded. If the overlay has no room, the start cannot tell whether the WAL is complete, and refuses.
 
 use super::database::{self, Restored};
-use super::folder::{self, STORE_DIR};
 use super::identity::Identity;
 use super::overlay::Overlay;
-use super::salvage::{self, DatabaseFiles, SCRATCH_DIR};
-use super::{SNAP_DIR, Settings, WAL_DIR, refusal};
+use super::salvage::{self, DatabaseFiles};
+use super::{Settings, folder, refusal};
 use crate::storage::disk::RealDisk;
+use crate::storage::layout::{MEMBER_DIR, SCRATCH_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
 use crate::storage::store::SledStore;
 use anyhow::Result;
 use mechi_core::apply::state::State;
@@ -36,13 +36,21 @@ use std::io::{self, ErrorKind};
 pub(super) struct Examined {
     /// The snapshot and the WAL.
     pub(super) base: FoundBase,
-    /// The result of the rehearsal, if it can serve. It has taken the entries of `base` then.
-    pub(super) replayed: Option<(Restored, Tail)>,
+    /// The result of the rehearsal, if the member can run on it. The rehearsal has then taken the entries of `base`.
+    pub(super) replayed: Option<Replayed>,
+}
+
+/// A state with all committed entries applied, and the end of the log, with which raft begins.
+pub(super) struct Replayed {
+    pub(super) restored: Restored,
+    pub(super) tail: Tail,
 }
 
 /// Reads the files of the member with this `identity`, and checks them against each other.
 ///
-/// - Errors: the refusal of the start, with its next step.
+/// # Errors
+///
+/// The refusal of the start, with the operator's next step.
 pub(super) fn examine(disk: &RealDisk, settings: &Settings, identity: &Identity) -> Result<Examined> {
     let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR));
     let examine_with = |reading| {
@@ -51,10 +59,12 @@ pub(super) fn examine(disk: &RealDisk, settings: &Settings, identity: &Identity)
     };
 
     let examined = match examine_with(Reading::Quick) {
+        // A quick reading of the evidence may be wrong, so only a confirmed one refuses the start.
         Err(Refused::Replay(_)) => examine_with(Reading::Confirmed),
         examined => examined,
     };
     salvage::remove_scratch(disk);
+
     examined.map_err(|refused| match refused {
         Refused::Base(error) => refusal::of_base(disk, error, identity.member_id),
         Refused::Other(error) | Refused::Replay(error) => refusal::advise(error.into(), identity.member_id),
@@ -67,6 +77,7 @@ enum Refused {
     Base(Fatal),
     /// Comparing the replay with the evidence.
     Replay(Fatal),
+    /// Any other step.
     Other(Fatal),
 }
 
@@ -76,6 +87,7 @@ impl From<Fatal> for Refused {
     }
 }
 
+/// One comparison of the WAL with one reading of the evidence.
 struct Examination<'a> {
     disk: &'a RealDisk,
     settings: &'a Settings,
@@ -86,52 +98,59 @@ struct Examination<'a> {
 /// The end of a rehearsal that has found no loss.
 enum Rehearsed {
     /// Its state is at the commit index, and needs nothing in the scratch folder.
-    Ready(Box<(State, Catalog, Tail)>),
-    /// The start must replay again.
+    Ready(Box<Rehearsal>),
+    /// Its state cannot be used, so the start must replay again.
     Passed,
     /// The database has failed a check.
     Unusable,
 }
 
+/// The state that a rehearsal has reached.
+struct Rehearsal {
+    state: State,
+    catalog: Catalog,
+    tail: Tail,
+}
+
 impl Examination<'_> {
     fn run(&self) -> Result<Examined, Refused> {
-        if let Some(examined) = self.with_database()? {
-            return Ok(examined);
+        match self.with_database()? {
+            Some(examined) => Ok(examined),
+            None => self.without_database(),
         }
+    }
 
+    /// Rehearses from the newest snapshot, unless that already has the revision that the evidence demands.
+    fn without_database(&self) -> Result<Examined, Refused> {
         // The database may be rebuilt, so all chunks are verified.
         let mut base = self.find_base(0)?;
-        let revision = self.evidence.check_wal(self.disk, &base.recovered)?;
-        if revision > base.snapshot.as_ref().map_or(1, |manifest| manifest.meta.revision) {
-            let wal = base.recovered.take_entries();
-            let overlay = Overlay::new(self.disk, None, Vec::new(), self.settings.memory_bytes);
-            self.rehearse(&overlay, self.rebuild(&overlay, base.snapshot.as_ref()), wal)?;
-            drop(base);
-            base = self.find_base(0)?;
+        let demanded_revision = self.evidence.check_wal(self.disk, &base.recovered)?;
+        let snapshot_revision = base.snapshot.as_ref().map_or(1, |manifest| manifest.meta.revision);
+        if demanded_revision <= snapshot_revision {
+            return Ok(Examined { base, replayed: None });
         }
-        Ok(Examined { base, replayed: None })
+
+        let wal = base.recovered.take_entries();
+        let overlay = Overlay::new(self.disk, None, Vec::new(), self.settings.memory_bytes);
+        let restored = database::fill(&overlay, self.disk, base.snapshot.as_ref());
+        self.rehearse(&overlay, restored, wal)?;
+        self.read_again(base, 0)
     }
 
     /// Rehearses from the checkpoint, or from nothing for a young member; `None` if that is not possible.
     fn with_database(&self) -> Result<Option<Examined>, Refused> {
         let store = SledStore::new(self.disk.clone(), STORE_DIR, SNAP_DIR);
         store.set_may_write(false);
-        let own = self.disk.resolve(STORE_DIR);
-        let is_only = folder::stores(&self.disk.resolve("member")).is_ok_and(|all| all.iter().all(|path| *path == own));
-        let (Ok(checkpoint), true) = (Checkpoint::load(&store), is_only) else { return Ok(None) };
+        let has_one_database = self.has_no_other_database();
+        let Ok(checkpoint) = Checkpoint::load(&store) else { return Ok(None) };
+        if !has_one_database {
+            return Ok(None);
+        }
 
         let index = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.meta.applied_index);
         let mut base = self.find_base(index)?;
         self.evidence.check_wal(self.disk, &base.recovered)?;
-        let is_usable = match &checkpoint {
-            Some(Checkpoint { meta, .. }) => {
-                usable_checkpoint::check(meta, &base.recovered, base.snapshot.as_ref().map_or(0, Manifest::index))
-                    .is_ok()
-                    && !database::is_foreign(self.disk, meta, self.identity.cluster_id, &base.recovered)?
-            }
-            None => database::is_young(base.snapshot.as_ref(), &base.recovered),
-        };
-        if !is_usable {
+        if !self.can_start_from(checkpoint.as_ref(), &base)? {
             return Ok(None);
         }
 
@@ -139,33 +158,50 @@ impl Examination<'_> {
         let overlay = Overlay::new(self.disk, Some(&store), sealed, self.settings.memory_bytes);
         let restored = match checkpoint {
             Some(checkpoint) => restore::restore(&overlay, checkpoint, Sizes::default()),
-            None => self.rebuild(&overlay, None),
+            None => database::fill(&overlay, self.disk, None),
         };
         let rehearsed = self.rehearse(&overlay, restored, base.recovered.take_entries())?;
         drop(overlay);
 
-        Ok(match rehearsed {
-            Rehearsed::Ready(ready) => {
-                let (state, catalog, tail) = *ready;
-                Some(Examined { base, replayed: Some((Restored { state, store, catalog, rebuilt: None }, tail)) })
+        match rehearsed {
+            Rehearsed::Ready(rehearsal) => {
+                let Rehearsal { state, catalog, tail } = *rehearsal;
+                let restored = Restored { state, store, catalog, rebuilt: None };
+                Ok(Some(Examined { base, replayed: Some(Replayed { restored, tail }) }))
             }
-            Rehearsed::Passed => {
-                drop(base);
-                Some(Examined { base: self.find_base(index)?, replayed: None })
-            }
-            Rehearsed::Unusable => None,
-        })
+            Rehearsed::Passed => self.read_again(base, index).map(Some),
+            Rehearsed::Unusable => Ok(None),
+        }
     }
 
+    /// Whether the directory is known to hold no database of another release.
+    fn has_no_other_database(&self) -> bool {
+        let own = self.disk.resolve(STORE_DIR);
+        folder::stores(&self.disk.resolve(MEMBER_DIR)).is_ok_and(|stores| stores.iter().all(|path| *path == own))
+    }
+
+    /// Whether the WAL continues the `checkpoint`, or the empty state if there is none.
+    fn can_start_from(&self, checkpoint: Option<&Checkpoint>, base: &FoundBase) -> Result<bool, Fatal> {
+        let Some(Checkpoint { meta, .. }) = checkpoint else {
+            return Ok(database::is_young(base.snapshot.as_ref(), &base.recovered));
+        };
+
+        let snapshot_index = base.snapshot.as_ref().map_or(0, Manifest::index);
+        if usable_checkpoint::check(meta, &base.recovered, snapshot_index).is_err() {
+            return Ok(false);
+        }
+        Ok(!database::is_foreign(self.disk, meta, self.identity.cluster_id, &base.recovered)?)
+    }
+
+    /// Reads the WAL and the snapshots. Only the chunks of snapshots after the `checkpoint` are verified.
     fn find_base(&self, checkpoint: Index) -> Result<FoundBase, Refused> {
         FoundBase::find(self.disk, WAL_DIR, SNAP_DIR, self.settings.wal, checkpoint).map_err(Refused::Base)
     }
 
-    fn rebuild(&self, overlay: &Overlay<'_>, snapshot: Option<&Manifest>) -> Result<(State, Catalog), Fatal> {
-        match snapshot {
-            Some(manifest) => restore::rebuild(overlay, self.disk, SNAP_DIR, manifest, Sizes::default()),
-            None => Ok((State::empty(), Catalog::new(Sizes::default()))),
-        }
+    /// Replaces a base whose entries a rehearsal has `consumed`. It is dropped first, to save memory.
+    fn read_again(&self, consumed: FoundBase, checkpoint: Index) -> Result<Examined, Refused> {
+        drop(consumed);
+        Ok(Examined { base: self.find_base(checkpoint)?, replayed: None })
     }
 
     /// Replays the `wal` on the state that was `restored` into `overlay`.
@@ -179,13 +215,14 @@ impl Examination<'_> {
             state.found(self.identity.voters.iter().copied().map(MemberId));
             let resident_bytes = self.settings.resident_bytes;
             let tail = self.evidence.replay((&mut state, &mut catalog), overlay, self.disk, wal, resident_bytes)?;
-            Ok((state, catalog, tail))
+            Ok(Rehearsal { state, catalog, tail })
         });
 
         match replayed {
-            Ok((state, catalog, tail)) => {
-                let is_ready = !overlay.has_written() && state.applied_index == tail.hard_state.commit;
-                Ok(if is_ready { Rehearsed::Ready(Box::new((state, catalog, tail))) } else { Rehearsed::Passed })
+            Ok(rehearsal) => {
+                let is_at_commit = rehearsal.state.applied_index == rehearsal.tail.hard_state.commit;
+                let is_ready = is_at_commit && !overlay.has_written();
+                Ok(if is_ready { Rehearsed::Ready(Box::new(rehearsal)) } else { Rehearsed::Passed })
             }
             Err(Fatal::EngineLost(why)) if overlay.lacks_room() => {
                 let error = io::Error::new(ErrorKind::StorageFull, why);

@@ -26,7 +26,9 @@ pub(super) fn encode(cluster_id: u64, members: &[pb::Member]) -> Vec<u8> {
 
 /// Reads the first members of this cluster; `None` if a version without this file started it.
 ///
-/// - Errors: the file is damaged, or another cluster's.
+/// # Errors
+///
+/// The file is damaged, or belongs to another cluster.
 pub fn load(disk: &RealDisk, cluster_id: u64) -> Result<Option<Vec<pb::Member>>> {
     let bytes = match disk::read(disk, PATH) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -35,23 +37,33 @@ pub fn load(disk: &RealDisk, cluster_id: u64) -> Result<Option<Vec<pb::Member>>>
     decode(&bytes, Some(cluster_id)).map(Some)
 }
 
-/// The file's content, whichever cluster it is of; `None` if it is missing or damaged.
+/// Reads the file without checking its cluster; `None` if it is missing or damaged.
 pub(super) fn read(disk: &RealDisk) -> Option<ClusterInit> {
-    checked(&disk::read(disk, PATH).ok()?).ok()
+    let bytes = disk::read(disk, PATH).ok()?;
+    decode_init(&bytes).ok()
 }
 
-fn checked(bytes: &[u8]) -> Result<ClusterInit> {
+/// Decodes the first members from the file's bytes.
+///
+/// # Errors
+///
+/// The file is damaged, or belongs to another cluster than the given one.
+pub fn decode(bytes: &[u8], cluster_id: Option<u64>) -> Result<Vec<pb::Member>> {
+    let init = decode_init(bytes)?;
+    if let Some(cluster_id) = cluster_id {
+        ensure!(
+            init.cluster_id == cluster_id,
+            "{PATH} is of cluster {:x}, the data of {cluster_id:x}",
+            init.cluster_id
+        );
+    }
+    Ok(init.members)
+}
+
+fn decode_init(bytes: &[u8]) -> Result<ClusterInit> {
     let (body, crc) = bytes.split_last_chunk::<4>().with_context(|| format!("{PATH} is cut"))?;
     ensure!(u32::from_le_bytes(*crc) == crc32c::crc32c(body), "{PATH} is damaged");
     ClusterInit::decode(body).with_context(|| format!("read {PATH}"))
-}
-
-/// Decodes the file; errors: it is damaged, or not of the cluster `cluster_id`, if that is known.
-pub fn decode(bytes: &[u8], cluster_id: Option<u64>) -> Result<Vec<pb::Member>> {
-    let init = checked(bytes)?;
-    let cluster_id = cluster_id.unwrap_or(init.cluster_id);
-    ensure!(init.cluster_id == cluster_id, "{PATH} is of cluster {:x}, the data of {cluster_id:x}", init.cluster_id);
-    Ok(init.members)
 }
 
 #[cfg(test)]

@@ -1,11 +1,16 @@
-//! Deletes files on a full disk, those first that matter least.
+//! Frees space on a full disk, beginning with the files that matter least.
+//!
+//! The order is: databases that were set aside, files that are kept for operators, older snapshots, and the ballast.
+//! An older snapshot is deleted only after a newer one was read back from the disk and verified.
 
 use super::{folder, replace};
 use crate::storage::disk::RealDisk;
+use crate::storage::layout::MEMBER_DIR;
 use anyhow::{Context, Result};
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, File};
 use mechi_core::snapshot;
+use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::types::Index;
 use std::fmt;
 use std::fs;
@@ -44,39 +49,44 @@ impl fmt::Display for Freed {
     }
 }
 
-/// Deletes the next thing on the list of [`Freed`], but never the ballast; call it again if that was not enough.
+/// Deletes the next kind of files, but never the ballast. Call it again if that was not enough.
 ///
-/// - Errors: the operating system's, for reading and syncing. A file that cannot be removed is skipped.
+/// # Errors
+///
+/// A read or a sync has failed. A file that cannot be removed is only skipped.
 pub fn free_spare(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
-    let freed = folder::remove_aside(&disk.resolve("member"));
+    let freed = folder::remove_aside(&disk.resolve(MEMBER_DIR));
     if freed > 0 {
         return Ok(Freed::Aside(freed));
     }
+
     let freed = free_evidence(disk)?;
     if freed > 0 {
         return Ok(Freed::Aside(freed));
     }
-    Ok(drop_older(disk, snapshots)?.unwrap_or(Freed::Nothing))
+
+    free_older_snapshots(disk, snapshots)
 }
 
 /// Deletes what is kept for operators only: the store of a member that differed, and the files that a repair has
 /// replaced. Returns the freed bytes.
 pub fn free_evidence(disk: &RealDisk) -> Result<u64> {
-    Ok(folder::remove_diverged(&disk.resolve("member")) + replace::remove_replaced(disk)?)
+    Ok(folder::remove_diverged(&disk.resolve(MEMBER_DIR)) + replace::remove_replaced(disk)?)
 }
 
 /// Removes the ballast.
 pub fn free_ballast(disk: &RealDisk) -> Result<Freed> {
-    let Some(bytes) = held(disk)? else { return Ok(Freed::Nothing) };
-    if own_files::remove(disk, Folder::Member, "member", "ballast").has_failed {
+    let Some(bytes) = ballast_bytes(disk)? else { return Ok(Freed::Nothing) };
+    if own_files::remove(disk, Folder::Member, MEMBER_DIR, "ballast").has_failed {
         return Ok(Freed::Nothing);
     }
-    disk.sync_dir("member").context("sync member")?;
+
+    disk.sync_dir(MEMBER_DIR).context("sync member")?;
     Ok(Freed::Ballast(bytes))
 }
 
 /// Bytes of the ballast; `None` if there is none. It opens no file, so it works without a free descriptor.
-pub fn held(disk: &RealDisk) -> Result<Option<u64>> {
+pub fn ballast_bytes(disk: &RealDisk) -> Result<Option<u64>> {
     match fs::metadata(disk.resolve(BALLAST)) {
         Ok(found) => Ok(Some(found.len())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -85,35 +95,48 @@ pub fn held(disk: &RealDisk) -> Result<Option<u64>> {
 }
 
 /// Removes the older snapshots if a newer one is undamaged. Files that a snapshot in progress may use stay.
-fn drop_older(disk: &RealDisk, dir: &str) -> Result<Option<Freed>> {
+fn free_older_snapshots(disk: &RealDisk, dir: &str) -> Result<Freed> {
     let (manifests, _) = snapshot::list(disk, dir)?;
     if manifests.len() < 2 {
-        return Ok(None);
+        return Ok(Freed::Nothing);
     }
+
     // The disk must have the newest snapshot, not only the page cache.
-    let chunks = manifests.iter().flat_map(|manifest| &manifest.chunks);
-    chunks.for_each(|chunk| disk.uncache(&disk::join(dir, &chunk.name())));
-    let (Some(newest), _) = snapshot::newest_verified(disk, dir)? else { return Ok(None) };
-    let kept: Vec<String> = newest.chunks.iter().map(|chunk| chunk.name()).collect();
+    for chunk in manifests.iter().flat_map(|manifest| &manifest.chunks) {
+        disk.uncache(&disk::join(dir, &chunk.name()));
+    }
+    let (Some(newest), _) = snapshot::newest_verified(disk, dir)? else { return Ok(Freed::Nothing) };
+
     let mut bytes = 0;
     for old in manifests.iter().filter(|manifest| manifest.index() < newest.index()) {
-        // The manifest is removed first, and durably: it must never exist without its files.
-        if own_files::remove(disk, Folder::Snapshots, dir, &old.name()).has_failed {
-            continue;
-        }
-        disk.sync_dir(dir).context("sync snapshots")?;
-        for chunk in old.chunks.iter().filter(|chunk| !kept.contains(&chunk.name())) {
-            if !own_files::remove(disk, Folder::Snapshots, dir, &chunk.name()).has_failed {
-                bytes += u64::from(chunk.file_bytes);
-            }
+        bytes += remove_snapshot(disk, dir, old, &newest)?;
+    }
+    Ok(if bytes > 0 { Freed::Older { bytes, trim: newest.index() } } else { Freed::Nothing })
+}
+
+/// Removes an `old` snapshot, except the chunks that it shares with the `newest`. Returns the freed bytes.
+fn remove_snapshot(disk: &RealDisk, dir: &str, old: &Manifest, newest: &Manifest) -> Result<u64> {
+    assert!(old.index() < newest.index(), "only a snapshot that a newer one replaces is removed");
+
+    // The manifest is removed first, and durably: it must never exist without its files.
+    if own_files::remove(disk, Folder::Snapshots, dir, &old.name()).has_failed {
+        return Ok(0);
+    }
+    disk.sync_dir(dir).context("sync snapshots")?;
+
+    let kept: Vec<String> = newest.chunks.iter().map(|chunk| chunk.name()).collect();
+    let mut bytes = 0;
+    for chunk in old.chunks.iter().filter(|chunk| !kept.contains(&chunk.name())) {
+        if !own_files::remove(disk, Folder::Snapshots, dir, &chunk.name()).has_failed {
+            bytes += u64::from(chunk.file_bytes);
         }
     }
-    Ok((bytes > 0).then_some(Freed::Older { bytes, trim: newest.index() }))
+    Ok(bytes)
 }
 
 /// Grows or shrinks the ballast to `bytes`; returns whether there was room. If not, it keeps its size.
 pub fn resize_ballast(disk: &RealDisk, bytes: u64) -> Result<bool> {
-    let before = held(disk)?.unwrap_or(0);
+    let before = ballast_bytes(disk)?.unwrap_or(0);
     let truncate = |length| fs::File::options().write(true).open(disk.resolve(BALLAST))?.set_len(length);
     if bytes == before {
         return Ok(true);
@@ -129,7 +152,7 @@ pub fn resize_ballast(disk: &RealDisk, bytes: u64) -> Result<bool> {
     match file.and_then(|file| file.allocate(bytes)) {
         Ok(()) => Ok(true),
         Err(error) if disk::is_full(&error) => {
-            // A part may be allocated, and hold the last free bytes of the disk. If this fails, there is no file.
+            // A partial allocation may hold the disk's last free bytes. Truncating fails if no file was created.
             let _ = truncate(before);
             Ok(false)
         }
@@ -139,5 +162,5 @@ pub fn resize_ballast(disk: &RealDisk, bytes: u64) -> Result<bool> {
 
 /// Removes the stores that were set aside, once the restored member runs.
 pub fn tidy(data_dir: &Path) {
-    folder::remove_aside(&data_dir.join("member"));
+    folder::remove_aside(&data_dir.join(MEMBER_DIR));
 }

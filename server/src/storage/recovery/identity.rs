@@ -1,4 +1,9 @@
-//! Which cluster and member a data directory belongs to: a small file, written after the log's first segment.
+//! The file that says which cluster and member a data directory belongs to.
+//!
+//! A first start writes it after the WAL's first segment, so a directory with an identity must also have a WAL.
+//!
+//! Its format number also keeps older versions out. They read this file first, and refuse a number that they do not
+//! know. Otherwise they would skip a snapshot of a newer feature level, and call the WAL corrupt.
 
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk};
@@ -8,11 +13,29 @@ use mechi_core::feature_level;
 pub const PATH: &str = "member/identity";
 
 const MAGIC: &[u8; 8] = b"MECHI-ID";
-const FORMAT: u32 = 1;
+const FIRST_FORMAT: u32 = 1;
 
-/// The formats with the same bytes, each with the least feature level of the newest snapshot that it stands for.
-const FORMATS: [(u32, u32); 4] =
-    [(FORMAT, 0), (2, feature_level::DOWNGRADE), (3, feature_level::GUARDED_REMOVALS), (4, feature_level::QUOTA_RULES)];
+// The offsets of the header's fields. The token, the voters and a CRC-32C follow the header.
+const FORMAT_OFFSET: usize = 8;
+const CLUSTER_ID_OFFSET: usize = 16;
+const MEMBER_ID_OFFSET: usize = 24;
+const TOKEN_BYTES_OFFSET: usize = 32;
+const VOTER_COUNT_OFFSET: usize = 36;
+const HEADER_BYTES: usize = 40;
+
+/// A format of the file. All formats have the same layout.
+struct Format {
+    number: u32,
+    /// The file gets this format once the newest snapshot has this feature level.
+    feature_level: u32,
+}
+
+const FORMATS: [Format; 4] = [
+    Format { number: FIRST_FORMAT, feature_level: 0 },
+    Format { number: 2, feature_level: feature_level::DOWNGRADE },
+    Format { number: 3, feature_level: feature_level::GUARDED_REMOVALS },
+    Format { number: 4, feature_level: feature_level::QUOTA_RULES },
+];
 
 /// Which cluster and member a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,12 +58,12 @@ pub struct UnknownFormat(u32);
 impl Identity {
     /// Encodes the file; docs/reference/formats.md has the byte table.
     pub fn encode(&self) -> Vec<u8> {
-        self.encode_as(FORMAT)
+        self.encode_as(FIRST_FORMAT)
     }
 
     /// The file in each of its formats.
     pub(super) fn encodings(&self) -> Vec<Vec<u8>> {
-        FORMATS.iter().map(|(format, _)| self.encode_as(*format)).collect()
+        FORMATS.iter().map(|format| self.encode_as(format.number)).collect()
     }
 
     fn encode_as(&self, format: u32) -> Vec<u8> {
@@ -51,34 +74,44 @@ impl Identity {
         out.extend_from_slice(&self.member_id.to_le_bytes());
         out.extend_from_slice(&(self.token.len() as u32).to_le_bytes());
         out.extend_from_slice(&(self.voters.len() as u32).to_le_bytes());
+        assert_eq!(out.len(), HEADER_BYTES, "the decoder expects the token here");
+
         out.extend_from_slice(self.token.as_bytes());
         for voter in &self.voters {
             out.extend_from_slice(&voter.to_le_bytes());
         }
+
         let crc = crc32c::crc32c(&out);
         out.extend_from_slice(&crc.to_le_bytes());
         out
     }
 
-    /// Decodes the file; errors: a sentence that says what is wrong with it.
+    /// Decodes the file. An error says what is wrong with it, and may be an [`UnknownFormat`].
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let Some((body, crc)) = bytes.split_last_chunk::<4>() else { bail!("it is empty") };
-        if u32::from_le_bytes(*crc) != crc32c::crc32c(body) || body.len() < 40 || &body[..8] != MAGIC {
+        let is_intact = u32::from_le_bytes(*crc) == crc32c::crc32c(body);
+        let has_header = body.len() >= HEADER_BYTES && body.starts_with(MAGIC);
+        if !is_intact || !has_header {
             bail!("it is damaged, or not an identity file");
         }
+
         let u32_at = |at: usize| u32::from_le_bytes(body[at..at + 4].try_into().expect("four bytes"));
         let u64_at = |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"));
-        if FORMATS.iter().all(|(format, _)| *format != u32_at(8)) {
-            bail!(UnknownFormat(u32_at(8)));
+        let number = u32_at(FORMAT_OFFSET);
+        if !FORMATS.iter().any(|format| format.number == number) {
+            bail!(UnknownFormat(number));
         }
-        let (token, voters) = (u32_at(32) as usize, u32_at(36) as usize);
-        let Some((token, ids)) = body[40..].split_at_checked(token) else { bail!("its token is cut") };
-        if ids.len() != voters * 8 {
+
+        let token_bytes = u32_at(TOKEN_BYTES_OFFSET) as usize;
+        let voter_count = u32_at(VOTER_COUNT_OFFSET) as usize;
+        let Some((token, ids)) = body[HEADER_BYTES..].split_at_checked(token_bytes) else { bail!("its token is cut") };
+        if ids.len() != voter_count * 8 {
             bail!("its list of members is cut");
         }
+
         Ok(Self {
-            cluster_id: u64_at(16),
-            member_id: u64_at(24),
+            cluster_id: u64_at(CLUSTER_ID_OFFSET),
+            member_id: u64_at(MEMBER_ID_OFFSET),
             token: String::from_utf8(token.to_vec()).context("its token is not text")?,
             voters: ids.chunks_exact(8).map(|id| u64::from_le_bytes(id.try_into().expect("eight bytes"))).collect(),
         })
@@ -95,12 +128,17 @@ impl Identity {
 
     /// Writes the identity; durable when it returns.
     pub fn store<D: Disk>(&self, disk: &D) -> Result<()> {
-        disk::write_atomic(disk, PATH, &self.encode()).context("write the identity")
+        let bytes = self.encode();
+        assert!(Self::decode(&bytes).is_ok_and(|decoded| decoded == *self), "the next start can read the identity");
+
+        disk::write_atomic(disk, PATH, &bytes).context("write the identity")
     }
 
-    /// Checks `found`, which was read after the directory was locked, against this identity, which was read or made before.
+    /// Checks that the identity `found` under the directory's lock is this one, which was chosen before locking.
     ///
-    /// - Errors: another member was started in the directory in between; the sentence names it.
+    /// # Errors
+    ///
+    /// Another member was started in the directory in between. The error names it.
     pub fn check(&self, found: &Self, directory: &str) -> Result<()> {
         let owner = if found.cluster_id != self.cluster_id {
             format!("cluster {:x}", found.cluster_id)
@@ -109,31 +147,33 @@ impl Identity {
         } else {
             return Ok(());
         };
+
         bail!(
-            "data directory {directory} belongs to {owner}, not to member {:x} of cluster {:x}: two members must never share \
-             one; give this member its own --data-dir",
+            "data directory {directory} belongs to {owner}, not to member {:x} of cluster {:x}: two members must never \
+             share one; give this member its own --data-dir",
             self.member_id,
             self.cluster_id
         )
     }
 }
 
-/// Gives the file the format that belongs to the feature level of the newest snapshot. An older version reads this file first,
-/// and says that it does not know the format. Otherwise it would skip the snapshot, and call the log corrupt.
+/// Gives the file the format that belongs to the feature `level` of the newest snapshot.
 pub fn mark_level<D: Disk>(disk: &D, level: u32) {
-    let mark = || -> Result<()> {
-        let stored = disk::read(disk, PATH)?;
-        let format = FORMATS.iter().rfind(|(_, least)| level >= *least).map_or(FORMAT, |(format, _)| *format);
-        let wanted = Identity::decode(&stored)?.encode_as(format);
-        if stored != wanted {
-            disk::write_atomic(disk, PATH, &wanted)?;
-        }
-        Ok(())
-    };
-    // This version reads both formats, and tries again with the next snapshot or start.
-    if let Err(error) = mark() {
+    // A failure is harmless to this version, which reads all formats. The next snapshot or start tries again.
+    if let Err(error) = write_format(disk, level) {
         tracing::warn!(error = format!("{error:#}"), "failed to set the format of {PATH}");
     }
+}
+
+fn write_format<D: Disk>(disk: &D, level: u32) -> Result<()> {
+    let format = FORMATS.iter().rfind(|format| level >= format.feature_level).expect("the first fits every level");
+
+    let stored = disk::read(disk, PATH)?;
+    let wanted = Identity::decode(&stored)?.encode_as(format.number);
+    if stored != wanted {
+        disk::write_atomic(disk, PATH, &wanted)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! The store of a rehearsal: it reads the sealed generations of the member's database, and keeps its writes apart.
 //!
-//! They go to the scratch folder. A member must start on a full disk too, so once the disk has no room even without
-//! the ballast, further blocks stay in memory.
+//! The writes go to the scratch folder. A member must also start on a full disk, so once the disk has no room even
+//! without the ballast, all further blocks stay in memory. Dropping the overlay discards both.
 
-use super::salvage::{self, SCRATCH_DIR};
-use super::{SNAP_DIR, free_space};
+use super::{free_space, salvage};
 use crate::limits::REHEARSAL_SPARE_BYTES;
 use crate::storage::disk::RealDisk;
-use crate::storage::space::size_of;
+use crate::storage::disk_size;
+use crate::storage::layout::{SCRATCH_DIR, SNAP_DIR};
 use crate::storage::store::SledStore;
 use mechi_core::disk::{self, join};
 use mechi_core::outcome::Fatal;
@@ -18,19 +18,20 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
-/// The share of the process's memory that blocks may take. The replay's own values take another one.
+/// Blocks may take this part (1/n) of the process's memory. The replay needs as much again for its values.
 const MEMORY_SHARE: u64 = 4;
 
-/// See the module's documentation.
+/// A store that never changes the database below it.
 pub(super) struct Overlay<'a> {
     disk: &'a RealDisk,
     database: Option<&'a SledStore>,
+    /// The generations that are read from `database`.
     sealed: Vec<u64>,
     scratch: SledStore,
     checkpoint: RefCell<Option<Vec<u8>>>,
-    /// The blocks for which the disk had no room, by generation and number. They follow all others.
+    /// The blocks for which the disk had no room, by generation and number.
     in_memory: RefCell<BTreeMap<(u64, u32), Vec<u8>>>,
-    /// Bytes that may still be added to them.
+    /// The bytes that `in_memory` may still take.
     memory_left: Cell<u64>,
     has_written: Cell<bool>,
     lacks_room: Cell<bool>,
@@ -74,22 +75,35 @@ impl<'a> Overlay<'a> {
 
     /// The store that has this generation.
     fn store_of(&self, id: u64) -> &SledStore {
-        self.database.filter(|_| self.sealed.contains(&id)).unwrap_or(&self.scratch)
+        match self.database {
+            Some(database) if self.sealed.contains(&id) => database,
+            _ => &self.scratch,
+        }
     }
 
-    /// Whether so many `bytes` go to the scratch folder. sled does not survive a full disk.
-    fn fits_on_disk(&self, bytes: u64) -> bool {
-        let fits = || size_of(self.disk.root()).is_none_or(|size| size.free >= REHEARSAL_SPARE_BYTES + 2 * bytes);
-        // If the ballast cannot be removed, memory serves.
-        self.in_memory.borrow().is_empty() && (fits() || free_space::free_ballast(self.disk).is_ok() && fits())
+    /// Whether the next `bytes` can go to the scratch folder; removes the ballast if need be. sled does not survive a
+    /// full disk, so this must be known before the write.
+    fn find_room_on_disk(&self, bytes: u64) -> bool {
+        // A generation on the disk must have no gap.
+        if !self.in_memory.borrow().is_empty() {
+            return false;
+        }
+
+        let fits = || !disk_size::lacks_room(self.disk.root(), REHEARSAL_SPARE_BYTES + 2 * bytes);
+        if fits() {
+            return true;
+        }
+        free_space::free_ballast(self.disk).is_ok() && fits()
     }
 }
 
 impl Store for Overlay<'_> {
     fn append(&self, id: u64, first: u32, blocks: Vec<Vec<u8>>) -> Result<(), Fatal> {
+        debug_assert!(!self.sealed.contains(&id), "a sealed generation takes no more blocks");
         let bytes = blocks.iter().map(|block| block.len() as u64).sum();
         self.has_written.set(true);
-        if self.fits_on_disk(bytes) {
+
+        if self.find_room_on_disk(bytes) {
             if first == 0 {
                 disk::ensure_dir(self.disk, SCRATCH_DIR).map_err(disk::fatal(format!("create {SCRATCH_DIR}")))?;
             }
@@ -105,7 +119,11 @@ impl Store for Overlay<'_> {
             ));
         };
         self.memory_left.set(left);
-        self.in_memory.borrow_mut().extend((first..).map(|number| (id, number)).zip(blocks));
+
+        let mut in_memory = self.in_memory.borrow_mut();
+        for (number, block) in (first..).zip(blocks) {
+            in_memory.insert((id, number), block);
+        }
         Ok(())
     }
 
@@ -115,11 +133,12 @@ impl Store for Overlay<'_> {
         if !in_memory.contains_key(&(id, blocks.start)) {
             return self.store_of(id).read(id, blocks);
         }
+
         let found: Option<Vec<&[u8]>> = blocks.map(|number| in_memory.get(&(id, number)).map(Vec::as_slice)).collect();
         Ok(found.map(|blocks| blocks.concat()))
     }
 
-    /// A seal only lets sled free its memory here, so a full disk does without it.
+    /// Here a seal only lets sled free its memory, so it is skipped on a full disk.
     fn seal(&self, id: u64) -> Result<(), Fatal> {
         if self.in_memory.borrow().is_empty() { self.scratch.seal(id) } else { Ok(()) }
     }

@@ -1,10 +1,14 @@
-//! Tells whose a data directory is, or that it is empty. A directory with data and without an identity is neither.
+//! Tells which member owns a data directory, or that it is empty.
+//!
+//! A member that took a used directory for an empty one would forget its votes and writes. So a missing identity means
+//! a first start only if no other file shows that a member has run there. Otherwise it is damage.
 
 use super::identity::{self, Identity, UnknownFormat};
 use super::small_files::ADVERTISED;
 use super::wal_pair::{self, Tie};
-use super::{SNAP_DIR, WAL_DIR, refusal, replace};
+use super::{refusal, replace};
 use crate::storage::disk::RealDisk;
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk, join, own_files};
 use mechi_core::outcome::Fatal;
@@ -15,28 +19,32 @@ use std::path::Path;
 
 /// Reads a data directory's identity; `None` if the directory is empty or missing.
 ///
-/// - Errors: a sentence with the directory and the cause; also if it holds data, but no identity.
+/// # Errors
+///
+/// The identity is unreadable or damaged, or it is missing although the directory holds data.
 pub fn owner(data_dir: &Path) -> Result<Option<Identity>> {
     let shown = data_dir.display();
     if std::fs::metadata(data_dir).is_ok_and(|found| !found.is_dir()) {
         bail!("data directory {shown} is not a directory");
     }
+
     read(&RealDisk::new(data_dir)).with_context(|| format!("open data directory {shown}"))
 }
 
-/// Whether opening this data directory would be its first start; errors: see [`owner`].
+/// Whether opening this data directory would be its first start. Fails where [`owner`] does.
 pub fn is_blank(data_dir: &Path) -> Result<bool> {
     Ok(owner(data_dir)?.is_none())
 }
 
-/// Like [`owner`]; it does not look at the WAL of `--wal-dir`, unless the directory names it.
+/// Reads the identity like [`owner`]. It ignores `--wal-dir`, and looks only at the WAL that the directory names.
 pub(super) fn read(disk: &RealDisk) -> Result<Option<Identity>> {
     let disk = &RealDisk::new(disk.root());
     match Identity::load(disk) {
-        Ok(None) if holds_data(disk)? => Err(missing(disk)),
+        Ok(None) if holds_data(disk)? => Err(missing_identity(disk)),
+        Ok(identity) => Ok(identity),
         Err(error) if error.is::<io::Error>() => Err(refusal::unreadable(format!("{error:#}"), None)),
-        Err(error) if !error.is::<UnknownFormat>() => Err(refusal::damaged(format!("{error:#}"), None)),
-        found => found,
+        Err(error) if error.is::<UnknownFormat>() => Err(error),
+        Err(error) => Err(refusal::damaged(format!("{error:#}"), None)),
     }
 }
 
@@ -53,10 +61,11 @@ pub(super) fn refuse_used(disk: &RealDisk) -> Result<()> {
             Tie::read(disk, WAL_DIR)?.map(|tie| format!(" with its data in {}", tie.other)).unwrap_or_default()
         );
     }
-    if snapshot_files(disk)?.is_empty() { Ok(()) } else { Err(missing(disk)) }
+
+    if snapshot_files(disk)?.is_empty() { Ok(()) } else { Err(missing_identity(disk)) }
 }
 
-fn missing(disk: &RealDisk) -> anyhow::Error {
+fn missing_identity(disk: &RealDisk) -> anyhow::Error {
     let what =
         format!("data directory {} holds data, but the file {} is missing", disk.root().display(), identity::PATH);
     refusal::damaged(what, None)
@@ -64,18 +73,24 @@ fn missing(disk: &RealDisk) -> anyhow::Error {
 
 /// Whether there is a file that a member writes only after its identity. etcd's files do not count.
 fn holds_data(disk: &RealDisk) -> Result<bool> {
-    let is_own =
-        |name: &String| own_files::is_chunk(name) || snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok();
     let exists = |path: &str| disk.resolve(path).try_exists().with_context(|| format!("stat {path}"));
-    if exists(ADVERTISED)?
-        || exists(replace::UNDER_WAY)?
-        || snapshot_files(disk)?.iter().any(is_own)
-        || holds_log(disk)?
-    {
+    if exists(ADVERTISED)? || exists(replace::UNDER_WAY)? {
         return Ok(true);
     }
-    let Some(tie) = Tie::read(disk, "member")? else { return Ok(false) };
+    if holds_snapshot(disk)? || holds_log(disk)? {
+        return Ok(true);
+    }
+
+    // The last start may have had its WAL in another folder.
+    let Some(tie) = Tie::read(disk, MEMBER_DIR)? else { return Ok(false) };
     holds_log(&disk.clone().with_log_in(Some(tie.other.into())))
+}
+
+/// Whether any file of a snapshot is Mechi's. A manifest counts only if it decodes, since its name may be etcd's.
+fn holds_snapshot(disk: &RealDisk) -> Result<bool> {
+    let is_own =
+        |name: &String| own_files::is_chunk(name) || snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok();
+    Ok(snapshot_files(disk)?.iter().any(is_own))
 }
 
 /// Whether the WAL has content. An interrupted first start leaves an empty WAL, which may be used.
@@ -83,6 +98,7 @@ fn holds_log(disk: &RealDisk) -> Result<bool> {
     if !wal_pair::has_log(disk, WAL_DIR)? {
         return Ok(false);
     }
+
     match Wal::is_blank(disk, WAL_DIR) {
         Err(Fatal::Corrupt { .. }) => Ok(true),
         is_blank => Ok(!is_blank?),

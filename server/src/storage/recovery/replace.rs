@@ -4,8 +4,10 @@
 //! after a crash finds damage, and repairs it again.
 
 use super::identity::{self, Identity};
-use super::{LOCK, LOG_LOCK, Locks, SNAP_DIR, Settings, WAL_DIR, folder, founders, lock, set_stores_aside, wal_pair};
+use super::locks::{Locks, lock_data_dir, lock_wal_dir};
+use super::{Settings, folder, founders, wal_pair};
 use crate::storage::disk::RealDisk;
+use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
 use crate::storage::store::SledStore;
 use anyhow::{Context, Result};
 use mechi_core::disk::own_files::{self, Folder};
@@ -30,12 +32,12 @@ const DAMAGED: &str = "damaged";
 /// This file exists while files are replaced.
 pub(super) const UNDER_WAY: &str = "member/repairing";
 
-/// What the intact files of a damaged directory still say.
+/// The facts that the intact files of a damaged directory still hold.
 #[derive(Debug, Default)]
 pub struct Remains {
-    /// The identity.
+    /// The identity, if its file is intact.
     pub identity: Option<Identity>,
-    /// The cluster's id.
+    /// The cluster's id, from any file that has it.
     pub cluster_id: Option<u64>,
     /// The cluster's `founding`; 0 if it is not known.
     pub founding: u32,
@@ -45,70 +47,102 @@ pub struct Remains {
 
 /// Locks a damaged directory, and reads what is left.
 ///
-/// - Errors: another process uses the directory.
+/// # Errors
+///
+/// Another process uses the directory.
 pub fn examine(disk: &RealDisk) -> Result<(Remains, Locks)> {
-    let mut locks = vec![lock(disk, LOCK, disk.root(), "data directory")?];
+    let mut locks = vec![lock_data_dir(disk)?];
     if disk.has_log_elsewhere() {
-        locks.push(lock(disk, LOG_LOCK, &disk.resolve(WAL_DIR), "the WAL's directory")?);
+        locks.push(lock_wal_dir(disk)?);
     }
-    let checkpoint = Checkpoint::load(&SledStore::new(disk.clone(), folder::STORE_DIR, SNAP_DIR)).ok().flatten();
-    let manifests = snapshot::list(disk, SNAP_DIR).map(|(manifests, _)| manifests).unwrap_or_default();
-    let metas = manifests.into_iter().map(|manifest| manifest.meta).chain(checkpoint.map(|checkpoint| checkpoint.meta));
-    let newest = metas.max_by_key(|meta| meta.applied_index).unwrap_or_default();
-    let (identity, first) = (Identity::load(disk).ok().flatten(), founders::read(disk).unwrap_or_default());
-    let ids = identity.iter().map(|identity| identity.cluster_id).chain([newest.cluster_id, first.cluster_id]);
-    let cluster_id = ids.into_iter().find(|id| *id != 0);
+
+    let newest = newest_meta(disk);
+    let identity = Identity::load(disk).ok().flatten();
+    let founders = founders::read(disk).unwrap_or_default();
+
+    let identity_cluster_id = identity.as_ref().map_or(0, |identity| identity.cluster_id);
+    let cluster_id = [identity_cluster_id, newest.cluster_id, founders.cluster_id].into_iter().find(|id| *id != 0);
     let StateMeta { founding, mut members, .. } = newest;
-    members.extend(first.members);
+    members.extend(founders.members);
     Ok((Remains { identity, cluster_id, founding, members }, locks))
+}
+
+/// The metadata of the newest readable checkpoint or snapshot; empty if there is none.
+fn newest_meta(disk: &RealDisk) -> StateMeta {
+    let store = SledStore::new(disk.clone(), STORE_DIR, SNAP_DIR);
+    let checkpoint = Checkpoint::load(&store).ok().flatten();
+    let (manifests, _) = snapshot::list(disk, SNAP_DIR).unwrap_or_default();
+
+    let metas = manifests.into_iter().map(|manifest| manifest.meta).chain(checkpoint.map(|checkpoint| checkpoint.meta));
+    metas.max_by_key(|meta| meta.applied_index).unwrap_or_default()
 }
 
 /// Moves WAL, snapshots and identity aside, and makes the member of `settings` from `snapshot` in [`FETCHED_DIR`].
 ///
-/// - Shape: the directory is locked, and the snapshot covers a barrier ([`repair`]).
+/// The directory must be locked, and the snapshot must cover a barrier ([`repair`]).
 pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Result<()> {
-    let [wal_aside, snap_aside] = aside(disk);
-    // After an interrupted repair, the folders have the files that were damaged at first.
-    if !disk.resolve(UNDER_WAY).try_exists()? {
-        own_files::remove(disk, Folder::Member, "member", DAMAGED);
-        own_files::remove(disk, Folder::Wal, WAL_DIR, DAMAGED);
-    }
-    // A start after a crash finds the cluster through this file.
-    founders::store(disk, settings.identity.cluster_id, &settings.founders)?;
-    disk::write_atomic(disk, UNDER_WAY, b"damaged files are being replaced\n")?;
-    for dir in [WAL_DIR, SNAP_DIR, DAMAGED_DIR, &wal_aside, &snap_aside] {
-        disk::ensure_dir(disk, dir)?;
-    }
-    move_files(disk, "member", DAMAGED_DIR, |name| [identity::PATH, "member/pair"].contains(&&*join("member", name)))?;
-    set_stores_aside(disk.root())?;
-    move_files(disk, WAL_DIR, &wal_aside, is_of_wal)?;
-    move_files(disk, SNAP_DIR, &snap_aside, |name| own_files::is_chunk(name) || own_files::is_manifest(name))?;
+    mark_under_way(disk, settings)?;
+    move_damaged_aside(disk)?;
+
     let is_needed = |name: &str| name == snapshot.name() || snapshot.chunks.iter().any(|chunk| chunk.name() == name);
     move_files(disk, FETCHED_DIR, SNAP_DIR, is_needed)?;
     repair::begin_wal(disk, WAL_DIR, settings.wal, snapshot)?;
     wal_pair::tie(disk, true)?;
     settings.identity.store(disk)?;
+
     disk::remove(disk, UNDER_WAY)?;
-    own_files::remove(disk, Folder::Member, "member", "fetched");
-    Ok(disk.sync_dir("member")?)
+    own_files::remove(disk, Folder::Member, MEMBER_DIR, "fetched");
+    Ok(disk.sync_dir(MEMBER_DIR)?)
 }
 
-/// The folders to which a repair moves the WAL and the snapshots.
-fn aside(disk: &RealDisk) -> [String; 2] {
-    let wal = if disk.has_log_elsewhere() { join(WAL_DIR, DAMAGED) } else { join(DAMAGED_DIR, "wal") };
-    [wal, join(DAMAGED_DIR, "snap")]
+/// Removes the files that the last finished repair has kept, and records durably that a new one has begun.
+fn mark_under_way(disk: &RealDisk, settings: &Settings) -> Result<()> {
+    // After an interrupted repair, these folders hold the member's original files, which must stay.
+    if !disk.resolve(UNDER_WAY).try_exists()? {
+        own_files::remove(disk, Folder::Member, MEMBER_DIR, DAMAGED);
+        own_files::remove(disk, Folder::Wal, WAL_DIR, DAMAGED);
+    }
+
+    // A start after a crash finds the cluster through this file.
+    founders::store(disk, settings.identity.cluster_id, &settings.founders)?;
+    disk::write_atomic(disk, UNDER_WAY, b"damaged files are being replaced\n")?;
+    Ok(())
 }
 
-/// Deletes the WAL and the snapshots that a finished repair has replaced; returns their bytes. [`done_at`] stays.
+fn move_damaged_aside(disk: &RealDisk) -> Result<()> {
+    let wal_aside = damaged_wal_dir(disk);
+    let snap_aside = damaged_snap_dir();
+    for dir in [WAL_DIR, SNAP_DIR, DAMAGED_DIR, &wal_aside, &snap_aside] {
+        disk::ensure_dir(disk, dir)?;
+    }
+
+    let identifies_member = |name: &str| join(MEMBER_DIR, name) == identity::PATH || name == wal_pair::FILE;
+    move_files(disk, MEMBER_DIR, DAMAGED_DIR, identifies_member)?;
+
+    folder::set_stores_aside(disk.root())?;
+    move_files(disk, WAL_DIR, &wal_aside, is_of_wal)?;
+    move_files(disk, SNAP_DIR, &snap_aside, |name| own_files::is_chunk(name) || own_files::is_manifest(name))
+}
+
+/// The folder to which a repair moves the WAL. A rename cannot leave the WAL's file system.
+fn damaged_wal_dir(disk: &RealDisk) -> String {
+    if disk.has_log_elsewhere() { join(WAL_DIR, DAMAGED) } else { join(DAMAGED_DIR, "wal") }
+}
+
+fn damaged_snap_dir() -> String {
+    join(DAMAGED_DIR, "snap")
+}
+
+/// Deletes the WAL and the snapshots that a finished repair has replaced, and returns their bytes. Their folder stays,
+/// since [`done_at`] reads its time.
 pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
     if folder::is_there(&disk.resolve(UNDER_WAY))? {
         return Ok(0);
     }
 
-    let [wal, snapshots] = aside(disk);
-    let of_wal = own_files::remove_all(disk, Folder::Wal, &wal, |_| true);
-    let of_snapshots = own_files::remove_all(disk, Folder::Snapshots, &snapshots, |_| true);
-    Ok(of_wal.bytes + of_snapshots.bytes)
+    let wal = own_files::remove_all(disk, Folder::Wal, &damaged_wal_dir(disk), |_| true);
+    let snapshots = own_files::remove_all(disk, Folder::Snapshots, &damaged_snap_dir(), |_| true);
+    Ok(wal.bytes + snapshots.bytes)
 }
 
 /// The Unix time of the last repair, as long as its damaged files are kept; else 0.
@@ -123,12 +157,16 @@ fn is_of_wal(name: &str) -> bool {
 
 /// Moves the `chosen` files between two folders, durably. If `to` has a file of the same name, that one stays.
 fn move_files(disk: &RealDisk, from: &str, to: &str, chosen: impl Fn(&str) -> bool) -> Result<()> {
+    assert_ne!(from, to, "each file would be deleted as a duplicate of itself");
+
     for name in disk.list(from)?.into_iter().filter(|name| chosen(name)) {
-        let (source, target) = (disk.resolve(&join(from, &name)), disk.resolve(&join(to, &name)));
+        let source = disk.resolve(&join(from, &name));
+        let target = disk.resolve(&join(to, &name));
         let is_useless = own_files::is_spare(&name) || target.try_exists()?;
         let moved = if is_useless { fs::remove_file(&source) } else { fs::rename(&source, &target) };
         moved.with_context(|| format!("move {} to {}", source.display(), target.display()))?;
     }
+
     disk.sync_dir(to)?;
     Ok(disk.sync_dir(from)?)
 }

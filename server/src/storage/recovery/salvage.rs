@@ -1,17 +1,19 @@
-//! Runs the core's salvage on a data directory: for a start whose own files do not suffice one by one, and for an
-//! export.
+//! Runs the core's salvage on a data directory, for a start that has found damage and for an export.
+//!
+//! The database, the snapshots and the WAL overlap, so their intact parts together may still have all data. A salvage
+//! only reads them, and works in a scratch folder. Its one lasting effect is a new, complete snapshot.
 
-use super::folder::{self, STORE_DIR};
 use super::identity::Identity;
-use super::{SNAP_DIR, WAL_DIR, wal_tag};
+use super::{folder, wal_tag};
 use crate::limits::SALVAGE_MISSES_MAX;
 use crate::storage::disk::RealDisk;
+use crate::storage::layout::{MEMBER_DIR, SCRATCH_DIR, SNAP_DIR, STORE_DIR, WAL_DIR, generation_name};
 use crate::storage::store::{LOG, SledStore};
 use anyhow::Result;
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::recovery::salvage::{Damaged, Evidence, Reading, Remains, Salvage, Scratch};
-use mechi_core::snapshot::chunk::Chunk;
+use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::Store;
 use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::types::Index;
@@ -19,25 +21,28 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The folder in which a start rehearses and salvages. Nothing in it is needed afterwards.
-pub(super) const SCRATCH_DIR: &str = "member/salvage";
+/// The subfolder of the scratch folder that holds the copy of a generation.
+const COPY_DIR: &str = "copy";
+
+/// A folder that does not exist, for a store that must not take damaged records from snapshots.
+const NO_SNAPSHOTS: &str = "none";
 
 /// The files of a database, which are never opened for writing.
 pub struct DatabaseFiles {
     folder: PathBuf,
-    /// Where a generation is copied to be opened, since sled writes then.
+    /// sled writes when it opens a generation, so it gets a copy in this folder.
     scratch: PathBuf,
 }
 
 impl DatabaseFiles {
     /// The database of a data directory, and those that were set aside.
     pub fn all(data_dir: &Path, scratch: &Path) -> Vec<Self> {
-        let folders = folder::aside(&data_dir.join("member")).unwrap_or_default().into_iter();
-        let folders = folders.chain([data_dir.join(STORE_DIR)]);
-        folders.map(|folder| Self { folder, scratch: scratch.to_owned() }).collect()
+        let mut folders = folder::aside(&data_dir.join(MEMBER_DIR)).unwrap_or_default();
+        folders.push(data_dir.join(STORE_DIR));
+        folders.into_iter().map(|folder| Self { folder, scratch: scratch.to_owned() }).collect()
     }
 
-    /// The one among [`DatabaseFiles::all`] that has most.
+    /// Chooses the database with the newest checkpoint from [`DatabaseFiles::all`], and among equals the largest.
     pub fn fullest(all: &[Self]) -> &Self {
         let rank = |files: &&Self| {
             let index = files.checkpoint().and_then(Checkpoint::from_bytes).map(|found| found.meta.applied_index);
@@ -46,19 +51,31 @@ impl DatabaseFiles {
         all.iter().max_by_key(rank).expect("there is at least one")
     }
 
-    fn read_blocks(&self, id: u64) -> io::Result<Vec<u8>> {
-        let name = format!("{id:08}");
-        let copy = self.scratch.join("copy");
+    /// Copies the readable parts of a generation into the database at `target`.
+    fn copy_generation(&self, id: u64, target: &Path) -> io::Result<()> {
+        let name = generation_name(id);
         let source = RealDisk::new(self.folder.join(&name));
-        fs::create_dir_all(copy.join(&name))?;
+        let copy = target.join(&name);
+        assert_ne!(copy, source.root(), "a copy onto itself would truncate the generation");
+
+        fs::create_dir_all(&copy)?;
         for file in source.list("")? {
             if Folder::Generation.owns(&file) && source.resolve(&file).is_file() {
-                source.copy_readable(&file, &copy.join(&name).join(&file))?;
+                source.copy_readable(&file, &copy.join(&file))?;
             }
         }
+        Ok(())
+    }
 
-        let store = SledStore::new(RealDisk::new(&copy).with_syncs(false), ".", "none");
-        let (mut bytes, mut misses) = (Vec::new(), 0);
+    /// Concatenates all blocks that sled can read from a copy of a generation.
+    fn read_blocks(&self, id: u64) -> io::Result<Vec<u8>> {
+        let copy = self.scratch.join(COPY_DIR);
+        self.copy_generation(id, &copy)?;
+        let store = SledStore::new(RealDisk::new(&copy).with_syncs(false), ".", NO_SNAPSHOTS);
+
+        // The number of blocks is unknown, so a long run of missing ones counts as the end.
+        let mut bytes = Vec::new();
+        let mut misses = 0;
         for block in 0..u32::MAX {
             match store.read(id, block..block + 1) {
                 Ok(Some(read)) => {
@@ -69,6 +86,7 @@ impl DatabaseFiles {
                 _ => break,
             }
         }
+
         // The copy is removed anyway.
         let _ = store.close();
         Ok(bytes)
@@ -81,22 +99,25 @@ impl Remains for DatabaseFiles {
     }
 
     fn generations(&self) -> Vec<u64> {
-        RealDisk::new(&self.folder)
-            .list("")
-            .unwrap_or_default()
-            .iter()
-            .filter_map(|name| own_files::generation(name))
-            .collect()
+        let names = RealDisk::new(&self.folder).list("").unwrap_or_default();
+        names.iter().filter_map(|name| own_files::generation(name)).collect()
     }
 
     fn open(&self, id: u64) -> io::Result<impl File> {
-        RealDisk::new(&self.folder).open_to_read(&format!("{id:08}/{LOG}"))
+        RealDisk::new(&self.folder).open_to_read(&join(&generation_name(id), LOG))
     }
 
     fn blocks(&self, id: u64) -> Vec<u8> {
         let blocks = self.read_blocks(id);
-        own_files::remove(&RealDisk::new(&self.scratch), Folder::Scratch, "", "copy");
-        blocks.inspect_err(|error| tracing::warn!(generation = id, %error, "not salvaged")).unwrap_or_default()
+        own_files::remove(&RealDisk::new(&self.scratch), Folder::Scratch, "", COPY_DIR);
+
+        match blocks {
+            Ok(blocks) => blocks,
+            Err(error) => {
+                tracing::warn!(generation = id, %error, "not salvaged");
+                Vec::new()
+            }
+        }
     }
 }
 
@@ -106,19 +127,21 @@ pub(super) fn member_files<'a>(disk: &'a RealDisk, identity: &'a Identity) -> Da
         disk,
         wal: WAL_DIR,
         snapshots: SNAP_DIR,
-        has_had_vouched: wal_tag::is_in(disk, "member"),
+        has_had_vouched: wal_tag::is_in(disk, MEMBER_DIR),
         member_id: identity.member_id,
         cluster_id: identity.cluster_id,
         voters: &identity.voters,
     }
 }
 
-/// Adds a snapshot to a locked data directory that its WAL continues, if the intact copies suffice for one. Returns its
-/// index. Otherwise nothing has changed.
+/// Salvages a snapshot that the WAL continues, adds it to the locked data directory, and returns its index.
+///
+/// Returns `None`, and changes nothing, if the intact copies do not suffice.
 pub(super) fn add_snapshot(disk: &RealDisk, identity: &Identity, resident_bytes: u64) -> Result<Option<Index>> {
     remove_scratch(disk);
-    let store = SledStore::new(disk.clone(), &join(SCRATCH_DIR, "store"), "none");
+    let store = SledStore::new(disk.clone(), &join(SCRATCH_DIR, "store"), NO_SNAPSHOTS);
     let added = salvage(disk, identity, &store, resident_bytes);
+
     // Its files are removed anyway.
     let _ = store.close();
     remove_scratch(disk);
@@ -127,26 +150,35 @@ pub(super) fn add_snapshot(disk: &RealDisk, identity: &Identity, resident_bytes:
 
 fn salvage(disk: &RealDisk, identity: &Identity, store: &SledStore, resident_bytes: u64) -> Result<Option<Index>> {
     let dir = &join(SCRATCH_DIR, "snap");
-    [SCRATCH_DIR, dir].into_iter().try_for_each(|dir| disk::ensure_dir(disk, dir))?;
+    disk::ensure_dir(disk, SCRATCH_DIR)?;
+    disk::ensure_dir(disk, dir)?;
+
     let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR));
     let member = member_files(disk, identity);
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed)?;
     let scratch = Scratch { disk, dir, store, resident_bytes };
-    let Some(manifest) = Salvage::new(member, DatabaseFiles::fullest(&databases), &evidence, scratch).complete()?
-    else {
-        return Ok(None);
-    };
-    // A manifest must not exist without its chunks.
-    for names in [manifest.chunks.iter().map(Chunk::name).collect(), vec![manifest.name()]] {
-        names
-            .iter()
-            .try_for_each(|name| fs::rename(disk.resolve(dir).join(name), disk.resolve(SNAP_DIR).join(name)))?;
-        disk.sync_dir(SNAP_DIR)?;
-    }
+    let salvaged = Salvage::new(member, DatabaseFiles::fullest(&databases), &evidence, scratch).complete()?;
+    let Some(manifest) = salvaged else { return Ok(None) };
+
+    publish(disk, dir, &manifest)?;
     Ok(Some(manifest.index()))
 }
 
-/// Removes what a salvage has left, as after a crash.
+/// Moves a snapshot from `dir` to the member's snapshots.
+fn publish(disk: &RealDisk, dir: &str, manifest: &Manifest) -> io::Result<()> {
+    let move_file = |name: &str| fs::rename(disk.resolve(dir).join(name), disk.resolve(SNAP_DIR).join(name));
+
+    // The chunks become durable first, since a manifest must not exist without them.
+    for chunk in &manifest.chunks {
+        move_file(&chunk.name())?;
+    }
+    disk.sync_dir(SNAP_DIR)?;
+
+    move_file(&manifest.name())?;
+    disk.sync_dir(SNAP_DIR)
+}
+
+/// Removes the scratch folder, which a crash may also have left behind.
 pub(super) fn remove_scratch(disk: &RealDisk) {
-    own_files::remove(disk, Folder::Member, "member", "salvage");
+    own_files::remove(disk, Folder::Member, MEMBER_DIR, "salvage");
 }

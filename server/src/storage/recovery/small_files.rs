@@ -1,8 +1,12 @@
-//! The small files beside log and snapshots. A running member remembers their bytes, so that it can check and rewrite them.
+//! The small files beside the WAL and the snapshots.
+//!
+//! Only a start reads them, so their damage would show when it is too late. A running member therefore remembers their
+//! bytes, and the scrubber checks and rewrites them.
 
 use super::identity::{self, Identity};
-use super::{Settings, WAL_DIR, founders, wal_pair, wal_tag};
+use super::{Settings, founders, wal_pair, wal_tag};
 use crate::storage::disk::RealDisk;
+use crate::storage::layout::{MEMBER_DIR, WAL_DIR};
 use mechi_core::apply::state::State;
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
@@ -16,7 +20,7 @@ pub const ADVERTISED: &str = "member/advertised";
 pub struct SmallFile {
     /// Its path in the data directory.
     pub path: String,
-    /// The contents that are right; a repair writes the first.
+    /// The valid contents: at least one, and all of one length. A repair writes the first.
     contents: Vec<Vec<u8>>,
 }
 
@@ -33,17 +37,23 @@ impl SmallFile {
 
     /// Compares the file on the disk with what it must hold.
     ///
-    /// - Errors: [`Fatal::Corrupt`] if it differs; [`Fatal::Io`].
+    /// # Errors
+    ///
+    /// [`Fatal::Corrupt`] if it differs, and [`Fatal::Io`] if it cannot be read.
     pub fn check(&self, disk: &RealDisk) -> Result<(), Fatal> {
-        disk.uncache(&self.path);
         let wanted = &self.contents[0];
-        // One more byte shows a file that has grown, however much.
+        debug_assert!(self.contents.iter().all(|content| content.len() == wanted.len()));
+
+        disk.uncache(&self.path);
+        // Reading one more byte detects a file that has grown.
         let mut found = vec![0; wanted.len() + 1];
         let read = disk.open(&self.path).and_then(|file| file.read_at(&mut found, 0));
-        found.truncate(read.map_err(disk::fatal(format!("read {}", self.path)))?);
+        let read_bytes = read.map_err(disk::fatal(format!("read {}", self.path)))?;
+        found.truncate(read_bytes);
         if self.contents.contains(&found) {
             return Ok(());
         }
+
         let offset = wanted.iter().zip(&found).take_while(|(wanted, found)| wanted == found).count() as u64;
         let detail = "it differs from what was written".to_owned();
         Err(Fatal::Corrupt { what: "content", file: self.path.clone(), offset, detail })
@@ -55,30 +65,45 @@ impl SmallFile {
     }
 }
 
-/// The small files of a directory that was just opened, but [`ADVERTISED`], which the start writes later.
+/// The small files of a directory that was just opened, except [`ADVERTISED`], which the start writes later.
 pub(super) fn files(disk: &RealDisk, settings: &Settings, identity: &Identity, state: &State) -> Vec<SmallFile> {
     let mut files = vec![SmallFile { path: identity::PATH.to_owned(), contents: identity.encodings() }];
-    for dir in ["member", WAL_DIR] {
-        files.extend(
-            [wal_pair::FILE, wal_tag::FILE].iter().filter_map(|name| SmallFile::remember(disk, &join(dir, name))),
-        );
+
+    for dir in [MEMBER_DIR, WAL_DIR] {
+        for name in [wal_pair::FILE, wal_tag::FILE] {
+            if let Some(file) = SmallFile::remember(disk, &join(dir, name)) {
+                files.push(file);
+            }
+        }
     }
-    let stored = founders::load(disk, identity.cluster_id);
-    if matches!(stored, Ok(Some(_))) {
-        files.extend(SmallFile::remember(disk, founders::PATH));
-        return files;
-    }
-    let members = match settings.founders.is_empty() {
-        true => state.members.values().cloned().collect(),
-        false => settings.founders.clone(),
-    };
-    let file =
-        SmallFile { path: founders::PATH.to_owned(), contents: vec![founders::encode(identity.cluster_id, &members)] };
-    // A version without this file began the directory. That is no damage; the file is made, so that its loss can be noticed.
-    let is_older =
-        matches!(stored, Ok(None)) && disk.open(ADVERTISED).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-    if !members.is_empty() && (!is_older || file.rewrite(disk).is_ok()) {
+
+    if let Some(file) = founders_file(disk, settings, identity.cluster_id, state) {
         files.push(file);
     }
     files
+}
+
+/// The founders' file as it is stored, or a replacement if it is missing or damaged.
+fn founders_file(disk: &RealDisk, settings: &Settings, cluster_id: u64, state: &State) -> Option<SmallFile> {
+    let predates_file = match founders::load(disk, cluster_id) {
+        Ok(Some(_)) => return SmallFile::remember(disk, founders::PATH),
+        Ok(None) => disk.open(ADVERTISED).is_err_and(|error| error.kind() == ErrorKind::NotFound),
+        Err(_) => false,
+    };
+
+    let members = if settings.founders.is_empty() {
+        state.members.values().cloned().collect()
+    } else {
+        settings.founders.clone()
+    };
+    if members.is_empty() {
+        return None;
+    }
+    let file = SmallFile::new(founders::PATH.to_owned(), founders::encode(cluster_id, &members));
+
+    // The directory of an older version never had the file. It is written now, so that the scrubber reports no damage.
+    if predates_file && file.rewrite(disk).is_err() {
+        return None;
+    }
+    Some(file)
 }

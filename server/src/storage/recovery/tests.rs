@@ -1,8 +1,10 @@
 //! Opening a data directory: the first start, a clean stop, and stores that must not be used.
 
+use super::start::lacks_memory;
 use super::*;
 use mechi_core::command;
 use mechi_core::membership::Configuration;
+use mechi_core::types::MemberId;
 use mechi_core::types::entry::{Entry, EntryKind, HardState};
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{self, command::Request};
@@ -13,6 +15,7 @@ use mechi_core::store::checkpoint::Checkpoint;
 use mechi_core::wal::record::Record;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 /// The name that 0.1.0 gave its database.
 const STORE_OF_A_BOOT: &str = "store-37209881-12a4-410a-9975-e2bfddb4789c";

@@ -1,12 +1,15 @@
-//! Ties a data directory to its WAL when that is in the folder of `--wal-dir`, so that neither is ever used with the other half
-//! of another member.
+//! Ties a data directory to the WAL in `--wal-dir`, so that a member never starts with another member's WAL.
 //!
-//! Both folders then hold a file `pair` with the same random name and with the path of the other folder at the last start. A
-//! WAL in the data directory needs no such file: it cannot be unmounted, and its [`wal_tag`] tells it from another
+//! Each of the two folders holds a file `pair`, with a shared random name and the path that the other folder had at
+//! the last start. The name decides whether they belong together. The paths tell a wrong flag from damage.
+//!
+//! A WAL in the data directory needs no such file: it cannot be unmounted, and its [`wal_tag`] tells it from another
 //! member's.
 
-use super::{WAL_DIR, folder, refusal, wal_tag};
+use super::unique_id::unique_name;
+use super::{refusal, wal_tag};
 use crate::storage::disk::RealDisk;
+use crate::storage::layout::{MEMBER_DIR, WAL_DIR};
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk, join};
 use mechi_core::wal::inspect;
@@ -33,6 +36,7 @@ impl Tie {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             read => read?,
         };
+
         let text = String::from_utf8_lossy(&bytes);
         let (name, other) =
             text.trim_end_matches('\n').split_once('\n').with_context(|| format!("{path} is damaged"))?;
@@ -44,27 +48,26 @@ impl Tie {
         disk::write_atomic(disk, &join(dir, FILE), text.as_bytes()).context("tie the WAL to its data directory")
     }
 
-    /// Whether the names differ as two random ones do, in more than one byte.
+    /// Whether the names differ in more than one character, which suggests two members and not one damaged byte.
     fn is_unlike(&self, other: &Self) -> bool {
         let pairs = self.name.chars().zip(other.name.chars());
         pairs.filter(|(one, other)| one != other).count() > 1
     }
 
-    /// Whether both halves belong together; `here` is the path of the data directory.
-    pub fn fits(data: Option<&Self>, log: Option<&Self>, here: &str) -> bool {
-        match (data, log) {
+    /// Whether the data directory at `data_path` and a WAL belong together, given their ties.
+    pub fn fits(data_tie: Option<&Self>, wal_tie: Option<&Self>, data_path: &str) -> bool {
+        match (data_tie, wal_tie) {
             (None, None) => true,
-            (Some(data), Some(log)) => data.name == log.name,
+            (Some(data_tie), Some(wal_tie)) => data_tie.name == wal_tie.name,
             // The first start was interrupted after it had written the first of the two files.
-            (None, Some(log)) => log.other == here,
+            (None, Some(wal_tie)) => wal_tie.other == data_path,
             (Some(_), None) => false,
         }
     }
 
-    /// Whether a half that does not fit may be damaged, since no file names another place than the `data` directory and the
-    /// folder of the `log`.
-    pub fn may_be_damaged(of_data: Option<&Self>, of_log: Option<&Self>, data: &str, log: &str) -> bool {
-        of_data.is_none_or(|tie| tie.other == log) && of_log.is_none_or(|tie| tie.other == data)
+    /// Whether damage may explain ties that do not fit. It may if neither of them names a third folder.
+    pub fn may_be_damaged(data_tie: Option<&Self>, wal_tie: Option<&Self>, data_path: &str, wal_path: &str) -> bool {
+        data_tie.is_none_or(|tie| tie.other == wal_path) && wal_tie.is_none_or(|tie| tie.other == data_path)
     }
 }
 
@@ -76,70 +79,120 @@ pub fn has_log<D: Disk>(disk: &D, dir: &str) -> Result<bool> {
     }
 }
 
-/// Checks that the log is in the folder that the flags name, and belongs to this data directory, which is not empty. Writes
-/// nothing.
+/// Checks that the flags name the WAL of this data directory, which is not empty. Writes nothing.
 ///
-/// - Errors: a sentence that says where the WAL is, if that is known, and what to do.
+/// # Errors
+///
+/// A sentence that says where the WAL is, if that is known, and what to do.
 pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
-    let read = |dir: &str| {
-        Tie::read(disk, dir).map_err(|error| {
-            let what = format!("read {}: {error:#}", disk.resolve(&join(dir, FILE)).display());
-            let refuse = if error.is::<std::io::Error>() { refusal::unreadable } else { refusal::damaged };
-            refuse(what, Some(member))
-        })
-    };
-    let (data, log) = (place(disk.root()), place(&disk.resolve(WAL_DIR)));
-    let own = read("member")?;
-    let is_there = has_log(disk, WAL_DIR)?;
-    let usual = place(&disk.root().join(WAL_DIR));
-    // Without a file `pair` the WAL is in the data directory, whatever is in the folder that the flag names.
-    if usual != log && !(is_there && own.is_some()) && has_log(&RealDisk::new(disk.root()), WAL_DIR)? {
-        bail!(
-            "the WAL of data directory {data} is in {usual}, and not in {log}: start without --wal-dir, or move all of its \
-             files to {log}"
-        );
+    let folders = Folders { disk, member, data: place(disk.root()), wal: place(&disk.resolve(WAL_DIR)) };
+    let data_tie = folders.read_tie(MEMBER_DIR)?;
+    let has_wal = has_log(disk, WAL_DIR)?;
+
+    // Without a tie, a WAL in the data directory is the member's, even if the flag's folder holds one too.
+    if !has_wal || data_tie.is_none() {
+        folders.refuse_bypassed_wal()?;
     }
-    if !is_there {
-        if let Some(tie) = own.filter(|tie| tie.other != log) {
-            let last = tie.other;
+    if !has_wal {
+        return folders.refuse_missing_wal(data_tie);
+    }
+
+    let wal_tie = folders.read_tie(WAL_DIR)?;
+    if !Tie::fits(data_tie.as_ref(), wal_tie.as_ref(), &folders.data) {
+        return folders.refuse_mismatch(data_tie, wal_tie);
+    }
+    folders.check_tags()
+}
+
+/// The two folders that the flags name.
+struct Folders<'a> {
+    disk: &'a RealDisk,
+    member: u64,
+    /// The absolute path of the data directory.
+    data: String,
+    /// The absolute path of the WAL's folder.
+    wal: String,
+}
+
+impl Folders<'_> {
+    fn read_tie(&self, dir: &str) -> Result<Option<Tie>> {
+        Tie::read(self.disk, dir).map_err(|error| {
+            let what = format!("read {}: {error:#}", self.disk.resolve(&join(dir, FILE)).display());
+            let refuse = if error.is::<std::io::Error>() { refusal::unreadable } else { refusal::damaged };
+            refuse(what, Some(self.member))
+        })
+    }
+
+    /// Fails if the data directory holds a WAL, and `--wal-dir` names another folder.
+    fn refuse_bypassed_wal(&self) -> Result<()> {
+        let Self { disk, data, wal, .. } = self;
+        let usual = place(&disk.root().join(WAL_DIR));
+        if usual != *wal && has_log(&RealDisk::new(disk.root()), WAL_DIR)? {
             bail!(
-                "the WAL of data directory {data} was last in {last}, and is not in {log}: start with --wal-dir={last}, or \
-                 move all of its files to {log}"
+                "the WAL of data directory {data} is in {usual}, and not in {wal}: start without --wal-dir, or move \
+                 all of its files to {wal}"
             );
         }
+        Ok(())
+    }
+
+    /// Fails with the likeliest reason why the WAL's folder holds no WAL.
+    fn refuse_missing_wal(&self, data_tie: Option<Tie>) -> Result<()> {
+        let Self { disk, data, wal, .. } = self;
+        if let Some(Tie { other: last, .. }) = data_tie
+            && last != *wal
+        {
+            bail!(
+                "the WAL of data directory {data} was last in {last}, and is not in {wal}: start with \
+                 --wal-dir={last}, or move all of its files to {wal}"
+            );
+        }
+
         let what = format!(
-            "the WAL of data directory {data} is missing in {log}: without its .wal files this member could vote twice and \
-             forget what it acknowledged. If the WAL's disk is not mounted, mount it and start again; otherwise the WAL is lost"
+            "the WAL of data directory {data} is missing in {wal}: without its .wal files this member could vote twice \
+             and forget what it acknowledged. If the WAL's disk is not mounted, mount it and start again; otherwise \
+             the WAL is lost"
         );
         // The WAL's own disk is mounted if its half of the pair is there.
-        let is_mounted = !disk.has_log_elsewhere() || read(WAL_DIR)?.is_some();
-        return Err(if is_mounted { refusal::damaged } else { refusal::doubtful }(what, Some(member)));
+        let is_mounted = !disk.has_log_elsewhere() || self.read_tie(WAL_DIR)?.is_some();
+        let refuse = if is_mounted { refusal::damaged } else { refusal::doubtful };
+        Err(refuse(what, Some(self.member)))
     }
-    let its = read(WAL_DIR)?;
-    if Tie::fits(own.as_ref(), its.as_ref(), &data) {
-        if wal_tag::differ(disk, "member", WAL_DIR) {
+
+    /// Fails with the likeliest reason why the ties do not fit.
+    fn refuse_mismatch(&self, data_tie: Option<Tie>, wal_tie: Option<Tie>) -> Result<()> {
+        let Self { data, wal, .. } = self;
+        if Tie::may_be_damaged(data_tie.as_ref(), wal_tie.as_ref(), data, wal) {
             let what = format!(
-                "the WAL in {log} is not that of data directory {data}, but of another member or cluster: put this \
-                 member's own WAL back and start again"
+                "the WAL in {wal} is not that of data directory {data}, or one of the files {data}/member/{FILE} and \
+                 {wal}/{FILE} is damaged or missing. If the disk of another member is mounted, mount this member's and \
+                 start again"
             );
-            return Err(refusal::doubtful(what, Some(member)));
+            let is_foreign = data_tie.zip(wal_tie).is_some_and(|(data_tie, wal_tie)| data_tie.is_unlike(&wal_tie));
+            let refuse = if is_foreign { refusal::doubtful } else { refusal::damaged };
+            return Err(refuse(what, Some(self.member)));
         }
-        return Ok(());
+
+        let real_owner = wal_tie.map(|tie| format!(" but of {}", tie.other)).unwrap_or_default();
+        let last_wal = data_tie.map(|tie| format!(", {}", tie.other)).unwrap_or_default();
+        bail!(
+            "the WAL in {wal} is not that of data directory {data}{real_owner}: with another's WAL this member could \
+             vote twice and forget what it acknowledged; give the --wal-dir of its last start{last_wal}"
+        )
     }
-    if Tie::may_be_damaged(own.as_ref(), its.as_ref(), &data, &log) {
+
+    fn check_tags(&self) -> Result<()> {
+        if !wal_tag::differ(self.disk, MEMBER_DIR, WAL_DIR) {
+            return Ok(());
+        }
+
+        let Self { data, wal, .. } = self;
         let what = format!(
-            "the WAL in {log} is not that of data directory {data}, or one of the files {data}/member/{FILE} and {log}/{FILE} \
-             is damaged or missing. If the disk of another member is mounted, mount this member's and start again"
+            "the WAL in {wal} is not that of data directory {data}, but of another member or cluster: put this \
+             member's own WAL back and start again"
         );
-        let is_foreign = own.zip(its).is_some_and(|(own, its)| own.is_unlike(&its));
-        return Err(if is_foreign { refusal::doubtful } else { refusal::damaged }(what, Some(member)));
+        Err(refusal::doubtful(what, Some(self.member)))
     }
-    bail!(
-        "the WAL in {log} is not that of data directory {data}{}: with another's WAL this member could vote twice and \
-         forget what it acknowledged; give the --wal-dir of its last start{}",
-        its.map(|tie| format!(" but of {}", tie.other)).unwrap_or_default(),
-        own.map(|tie| format!(", {}", tie.other)).unwrap_or_default(),
-    )
 }
 
 /// Ties an open WAL to its data directory: by the files `pair` if they are needed, and by the tags.
@@ -154,13 +207,18 @@ pub fn tie(disk: &RealDisk, is_first_start: bool) -> Result<()> {
 
 /// Writes both files: with a new random name at the first start, later with the same name and the present paths.
 fn write_pair(disk: &RealDisk, is_first_start: bool) -> Result<()> {
-    let own = Tie::read(disk, "member")?;
-    if own.is_none() && !disk.has_log_elsewhere() {
+    let data_tie = Tie::read(disk, MEMBER_DIR)?;
+    if data_tie.is_none() && !disk.has_log_elsewhere() {
         return Ok(());
     }
-    let name = own.filter(|_| !is_first_start).map_or_else(folder::unique_name, |tie| tie.name);
-    // The WAL's file is written first: see `Tie::fits`.
-    for (dir, other) in [(WAL_DIR, disk.root().to_owned()), ("member", disk.resolve(WAL_DIR))] {
+
+    let name = match data_tie {
+        Some(tie) if !is_first_start => tie.name,
+        _ => unique_name(),
+    };
+
+    // The WAL's file comes first: after a crash, `Tie::fits` accepts that one alone, but not the other.
+    for (dir, other) in [(WAL_DIR, disk.root().to_owned()), (MEMBER_DIR, disk.resolve(WAL_DIR))] {
         let tie = Tie { name: name.clone(), other: place(&other) };
         if Tie::read(disk, dir)?.as_ref() != Some(&tie) {
             tie.write(disk, dir)?;

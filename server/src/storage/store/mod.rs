@@ -1,9 +1,10 @@
 //! The database of a running member: the core's catalog over generations in sled.
 
-mod generations;
 mod timeouts;
 mod sled;
 mod workers;
+mod open_generations;
+mod generations;
 
 pub(crate) use self::sled::LOG;
 pub use generations::SledStore;
@@ -29,12 +30,18 @@ impl Values for Database {
     fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
         // Neighbouring revisions share a block, which is then read once.
         let mut order: Vec<usize> = (0..revisions.len()).collect();
-        order.sort_unstable_by_key(|at| revisions[*at]);
+        order.sort_unstable_by_key(|position| revisions[*position]);
+
+        // The catalog's lock is released after each batch, so that the keeper does not wait for a long read.
         let mut records = vec![None; revisions.len()];
-        for places in order.chunks(STORE_LOAD_RECORDS) {
-            let wanted: Vec<Revision> = places.iter().map(|at| revisions[*at]).collect();
+        for positions in order.chunks(STORE_LOAD_RECORDS) {
+            let wanted: Vec<Revision> = positions.iter().map(|position| revisions[*position]).collect();
             let found = Stored(&self.catalog.read(), &self.store).find_all(&wanted)?;
-            places.iter().zip(found).for_each(|(at, record)| records[*at] = record);
+            debug_assert_eq!(found.len(), wanted.len(), "the catalog answers for each revision");
+
+            for (position, record) in positions.iter().zip(found) {
+                records[*position] = record;
+            }
         }
         Ok(records)
     }

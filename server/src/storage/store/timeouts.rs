@@ -9,19 +9,21 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-/// Waits for the result of `poll`, which blocks for at most the given time. Returns `None` once there was none for
-/// `limit`, during all of which the disk has responded.
+/// Calls `poll`, which blocks for at most the given time, until it has a result.
+///
+/// Gives up with `None` once the disk has responded for a whole `limit` without a result.
 pub(super) fn wait<T>(
     limit: Duration,
     mut poll: impl FnMut(Duration) -> Option<T>,
     mut disk_responds: impl FnMut() -> bool,
 ) -> Option<T> {
-    // Counted, and not read from a clock: the time in which the whole process was paused is not sled's either.
+    // The intervals are counted, since a clock would also blame sled for a pause of the whole process.
     let mut waited = Duration::ZERO;
     while waited < limit {
         if let Some(result) = poll(STORE_PROBE_INTERVAL) {
             return Some(result);
         }
+
         waited = if disk_responds() { waited + STORE_PROBE_INTERVAL } else { Duration::ZERO };
     }
     None

@@ -1,7 +1,7 @@
 //! Threads that call sled: a call that hangs blocks one of them, never a thread of the member itself.
 //!
-//! The thread that became idle last takes the next call. The allocator keeps freed memory for each thread, so a few busy
-//! threads need less than six that take turns.
+//! The thread that became idle last takes the next call. The allocator keeps freed memory for each thread, so a few
+//! busy threads need less than six that take turns.
 
 use crate::allocator;
 use crate::limits::{STORE_CALLS_WAITING_MAX, STORE_WORKERS, TIDY_INTERVAL};
@@ -12,18 +12,23 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
-/// A call returns the delivery of its result. Its thread is idle again before the caller can make the next call.
+/// Does the work, and leaves sending the result to a [`Delivery`]. The thread marks itself idle between the two, so it
+/// also gets the caller's next call.
 type Call = Box<dyn FnOnce() -> Delivery + Send>;
+
+/// Sends the result of a call to its caller.
 type Delivery = Box<dyn FnOnce()>;
 
 /// The queue to the threads. They start with the first call and end when this is dropped.
 #[derive(Default)]
-pub(super) struct Workers(OnceLock<Arc<Shared>>);
+pub(super) struct Workers {
+    shared: OnceLock<Arc<Shared>>,
+}
 
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
-    /// One for each thread.
+    /// Each thread waits on its own variable, so that a caller can choose which one wakes.
     arrived: [Condvar; STORE_WORKERS],
 }
 
@@ -36,15 +41,15 @@ struct Queue {
 }
 
 impl Workers {
-    /// Lets one of the threads run `call`; returns the place of its result. That is closed at once if too many calls
-    /// wait.
+    /// Lets one of the threads run `call`, and returns the channel for its result. If too many calls wait, the channel
+    /// is closed at once.
     pub(super) fn start<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Receiver<T> {
-        let (done, result) = sync_channel(1);
+        let (result_tx, result_rx) = sync_channel(1);
         self.push(Box::new(move || {
             let result = call();
-            Box::new(move || drop(done.send(result)))
+            Box::new(move || drop(result_tx.send(result)))
         }));
-        result
+        result_rx
     }
 
     /// Lets one of the threads run `call`, unless too many calls wait.
@@ -56,24 +61,27 @@ impl Workers {
     }
 
     fn push(&self, call: Call) {
-        let shared = self.0.get_or_init(Shared::start);
+        let shared = self.shared.get_or_init(Shared::start);
         let mut queue = shared.queue.lock();
         // Each caller has one call at a time, so the queue is only this long if all threads hang.
-        if queue.calls.len() < STORE_CALLS_WAITING_MAX {
-            queue.calls.push_back(call);
-            if let Some(thread) = queue.idle.pop() {
-                drop(queue);
-                shared.arrived[thread].notify_one();
-            }
+        if queue.calls.len() >= STORE_CALLS_WAITING_MAX {
+            return;
+        }
+
+        queue.calls.push_back(call);
+        if let Some(thread) = queue.idle.pop() {
+            drop(queue);
+            shared.arrived[thread].notify_one();
         }
     }
 }
 
 impl Drop for Workers {
     fn drop(&mut self) {
-        if let Some(shared) = self.0.get() {
-            shared.queue.lock().is_closed = true;
-            shared.arrived.iter().for_each(|arrived| _ = arrived.notify_one());
+        let Some(shared) = self.shared.get() else { return };
+        shared.queue.lock().is_closed = true;
+        for arrived in &shared.arrived {
+            arrived.notify_one();
         }
     }
 }
@@ -88,15 +96,17 @@ impl Shared {
     fn start() -> Arc<Self> {
         let shared = Arc::new(Self::default());
         for number in 0..STORE_WORKERS {
-            let own = shared.clone();
+            let shared = shared.clone();
             // If the thread cannot be started, the calls run into their time limit.
-            let _ = thread::Builder::new().name("store".into()).spawn(move || own.work(number));
+            let _ = thread::Builder::new().name("store".into()).spawn(move || shared.work(number));
         }
         shared
     }
 
+    /// The loop of the thread with this `number`. After a quiet interval it frees the memory that its calls have left.
     fn work(&self, number: usize) {
-        let (mut queue, mut is_tidy) = (self.queue.lock(), true);
+        let mut queue = self.queue.lock();
+        let mut is_tidy = true;
         loop {
             // The thread may have found a call without being woken.
             queue.idle.retain(|idle| *idle != number);
@@ -108,20 +118,21 @@ impl Shared {
                     deliver();
                     allocator::tidy_if_asked();
                 });
-            } else if queue.is_closed {
+                continue;
+            }
+            if queue.is_closed {
                 return;
-            } else if is_tidy {
-                queue.idle.push(number);
+            }
+
+            queue.idle.push(number);
+            if is_tidy {
                 self.arrived[number].wait(&mut queue);
-            } else {
-                queue.idle.push(number);
-                if self.arrived[number].wait_for(&mut queue, TIDY_INTERVAL).timed_out() {
-                    MutexGuard::unlocked(&mut queue, || {
-                        super::sled::free_evicted();
-                        allocator::tidy();
-                    });
-                    is_tidy = true;
-                }
+            } else if self.arrived[number].wait_for(&mut queue, TIDY_INTERVAL).timed_out() {
+                MutexGuard::unlocked(&mut queue, || {
+                    super::sled::free_evicted();
+                    allocator::tidy();
+                });
+                is_tidy = true;
             }
         }
     }

@@ -13,11 +13,22 @@ use std::path::Path;
 /// Bytes of a page table's length and CRC, at the end of its file.
 const TRAILER_BYTES: usize = 12;
 
-/// The kinds of messages with a whole node, and with an update of one.
+/// The kind of a message with a whole node.
 const NODE: u8 = 8;
+
+/// The kind of a message with an update of a node.
 const LINK: u8 = 10;
 
-/// A message in the log; empty if it is unknown.
+/// The tag of an update that sets a key.
+const LINK_SET: u8 = 0;
+
+/// The tag of a node that is a leaf.
+const NODE_LEAF: u8 = 0;
+
+/// Maps the lowest key of a leaf to the leaf's number.
+type LeafOf = fn(&[u8]) -> Option<u32>;
+
+/// The place of a message in the log; empty if it is unknown.
 #[derive(Clone, Copy, Debug, Default)]
 struct Extent {
     offset: u64,
@@ -31,6 +42,20 @@ struct Page {
     newest: Extent,
 }
 
+/// A message of the log whose CRC is right.
+struct Message {
+    /// The header and the body.
+    bytes: Vec<u8>,
+    kind: u8,
+    header_bytes: usize,
+}
+
+impl Message {
+    fn body(&self) -> &[u8] {
+        &self.bytes[self.header_bytes..]
+    }
+}
+
 /// The log, and the place of each block in it.
 #[derive(Debug)]
 pub(super) struct Extents {
@@ -40,48 +65,66 @@ pub(super) struct Extents {
 }
 
 impl Extents {
-    /// Finds the leaves of the database in `folder`. `number` gives that of the leaf with this lowest key.
+    /// Finds the leaves of the database in `folder`.
     ///
-    /// - Panics: as sled does, if its files have the right CRCs and are malformed.
-    pub(super) fn find(folder: &Path, log: File, number: fn(&[u8]) -> Option<u32>) -> Self {
-        let pages = pages(folder).unwrap_or_default();
-        let mut found = Self { log, leaves: vec![Extent::default(); pages.len()] };
-        found.place(&pages, number);
-        found
+    /// # Panics
+    ///
+    /// As sled does, if its files have the right CRCs and are malformed.
+    pub(super) fn find(folder: &Path, log: File, leaf_of: LeafOf) -> Self {
+        let pages = read_page_table(folder).unwrap_or_default();
+        let mut extents = Self { log, leaves: vec![Extent::default(); pages.len()] };
+        extents.locate_leaves(&pages, leaf_of);
+        extents
     }
 
-    /// Leaves were created in order, with a few other pages between them. So this reads only the ends of each run.
-    fn place(&mut self, pages: &[Page], number: fn(&[u8]) -> Option<u32>) {
-        let number_of = |page: &Page| {
-            let (message, NODE, body_at) = self.message(page.node)? else { return None };
-            number(&lowest_key(&mut &message[body_at..])?).map(|leaf| leaf as usize)
-        };
-        let ends = pages.first().and_then(number_of).zip(pages.last().and_then(number_of));
-        match ends.and_then(|(first, last)| self.leaves.get_mut(first..=last)) {
-            Some(run) if run.len() == pages.len() => {
-                run.iter_mut().zip(pages).for_each(|(leaf, page)| *leaf = page.newest);
+    /// Records the extents of the leaves among `pages`.
+    ///
+    /// Leaves were created in order, with a few other pages between them. So this halves `pages` until a part is a run
+    /// of consecutive leaves, and reads only the two ends of each part.
+    fn locate_leaves(&mut self, pages: &[Page], leaf_of: LeafOf) {
+        let first = pages.first().and_then(|page| self.leaf_number(page, leaf_of));
+        let last = pages.last().and_then(|page| self.leaf_number(page, leaf_of));
+
+        if let (Some(first), Some(last)) = (first, last)
+            && let Some(run) = self.leaves.get_mut(first..=last)
+            && run.len() == pages.len()
+        {
+            for (leaf, page) in run.iter_mut().zip(pages) {
+                *leaf = page.newest;
             }
-            _ if pages.len() > 1 => pages.chunks(pages.len().div_ceil(2)).for_each(|half| self.place(half, number)),
-            _ => {}
+        } else if pages.len() > 1 {
+            for half in pages.chunks(pages.len().div_ceil(2)) {
+                self.locate_leaves(half, leaf_of);
+            }
         }
+    }
+
+    /// Reads which leaf a page is; `None` if it is no leaf, or unreadable.
+    fn leaf_number(&self, page: &Page, leaf_of: LeafOf) -> Option<usize> {
+        let message = self.read_message(page.node).filter(|message| message.kind == NODE)?;
+        let lowest_key = decode_leaf_header(&mut message.body())?;
+        leaf_of(&lowest_key).map(|leaf| leaf as usize)
     }
 
     /// Reads a leaf's block; `None` if it has none, or its message is unknown or damaged.
     pub(super) fn read(&self, leaf: u32) -> Option<Vec<u8>> {
-        let (mut message, kind, body_at) = self.message(*self.leaves.get(leaf as usize)?)?;
-        let rest = &mut &message[body_at..];
-        let keys: u64 = match kind {
-            // An update of type 0 sets a key.
-            LINK => (next::<u8>(rest)? == 0).then_some(1)?,
-            NODE => lowest_key(rest).and_then(|_| next(rest))?,
-            _ => return None,
-        };
-        (0..keys).try_for_each(|_| next::<IVec>(rest).map(drop))?;
-        let bytes = usize::try_from(next::<u64>(rest)?).ok().filter(|bytes| (1..=rest.len()).contains(bytes))?;
-        let value_at = message.len() - rest.len();
-        message.truncate(value_at + bytes);
-        message.drain(..value_at);
-        Some(message)
+        let extent = *self.leaves.get(leaf as usize)?;
+        let message = self.read_message(extent)?;
+
+        // The block is the first value, which follows all keys.
+        let mut rest = message.body();
+        skip_keys(message.kind, &mut rest)?;
+        let block_bytes = usize::try_from(decode::<u64>(&mut rest)?).ok()?;
+        if block_bytes == 0 || block_bytes > rest.len() {
+            return None;
+        }
+
+        // The message's buffer becomes the block's, which saves an allocation.
+        let block_start = message.bytes.len() - rest.len();
+        let mut block = message.bytes;
+        block.truncate(block_start + block_bytes);
+        block.drain(..block_start);
+        Some(block)
     }
 
     /// Where the message with a leaf's block begins.
@@ -90,63 +133,97 @@ impl Extents {
         self.leaves[leaf as usize].offset as usize
     }
 
-    /// Reads a message and checks its CRC; returns it with its kind and the offset of its body.
-    fn message(&self, extent: Extent) -> Option<(Vec<u8>, u8, usize)> {
-        let mut message = vec![0; extent.bytes as usize];
-        self.log.read_exact_at(&mut message, extent.offset).ok()?;
-        // sled's decoders panic at the end of their input.
+    /// Reads a message, and checks its CRC.
+    fn read_message(&self, extent: Extent) -> Option<Message> {
+        let mut bytes = vec![0; extent.bytes as usize];
+        self.log.read_exact_at(&mut bytes, extent.offset).ok()?;
+
+        // sled's decoders panic at the end of their input, so they get a padded copy of the header.
         let mut header = [0; sled::MAX_MSG_HEADER_LEN];
-        header.iter_mut().zip(&message).for_each(|(to, from)| *to = *from);
-        let rest = &mut &header[..];
-        let (crc, kind, _length_segment_page): (u32, u8, (u64, u64, u64)) = next(rest)?;
-        let body_at = header.len() - rest.len();
-        let mut sum = crc32fast::Hasher::new();
-        sum.update(message.get(body_at..)?);
-        sum.update(&header[size_of_val(&crc)..body_at]);
-        (!sum.finalize() == crc).then_some((message, kind, body_at))
+        let copied_bytes = header.len().min(bytes.len());
+        header[..copied_bytes].copy_from_slice(&bytes[..copied_bytes]);
+        let mut rest = &header[..];
+        let (crc, kind, _length_segment_page): (u32, u8, (u64, u64, u64)) = decode(&mut rest)?;
+        let header_bytes = header.len() - rest.len();
+
+        // sled hashes the body before the header, and inverts the result.
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(bytes.get(header_bytes..)?);
+        hasher.update(&header[size_of_val(&crc)..header_bytes]);
+        let computed_crc = !hasher.finalize();
+        (computed_crc == crc).then_some(Message { bytes, kind, header_bytes })
     }
 }
 
-/// Decodes a node up to its number of keys; returns its lower bound if it is a leaf.
-fn lowest_key(rest: &mut &[u8]) -> Option<IVec> {
-    let _next_child_merging: (u64, u64, bool) = next(rest)?;
-    let (_prefix_bytes, lowest, _highest): (u8, IVec, IVec) = next(rest)?;
-    (next::<u8>(rest)? == 0).then_some(lowest)
+/// Advances over a message's body up to its values; `None` if a message of this `kind` has none.
+fn skip_keys(kind: u8, rest: &mut &[u8]) -> Option<()> {
+    let key_count: u64 = match kind {
+        LINK if decode::<u8>(rest)? == LINK_SET => 1,
+        NODE => {
+            decode_leaf_header(rest)?;
+            decode(rest)?
+        }
+        _ => return None,
+    };
+
+    for _ in 0..key_count {
+        decode::<IVec>(rest)?;
+    }
+    Some(())
 }
 
-/// Reads the page table; `None` if it is missing or damaged.
-fn pages(folder: &Path) -> Option<Vec<Page>> {
+/// Decodes a node up to its number of keys; returns its lower bound if it is a leaf.
+fn decode_leaf_header(rest: &mut &[u8]) -> Option<IVec> {
+    let _next_child_merging: (u64, u64, bool) = decode(rest)?;
+    let (_prefix_bytes, lowest, _highest): (u8, IVec, IVec) = decode(rest)?;
+    (decode::<u8>(rest)? == NODE_LEAF).then_some(lowest)
+}
+
+/// Reads the newest page table; `None` if it is missing or damaged.
+fn read_page_table(folder: &Path) -> Option<Vec<Page>> {
     let names = fs::read_dir(folder).ok()?.filter_map(|file| file.ok()?.file_name().into_string().ok());
     let is_finished = |name: &String| own_files::is_page_table(name) && !name.ends_with(".generating");
-    let table = fs::read(folder.join(names.filter(is_finished).max()?)).ok()?;
+    let newest = names.filter(is_finished).max()?;
+
+    let table = fs::read(folder.join(newest)).ok()?;
     let (mut body, trailer) = table.split_last_chunk::<TRAILER_BYTES>()?;
     if !trailer.ends_with(&crc32fast::hash(body).to_le_bytes()) {
         return None;
     }
 
-    let rest = &mut body;
-    let _stable_and_active: (Option<i64>, Option<u64>) = next(rest)?;
+    let _stable_and_active: (Option<i64>, Option<u64>) = decode(&mut body)?;
     let mut pages = Vec::new();
-    while !rest.is_empty() {
-        let mut page = Page::default();
-        let messages: u8 = next(rest)?;
-        if messages == 0 {
-            let _freed: (i64, DiskPtr) = next(rest)?;
-        }
-        for number in 0..messages {
-            page.newest = match next::<(i64, DiskPtr, u64)>(rest)? {
-                (_, DiskPtr::Inline(offset), bytes @ ..=SLED_MESSAGE_BYTES_MAX) => {
-                    Extent { offset, bytes: bytes as u32 }
-                }
-                _ => Extent::default(),
-            };
-            page.node = if number == 0 { page.newest } else { page.node };
-        }
-        pages.push(page);
+    while !body.is_empty() {
+        pages.push(decode_page(&mut body)?);
     }
     Some(pages)
 }
 
-fn next<T: Serialize>(rest: &mut &[u8]) -> Option<T> {
+/// Decodes one entry of the page table: the places of the page's messages, oldest first.
+fn decode_page(rest: &mut &[u8]) -> Option<Page> {
+    let message_count: u8 = decode(rest)?;
+    if message_count == 0 {
+        let _freed: (i64, DiskPtr) = decode(rest)?;
+        return Some(Page::default());
+    }
+
+    let node = decode_extent(rest)?;
+    let mut newest = node;
+    for _ in 1..message_count {
+        newest = decode_extent(rest)?;
+    }
+    Some(Page { node, newest })
+}
+
+fn decode_extent(rest: &mut &[u8]) -> Option<Extent> {
+    let (_sequence_number, pointer, bytes): (i64, DiskPtr, u64) = decode(rest)?;
+    match pointer {
+        DiskPtr::Inline(offset) if bytes <= SLED_MESSAGE_BYTES_MAX => Some(Extent { offset, bytes: bytes as u32 }),
+        _ => Some(Extent::default()),
+    }
+}
+
+/// Decodes one value in sled's format, and advances `rest`.
+fn decode<T: Serialize>(rest: &mut &[u8]) -> Option<T> {
     T::deserialize(rest).ok()
 }

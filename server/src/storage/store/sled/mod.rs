@@ -1,7 +1,9 @@
 //! One generation as a database of sled 0.34.7; no other module uses its types.
 //!
-//! Each block gets a leaf of its own, which is split off while it is still empty. So sled writes a block once, and reads
-//! no other block with it. Only speed and memory rest on the constants of the pinned version.
+//! Each block gets a leaf of its own, which is split off while it is still empty. So sled writes a block once, and
+//! reads no other block with it. Only speed and memory rest on the constants of the pinned version.
+//!
+//! A new generation takes appends through sled. A sealed one never changes, and is read by offsets ([`extents`]).
 
 mod extents;
 
@@ -33,7 +35,7 @@ const EMPTY_LEAVES: u32 = 264;
 /// Accesses to a shard after which sled evicts all its pages but the last one used.
 const SHARD_ACCESSES: usize = 65;
 
-/// Garbage is freed two epochs later, and each flush frees a part of it.
+/// Flushes that free all of a thread's garbage: it becomes free two epochs later, and each flush frees only a part.
 const EPOCH_FLUSHES: usize = 8;
 
 /// The smallest cache that sled accepts.
@@ -51,75 +53,81 @@ const CLOSE_POLL: Duration = Duration::from_millis(1);
 
 /// An open generation; clones share it. Every call may panic or hang.
 #[derive(Clone, Debug)]
-pub(super) struct Sled(Arc<Shared>);
+pub(super) struct Sled {
+    shared: Arc<Shared>,
+}
 
 #[derive(Debug)]
 struct Shared {
     folder: PathBuf,
-    /// Of a sealed generation.
+    /// The places of the blocks; `None` until the generation is sealed.
     extents: Option<Extents>,
-    /// It takes megabytes, so that of a sealed generation is closed until a read by offset fails.
+    /// An open database takes megabytes, so that of a sealed generation stays closed until a read by offset fails.
     db: Mutex<Option<sled::Db>>,
 }
 
+/// The result of a read.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Blocks {
+    /// The blocks, concatenated.
+    pub(super) bytes: Vec<u8>,
+    /// How many of these bytes have entered sled's cache.
+    pub(super) cached_bytes: usize,
+}
+
 impl Sled {
+    fn new(folder: &Path, extents: Option<Extents>, db: Option<sled::Db>) -> Self {
+        Self { shared: Arc::new(Shared { folder: folder.into(), extents, db: Mutex::new(db) }) }
+    }
+
     /// Creates a database in a folder that has none.
     pub(super) fn create(folder: &Path) -> io::Result<Self> {
         match fs::create_dir(folder) {
-            // The folder of an earlier generation with this number has stayed for an operator's files.
+            // An earlier generation had this number, and its folder was kept because it holds an operator's files.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && !folder.join(LOG).try_exists()? => {}
             created => created?,
         }
-        let db = Self::start(folder)?;
+
+        let db = open_database(folder)?;
         add_leaves(&db, 0..EMPTY_LEAVES + LEAVES_AHEAD)?;
-        Ok(Self(Arc::new(Shared { folder: folder.into(), extents: None, db: Some(db).into() })))
+        Ok(Self::new(folder, None, Some(db)))
     }
 
     /// Opens an existing database for reading.
     pub(super) fn open(folder: &Path) -> io::Result<Self> {
         // sled checks its page table, and brings it up to date.
-        drop(Self::recover(folder)?);
+        drop(recover_database(folder)?);
         wait_until_closed(folder)?;
         Self::open_by_offsets(folder)
     }
 
     /// Opens a sealed generation without sled, and so without any write.
     pub(super) fn open_by_offsets(folder: &Path) -> io::Result<Self> {
-        let extents = Some(Extents::find(folder, File::open(folder.join(LOG))?, leaf_of));
-        Ok(Self(Arc::new(Shared { folder: folder.into(), extents, db: None.into() })))
+        let log = File::open(folder.join(LOG))?;
+        let extents = Extents::find(folder, log, leaf_of);
+        Ok(Self::new(folder, Some(extents), None))
     }
 
+    /// Returns the database, and opens it first if it is closed.
     fn db(&self) -> io::Result<sled::Db> {
-        let mut db = self.0.db.lock();
-        db.clone().map_or_else(|| Ok(db.insert(Self::recover(&self.0.folder)?).clone()), Ok)
-    }
-
-    fn recover(folder: &Path) -> io::Result<sled::Db> {
-        for file in fs::read_dir(folder)? {
-            // A kill during an open leaves this file, which sled would take for its damaged page table.
-            let path = file?.path();
-            let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            if own_files::is_page_table(name) && name.ends_with(".generating") {
-                fs::remove_file(path)?;
-            }
+        let mut slot = self.shared.db.lock();
+        if let Some(db) = &*slot {
+            return Ok(db.clone());
         }
-        // This also fails without a log, where sled would create an empty one.
-        wait_until_closed(folder)?;
-        // sled overwrites all that follows damage in its last segment, and then fails. A salvage needs those records.
-        let log = File::options().read(true).write(true).open(folder.join(LOG))?;
-        let length = log.metadata()?.len();
-        let (mut tail, at) = (vec![0; length.min(TAIL_BYTES) as usize], length.saturating_sub(TAIL_BYTES));
-        log.read_exact_at(&mut tail, at)?;
-        Self::start(folder).or_else(|error| log.write_all_at(&tail, at).and_then(|()| log.sync_data()).and(Err(error)))
+
+        let db = recover_database(&self.shared.folder)?;
+        *slot = Some(db.clone());
+        Ok(db)
     }
 
-    fn start(folder: &Path) -> io::Result<sled::Db> {
-        // sled's own flushing would take a thread for each database, and ignores I/O errors.
-        Ok(sled::Config::default().path(folder).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?)
+    fn db_if_open(&self) -> Option<sled::Db> {
+        self.shared.db.lock().clone()
     }
 
     /// Appends blocks from number `first` on.
     pub(super) fn append(&self, first: u32, blocks: Vec<Vec<u8>>) -> io::Result<()> {
+        debug_assert!(self.shared.extents.is_none(), "a sealed generation takes no more blocks");
+
         let db = self.db()?;
         for (leaf, block) in (EMPTY_LEAVES + first..).zip(blocks) {
             add_leaves(&db, leaf + LEAVES_AHEAD..leaf + LEAVES_AHEAD + 1)?;
@@ -129,60 +137,120 @@ impl Sled {
         Ok(())
     }
 
-    /// Reads and concatenates blocks; fails if one is missing. Also returns the bytes that sled has cached for that.
-    pub(super) fn read(&self, blocks: Range<u32>) -> io::Result<(Vec<u8>, usize)> {
-        let (mut bytes, mut cached) = (Vec::new(), 0);
-        for leaf in blocks.map(|block| EMPTY_LEAVES.saturating_add(block)) {
-            match self.0.extents.as_ref().and_then(|extents| extents.read(leaf)) {
+    /// Reads blocks by their offsets, or else through sled. Fails if one is missing.
+    pub(super) fn read(&self, blocks: Range<u32>) -> io::Result<Blocks> {
+        let mut bytes = Vec::new();
+        let mut cached_bytes = 0;
+        for leaf in blocks.map(leaf_of_block) {
+            match self.read_leaf_by_offset(leaf) {
                 Some(found) if bytes.is_empty() => bytes = found,
                 Some(found) => bytes.extend_from_slice(&found),
                 None => {
                     let found = self.db()?.get(key(leaf))?;
                     let found = found.filter(|found| !found.is_empty()).ok_or(ErrorKind::NotFound)?;
-                    cached += found.len();
+                    cached_bytes += found.len();
                     bytes.extend_from_slice(&found);
                 }
             }
         }
-        Ok((bytes, cached))
+        Ok(Blocks { bytes, cached_bytes })
     }
 
     /// Like [`Sled::read`], but fails where that would ask sled.
-    pub(super) fn read_by_offsets(&self, blocks: Range<u32>) -> io::Result<Vec<u8>> {
+    pub(super) fn read_by_offsets(&self, blocks: Range<u32>) -> io::Result<Blocks> {
         let mut bytes = Vec::new();
-        for block in blocks {
-            let found = self.0.extents.as_ref().and_then(|extents| extents.read(EMPTY_LEAVES.saturating_add(block)));
-            bytes.extend(found.ok_or(ErrorKind::NotFound)?);
+        for leaf in blocks.map(leaf_of_block) {
+            let block = self.read_leaf_by_offset(leaf).ok_or(ErrorKind::NotFound)?;
+            bytes.extend(block);
         }
-        Ok(bytes)
+        Ok(Blocks { bytes, cached_bytes: 0 })
+    }
+
+    fn read_leaf_by_offset(&self, leaf: u32) -> Option<Vec<u8>> {
+        self.shared.extents.as_ref()?.read(leaf)
     }
 
     /// Writes sled's buffer to its log, without an fsync.
     pub(super) fn flush(&self) -> io::Result<()> {
-        let Some(db) = self.0.db.lock().clone() else { return Ok(()) };
-        Ok(db.flush().map(drop)?)
+        if let Some(db) = self.db_if_open() {
+            db.flush()?;
+        }
+        Ok(())
     }
 
     /// Evicts every block from sled's cache, which otherwise keeps thousands of pages, whatever its capacity.
     pub(super) fn empty_cache(&self) -> io::Result<()> {
-        let Some(db) = self.0.db.lock().clone() else { return Ok(()) };
+        let Some(db) = self.db_if_open() else { return Ok(()) };
+
+        // Afterwards each shard holds only an empty leaf.
         for leaf in 0..EMPTY_LEAVES {
-            (0..SHARD_ACCESSES).try_for_each(|_| db.contains_key(key(leaf)).map(drop))?;
+            for _ in 0..SHARD_ACCESSES {
+                db.contains_key(key(leaf))?;
+            }
             give_way();
         }
+
         free_evicted();
         Ok(())
     }
 }
 
+fn open_database(folder: &Path) -> io::Result<sled::Db> {
+    // sled's own flushing would take a thread for each database, and ignores I/O errors.
+    Ok(sled::Config::default().path(folder).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?)
+}
+
+/// Opens an existing database. If that fails, its log keeps all records.
+fn recover_database(folder: &Path) -> io::Result<sled::Db> {
+    remove_unfinished_page_tables(folder)?;
+    // This also fails without a log, where sled would create an empty one.
+    wait_until_closed(folder)?;
+
+    // sled overwrites all that follows damage in its last segment, and then fails. A salvage needs those records.
+    let log = File::options().read(true).write(true).open(folder.join(LOG))?;
+    let length = log.metadata()?.len();
+    let tail_offset = length.saturating_sub(TAIL_BYTES);
+    let mut tail = vec![0; (length - tail_offset) as usize];
+    log.read_exact_at(&mut tail, tail_offset)?;
+
+    let opened = open_database(folder);
+    if opened.is_err() {
+        log.write_all_at(&tail, tail_offset)?;
+        log.sync_data()?;
+    }
+    opened
+}
+
+/// Removes the files that a kill during an open leaves. sled would take one for its page table, and find it damaged.
+fn remove_unfinished_page_tables(folder: &Path) -> io::Result<()> {
+    for file in fs::read_dir(folder)? {
+        let path = file?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        if own_files::is_page_table(name) && name.ends_with(".generating") {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes sled split off these `leaves`, by inserting their keys with empty values.
 fn add_leaves(db: &sled::Db, leaves: Range<u32>) -> io::Result<()> {
-    let mut keys = leaves.start * LEAF_KEYS..leaves.end * LEAF_KEYS;
-    Ok(keys.try_for_each(|key| db.insert(key.to_be_bytes(), &[]).map(|_| give_way()))?)
+    for key in leaves.start * LEAF_KEYS..leaves.end * LEAF_KEYS {
+        db.insert(key.to_be_bytes(), &[])?;
+        give_way();
+    }
+    Ok(())
 }
 
 /// Frees the pages that this thread has evicted or replaced. sled otherwise keeps them until its next calls.
 pub(super) fn free_evicted() {
-    (0..EPOCH_FLUSHES).for_each(|_| sled::pin().flush());
+    for _ in 0..EPOCH_FLUSHES {
+        sled::pin().flush();
+    }
+}
+
+fn leaf_of_block(block: u32) -> u32 {
+    EMPTY_LEAVES.saturating_add(block)
 }
 
 /// The key of a leaf's block.
@@ -202,20 +270,24 @@ fn leaf_of(bound: &[u8]) -> Option<u32> {
 pub(super) fn wait_until_closed(folder: &Path) -> io::Result<()> {
     // On NFS only a writable file can be locked.
     let log = File::options().read(true).write(true).open(folder.join(LOG))?;
-    let poll = |time: Duration| {
-        let deadline = Instant::now() + time;
-        loop {
-            match retry_on_intr(|| flock(&log, FlockOperation::NonBlockingLockExclusive)) {
-                // Explicitly, since a child process that is being started may share the descriptor.
-                Ok(()) => return Some(flock(&log, FlockOperation::Unlock)),
-                Err(Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(CLOSE_POLL),
-                Err(Errno::WOULDBLOCK) => return None,
-                Err(error) => return Some(Err(error)),
-            }
-        }
-    };
+    let poll = |time| wait_until_unlocked(&log, time);
+
     let closed = timeouts::wait(CLOSE_TIMEOUT, poll, || timeouts::disk_responds(folder));
     Ok(closed.unwrap_or(Err(Errno::WOULDBLOCK))?)
+}
+
+/// Waits until the `log` can be locked; `None` if it is still locked after `time`.
+fn wait_until_unlocked(log: &File, time: Duration) -> Option<Result<(), Errno>> {
+    let deadline = Instant::now() + time;
+    loop {
+        match retry_on_intr(|| flock(log, FlockOperation::NonBlockingLockExclusive)) {
+            // Closing the file may not unlock it: a child process that is being started may share the descriptor.
+            Ok(()) => return Some(flock(log, FlockOperation::Unlock)),
+            Err(Errno::WOULDBLOCK) if Instant::now() < deadline => thread::sleep(CLOSE_POLL),
+            Err(Errno::WOULDBLOCK) => return None,
+            Err(error) => return Some(Err(error)),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -255,7 +327,7 @@ mod tests {
         let sled = filled(&dir.path().join("1"));
         let blocks = u64::from(BLOCKS) * BLOCK_BYTES_MAX as u64;
         assert!(sled.db().unwrap().size_on_disk().unwrap() < blocks + blocks / 6);
-        assert_eq!(sled.read(7..9).unwrap().0, [vec![7; BLOCK_BYTES_MAX], vec![8; BLOCK_BYTES_MAX]].concat());
+        assert_eq!(sled.read(7..9).unwrap().bytes, [vec![7; BLOCK_BYTES_MAX], vec![8; BLOCK_BYTES_MAX]].concat());
         assert!(sled.read(BLOCKS..BLOCKS + 1).is_err());
     }
 
@@ -266,9 +338,10 @@ mod tests {
         drop(filled(&folder));
         let sealed = Sled::open(&folder).unwrap();
         for block in 0..BLOCKS {
-            assert!(sealed.read(block..block + 1).unwrap() == (vec![block as u8; BLOCK_BYTES_MAX], 0), "block {block}");
+            let wanted = Blocks { bytes: vec![block as u8; BLOCK_BYTES_MAX], cached_bytes: 0 };
+            assert!(sealed.read(block..block + 1).unwrap() == wanted, "block {block}");
         }
-        assert!(sealed.0.db.lock().is_none());
+        assert!(sealed.db_if_open().is_none());
         assert!(sealed.read(BLOCKS..BLOCKS + 1).is_err());
     }
 
@@ -281,7 +354,9 @@ mod tests {
         sled.append(0, (0..1_500).map(content).collect()).and_then(|()| sled.flush()).unwrap();
         drop(sled);
         let sealed = Sled::open(&folder).unwrap();
-        (0..1_500).for_each(|block| assert_eq!(sealed.read(block..block + 1).unwrap(), (content(block), 0)));
+        for block in 0..1_500 {
+            assert_eq!(sealed.read(block..block + 1).unwrap(), Blocks { bytes: content(block), cached_bytes: 0 });
+        }
     }
 
     #[test]
@@ -290,8 +365,9 @@ mod tests {
         let folder = dir.path().join("1");
         drop(filled(&folder));
         let extents = Some(Extents::find(&folder, File::open(folder.join(LOG)).unwrap(), leaf_of));
-        let without_table = Sled(Arc::new(Shared { folder, extents, db: None.into() }));
-        assert!(without_table.read(7..8).unwrap() == (vec![7; BLOCK_BYTES_MAX], BLOCK_BYTES_MAX));
+        let without_table = Sled::new(&folder, extents, None);
+        let wanted = Blocks { bytes: vec![7; BLOCK_BYTES_MAX], cached_bytes: BLOCK_BYTES_MAX };
+        assert!(without_table.read(7..8).unwrap() == wanted);
     }
 
     #[test]
@@ -302,7 +378,7 @@ mod tests {
         let sealed = Sled::open(&folder).unwrap();
         let bytes = fs::read(folder.join(LOG)).unwrap();
         let log = File::options().write(true).open(folder.join(LOG)).unwrap();
-        let extents = sealed.0.extents.as_ref().unwrap();
+        let extents = sealed.shared.extents.as_ref().unwrap();
         // Not a search for the value: if sled has moved the leaf, the log also has an obsolete copy.
         let message_at = extents.offset(EMPTY_LEAVES + 70);
         for (at, bit) in (message_at..message_at + 64).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
@@ -330,7 +406,7 @@ mod tests {
         let folder = dir.path().join("1");
         drop(filled(&folder));
         fs::write(folder.join("snap.7FFFFFFFFFFFFFFF.generating"), "").unwrap();
-        assert_eq!(Sled::open(&folder).unwrap().read(0..1).unwrap().0.len(), BLOCK_BYTES_MAX);
+        assert_eq!(Sled::open(&folder).unwrap().read(0..1).unwrap().bytes.len(), BLOCK_BYTES_MAX);
         fs::remove_file(folder.join(LOG)).unwrap();
         assert!(Sled::open(&folder).is_err());
     }

@@ -1,0 +1,157 @@
+//! An open file of the real disk, tuned so that the WAL's fsyncs stay short.
+//!
+//! Two things make such an fsync slow. It waits behind the dirty pages of large files, so snapshots are written and
+//! synced in small steps. And the first fsync of an allocated page also writes the file system's metadata, so the WAL
+//! writes zeros ahead of its end, and many small writes share that cost.
+//!
+//! Writing ahead touches only pages that the file system reports as holes, so it changes no byte of the file.
+
+use super::layout::{SNAP_DIR, WAL_DIR};
+use mechi_bulk::{PIECE_BYTES, Steps, give_way};
+use mechi_core::disk::{self, SECTOR_BYTES};
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
+use rustix::io::{Errno, retry_on_intr};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// The unit in which file systems write.
+pub(super) const PAGE_BYTES: usize = 4 << 10;
+
+/// Pages that are written ahead at once.
+const AHEAD_PAGES: u64 = 64;
+
+/// An open file that remembers its path for errors.
+#[derive(Debug)]
+pub struct RealFile {
+    file: File,
+    path: String,
+    syncs: bool,
+    steps: Arc<Steps>,
+    /// The offset up to which zeros were written ahead; `None` for a file that does not write ahead.
+    prepared_until: Option<AtomicU64>,
+}
+
+impl disk::File for RealFile {
+    fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+        let mut done = 0;
+        while done < buffer.len() {
+            give_way();
+            let end = buffer.len().min(done + PIECE_BYTES);
+            match self.file.read_at(&mut buffer[done..end], offset + done as u64) {
+                Ok(0) => break,
+                Ok(read) => done += read,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Err(disk::context(error, "read", &self.path)),
+            }
+        }
+        Ok(done)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let written = if self.path.starts_with(SNAP_DIR) {
+            self.write_in_steps(bytes, offset, PIECE_BYTES, |error| error)
+        } else {
+            if bytes.len() <= PAGE_BYTES {
+                // If this fails, the next fsyncs are only slower.
+                let _ = self.write_ahead(offset + bytes.len() as u64);
+            }
+            self.file.write_all_at(bytes, offset)
+        };
+        written.map_err(|error| disk::context(error, "write", &self.path))
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        if !self.syncs {
+            return Ok(());
+        }
+
+        // fdatasync also writes the length, which is all the metadata that reading back needs.
+        self.file.sync_data().map_err(|error| disk::context(error, "sync", &self.path))
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        let metadata = self.file.metadata().map_err(|error| disk::context(error, "stat", &self.path))?;
+        Ok(metadata.len())
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        let length = disk::File::len(self)?;
+        if bytes <= length {
+            return Ok(());
+        }
+
+        let unsupported = [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS];
+        let allocated = match retry_on_intr(|| fallocate(&self.file, FallocateFlags::empty(), 0, bytes)) {
+            // Without fallocate, reserve the space by writing; otherwise the disk could fill in the middle of the WAL.
+            Err(error) if unsupported.contains(&error) => self.write_zeros(length, bytes),
+            other => other.map_err(io::Error::from),
+        };
+        allocated.map_err(|error| disk::context(error, "allocate", &self.path))
+    }
+}
+
+impl RealFile {
+    /// Wraps the `file` that was opened at `path`. All files of a disk share its `steps`.
+    pub(super) fn new(file: File, path: &str, syncs: bool, steps: Arc<Steps>) -> Self {
+        // APFS copies on write, so writing ahead would save it nothing.
+        let writes_ahead = cfg!(target_os = "linux") && path.starts_with(WAL_DIR) && syncs;
+        let prepared_until = writes_ahead.then(AtomicU64::default);
+        Self { file, path: path.to_owned(), syncs, steps, prepared_until }
+    }
+
+    pub(super) fn disable_readahead(&self) {
+        crate::platform::disable_readahead(&self.file);
+    }
+
+    /// Writes a part of a large file, and syncs it in [`Steps`].
+    ///
+    /// `map_sync_error` lets the caller tell a failed sync from a failed write: no later sync reports it again.
+    pub fn write_in_steps<E: From<io::Error>>(
+        &self,
+        bytes: &[u8],
+        offset: u64,
+        step_bytes_min: usize,
+        map_sync_error: impl Fn(io::Error) -> E,
+    ) -> Result<(), E> {
+        let sync = || disk::File::sync(self).map_err(&map_sync_error);
+        self.steps.write(&self.file, bytes, offset, step_bytes_min, sync)
+    }
+
+    /// Writes zeros into the allocated, unwritten pages that follow `offset`.
+    fn write_ahead(&self, offset: u64) -> io::Result<()> {
+        let Some(prepared_until) = &self.prepared_until else { return Ok(()) };
+        if offset <= prepared_until.load(Relaxed) {
+            return Ok(());
+        }
+        let end = offset + AHEAD_PAGES * PAGE_BYTES as u64;
+        prepared_until.store(end, Relaxed);
+
+        let hole_start = seek(&self.file, SeekFrom::Hole(offset))?;
+        let hole_end = match seek(&self.file, SeekFrom::Data(hole_start)) {
+            // No data follows the hole.
+            Err(Errno::NXIO) => self.file.metadata()?.len(),
+            data_start => data_start?,
+        };
+
+        // Page by page: the kernel would cache a larger write as one piece, and later write all of it for each change.
+        for page_start in (hole_start..end).step_by(PAGE_BYTES) {
+            if page_start + PAGE_BYTES as u64 > hole_end {
+                break;
+            }
+            self.file.write_all_at(&[0; PAGE_BYTES], page_start)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn write_zeros(&self, start: u64, end: u64) -> io::Result<()> {
+        let zeros = vec![0; 128 * SECTOR_BYTES];
+        for offset in (start..end).step_by(zeros.len()) {
+            let piece_bytes = (end - offset).min(zeros.len() as u64);
+            self.file.write_all_at(&zeros[..piece_bytes as usize], offset)?;
+        }
+        Ok(())
+    }
+}
