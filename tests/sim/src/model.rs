@@ -1,4 +1,7 @@
-//! The model of the whole store with the core's types. `mechi-checker` shares no code with the server; tests compare the two.
+//! The reference model of the store, with the core's types.
+//!
+//! `mechi-checker` shares no code with the server, so its responses and errors need this conversion before a test can
+//! compare the two. The core's own tests include this file, too.
 
 use super::tested_core::outcome::{Error, Response};
 use mechi_checker::model::{self, Outcome};
@@ -22,16 +25,17 @@ impl Model {
     /// Runs a request; headers contain only the revision.
     pub fn apply(&mut self, request: &Request) -> Result<Response, Error> {
         use mechi_checker::history::store::Response as Store;
-        match self.0.apply(request).map_err(error)? {
+
+        match self.0.apply(request).map_err(to_core_error)? {
             Outcome::Internal => Ok(Response::Internal),
-            Outcome::Alarm(it) => Ok(Response::Alarm(it)),
+            Outcome::Alarm(response) => Ok(Response::Alarm(response)),
             Outcome::Store(response) => Ok(match response {
-                Store::Put(it) => Response::Put(it),
-                Store::DeleteRange(it) => Response::DeleteRange(it),
-                Store::Txn(it) => Response::Txn(it),
-                Store::Compaction(it) => Response::Compaction(it),
-                Store::LeaseGrant(it) => Response::LeaseGrant(it),
-                Store::LeaseRevoke(it) => Response::LeaseRevoke(it),
+                Store::Put(response) => Response::Put(response),
+                Store::DeleteRange(response) => Response::DeleteRange(response),
+                Store::Txn(response) => Response::Txn(response),
+                Store::Compaction(response) => Response::Compaction(response),
+                Store::LeaseGrant(response) => Response::LeaseGrant(response),
+                Store::LeaseRevoke(response) => Response::LeaseRevoke(response),
                 Store::Range(_) | Store::LeaseKeepAlive(_) | Store::LeaseTimeToLive(_) => {
                     unreachable!("no command of the log is answered by {response:?}")
                 }
@@ -41,11 +45,11 @@ impl Model {
 
     /// Reads a range as `KV.Range` does.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.0.range(request).map_err(error)
+        self.0.range(request).map_err(to_core_error)
     }
 }
 
-/// An outcome as the model gives it: that does not say which limit a write exceeds.
+/// Removes from an outcome which quota a write exceeds, since the model does not report that.
 pub fn without_details(outcome: Result<Response, Error>) -> Result<Response, Error> {
     outcome.map_err(|error| match error {
         Error::QuotaExceeded(_) => Error::QuotaExceeded(Box::default()),
@@ -53,7 +57,7 @@ pub fn without_details(outcome: Result<Response, Error>) -> Result<Response, Err
     })
 }
 
-fn error(error: model::Error) -> Error {
+fn to_core_error(error: model::Error) -> Error {
     match error {
         model::Error::KeyNotFound => Error::KeyNotFound,
         model::Error::Compacted => Error::Compacted,

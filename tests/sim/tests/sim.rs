@@ -15,58 +15,60 @@ const SEEDS_TWICE: u64 = 4;
 
 #[test]
 fn every_promise_is_kept_with_every_seed() {
-    let sums = campaign(size::seeds(SEEDS, 200), 1, &Plan::default(), |body| body(), |_, _| {});
-    println!("{sums}");
+    let totals = campaign(size::seeds(SEEDS, 200), 1, |seed| run(seed, Keep::Nothing), |_, _| {});
+    println!("{totals}");
+
     let broken: Vec<_> =
-        sums.broken.iter().map(|(seed, text)| format!("{text}\n  again: cargo sim --seed {seed}")).collect();
+        totals.failures.iter().map(|(seed, failure)| format!("{failure}\n  again: cargo sim --seed {seed}")).collect();
     assert!(broken.is_empty(), "{} seeds are broken:\n{}", broken.len(), broken.join("\n"));
     if !size::has_usual_seeds() {
         return;
     }
 
     // A kind of fault without any effect was not tested.
-    let quiet: Vec<_> = Plan::classes().into_iter().filter(|class| !sums.all.by_kind.contains_key(class)).collect();
+    let quiet: Vec<_> =
+        Plan::classes().into_iter().filter(|class| !totals.all.faults_by_kind.contains_key(class)).collect();
     assert!(quiet.is_empty(), "no seed felt {quiet:?}");
-    let Stats { repairs, installs, rebuilds, leases, .. } = sums.all;
-    assert!([repairs, installs, rebuilds, leases].iter().all(|count| *count > 0), "{sums}");
+
+    let Stats { repairs, installs, rebuilds, leases, .. } = totals.all;
+    assert!([repairs, installs, rebuilds, leases].iter().all(|count| *count > 0), "{totals}");
 }
 
 #[test]
 fn a_run_in_which_no_fault_takes_effect_fails() {
     let mut options = Options::new(0);
     options.faults = 0;
-    let broken = mechi_sim::run_with(options, &Plan::default(), Keep::Nothing, false).broken;
-    assert!(broken.is_some(), "it passed");
+    let failure = mechi_sim::run_with_options(options, &Plan::default(), Keep::Nothing, false).failure;
+    assert!(failure.is_some(), "it passed");
 }
 
 #[test]
 fn a_run_in_which_no_watcher_connects_fails() {
     let options = Options { watchers: 0, ..Options::new(0) };
-    let (_, why) = mechi_sim::run_with(options, &Plan::default(), Keep::Nothing, false).broken.expect("it fails");
+    let failure =
+        mechi_sim::run_with_options(options, &Plan::default(), Keep::Nothing, false).failure.expect("it fails");
+    let why = failure.message;
     assert!(why.starts_with("statistics") && why.contains(" watched=0 "), "{why}");
 }
 
 /// Half of this seed's faults fill a disk, on which frequent snapshots always leave room.
 #[test]
 fn a_run_whose_main_fault_has_no_effect_still_gets_enough_effective_faults() {
-    let sums = campaign(290..291, 1, &Plan::default(), |body| body(), |_, _| {});
-    assert!(sums.broken.is_empty(), "{:?}", sums.broken);
+    assert_eq!(run(290, Keep::Nothing).failure, None);
 }
 
 /// Membership changes leave these seeds so few voters that most faults are skipped to keep a quorum.
 #[test]
 fn a_run_that_skips_most_faults_still_gets_enough_effective_faults() {
     for seed in [6518, 6611] {
-        let sums = campaign(seed..seed + 1, 1, &Plan::default(), |body| body(), |_, _| {});
-        assert!(sums.broken.is_empty(), "{:?}", sums.broken);
+        assert_eq!(run(seed, Keep::Nothing).failure, None, "seed {seed}");
     }
 }
 
 /// Every fault of this seed stops its only member.
 #[test]
 fn a_run_with_much_downtime_still_gets_enough_successful_operations() {
-    let sums = campaign(4067..4068, 1, &Plan::default(), |body| body(), |_, _| {});
-    assert!(sums.broken.is_empty(), "{:?}", sums.broken);
+    assert_eq!(run(4067, Keep::Nothing).failure, None);
 }
 
 /// The hash is over every event of the run, so equal hashes are equal runs.
@@ -76,6 +78,7 @@ fn a_seed_gives_the_same_run_in_another_process() {
         let here = run(seed, Keep::Nothing);
         let output = Command::new(env!("CARGO_BIN_EXE_sim")).args(["--seed", &seed.to_string()]).output();
         let output = output.expect("the simulator's own program");
+
         let text = String::from_utf8_lossy(&output.stdout);
         let wanted = here.stats.to_string();
         assert!(text.contains(&wanted), "seed {seed} went another way: wanted {wanted}, got {text}");
@@ -85,7 +88,8 @@ fn a_seed_gives_the_same_run_in_another_process() {
 #[cfg(feature = "mutants")]
 mod mutants {
     use mechi_sim::tested_core::mutants::{Finder, TABLE, with};
-    use mechi_sim::{Keep, Plan, run, run_by, shrink};
+    use mechi_sim::{Keep, Plan, run, run_with_plan, shrink};
+    use std::collections::BTreeSet;
 
     /// Each known bug must be found within this many seeds.
     const SEEDS_MAX: u64 = 1_000;
@@ -96,18 +100,21 @@ mod mutants {
     /// The first seed with which the simulator reports the violation that the table names for this bug.
     fn seed_that_finds(name: &str, finder: &Finder) -> Option<Result<u64, String>> {
         let Finder::Simulator(known, violation) = *finder else { return None };
-        let mut others = Vec::new();
-        let found = [known].into_iter().chain(0..SEEDS_MAX).find(|seed| {
-            let report = with(name, || run(*seed, Keep::Nothing));
-            others.extend(report.finding().map(shrink::kind));
-            // The seeds below `SEEDS` also run without a bug.
-            let is_sound = || *seed < super::SEEDS || run(*seed, Keep::Nothing).broken.is_none();
-            report.finding().is_some_and(|text| names(text, violation)) && is_sound()
-        });
-        others.sort();
-        others.dedup();
-        println!("{name}: {violation} with seed {found:?}; the table says {known}");
-        Some(found.ok_or(format!("{name}: no seed reports {violation}, only {others:?}")))
+
+        let mut other_kinds = BTreeSet::new();
+        for seed in [known].into_iter().chain(0..SEEDS_MAX) {
+            let report = with(name, || run(seed, Keep::Nothing));
+            let Some(finding) = report.finding() else { continue };
+
+            // Another test runs the seeds below `SEEDS` without a bug.
+            let passes_without_bug = || seed < super::SEEDS || run(seed, Keep::Nothing).failure.is_none();
+            if names(finding, violation) && passes_without_bug() {
+                println!("{name}: {violation} with seed {seed}; the table says {known}");
+                return Some(Ok(seed));
+            }
+            other_kinds.insert(shrink::failure_kind(finding));
+        }
+        Some(Err(format!("{name}: no seed reports {violation}, only {other_kinds:?}")))
     }
 
     /// Whether a finding has this rule, or this message of an assertion.
@@ -115,7 +122,7 @@ mod mutants {
         if violation.contains(' ') {
             finding.contains(violation)
         } else {
-            finding.split(": ").any(|it| it == violation)
+            finding.split(": ").any(|part| part == violation)
         }
     }
 
@@ -123,7 +130,8 @@ mod mutants {
     fn each_known_bug_is_found_by_its_named_violation() {
         // The simulator reports a panic as a finding.
         std::panic::set_hook(Box::new(|_| {}));
-        let found = TABLE.iter().flat_map(|bug| bug.finders.iter().filter_map(|it| seed_that_finds(bug.name, it)));
+        let found =
+            TABLE.iter().flat_map(|bug| bug.finders.iter().filter_map(|finder| seed_that_finds(bug.name, finder)));
         let (found, missed): (Vec<_>, Vec<_>) = found.partition(Result::is_ok);
         let _ = std::panic::take_hook();
         assert!(missed.is_empty() && found.len() >= 44, "{missed:#?}");
@@ -136,16 +144,21 @@ mod mutants {
         std::panic::set_hook(Box::new(|_| {}));
         let finds = |seed: &u64| with(name, || run(*seed, Keep::Nothing)).finding().is_some();
         let seed = (0..SEEDS_MAX).find(finds);
-        let seed = seed.expect("the hunts find it, too");
+        let seed = seed.expect("a seed finds the bug");
+
         let whole = with(name, || run(seed, Keep::Nothing));
         let shrunk = with(name, || shrink::shrink(seed, &Plan::default(), RUNS_MAX, &mut |_| {})).expect("it fails");
-        let again = with(name, || run_by(seed, &shrunk.plan, Keep::Nothing, true));
+        let again = with(name, || run_with_plan(seed, &shrunk.plan, Keep::Nothing, true));
         let _ = std::panic::take_hook();
-        assert_eq!(again.broken, shrunk.report.broken, "what is left fails in the same way each time");
-        let kinds = [&whole, &again].map(|report| report.finding().map(shrink::kind));
+
+        assert_eq!(again.failure, shrunk.report.failure, "what is left fails in the same way each time");
+        let kinds = [&whole, &again].map(|report| report.finding().map(shrink::failure_kind));
         assert_eq!(kinds[0], kinds[1]);
-        let (before, after) = (whole.stats.operations, again.stats.operations);
-        assert!(again.faults.len() < whole.faults.len() || after < before, "{} operations are left", after);
+
+        let before = whole.stats.operations;
+        let after = again.stats.operations;
+        assert!(again.faults.len() < whole.faults.len() || after < before, "{after} operations are left");
+
         let drawn = mechi_sim::page::page(&again, &shrunk.plan, "cargo sim").expect("it was traced");
         let text = again.finding().expect("it fails");
         assert!(drawn.contains(&text.replace('"', "\\\"")), "the page does not say {text}");
@@ -162,6 +175,7 @@ fn the_simulator_helps_and_refuses() {
     let parts =
         ["--shrink", "--page <FILE>", "--without <CLASS,...>", "--from <MS>", "--until <MS>", "--faults <LIST>"];
     helps(sim, &[], &[&options[..], &parts].concat());
+
     refuses(
         sim,
         &[

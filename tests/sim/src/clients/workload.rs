@@ -1,304 +1,230 @@
-//! Requests of clients and their answers. Each client sends one request at a time, to any member, and never repeats
-//! one.
+//! Draws the requests of clients.
+//!
+//! All clients share a few keys, so that their requests conflict. The generator learns revisions and leases from the
+//! answers, so that most compactions, comparisons and keep-alives refer to something that exists.
 
-use super::options::Options;
-use super::trace::Done;
-use crate::tested_core::membership;
+use super::operation::{ClientRequest, Outcome};
+use crate::config::options::Options;
 use crate::tested_core::outcome::{Error, Response};
-use crate::tested_core::types::{Index, LeaseId};
+use crate::tested_core::types::LeaseId;
 use bytes::Bytes;
 use mechi_harness::rng::Rng;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechi::v1::{QuotaDeleteRequest, QuotaRule, QuotaSetRequest};
 use mechi_proto::mechipb::command::Request;
 use pb::compare::{CompareResult, CompareTarget, TargetUnion};
-use pb::request_op::Request as Step;
-use std::collections::BTreeMap;
+use pb::request_op::Request::{RequestPut, RequestRange};
+use std::collections::BTreeSet;
 
-/// A client's request.
-#[derive(Clone, Debug)]
-#[allow(missing_docs)]
-pub(super) enum Ask {
-    Write(Request),
-    Range(pb::RangeRequest),
-    KeepAlive(LeaseId),
-    /// A request of the operator.
-    Configure(Vec<membership::Step>),
-}
+/// Clients use only this many of the newest leases, since older ones have probably expired.
+const RECENT_LEASES: usize = 6;
 
-/// The answer to a request.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum Outcome {
-    /// The result of a write that was applied at `at`.
-    Answer {
-        /// The index of its entry.
-        at: Index,
-        /// The response.
-        result: Result<Response, Error>,
-    },
-    /// The result of a read; the member had applied `at` when it read.
-    Read {
-        /// The applied index.
-        at: Index,
-        /// The newest revision at that time.
-        revision: i64,
-        /// The response.
-        result: Result<pb::RangeResponse, Error>,
-    },
-    /// The remaining seconds of a lease; 0 if it does not exist.
-    Renewed(i64),
-    /// The request was refused and has no effect.
-    Refused(Error),
-    /// The outcome is unknown.
-    Unknown,
-}
-
-impl Outcome {
-    /// The answer to a keep-alive.
-    pub(super) fn renewed(answer: Result<i64, Error>) -> Self {
-        answer.map_or_else(Self::Refused, Self::Renewed)
-    }
-
-    /// Whether the request succeeded.
-    pub(super) fn is_ok(&self) -> bool {
-        match self {
-            Self::Answer { result, .. } => result.is_ok(),
-            Self::Read { result, .. } => result.is_ok(),
-            Self::Renewed(ttl) => *ttl > 0,
-            Self::Refused(_) | Self::Unknown => false,
-        }
-    }
-}
-
-/// One operation.
-#[derive(Clone, Debug)]
-pub(super) struct Op {
-    /// Its client.
-    pub(super) client: u64,
-    /// The member that received it.
-    pub(super) member: u64,
-    /// The request.
-    pub(super) ask: Ask,
-    /// When it was sent, in microseconds of true time.
-    pub(super) invoked: u64,
-    /// When it was answered.
-    pub(super) returned: Option<u64>,
-    /// The answer, or that the client has given up.
-    pub(super) outcome: Option<Outcome>,
-}
-
-/// Drawn characters of a request or an answer.
-const DRAWN_MAX: usize = 240;
-
-impl Op {
-    /// The operation in the form that is drawn.
-    pub(super) fn drawn(&self, number: u64) -> Done {
-        let short = |text: String| text.chars().take(DRAWN_MAX).collect::<String>();
-        let class = match &self.outcome {
-            None | Some(Outcome::Unknown) => "unknown",
-            Some(outcome) if outcome.is_ok() => "ok",
-            Some(_) => "no",
-        };
-        Done {
-            number,
-            client: self.client,
-            member: self.member,
-            from: self.invoked,
-            to: self.returned,
-            ask: short(format!("{:?}", self.ask)),
-            outcome: short(self.outcome.as_ref().map_or("nothing yet".to_owned(), |outcome| format!("{outcome:?}"))),
-            class,
-        }
-    }
-}
-
-/// Generates requests from what all clients together know.
+/// The generator of requests, with the knowledge of all clients together.
 #[derive(Debug)]
-pub(super) struct Work {
+pub(crate) struct Workload {
     rng: Rng,
     keys: u64,
     value_bytes: u64,
-    ttl_max: u64,
+    ttl_seconds_max: u64,
     sets_quotas: bool,
     /// The newest revision in an answer.
-    pub(super) revision: i64,
+    pub(crate) revision: i64,
+    /// The revision of the newest requested compaction.
     compacted: i64,
-    leases: BTreeMap<i64, i64>,
+    /// The leases that may exist.
+    leases: BTreeSet<i64>,
     next_lease: i64,
-    /// A lease that clients renew more often than others.
-    favourite: i64,
+    favoured_lease: Option<i64>,
 }
 
-impl Work {
-    /// A generator without knowledge.
-    pub(super) fn new(options: &Options, rng: Rng) -> Self {
+impl Workload {
+    pub(crate) fn new(options: &Options, rng: Rng) -> Self {
         Self {
             rng,
             keys: options.keys,
             value_bytes: options.value_bytes,
-            ttl_max: options.ttl_max,
+            ttl_seconds_max: options.ttl_seconds_max,
             sets_quotas: options.has_kubernetes_features,
             revision: 1,
             compacted: 0,
-            leases: BTreeMap::new(),
+            leases: BTreeSet::new(),
             next_lease: 1,
-            favourite: 0,
+            favoured_lease: None,
         }
     }
 
-    /// Updates the client's view of the store from an answer.
-    pub(super) fn heard(&mut self, ask: &Ask, outcome: &Outcome) {
-        match (ask, outcome) {
+    /// Updates the clients' view of the store from the outcome of a request.
+    pub(crate) fn observe(&mut self, request: &ClientRequest, outcome: &Outcome) {
+        use ClientRequest::{KeepAlive, Write};
+
+        match (request, outcome) {
             (_, Outcome::Read { revision, .. }) => self.revision = self.revision.max(*revision),
-            (Ask::Write(Request::LeaseGrant(grant)), Outcome::Answer { result: Ok(_), .. } | Outcome::Unknown) => {
-                self.leases.insert(grant.id, grant.ttl);
+            (Write(Request::LeaseGrant(grant)), Outcome::Answer { result: Ok(_), .. } | Outcome::Unknown) => {
+                self.leases.insert(grant.id);
             }
-            (Ask::Write(Request::LeaseRevoke(revoke)), Outcome::Answer { .. }) => {
+            (Write(Request::LeaseRevoke(revoke)), Outcome::Answer { .. }) => {
                 self.leases.remove(&revoke.id);
             }
-            (Ask::KeepAlive(id), Outcome::Renewed(0)) => {
+            (KeepAlive(id), Outcome::Renewed(0)) => {
                 self.leases.remove(&id.0);
             }
-            (_, Outcome::Answer { result: Err(Error::LeaseNotFound), .. }) => {
-                if let Ask::Write(Request::Put(put)) = ask {
-                    self.leases.remove(&put.lease);
-                }
+            (Write(Request::Put(put)), Outcome::Answer { result: Err(Error::LeaseNotFound), .. }) => {
+                self.leases.remove(&put.lease);
             }
             (_, Outcome::Answer { result: Ok(response), .. }) => {
-                let header = match response {
-                    Response::Put(done) => &done.header,
-                    Response::DeleteRange(done) => &done.header,
-                    Response::Txn(done) => &done.header,
-                    _ => &None,
-                };
-                self.revision = self.revision.max(header.as_ref().map_or(0, |header| header.revision));
+                self.revision = self.revision.max(written_revision(response).unwrap_or(0));
             }
             _ => {}
         }
     }
 
-    /// Lets clients renew this lease more than others.
-    pub(super) fn favour(&mut self, lease: i64) {
-        self.favourite = lease;
+    /// Makes clients use this lease more often than the others.
+    pub(crate) fn favour_lease(&mut self, lease: i64) {
+        self.favoured_lease = Some(lease);
     }
 
-    /// Generates the operation with this number.
-    pub(super) fn next(&mut self, op: u64) -> Ask {
+    /// Draws the request of operation `op`.
+    pub(crate) fn next_request(&mut self, op: u64) -> ClientRequest {
+        use ClientRequest::{KeepAlive, Range, Write};
+
         match self.rng.below(100) {
-            0..=1 if self.sets_quotas => Ask::Write(self.quota()),
-            0..=33 => Ask::Write(Request::Put(self.put(op))),
-            34..=45 => Ask::Write(Request::Txn(self.txn(op))),
-            46..=51 => {
-                let (key, range_end) = if self.rng.chance(60) { (self.key(), Bytes::new()) } else { self.range_keys() };
-                Ask::Write(Request::DeleteRange(pb::DeleteRangeRequest {
-                    key,
-                    range_end,
-                    prev_kv: self.rng.chance(30),
-                }))
-            }
-            52..=71 => Ask::Range(self.range(false)),
-            72..=79 => Ask::Range(self.range(true)),
-            80..=81 => {
-                let revision = (self.revision - self.rng.below(30) as i64).max(self.compacted + 1).max(1);
-                self.compacted = self.compacted.max(revision);
-                Ask::Write(Request::Compaction(pb::CompactionRequest { revision, physical: false }))
-            }
-            82..=86 => {
-                let id = self.next_lease;
-                self.next_lease += 1;
-                let ttl = 1 + self.rng.below(self.ttl_max) as i64;
-                Ask::Write(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl }))
-            }
+            0..=1 if self.sets_quotas => Write(self.quota_change()),
+            0..=33 => Write(Request::Put(self.put(op))),
+            34..=45 => Write(Request::Txn(self.txn(op))),
+            46..=51 => Write(Request::DeleteRange(self.delete_range())),
+            52..=71 => Range(self.range()),
+            72..=79 => Range(pb::RangeRequest { serializable: true, ..self.range() }),
+            80..=81 => Write(Request::Compaction(self.compaction())),
+            82..=86 => Write(Request::LeaseGrant(self.lease_grant())),
             87 => match self.lease() {
-                0 => Ask::Range(self.range(false)),
-                id => Ask::Write(Request::LeaseRevoke(pb::LeaseRevokeRequest { id })),
+                Some(id) => Write(Request::LeaseRevoke(pb::LeaseRevokeRequest { id })),
+                None => Range(self.range()),
             },
             _ => match self.lease() {
-                0 => Ask::Range(self.range(false)),
-                id => Ask::KeepAlive(LeaseId(id)),
+                Some(id) => KeepAlive(LeaseId(id)),
+                None => Range(self.range()),
             },
         }
     }
 
-    fn quota(&mut self) -> Request {
+    /// Draws a put. Its value names its operation, so that a read shows which write it has seen.
+    pub(crate) fn put(&mut self, op: u64) -> pb::PutRequest {
+        let mut value = format!("v{op}").into_bytes();
+        let length = self.rng.below(self.value_bytes) as usize;
+        value.resize(value.len().max(length), b'.');
+
+        let lease = if self.rng.chance(20) { self.lease().unwrap_or(0) } else { 0 };
+        let key = self.key();
+        let prev_kv = self.rng.chance(30);
+        pb::PutRequest { key, value: value.into(), lease, prev_kv, ..Default::default() }
+    }
+
+    /// Draws a transaction that compares a key, writes it on success, and reads it in both branches.
+    fn txn(&mut self, op: u64) -> pb::TxnRequest {
+        let request_op = |request| pb::RequestOp { request: Some(request) };
+        let key = self.key();
+        let compare = self.compare(key.clone());
+
+        let mut success = vec![request_op(RequestPut(pb::PutRequest { key: key.clone(), ..self.put(op) }))];
+        if self.rng.chance(40) {
+            let second_key = format!("{}+", String::from_utf8_lossy(&key));
+            success.push(request_op(RequestPut(pb::PutRequest { key: second_key.into(), ..self.put(op) })));
+        }
+
+        let read = request_op(RequestRange(pb::RangeRequest { key, ..Default::default() }));
+        success.push(read.clone());
+        pb::TxnRequest { compare: vec![compare], success, failure: vec![read] }
+    }
+
+    fn compare(&mut self, key: Bytes) -> pb::Compare {
+        let (target, operand) = match self.rng.below(3) {
+            0 => (CompareTarget::Version, TargetUnion::Version(self.rng.below(4) as i64)),
+            1 => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
+            _ => (CompareTarget::Mod, TargetUnion::ModRevision(self.recent_revision(20).max(0))),
+        };
+        let result = *self.rng.pick(&[CompareResult::Equal, CompareResult::Greater, CompareResult::Less]) as i32;
+        pb::Compare { result, target: target as i32, key, target_union: Some(operand), ..Default::default() }
+    }
+
+    fn delete_range(&mut self) -> pb::DeleteRangeRequest {
+        let (key, range_end) = self.key_range(60);
+        pb::DeleteRangeRequest { key, range_end, prev_kv: self.rng.chance(30) }
+    }
+
+    /// Draws a linearizable read: usually of the current revision, sometimes of one that may be compacted.
+    fn range(&mut self) -> pb::RangeRequest {
+        let (key, range_end) = self.key_range(50);
+        let revision = if self.rng.chance(12) { self.recent_revision(12).max(1) } else { 0 };
+        let limit = if self.rng.chance(15) { 1 + self.rng.below(3) as i64 } else { 0 };
+        pb::RangeRequest { key, range_end, revision, limit, ..Default::default() }
+    }
+
+    fn compaction(&mut self) -> pb::CompactionRequest {
+        self.compacted = self.recent_revision(30).max(self.compacted + 1);
+        pb::CompactionRequest { revision: self.compacted, physical: false }
+    }
+
+    fn lease_grant(&mut self) -> pb::LeaseGrantRequest {
+        let id = self.next_lease;
+        self.next_lease += 1;
+        pb::LeaseGrantRequest { id, ttl: 1 + self.rng.below(self.ttl_seconds_max) as i64 }
+    }
+
+    fn quota_change(&mut self) -> Request {
         let prefix = Bytes::from(*self.rng.pick(&["k", "k0", "k01"]));
         if self.rng.chance(40) {
             return Request::QuotaDelete(QuotaDeleteRequest { prefix, depth: 0 });
         }
-        let (keys, bytes) = (self.rng.below(self.keys), 1 + self.rng.below(self.keys * self.value_bytes * 2));
+
+        let keys = self.rng.below(self.keys);
+        let bytes = 1 + self.rng.below(self.keys * self.value_bytes * 2);
         let rule = QuotaRule { prefix, keys, bytes, only_reports: self.rng.chance(20), ..QuotaRule::default() };
         Request::QuotaSet(QuotaSetRequest { rule: Some(rule) })
     }
 
-    /// A put whose value names its client.
-    pub(super) fn put(&mut self, op: u64) -> pb::PutRequest {
-        let mut value = format!("v{op}").into_bytes();
-        let length = self.rng.below(self.value_bytes) as usize;
-        value.resize(value.len().max(length), b'.');
-        let lease = if self.rng.chance(20) { self.lease() } else { 0 };
-        pb::PutRequest {
-            key: self.key(),
-            value: value.into(),
-            lease,
-            prev_kv: self.rng.chance(30),
-            ..Default::default()
-        }
-    }
-
-    fn txn(&mut self, op: u64) -> pb::TxnRequest {
-        let key = self.key();
-        let (target, union) = match self.rng.below(3) {
-            0 => (CompareTarget::Version, TargetUnion::Version(self.rng.below(4) as i64)),
-            1 => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
-            _ => {
-                let revision = self.revision - self.rng.below(20) as i64;
-                (CompareTarget::Mod, TargetUnion::ModRevision(revision.max(0)))
-            }
-        };
-        let result = *self.rng.pick(&[CompareResult::Equal, CompareResult::Greater, CompareResult::Less]) as i32;
-        let compare = pb::Compare {
-            result,
-            target: target as i32,
-            key: key.clone(),
-            target_union: Some(union),
-            ..Default::default()
-        };
-        let put = |request| pb::RequestOp { request: Some(Step::RequestPut(request)) };
-        let mut success = vec![put(pb::PutRequest { key: key.clone(), ..self.put(op) })];
-        if self.rng.chance(40) {
-            let other = pb::PutRequest { key: format!("{}+", String::from_utf8_lossy(&key)).into(), ..self.put(op) };
-            success.push(put(other));
-        }
-        let range = pb::RangeRequest { key, ..Default::default() };
-        success.push(pb::RequestOp { request: Some(Step::RequestRange(range.clone())) });
-        let failure = vec![pb::RequestOp { request: Some(Step::RequestRange(range)) }];
-        pb::TxnRequest { compare: vec![compare], success, failure }
-    }
-
-    fn range(&mut self, serializable: bool) -> pb::RangeRequest {
-        let (key, range_end) = if self.rng.chance(50) { (self.key(), Bytes::new()) } else { self.range_keys() };
-        // Usually the current revision, sometimes one that may be compacted.
-        let revision = if self.rng.chance(12) { (self.revision - self.rng.below(12) as i64).max(1) } else { 0 };
-        let limit = if self.rng.chance(15) { 1 + self.rng.below(3) as i64 } else { 0 };
-        pb::RangeRequest { key, range_end, revision, limit, serializable, ..Default::default() }
-    }
-
     fn key(&mut self) -> Bytes {
-        format!("k{:02}", self.rng.below(self.keys)).into()
+        numbered_key(self.rng.below(self.keys))
     }
 
-    fn range_keys(&mut self) -> (Bytes, Bytes) {
-        let (a, b) = (self.rng.below(self.keys), self.rng.below(self.keys));
-        (format!("k{:02}", a.min(b)).into(), format!("k{:02}", a.max(b) + 1).into())
-    }
-
-    /// A granted lease that may still exist; 0 if there is none.
-    fn lease(&mut self) -> i64 {
-        // One of the newest, since these have not expired.
-        let ids: Vec<i64> = self.leases.keys().rev().take(6).copied().collect();
-        if self.leases.contains_key(&self.favourite) && self.rng.chance(50) {
-            return self.favourite;
+    /// Draws the `key` and the `range_end` of a request.
+    fn key_range(&mut self, single_key_percent: u64) -> (Bytes, Bytes) {
+        if self.rng.chance(single_key_percent) {
+            return (self.key(), Bytes::new());
         }
-        if ids.is_empty() { 0 } else { *self.rng.pick(&ids) }
+
+        let one = self.rng.below(self.keys);
+        let other = self.rng.below(self.keys);
+        (numbered_key(one.min(other)), numbered_key(one.max(other) + 1))
     }
+
+    /// Draws one of the newest `count` revisions. Early in a run, the result may be below 1.
+    fn recent_revision(&mut self, count: u64) -> i64 {
+        self.revision - self.rng.below(count) as i64
+    }
+
+    /// Draws a lease that may still exist.
+    fn lease(&mut self) -> Option<i64> {
+        let favoured = self.favoured_lease.filter(|lease| self.leases.contains(lease));
+        if favoured.is_some() && self.rng.chance(50) {
+            return favoured;
+        }
+
+        let recent: Vec<i64> = self.leases.iter().rev().take(RECENT_LEASES).copied().collect();
+        if recent.is_empty() { None } else { Some(*self.rng.pick(&recent)) }
+    }
+}
+
+pub(super) fn numbered_key(number: u64) -> Bytes {
+    format!("k{number:02}").into()
+}
+
+/// The revision in the response to a write of keys.
+fn written_revision(response: &Response) -> Option<i64> {
+    let header = match response {
+        Response::Put(put) => &put.header,
+        Response::DeleteRange(delete) => &delete.header,
+        Response::Txn(txn) => &txn.header,
+        _ => return None,
+    };
+    header.as_ref().map(|header| header.revision)
 }

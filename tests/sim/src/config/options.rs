@@ -1,22 +1,37 @@
-//! The options of a run, drawn from its seed; they are printed with a failure.
+//! The options of a run, which are drawn from its seed and printed with a failure.
+//!
+//! Sizes and thresholds are tiny, so that a short run rolls segments, takes snapshots and evicts values many times.
 
-use super::chaos::FaultKind;
+use super::fault_kind::FaultKind;
 use crate::tested_core::keeper::{MemoryBudget, Policy};
+use crate::tested_core::wal::WalOptions;
 use mechi_harness::rng::Rng;
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-/// A span from which a delay is drawn, in microseconds.
+/// Free bytes that a write to the database needs beside its records.
+pub(crate) const STORE_SPARE_BYTES: u64 = 4 << 10;
+
+/// The names of the faults that have no beginning and end of their own.
+pub(crate) const BACKGROUND_FAULTS: [&str; 5] = ["Operator", "Loss", "Duplicates", "Reordering", "Skew"];
+
+// The choices for the limits that a member may draw again at each start.
+const LOG_MEMORY_BYTES: [usize; 3] = [512, 4 << 10, 64 << 10];
+const FLUSH_BYTES: [u64; 3] = [512, 4 << 10, 16 << 10];
+const RESIDENT_BYTES: [u64; 3] = [2 << 10, 16 << 10, 1 << 20];
+const LEASE_CHECKPOINT_MS: [u64; 3] = [700, 2_000, 300_000];
+
+/// The range from which a delay is drawn, in microseconds.
 #[derive(Clone, Copy, Debug)]
-pub struct Span {
-    /// The shortest.
+pub struct DelayRange {
+    /// The shortest delay.
     pub min: u64,
-    /// The longest.
+    /// The longest delay.
     pub max: u64,
 }
 
-impl Span {
+impl DelayRange {
     /// Draws a delay; short ones are more likely than long ones, as in real networks and disks.
     pub fn draw(&self, rng: &mut Rng) -> u64 {
         let width = self.max.saturating_sub(self.min);
@@ -27,7 +42,7 @@ impl Span {
 /// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The seed that all of this comes from.
+    /// The seed of all random draws.
     pub seed: u64,
     /// Replicas: 1, 3 or 5.
     pub members: u64,
@@ -42,35 +57,35 @@ pub struct Options {
     /// Bytes of applied entries that a member keeps in memory for others.
     pub log_memory_bytes: usize,
     /// Whether a member keeps its older snapshot whatever the size of its data.
-    pub keeps_older: bool,
+    pub keeps_older_snapshot: bool,
     /// Bytes of changes at which a member flushes into its store.
     pub flush_bytes: u64,
     /// Bytes of records that a member may keep in memory.
     pub resident_bytes: u64,
     /// Whether the CPU is so busy that clients write more between two steps of a keeper than one slice handles.
-    pub is_busy: bool,
+    pub is_cpu_busy: bool,
     /// The election timeouts during which the keeper of member 1 gets no CPU at all.
-    pub starved: Range<u64>,
+    pub starved_elections: Range<u64>,
     /// Whether a keeper finds its disk full for an election timeout whenever a peer asks for a snapshot.
     pub is_full_for_peers: bool,
     /// Bytes at which a generation of the database is full.
     pub generation_bytes: u64,
-    /// For each member, how many times the keeper's upkeep its disk has for data; empty for disks without a size.
+    /// Each member's room for data, in multiples of the keeper's upkeep; empty if the disks have no size.
     pub disk_rooms: Vec<u64>,
     /// How long a message takes.
-    pub latency: Span,
+    pub latency: DelayRange,
     /// Messages lost, in a thousand, while nothing is wrong.
-    pub loss: u64,
+    pub loss_per_mille: u64,
     /// Messages delivered twice, in a thousand.
-    pub duplicates: u64,
+    pub duplicates_per_mille: u64,
     /// Messages that overtake others, in a thousand; the others keep their order.
-    pub reordered: u64,
+    pub reordered_per_mille: u64,
     /// How long an fsync takes.
-    pub fsync: Span,
+    pub fsync: DelayRange,
     /// How long committed entries wait until they are applied.
-    pub apply: Span,
+    pub apply: DelayRange,
     /// How far a member's clock may run fast or slow, in millionths.
-    pub skew: u64,
+    pub skew_ppm: u64,
     /// Keys that the clients write.
     pub keys: u64,
     /// The largest size of a value, in bytes.
@@ -81,14 +96,14 @@ pub struct Options {
     pub watchers: u64,
     /// Client operations before the faults end.
     pub operations: u64,
-    /// Faults before they end.
+    /// The smallest number of faults that are drawn.
     pub faults: u64,
     /// Milliseconds between two checkpoints of a lease's remaining time.
-    pub checkpoint_ms: u64,
+    pub lease_checkpoint_ms: u64,
     /// The longest time to live that a client asks for, in seconds.
-    pub ttl_max: u64,
+    pub ttl_seconds_max: u64,
     /// The mean number of election timeouts between two membership changes; 0 for none.
-    pub operator: u64,
+    pub operator_pause_elections: u64,
     /// Whether clients set quota rules, and watchers ask for progress notifications, as under Kubernetes.
     pub has_kubernetes_features: bool,
     /// Whether each start of a member draws its own limits, as in a rolling change of flags.
@@ -96,55 +111,56 @@ pub struct Options {
     /// The member that avoids leadership.
     pub avoider: Option<u64>,
     /// The percentage of enabled classes of faults.
-    pub density: u64,
+    pub enabled_faults_percent: u64,
     /// The weight of each kind of fault, in the order of `FaultKind::ALL`; 0 if its class is disabled.
-    pub weights: Vec<u64>,
+    pub fault_weights: Vec<u64>,
 }
 
 impl Options {
-    /// Derives a run's options.
+    /// Draws the options of a seed.
     pub fn new(seed: u64) -> Self {
+        // Each group of options has its own generator, so that a new draw in one group leaves the others unchanged.
         let mut rng = Rng::new(seed ^ 0x006f_7074_696f_6e73);
+        let mut operator_rng = Rng::new(seed ^ 0x6f70_6572_6174_6f72);
+        let mut store_rng = Rng::new(seed ^ 0x7374_6f72_655f_7573);
+        let mut swarm_rng = Rng::new(seed ^ 0x0000_7377_6172_6d73);
+
         let members = *rng.pick(&[1, 3, 3, 3, 3, 3, 5, 5]);
         let tick_ms = *rng.pick(&[10, 20, 50, 100]);
         let tick_us = tick_ms * 1_000;
-        // These have their own generators, so that they do not change other draws.
-        let mut operator = Rng::new(seed ^ 0x6f70_6572_6174_6f72);
-        let operator = if members == 1 { 0 } else { *operator.pick(&[0, 0, 2, 4, 4, 8]) };
-        let mut store = Rng::new(seed ^ 0x7374_6f72_655f_7573);
-        let (density, weights) = swarm(&mut Rng::new(seed ^ 0x0000_7377_6172_6d73));
+        let enabled_faults_percent = *swarm_rng.pick(&[25, 50, 50, 75]);
         let varies_flags = seed % 6 == 1 && seed > 1;
+
+        // The fields are drawn in the order in which they stand here.
         Self {
             seed,
             members,
-            operator,
+            operator_pause_elections: if members == 1 { 0 } else { *operator_rng.pick(&[0, 0, 2, 4, 4, 8]) },
             has_kubernetes_features: seed % 17 == 5,
             varies_flags,
             avoider: varies_flags.then_some(1 + seed / 6 % members),
-            density,
-            weights,
-            generation_bytes: *store.pick(&[512, 2 << 10, 16 << 10]),
-            disk_rooms: disk_rooms(seed, members),
+            enabled_faults_percent,
+            fault_weights: draw_fault_weights(&mut swarm_rng, enabled_faults_percent),
+            generation_bytes: *store_rng.pick(&[512, 2 << 10, 16 << 10]),
+            disk_rooms: draw_disk_rooms(seed, members),
             tick_ms,
             election_ticks: *rng.pick(&[8, 10, 10]),
             segment_bytes: *rng.pick(&[4 << 10, 8 << 10, 16 << 10, 64 << 10]),
             snapshot_log_bytes: *rng.pick(&[12 << 10, 12 << 10, 40 << 10, 150 << 10]),
-            log_memory_bytes: *rng.pick(&[512, 4 << 10, 64 << 10]),
-            keeps_older: *rng.pick(&[false, true]),
-            flush_bytes: *rng.pick(&[512, 4 << 10, 16 << 10]),
-            resident_bytes: *store.pick(&[2 << 10, 16 << 10, 1 << 20]),
-            is_busy: store.chance(30),
-            starved: Some(4 + store.below(30))
-                .filter(|_| members > 1 && store.chance(30))
-                .map_or(0..0, |at| at..at + 16),
-            is_full_for_peers: store.chance(20),
-            latency: Span { min: 50 + rng.below(200), max: tick_us / *rng.pick(&[4, 10, 20]) },
-            loss: *rng.pick(&[0, 0, 5, 20]),
-            duplicates: *rng.pick(&[0, 5, 30]),
-            reordered: *rng.pick(&[0, 10, 200]),
-            fsync: Span { min: 100 + rng.below(400), max: tick_us / *rng.pick(&[3, 8, 20]) },
-            apply: Span { min: 10, max: tick_us / *rng.pick(&[5, 20, 100]) },
-            skew: *rng.pick(&[0, 1_000, 30_000]),
+            log_memory_bytes: *rng.pick(&LOG_MEMORY_BYTES),
+            keeps_older_snapshot: *rng.pick(&[false, true]),
+            flush_bytes: *rng.pick(&FLUSH_BYTES),
+            resident_bytes: *store_rng.pick(&RESIDENT_BYTES),
+            is_cpu_busy: store_rng.chance(30),
+            starved_elections: draw_starvation(&mut store_rng, members),
+            is_full_for_peers: store_rng.chance(20),
+            latency: DelayRange { min: 50 + rng.below(200), max: tick_us / *rng.pick(&[4, 10, 20]) },
+            loss_per_mille: *rng.pick(&[0, 0, 5, 20]),
+            duplicates_per_mille: *rng.pick(&[0, 5, 30]),
+            reordered_per_mille: *rng.pick(&[0, 10, 200]),
+            fsync: DelayRange { min: 100 + rng.below(400), max: tick_us / *rng.pick(&[3, 8, 20]) },
+            apply: DelayRange { min: 10, max: tick_us / *rng.pick(&[5, 20, 100]) },
+            skew_ppm: *rng.pick(&[0, 1_000, 30_000]),
             keys: *rng.pick(&[4, 10, 24]),
             value_bytes: *rng.pick(&[16, 200, 1_500]),
             clients: *rng.pick(&[4, 6, 10]),
@@ -152,13 +168,13 @@ impl Options {
             // Long runs reach the entries at which members compare their checksums.
             operations: *rng.pick(&[1_250, 1_250, 1_250, 2_200]),
             faults: 26,
-            checkpoint_ms: *rng.pick(&[700, 2_000, 300_000]),
-            ttl_max: *rng.pick(&[1, 2, 4]),
+            lease_checkpoint_ms: *rng.pick(&LEASE_CHECKPOINT_MS),
+            ttl_seconds_max: *rng.pick(&[1, 2, 4]),
         }
     }
 
     /// The options of the process that `member` starts at the time `now`.
-    pub(super) fn of_start(&self, member: u64, now: u64) -> Self {
+    pub(crate) fn for_start(&self, member: u64, now: u64) -> Self {
         if !self.varies_flags {
             return self.clone();
         }
@@ -167,10 +183,10 @@ impl Options {
         Self {
             // The run's bound on disk space holds for segments up to its own size.
             segment_bytes: self.segment_bytes.min(*rng.pick(&[4 << 10, 16 << 10, 64 << 10])),
-            log_memory_bytes: *rng.pick(&[512, 4 << 10, 64 << 10]),
-            flush_bytes: *rng.pick(&[512, 4 << 10, 16 << 10]),
-            resident_bytes: *rng.pick(&[2 << 10, 16 << 10, 1 << 20]),
-            checkpoint_ms: *rng.pick(&[700, 2_000, 300_000]),
+            log_memory_bytes: *rng.pick(&LOG_MEMORY_BYTES),
+            flush_bytes: *rng.pick(&FLUSH_BYTES),
+            resident_bytes: *rng.pick(&RESIDENT_BYTES),
+            lease_checkpoint_ms: *rng.pick(&LEASE_CHECKPOINT_MS),
             ..self.clone()
         }
     }
@@ -180,10 +196,21 @@ impl Options {
         self.tick_ms * self.election_ticks * 1_000
     }
 
+    /// How far a fault may set a clock fast or slow, in millionths. It does so also in a run without skew.
+    pub(crate) fn skew_ppm_max(&self) -> u64 {
+        self.skew_ppm.max(1_000)
+    }
+
+    /// The layout of a member's WAL.
+    pub(crate) fn wal_options(&self) -> WalOptions {
+        WalOptions { segment_bytes: self.segment_bytes, reserve_segments: 1, ..WalOptions::default() }
+    }
+
     /// The keeper's thresholds, scaled to this run's data and time.
-    pub(super) fn policy(&self) -> Policy {
+    pub(crate) fn keeper_policy(&self) -> Policy {
         let election = Duration::from_micros(self.election_us());
         let spare = self.segment_bytes + self.clients * self.value_bytes + (16 << 10);
+
         Policy {
             budget: MemoryBudget { limit: self.resident_bytes },
             flush_bytes: self.flush_bytes,
@@ -192,7 +219,7 @@ impl Options {
             slice_keys: (1, 64),
             sweep_lag_max: 8,
             snapshot_log_bytes: self.snapshot_log_bytes,
-            snapshot_older_bytes: if self.keeps_older { u64::MAX } else { 0 },
+            snapshot_older_bytes: if self.keeps_older_snapshot { u64::MAX } else { 0 },
             idle_after: election * 2,
             retry_pause: election * 2,
             segment_bytes: self.segment_bytes,
@@ -209,85 +236,92 @@ impl Options {
     }
 
     /// The size of a member's disk, if it has one.
-    pub(super) fn disk_bytes(&self, member: u64) -> Option<u64> {
+    pub(crate) fn disk_bytes(&self, member: u64) -> Option<u64> {
         let room = self.disk_rooms.get(member as usize - 1)?;
-        let Policy { upkeep_bytes, ballast_bytes: (_, ballast), .. } = self.policy();
+        let Policy { upkeep_bytes, ballast_bytes: (_, ballast), .. } = self.keeper_policy();
         Some(3 * self.segment_bytes + ballast + (1 + room) * upkeep_bytes)
     }
 
     /// The time between two readings of a keeper's clock. On a busy CPU, its slices shrink to one key.
-    pub(super) fn clock_step(&self) -> Duration {
-        Duration::from_micros(if self.is_busy { 600 } else { 5 })
+    pub(crate) fn keeper_clock_step(&self) -> Duration {
+        Duration::from_micros(if self.is_cpu_busy { 600 } else { 5 })
     }
 
-    /// The enabled classes of faults with their weights.
-    pub fn classes(&self) -> Vec<(&'static str, u64)> {
-        let kinds = FaultKind::ALL.into_iter().zip(self.weights.iter().copied());
-        let on = kinds.filter(|(kind, weight)| *weight > 0 && (self.members > 1 || !kind.needs_peers()));
-        on.map(|(kind, weight)| (kind.name(), weight)).collect()
+    /// The kinds of faults that this run injects, with their weights.
+    pub(crate) fn enabled_faults(&self) -> impl Iterator<Item = (FaultKind, u64)> {
+        let has_peers = self.members > 1;
+        let weighted = FaultKind::ALL.into_iter().zip(self.fault_weights.iter().copied());
+        weighted.filter(move |(kind, weight)| *weight > 0 && (has_peers || !kind.needs_peers()))
     }
 
-    /// The names that `--without` accepts, including the permanent faults of network and clocks.
-    pub fn troubles(&self) -> Vec<&'static str> {
-        let common = [
-            ("Operator", self.operator),
-            ("Loss", self.loss),
-            ("Duplicates", self.duplicates),
-            ("Reordering", self.reordered),
-            ("Skew", self.skew),
+    /// The classes that `--without` can remove from this run: its kinds of faults, and its background faults.
+    pub fn enabled_classes(&self) -> Vec<&'static str> {
+        let amounts = [
+            self.operator_pause_elections,
+            self.loss_per_mille,
+            self.duplicates_per_mille,
+            self.reordered_per_mille,
+            self.skew_ppm,
         ];
-        let common = common.into_iter().filter(|(_, amount)| *amount > 0).map(|(name, _)| name);
-        self.classes().into_iter().map(|(name, _)| name).chain(common).collect()
+        let background = BACKGROUND_FAULTS.into_iter().zip(amounts).filter(|(_, amount)| *amount > 0);
+
+        let kinds = self.enabled_faults().map(|(kind, _)| kind.name());
+        kinds.chain(background.map(|(name, _)| name)).collect()
     }
 }
 
-/// Free bytes that a write to the database needs beside its records.
-pub(super) const STORE_SPARE_BYTES: u64 = 4 << 10;
-
-/// Every fifth run has small disks, which are equal in a third of these.
-fn disk_rooms(seed: u64, members: u64) -> Vec<u64> {
+/// Every fifth run has small disks. In a third of these runs, all disks have one size.
+fn draw_disk_rooms(seed: u64, members: u64) -> Vec<u64> {
     if seed % 5 != 4 {
         return Vec::new();
     }
+
     let mut rng = Rng::new(seed ^ 0x6469_736b_5f73_697a);
     let rooms: &[u64] = if rng.chance(33) { &[3] } else { &[3, 4, 8] };
     (0..members).map(|_| *rng.pick(rooms)).collect()
 }
 
-/// Names of permanent faults, which have no beginning and end.
-pub(super) const COMMON: [&str; 5] = ["Operator", "Loss", "Duplicates", "Reordering", "Skew"];
+/// Draws the election timeouts during which a keeper gets no CPU. Most runs have none.
+fn draw_starvation(rng: &mut Rng, members: u64) -> Range<u64> {
+    let start = 4 + rng.below(30);
+    if members > 1 && rng.chance(30) { start..start + 16 } else { 0..0 }
+}
 
-/// Swarm testing: each run disables many classes of faults and has others often, so that one does not hide another. The
-/// number of enabled classes is drawn, too.
-fn swarm(rng: &mut Rng) -> (u64, Vec<u64>) {
-    let density = *rng.pick(&[25, 50, 50, 75]);
-    let weight = |rng: &mut Rng| {
-        let (on, weight) = (rng.chance(density), *rng.pick(&[1, 2, 4]));
-        if on { weight } else { 0 }
-    };
-    (density, FaultKind::ALL.iter().map(|_| weight(rng)).collect())
+/// Swarm testing: each run disables many kinds of faults and injects the others often, so that no kind hides another.
+fn draw_fault_weights(rng: &mut Rng, enabled_percent: u64) -> Vec<u64> {
+    let mut drawn = Vec::new();
+    for _ in FaultKind::ALL {
+        let is_enabled = rng.chance(enabled_percent);
+        let weight = *rng.pick(&[1, 2, 4]);
+        drawn.push(if is_enabled { weight } else { 0 });
+    }
+    drawn
 }
 
 impl fmt::Display for Options {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = |us: u64| us as f64 / 1_000.0;
-        let span = |span: &Span| format!("{:.2} to {:.2} ms", ms(span.min), ms(span.max));
+        let span = |range: &DelayRange| format!("{:.2} to {:.2} ms", ms(range.min), ms(range.max));
         let election = ms(self.election_us());
         let store = format!("generations of {} bytes", self.generation_bytes);
-        let operator = match self.operator {
+        let operator = match self.operator_pause_elections {
             0 => "nobody".to_owned(),
             pause => format!("somebody, every {:.0} ms on the average", pause as f64 * election),
         };
-        let classes: Vec<_> = self.classes().iter().map(|(name, weight)| format!("{name} x{weight}")).collect();
+        let classes: Vec<_> =
+            self.enabled_faults().map(|(kind, weight)| format!("{} x{weight}", kind.name())).collect();
+
         writeln!(f, "seed {}", self.seed)?;
         writeln!(
             f,
-            "  members     {}; a tick takes {} ms, an election timeout {election:.0} to {:.0} ms; clocks off by up to {} ppm",
+            "  members     {}; a tick takes {} ms, an election timeout {election:.0} to {:.0} ms; \
+             clocks off by up to {} ppm",
             self.members,
             self.tick_ms,
             2.0 * election,
-            self.skew
+            self.skew_ppm
         )?;
+
         writeln!(
             f,
             "  log         segments of {} bytes; {} bytes of entries in memory for others",
@@ -296,21 +330,26 @@ impl fmt::Display for Options {
         writeln!(
             f,
             "  snapshots   every {} bytes of WAL; the older is kept: {}",
-            self.snapshot_log_bytes, self.keeps_older
+            self.snapshot_log_bytes, self.keeps_older_snapshot
         )?;
         writeln!(
             f,
             "  store       {store}; flushed every {} bytes; {} in memory",
             self.flush_bytes, self.resident_bytes
         )?;
-        writeln!(f, "  keeper      busy CPU: {}; starved in election timeouts {:?}", self.is_busy, self.starved)?;
+        writeln!(
+            f,
+            "  keeper      busy CPU: {}; starved in election timeouts {:?}",
+            self.is_cpu_busy, self.starved_elections
+        )?;
+
         writeln!(
             f,
             "  network     {}; of 1000 messages {} lost, {} repeated, {} overtake others",
             span(&self.latency),
-            self.loss,
-            self.duplicates,
-            self.reordered
+            self.loss_per_mille,
+            self.duplicates_per_mille,
+            self.reordered_per_mille
         )?;
         writeln!(
             f,
@@ -318,17 +357,25 @@ impl fmt::Display for Options {
             span(&self.fsync),
             span(&self.apply)
         )?;
+
         writeln!(
             f,
             "  clients     {} with {} operations in all on {} keys, values up to {} bytes; {} watch",
             self.clients, self.operations, self.keys, self.value_bytes, self.watchers
         )?;
+
         let sizes: Vec<u64> = (1..=self.members).filter_map(|member| self.disk_bytes(member)).collect();
         writeln!(f, "  disk sizes  {sizes:?}")?;
-        writeln!(f, "  leases      up to {} s; noted every {} ms", self.ttl_max, self.checkpoint_ms)?;
+        writeln!(f, "  leases      up to {} s; noted every {} ms", self.ttl_seconds_max, self.lease_checkpoint_ms)?;
         writeln!(f, "  flags       drawn again at each start: {}", self.varies_flags)?;
         writeln!(f, "  leadership  is avoided by {:?}", self.avoider)?;
         writeln!(f, "  membership  is changed by {operator}")?;
-        write!(f, "  faults      {} and more; {} of 100 classes on: {}", self.faults, self.density, classes.join(", "))
+        write!(
+            f,
+            "  faults      {} and more; {} of 100 classes on: {}",
+            self.faults,
+            self.enabled_faults_percent,
+            classes.join(", ")
+        )
     }
 }

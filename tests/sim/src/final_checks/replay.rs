@@ -1,315 +1,228 @@
-//! The checks after a run: the merged committed log is replayed into the model, whose answers must equal those of the
-//! members.
+//! Decides whether every answer equals the answer of a model that executes the committed log in order.
+//!
+//! | rule | property |
+//! | --- | --- |
+//! | K1 | The client of an applied write got the model's result, or no result. |
+//! | K7 | A read returned the model's data at the index that its member had applied. |
+//! | A2 | A read saw only committed entries. |
+//! | A3 | No operation is applied twice. |
+//!
+//! The replay also collects the facts that the other final checks need.
 
-use super::work::{Ask, Op, Outcome};
-use super::world::World;
+use crate::clients::operation::{ClientRequest, Operation, Outcome};
+use crate::invariants::raft::Committed;
 use crate::model::{Model, without_details};
-use crate::tested_core::apply::kv;
 use crate::tested_core::command::decode;
 use crate::tested_core::membership::{ConfChange, Configuration};
-use crate::tested_core::mvcc::HashJob;
+use crate::tested_core::outcome::{Error, Response};
 use crate::tested_core::raft::decode_change;
+use crate::tested_core::types::Index;
 use crate::tested_core::types::entry::EntryKind;
-use crate::tested_core::types::{Index, MemberId, Term};
-use bytes::Bytes;
-use mechi_checker::realtime::{self, Placed};
-use mechi_checker::verdict::Finding;
-use mechi_checker::watch::{self, Ending, Stream, Truth};
-use mechi_proto::etcdserverpb as pb;
+use crate::violation::Checked;
+use crate::world::World;
 use mechi_proto::mechipb::command::Request;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How a lease ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ended {
-    /// A client has revoked it.
-    Revoked { committed: u64, applied: u64 },
-    /// Its leader has ended it.
-    Expired { committed: u64 },
-}
-
-/// The state after the committed log.
-struct Replay<'a> {
-    world: &'a World,
-    model: Model,
-    windows: BTreeMap<u64, (u64, BTreeSet<u64>)>,
-    grants: BTreeMap<i64, Index>,
-    ended: BTreeMap<i64, Ended>,
+/// The state after the replayed entries.
+pub(super) struct Replay {
+    pub(super) model: Model,
+    pub(super) conf: Configuration,
     /// The index at which each operation was applied.
-    applied: BTreeMap<u64, Index>,
-    compactions: Vec<i64>,
-    conf: Configuration,
+    pub(super) applied: BTreeMap<u64, Index>,
+    /// The revisions of the successful compactions.
+    pub(super) compactions: Vec<i64>,
+    pub(super) lease_ends: BTreeMap<i64, LeaseEnd>,
+    /// The index at which each lease was granted.
+    lease_grants: BTreeMap<i64, Index>,
+    /// The batches that were applied, by proposing member.
+    batches: BTreeMap<u64, AppliedBatches>,
 }
 
-/// Checks everything that needs the whole history.
-pub(super) fn judge(world: &World) -> Result<(), String> {
-    let mut replay = Replay {
-        world,
-        model: Model::default(),
-        windows: BTreeMap::new(),
-        grants: BTreeMap::new(),
-        ended: BTreeMap::new(),
-        applied: BTreeMap::new(),
-        compactions: Vec::new(),
-        conf: Configuration::founding((1..=world.options.members).map(MemberId)),
-    };
-    let mut reads: Vec<(Index, usize)> = Vec::new();
-    for (place, op) in world.ops.iter().enumerate() {
-        if let Some(Outcome::Read { at, .. }) = op.outcome {
-            reads.push((at, place));
-        }
-    }
-    reads.sort_unstable();
-    let mut reads = reads.into_iter().peekable();
-    for index in 0..=world.ledger.last() {
-        if index > 0 {
-            replay.entry(index)?;
-        }
-        while let Some((_, place)) = reads.next_if(|(at, _)| *at == index) {
-            replay.read(place as u64 + 1, &world.ops[place])?;
-        }
-    }
-    if let Some((at, place)) = reads.next() {
-        return Err(format!("A2: operation {} read index {at}, which was never committed", place + 1));
-    }
-    replay.answers()?;
-    order(world, &replay.applied)?;
-    replay.watches()?;
-    replay.leases()?;
-    replay.members()
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LeaseEnd {
+    /// A client has revoked the lease.
+    Revoked { committed_at: u64, applied_at: u64 },
+    /// The leader has expired the lease.
+    Expired { committed_at: u64 },
 }
 
-impl Replay<'_> {
-    fn entry(&mut self, index: Index) -> Result<(), String> {
-        let committed = &self.world.ledger.committed[index as usize - 1];
+/// The applied batches of a member's newest process. A member resends its batches, so the log may hold one twice.
+#[derive(Default)]
+struct AppliedBatches {
+    boot: u64,
+    numbers: BTreeSet<u64>,
+}
+
+impl AppliedBatches {
+    /// Records a batch. Returns false if it is a duplicate, or comes from an earlier process.
+    fn admit(&mut self, boot: u64, number: u64) -> bool {
+        if boot > self.boot {
+            self.boot = boot;
+            self.numbers.clear();
+        }
+        boot == self.boot && self.numbers.insert(number)
+    }
+}
+
+impl Replay {
+    /// Replays the whole log, and checks each write and each read at its index.
+    pub(super) fn run(world: &World) -> Checked<Self> {
+        let mut replay = Self {
+            model: Model::default(),
+            conf: world.raft.configuration_at(0).clone(),
+            applied: BTreeMap::new(),
+            compactions: Vec::new(),
+            lease_ends: BTreeMap::new(),
+            lease_grants: BTreeMap::new(),
+            batches: BTreeMap::new(),
+        };
+
+        let mut reads = reads_by_index(world);
+        for index in 0..=world.raft.commit_index() {
+            if index > 0 {
+                replay.apply_entry(world, index)?;
+            }
+            for op in reads.remove(&index).unwrap_or_default() {
+                replay.check_read(op, world.operation(op))?;
+            }
+        }
+
+        if let Some((index, ops)) = reads.first_key_value() {
+            return Err(format!("A2: operation {} read index {index}, which was never committed", ops[0]));
+        }
+        Ok(replay)
+    }
+
+    fn apply_entry(&mut self, world: &World, index: Index) -> Checked {
+        let committed = world.raft.committed_entry(index);
         let entry = &committed.entry;
         if let Some(change) = decode_change(entry).map_err(|error| format!("A5: entry {index}: {error}"))? {
-            return self.membership(index, &change);
+            return self.apply_membership_change(world, index, &change);
         }
         if entry.kind != EntryKind::Normal || entry.data.is_empty() {
             return Ok(());
         }
+
         let batch = decode(&entry.data).map_err(|error| format!("A5: entry {index}: {error}"))?;
-        let (boot, seen) = self.windows.entry(batch.member).or_default();
-        if batch.boot < *boot {
+        if !self.batches.entry(batch.member).or_default().admit(batch.boot, batch.number) {
             return Ok(());
         }
-        if batch.boot > *boot {
-            (*boot, *seen) = (batch.boot, BTreeSet::new());
-        }
-        if !seen.insert(batch.number) {
-            return Ok(());
-        }
+
         for command in &batch.commands {
             let request = command.request.as_ref().ok_or("a command without a request")?;
-            let outcome = self.command(index, entry.term, request);
-            let Some(op) = command.id.checked_sub(1).and_then(|place| self.world.ops.get(place as usize)) else {
-                continue;
-            };
-            if let Some(first) = self.applied.insert(command.id, index) {
-                return Err(format!("A3: operation {} is applied at {first} and at {index}", command.id));
+            let result = self.execute(committed, request);
+
+            // The commands that the core proposes itself have no operation.
+            let op = command.id;
+            let Some(operation) = world.find_operation(op) else { continue };
+            self.mark_applied(op, index)?;
+            if operation.member != batch.member {
+                return Err(format!("operation {op} of {} is in a batch of {}", operation.member, batch.member));
             }
-            if op.member != batch.member {
-                return Err(format!("operation {} of {} is in a batch of {}", command.id, op.member, batch.member));
-            }
-            match &op.outcome {
-                Some(Outcome::Answer { at, result }) if *at == index && without_details(result.clone()) == outcome => {}
-                Some(Outcome::Unknown) | None => {}
-                heard => {
-                    return Err(format!(
-                        "K1: operation {} {:?} is applied at {index} with {outcome:?}, its client heard {heard:?}",
-                        command.id, op.ask
-                    ));
-                }
-            }
+            check_write(op, operation, index, &result)?;
         }
         Ok(())
     }
 
-    /// A membership change must be valid, and its operator got that result or none.
-    fn membership(&mut self, index: Index, change: &ConfChange) -> Result<(), String> {
+    /// A membership change must be valid and requested, and its operator must have got that result or none.
+    fn apply_membership_change(&mut self, world: &World, index: Index, change: &ConfChange) -> Checked {
         let after = self.conf.after(&change.steps);
         self.conf = after.map_err(|error| format!("R10: {change:?} at {index} after {:?}: {error}", self.conf))?;
+
+        // The leader itself proposes the empty change that ends a joint configuration.
         if change.steps.is_empty() {
             return Ok(());
         }
-        let place = change.author.id.checked_sub(1).ok_or("a change that nobody asked for")?;
-        let op = self.world.ops.get(place as usize).ok_or("a change that nobody asked for")?;
-        if let Some(first) = self.applied.insert(change.author.id, index) {
-            return Err(format!("A3: operation {} is applied at {first} and at {index}", change.author.id));
-        }
-        let asked =
-            matches!(&op.ask, Ask::Configure(steps) if *steps == change.steps) && op.member == change.author.member;
-        match &op.outcome {
-            Some(Outcome::Answer { at, result: Ok(_) }) if asked && *at == index => Ok(()),
-            Some(Outcome::Unknown) | None if asked => Ok(()),
-            heard => Err(format!("K1: change {change:?} is applied at {index}, {:?} heard {heard:?}", op.ask)),
+        let operation = world.find_operation(change.author.id).ok_or("a change that nobody asked for")?;
+        self.mark_applied(change.author.id, index)?;
+
+        let is_as_requested = operation.member == change.author.member
+            && matches!(&operation.request, ClientRequest::Configure(steps) if *steps == change.steps);
+        match &operation.outcome {
+            Some(Outcome::Answer { at, result: Ok(_) }) if is_as_requested && *at == index => Ok(()),
+            Some(Outcome::Unknown) | None if is_as_requested => Ok(()),
+            heard => {
+                Err(format!("K1: change {change:?} is applied at {index}, {:?} heard {heard:?}", operation.request))
+            }
         }
     }
 
-    fn command(
-        &mut self,
-        index: Index,
-        term: Term,
-        request: &Request,
-    ) -> Result<crate::tested_core::outcome::Response, crate::tested_core::outcome::Error> {
-        let committed = &self.world.ledger.committed[index as usize - 1];
-        let outcome = match request {
-            // The leader's request to end a lease counts only for this grant of the lease, and only in the leader's
-            // term.
-            Request::LeaseExpire(wish) => {
-                if self.grants.get(&wish.id) == Some(&wish.grant_index)
-                    && wish.term == term
-                    && self.model.leases().contains_key(&wish.id)
-                {
-                    self.ended.insert(wish.id, Ended::Expired { committed: committed.at });
-                    self.model.apply(request)
-                } else {
-                    Ok(crate::tested_core::outcome::Response::Internal)
-                }
+    fn mark_applied(&mut self, op: u64, index: Index) -> Checked {
+        match self.applied.insert(op, index) {
+            Some(first) => Err(format!("A3: operation {op} is applied at {first} and at {index}")),
+            None => Ok(()),
+        }
+    }
+
+    /// Executes a command in the model, and records its effect on leases and compactions.
+    fn execute(&mut self, committed: &Committed, request: &Request) -> Result<Response, Error> {
+        let Committed { ref entry, committed_at, applied_at, .. } = *committed;
+
+        // An expiry counts only for the grant that it names, and only in the term of the leader that decided it.
+        if let Request::LeaseExpire(expiry) = request {
+            let is_current = self.lease_grants.get(&expiry.id) == Some(&expiry.grant_index)
+                && expiry.term == entry.term
+                && self.model.leases().contains_key(&expiry.id);
+            if !is_current {
+                return Ok(Response::Internal);
             }
-            request => self.model.apply(request),
-        };
+            self.lease_ends.insert(expiry.id, LeaseEnd::Expired { committed_at });
+        }
+
+        let response = self.model.apply(request)?;
         match request {
-            Request::LeaseGrant(grant) if outcome.is_ok() => {
-                self.grants.insert(grant.id, index);
+            Request::LeaseGrant(grant) => {
+                self.lease_grants.insert(grant.id, entry.index);
             }
-            Request::LeaseRevoke(revoke) if outcome.is_ok() => {
-                let ended = Ended::Revoked { committed: committed.at, applied: committed.applied_at };
-                self.ended.insert(revoke.id, ended);
+            Request::LeaseRevoke(revoke) => {
+                self.lease_ends.insert(revoke.id, LeaseEnd::Revoked { committed_at, applied_at });
             }
-            Request::Compaction(compaction) if outcome.is_ok() => self.compactions.push(compaction.revision),
+            Request::Compaction(compaction) => self.compactions.push(compaction.revision),
             _ => {}
         }
-        outcome
+        Ok(response)
     }
 
-    fn read(&self, number: u64, op: &Op) -> Result<(), String> {
-        let (Ask::Range(range), Some(Outcome::Read { at, revision, result })) = (&op.ask, &op.outcome) else {
-            return Err(format!("operation {number} is no read, and was answered as one"));
+    fn check_read(&self, op: u64, operation: &Operation) -> Checked {
+        let Operation {
+            request: ClientRequest::Range(range),
+            outcome: Some(Outcome::Read { at, revision, result }),
+            ..
+        } = operation
+        else {
+            return Err(format!("operation {op} is no read, and was answered as one"));
         };
+
         let wanted = self.model.range(range);
-        if *result != wanted || *revision != self.model.revision() {
+        let wanted_revision = self.model.revision();
+        if *result != wanted || *revision != wanted_revision {
             return Err(format!(
-                "K7: read {number} {range:?} at index {at} and revision {revision} heard {result:?}, wanted at revision \
-                 {} was {wanted:?}",
-                self.model.revision()
+                "K7: read {op} {range:?} at index {at} and revision {revision} heard {result:?}, wanted at revision \
+                 {wanted_revision} was {wanted:?}"
             ));
         }
         Ok(())
     }
+}
 
-    /// Answered writes were applied, and refused ones were not.
-    fn answers(&self) -> Result<(), String> {
-        for (op, number) in self.world.ops.iter().zip(1..) {
-            let applied = self.applied.get(&number);
-            match &op.outcome {
-                Some(Outcome::Answer { at, .. }) if applied != Some(at) => {
-                    return Err(format!("A1: operation {number} was answered at {at} and is applied at {applied:?}"));
-                }
-                Some(Outcome::Refused(why)) if applied.is_some() => {
-                    return Err(format!("K1: operation {number} was refused ({why}) and is applied at {applied:?}"));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// The rules for watches. The schedule has waited until all watchers have caught up.
-    fn watches(&self) -> Result<(), String> {
-        let changes = (2..=self.model.revision()).flat_map(|revision| self.model.changes(revision));
-        let truth = Truth::new(changes, BTreeMap::new(), self.compactions.iter().map(|revision| (*revision, 0)));
-        let streams: Vec<Stream> = self.world.watchers.iter().flat_map(|watcher| watcher.streams.clone()).collect();
-        first(watch::check(&streams, &truth, &Ending { healed_ns: None, catch_up_ns: 0 }).findings())
-    }
-
-    /// L1: no lease expired early. L4: no expired lease was renewed.
-    fn leases(&self) -> Result<(), String> {
-        // The leader's clock may be fast by this much.
-        let early = |us: u64| us - us * 2 * self.world.options.skew.max(1_000) / 1_000_000;
-        for (op, number) in self.world.ops.iter().zip(1..) {
-            let (id, ttl) = match (&op.ask, &op.outcome) {
-                (Ask::KeepAlive(id), Some(Outcome::Renewed(ttl))) if *ttl > 0 => (id.0, *ttl),
-                (Ask::Write(Request::LeaseGrant(grant)), Some(Outcome::Answer { result: Ok(_), .. })) => {
-                    (grant.id, grant.ttl)
-                }
-                _ => continue,
-            };
-            let until = op.invoked + early(ttl as u64 * 1_000_000);
-            match self.ended.get(&id) {
-                Some(Ended::Expired { committed }) if *committed < until => {
-                    return Err(format!(
-                        "L1: lease {id} was renewed by operation {number} at {} for {ttl} s and expired at {committed}",
-                        op.invoked
-                    ));
-                }
-                Some(Ended::Revoked { committed, applied })
-                    if matches!(op.ask, Ask::KeepAlive(_)) && op.invoked > *applied.max(committed) =>
-                {
-                    return Err(format!("L4: lease {id} was revoked at {applied} and renewed by operation {number}"));
-                }
-                _ => {}
-            }
-        }
-        Ok(())
-    }
-
-    /// H: every member has the state that follows from the log.
-    fn members(&self) -> Result<(), String> {
-        let all = pb::RangeRequest {
-            key: Bytes::from_static(&[0]),
-            range_end: Bytes::from_static(&[0]),
-            ..Default::default()
-        };
-        let wanted = self.model.range(&all);
-        let leases: Vec<i64> = self.model.leases().keys().copied().collect();
-        let mut first = None;
-        for (id, node) in &self.world.nodes {
-            let process = node.process.as_ref().ok_or("a member is down at the end")?;
-            let (state, values) = (&process.state, process.values());
-            let now = state.mvcc.revision();
-            let found = kv::range(&state.mvcc, &all, now, &values).map_err(|error| format!("H2: {id}: {error}"))?;
-            if found != wanted {
-                return Err(format!("H2: {id} holds {found:?}, the log means {wanted:?}"));
-            }
-            if state.conf != self.conf {
-                return Err(format!("H2: {id} has {:?}, the log means {:?}", state.conf, self.conf));
-            }
-            let held: Vec<i64> = state.leases.iter().map(|(id, _)| id.0).collect();
-            if held != leases {
-                return Err(format!("H2: {id} holds the leases {held:?}, the log means {leases:?}"));
-            }
-            if state.mvcc.content_sum() != state.mvcc.recompute_content_sum() {
-                return Err(format!("H2: the content sum of {id} is not that of its content"));
-            }
-            let mut job = HashJob::new(&state.mvcc, 0).map_err(|error| format!("H1: {id}: {error}"))?;
-            while job.step(&state.mvcc).map_err(|error| format!("H1: {id}: {error}"))? {}
-            let hash = job.finish().map_err(|error| format!("H1: {id}: {error}"))?;
-            let seen = (hash.hash, state.to_meta());
-            match &first {
-                None => first = Some(seen),
-                Some(first) if *first == seen => {}
-                Some(first) => return Err(format!("H1: {id} has {seen:?}, others {first:?}")),
-            }
-        }
-        Ok(())
+fn check_write(op: u64, operation: &Operation, index: Index, wanted: &Result<Response, Error>) -> Checked {
+    match &operation.outcome {
+        Some(Outcome::Answer { at, result }) if *at == index && without_details(result.clone()) == *wanted => Ok(()),
+        Some(Outcome::Unknown) | None => Ok(()),
+        heard => Err(format!(
+            "K1: operation {op} {:?} is applied at {index} with {wanted:?}, its client heard {heard:?}",
+            operation.request
+        )),
     }
 }
 
-/// K3: the order of the log agrees with real time.
-fn order(world: &World, applied: &BTreeMap<u64, Index>) -> Result<(), String> {
-    let placed = world.ops.iter().zip(1..).filter_map(|(op, id)| {
-        let (index, writes) = match (&op.ask, &op.outcome) {
-            (Ask::Range(range), Some(Outcome::Read { at, .. })) if !range.serializable => (*at, false),
-            _ => (*applied.get(&id)?, true),
-        };
-        let returned = op.returned.unwrap_or(u64::MAX);
-        Some(Placed { id, position: index as i64, writes, invoked: op.invoked, returned })
-    });
-    first(&realtime::check("index", placed.collect()))
-}
-
-fn first(findings: &[Finding]) -> Result<(), String> {
-    findings.first().map_or(Ok(()), |finding| Err(finding.to_string()))
+/// The numbers of the answered reads, by the index that their member had applied.
+fn reads_by_index(world: &World) -> BTreeMap<Index, Vec<u64>> {
+    let mut reads = BTreeMap::<Index, Vec<u64>>::new();
+    for (op, operation) in world.numbered_operations() {
+        if let Some(Outcome::Read { at, .. }) = operation.outcome {
+            reads.entry(at).or_default().push(op);
+        }
+    }
+    reads
 }

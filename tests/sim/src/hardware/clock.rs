@@ -1,58 +1,63 @@
-//! A member's clocks: a monotonic one that may run fast or slow, and a wall clock that may jump.
+//! A machine's clocks: a monotonic one that may run fast or slow, and a wall clock that may also jump.
+//!
+//! Both derive from the machine's local time, which advances at its own rate. `now` is always the true time.
 
 use crate::tested_core::types::MonoMillis;
 
-/// The clocks of one machine; the process's monotonic clock begins at its start.
+/// The rate of a clock that is neither fast nor slow, in millionths.
+pub(crate) const TRUE_RATE_PPM: u64 = 1_000_000;
+
 #[derive(Clone, Debug)]
-pub(super) struct Clock {
-    /// True time and own time at the last change of rate, in microseconds.
-    since: u64,
-    own: u64,
-    /// Microseconds of this clock in a million true ones.
-    rate: u64,
-    /// Own time at the process's start.
-    started: u64,
-    /// The difference between wall clock and own time, in milliseconds.
-    wall_ms: i64,
+pub(crate) struct Clock {
+    /// Local microseconds in a million true ones.
+    rate_ppm: u64,
+    /// The true time at the last change of the rate.
+    base_true_us: u64,
+    /// The local time at the last change of the rate.
+    base_local_us: u64,
+    /// The local time at which the monotonic clock of the current process began.
+    process_start_us: u64,
+    /// How far the wall clock is ahead of the local time.
+    wall_offset_ms: i64,
 }
 
 impl Clock {
-    /// A clock with the rate `rate` in millionths.
-    pub(super) fn new(rate: u64) -> Self {
-        Self { since: 0, own: 0, rate, started: 0, wall_ms: 1_700_000_000_000 }
+    pub(crate) fn new(rate_ppm: u64) -> Self {
+        Self { rate_ppm, base_true_us: 0, base_local_us: 0, process_start_us: 0, wall_offset_ms: 1_700_000_000_000 }
     }
 
-    fn own(&self, now: u64) -> u64 {
-        self.own + (now - self.since) * self.rate / 1_000_000
+    /// Sets the monotonic clock to 0, for a new process.
+    pub(crate) fn restart_monotonic(&mut self, now: u64) {
+        self.process_start_us = self.local_us(now);
     }
 
-    /// The process starts now.
-    pub(super) fn start(&mut self, now: u64) {
-        self.started = self.own(now);
+    pub(crate) fn monotonic(&self, now: u64) -> MonoMillis {
+        MonoMillis((self.local_us(now) - self.process_start_us) / 1_000)
     }
 
-    /// What the process's monotonic clock shows.
-    pub(super) fn mono(&self, now: u64) -> MonoMillis {
-        MonoMillis((self.own(now) - self.started) / 1_000)
+    /// The wall clock, in milliseconds since 1970.
+    pub(crate) fn wall_ms(&self, now: u64) -> i64 {
+        self.wall_offset_ms + (self.local_us(now) / 1_000) as i64
     }
 
-    /// What the wall clock shows, in milliseconds since 1970.
-    pub(super) fn wall_ms(&self, now: u64) -> i64 {
-        self.wall_ms + (self.own(now) / 1_000) as i64
-    }
-
-    /// Changes the rate from now on.
-    pub(super) fn set_rate(&mut self, now: u64, rate: u64) {
-        (self.own, self.since, self.rate) = (self.own(now), now, rate);
+    /// Changes the rate from now on, without a jump.
+    pub(crate) fn set_rate(&mut self, now: u64, rate_ppm: u64) {
+        self.base_local_us = self.local_us(now);
+        self.base_true_us = now;
+        self.rate_ppm = rate_ppm;
     }
 
     /// Sets the wall clock forward or back.
-    pub(super) fn jump(&mut self, by_ms: i64) {
-        self.wall_ms += by_ms;
+    pub(crate) fn jump(&mut self, by_ms: i64) {
+        self.wall_offset_ms += by_ms;
     }
 
-    /// True microseconds until this clock has advanced by `own_us`.
-    pub(super) fn true_us(&self, own_us: u64) -> u64 {
-        own_us * 1_000_000 / self.rate
+    /// The true time in which this clock advances by `local_us`.
+    pub(crate) fn true_duration(&self, local_us: u64) -> u64 {
+        local_us * TRUE_RATE_PPM / self.rate_ppm
+    }
+
+    fn local_us(&self, now: u64) -> u64 {
+        self.base_local_us + (now - self.base_true_us) * self.rate_ppm / TRUE_RATE_PPM
     }
 }

@@ -1,145 +1,177 @@
-//! Damage of stored data: a place on a disk that does not hold what was written and synced.
+//! Damages stored data: a sector of the WAL or of a snapshot no longer holds what was written and synced.
+//!
+//! A member must notice all damage that matters. So this module picks only sectors whose damage a correct member can
+//! tell from an interrupted write. It remembers the original content, which the end of the fault restores.
 
-use super::machine::{SNAP_DIR, WAL_DIR};
+use super::{SNAP_DIR, WAL_DIR};
 use crate::tested_core::disk::sim::{Fate, SimDisk};
-use crate::tested_core::disk::{Disk, SECTOR_BYTES, join};
+use crate::tested_core::disk::{Disk, SECTOR_BYTES, join, read};
 use crate::tested_core::wal::Position;
 use crate::tested_core::wal::inspect::{self, SeenSegment};
 use mechi_harness::rng::Rng;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
-/// The kinds of damage.
+/// After this many unsuitable sectors, nothing is damaged.
+const ATTEMPTS_MAX: usize = 12;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Harm {
+pub(crate) enum DamageKind {
     /// Some bits are flipped.
     Flip,
-    /// It has its content from before the last write; zeros if there was none.
+    /// The sector has its content from before the last write, or zeros if there was none.
     Stale,
-    /// It has the content of another place.
+    /// The sector has the content of another one.
     Misdirected,
 }
 
-/// A damaged place.
+/// A damaged sector.
 #[derive(Clone, Debug)]
-pub(super) struct Damage {
-    path: String,
-    offset: usize,
-    harm: Harm,
-    was: Vec<u8>,
-    is: Vec<u8>,
+pub(crate) struct Damage {
+    sector: Sector,
+    kind: DamageKind,
+    original: Vec<u8>,
+    damaged: Vec<u8>,
 }
 
 impl Damage {
-    /// Whether it is in the log, not in a snapshot.
-    pub(super) fn in_log(&self) -> bool {
-        self.path.starts_with(WAL_DIR)
+    /// Restores the original content, unless the sector was written since.
+    pub(crate) fn undo(&self, disk: &SimDisk) {
+        if self.sector.read(disk).as_ref() == Some(&self.damaged) {
+            self.sector.overwrite(disk, &self.original);
+        }
     }
 
-    /// Restores the content, unless the place was written since.
-    pub(super) fn undo(&self, disk: &SimDisk) {
-        let Some(bytes) = disk.files().remove(&self.path) else { return };
-        if bytes.get(self.offset..self.offset + self.is.len()) == Some(&self.is) {
-            disk.damage(&self.path, self.offset, &self.was);
-        }
+    fn is_in_wal(&self) -> bool {
+        self.sector.path.starts_with(WAL_DIR)
     }
 }
 
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { path, offset, harm, is, .. } = self;
-        write!(f, "{harm:?}: {} bytes of {path} at {offset}", is.len())
+        let Sector { path, bytes } = &self.sector;
+        write!(f, "{:?}: {} bytes of {path} at {}", self.kind, bytes.len(), bytes.start)
     }
 }
 
-/// After this many unsuitable places, nothing is damaged.
-const TRIES: usize = 12;
+/// A sector of a file. The last one may be short.
+#[derive(Clone, Debug)]
+struct Sector {
+    path: String,
+    bytes: Range<usize>,
+}
 
-/// Damages one place in the log or in a snapshot.
-///
-/// - Shape: `others` are the damaged places. A second one in the log could hide that the first was durable, and
-///   overlapping damage could not be undone in any order.
-/// - Returns: `None` if there is nothing to damage yet.
-pub(super) fn harm(disk: &SimDisk, harm: Harm, others: &[(u64, Damage)], rng: &mut Rng) -> Option<Damage> {
-    let spare_log = others.iter().any(|(_, damage)| damage.in_log());
-    let is_wrong = |path: &str, at: usize| others.iter().any(|(_, other)| other.path == path && other.offset == at);
-    // Only durable data, since a crash may take the rest anyway.
+impl Sector {
+    fn read(&self, disk: &SimDisk) -> Option<Vec<u8>> {
+        let file = disk.files().remove(&self.path)?;
+        Some(file.get(self.bytes.clone())?.to_vec())
+    }
+
+    fn overwrite(&self, disk: &SimDisk, content: &[u8]) {
+        disk.damage(&self.path, self.bytes.start, content);
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        self.path == other.path && self.bytes.start == other.bytes.start
+    }
+}
+
+/// Damages one more sector beside the `existing` ones. Returns `None` if it finds no suitable sector.
+pub(crate) fn inflict(
+    disk: &SimDisk,
+    kind: DamageKind,
+    existing: &BTreeMap<u64, Damage>,
+    rng: &mut Rng,
+) -> Option<Damage> {
+    // A second damage in the WAL could hide that the first sector was durable.
+    let spares_wal = existing.values().any(Damage::is_in_wal);
+    // Only durable data counts, since a crash may take the rest anyway.
     let durable = disk.power_cut(|_| Fate::Lost);
-    for _ in 0..TRIES {
-        let place = if !spare_log && rng.chance(60) { in_log(&durable, rng) } else { in_snapshots(&durable, rng) };
-        let Some((path, range)) = place.filter(|(path, range)| !is_wrong(path, range.start)) else { continue };
-        let Some(damage) = wrong(disk, &durable, harm, path, range, rng) else { continue };
-        disk.damage(&damage.path, damage.offset, &damage.is);
-        return Some(damage);
+
+    for _ in 0..ATTEMPTS_MAX {
+        let aims_at_wal = !spares_wal && rng.chance(60);
+        let sector = if aims_at_wal { pick_wal_sector(&durable, rng) } else { pick_snapshot_sector(&durable, rng) };
+        let Some(sector) = sector else { continue };
+        let Some(original) = sector.read(&durable) else { continue };
+
+        // Faults end in any order, so two damages of one sector could not be undone.
+        let is_damaged = existing.values().any(|other| other.sector.overlaps(&sector));
+        let has_unsynced_write = sector.read(disk).as_ref() != Some(&original);
+        if is_damaged || has_unsynced_write {
+            continue;
+        }
+
+        let damaged = damaged_content(&durable, kind, &sector, &original, rng);
+        if damaged != original {
+            sector.overwrite(disk, &damaged);
+            return Some(Damage { sector, kind, original, damaged });
+        }
     }
     None
 }
 
-/// A sector of a log batch that a later, intact header or the file `vouched` records as durable. Damage to any other batch
-/// looks like an interrupted write.
-fn in_log(disk: &SimDisk, rng: &mut Rng) -> Option<(String, Range<usize>)> {
+/// Picks a sector of a batch that a later, intact header or the file `vouched` records as durable. Damage to any other
+/// batch looks like an interrupted write.
+fn pick_wal_sector(disk: &SimDisk, rng: &mut Rng) -> Option<Sector> {
     let ids = inspect::segments(disk, WAL_DIR).ok()?;
     let segments: Vec<SeenSegment> = ids.iter().filter_map(|id| inspect::read(disk, WAL_DIR, *id).ok()).collect();
-    let batches = || segments.iter().flat_map(|segment| &segment.batches);
-    let count = batches().count() as u64;
-    let batch = batches().nth(rng.below(count) as usize)?;
-    let sectors = (batch.end.offset - batch.at.offset) / SECTOR_BYTES as u64;
-    let offset = batch.at.offset + rng.below(sectors) * SECTOR_BYTES as u64;
+    let batches: Vec<_> = segments.iter().flat_map(|segment| &segment.batches).collect();
+
+    let batch = batches.get(rng.below(batches.len() as u64) as usize)?;
+    let sector_count = (batch.end.offset - batch.at.offset) / SECTOR_BYTES as u64;
     let segment = batch.at.segment;
-    let hides_header = |at: Position| (at.segment, at.offset) == (segment, offset);
-    let said = inspect::said(disk, WAL_DIR).ok()?;
-    let vouched = batches().filter(|other| !hides_header(other.at)).map(|other| other.durable).max()?.max(said);
+    let offset = batch.at.offset + rng.below(sector_count) * SECTOR_BYTES as u64;
+    let start = Position { segment, offset };
     let end = Position { segment, offset: offset + SECTOR_BYTES as u64 };
-    let file = &segments.iter().find(|seen| seen.id == segment)?.file;
-    let offset = usize::try_from(offset).ok()?;
-    (end <= vouched).then(|| (join(WAL_DIR, file), offset..offset + SECTOR_BYTES))
-}
 
-/// A sector of a snapshot's file.
-fn in_snapshots(disk: &SimDisk, rng: &mut Rng) -> Option<(String, Range<usize>)> {
-    let names = disk.list(SNAP_DIR).ok()?;
-    let path = join(SNAP_DIR, names.get(rng.below(names.len() as u64) as usize)?);
-    let length = crate::tested_core::disk::read(disk, &path).ok()?.len();
-    let offset = rng.below(length.div_ceil(SECTOR_BYTES) as u64) as usize * SECTOR_BYTES;
-    (offset < length).then(|| (path, offset..length.min(offset + SECTOR_BYTES)))
-}
-
-/// The damaged content of a place; `None` if it equals the current one, or if the place is about to change.
-fn wrong(
-    disk: &SimDisk,
-    durable: &SimDisk,
-    harm: Harm,
-    path: String,
-    range: Range<usize>,
-    rng: &mut Rng,
-) -> Option<Damage> {
-    let sector = |disk: &SimDisk| disk.files().remove(&path).and_then(|bytes| Some(bytes.get(range.clone())?.to_vec()));
-    let was = sector(durable)?;
-    if sector(disk).as_ref() != Some(&was) {
+    // A header in the damaged sector itself proves nothing.
+    let durable_by_headers = batches.iter().filter(|other| other.at != start).map(|other| other.durable).max()?;
+    let durable_by_file = inspect::said(disk, WAL_DIR).ok()?;
+    if end > durable_by_headers.max(durable_by_file) {
         return None;
     }
-    let mut is = was.clone();
-    match harm {
-        Harm::Flip => {
+
+    let file = &segments.iter().find(|seen| seen.id == segment)?.file;
+    Some(Sector { path: join(WAL_DIR, file), bytes: start.offset as usize..end.offset as usize })
+}
+
+fn pick_snapshot_sector(disk: &SimDisk, rng: &mut Rng) -> Option<Sector> {
+    let names = disk.list(SNAP_DIR).ok()?;
+    let path = join(SNAP_DIR, names.get(rng.below(names.len() as u64) as usize)?);
+
+    let file_bytes = read(disk, &path).ok()?.len();
+    let offset = pick_sector_offset(file_bytes, rng);
+    (offset < file_bytes).then_some(Sector { path, bytes: offset..file_bytes.min(offset + SECTOR_BYTES) })
+}
+
+fn pick_sector_offset(file_bytes: usize, rng: &mut Rng) -> usize {
+    rng.below(file_bytes.div_ceil(SECTOR_BYTES) as u64) as usize * SECTOR_BYTES
+}
+
+/// Draws the new content of a sector, which may happen to equal the original.
+fn damaged_content(disk: &SimDisk, kind: DamageKind, sector: &Sector, original: &[u8], rng: &mut Rng) -> Vec<u8> {
+    let mut content = original.to_vec();
+    match kind {
+        DamageKind::Flip => {
             for _ in 0..1 + rng.below(3) {
-                let place = rng.below(is.len() as u64) as usize;
-                is[place] ^= 1 << rng.below(8);
+                let position = rng.below(content.len() as u64) as usize;
+                content[position] ^= 1 << rng.below(8);
             }
         }
-        Harm::Stale => {
-            let before = durable.overwritten(&path, range.start / SECTOR_BYTES).unwrap_or([0; SECTOR_BYTES]);
-            is.copy_from_slice(&before[..was.len()]);
+        DamageKind::Stale => {
+            let stale = disk.overwritten(&sector.path, sector.bytes.start / SECTOR_BYTES).unwrap_or([0; SECTOR_BYTES]);
+            content.copy_from_slice(&stale[..original.len()]);
         }
-        Harm::Misdirected => {
-            let files: Vec<Vec<u8>> = durable.files().into_values().filter(|bytes| !bytes.is_empty()).collect();
-            let other = rng.pick(&files);
-            let from = rng.below(other.len().div_ceil(SECTOR_BYTES) as u64) as usize * SECTOR_BYTES;
-            let bytes = &other[from..other.len().min(from + was.len())];
-            is[..bytes.len()].copy_from_slice(bytes);
+        DamageKind::Misdirected => {
+            let files: Vec<Vec<u8>> = disk.files().into_values().filter(|bytes| !bytes.is_empty()).collect();
+            let source = rng.pick(&files);
+            let offset = pick_sector_offset(source.len(), rng);
+            let misdirected = &source[offset..source.len().min(offset + original.len())];
+            content[..misdirected.len()].copy_from_slice(misdirected);
         }
     }
-    let damage = Damage { path, offset: range.start, harm, was, is };
-    (damage.is != damage.was).then_some(damage)
+    content
 }
 
 #[cfg(test)]
@@ -152,11 +184,12 @@ mod tests {
     use crate::tested_core::wal::{Wal, WalOptions};
 
     /// A log of several segments, as a killed process leaves it.
-    fn log() -> SimDisk {
+    fn disk_with_wal() -> SimDisk {
         let disk = SimDisk::new();
         disk.keep_overwritten();
         ensure_dir(&disk, WAL_DIR).unwrap();
         ensure_dir(&disk, SNAP_DIR).unwrap();
+
         let layout = WalOptions { segment_bytes: 4 << 10, reserve_segments: 1, ..WalOptions::default() };
         let (mut wal, _) = Wal::open(disk.clone(), WAL_DIR, layout, None).unwrap();
         for index in 1..30 {
@@ -171,12 +204,13 @@ mod tests {
     fn damage_in_the_log_is_not_taken_for_a_torn_tail() {
         let layout = WalOptions { segment_bytes: 4 << 10, reserve_segments: 1, ..WalOptions::default() };
         let mut refused = 0;
-        for (seed, how) in (0..40).flat_map(|seed| [Harm::Flip, Harm::Stale, Harm::Misdirected].map(|how| (seed, how)))
-        {
-            let disk = log();
+        let kinds = [DamageKind::Flip, DamageKind::Stale, DamageKind::Misdirected];
+        for (seed, kind) in (0..40).flat_map(|seed| kinds.map(|kind| (seed, kind))) {
+            let disk = disk_with_wal();
             let whole = disk.files();
-            let Some(damage) = harm(&disk, how, &[], &mut Rng::new(seed)) else { continue };
-            assert!(damage.in_log() && disk.files() != whole, "{damage}");
+            let Some(damage) = inflict(&disk, kind, &BTreeMap::new(), &mut Rng::new(seed)) else { continue };
+            assert!(damage.is_in_wal() && disk.files() != whole, "{damage}");
+
             match Wal::open(disk.fork(), WAL_DIR, layout, None) {
                 // A flipped bit in the padding changes nothing.
                 Ok((_, recovered)) => assert_eq!(recovered.last_index, 29, "{damage}"),
@@ -194,6 +228,7 @@ mod tests {
         if has_zeros {
             return disk.damage(path, left.len(), &vec![0; whole - left.len()]);
         }
+
         disk.unlink(path).unwrap();
         let file = disk.create(path).unwrap();
         file.write_at(left, 0).unwrap();
@@ -204,14 +239,18 @@ mod tests {
     #[test]
     fn a_lost_end_of_the_log_is_noticed() {
         let layout = WalOptions { segment_bytes: 16 << 10, reserve_segments: 1, ..WalOptions::default() };
-        let quiet = log();
+        let quiet = disk_with_wal();
         let (mut wal, _) = Wal::open(quiet.clone(), WAL_DIR, layout, None).unwrap();
         let entry = |index| Record::Entry(Entry { index, term: 1, data: vec![7; 300].into(), ..Entry::default() });
-        (30..50).for_each(|index| wal.append(&[entry(index)]).unwrap());
+        for index in 30..50 {
+            wal.append(&[entry(index)]).unwrap();
+        }
         wal.sync().unwrap();
         wal.mark().unwrap();
         drop(wal);
-        let (mut refused, mut whole) = (0, 0);
+
+        let mut refused = 0;
+        let mut whole = 0;
         for (path, bytes) in quiet.files().into_iter().filter(|(path, _)| path.ends_with(".wal")) {
             let ends = (0..bytes.len()).step_by(SECTOR_BYTES).flat_map(|left| [(left, false), (left, true)]);
             for (left, has_zeros) in ends {
@@ -234,28 +273,36 @@ mod tests {
     #[test]
     fn all_damage_can_be_undone() {
         for seed in 0..20 {
-            let (disk, mut rng) = (log(), Rng::new(seed));
+            let disk = disk_with_wal();
+            let mut rng = Rng::new(seed);
             disk::write_atomic(&disk, &join(SNAP_DIR, "one"), &[3; 700]).unwrap();
             let whole = disk.files();
-            let mut all: Vec<(u64, Damage)> = Vec::new();
+
+            let mut all = BTreeMap::new();
             for fault in 0..6 {
-                all.extend(harm(&disk, Harm::Flip, &all, &mut rng).map(|damage| (fault, damage)));
+                if let Some(damage) = inflict(&disk, DamageKind::Flip, &all, &mut rng) {
+                    all.insert(fault, damage);
+                }
             }
             assert!(all.len() > 1, "seed {seed}");
-            all.iter().for_each(|(_, damage)| damage.undo(&disk));
+
+            for damage in all.values() {
+                damage.undo(&disk);
+            }
             assert_eq!(disk.files(), whole, "seed {seed}: {all:?}");
         }
     }
 
     #[test]
     fn repaired_bytes_are_kept() {
-        let disk = log();
-        let damage = harm(&disk, Harm::Flip, &[], &mut Rng::new(1)).unwrap();
-        disk.damage(&damage.path, damage.offset, &vec![9; damage.is.len()]);
+        let disk = disk_with_wal();
+        let damage = inflict(&disk, DamageKind::Flip, &BTreeMap::new(), &mut Rng::new(1)).unwrap();
+        damage.sector.overwrite(&disk, &vec![9; damage.damaged.len()]);
         let now = disk.files();
         damage.undo(&disk);
         assert_eq!(disk.files(), now);
-        disk.unlink(&damage.path).unwrap();
+
+        disk.unlink(&damage.sector.path).unwrap();
         damage.undo(&disk);
     }
 }

@@ -1,93 +1,90 @@
-//! The parts of a member that survive its process: the disk and the database; and what a crash does to them.
+//! The parts of a member that survive its process, the disk and the database, and the effects of a crash on them.
 
 use super::damage::Damage;
-use super::shadow::Shadow;
-use super::volume::Volume;
+use super::disk_space::DiskSpace;
+use crate::invariants::wal::WalModel;
 use crate::tested_core::disk::sim::{Fate, Pending, SimDisk};
 use crate::tested_core::store::in_memory::MemStore;
 use mechi_harness::rng::Rng;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// The log's directory.
-pub(super) const WAL_DIR: &str = "wal";
-
-/// The snapshots' directory.
-pub(super) const SNAP_DIR: &str = "snap";
-
-/// The damage that a crash does to a store.
+/// The damage that a crash does to the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StoreLoss {
-    /// The generations that are not sealed are lost.
+pub(crate) enum StoreLoss {
+    /// Only the generations that are not sealed are lost, as in every crash.
     Unsealed,
-    /// It is gone.
     Gone,
-    /// It is there and empty.
     Empty,
-    /// A bit in it is flipped.
+    /// A bit is flipped.
     Damaged,
-    /// It is replaced by another member's, which may be ahead of the log.
+    /// The database is replaced by another member's, which may be ahead of the WAL.
     Foreign,
 }
 
 /// A machine with one member on it.
-pub(super) struct Machine {
-    /// The disk.
-    pub(super) disk: SimDisk,
-    /// The space on it.
-    pub(super) volume: Rc<Volume>,
+pub(crate) struct Machine {
+    pub(crate) disk: SimDisk,
+    pub(crate) space: Rc<DiskSpace>,
     /// The database, if there is one.
-    pub(super) store: Option<Rc<MemStore>>,
-    /// Whether a fault has damaged or replaced it since the last open.
-    pub(super) is_store_spoilt: bool,
-    /// What the log must hold.
-    pub(super) shadow: Shadow,
-    /// Damaged places, by fault.
-    pub(super) damages: Vec<(u64, Damage)>,
-    /// The fault that will let an fsync fail.
-    pub(super) sync_error: Option<u64>,
+    pub(crate) store: Option<Rc<MemStore>>,
+    /// Whether a fault has damaged or replaced the database since the last start.
+    pub(crate) is_store_tampered: bool,
+    pub(crate) wal_model: WalModel,
+    /// Whether the next start may miss writes that were not synced: after a power cut or an error, but not after a
+    /// kill.
+    pub(crate) may_lose_unsynced: bool,
+    /// The damaged sectors, by the number of their fault.
+    pub(crate) damages: BTreeMap<u64, Damage>,
+    /// The fault that makes the next fsync fail.
+    pub(crate) sync_fault: Option<u64>,
     /// The faults that keep the disk full.
-    pub(super) full: BTreeSet<u64>,
+    pub(crate) full_disk_faults: BTreeSet<u64>,
 }
 
 impl Machine {
-    /// A machine whose disk is empty, and has `disk_bytes` or no size.
-    pub(super) fn new(disk_bytes: Option<u64>) -> Self {
+    /// A machine with an empty disk, which has no size unless `disk_bytes` gives one.
+    pub(crate) fn new(disk_bytes: Option<u64>) -> Self {
         let disk = SimDisk::new();
         disk.keep_overwritten();
+
         Self {
             disk,
-            volume: Rc::new(Volume::new(disk_bytes)),
+            space: Rc::new(DiskSpace::new(disk_bytes)),
             store: None,
-            is_store_spoilt: false,
-            shadow: Shadow::default(),
-            damages: Vec::new(),
-            sync_error: None,
-            full: BTreeSet::new(),
+            is_store_tampered: false,
+            wal_model: WalModel::default(),
+            may_lose_unsynced: false,
+            damages: BTreeMap::new(),
+            sync_fault: None,
+            full_disk_faults: BTreeSet::new(),
         }
     }
 
-    /// Ends what a fault did to the disk.
-    pub(super) fn mend(&mut self, fault: u64) {
-        let disk = &self.disk;
-        self.damages.retain(|(by, damage)| {
-            if *by == fault {
-                damage.undo(disk);
-            }
-            *by != fault
-        });
-        if self.sync_error.take_if(|by| *by == fault).is_some() {
+    /// Lets another program take all but `room` of the free bytes.
+    pub(crate) fn fill_disk(&self, room: u64) {
+        self.space.fill_with_foreign_files(&self.disk, self.store.as_deref(), room);
+    }
+
+    /// Undoes the effects of a fault on the disk.
+    pub(crate) fn end_fault(&mut self, fault: u64) {
+        if let Some(damage) = self.damages.remove(&fault) {
+            damage.undo(&self.disk);
+        }
+        if self.sync_fault == Some(fault) {
+            self.sync_fault = None;
             self.disk.heal();
         }
-        if self.full.remove(&fault) && self.full.is_empty() {
-            self.volume.clear(&self.disk);
+        if self.full_disk_faults.remove(&fault) && self.full_disk_faults.is_empty() {
+            self.space.remove_foreign_files(&self.disk);
         }
     }
 
-    /// The process is killed.
-    pub(super) fn kill(&mut self, loss: StoreLoss, rng: &mut Rng) {
+    /// Applies a kill of the process, which damages only the database.
+    pub(crate) fn kill(&mut self, loss: StoreLoss, rng: &mut Rng) {
         let Some(store) = self.store.take().map(|store| store.crashed()) else { return };
-        self.is_store_spoilt |= loss != StoreLoss::Unsealed;
+        self.is_store_tampered |= loss != StoreLoss::Unsealed;
+
         self.store = match loss {
             // The caller replaces a foreign store, since it knows the other members.
             StoreLoss::Unsealed | StoreLoss::Foreign => Some(Rc::new(store)),
@@ -104,20 +101,30 @@ impl Machine {
         };
     }
 
-    /// The machine loses power; any part of what was not synced is lost.
-    pub(super) fn power_cut(&mut self, loss: StoreLoss, rng: &mut Rng) {
+    /// Applies an exit after an error of the disk, which leaves open whether the last writes happened.
+    pub(crate) fn abort(&mut self, rng: &mut Rng) {
+        self.kill(StoreLoss::Unsealed, rng);
+        self.may_lose_unsynced = true;
+    }
+
+    /// Applies a power cut: each change that was not synced is lost, torn or kept.
+    pub(crate) fn power_cut(&mut self, loss: StoreLoss, rng: &mut Rng) {
         self.kill(loss, rng);
-        // A planned failure of an fsync did not happen.
-        self.sync_error = None;
+        self.may_lose_unsynced = true;
+        // The disk forgets a planned failure of its next fsync.
+        self.sync_fault = None;
+
         // Usually almost everything or almost nothing survives, since the kernel had or had not written it yet.
-        let (lost, torn) = *rng.pick(&[(95, 3), (50, 20), (10, 10), (100, 0), (0, 0)]);
-        self.disk = self.disk.power_cut(|pending| match rng.below(100) {
-            chance if chance < lost => Fate::Lost,
-            chance if chance < lost + torn => match pending {
-                Pending::Write { sectors, .. } => Fate::Torn((0..sectors).map(|_| rng.chance(50)).collect()),
-                Pending::Name { .. } => Fate::Applied,
-            },
-            _ => Fate::Applied,
+        let (lost_percent, torn_percent) = *rng.pick(&[(95, 3), (50, 20), (10, 10), (100, 0), (0, 0)]);
+        self.disk = self.disk.power_cut(|pending| {
+            let roll = rng.below(100);
+            match pending {
+                _ if roll < lost_percent => Fate::Lost,
+                Pending::Write { sectors, .. } if roll < lost_percent + torn_percent => {
+                    Fate::Torn((0..sectors).map(|_| rng.chance(50)).collect())
+                }
+                _ => Fate::Applied,
+            }
         });
     }
 }

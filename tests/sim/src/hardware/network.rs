@@ -1,138 +1,148 @@
 //! The network between members: it loses, delays, repeats and reorders messages, and cuts links in one or both
 //! directions.
 
-use super::options::{Options, Span};
+use crate::config::options::{DelayRange, Options};
 use mechi_harness::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// All links. Faults may overlap, so a link lists the faults that affect it by their numbers.
+#[derive(Debug)]
+pub(crate) struct Network {
+    rng: Rng,
+    latency: DelayRange,
+    loss_per_mille: u64,
+    duplicates_per_mille: u64,
+    reordered_per_mille: u64,
+    cuts: BTreeMap<Link, BTreeSet<u64>>,
+    degradations: BTreeMap<Link, BTreeMap<u64, Degradation>>,
+    /// The arrival of the last message that keeps its order.
+    last_arrivals: BTreeMap<Link, u64>,
+}
+
 /// One direction between two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Link {
-    /// The sender.
-    pub(super) from: u64,
-    /// The receiver.
-    pub(super) to: u64,
+pub(crate) struct Link {
+    pub(crate) from: u64,
+    pub(crate) to: u64,
 }
 
-/// A link with losses and delays, and the number of the fault that causes them.
+/// The loss and the delay that a fault adds to a link.
 #[derive(Clone, Copy, Debug)]
-struct Bad {
-    loss: u64,
-    extra: Span,
+pub(crate) struct Degradation {
+    pub(crate) loss_per_mille: u64,
+    pub(crate) delay: DelayRange,
 }
 
-/// What happens to a message.
+/// The fate of a message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Fate {
-    /// When its copies arrive; empty if it is lost.
-    pub(super) arrivals: Vec<u64>,
-    /// The fault that affected it.
-    pub(super) by: Option<u64>,
-}
-
-/// All links.
-#[derive(Debug)]
-pub(super) struct Network {
-    rng: Rng,
-    latency: Span,
-    loss: u64,
-    duplicates: u64,
-    reordered: u64,
-    cut: BTreeMap<Link, BTreeSet<u64>>,
-    bad: BTreeMap<Link, BTreeMap<u64, Bad>>,
-    /// When the last message that keeps its order arrives.
-    last: BTreeMap<Link, u64>,
+pub(crate) struct Delivery {
+    /// When the copies of the message arrive; empty if it is lost.
+    pub(crate) arrivals: Vec<u64>,
+    /// The fault that affected the message.
+    pub(crate) fault: Option<u64>,
 }
 
 impl Network {
-    /// A network without faults, except for the permanent losses and delays in the options.
-    pub(super) fn new(options: &Options, rng: Rng) -> Self {
+    /// A network that has only the background faults of the options.
+    pub(crate) fn new(options: &Options, rng: Rng) -> Self {
         Self {
             rng,
             latency: options.latency,
-            loss: options.loss,
-            duplicates: options.duplicates,
-            reordered: options.reordered,
-            cut: BTreeMap::new(),
-            bad: BTreeMap::new(),
-            last: BTreeMap::new(),
+            loss_per_mille: options.loss_per_mille,
+            duplicates_per_mille: options.duplicates_per_mille,
+            reordered_per_mille: options.reordered_per_mille,
+            cuts: BTreeMap::new(),
+            degradations: BTreeMap::new(),
+            last_arrivals: BTreeMap::new(),
         }
     }
 
-    /// Draws what happens to a message.
-    pub(super) fn send(&mut self, now: u64, link: Link) -> Fate {
-        // Draws the same number of values in every case, so a fault does not change later draws.
-        let [loss, twice, order, delay, again] = [0; 5].map(|_| self.rng.next_u64());
-        let mut draw = Rng::new(delay);
-        if let Some(fault) = self.cut.get(&link).and_then(|faults| faults.first()) {
-            return Fate { arrivals: Vec::new(), by: Some(*fault) };
+    /// Draws the fate of a message.
+    pub(crate) fn send(&mut self, now: u64, link: Link) -> Delivery {
+        // Every message takes five draws, so that a fault does not shift the draws of later messages.
+        let is_lost = self.rng.below(1_000) < self.loss_per_mille;
+        let is_duplicated = self.rng.below(1_000) < self.duplicates_per_mille;
+        let may_overtake = self.rng.below(1_000) < self.reordered_per_mille;
+        let mut message_rng = Rng::new(self.rng.next_u64());
+        let duplicate_delay = self.rng.below(4 * self.latency.max + 1);
+
+        if let Some(fault) = self.cuts.get(&link).and_then(BTreeSet::first) {
+            return Delivery { arrivals: Vec::new(), fault: Some(*fault) };
         }
-        let mut fate = Fate::default();
-        let mut extra = 0;
-        for (fault, bad) in self.bad.get(&link).into_iter().flatten() {
-            fate.by = Some(*fault);
-            if draw.below(1_000) < bad.loss {
-                return fate;
+
+        let mut delivery = Delivery::default();
+        let mut extra_delay = 0;
+        for (fault, degradation) in self.degradations.get(&link).into_iter().flatten() {
+            delivery.fault = Some(*fault);
+            if message_rng.below(1_000) < degradation.loss_per_mille {
+                return delivery;
             }
-            extra += bad.extra.draw(&mut draw);
+            extra_delay += degradation.delay.draw(&mut message_rng);
         }
-        if loss % 1_000 < self.loss {
-            return fate;
+        if is_lost {
+            return delivery;
         }
-        let mut arrival = now + self.latency.draw(&mut draw) + extra;
-        let last = self.last.entry(link).or_default();
-        if order % 1_000 >= self.reordered {
-            arrival = arrival.max(*last);
-            *last = arrival;
+
+        let mut arrival = now + self.latency.draw(&mut message_rng) + extra_delay;
+        if !may_overtake {
+            let last_arrival = self.last_arrivals.entry(link).or_default();
+            arrival = arrival.max(*last_arrival);
+            *last_arrival = arrival;
         }
-        fate.arrivals.push(arrival);
-        if twice % 1_000 < self.duplicates {
-            fate.arrivals.push(arrival + again % (4 * self.latency.max + 1));
+
+        delivery.arrivals.push(arrival);
+        if is_duplicated {
+            delivery.arrivals.push(arrival + duplicate_delay);
         }
-        fate
+        delivery
     }
 
-    /// How long a client's request or a part of a file takes.
-    pub(super) fn delay(&mut self) -> u64 {
+    /// Draws the latency of traffic that is never lost, such as a client's request.
+    pub(crate) fn draw_latency(&mut self) -> u64 {
         self.latency.draw(&mut self.rng)
     }
 
-    /// Whether a link is cut.
-    pub(super) fn is_cut(&self, link: Link) -> bool {
-        self.cut.contains_key(&link)
+    pub(crate) fn is_cut(&self, link: Link) -> bool {
+        self.cuts.contains_key(&link)
     }
 
-    /// Whether no fault affects any link.
-    pub(super) fn is_unhindered(&self) -> bool {
-        self.cut.is_empty() && self.bad.is_empty()
+    /// Whether two members reach each other in both directions.
+    pub(crate) fn connects(&self, one: u64, other: u64) -> bool {
+        !self.is_cut(Link { from: one, to: other }) && !self.is_cut(Link { from: other, to: one })
+    }
+
+    /// Whether no link is cut or degraded.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.cuts.is_empty() && self.degradations.is_empty()
     }
 
     /// Cuts a link until the fault ends.
-    pub(super) fn cut(&mut self, link: Link, fault: u64) {
-        self.cut.entry(link).or_default().insert(fault);
+    pub(crate) fn cut(&mut self, link: Link, fault: u64) {
+        self.cuts.entry(link).or_default().insert(fault);
     }
 
-    /// Makes a link lose `loss` in a thousand messages and delay the others, until the fault ends.
-    pub(super) fn spoil(&mut self, link: Link, fault: u64, loss: u64, extra: Span) {
-        self.bad.entry(link).or_default().insert(fault, Bad { loss, extra });
+    /// Degrades a link until the fault ends.
+    pub(crate) fn degrade(&mut self, link: Link, fault: u64, degradation: Degradation) {
+        self.degradations.entry(link).or_default().insert(fault, degradation);
     }
 
-    /// Ends the effects of a fault.
-    pub(super) fn mend(&mut self, fault: u64) {
-        self.cut.retain(|_, faults| {
+    pub(crate) fn end_fault(&mut self, fault: u64) {
+        self.cuts.retain(|_, faults| {
             faults.remove(&fault);
             !faults.is_empty()
         });
-        self.bad.retain(|_, faults| {
+        self.degradations.retain(|_, faults| {
             faults.remove(&fault);
             !faults.is_empty()
         });
     }
 
-    /// Ends all faults, losses and delays.
-    pub(super) fn heal(&mut self) {
-        self.cut.clear();
-        self.bad.clear();
-        (self.loss, self.duplicates, self.reordered) = (0, 0, 0);
+    /// Ends all faults, including the background faults.
+    pub(crate) fn heal(&mut self) {
+        self.cuts.clear();
+        self.degradations.clear();
+        self.loss_per_mille = 0;
+        self.duplicates_per_mille = 0;
+        self.reordered_per_mille = 0;
     }
 }

@@ -1,200 +1,232 @@
-//! Invariants of the whole cluster: leaders, votes, appended and committed entries, checksums.
+//! Decides whether raft is safe: all members commit and apply one log, across crashes and membership changes.
+//!
+//! | rule | property |
+//! | --- | --- |
+//! | R1 | A term has at most one leader. |
+//! | R2 | Index and term identify an entry on all members. |
+//! | R3 | A leader holds every entry that was committed in an earlier term. |
+//! | R4 | A committed entry never changes, and the committed log has no gap. |
+//! | R6 | An entry is durable before it is acknowledged, and durable on a quorum before it is committed. |
+//! | R8 | A member votes once in a term. Its term and vote are durable before a message relies on them. |
+//! | R10 | The membership changes one step at a time, and the quorums of consecutive configurations intersect. |
+//! | R11 | A quorum of voters elects a leader. Learners do not count. |
+//! | A4, A5 | A member applies only committed entries, and these can be decoded. |
+//! | A6 | Members with one applied index have one digest and one configuration. |
+//!
+//! The checker remembers the first leader, vote, entry or digest that any member reports, and compares all later
+//! reports with it. It thereby collects the committed log, which the final checks replay.
 
-use super::shadow::Image;
+use super::wal::LogImage;
+use crate::peer_message::{self, Peek};
+use crate::recording::event_log::{FNV_OFFSET_BASIS, FNV_PRIME};
 use crate::tested_core::apply::state::State;
-use crate::tested_core::membership::Configuration;
+use crate::tested_core::membership::{ConfChange, Configuration};
 use crate::tested_core::raft::decode_change;
 use crate::tested_core::types::entry::{Entry, EntryKind};
 use crate::tested_core::types::{Index, MemberId, Term};
+use crate::violation::Checked;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// One committed entry.
-#[derive(Clone, Debug)]
-pub(super) struct Committed {
-    /// Its data.
-    pub(super) entry: Entry,
-    /// When the first member learned that it is committed.
-    pub(super) at: u64,
-    /// That member's term at the time; the entry was committed in this term or an earlier one.
-    term: Term,
-    /// The chained checksum after it, once a member has applied it.
-    pub(super) digest: Option<u64>,
-    /// When the first member had applied it.
-    pub(super) applied_at: u64,
-}
 
 /// The merged history of all members.
 #[derive(Debug)]
-pub(super) struct Ledger {
+pub(crate) struct RaftChecker {
     leaders: BTreeMap<Term, u64>,
+    /// The candidate for which a member has voted in a term.
     votes: BTreeMap<(u64, Term), u64>,
+    /// The fingerprints of all appended entries, committed or not.
     appended: BTreeMap<(Index, Term), u32>,
-    /// From index 1 on.
-    pub(super) committed: Vec<Committed>,
-    /// The terms of `committed`.
-    pub(super) terms: Vec<Term>,
+    /// The membership changes among the appended entries.
+    appended_changes: BTreeSet<(Index, Term)>,
+    /// The committed log, from index 1 on.
+    committed: Vec<Committed>,
     /// The configurations that the committed log leads to, each with the index from which on it holds.
-    confs: Vec<(Index, Configuration)>,
-    /// Places of appended membership changes, committed or not.
-    changes: BTreeSet<(Index, Term)>,
-    /// The highest commit index that any member has written.
-    told: Index,
+    configurations: Vec<(Index, Configuration)>,
+    /// The highest commit index that any member has asked its WAL to persist.
+    persisted_commit: Index,
 }
 
-impl Ledger {
-    /// The ledger of a new cluster with these members.
-    pub(super) fn new(conf: Configuration) -> Self {
+#[derive(Clone, Debug)]
+pub(crate) struct Committed {
+    pub(crate) entry: Entry,
+    /// When the first member learned that the entry is committed.
+    pub(crate) committed_at: u64,
+    /// That member's term at the time. The entry was committed in this term or an earlier one.
+    known_in_term: Term,
+    /// The chain digest after the entry, once a member has applied it.
+    digest: Option<u64>,
+    /// When the first member applied the entry.
+    pub(crate) applied_at: u64,
+}
+
+/// A member that reports that it leads.
+pub(crate) struct Leader<'a> {
+    pub(crate) member: u64,
+    pub(crate) term: Term,
+    pub(crate) log: &'a LogImage,
+    /// The configuration by which the member counts votes, as of its `applied` index.
+    pub(crate) conf: &'a Configuration,
+    pub(crate) applied: Index,
+}
+
+impl RaftChecker {
+    pub(crate) fn new(founding: Configuration) -> Self {
         Self {
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
             appended: BTreeMap::new(),
+            appended_changes: BTreeSet::new(),
             committed: Vec::new(),
-            terms: Vec::new(),
-            confs: vec![(0, conf)],
-            changes: BTreeSet::new(),
-            told: 0,
+            configurations: vec![(0, founding)],
+            persisted_commit: 0,
         }
     }
 
-    /// The configuration as of an index, and the one before it.
-    fn conf_at(&self, index: Index) -> (&Configuration, Option<&Configuration>) {
-        let place = self.confs.partition_point(|(from, _)| *from <= index) - 1;
-        (&self.confs[place].1, place.checked_sub(1).map(|before| &self.confs[before].1))
-    }
-
-    /// One of the members 1 to `count` that was removed.
-    pub(super) fn removed(&self, count: u64) -> Option<MemberId> {
-        (1..=count).map(MemberId).find(|member| self.conf().members().all(|known| known != *member))
-    }
-
-    /// The configuration that all committed changes lead to.
-    pub(super) fn conf(&self) -> &Configuration {
-        &self.confs.last().expect("the first one stays").1
-    }
-
-    /// Membership changes that were committed.
-    pub(super) fn moves(&self) -> u64 {
-        self.confs.len() as u64 - 1
-    }
-
-    /// R1: one leader in each term. R3: it holds everything that is committed. R10: it was elected under the newest
-    /// configuration that it knows of. R11: voters alone have elected it.
-    ///
-    /// - Shape: `conf` is what the member itself counts by, as of `applied`.
-    pub(super) fn leads(
-        &mut self,
-        (member, term): (u64, Term),
-        log: &Image,
-        (conf, applied): (&Configuration, Index),
-    ) -> Result<(), String> {
-        let known = self.leaders.contains_key(&term);
-        let first = *self.leaders.entry(term).or_insert(member);
-        if first != member {
-            return Err(format!("R1: {first} and {member} lead in term {term}"));
+    /// R1, R3: a leader is the only one in its term, and holds the committed log.
+    pub(crate) fn check_leader(&mut self, leader: &Leader<'_>) -> Checked {
+        let Leader { member, term, log, .. } = *leader;
+        match self.leaders.insert(term, member) {
+            None => self.check_election(leader)?,
+            Some(first) if first == member => {}
+            Some(first) => return Err(format!("R1: {first} and {member} lead in term {term}")),
         }
-        let voted = |voter: MemberId| voter.0 == member || self.votes.get(&(voter.0, term)) == Some(&member);
-        let elected = conf.has_quorum(voted) && conf.is_voter(MemberId(member));
-        if !known && !elected {
-            let votes: Vec<u64> = conf.members().filter(|voter| voted(*voter)).map(|voter| voter.0).collect();
-            return Err(format!("R11: {member} leads in term {term} by the votes of {votes:?} under {conf:?}"));
-        }
-        let mut known_changes = self.changes.range((applied + 1, 0)..(log.hard_state.commit + 1, 0));
-        if let Some(change) = known_changes.find(|(index, term)| !known && log.term(*index) == *term) {
-            return Err(format!("R10: {member} leads in term {term}, and knows of the change {change:?} from before"));
-        }
-        for committed in &self.committed {
-            // A leader that was elected late, or is about to lose its role, does not know later terms.
-            let (index, wanted) = (committed.entry.index, committed.entry.term);
-            if committed.term < term && log.term(index) != wanted {
+
+        // A leader that was elected late, or is about to lose its role, does not know the entries of later terms.
+        for committed in self.committed.iter().filter(|committed| committed.known_in_term < term) {
+            let Entry { index, term: wanted, .. } = committed.entry;
+            let found = log.term(index);
+            if found != wanted {
                 return Err(format!(
-                    "R3: {member} leads in term {term} with term {} at index {index}, committed was term {wanted}",
-                    log.term(index)
+                    "R3: {member} leads in term {term} with term {found} at index {index}, committed was term {wanted}"
                 ));
             }
         }
         Ok(())
     }
 
-    /// Terms that had a leader.
-    pub(super) fn leaders(&self) -> usize {
-        self.leaders.len()
+    /// R10, R11: a quorum of voters has elected a new leader, under the newest configuration that it knows of.
+    fn check_election(&self, leader: &Leader<'_>) -> Checked {
+        let Leader { member, term, log, conf, applied } = *leader;
+
+        let has_voted = |voter: u64| voter == member || self.votes.get(&(voter, term)) == Some(&member);
+        if !conf.has_quorum(|voter| has_voted(voter.0)) || !conf.is_voter(MemberId(member)) {
+            let votes = members_where(conf, has_voted);
+            return Err(format!("R11: {member} leads in term {term} by the votes of {votes:?} under {conf:?}"));
+        }
+
+        let mut unapplied = self.appended_changes.range((applied + 1, 0)..(log.hard_state.commit + 1, 0));
+        if let Some(change) = unapplied.find(|(index, term)| log.term(*index) == *term) {
+            return Err(format!("R10: {member} leads in term {term}, and knows of the change {change:?} from before"));
+        }
+        Ok(())
     }
 
-    /// R8: one vote per member and term, over all crashes.
-    pub(super) fn votes(&mut self, member: u64, term: Term, candidate: u64) -> Result<(), String> {
+    /// R6, R8: a message promises only what the `durable` log of its sender holds.
+    pub(crate) fn check_message(&mut self, from: u64, to: u64, message: Peek, durable: &LogImage) -> Checked {
+        let term = message.term;
+        let stored = durable.hard_state;
+        let is_vote_durable = |candidate: u64| stored.term > term || (stored.term == term && stored.vote == candidate);
+
+        match message.kind {
+            peer_message::REQUEST_VOTE_RESPONSE if !message.reject => {
+                if !is_vote_durable(to) {
+                    return Err(format!("R8: {from} votes for {to} in term {term} before that is durable"));
+                }
+                self.check_vote(from, term, to)
+            }
+            peer_message::REQUEST_VOTE => {
+                if !is_vote_durable(from) {
+                    return Err(format!("R8: {from} asks for votes in term {term} before its own is durable"));
+                }
+                self.check_vote(from, term, from)
+            }
+            peer_message::APPEND if stored.term < term => {
+                Err(format!("R8: {from} leads in term {term} before that is durable"))
+            }
+            peer_message::APPEND_RESPONSE if !message.reject && message.index > durable.last_index() => Err(format!(
+                "R6: {from} acknowledges entry {} while its durable log ends at {}",
+                message.index,
+                durable.last_index()
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// R8: a member votes once in a term, across all its crashes.
+    fn check_vote(&mut self, member: u64, term: Term, candidate: u64) -> Checked {
         let first = *self.votes.entry((member, term)).or_insert(candidate);
-        if first == candidate {
-            return Ok(());
+        if first != candidate {
+            return Err(format!("R8: in term {term} {member} votes for {first} and for {candidate}"));
         }
-        Err(format!("R8: in term {term} {member} votes for {first} and for {candidate}"))
+        Ok(())
     }
 
-    /// A repaired member may vote again after the `term` of its snapshot. R11 then finds a leader that counts its
+    /// Lets a repaired member vote again in the terms after its snapshot. R11 then finds a leader that counts its
     /// earlier vote.
-    pub(super) fn forget_votes(&mut self, member: u64, term: Term) {
-        self.votes.retain(|(voter, of), _| *voter != member || *of <= term);
+    pub(crate) fn forget_votes(&mut self, member: u64, snapshot_term: Term) {
+        self.votes.retain(|(voter, term), _| *voter != member || *term <= snapshot_term);
     }
 
-    /// R2: the same index and term is the same entry everywhere.
-    pub(super) fn appends(&mut self, member: u64, entry: &Entry) -> Result<(), String> {
+    /// R2: an appended entry equals all others with its index and term.
+    pub(crate) fn check_append(&mut self, member: u64, entry: &Entry) -> Checked {
         if entry.kind == EntryKind::ConfChangeV2 {
-            self.changes.insert((entry.index, entry.term));
+            self.appended_changes.insert((entry.index, entry.term));
         }
-        let crc = crc(entry);
-        let first = *self.appended.entry((entry.index, entry.term)).or_insert(crc);
-        if first == crc {
-            return Ok(());
+
+        let fingerprint = fingerprint(entry);
+        let first = *self.appended.entry((entry.index, entry.term)).or_insert(fingerprint);
+        if first != fingerprint {
+            return Err(format!("R2: {member} holds another entry {} of term {} than others", entry.index, entry.term));
         }
-        Err(format!("R2: {member} holds another entry {} of term {} than others", entry.index, entry.term))
+        Ok(())
     }
 
-    /// R10: at most one membership change of a log is not known to be committed there. A member that campaigns counts by
-    /// what it has applied, and it has applied all changes that it knows to be committed; so it is at most one change
-    /// behind, and neighbouring configurations have no disjoint majorities.
-    pub(super) fn holds(&self, member: u64, log: &Image, commit: Index) -> Result<(), String> {
-        let open = self.changes.range((commit + 1, 0)..).filter(|(index, term)| log.term(*index) == *term);
-        let open: Vec<&(Index, Term)> = open.collect();
-        if open.len() <= 1 {
-            return Ok(());
-        }
-        Err(format!("R10: the log of {member}, committed up to {commit}, holds the open changes {open:?}"))
-    }
-
-    /// R6, R11: an entry that a leader commits is durable on a majority of its voters; learners do not count.
+    /// R10: a log holds at most one membership change above its commit index.
     ///
-    /// - Shape: `holds` returns whether a member has the entry durably; `confs` are the configurations that the leader
-    ///   has used since it last reported a commit index.
-    pub(super) fn raises(
+    /// A candidate has applied all changes that it knows to be committed. So it is at most one change behind, and the
+    /// quorums of consecutive configurations intersect.
+    pub(crate) fn check_pending_changes(&self, member: u64, log: &LogImage, commit: Index) -> Checked {
+        let above_commit = self.appended_changes.range((commit + 1, 0)..);
+        let open: Vec<_> = above_commit.filter(|(index, term)| log.term(*index) == *term).collect();
+        if open.len() > 1 {
+            return Err(format!("R10: the log of {member}, committed up to {commit}, holds the open changes {open:?}"));
+        }
+        Ok(())
+    }
+
+    /// R6: a leader raises the commit index only to an entry that is durable on a quorum of its voters.
+    ///
+    /// `leader` is `None` if a follower reports the index. `confs` are the configurations that the leader has used
+    /// since it last reported one.
+    pub(crate) fn check_commit_index(
         &mut self,
         leader: Option<u64>,
         commit: Index,
-        holds: impl Fn(u64) -> bool,
+        is_durable_on: impl Fn(u64) -> bool,
         confs: &[&Configuration],
-    ) -> Result<(), String> {
-        if commit <= self.told {
+    ) -> Checked {
+        if commit <= self.persisted_commit {
             return Ok(());
         }
-        self.told = commit;
+        self.persisted_commit = commit;
+
         let Some(leader) = leader else { return Ok(()) };
-        if confs.iter().any(|conf| conf.has_quorum(|voter| holds(voter.0))) {
-            return Ok(());
+        if !confs.iter().any(|conf| conf.has_quorum(|voter| is_durable_on(voter.0))) {
+            let holders = members_where(confs[0], is_durable_on);
+            return Err(format!("R6: {leader} commits {commit}, which is durable on {holders:?}, under {confs:?}"));
         }
-        let held: Vec<u64> = confs[0].members().map(|member| member.0).filter(|member| holds(*member)).collect();
-        Err(format!("R6: {leader} commits {commit}, which is durable on {held:?}, under {confs:?}"))
+        Ok(())
     }
 
-    /// R4, R5: a committed entry never changes. R6: a quorum holds it durably.
-    ///
-    /// - Shape: `term` is the member's own current term; `holds` returns whether a member has the entry durably.
-    pub(super) fn commits(
+    /// R4: an entry that `member` takes for committed in its `term` agrees with the committed log, or extends it.
+    pub(crate) fn check_committed(
         &mut self,
-        (member, term): (u64, Term),
+        member: u64,
+        term: Term,
         now: u64,
         entry: &Entry,
-        holds: impl Fn(u64) -> bool,
-    ) -> Result<(), String> {
-        let place = entry.index as usize - 1;
-        if let Some(first) = self.committed.get(place) {
+        is_durable_on: impl Fn(u64) -> bool,
+    ) -> Checked {
+        if let Some(first) = self.committed.get(entry.index as usize - 1) {
             if first.entry.term == entry.term && first.entry.data == entry.data {
                 return Ok(());
             }
@@ -203,52 +235,69 @@ impl Ledger {
                 entry.term, entry.index, first.entry.term
             ));
         }
-        if place != self.committed.len() {
+        if entry.index != self.commit_index() + 1 {
             return Err(format!("R4: {member} commits index {} before anyone the one before it", entry.index));
         }
-        // The leader may not have applied the newest change when it counted.
-        let (conf, before) = self.conf_at(entry.index - 1);
-        let counts = |conf: &Configuration| conf.has_quorum(|voter| holds(voter.0));
-        if !counts(conf) && !before.is_some_and(counts) {
-            let holders: Vec<u64> = conf.members().map(|member| member.0).filter(|member| holds(*member)).collect();
-            return Err(format!(
-                "R6: {member} calls index {} committed, and {holders:?} hold it durably, under {conf:?}",
-                entry.index
-            ));
+
+        self.check_quorum_holds(member, entry.index, is_durable_on)?;
+        if let Some(change) = decode_change(entry).map_err(|error| format!("A5: {error}"))? {
+            self.check_membership_change(entry.index, &change)?;
         }
-        let change = decode_change(entry).map_err(|error| format!("A5: {error}"))?;
-        if let Some(change) = change {
-            let after = self.conf().after(&change.steps);
-            let after =
-                after.map_err(|error| format!("R10: {change:?} is committed after {:?}: {error}", self.conf()))?;
-            if let Some((one, other)) = disjoint(self.conf(), &after) {
-                return Err(format!("R10: {one:?} decide before {change:?}, {other:?} after it"));
-            }
-            self.confs.push((entry.index, after));
-        }
-        self.terms.push(entry.term);
-        self.committed.push(Committed { entry: entry.clone(), at: now, term, digest: None, applied_at: now });
+
+        self.committed.push(Committed {
+            entry: entry.clone(),
+            committed_at: now,
+            known_in_term: term,
+            digest: None,
+            applied_at: now,
+        });
         Ok(())
     }
 
-    /// A4, A6: members that have applied the same entries have the same checksum and configuration, whether they ran,
-    /// restarted or installed a snapshot.
-    pub(super) fn applies(&mut self, member: u64, now: u64, state: &State) -> Result<(), String> {
-        let (index, digest) = (state.applied_index, state.chain_digest);
-        if index <= self.last() && state.conf != *self.conf_at(index).0 {
-            return Err(format!(
-                "A6: at index {index} {member} has {:?}, the log leads to {:?}",
-                state.conf,
-                self.conf_at(index).0
-            ));
+    /// R6: the entry that extends the committed log is durable on a quorum.
+    fn check_quorum_holds(&self, member: u64, index: Index, is_durable_on: impl Fn(u64) -> bool) -> Checked {
+        // The leader may not have applied the newest change when it counted.
+        let mut newest_two = self.configurations.iter().rev().take(2);
+        if newest_two.any(|(_, conf)| conf.has_quorum(|voter| is_durable_on(voter.0))) {
+            return Ok(());
         }
-        let Some(committed) = index.checked_sub(1).and_then(|place| self.committed.get_mut(place as usize)) else {
-            return if index == 0 {
-                Ok(())
-            } else {
-                Err(format!("A4: {member} has applied {index}, which nobody committed"))
-            };
-        };
+
+        let conf = self.configuration();
+        let holders = members_where(conf, is_durable_on);
+        Err(format!("R6: {member} calls index {index} committed, and {holders:?} hold it durably, under {conf:?}"))
+    }
+
+    /// R10: a committed change is valid, and every quorum before it intersects every quorum after it.
+    fn check_membership_change(&mut self, index: Index, change: &ConfChange) -> Checked {
+        let before = self.configuration();
+        let after = before
+            .after(&change.steps)
+            .map_err(|error| format!("R10: {change:?} is committed after {before:?}: {error}"))?;
+        if let Some((one, other)) = disjoint_quorums(before, &after) {
+            return Err(format!("R10: {one:?} decide before {change:?}, {other:?} after it"));
+        }
+
+        self.configurations.push((index, after));
+        Ok(())
+    }
+
+    /// A4, A6: a state follows from the committed log, whether its member ran, restarted or installed a snapshot.
+    pub(crate) fn check_applied(&mut self, member: u64, now: u64, state: &State) -> Checked {
+        let index = state.applied_index;
+        if index > self.commit_index() {
+            return Err(format!("A4: {member} has applied {index}, which nobody committed"));
+        }
+
+        let wanted = self.configuration_at(index);
+        if state.conf != *wanted {
+            return Err(format!("A6: at index {index} {member} has {:?}, the log leads to {wanted:?}", state.conf));
+        }
+        if index == 0 {
+            return Ok(());
+        }
+
+        let digest = state.chain_digest;
+        let committed = &mut self.committed[index as usize - 1];
         match committed.digest {
             None => {
                 committed.digest = Some(digest);
@@ -260,38 +309,76 @@ impl Ledger {
         }
     }
 
-    /// The last committed index.
-    pub(super) fn last(&self) -> Index {
+    /// The highest index that any member knows to be committed.
+    pub(crate) fn commit_index(&self) -> Index {
         self.committed.len() as Index
     }
+
+    pub(crate) fn committed_entry(&self, index: Index) -> &Committed {
+        &self.committed[index as usize - 1]
+    }
+
+    /// The terms of the entries from 1 to `index`; `None` if they are not all committed.
+    pub(crate) fn terms_up_to(&self, index: Index) -> Option<Vec<Term>> {
+        let prefix = self.committed.get(..index as usize)?;
+        Some(prefix.iter().map(|committed| committed.entry.term).collect())
+    }
+
+    /// The configuration that all committed changes lead to.
+    pub(crate) fn configuration(&self) -> &Configuration {
+        self.configuration_at(self.commit_index())
+    }
+
+    /// The configuration after the entry at `index`.
+    pub(crate) fn configuration_at(&self, index: Index) -> &Configuration {
+        let newest = self.configurations.iter().rev().find(|(since, _)| *since <= index);
+        let (_, configuration) = newest.expect("the founding configuration holds from index 0 on");
+        configuration
+    }
+
+    /// The first of the members 1 to `count` that is no longer in the configuration.
+    pub(crate) fn removed_member(&self, count: u64) -> Option<MemberId> {
+        (1..=count).map(MemberId).find(|member| self.configuration().members().all(|known| known != *member))
+    }
+
+    pub(crate) fn membership_change_count(&self) -> u64 {
+        self.configurations.len() as u64 - 1
+    }
+
+    /// The number of terms that had a leader.
+    pub(crate) fn leader_count(&self) -> usize {
+        self.leaders.len()
+    }
 }
 
-/// Two disjoint groups, each of which can decide under one of the configurations.
-fn disjoint(one: &Configuration, other: &Configuration) -> Option<(Vec<u64>, Vec<u64>)> {
-    let all: BTreeSet<u64> = one.members().chain(other.members()).map(|member| member.0).collect();
-    let groups = (0..1_u32 << all.len()).map(|bits| {
-        let within = |place: usize| bits >> place & 1 == 1;
-        let (some, rest): (Vec<_>, Vec<_>) = all.iter().copied().enumerate().partition(|(place, _)| within(*place));
-        let ids = |group: Vec<(usize, u64)>| group.into_iter().map(|(_, id)| id).collect::<Vec<u64>>();
-        (ids(some), ids(rest))
-    });
-    let decides = |conf: &Configuration, group: &[u64]| conf.has_quorum(|member| group.contains(&member.0));
-    groups.into_iter().find(|(some, rest)| decides(one, some) && decides(other, rest))
+fn members_where(conf: &Configuration, condition: impl Fn(u64) -> bool) -> Vec<u64> {
+    conf.members().map(|member| member.0).filter(|member| condition(*member)).collect()
 }
 
-fn crc(entry: &Entry) -> u32 {
-    crc32(&entry.data) ^ entry.kind as u32
+/// Finds a quorum of `one` and a quorum of `other` that share no member, by trying every split of the members.
+fn disjoint_quorums(one: &Configuration, other: &Configuration) -> Option<(Vec<u64>, Vec<u64>)> {
+    let members: BTreeSet<u64> = one.members().chain(other.members()).map(|member| member.0).collect();
+    let subset = |mask: u32| -> Vec<u64> {
+        let chosen = members.iter().enumerate().filter(|(bit, _)| mask & (1 << bit) != 0);
+        chosen.map(|(_, member)| *member).collect()
+    };
+    let is_quorum = |conf: &Configuration, group: &[u64]| conf.has_quorum(|member| group.contains(&member.0));
+
+    let mut splits = (0..1_u32 << members.len()).map(|mask| (subset(mask), subset(!mask)));
+    splits.find(|(group, rest)| is_quorum(one, group) && is_quorum(other, rest))
 }
 
-/// FNV over the bytes, folded: enough to distinguish entries.
-fn crc32(bytes: &[u8]) -> u32 {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for chunk in bytes.chunks(8) {
+/// A fast hash of an entry's kind and data, which is good enough to tell entries apart.
+fn fingerprint(entry: &Entry) -> u32 {
+    let mut hash = FNV_OFFSET_BASIS;
+    for chunk in entry.data.chunks(8) {
         let mut word = [0; 8];
         word[..chunk.len()].copy_from_slice(chunk);
-        hash = (hash ^ u64::from_le_bytes(word)).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23);
+        hash = (hash ^ u64::from_le_bytes(word)).wrapping_mul(FNV_PRIME).rotate_left(23);
     }
-    (hash ^ hash >> 32) as u32 ^ bytes.len() as u32
+
+    let folded = (hash ^ (hash >> 32)) as u32;
+    folded ^ entry.data.len() as u32 ^ entry.kind as u32
 }
 
 #[cfg(test)]
@@ -304,18 +391,18 @@ mod tests {
 
     #[test]
     fn disjoint_majorities_are_found() {
-        assert_eq!(disjoint(&voters(&[1, 2, 3]), &voters(&[1, 2])), None);
-        assert_eq!(disjoint(&voters(&[1, 2, 3]), &voters(&[1, 2, 3, 4])), None);
-        assert!(disjoint(&voters(&[1, 2, 3]), &voters(&[1])).is_some());
-        assert!(disjoint(&voters(&[1, 2]), &voters(&[2, 3, 4])).is_some());
+        assert_eq!(disjoint_quorums(&voters(&[1, 2, 3]), &voters(&[1, 2])), None);
+        assert_eq!(disjoint_quorums(&voters(&[1, 2, 3]), &voters(&[1, 2, 3, 4])), None);
+        assert!(disjoint_quorums(&voters(&[1, 2, 3]), &voters(&[1])).is_some());
+        assert!(disjoint_quorums(&voters(&[1, 2]), &voters(&[2, 3, 4])).is_some());
     }
 
     #[test]
     fn a_commit_counted_with_a_learner_is_found() {
         let mut conf = voters(&[1, 2]);
         conf.learners.insert(MemberId(3));
-        let mut ledger = Ledger::new(conf.clone());
-        assert!(ledger.raises(Some(1), 1, |member| member != 2, &[&conf]).is_err());
-        assert!(ledger.raises(Some(1), 2, |member| member != 3, &[&conf]).is_ok());
+        let mut checker = RaftChecker::new(conf.clone());
+        assert!(checker.check_commit_index(Some(1), 1, |member| member != 2, &[&conf]).is_err());
+        assert!(checker.check_commit_index(Some(1), 2, |member| member != 3, &[&conf]).is_ok());
     }
 }

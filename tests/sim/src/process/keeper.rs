@@ -1,248 +1,200 @@
-//! The core's keeper in a simulated process, and the rules that its steps must keep.
+//! Steps the core's keeper, and decides whether it keeps up with its work.
+//!
+//! | rule | property |
+//! | --- | --- |
+//! | V5 | The keeper does not rest while a peer waits for a snapshot. |
+//! | V6 | The sweep of compacted revisions keeps pace with the writes. |
+//! | V7 | The keeper does not yield the CPU while a snapshot is overdue and writes go on. |
+//! | D7 | The database does not fill the disk. |
 
-use super::*;
-use crate::tested_core::input::Room;
-use crate::tested_core::keeper::{Awaited, Event, FreeSpace, Host, Step};
-use crate::tested_core::mvcc::Mvcc;
-use crate::tested_core::store::Store;
-use std::cell::{Cell, Ref, RefCell, RefMut};
-use std::ops::{Deref, DerefMut};
+use super::Process;
+use super::keeper_host::KeeperHost;
+use crate::tested_core::disk::sim::SimDisk;
+use crate::tested_core::input::Input;
+use crate::tested_core::keeper::{Awaited, Keeper, Step};
+use crate::tested_core::outcome::Fatal;
+use crate::tested_core::recovery::repair;
+use crate::tested_core::snapshot::manifest::Manifest;
+use crate::tested_core::types::{Index, MonoMillis};
+use crate::violation::{Checked, context};
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
-
-/// The process as its keeper sees it during one call.
-struct Around<'a> {
-    state: RefCell<&'a mut State>,
-    catalog: RefCell<&'a mut Catalog>,
-    store: &'a MemStore,
-    disk: &'a SimDisk,
-    volume: &'a Volume,
-    wal: &'a Wal<SimDisk>,
-    wal_queue: RefCell<&'a mut Vec<WalAsk>>,
-    /// The snapshot that the WAL has recorded last.
-    recorded: Index,
-    dispatched: i64,
-    is_fetching: bool,
-    /// Another program has filled the disk for a moment.
-    is_full: bool,
-    is_wal_waiting: bool,
-    /// The time, and what passes between two readings of it.
-    clock: (Cell<Duration>, Duration),
-    room: Cell<Option<Room>>,
-    failure: RefCell<Option<String>>,
-}
-
-impl Host for Around<'_> {
-    fn now(&self) -> Duration {
-        self.clock.0.replace(self.clock.0.get() + self.clock.1)
-    }
-
-    fn state(&self) -> impl Deref<Target = State> {
-        Ref::map(self.state.borrow(), |state| &**state)
-    }
-
-    fn with_mvcc<T>(&self, change: impl FnOnce(&mut Mvcc) -> T) -> T {
-        change(&mut self.state.borrow_mut().mvcc)
-    }
-
-    fn catalog(&self) -> impl Deref<Target = Catalog> {
-        Ref::map(self.catalog.borrow(), |catalog| &**catalog)
-    }
-
-    fn catalog_mut(&self) -> impl DerefMut<Target = Catalog> {
-        RefMut::map(self.catalog.borrow_mut(), |catalog| &mut **catalog)
-    }
-
-    fn store(&self) -> &impl Store {
-        self.store
-    }
-
-    fn oldest_view(&self) -> i64 {
-        i64::MAX
-    }
-
-    fn dispatched(&self) -> i64 {
-        self.dispatched
-    }
-
-    fn wal_bytes(&self) -> u64 {
-        self.wal.bytes()
-    }
-
-    fn wal_bytes_since(&self, index: Index) -> u64 {
-        if self.recorded < index { 0 } else { self.wal.bytes_since(index) }
-    }
-
-    fn free_space(&self) -> FreeSpace {
-        self.volume.update(self.disk, Some(self.store));
-        let data = if self.is_full || self.is_wal_waiting { Some(0) } else { self.volume.free(self.disk) };
-        FreeSpace { data, wal: None, ballast: self.volume.ballast() }
-    }
-
-    fn resize_ballast(&self, bytes: u64) -> bool {
-        self.volume.resize_ballast(self.disk, bytes)
-    }
-
-    fn delete_evidence(&self) {}
-
-    fn may_have_deleted_snapshots(&self) -> bool {
-        false
-    }
-
-    fn is_pinned(&self, _: &str) -> bool {
-        self.is_fetching
-    }
-
-    fn is_evidence(&self, _: &Fatal) -> bool {
-        true
-    }
-
-    fn report(&self, event: Event<'_>) {
-        match event {
-            Event::SnapshotMade { manifest, trim } => {
-                let (index, term) = (manifest.index(), manifest.term());
-                self.wal_queue.borrow_mut().extend([WalAsk::Snapshot { index, term }, WalAsk::Trim(trim)]);
-            }
-            Event::Trim(index) => self.wal_queue.borrow_mut().push(WalAsk::Trim(index)),
-            Event::Room(room) => self.room.set(Some(room)),
-            // The server would go on, but here only the end of a process clears a failed fsync.
-            Event::RepairFailed(error) => *self.failure.borrow_mut() = Some(format!("{DISK}repair: {error}")),
-            _ => {}
-        }
-    }
-}
-
-/// What the rules remember of the keeper's earlier steps.
-#[derive(Default)]
-pub(super) struct Observed {
-    /// The keeper's clock.
-    time: Duration,
-    /// A peer needs a snapshot that reaches this index.
-    needed_by_peer: Index,
-    /// The time until which the keeper finds its disk full.
-    full_until: u64,
-    /// The applied index at the last step.
-    applied: Index,
-    /// The revisions in the index when it was last swept completely, or has had fewest since.
-    revisions_min: u64,
-}
 
 /// Revisions that may be written while flushes and pauses hold a sweep up.
 const SWEEP_SLACK: u64 = 200;
 
+/// The facts that a process remembers between two calls of its keeper.
+#[derive(Default)]
+pub(super) struct KeeperHistory {
+    /// The keeper's clock at the end of the last call.
+    time: Duration,
+    /// A peer needs a snapshot that reaches this index.
+    needed_by_peer: Index,
+    /// The time until which the keeper finds its disk full.
+    full_until_ms: u64,
+    /// The applied index at the last step.
+    applied: Index,
+    /// The revisions in the index when nothing was left to sweep; 0 if the next step sets a new baseline.
+    baseline_revisions: u64,
+}
+
 impl Process {
-    /// Calls the keeper at the process's time `now`.
+    /// Does one step of the keeper, and checks it.
+    pub(crate) fn step_keeper(&mut self, now: MonoMillis) -> Checked<Step> {
+        let id = self.id;
+        let was_snapshot_overdue = self.is_snapshot_overdue();
+        let has_new_writes = self.keeper_history.applied != self.state.applied_index;
+        self.keeper_history.applied = self.state.applied_index;
+
+        // Writes during a time without any CPU say nothing about the pace of the sweep.
+        let starvation = Duration::from_micros(4 * self.options.election_us());
+        if Duration::from_millis(now.0) > self.keeper_history.time + starvation {
+            self.keeper_history.baseline_revisions = 0;
+        }
+
+        let step = self.with_keeper(now, |keeper, host| keeper.step(host, Awaited::default()))?;
+
+        if was_snapshot_overdue && has_new_writes && step.yields {
+            return Err(format!("V7: the keeper of {id} yields the CPU with twice the WAL that calls for a snapshot"));
+        }
+        let rests = !step.has_more && step.pause.is_none() && !step.is_stuck;
+        if rests && self.is_peer_waiting_for_snapshot() {
+            return Err(format!("V5: the keeper of {id} rests while a peer waits for a snapshot"));
+        }
+        self.check_sweep(&step)?;
+        Ok(step)
+    }
+
+    /// Whether the WAL since the newest snapshot has twice the size that calls for the next one.
+    fn is_snapshot_overdue(&self) -> bool {
+        let newest = self.keeper.snapshot_index();
+        let trigger_bytes = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes() / 2);
+        self.wal_stage.recorded_snapshot >= newest && self.wal.bytes_since(newest) >= 2 * trigger_bytes
+    }
+
+    fn is_peer_waiting_for_snapshot(&self) -> bool {
+        self.keeper_history.needed_by_peer > self.keeper.snapshot_index()
+    }
+
+    /// V6: during an unfinished sweep, the index grows by at most [`SWEEP_SLACK`] revisions.
+    fn check_sweep(&mut self, step: &Step) -> Checked {
+        let revisions = self.state.mvcc.tally().records;
+        let is_swept = step.is_swept || self.state.mvcc.unreclaimed_bytes() == 0;
+        let baseline = &mut self.keeper_history.baseline_revisions;
+        if is_swept || *baseline == 0 {
+            *baseline = revisions;
+        }
+
+        if revisions > *baseline + SWEEP_SLACK {
+            let id = self.id;
+            return Err(format!("V6: the sweep of {id} lags: the index grew from {baseline} to {revisions} revisions"));
+        }
+        Ok(())
+    }
+
+    /// Asks the keeper for a snapshot that a peer needs.
+    pub(super) fn request_snapshot(&mut self, now: MonoMillis) -> Checked {
+        // A peer repeats its request, and only the first one fills the disk.
+        if self.options.is_full_for_peers && !self.is_peer_waiting_for_snapshot() {
+            self.keeper_history.full_until_ms = now.0 + self.options.election_us() / 1_000;
+        }
+        self.keeper_history.needed_by_peer = self.state.applied_index;
+
+        self.with_keeper(now, |keeper, host| {
+            keeper.want_snapshot(host);
+            Ok(())
+        })
+    }
+
+    /// The index of a snapshot that covers the `barrier` of a repair. If there is none, the keeper is asked for one.
+    pub(crate) fn snapshot_for_repair(&mut self, barrier: Index) -> Checked<Option<Index>> {
+        let index = repair::covering(self.keeper.snapshots(), barrier).map(Manifest::index);
+        if index.is_none() {
+            self.request_snapshot(MonoMillis(0))?;
+        }
+        Ok(index)
+    }
+
+    /// Makes the last checkpoint, and returns its index.
+    pub(super) fn close_keeper(&mut self) -> Checked<Option<Index>> {
+        self.keeper_history.full_until_ms = 0;
+        self.with_keeper(MonoMillis(0), |keeper, host| keeper.close(host))
+    }
+
+    /// Calls the keeper, and passes its reports on. The keeper's clock advances to `now`, but never goes back.
     fn with_keeper<T>(
         &mut self,
         now: MonoMillis,
-        call: impl FnOnce(&mut Keeper<SimDisk>, &Around<'_>) -> Result<T, Fatal>,
-    ) -> Result<T, String> {
-        let around = Around {
+        call: impl FnOnce(&mut Keeper<SimDisk>, &KeeperHost<'_>) -> Result<T, Fatal>,
+    ) -> Checked<T> {
+        let database_bytes_before = self.space.database_bytes();
+        let host = KeeperHost {
             state: RefCell::new(&mut self.state),
             catalog: RefCell::new(&mut self.catalog),
             store: &self.store,
             disk: &self.disk,
-            volume: &self.volume,
+            space: &self.space,
             wal: &self.wal,
-            wal_queue: RefCell::new(&mut self.wal_queue),
-            recorded: self.recorded,
+            wal_queue: RefCell::new(&mut self.wal_stage.queue),
+            recorded_snapshot: self.wal_stage.recorded_snapshot,
             dispatched: self.hub.cursor(),
-            is_fetching: self.fetching,
-            is_full: now.0 < self.observed.full_until,
-            is_wal_waiting: self.unwritten.is_some(),
-            clock: (Cell::new(self.observed.time.max(Duration::from_millis(now.0))), self.options.clock_step()),
+            is_fetching: self.is_fetching,
+            is_full: now.0 < self.keeper_history.full_until_ms,
+            is_wal_waiting: self.wal_stage.blocked.is_some(),
+            time: Cell::new(self.keeper_history.time.max(Duration::from_millis(now.0))),
+            clock_step: self.options.keeper_clock_step(),
             room: Cell::default(),
             failure: RefCell::default(),
         };
-        let database = self.volume.database();
-        let result = call(&mut self.keeper, &around).map_err(say("keeper"))?;
-        let Around { clock, room, failure, .. } = around;
-        self.observed.time = clock.0.get();
+        let result = call(&mut self.keeper, &host).map_err(context("keeper"))?;
+
+        let KeeperHost { time, room, failure, .. } = host;
+        self.keeper_history.time = time.get();
         if let Some(room) = room.get() {
             self.core.feed(now, Input::Room(room));
         }
 
-        self.volume.update(&self.disk, Some(&self.store));
-        let is_full = self.volume.free(&self.disk) == Some(0) && !self.volume.is_shared();
-        if is_full && self.volume.database() > database {
+        self.space.recount(&self.disk, Some(&self.store));
+        let is_full = self.space.free_bytes(&self.disk) == Some(0) && !self.space.is_shared();
+        if is_full && self.space.database_bytes() > database_bytes_before {
             return Err(format!("D7: the database of {} has filled its disk", self.id));
         }
         failure.into_inner().map_or(Ok(result), Err)
     }
 
-    /// Asks for a snapshot that a peer needs.
-    pub(super) fn want_snapshot(&mut self, now: MonoMillis) -> Result<(), String> {
-        // A peer repeats its request.
-        if self.options.is_full_for_peers && self.observed.needed_by_peer <= self.keeper.snapshot_index() {
-            self.observed.full_until = now.0 + self.options.election_us() / 1_000;
-        }
-        self.observed.needed_by_peer = self.state.applied_index;
-        self.with_keeper(now, |keeper, around| {
-            keeper.want_snapshot(around);
-            Ok(())
-        })
+    pub(crate) fn snapshot_at(&self, index: Index) -> Option<&Manifest> {
+        self.keeper.snapshots().iter().find(|manifest| manifest.index() == index)
     }
 
-    /// Makes the last checkpoint; returns its index.
-    pub(super) fn close_keeper(&mut self) -> Result<Option<Index>, String> {
-        self.observed.full_until = 0;
-        self.with_keeper(MonoMillis(0), |keeper, around| keeper.close(around))
-    }
-
-    /// Does one step of the keeper.
-    pub(crate) fn keep(&mut self, now: MonoMillis) -> Result<Step, String> {
-        let (id, applied, newest) = (self.id, self.state.applied_index, self.keeper.snapshot_index());
-        let trigger = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes() / 2);
-        let is_late = self.recorded >= newest && self.wal.bytes_since(newest) >= 2 * trigger;
-        // What was written while the keeper had no CPU at all says nothing about the pace of its sweep.
-        if Duration::from_millis(now.0) > self.observed.time + Duration::from_micros(4 * self.options.election_us()) {
-            self.observed.revisions_min = 0;
-        }
-        let step = self.with_keeper(now, |keeper, around| keeper.step(around, Awaited::default()))?;
-        if is_late && std::mem::replace(&mut self.observed.applied, applied) != applied && step.yields {
-            return Err(format!("V7: the keeper of {id} yields the CPU with twice the WAL that calls for a snapshot"));
-        }
-        self.observed.applied = applied;
-        let rests = !step.has_more && step.pause.is_none() && !step.is_stuck;
-        if rests && self.observed.needed_by_peer > self.keeper.snapshot_index() {
-            return Err(format!("V5: the keeper of {id} rests while a peer waits for a snapshot"));
-        }
-        self.check_sweep(&step).map(|()| step)
-    }
-
-    /// V6: an unfinished sweep keeps the index from doubling.
-    fn check_sweep(&mut self, step: &Step) -> Result<(), String> {
-        let (mvcc, least) = (&self.state.mvcc, &mut self.observed.revisions_min);
-        let records = mvcc.tally().records;
-        *least = if step.is_swept || mvcc.unreclaimed_bytes() == 0 || *least == 0 { records } else { *least };
-        if records > *least + SWEEP_SLACK {
-            return Err(format!(
-                "V6: the sweep of {} lags: the index grew from {least} to {records} revisions",
-                self.id
-            ));
-        }
-        Ok(())
-    }
-
-    /// Whether it refuses growth for lack of disk space.
-    pub(crate) fn is_short(&self) -> bool {
+    /// Whether the member refuses growth for lack of disk space.
+    pub(crate) fn is_short_of_space(&self) -> bool {
         self.keeper.is_short()
     }
 
-    /// Why the keeper has not done all its work.
+    /// Names work that the keeper has not finished.
     pub(crate) fn keeper_backlog(&self) -> Option<&'static str> {
         let mvcc = &self.state.mvcc;
-        let backlogs = [
-            (mvcc.flushed() < mvcc.revision(), "changes are not flushed"),
-            (mvcc.unreclaimed_bytes() > 0, "revisions are not swept"),
-            (self.catalog.wants_merge(true, &Default::default()), "generations are not merged"),
-            (self.keeper.unrepaired_files() > 0, "files are not repaired"),
-        ];
-        backlogs.into_iter().find(|(is_left, _)| *is_left).map(|(_, what)| what)
+        if mvcc.flushed() < mvcc.revision() {
+            Some("changes are not flushed")
+        } else if mvcc.unreclaimed_bytes() > 0 {
+            Some("revisions are not swept")
+        } else if self.catalog.wants_merge(true, &Default::default()) {
+            Some("generations are not merged")
+        } else if self.keeper.unrepaired_files() > 0 {
+            Some("files are not repaired")
+        } else {
+            None
+        }
     }
 
-    /// Bytes of all its files, and the most live data that it has or that one of its snapshots shows.
-    pub(crate) fn disk_use(&self) -> (u64, u64) {
-        let held = self.keeper.snapshots().iter().map(|manifest| manifest.tally.bytes);
-        (self.disk.used() + self.store.bytes(), held.fold(self.state.mvcc.live_bytes(), u64::max))
+    /// The size of all files of the member, including its database.
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.disk.used() + self.store.bytes()
+    }
+
+    /// The largest size of the live data in the state or in one of the snapshots.
+    pub(crate) fn live_bytes_max(&self) -> u64 {
+        let in_snapshots = self.keeper.snapshots().iter().map(|manifest| manifest.tally.bytes);
+        in_snapshots.fold(self.state.mvcc.live_bytes(), u64::max)
     }
 }

@@ -1,127 +1,196 @@
-//! The thread of the log: it writes all waiting records and makes them durable with one fsync; on a full disk it waits
-//! for space.
+//! The WAL stage of a process: appends all waiting records at once, and makes them durable with one fsync.
+//!
+//! The append and the return of its fsync are separate steps, so that a crash can fall between them. On a full disk the
+//! stage waits for space. D7: only another program may cause that, never the member's own files.
 
-use super::*;
+use super::Process;
+use crate::config::options::STORE_SPARE_BYTES;
+use crate::invariants::wal::WalModel;
+use crate::tested_core::input::{Input, Ticket};
+use crate::tested_core::types::{Index, MonoMillis, Term};
+use crate::tested_core::wal::Error;
+use crate::tested_core::wal::record::Record;
+use crate::violation::{Checked, context};
 
-/// A request to the log.
-pub(super) enum WalAsk {
+/// The work of the WAL that is not durable yet.
+#[derive(Default)]
+pub(super) struct WalStage {
+    pub(super) queue: Vec<WalRequest>,
+    /// The batch for which the disk had no space.
+    pub(super) blocked: Option<Batch>,
+    /// The work that waits for the running fsync.
+    syncing: Option<AfterSync>,
+    /// The index of the newest snapshot that the WAL has recorded durably.
+    pub(super) recorded_snapshot: Index,
+}
+
+impl WalStage {
+    pub(super) fn new(recorded_snapshot: Index) -> Self {
+        Self { recorded_snapshot, ..Self::default() }
+    }
+
+    fn has_unwritten(&self) -> bool {
+        !self.queue.is_empty() || self.blocked.is_some()
+    }
+
+    /// Merges all waiting requests into one batch.
+    fn take_batch(&mut self) -> Batch {
+        let mut batch = self.blocked.take().unwrap_or_default();
+        for request in self.queue.drain(..) {
+            batch.add(request);
+        }
+        batch.drop_superseded_hard_states();
+        batch
+    }
+}
+
+pub(super) enum WalRequest {
     Persist { ticket: Ticket, records: Vec<Record>, sync: bool },
-    Snapshot { index: Index, term: Term },
+    RecordSnapshot { index: Index, term: Term },
     Trim(Index),
+}
+
+/// The result of an attempt to append.
+pub(crate) enum Append {
+    Written { records: Vec<Record>, needs_sync: bool },
+    DiskFull,
 }
 
 /// Records that are written together.
 #[derive(Default)]
-pub(super) struct Writing {
+pub(super) struct Batch {
     records: Vec<Record>,
-    sync: bool,
-    round: Round,
+    /// `None` if no request of the batch needs an fsync.
+    after_sync: Option<AfterSync>,
 }
 
-/// What holds after the pending fsync.
 #[derive(Default)]
-pub(super) struct Round {
-    durable: Option<Ticket>,
+struct AfterSync {
+    persisted: Option<Ticket>,
     snapshots: Vec<(Index, Term)>,
     trim: Option<Index>,
 }
 
-impl Process {
-    /// Whether the log has anything to do.
-    pub(crate) fn wants_write(&self) -> bool {
-        self.round.is_none() && (!self.wal_queue.is_empty() || self.unwritten.is_some())
-    }
-
-    /// Whether an fsync failed and the process continues nevertheless.
-    pub(crate) fn missed_an_error(&self) -> bool {
-        self.disk.struck() != self.struck
-    }
-
-    /// Appends all that waits; returns whether an fsync follows, and what was appended. `None`: the disk is full, and the
-    /// same must be tried again.
-    pub(crate) fn begin_write(&mut self) -> Result<Option<(bool, Vec<Record>)>, String> {
-        let Writing { mut records, mut sync, mut round } = self.unwritten.take().unwrap_or_default();
-        for ask in self.wal_queue.drain(..) {
-            match ask {
-                WalAsk::Persist { ticket, records: more, sync: wanted } => {
-                    records.extend(more);
-                    if wanted {
-                        round.durable = Some(ticket);
-                        sync = true;
-                    }
-                }
-                WalAsk::Trim(index) => (round.trim, sync) = (round.trim.max(Some(index)), true),
-                WalAsk::Snapshot { index, term } => {
-                    records.push(Record::Snapshot { index, term });
-                    round.snapshots.push((index, term));
-                    sync = true;
+impl Batch {
+    fn add(&mut self, request: WalRequest) {
+        match request {
+            WalRequest::Persist { ticket, records, sync } => {
+                self.records.extend(records);
+                if sync {
+                    self.require_sync().persisted = Some(ticket);
                 }
             }
+            WalRequest::RecordSnapshot { index, term } => {
+                self.records.push(Record::Snapshot { index, term });
+                self.require_sync().snapshots.push((index, term));
+            }
+            WalRequest::Trim(index) => {
+                let after_sync = self.require_sync();
+                after_sync.trim = after_sync.trim.max(Some(index));
+            }
         }
-        // Of several hard states only the last one counts.
-        let last = records.iter().rposition(|record| matches!(record, Record::HardState(_)));
-        let mut place = 0;
-        records.retain(|record| {
-            place += 1;
-            !matches!(record, Record::HardState(_)) || Some(place - 1) == last
-        });
-        let mut appended = self.wal.append(&records);
-        if matches!(appended, Err(wal::Error::Full(_))) && !self.volume.is_shared() {
+    }
+
+    fn require_sync(&mut self) -> &mut AfterSync {
+        self.after_sync.get_or_insert_default()
+    }
+
+    fn drop_superseded_hard_states(&mut self) {
+        let is_hard_state = |record: &Record| matches!(record, Record::HardState(_));
+        let Some(newest) = self.records.iter().rposition(is_hard_state) else { return };
+
+        let from_newest = self.records.split_off(newest);
+        self.records.retain(|record| !is_hard_state(record));
+        self.records.extend(from_newest);
+    }
+}
+
+impl Process {
+    /// The index of the last entry in the WAL.
+    pub(crate) fn last_index(&self) -> Index {
+        self.wal.last_index()
+    }
+
+    /// Whether the disk has returned an injected error to this process.
+    pub(crate) fn has_met_disk_error(&self) -> bool {
+        self.disk.struck() != self.disk_errors_at_start
+    }
+
+    /// Whether requests wait, and no fsync runs.
+    pub(crate) fn is_ready_to_append(&self) -> bool {
+        self.wal_stage.syncing.is_none() && self.wal_stage.has_unwritten()
+    }
+
+    /// Appends all waiting records. On a full disk they stay queued, and the caller tries again later.
+    pub(crate) fn append(&mut self) -> Checked<Append> {
+        let batch = self.wal_stage.take_batch();
+
+        let mut result = self.wal.append(&batch.records);
+        if matches!(result, Err(Error::Full(_))) && !self.space.is_shared() {
             return Err(format!("D7: {} has filled its own disk, and its WAL waits", self.id));
         }
-        while matches!(appended, Err(wal::Error::Full(_))) && self.volume.ballast() > 0 {
-            self.volume.resize_ballast(&self.disk, self.volume.ballast().saturating_sub(STORE_SPARE_BYTES));
-            appended = self.wal.append(&records);
+        while matches!(result, Err(Error::Full(_))) && self.space.ballast_bytes() > 0 {
+            self.space.resize_ballast(&self.disk, self.space.ballast_bytes().saturating_sub(STORE_SPARE_BYTES));
+            result = self.wal.append(&batch.records);
         }
-        match appended {
-            Ok(()) => {}
-            Err(wal::Error::Full(_)) => {
-                self.unwritten = Some(Writing { records, sync, round });
-                return Ok(None);
+
+        match result {
+            Ok(()) => {
+                let needs_sync = batch.after_sync.is_some();
+                if needs_sync {
+                    self.wal_stage.syncing = batch.after_sync;
+                }
+                Ok(Append::Written { records: batch.records, needs_sync })
             }
-            Err(wal::Error::Fatal(fatal)) => return Err(say("append")(fatal)),
+            Err(Error::Full(_)) => {
+                self.wal_stage.blocked = Some(batch);
+                Ok(Append::DiskFull)
+            }
+            Err(Error::Fatal(fatal)) => Err(context("append")(fatal)),
         }
-        if sync {
-            self.round = Some(round);
-        }
-        Ok(Some((sync, records)))
     }
 
-    /// The fsync returns.
-    pub(crate) fn end_write(&mut self, now: MonoMillis) -> Result<(), String> {
-        let round = self.round.take().expect("an fsync was under way");
-        self.wal.sync().map_err(say("sync"))?;
-        if let Some(ticket) = round.durable {
+    /// Completes the running fsync, and does the work that has waited for it.
+    pub(crate) fn finish_sync(&mut self, now: MonoMillis) -> Checked {
+        let after_sync = self.wal_stage.syncing.take().expect("an fsync was under way");
+        self.wal.sync().map_err(context("sync"))?;
+
+        if let Some(ticket) = after_sync.persisted {
             self.core.feed(now, Input::Persisted(ticket));
         }
-        round.trim.into_iter().try_for_each(|index| self.wal.trim(index)).map_err(say("trim"))?;
-        for (index, term) in round.snapshots {
-            self.recorded = index;
+        if let Some(index) = after_sync.trim {
+            self.wal.trim(index).map_err(context("trim"))?;
+        }
+        for (index, term) in after_sync.snapshots {
+            self.wal_stage.recorded_snapshot = index;
             self.core.feed(now, Input::SnapshotMade { index, term });
         }
-        if self.wal_queue.is_empty() {
-            match self.wal.mark() {
-                // A mark only helps recovery to tell damage from a torn tail; the next write says the same.
-                Ok(()) | Err(wal::Error::Full(_)) => {}
-                Err(wal::Error::Fatal(fatal)) => return Err(say("mark")(fatal)),
-            }
+
+        // A mark only helps recovery to tell damage from a torn tail, and the next append does that too.
+        if self.wal_stage.queue.is_empty() {
+            ignore_full_disk(self.wal.mark(), "mark")?;
         }
         Ok(())
     }
 
-    /// Stops in order: writes everything that was requested, flushes and closes the store, and records that in the log. On a
-    /// full disk it does as much as possible; then the process is killed.
-    pub(crate) fn close(mut self, machine: &mut Machine) -> Result<(), String> {
-        if !self.wal_queue.is_empty() || self.unwritten.is_some() {
-            let Some((_, records)) = self.begin_write()? else { return Ok(()) };
-            machine.shadow.write(&records);
+    /// Shuts down cleanly: writes all waiting records, closes the database, and records that in the WAL. On a full disk
+    /// the process ends after the steps that fit.
+    pub(crate) fn close(mut self, wal_model: &mut WalModel) -> Checked {
+        if self.wal_stage.has_unwritten() {
+            let Append::Written { records, .. } = self.append()? else { return Ok(()) };
+            wal_model.on_append(&records);
         }
-        self.wal.sync().map_err(say("sync"))?;
-        machine.shadow.sync();
+        self.wal.sync().map_err(context("sync"))?;
+        wal_model.on_sync();
+
         let Some(applied) = self.close_keeper()? else { return Ok(()) };
-        match self.wal.close_clean(applied) {
-            Ok(()) | Err(wal::Error::Full(_)) => Ok(()),
-            Err(wal::Error::Fatal(fatal)) => Err(say("close")(fatal)),
-        }
+        ignore_full_disk(self.wal.close_clean(applied), "close")
+    }
+}
+
+fn ignore_full_disk(result: Result<(), Error>, action: &str) -> Checked {
+    match result {
+        Ok(()) | Err(Error::Full(_)) => Ok(()),
+        Err(Error::Fatal(fatal)) => Err(context(action)(fatal)),
     }
 }

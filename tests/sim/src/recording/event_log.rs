@@ -2,69 +2,90 @@
 
 use std::collections::VecDeque;
 
-/// How much text is kept.
+/// The initial value of the 64-bit FNV hash.
+pub(crate) const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+
+/// The multiplier of the 64-bit FNV hash.
+pub(crate) const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
+
+/// How much of the events' text a run keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// None of it; only the hash.
+    /// No text, only the hash.
     Nothing,
-    /// The last events.
+    /// The text of this many last events.
     Last(usize),
-    /// All of it, on standard output as it happens.
+    /// Every event is printed on standard output as it happens.
     Print,
 }
 
-/// The events of one run.
+/// A result of an event that the log records, with the code under which it enters the hash. The codes below 30 belong
+/// to the events of the queue.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Note {
+    RoleChanged = 30,
+    Started = 31,
+    Stopped = 32,
+    Answered = 33,
+    DiskFailed = 34,
+    StartFailed = 35,
+    Repaired = 36,
+    SnapshotOffered = 40,
+    SnapshotFileFetched = 41,
+    FaultBegan = 50,
+    FaultEnded = 51,
+    Ambushed = 52,
+    Damaged = 53,
+}
+
 #[derive(Debug)]
-pub(super) struct EventLog {
+pub(crate) struct EventLog {
     hash: u64,
-    events: u64,
+    event_count: u64,
     keep: Keep,
     last: VecDeque<String>,
 }
 
 impl EventLog {
-    /// Starts an empty log.
-    pub(super) fn new(keep: Keep) -> Self {
-        Self { hash: 0xcbf2_9ce4_8422_2325, events: 0, keep, last: VecDeque::new() }
+    pub(crate) fn new(keep: Keep) -> Self {
+        Self { hash: FNV_OFFSET_BASIS, event_count: 0, keep, last: VecDeque::new() }
     }
 
-    /// Records an event: the numbers are hashed, the text is made only if it is kept.
-    pub(super) fn event(&mut self, now: u64, numbers: &[u64], text: impl FnOnce() -> String) {
-        self.events += 1;
-        self.add(now);
-        numbers.iter().for_each(|number| self.add(*number));
+    /// Records an event. Its time, code and details enter the hash. Its text is made only if it is kept.
+    pub(crate) fn record(&mut self, now: u64, code: u64, details: &[u64], text: impl FnOnce() -> String) {
+        self.event_count += 1;
+        for number in [now, code].iter().chain(details) {
+            self.hash = (self.hash ^ number).wrapping_mul(FNV_PRIME).rotate_left(29);
+        }
+
+        let line = || format!("{:>6}.{:06} {}", now / 1_000_000, now % 1_000_000, text());
         match self.keep {
             Keep::Nothing => {}
             Keep::Last(count) => {
                 if self.last.len() == count {
                     self.last.pop_front();
                 }
-                self.last.push_back(line(now, &text()));
+                self.last.push_back(line());
             }
-            Keep::Print => println!("{}", line(now, &text())),
+            Keep::Print => println!("{}", line()),
         }
     }
 
-    fn add(&mut self, number: u64) {
-        self.hash = (self.hash ^ number).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(29);
+    /// Records a result of the current event, indented below it.
+    pub(crate) fn note(&mut self, now: u64, note: Note, details: &[u64], text: impl FnOnce() -> String) {
+        self.record(now, note as u64, details, || format!("  {}", text()));
     }
 
-    /// Equal for equal logs.
-    pub(super) fn hash(&self) -> u64 {
+    pub(crate) fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// How many events there were.
-    pub(super) fn events(&self) -> u64 {
-        self.events
+    pub(crate) fn event_count(&self) -> u64 {
+        self.event_count
     }
 
-    /// The last events, if they were kept.
-    pub(super) fn take_last(&mut self) -> Vec<String> {
+    /// Takes the text of the last events, if it was kept.
+    pub(crate) fn take_last(&mut self) -> Vec<String> {
         std::mem::take(&mut self.last).into()
     }
-}
-
-fn line(now: u64, text: &str) -> String {
-    format!("{:>6}.{:06} {text}", now / 1_000_000, now % 1_000_000)
 }

@@ -1,172 +1,196 @@
-//! Shrinks a failing run: fewer classes of faults, less time, fewer faults and fewer operations, as long as it fails in
-//! the same way.
+//! Shrinks a failing run to fewer classes of faults, less time, fewer faults and fewer operations.
 //!
-//! Each step is a new run, whose result counts: leaving something out may change everything after it.
+//! Leaving something out may change everything after it. So the shrinker runs each smaller plan, and keeps it only if
+//! it violates the rule that the original run violated.
 
-use super::plan::Numbers;
-use super::{Keep, Plan, Report, run_by};
+use crate::config::number_set::NumberSet;
+use crate::config::plan::Plan;
+use crate::recording::event_log::Keep;
+use crate::report::Report;
+use crate::runner::run_with_plan;
 
 /// After this many runs the result is small enough.
 pub const RUNS_MAX: u64 = 400;
 
 /// The smallest number of operations that are left out at once; single ones would need a run each.
-const OPS_CHUNK_MIN: usize = 4;
+const OPERATIONS_CHUNK_MIN: usize = 4;
+
+/// A bisection of a time ends when it has narrowed the time down to one part in this many.
+const TIME_PRECISION: u64 = 64;
 
 /// A shrunk run.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The plan after shrinking.
+    /// The smallest plan that still fails.
     pub plan: Plan,
-    /// How it fails.
+    /// The report of that plan's run.
     pub report: Report,
-    /// The number of runs that this took.
+    /// The number of runs that the shrinking took.
     pub runs: u64,
+}
+
+/// Shrinks the run of a seed with at most `runs_max` runs, and passes a line to `on_progress` after each pass. Returns
+/// `None` if the run does not fail.
+pub fn shrink(seed: u64, plan: &Plan, runs_max: u64, on_progress: &mut dyn FnMut(&str)) -> Option<Shrunk> {
+    let report = run_with_plan(seed, plan, Keep::Nothing, false);
+    let wanted_kind = failure_kind(report.finding()?);
+    let best = Shrunk { plan: plan.clone(), report, runs: 1 };
+    let mut shrinker = Shrinker { seed, runs_max, wanted_kind, best, on_progress };
+
+    shrinker.remove_classes();
+    shrinker.narrow_time();
+    shrinker.remove_faults();
+    shrinker.remove_operations();
+
+    // With fewer operations, further faults may have become unnecessary.
+    shrinker.remove_classes();
+    shrinker.remove_faults();
+    Some(shrinker.best)
+}
+
+/// The kind of a failure: the beginning of its message, without the numbers that differ between runs.
+pub fn failure_kind(message: &str) -> String {
+    let mut parts = message.split(": ").map(without_numbers);
+    let prefix = parts.next().unwrap_or_default();
+
+    // The prefix of a panic or of a failed start says too little.
+    if prefix == "panic" || prefix.contains("does not open") {
+        return format!("{prefix}: {}", parts.next().unwrap_or_default());
+    }
+    prefix
+}
+
+/// Removes the digits of a text, unless it is the name of a rule, such as `R1` or `W13`.
+fn without_numbers(text: &str) -> String {
+    let is_rule = text.len() <= 3 && !text.contains(' ');
+    if is_rule {
+        return text.to_owned();
+    }
+    text.replace(|letter: char| letter.is_ascii_digit(), "").trim().to_owned()
 }
 
 struct Shrinker<'a> {
     seed: u64,
     runs_max: u64,
-    kind: String,
+    wanted_kind: String,
     best: Shrunk,
-    say: &'a mut dyn FnMut(&str),
-}
-
-/// Shrinks the run of a seed with at most this many runs; `None` if it does not fail. Prints its progress.
-pub fn shrink(seed: u64, plan: &Plan, runs_max: u64, say: &mut dyn FnMut(&str)) -> Option<Shrunk> {
-    let report = run_by(seed, plan, Keep::Nothing, false);
-    let kind = kind(report.finding()?);
-    let best = Shrunk { plan: plan.clone(), report, runs: 1 };
-    let mut shrinker = Shrinker { seed, runs_max, kind, best, say };
-    shrinker.classes();
-    shrinker.time();
-    shrinker.faults();
-    shrinker.ops();
-    // With fewer operations, other classes may have become unnecessary.
-    shrinker.classes();
-    shrinker.faults();
-    Some(shrinker.best)
-}
-
-/// The kind of a failure: the broken rule without the numbers of this run.
-pub fn kind(text: &str) -> String {
-    let mut parts = text.split(": ");
-    let first = parts.next().unwrap_or_default();
-    // Digits in the names of rules remain: R1, W13.
-    let plain = |part: &str| match part.contains(' ') || part.len() > 3 {
-        true => part.chars().filter(|c| !c.is_ascii_digit()).collect::<String>().trim().to_owned(),
-        false => part.to_owned(),
-    };
-    // The message of a panic or of a failed open says more than its prefix.
-    if first == "panic" || first.contains("does not open") {
-        return format!("{}: {}", plain(first), parts.next().map(plain).unwrap_or_default());
-    }
-    plain(first)
+    on_progress: &'a mut dyn FnMut(&str),
 }
 
 impl Shrinker<'_> {
-    /// Runs a smaller plan, and keeps it if it fails in the same way.
-    fn try_out(&mut self, plan: Plan) -> bool {
+    fn remove_classes(&mut self) {
+        for class in self.best.report.options.enabled_classes() {
+            self.try_change(|plan| {
+                plan.without.insert(class);
+            });
+        }
+        self.report_progress("classes");
+    }
+
+    /// Lets the load end as early, and the faults begin as late, as possible.
+    fn narrow_time(&mut self) {
+        let failure_ms = self.best.report.failure.as_ref().map_or(0, |failure| failure.at_us / 1_000 + 1);
+        let until_ms = self.best.plan.until_ms.unwrap_or(failure_ms).min(failure_ms);
+        let until_ms = bisect(0, until_ms, |middle| self.try_change(|plan| plan.until_ms = Some(middle)));
+
+        let from_ms = self.best.plan.from_ms.unwrap_or(0);
+        bisect(from_ms, until_ms, |middle| !self.try_change(|plan| plan.from_ms = Some(middle)));
+
+        self.report_progress("time");
+    }
+
+    fn remove_faults(&mut self) {
+        let numbers = self.best.report.faults.iter().map(|fault| fault.number).collect();
+        self.remove_chunks(numbers, 1, |plan, kept| plan.faults = Some(kept));
+        self.report_progress("faults");
+    }
+
+    fn remove_operations(&mut self) {
+        let numbers = match &self.best.plan.operations {
+            Some(operations) => operations.iter().collect(),
+            None => (1..=self.best.report.stats.operations).collect(),
+        };
+        self.remove_chunks(numbers, OPERATIONS_CHUNK_MIN, |plan, kept| plan.operations = Some(kept));
+        self.report_progress("operations");
+    }
+
+    /// Tries to leave out all numbers, then each half, each quarter and so on. `restrict` puts the rest into a plan.
+    fn remove_chunks(&mut self, mut kept: Vec<u64>, chunk_min: usize, restrict: impl Fn(&mut Plan, NumberSet)) {
+        let mut fails_with =
+            |numbers: &[u64]| self.try_change(|plan| restrict(plan, numbers.iter().copied().collect()));
+        if fails_with(&[]) {
+            return;
+        }
+
+        let mut chunk = kept.len().div_ceil(2).max(chunk_min);
+        loop {
+            let mut start = 0;
+            while start < kept.len() {
+                let end = kept.len().min(start + chunk);
+                let rest = [&kept[..start], &kept[end..]].concat();
+                if fails_with(&rest) {
+                    kept = rest;
+                } else {
+                    start = end;
+                }
+            }
+
+            if chunk <= chunk_min || kept.is_empty() {
+                return;
+            }
+            chunk = (chunk / 2).max(chunk_min);
+        }
+    }
+
+    /// Runs the best plan with a change, and keeps the change if the failure remains. Returns whether it does.
+    fn try_change(&mut self, change: impl FnOnce(&mut Plan)) -> bool {
+        let mut plan = self.best.plan.clone();
+        change(&mut plan);
         if plan == self.best.plan || self.best.runs >= self.runs_max {
             return false;
         }
+
         self.best.runs += 1;
-        let report = run_by(self.seed, &plan, Keep::Nothing, false);
-        let same = report.finding().is_some_and(|text| kind(text) == self.kind);
-        if same {
-            (self.best.plan, self.best.report) = (plan, report);
+        let report = run_with_plan(self.seed, &plan, Keep::Nothing, false);
+        let still_fails = report.finding().is_some_and(|message| failure_kind(message) == self.wanted_kind);
+        if still_fails {
+            self.best.plan = plan;
+            self.best.report = report;
         }
-        same
+        still_fails
     }
 
-    fn tell(&mut self, what: &str) {
+    fn report_progress(&mut self, pass: &str) {
         let Shrunk { plan, report, runs } = &self.best;
-        let (ops, faults) = (report.stats.operations, report.faults.len());
-        (self.say)(&format!("{what}: after {runs} runs {faults} faults, {ops} operations:{plan}"));
+        let faults = report.faults.len();
+        let operations = report.stats.operations;
+        (self.on_progress)(&format!("{pass}: after {runs} runs {faults} faults, {operations} operations:{plan}"));
     }
+}
 
-    /// Leaves out whole classes of faults.
-    fn classes(&mut self) {
-        for class in self.best.report.options.troubles() {
-            let mut plan = self.best.plan.clone();
-            if plan.without.insert(class) {
-                self.try_out(plan);
-            }
-        }
-        self.tell("classes");
-    }
-
-    /// Lets faults begin as late and end as early as possible.
-    fn time(&mut self) {
-        let end = self.best.report.broken.as_ref().map_or(0, |(at, _)| at / 1_000 + 1);
-        let (mut fails, mut passes) = (self.best.plan.until.unwrap_or(end).min(end), 0);
-        while fails > passes + fails / 64 + 1 {
-            let middle = passes.midpoint(fails);
-            let plan = Plan { until: Some(middle), ..self.best.plan.clone() };
-            if self.try_out(plan) { fails = middle } else { passes = middle }
-        }
-        let (mut fails, mut passes) = (self.best.plan.from.unwrap_or(0), fails);
-        while passes > fails + passes / 64 + 1 {
-            let middle = fails.midpoint(passes);
-            let plan = Plan { from: Some(middle), ..self.best.plan.clone() };
-            if self.try_out(plan) { fails = middle } else { passes = middle }
-        }
-        self.tell("time");
-    }
-
-    /// Leaves out faults, many at once and then fewer.
-    fn faults(&mut self) {
-        let begun: Vec<u64> = self.best.report.faults.iter().map(|fault| fault.number).collect();
-        self.thin_out(begun, 1, |plan, faults| plan.faults = Some(faults));
-        self.tell("faults");
-    }
-
-    /// Leaves out operations of the clients.
-    fn ops(&mut self) {
-        let all: Vec<u64> = match &self.best.plan.ops {
-            Some(ops) => ops.iter().collect(),
-            None => (1..=self.best.report.stats.operations).collect(),
-        };
-        self.thin_out(all, OPS_CHUNK_MIN, |plan, ops| plan.ops = Some(ops));
-        self.tell("operations");
-    }
-
-    fn thin_out(&mut self, mut left: Vec<u64>, least: usize, set: impl Fn(&mut Plan, Numbers)) {
-        let with = |shrinker: &Self, numbers: &[u64]| {
-            let mut plan = shrinker.best.plan.clone();
-            set(&mut plan, numbers.iter().copied().collect());
-            plan
-        };
-        let nothing = with(&*self, &[]);
-        if self.try_out(nothing) {
-            return;
-        }
-        let mut chunk = left.len().div_ceil(2).max(least);
-        loop {
-            let mut at = 0;
-            while at < left.len() {
-                let mut rest = left.clone();
-                rest.drain(at..left.len().min(at + chunk));
-                let plan = with(&*self, &rest);
-                if self.try_out(plan) { left = rest } else { at += chunk }
-            }
-            if chunk <= least || left.is_empty() {
-                return;
-            }
-            chunk = (chunk / 2).max(least);
+/// Finds roughly the earliest time between `low` and `high` at which `holds` is true.
+fn bisect(mut low: u64, mut high: u64, mut holds: impl FnMut(u64) -> bool) -> u64 {
+    while high > low + high / TIME_PRECISION + 1 {
+        let middle = low.midpoint(high);
+        if holds(middle) {
+            high = middle;
+        } else {
+            low = middle;
         }
     }
+    high
 }
 
 #[cfg(test)]
 mod tests {
-    use super::kind;
+    use super::failure_kind;
 
     #[test]
     fn a_failure_has_the_name_of_its_rule() {
-        assert_eq!(kind("R8: in term 4 3 votes for 1 and for 2"), "R8");
-        assert_eq!(kind("W13: watcher 2 is at 5 of Some(9)"), "W13");
-        assert_eq!(kind("panic: to_commit 17 is out of range"), "panic: to_commit  is out of range");
-        assert_eq!(kind("2 does not open: D1: open: corrupt WAL"), "does not open: D1");
-        assert_eq!(kind("read 7 is answered 8"), kind("read 12 is answered 3"));
+        assert_eq!(failure_kind("R8: in term 4 3 votes for 1 and for 2"), "R8");
+        assert_eq!(failure_kind("W13: watcher 2 is at 5 of Some(9)"), "W13");
+        assert_eq!(failure_kind("panic: to_commit 17 is out of range"), "panic: to_commit  is out of range");
+        assert_eq!(failure_kind("2 does not open: D1: open: corrupt WAL"), "does not open: D1");
+        assert_eq!(failure_kind("read 7 is answered 8"), failure_kind("read 12 is answered 3"));
     }
 }

@@ -1,167 +1,166 @@
-//! Clients, which send one request at a time, and watchers, which change their members.
+//! Runs the clients. Each sends one request at a time, to any member, and never repeats a request.
 
-use super::operator::OPERATOR;
-use super::*;
+use super::World;
+use super::event::Event;
+use crate::clients::operation::{ClientRequest, OPERATOR_CLIENT, Operation, Outcome, PROBE_CLIENT};
+use crate::config::options::DelayRange;
+use crate::recording::event_log::Note;
+use crate::tested_core::outcome::Error;
+use crate::violation::Checked;
+use mechi_proto::etcdserverpb::PutRequest;
+use mechi_proto::mechipb::command::Request;
+
+/// A client gives up after this many election timeouts.
+const TIMEOUT_ELECTIONS: u64 = 4;
+
+/// The chance that a client chooses among all members, and not only among those that respond.
+const ANY_MEMBER_PERCENT: u64 = 5;
 
 impl World {
-    pub(super) fn client(&mut self, client: u64) -> Result<(), String> {
-        if !self.busy || self.plan.is_over(self.now) {
-            return Ok(());
+    /// Draws a client's next request, and sends it.
+    pub(super) fn step_client(&mut self, client: u64) {
+        if !self.is_under_load || self.plan.is_over(self.now) {
+            return;
         }
-        let op = self.ops.len() as u64 + 1;
+
+        let op = self.next_op();
         let member = self.choose_member();
-        let ask = self.work.next(op);
-        if self.plan.has_op(op) {
-            self.issue(client, member, ask);
-            return Ok(());
+        let request = self.workload.next_request(op);
+        if self.plan.has_operation(op) {
+            self.issue(client, member, request);
+            return;
         }
-        // It keeps its number and takes its time, but is never answered.
-        let (now, outcome) = (self.now, Some(Outcome::Refused(Error::Stopped)));
-        self.ops.push(Op { client, member, ask, invoked: now, returned: Some(now), outcome });
-        let delay = self.options.latency.max * 2 + self.think.draw(&mut self.client);
-        self.after(delay, Event::Client { client });
-        Ok(())
+
+        // An operation that the plan leaves out keeps its number and takes its time, but reaches no member.
+        let outcome = Some(Outcome::Refused(Error::Stopped));
+        let now = self.now;
+        self.operations.push(Operation { client, member, request, invoked_at: now, returned_at: Some(now), outcome });
+        self.schedule_next_request(client, self.options.latency.max * 2);
     }
 
-    /// Usually a running member, since clients avoid those that refuse connections.
     pub(super) fn choose_member(&mut self) -> u64 {
-        let all: Vec<u64> = self.nodes.keys().copied().collect();
-        let up: Vec<u64> = self
-            .nodes
-            .iter()
-            .filter(|(_, node)| node.process.is_some() && node.stopped.is_none())
-            .map(|(id, _)| *id)
-            .collect();
-        let (any, choice) = (self.client.chance(5), self.client.next_u64());
-        let from = if any || up.is_empty() { &all } else { &up };
-        from[(choice % from.len() as u64) as usize]
+        let ignores_health = self.rngs.clients.chance(ANY_MEMBER_PERCENT);
+        let mut candidates: Vec<u64> = self.member_ids().filter(|id| self.nodes[id].is_responsive()).collect();
+        if ignores_health || candidates.is_empty() {
+            candidates = self.member_ids().collect();
+        }
+        *self.rngs.clients.pick(&candidates)
     }
 
-    /// Sends a client's request; returns the operation's number.
-    pub(crate) fn issue(&mut self, client: u64, member: u64, ask: Ask) -> u64 {
-        self.ops.push(Op { client, member, ask, invoked: self.now, returned: None, outcome: None });
-        let op = self.ops.len() as u64;
-        let delay = self.network.delay();
-        self.after(delay, Event::Request { op });
-        self.after(self.timeout, Event::Timeout { op });
+    /// Sends a request, and returns the number of its operation.
+    pub(crate) fn issue(&mut self, client: u64, member: u64, request: ClientRequest) -> u64 {
+        let op = self.next_op();
+        let invoked_at = self.now;
+        self.operations.push(Operation { client, member, request, invoked_at, returned_at: None, outcome: None });
+
+        self.schedule_after_latency(Event::Request { op });
+        self.schedule(self.client_timeout(), Event::Timeout { op });
         op
     }
 
-    pub(super) fn request(&mut self, op: u64) -> Result<(), String> {
-        let found = &self.ops[op as usize - 1];
-        let (member, ask, settled) = (found.member, found.ask.clone(), found.outcome.is_some());
-        let node = self.node(member);
-        if let Some(held) = &mut node.stopped {
-            // It waits in the connection until the client gives up.
-            held.push(Event::Request { op });
-            return Ok(());
-        }
-        if settled {
-            return Ok(());
-        }
-        let life = node.life;
-        if node.process.is_none() {
-            return self.reply(op, Outcome::Refused(Error::Stopped));
-        }
-        self.inside(member, life, |process, clock, acts, _| process.request(clock, op, ask, acts))
+    /// Sends a put that has no lease, so that an expiry cannot make it fail. Returns the number of its operation.
+    pub(crate) fn issue_probe_put(&mut self, member: u64) -> u64 {
+        let op = self.next_op();
+        let put = PutRequest { lease: 0, ..self.workload.put(op) };
+        self.issue(PROBE_CLIENT, member, ClientRequest::Write(Request::Put(put)))
     }
 
-    pub(super) fn reply(&mut self, op: u64, outcome: Outcome) -> Result<(), String> {
-        let now = self.now;
-        let found = &mut self.ops[op as usize - 1];
-        if found.outcome.is_some() {
+    /// Hands a request that has arrived to its member.
+    pub(super) fn on_request(&mut self, op: u64) -> Checked {
+        let member = self.operation(op).member;
+        if let Some(paused_events) = &mut self.node_mut(member).paused_events {
+            paused_events.push(Event::Request { op });
             return Ok(());
         }
-        self.work.heard(&found.ask, &outcome);
-        self.log.event(now, &[33, op, u64::from(outcome.is_ok())], || {
-            format!("  op {op} of client {} at {}: {:?} -> {outcome:?}", found.client, found.member, found.ask)
+
+        // A client that has given up has closed its connection.
+        if self.operation(op).outcome.is_some() {
+            return Ok(());
+        }
+        if !self.nodes[&member].is_up() {
+            self.complete(op, Outcome::Refused(Error::Stopped));
+            return Ok(());
+        }
+
+        let request = self.operation(op).request.clone();
+        self.step_process(member, |process, ctx| process.on_request(ctx.now, op, request, ctx.outputs))
+    }
+
+    /// Records the outcome of an operation, unless it has one, and lets its client go on.
+    pub(super) fn complete(&mut self, op: u64, outcome: Outcome) {
+        let backoff = self.backoff_after(&outcome);
+        let operation = &mut self.operations[op as usize - 1];
+        if operation.outcome.is_some() {
+            return;
+        }
+
+        let client = operation.client;
+        self.workload.observe(&operation.request, &outcome);
+        self.log.note(self.now, Note::Answered, &[op, u64::from(outcome.is_ok())], || {
+            format!("op {op} of client {client} at {}: {:?} -> {outcome:?}", operation.member, operation.request)
         });
-        // A client that gave up has no answer: the operation may have been applied at any later time.
-        found.returned = (outcome != Outcome::Unknown).then_some(now);
-        found.outcome = Some(outcome);
-        let client = found.client;
-        if self.busy && client != OPERATOR {
-            // After an error a client waits before its next request, as well-behaved clients do.
-            let patience = match &found.outcome {
-                Some(Outcome::Refused(Error::Stopped)) => self.options.election_us() / 2,
-                Some(outcome) if !outcome.is_ok() => 2 * self.think.max,
-                _ => 0,
-            };
-            let delay = patience + self.think.draw(&mut self.client);
-            self.after(delay, Event::Client { client });
+
+        if outcome != Outcome::Unknown {
+            operation.returned_at = Some(self.now);
         }
-        Ok(())
+        operation.outcome = Some(outcome);
+
+        if self.is_under_load && client != OPERATOR_CLIENT {
+            self.schedule_next_request(client, backoff);
+        }
     }
 
-    pub(super) fn watch(&mut self, watcher: usize) {
-        // A watcher connects, sometimes requests progress or stops reading, and later changes its member.
-        let again = self.options.election_us() / 2 + self.client.below(self.options.election_us() * 3);
-        let choice = self.client.below(10);
-        self.after(again, Event::Watch { watcher });
-        let Some((stream, member)) = self.watchers[watcher].stream else { return self.connect(watcher) };
-        match choice {
-            0..=1 if self.busy => {
-                self.watchers[watcher].stream = None;
-                if let Some(process) = &mut self.node(member).process {
-                    process.close_stream(stream);
-                }
-                self.connect(watcher);
-            }
-            2..=3 if self.busy => self.watchers[watcher].stalled = true,
-            _ => {
-                let owed = std::mem::take(&mut self.watchers[watcher].owed);
-                self.watchers[watcher].stalled = false;
-                if owed > 0 {
-                    self.after(0, Event::Credit { member, stream, cost: owed });
-                }
-                if let Some(process) = &mut self.node(member).process {
-                    process.tell_hub(HubInput::Request(StreamId(stream), Watcher::ask_progress()));
-                    self.want_hub(member);
-                }
+    /// Ends the pending operations at a member whose process has ended.
+    pub(super) fn disconnect_clients(&mut self, member: u64) {
+        for op in 1..self.next_op() {
+            let operation = self.operation(op);
+            if operation.member == member && operation.outcome.is_none() {
+                self.schedule_after_latency(Event::Reply { op, outcome: Outcome::Unknown });
             }
         }
     }
 
-    pub(super) fn connect(&mut self, watcher: usize) {
-        if self.watchers[watcher].stream.is_some() {
-            return;
-        }
-        let (member, after_event) = (self.choose_member(), self.client.chance(50));
-        if self.nodes[&member].process.is_none() || self.nodes[&member].stopped.is_some() {
-            return;
-        }
-        self.streams += 1;
-        let stream = self.streams;
-        let request = self.watchers[watcher].begin(stream, member, after_event);
-        let process = self.node(member).process.as_mut().expect("it was there above");
-        process.tell_hub(HubInput::Open(StreamId(stream)));
-        process.tell_hub(HubInput::Request(StreamId(stream), request));
-        self.want_hub(member);
+    fn schedule_next_request(&mut self, client: u64, extra_delay: u64) {
+        let think_time = self.think_time().draw(&mut self.rngs.clients);
+        self.schedule(extra_delay + think_time, Event::Client { client });
     }
 
-    pub(super) fn watch_message(
-        &mut self,
-        watcher: usize,
-        session: u64,
-        message: &Bytes,
-        cost: usize,
-    ) -> Result<(), String> {
-        let found = &mut self.watchers[watcher];
-        let Some((stream, member)) = found.stream.filter(|_| found.session == session) else { return Ok(()) };
-        let is_canceled = found.receive(message)?;
-        if found.stalled {
-            found.owed += cost;
-        } else {
-            let delay = self.options.latency.min;
-            self.after(delay, Event::Credit { member, stream, cost });
+    /// The extra pause that a well-behaved client makes after an error.
+    fn backoff_after(&self, outcome: &Outcome) -> u64 {
+        match outcome {
+            Outcome::Refused(Error::Stopped) => self.options.election_us() / 2,
+            _ if outcome.is_ok() => 0,
+            _ => 2 * self.think_time().max,
         }
-        if is_canceled {
-            if let Some(process) = &mut self.node(member).process {
-                process.close_stream(stream);
-            }
-            let delay = self.network.delay();
-            self.after(delay, Event::Connect { watcher });
-        }
-        Ok(())
+    }
+
+    /// The pause between two requests of a client. It spreads the operations over the faults, which are about two
+    /// election timeouts apart.
+    fn think_time(&self) -> DelayRange {
+        let faults_duration = self.options.faults * self.options.election_us() * 2;
+        let max = faults_duration * self.options.clients / self.options.operations;
+        DelayRange { min: max / 8, max }
+    }
+
+    pub(super) fn client_timeout(&self) -> u64 {
+        TIMEOUT_ELECTIONS * self.options.election_us()
+    }
+
+    /// The number that the next operation gets.
+    pub(crate) fn next_op(&self) -> u64 {
+        self.operations.len() as u64 + 1
+    }
+
+    pub(crate) fn operation(&self, op: u64) -> &Operation {
+        self.find_operation(op).expect("the operation was issued")
+    }
+
+    pub(crate) fn find_operation(&self, op: u64) -> Option<&Operation> {
+        self.operations.get(op.checked_sub(1)? as usize)
+    }
+
+    /// All operations with their numbers.
+    pub(crate) fn numbered_operations(&self) -> impl Iterator<Item = (u64, &Operation)> {
+        (1..).zip(&self.operations)
     }
 }

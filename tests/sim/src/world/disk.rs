@@ -1,140 +1,132 @@
-//! A process and its disk: writes, fsyncs, and what must follow from their errors.
+//! Times the appends and fsyncs of a WAL, and decides whether a process reacts correctly to the errors of its disk.
+//!
+//! D5: a process exits after a failed fsync. Conversely, it may fail only with an error that a current fault explains.
 
-use super::*;
-use crate::machine::StoreLoss;
-use crate::process::{DISK, REFUSED};
+use super::event::Event;
+use super::{Exit, World};
+use crate::process::{Append, Process};
+use crate::recording::event_log::Note;
+use crate::recording::trace::{DiskEvent, Fsync};
 use crate::tested_core::limits::DISK_FULL_RETRY_MS;
+use crate::violation::{CORRUPTION_PREFIX, Checked, DISK_ERROR_PREFIX, INJECTED};
 
 impl World {
-    /// The result of a process's step; `None` if the process ended, as it must after a failed fsync.
-    ///
-    /// - Errors: a broken rule, by the process or because it continued.
-    pub(crate) fn survives<T>(&mut self, member: u64, result: Result<T, String>) -> Result<Option<T>, String> {
-        match result {
-            Ok(value) => {
-                if self.nodes[&member].process.as_ref().is_some_and(Process::missed_an_error) {
-                    return Err(format!("D5: {member} goes on after a sync of its disk failed"));
+    /// Lets a member's WAL append, unless it waits for an fsync or for space.
+    pub(super) fn append_if_ready(&mut self, member: u64) -> Checked {
+        let node = self.node_mut(member);
+        let life = node.life;
+        let Some(process) = &mut node.process else { return Ok(()) };
+        if !process.is_ready_to_append() || node.scheduled.append_retry {
+            return Ok(());
+        }
+
+        let result = process.append();
+        let Some(append) = self.exit_on_disk_error(member, result)? else { return Ok(()) };
+
+        match append {
+            Append::Written { records, needs_sync } => {
+                self.node_mut(member).machine.wal_model.on_append(&records);
+                if needs_sync {
+                    self.begin_fsync(member, life);
                 }
-                Ok(Some(value))
             }
-            Err(text) => {
-                self.excused(member, &text)?;
-                self.log.event(self.now, &[34, member], || format!("  {member} cannot go on: {text}"));
-                if let Some(trace) = &mut self.trace {
-                    trace.disk(self.now, member, text);
-                }
-                self.stop(member, End::Broken)?;
-                self.start_again(member);
+            Append::DiskFull => {
+                self.mark_full_disk_effective(member);
+                self.node_mut(member).scheduled.append_retry = true;
+                self.schedule(DISK_FULL_RETRY_MS * 1_000, Event::Room { member, life });
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn retry_append(&mut self, member: u64) -> Checked {
+        self.node_mut(member).scheduled.append_retry = false;
+        self.append_if_ready(member)
+    }
+
+    fn begin_fsync(&mut self, member: u64, life: u64) {
+        let mut duration = self.options.fsync.draw(&mut self.rngs.disk);
+        for (fault, delay) in &self.nodes[&member].fsync_delays {
+            duration += delay.draw(&mut self.rngs.disk);
+            self.faults.mark_effective(*fault);
+        }
+
+        if let Some(trace) = &mut self.trace {
+            trace.fsyncs.push(Fsync { member, from: self.now, to: self.now + duration });
+        }
+        self.schedule(duration, Event::Synced { member, life });
+    }
+
+    pub(super) fn on_synced(&mut self, member: u64) -> Checked {
+        // The model does not ask the WAL whether it has synced, so the next power cut exposes a skipped fsync. An fsync
+        // that is going to fail makes nothing durable.
+        let machine = &mut self.node_mut(member).machine;
+        if machine.sync_fault.is_none() {
+            machine.wal_model.on_sync();
+        }
+
+        self.step_process(member, |process, ctx| process.finish_sync(ctx.now))
+    }
+
+    /// Returns the value of a successful step. After an error that a fault explains, ends the process and returns
+    /// `None`.
+    ///
+    /// # Errors
+    ///
+    /// No fault explains the step's error, or the step has ignored a failed fsync.
+    pub(super) fn exit_on_disk_error<T>(&mut self, member: u64, result: Checked<T>) -> Checked<Option<T>> {
+        match result {
+            Ok(_) if self.nodes[&member].process.as_ref().is_some_and(Process::has_met_disk_error) => {
+                Err(format!("D5: {member} goes on after a sync of its disk failed"))
+            }
+            Ok(value) => Ok(Some(value)),
+            Err(error) => {
+                self.attribute_to_faults(member, &error)?;
+                self.log.note(self.now, Note::DiskFailed, &[member], || format!("{member} cannot go on: {error}"));
+                self.trace_disk_event(member, error);
+
+                self.stop(member, Exit::Broken)?;
+                self.schedule_start_after_failure(member);
                 Ok(None)
             }
         }
     }
 
-    /// Whether faults of a member's disk explain an error; these faults then count as effective.
-    pub(super) fn excused(&mut self, member: u64, text: &str) -> Result<(), String> {
-        let machine = &mut self.nodes.get_mut(&member).expect("a member").machine;
-        let plain = text.trim_start_matches(DISK).trim_start_matches(REFUSED).to_owned();
-        let by: Vec<u64> = if text.starts_with(REFUSED) {
-            machine.damages.iter().map(|(fault, _)| *fault).collect()
-        } else if text.starts_with(DISK) && text.contains("injected") {
-            machine.sync_error.take().into_iter().collect()
-        } else if text.starts_with(DISK) {
-            machine.full.iter().copied().collect()
+    /// Finds the faults of a member's disk that explain an error, and marks them as effective.
+    ///
+    /// # Errors
+    ///
+    /// There is no such fault, so the error is a violation.
+    pub(super) fn attribute_to_faults(&mut self, member: u64, error: &str) -> Checked {
+        let machine = &mut self.node_mut(member).machine;
+        let causes: Vec<u64> = if error.starts_with(CORRUPTION_PREFIX) {
+            machine.damages.keys().copied().collect()
+        } else if error.starts_with(DISK_ERROR_PREFIX) && error.contains(INJECTED) {
+            machine.sync_fault.take().into_iter().collect()
+        } else if error.starts_with(DISK_ERROR_PREFIX) {
+            machine.full_disk_faults.iter().copied().collect()
         } else {
             Vec::new()
         };
-        by.iter().for_each(|fault| self.chaos.had_effect(*fault));
-        if by.is_empty() { Err(plain) } else { Ok(()) }
+        if causes.is_empty() {
+            return Err(error.trim_start_matches(DISK_ERROR_PREFIX).trim_start_matches(CORRUPTION_PREFIX).to_owned());
+        }
+
+        for fault in causes {
+            self.faults.mark_effective(fault);
+        }
+        Ok(())
     }
 
-    /// The process is started again after some time.
-    pub(super) fn start_again(&mut self, member: u64) {
-        let life = self.nodes[&member].life;
-        let delay = DISK_FULL_RETRY_MS * 1_000 + self.network.delay();
-        self.after(delay, Event::Start { member, life });
+    pub(super) fn mark_full_disk_effective(&mut self, member: u64) {
+        for fault in &self.nodes[&member].machine.full_disk_faults {
+            self.faults.mark_effective(*fault);
+        }
     }
 
-    /// Handles a failed start.
-    ///
-    /// A member with damaged data must name the damage, and asks the others for a repair. After an error because of a
-    /// full disk or a failed fsync, it is started again.
-    pub(super) fn stays_down(&mut self, member: u64, text: &str) -> Result<(), String> {
-        self.excused(member, text).map_err(|plain| format!("{member} does not open: {plain}"))?;
-        self.log.event(self.now, &[35, member], || format!("  {member} does not open: {text}"));
+    pub(super) fn trace_disk_event(&mut self, member: u64, text: String) {
         if let Some(trace) = &mut self.trace {
-            trace.disk(self.now, member, format!("does not open: {text}"));
+            trace.disk_events.push(DiskEvent { at: self.now, member, text });
         }
-        if text.starts_with(REFUSED) {
-            return self.begin_repair(member);
-        }
-        // What an interrupted start leaves behind may or may not have been written.
-        self.node(member).killed = false;
-        self.start_again(member);
-        Ok(())
-    }
-
-    pub(super) fn begin_write(&mut self, member: u64, life: u64) -> Result<(), String> {
-        let node = self.nodes.get_mut(&member).expect("a member");
-        let waits = |process: &&mut Process| process.wants_write() && !node.queued.room;
-        let Some(process) = node.process.as_mut().filter(waits) else { return Ok(()) };
-        let written = process.begin_write();
-        let Some(written) = self.survives(member, written)? else { return Ok(()) };
-        let Some((sync, records)) = written else {
-            let node = self.node(member);
-            node.queued.room = true;
-            for fault in node.machine.full.clone() {
-                self.chaos.had_effect(fault);
-            }
-            self.after(DISK_FULL_RETRY_MS * 1_000, Event::Room { member, life });
-            return Ok(());
-        };
-        self.node(member).machine.shadow.write(&records);
-        if !sync {
-            return Ok(());
-        }
-        let mut delay = self.options.fsync.draw(&mut self.disk);
-        for (fault, slow) in &self.nodes[&member].slow {
-            delay += slow.draw(&mut self.disk);
-            self.chaos.had_effect(*fault);
-        }
-        if let Some(trace) = &mut self.trace {
-            trace.sync(self.now, self.now + delay, member);
-        }
-        self.after(delay, Event::Synced { member, life });
-        Ok(())
-    }
-
-    /// The log checks again whether there is space.
-    pub(super) fn room(&mut self, member: u64, life: u64) -> Result<(), String> {
-        if !self.is_alive(member, life) {
-            return Ok(());
-        }
-        self.node(member).queued.room = false;
-        self.begin_write(member, life)
-    }
-
-    pub(super) fn synced(&mut self, member: u64, life: u64) -> Result<(), String> {
-        if !self.is_alive(member, life) {
-            return Ok(());
-        }
-        // Nothing may rely on what an fsync that will fail has written.
-        let machine = &mut self.node(member).machine;
-        if machine.sync_error.is_none() {
-            // The log is synced before its shadow: what a mutant skips must not be recorded.
-            machine.shadow.sync();
-        }
-        self.inside(member, life, |process, clock, _, _| process.end_write(clock))
-    }
-
-    /// Stops a process in order, as far as its disk allows.
-    pub(super) fn close(&mut self, member: u64, process: Process) -> Result<(), String> {
-        let node = self.nodes.get_mut(&member).expect("a member");
-        let Err(text) = process.close(&mut node.machine) else { return Ok(()) };
-        self.excused(member, &text)?;
-        let rng = &mut self.disk;
-        let node = self.nodes.get_mut(&member).expect("a member");
-        node.machine.kill(StoreLoss::Unsealed, rng);
-        node.killed = false;
-        Ok(())
     }
 }

@@ -1,58 +1,80 @@
-//! When a member's keeper gets the CPU, and the bound on disk space that it must keep.
+//! Gives a member's keeper the CPU, and decides whether the member's files stay within their bound (D6).
 
-use super::*;
+use super::World;
+use super::event::Event;
+use crate::process::Process;
+use crate::tested_core::keeper::Step;
+use crate::violation::Checked;
 
 /// The files of a member may take a fixed part and this multiple of the peak of the live data.
 const LIVE_MULTIPLE: u64 = 7;
 
+/// The member whose keeper some runs starve.
+const STARVED_MEMBER: u64 = 1;
+
 impl World {
-    pub(super) fn keep(&mut self, member: u64, life: u64) -> Result<(), String> {
-        if !self.is_alive(member, life) {
+    pub(super) fn step_keeper(&mut self, member: u64, life: u64) -> Checked {
+        self.check_disk_bound(member)?;
+        if self.is_keeper_starved(member) {
+            self.schedule(self.options.tick_ms * 1_000, Event::Keep { member, life });
             return Ok(());
         }
-        self.check_disk(member)?;
-        let tick = self.options.tick_ms * 1_000;
-        // A process that starts has the CPU.
-        let has_stepped = self.node(member).has_kept;
-        if self.busy
-            && has_stepped
-            && member == 1
-            && self.options.starved.contains(&(self.now / self.options.election_us()))
-        {
-            self.after(tick, Event::Keep { member, life });
-            return Ok(());
+
+        self.node_mut(member).has_keeper_stepped = true;
+        let mut completed = None;
+        self.step_process(member, |process, ctx| {
+            completed = Some(process.step_keeper(ctx.now)?);
+            Ok(())
+        })?;
+        let Some(step) = completed else { return Ok(()) };
+
+        if step.is_stuck || self.nodes[&member].process.as_ref().is_some_and(Process::is_short_of_space) {
+            self.mark_full_disk_effective(member);
         }
-        self.node(member).has_kept = true;
-        let mut stepped = None;
-        self.inside(member, life, |process, clock, _, _| process.keep(clock).map(|step| stepped = Some(step)))?;
-        let Some(step) = stepped else { return Ok(()) };
-        // Work that waits for space, or refused growth, is an effect of a full disk.
-        let waits = step.is_stuck || self.nodes[&member].process.as_ref().is_some_and(Process::is_short);
-        for fault in self.node(member).machine.full.clone().into_iter().filter(|_| waits) {
-            self.chaos.had_effect(fault);
-        }
-        let cpu_wait = match (self.busy && self.options.is_busy, step.yields) {
-            (false, _) => tick / 4,
-            (true, false) => 2 * tick,
-            (true, true) => 6 * tick,
-        };
-        let pause = step.pause.map_or(2 * tick, |pause| (pause.as_micros() as u64).min(2 * tick));
-        let delay = self.disk.below(cpu_wait) + if step.has_more { 0 } else { pause };
-        self.after(delay, Event::Keep { member, life });
+
+        let delay = self.draw_keeper_delay(&step);
+        self.schedule(delay, Event::Keep { member, life });
         Ok(())
     }
 
-    /// D6: the files stay within their bound. A transfer, damage and a full disk may exceed it for a while.
-    fn check_disk(&mut self, member: u64) -> Result<(), String> {
-        let node = self.nodes.get_mut(&member).expect("a member");
-        let Some((used, live)) = node.process.as_ref().map(Process::disk_use) else { return Ok(()) };
-        self.live_max = self.live_max.max(live);
-        let bound = self.options.policy().disk_fixed_bytes + LIVE_MULTIPLE * self.live_max;
-        let is_excused = node.fetch.is_some() || !node.machine.full.is_empty() || !node.machine.damages.is_empty();
-        if used > bound && node.is_within_bound && !is_excused {
+    fn is_keeper_starved(&self, member: u64) -> bool {
+        let elections = self.now / self.options.election_us();
+        let is_starvation = self.is_under_load && self.options.starved_elections.contains(&elections);
+        // A process that has just started has the CPU.
+        is_starvation && member == STARVED_MEMBER && self.nodes[&member].has_keeper_stepped
+    }
+
+    /// Draws the time until the next step: the wait for the CPU, and the pause of a keeper without work.
+    fn draw_keeper_delay(&mut self, step: &Step) -> u64 {
+        let tick = self.options.tick_ms * 1_000;
+        let is_cpu_busy = self.is_under_load && self.options.is_cpu_busy;
+        let busy_wait_max = if step.yields { 6 * tick } else { 2 * tick };
+        let cpu_wait = self.rngs.disk.below(if is_cpu_busy { busy_wait_max } else { tick / 4 });
+        if step.has_more {
+            return cpu_wait;
+        }
+
+        let pause_max = 2 * tick;
+        cpu_wait + step.pause.map_or(pause_max, |pause| pause_max.min(pause.as_micros() as u64))
+    }
+
+    /// D6: files that were within their bound stay there. A transfer, damage or a full disk suspends the rule until
+    /// they are within it again.
+    fn check_disk_bound(&mut self, member: u64) -> Checked {
+        let process = self.nodes[&member].expect_process();
+        let used = process.file_bytes();
+        self.live_bytes_max = self.live_bytes_max.max(process.live_bytes_max());
+        let bound = self.options.keeper_policy().disk_fixed_bytes + LIVE_MULTIPLE * self.live_bytes_max;
+
+        let node = self.node_mut(member);
+        let has_disk_fault = !node.machine.full_disk_faults.is_empty() || !node.machine.damages.is_empty();
+        let is_excused = node.fetch.is_some() || has_disk_fault;
+        let is_bound_in_force = node.was_within_disk_bound && !is_excused;
+        if is_bound_in_force && used > bound {
             return Err(format!("D6: the files of {member} take {used} bytes, their bound is {bound}"));
         }
-        node.is_within_bound = used <= bound && !is_excused;
+
+        node.was_within_disk_bound = used <= bound && !is_excused;
         Ok(())
     }
 }

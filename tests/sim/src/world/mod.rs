@@ -1,470 +1,285 @@
-//! The cluster, its clients and the faults, in one queue of events whose order follows from the seed.
+//! The event loop: the members, their clients and the faults share one queue of events and one clock.
+//!
+//! The loop takes the earliest event, sets the time to it, and calls its handler, which may schedule further events.
+//! Handlers take no simulated time. Concurrency comes only from the random delays between events, so the seed decides
+//! every interleaving.
+//!
+//! This file has the state and the loop. Most other files of the folder add the handlers of one topic to [`World`].
 
-mod clients;
+mod event;
+mod fetch;
+mod node;
+mod steps;
+mod outputs;
+mod lifecycle;
 mod disk;
 mod keeper;
-mod members;
-mod operator;
+mod snapshot_transfer;
 mod repair;
+mod clients;
+mod watchers;
+mod operator;
+pub(crate) mod faults;
+pub(crate) mod leader_avoidance;
 
-use super::avoidance;
-use super::chaos::Chaos;
-use super::clock::Clock;
-
-use super::ledger::Ledger;
-use super::log::EventLog;
-use super::machine::{Machine, StoreLoss};
-use super::network::{Link, Network};
-use super::options::{Options, Span};
-use super::plan::Plan;
-use super::process::{Act, Process, Wire};
-use super::raft_peek::{self, peek};
-use super::trace::Trace;
-use super::transfer::Fetch;
-use super::watcher::Watcher;
-use super::work::{Ask, Op, Outcome, Work};
-use crate::tested_core::effect::{Role, RoleKind};
+use crate::clients::operation::{Operation, Outcome};
+use crate::clients::watcher::Watcher;
+use crate::clients::workload::Workload;
+use crate::config::options::Options;
+use crate::config::plan::Plan;
+use crate::hardware::clock::{Clock, TRUE_RATE_PPM};
+use crate::hardware::machine::Machine;
+use crate::hardware::network::Network;
+use crate::invariants::raft::RaftChecker;
+use crate::process::Process;
+use crate::recording::event_log::{EventLog, FNV_OFFSET_BASIS, FNV_PRIME};
+use crate::recording::trace::Trace;
+use crate::tested_core::effect::RoleKind;
 use crate::tested_core::input::Input;
 use crate::tested_core::membership::Configuration;
-use crate::tested_core::outcome::Error;
-use crate::tested_core::types::{Index, MemberId, Term};
-use crate::tested_core::watch::{Input as HubInput, StreamId};
-use bytes::Bytes;
+use crate::tested_core::types::MemberId;
+use crate::violation::Checked;
+use event::{Event, EventQueue};
+use faults::FaultSchedule;
 use mechi_harness::rng::Rng;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use node::Node;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
-/// A future event.
-#[derive(Clone, Debug)]
-#[allow(missing_docs)]
-pub(super) enum Event {
-    Tick { member: u64, life: u64 },
-    Deliver { from: u64, to: u64, wire: Wire },
-    Settle { member: u64, life: u64 },
-    Synced { member: u64, life: u64 },
-    Room { member: u64, life: u64 },
-    Apply { member: u64, life: u64 },
-    Hub { member: u64, life: u64 },
-    Keep { member: u64, life: u64 },
-    Reset { member: u64, life: u64, of: u64 },
-    Unreachable { member: u64, life: u64, to: u64 },
-    Taken { member: u64, life: u64, to: u64, ok: bool },
-    Start { member: u64, life: u64 },
-    Fetch { member: u64, life: u64 },
-    Repair { member: u64 },
-    Client { client: u64 },
-    Request { op: u64 },
-    Reply { op: u64, outcome: Outcome },
-    Timeout { op: u64 },
-    Watch { watcher: usize },
-    Connect { watcher: usize },
-    WatchMessage { watcher: usize, session: u64, message: Bytes, cost: usize },
-    Credit { member: u64, stream: u64, cost: usize },
-    Fault,
-    FaultEnds { fault: u64 },
-    Operate,
-    Trip { member: u64, life: u64 },
+pub(crate) use lifecycle::Exit;
+
+/// The whole state of a simulation.
+pub(crate) struct World {
+    pub(crate) options: Options,
+    pub(crate) plan: Plan,
+    /// The true time, in microseconds.
+    pub(crate) now: u64,
+    queue: EventQueue,
+    rngs: Generators,
+    /// Whether the run is in its first part, in which clients, watchers and the operator are active.
+    pub(crate) is_under_load: bool,
+
+    /// The members by id, from 1 on.
+    pub(crate) nodes: BTreeMap<u64, Node>,
+    pub(crate) network: Network,
+    /// The running repairs, by damaged member.
+    repairs: BTreeMap<u64, repair::Repair>,
+    pub(crate) faults: FaultSchedule,
+    /// Whether the next process that learns of a committed membership change crashes before it applies the change.
+    crashes_on_next_change: bool,
+
+    pub(crate) workload: Workload,
+    /// The history of all clients, in the order of the operations' numbers.
+    pub(crate) operations: Vec<Operation>,
+    pub(crate) watchers: Vec<Watcher>,
+    last_stream_id: u64,
+
+    pub(crate) raft: RaftChecker,
+    avoidance: leader_avoidance::Observation,
+    /// The peak of the live data on any member.
+    live_bytes_max: u64,
+
+    pub(crate) log: EventLog,
+    pub(crate) trace: Option<Box<Trace>>,
+    pub(crate) counters: Counters,
 }
 
-impl Event {
-    /// The member whose process handles it; it waits while that is paused.
-    fn inside(&self) -> Option<u64> {
-        match self {
-            Self::Tick { member, .. }
-            | Self::Settle { member, .. }
-            | Self::Synced { member, .. }
-            | Self::Room { member, .. }
-            | Self::Apply { member, .. }
-            | Self::Hub { member, .. }
-            | Self::Keep { member, .. }
-            | Self::Reset { member, .. }
-            | Self::Unreachable { member, .. }
-            | Self::Taken { member, .. }
-            | Self::Fetch { member, .. }
-            | Self::Credit { member, .. } => Some(*member),
-            Self::Deliver { to, .. } => Some(*to),
-            _ => None,
-        }
-    }
-}
-
-/// Which steps of a process are in the queue.
-#[derive(Clone, Copy, Debug, Default)]
-struct Queued {
-    settle: bool,
-    apply: bool,
-    hub: bool,
-    /// The log waits for disk space.
-    room: bool,
-}
-
-/// One member with its machine.
-pub(super) struct Node {
-    /// What survives the process.
-    pub(super) machine: Machine,
-    /// The process, if it runs.
-    pub(super) process: Option<Process>,
-    /// The machine's clocks.
-    pub(super) clock: Clock,
-    /// The number of the current process; events of earlier ones are ignored.
-    pub(super) life: u64,
-    /// Events that wait while the process is paused.
-    pub(super) stopped: Option<Vec<Event>>,
-    /// Faults that slow its disk down.
-    pub(super) slow: BTreeMap<u64, Span>,
-    /// How far faults have set its wall clock forward, in milliseconds.
-    pub(super) jumped: BTreeMap<u64, i64>,
-    /// A snapshot that is being transferred to it.
-    pub(super) fetch: Option<Fetch>,
-    /// Its repair from another member, while it has no process.
-    repair: Option<repair::Repair>,
-    /// The last process was stopped or killed, and the machine did not lose power.
-    pub(super) killed: bool,
-    queued: Queued,
-    /// The keeper of its process has done a step.
-    has_kept: bool,
-    /// Its files were within their bound at the last check, and no fault excused them.
-    is_within_bound: bool,
-    /// The role that it last reported.
-    pub(super) role: Role,
-    /// The highest applied index that its reads have shown, over all processes.
-    pub(super) shown: Index,
-}
-
-/// A simulation.
-pub(super) struct World {
-    /// Its options.
-    pub(super) options: Options,
-    /// What is left out of it.
-    pub(super) plan: Plan,
-    /// The data for a drawing, if one was requested.
-    pub(super) trace: Option<Box<Trace>>,
-    /// True time, in microseconds.
-    pub(super) now: u64,
-    /// The log of all events.
-    pub(super) log: EventLog,
-    /// The invariants.
-    pub(super) ledger: Ledger,
-    /// By id, from 1 on.
-    pub(super) nodes: BTreeMap<u64, Node>,
-    /// Between the members.
-    pub(super) network: Network,
-    /// By number, from 1 on: place + 1.
-    pub(super) ops: Vec<Op>,
-    /// Clients that watch.
-    pub(super) watchers: Vec<Watcher>,
-    /// The faults.
-    pub(super) chaos: Chaos,
-    /// Generates the requests of clients.
-    pub(super) work: Work,
-    queue: BinaryHeap<Reverse<(u64, u64)>>,
-    events: BTreeMap<u64, Event>,
-    sequence: u64,
+/// One generator for each topic, so that more draws for one of them do not shift those of the others.
+struct Generators {
     disk: Rng,
-    sched: Rng,
-    client: Rng,
+    scheduler: Rng,
+    clients: Rng,
     operator: Rng,
-    /// The first process that learns that the next membership change is committed ends before it applies it.
-    trap: bool,
-    streams: u64,
-    /// The peak of the live data, in bytes.
-    live_max: u64,
-    /// Clients send requests, and watchers change their members.
-    pub(super) busy: bool,
-    think: Span,
-    timeout: u64,
-    /// When each settled leader was first seen, with its term.
-    pub(super) led: Vec<(u64, u64, Term)>,
-    /// Watches the member that avoids leadership.
-    pub(super) avoidance: avoidance::Monitor,
-    acts: Vec<Act>,
-    /// Snapshots that were installed from another member.
-    pub(super) installs: u64,
-    /// Stores that were rebuilt at open.
-    pub(super) rebuilds: u64,
-    /// Members that were repaired from another one.
-    pub(super) repairs: u64,
-    /// How long healing took, in microseconds.
-    pub(super) healed: u64,
 }
 
-fn stream(seed: u64, name: &str) -> Rng {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for byte in name.bytes() {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
-    }
-    // One value is skipped, so that neighbouring seeds share no sequence.
-    Rng::new(Rng::new(seed ^ hash).next_u64())
+/// The figures of a report that the final state does not show.
+#[derive(Default)]
+pub(crate) struct Counters {
+    /// Snapshots that were installed from another member.
+    pub(crate) installs: u64,
+    /// Databases that were rebuilt at a start.
+    pub(crate) rebuilds: u64,
+    /// Members that were repaired from another one.
+    pub(crate) repairs: u64,
+    /// The time from the end of all faults until all members agreed.
+    pub(crate) healing_us: u64,
 }
 
 impl World {
-    /// A cluster whose members start now.
-    pub(super) fn new(mut options: Options, plan: &Plan, log: EventLog, traced: bool) -> Self {
-        plan.ease(&mut options);
+    /// A new cluster, whose members are about to start.
+    pub(crate) fn new(mut options: Options, plan: &Plan, log: EventLog, is_traced: bool) -> Self {
+        plan.disable_background_faults(&mut options);
         let seed = options.seed;
-        let mut work = stream(seed, "work");
-        let mut clock = stream(seed, "clock");
+
+        let mut workload_rng = derive_rng(seed, "work");
         let watchers = (0..options.watchers)
-            .map(|_| Watcher::new(&mut work, options.keys, options.has_kubernetes_features))
+            .map(|_| Watcher::new(&mut workload_rng, options.keys, options.has_kubernetes_features))
             .collect();
-        let nodes = (1..=options.members)
-            .map(|id| {
-                let rate = 1_000_000 - options.skew + clock.below(2 * options.skew + 1);
-                let node = Node {
-                    machine: Machine::new(options.disk_bytes(id)),
-                    process: None,
-                    clock: Clock::new(rate),
-                    life: 0,
-                    stopped: None,
-                    slow: BTreeMap::new(),
-                    jumped: BTreeMap::new(),
-                    fetch: None,
-                    repair: None,
-                    killed: true,
-                    queued: Queued::default(),
-                    has_kept: false,
-                    is_within_bound: true,
-                    role: Role::default(),
-                    shown: 0,
-                };
-                (id, node)
-            })
-            .collect();
-        let election = options.election_us();
-        // So that the faults, two election timeouts apart, and the operations end at about the same time.
-        let length = options.faults * election * 2;
-        let think = length * options.clients / options.operations;
+
+        let mut clock_rng = derive_rng(seed, "clock");
+        let mut nodes = BTreeMap::new();
+        for id in 1..=options.members {
+            let rate_ppm = TRUE_RATE_PPM - options.skew_ppm + clock_rng.below(2 * options.skew_ppm + 1);
+            nodes.insert(id, Node::new(Machine::new(options.disk_bytes(id)), Clock::new(rate_ppm)));
+        }
+
         let mut world = Self {
-            now: 0,
             plan: plan.clone(),
-            trace: traced.then(Box::default),
-            log,
-            ledger: Ledger::new(Configuration::founding((1..=options.members).map(MemberId))),
+            now: 0,
+            queue: EventQueue::default(),
+            rngs: Generators {
+                disk: derive_rng(seed, "disk"),
+                scheduler: derive_rng(seed, "schedule"),
+                clients: derive_rng(seed, "client"),
+                operator: derive_rng(seed, "operator"),
+            },
+            is_under_load: true,
             nodes,
-            network: Network::new(&options, stream(seed, "net")),
-            ops: Vec::new(),
+            network: Network::new(&options, derive_rng(seed, "net")),
+            repairs: BTreeMap::new(),
+            faults: FaultSchedule::new(&options, plan, derive_rng(seed, "faults")),
+            crashes_on_next_change: false,
+            workload: Workload::new(&options, workload_rng),
+            operations: Vec::new(),
             watchers,
-            chaos: Chaos::new(&options, plan, stream(seed, "faults")),
-            work: Work::new(&options, work),
-            queue: BinaryHeap::new(),
-            events: BTreeMap::new(),
-            sequence: 0,
-            disk: stream(seed, "disk"),
-            sched: stream(seed, "schedule"),
-            client: stream(seed, "client"),
-            operator: stream(seed, "operator"),
-            trap: false,
-            streams: 0,
-            live_max: 0,
-            busy: true,
-            think: Span { min: think / 8, max: think },
-            timeout: election * 4,
-            led: Vec::new(),
-            avoidance: avoidance::Monitor::default(),
-            acts: Vec::new(),
-            installs: 0,
-            rebuilds: 0,
-            repairs: 0,
-            healed: 0,
+            last_stream_id: 0,
+            raft: RaftChecker::new(Configuration::founding((1..=options.members).map(MemberId))),
+            avoidance: Default::default(),
+            live_bytes_max: 0,
+            log,
+            trace: is_traced.then(Box::default),
+            counters: Counters::default(),
             options,
         };
-        for member in 1..=world.options.members {
-            let at = world.sched.below(election / 2);
-            world.at(at, Event::Start { member, life: 0 });
-        }
-        for client in 0..world.options.clients {
-            let at = election * 2 + world.client.below(election);
-            world.at(at, Event::Client { client });
-        }
-        for watcher in 0..world.watchers.len() {
-            let at = world.client.below(election * 2);
-            world.at(at, Event::Watch { watcher });
-        }
-        world.at(election * 3, Event::Fault);
-        if world.options.operator > 0 {
-            world.at(election * 4, Event::Operate);
-        }
+        world.schedule_first_events();
         world
     }
 
-    /// Adds an event at a time.
-    pub(super) fn at(&mut self, at: u64, event: Event) {
-        self.sequence += 1;
-        self.queue.push(Reverse((at.max(self.now), self.sequence)));
-        self.events.insert(self.sequence, event);
-    }
-
-    /// Adds an event after this many microseconds.
-    pub(super) fn after(&mut self, delay: u64, event: Event) {
-        self.at(self.now + delay, event);
-    }
-
-    /// Removes the messages from a member that are still in flight.
-    pub(super) fn drop_sent(&mut self, member: u64) {
-        self.events.retain(|_, event| !matches!(event, Event::Deliver { from, .. } if *from == member));
-    }
-
-    /// Runs until `until`, or the next event beyond it.
-    pub(super) fn run(&mut self, until: u64) -> Result<(), String> {
-        while let Some(Reverse((at, number))) = self.queue.peek().copied() {
-            if at > until {
-                break;
-            }
-            self.queue.pop();
-            self.now = at;
-            if let Some(event) = self.events.remove(&number) {
-                self.happen(event)?;
-                avoidance::monitor(self)?;
-            }
+    /// Gives the members time to elect a leader before the clients, the faults and the operator begin.
+    fn schedule_first_events(&mut self) {
+        let election = self.options.election_us();
+        for member in self.member_ids() {
+            let delay = self.rngs.scheduler.below(election / 2);
+            self.schedule_start(delay, member);
         }
-        self.now = self.now.max(until);
+
+        for client in 0..self.options.clients {
+            let delay = election * 2 + self.rngs.clients.below(election);
+            self.schedule(delay, Event::Client { client });
+        }
+        for watcher in 0..self.watchers.len() {
+            let delay = self.rngs.clients.below(election * 2);
+            self.schedule(delay, Event::Watch { watcher });
+        }
+
+        self.schedule(election * 3, Event::Fault);
+        if self.options.operator_pause_elections > 0 {
+            self.schedule(election * 4, Event::Operate);
+        }
+    }
+
+    /// Advances the time by `duration`, and handles all events on the way.
+    pub(crate) fn run_for(&mut self, duration: u64) -> Checked {
+        let end = self.now + duration;
+        while let Some((at, event)) = self.queue.pop_until(end) {
+            self.now = at;
+            self.handle(event)?;
+            self.check_leader_avoidance()?;
+        }
+
+        self.now = end;
         Ok(())
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), String> {
-        if let Some(member) = event.inside()
-            && let Some(held) = self.nodes.get_mut(&member).and_then(|node| node.stopped.as_mut())
+    fn handle(&mut self, event: Event) -> Checked {
+        if let Some(member) = event.handler()
+            && let Some(paused_events) = &mut self.node_mut(member).paused_events
         {
-            held.push(event);
+            paused_events.push(event);
             return Ok(());
         }
-        self.note(&event);
+
+        event.record(self.now, &mut self.log);
+        let is_stale = event.required_process().is_some_and(|(member, life)| !self.nodes[&member].is_alive(life));
+        if is_stale { Ok(()) } else { self.dispatch(event) }
+    }
+
+    fn dispatch(&mut self, event: Event) -> Checked {
         match event {
-            Event::Tick { member, life } => self.tick(member, life),
-            Event::Deliver { from, to, wire } => self.deliver(from, to, wire),
-            Event::Settle { member, life } => {
-                if self.is_alive(member, life) {
-                    self.node(member).queued.settle = false;
-                }
-                self.inside(member, life, |_, _, _, _| Ok(()))
-            }
-            Event::Synced { member, life } => self.synced(member, life),
-            Event::Room { member, life } => self.room(member, life),
-            Event::Apply { member, life } => self.apply(member, life),
-            Event::Hub { member, life } => self.hub(member, life),
-            Event::Keep { member, life } => self.keep(member, life),
-            Event::Reset { member, life, of } => self.inside(member, life, |process, clock, _, _| {
-                process.feed(clock, Input::Reset(MemberId(of)));
-                Ok(())
-            }),
-            Event::Unreachable { member, life, to } => self.inside(member, life, |process, clock, _, _| {
-                process.feed(clock, Input::Unreachable(MemberId(to)));
-                Ok(())
-            }),
-            Event::Taken { member, life, to, ok } => self.inside(member, life, |process, clock, _, _| {
-                process.feed(clock, Input::SnapshotSent { to: MemberId(to), ok });
-                Ok(())
-            }),
-            Event::Start { member, life } => self.start(member, life),
-            Event::Fetch { member, life } => self.fetch(member, life),
-            Event::Repair { member } => self.repair(member),
-            Event::Client { client } => self.client(client),
-            Event::Request { op } => self.request(op),
-            Event::Reply { op, outcome } => self.reply(op, outcome),
-            Event::Timeout { op } => self.reply(op, Outcome::Unknown),
-            Event::Watch { watcher } => {
-                self.watch(watcher);
-                Ok(())
-            }
-            Event::Connect { watcher } => {
-                self.connect(watcher);
-                Ok(())
-            }
+            Event::Tick { member, life } => self.on_tick(member, life)?,
+            Event::Settle { member, .. } => self.on_settle(member)?,
+            Event::Synced { member, .. } => self.on_synced(member)?,
+            Event::Room { member, .. } => self.retry_append(member)?,
+            Event::Apply { member, .. } => self.on_apply(member)?,
+            Event::Hub { member, .. } => self.step_hub(member)?,
+            Event::Keep { member, life } => self.step_keeper(member, life)?,
+
+            Event::Deliver { from, to, wire } => self.deliver(from, to, wire)?,
+            Event::Reset { member, of, .. } => self.feed(member, Input::Reset(MemberId(of)))?,
+            Event::Unreachable { member, to, .. } => self.feed(member, Input::Unreachable(MemberId(to)))?,
+            Event::Fetch { member, life } => self.step_fetch(member, life)?,
+            Event::Taken { member, to, ok, .. } => self.feed(member, Input::SnapshotSent { to: MemberId(to), ok })?,
+
+            Event::Start { member, life } => self.start(member, life)?,
+            Event::Repair { member } => self.step_repair(member)?,
+
+            Event::Client { client } => self.step_client(client),
+            Event::Request { op } => self.on_request(op)?,
+            Event::Reply { op, outcome } => self.complete(op, outcome),
+            Event::Timeout { op } => self.complete(op, Outcome::Unknown),
+
+            Event::Watch { watcher } => self.step_watcher(watcher),
+            Event::Connect { watcher } => self.connect_watcher(watcher),
             Event::WatchMessage { watcher, session, message, cost } => {
-                self.watch_message(watcher, session, &message, cost)
+                self.on_watch_response(watcher, session, &message, cost)?
             }
-            Event::Credit { member, stream, cost } => {
-                if let Some(process) = &mut self.node(member).process {
-                    process.tell_hub(HubInput::Credit(StreamId(stream), cost));
-                    self.want_hub(member);
-                }
-                Ok(())
-            }
-            Event::Fault => self.fault(),
-            Event::FaultEnds { fault } => self.fault_ends(fault),
-            Event::Operate => {
-                self.operate();
-                Ok(())
-            }
-            Event::Trip { member, life } => self.trip(member, life),
+            Event::Credit { member, stream, cost } => self.on_credit(member, stream, cost),
+
+            Event::Fault => self.draw_fault()?,
+            Event::FaultEnds { fault } => self.end_fault(fault)?,
+            Event::Operate => self.step_operator(),
+            Event::Trip { member, .. } => self.crash_during_change(member)?,
         }
+        Ok(())
     }
 
-    fn note(&mut self, event: &Event) {
-        let (kind, a, b) = match event {
-            Event::Tick { member, life } => (1, *member, *life),
-            Event::Deliver { from, to, wire } => match wire {
-                Wire::Raft(bytes) | Wire::Batch(bytes) => (2, from << 8 | to, bytes.len() as u64),
-                _ => (3, from << 8 | to, 0),
-            },
-            Event::Settle { member, life } => (4, *member, *life),
-            Event::Synced { member, life } => (5, *member, *life),
-            Event::Apply { member, life } => (6, *member, *life),
-            Event::Hub { member, life } => (7, *member, *life),
-            Event::Keep { member, life } => (8, *member, *life),
-            Event::Reset { member, of, .. } => (9, *member, *of),
-            Event::Unreachable { member, to, .. } => (10, *member, *to),
-            Event::Taken { member, to, ok, .. } => (11, member << 8 | to, u64::from(*ok)),
-            Event::Start { member, life } => (12, *member, *life),
-            Event::Fetch { member, life } => (13, *member, *life),
-            Event::Client { client } => (14, *client, 0),
-            Event::Request { op } => (15, *op, 0),
-            Event::Reply { op, outcome } => (16, *op, u64::from(outcome.is_ok())),
-            Event::Timeout { op } => (17, *op, 0),
-            Event::Watch { watcher } => (18, *watcher as u64, 0),
-            Event::WatchMessage { watcher, session, message, .. } => {
-                (19, *watcher as u64 | session << 8, message.len() as u64)
-            }
-            Event::Credit { member, stream, .. } => (20, *member, *stream),
-            Event::Connect { watcher } => (23, *watcher as u64, 0),
-            Event::Fault => (21, 0, 0),
-            Event::FaultEnds { fault } => (22, *fault, 0),
-            Event::Operate => (24, 0, 0),
-            Event::Trip { member, life } => (25, *member, *life),
-            Event::Repair { member } => (27, *member, 0),
-            Event::Room { member, life } => (26, *member, *life),
-        };
-        self.log.event(self.now, &[kind, a, b], || show(event));
+    fn schedule(&mut self, delay: u64, event: Event) {
+        self.queue.push(self.now + delay, event);
     }
 
-    /// A member by its id.
-    pub(super) fn node(&mut self, member: u64) -> &mut Node {
+    /// Schedules an event that crosses the network once, and is never lost.
+    fn schedule_after_latency(&mut self, event: Event) {
+        let delay = self.network.draw_latency();
+        self.schedule(delay, event);
+    }
+
+    pub(crate) fn member_ids(&self) -> RangeInclusive<u64> {
+        1..=self.options.members
+    }
+
+    pub(crate) fn peers_of(&self, member: u64) -> Vec<u64> {
+        self.member_ids().filter(|id| *id != member).collect()
+    }
+
+    fn node_mut(&mut self, member: u64) -> &mut Node {
         self.nodes.get_mut(&member).expect("a member of this cluster")
     }
 
-    /// Whether the process with this number still runs.
-    pub(super) fn is_alive(&self, member: u64, life: u64) -> bool {
-        self.nodes.get(&member).is_some_and(|node| node.life == life && node.process.is_some())
+    /// The processes of the members that are up, with their ids.
+    pub(crate) fn processes(&self) -> impl Iterator<Item = (u64, &Process)> {
+        self.nodes.iter().filter_map(|(id, node)| Some((*id, node.process.as_ref()?)))
     }
 
-    /// The member that considers itself the leader, in the highest term.
-    pub(super) fn leader(&self) -> Option<u64> {
-        let leads = |node: &&Node| node.process.is_some() && node.role.kind == RoleKind::Leader;
-        let found = self.nodes.iter().filter(|(_, node)| leads(node)).max_by_key(|(_, node)| node.role.term);
-        found.map(|(id, _)| *id)
+    /// The member that considers itself the leader in the highest term.
+    pub(crate) fn leader(&self) -> Option<u64> {
+        let leaders = self.nodes.iter().filter(|(_, node)| node.is_up() && node.role.kind == RoleKind::Leader);
+        leaders.max_by_key(|(_, node)| node.role.term).map(|(id, _)| *id)
     }
 }
 
-/// How a process ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
-    /// Only the process is killed.
-    Kill(StoreLoss),
-    /// The machine loses power.
-    PowerCut(StoreLoss),
-    /// The process ends because of an error of its disk.
-    Broken,
-    /// The process stops in order.
-    Close,
-}
-
-fn show(event: &Event) -> String {
-    match event {
-        Event::Deliver { from, to, wire: Wire::Raft(bytes) } => {
-            format!("{from} -> {to}: raft {:?}", peek(bytes).unwrap_or_default())
-        }
-        Event::Deliver { from, to, wire } => format!("{from} -> {to}: {wire:?}"),
-        Event::WatchMessage { watcher, message, .. } => format!("watcher {watcher}: {} bytes", message.len()),
-        other => format!("{other:?}"),
-    }
+/// Derives the generator of a topic from the seed.
+fn derive_rng(seed: u64, topic: &str) -> Rng {
+    let hash = topic.bytes().fold(FNV_OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(FNV_PRIME));
+    // The seed is mixed once more, so that neighbouring seeds share no sequence.
+    Rng::new(Rng::new(seed ^ hash).next_u64())
 }

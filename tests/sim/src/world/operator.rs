@@ -1,91 +1,111 @@
-//! The simulated operator: changes the membership now and then. During some changes a process ends.
+//! Runs the operator, who changes the membership now and then.
+//!
+//! During some changes, a process crashes after it has learned of the commit, and before it applies the change.
 
-use super::*;
-use crate::machine::StoreLoss;
-use crate::tested_core::membership::Step;
+use super::event::Event;
+use super::{Exit, World};
+use crate::clients::operation::{ClientRequest, OPERATOR_CLIENT};
+use crate::tested_core::membership::{Configuration, Step};
+use crate::tested_core::types::MemberId;
 use crate::tested_core::types::entry::{Entry, EntryKind};
+use crate::violation::Checked;
+use mechi_harness::rng::Rng;
 use std::collections::BTreeSet;
-
-/// The operator's number among the clients.
-pub(crate) const OPERATOR: u64 = u64::MAX - 1;
 
 impl World {
     /// Requests a change, usually from the leader, and schedules the next one.
-    pub(super) fn operate(&mut self) {
-        if !self.busy {
+    pub(super) fn step_operator(&mut self) {
+        if !self.is_under_load {
             return;
         }
-        let pause = self.options.election_us() * self.options.operator;
-        let again = pause / 4 + self.operator.below(pause * 3 / 2);
-        self.after(again, Event::Operate);
-        let (astray, choice) = (self.operator.chance(10), self.operator.next_u64());
+
+        let mean_pause = self.options.election_us() * self.options.operator_pause_elections;
+        let pause = mean_pause / 4 + self.rngs.operator.below(mean_pause * 3 / 2);
+        self.schedule(pause, Event::Operate);
+
+        let ignores_leader = self.rngs.operator.chance(10);
+        let random_member = 1 + self.rngs.operator.below(self.options.members);
         let member = match self.leader() {
-            Some(leader) if !astray => leader,
-            _ => 1 + choice % self.options.members,
+            Some(leader) if !ignores_leader => leader,
+            _ => random_member,
         };
-        let steps = self.choose_steps();
-        // One in four changes through the leader is a trap: a process ends between the change's commit and its
-        // application.
-        self.trap |= self.operator.chance(25);
-        self.issue(OPERATOR, member, Ask::Configure(steps));
+
+        let steps = self.draw_change();
+        self.crashes_on_next_change |= self.rngs.operator.chance(25);
+        self.issue(OPERATOR_CLIENT, member, ClientRequest::Configure(steps));
     }
 
-    /// Usually a valid change after which most members can still vote, so that the cluster works.
-    fn choose_steps(&mut self) -> Vec<Step> {
-        let conf = self.ledger.conf();
-        let rng = &mut self.operator;
-        // Removed members come back soon, with the data that they had.
-        if let Some(removed) = self.ledger.removed(self.options.members)
+    /// Draws a change. Most changes are valid, and leave the vote to a majority of all members.
+    fn draw_change(&mut self) -> Vec<Step> {
+        let rng = &mut self.rngs.operator;
+
+        // A removed member comes back soon, with the data that it had.
+        if let Some(removed) = self.raft.removed_member(self.options.members)
             && rng.chance(60)
         {
             return vec![Step::Learn(removed)];
         }
-        let mut pick = |from: &BTreeSet<MemberId>, count: usize| {
-            let mut left: Vec<MemberId> = from.iter().copied().collect();
-            let count = count.min(left.len());
-            (0..count).map(|_| left.swap_remove(rng.below(left.len() as u64) as usize)).collect::<Vec<_>>()
-        };
-        let (voters, learners) = (&conf.voters, &conf.learners);
-        let fewest = self.options.members as usize / 2 + 1;
-        let [voter, learner] = [voters, learners].map(|set| pick(set, 1));
-        let [two_voters, two_learners] = [voters, learners].map(|set| pick(set, 2));
+
+        let Configuration { voters, learners, .. } = self.raft.configuration();
+        let voter = sample(rng, voters, 1);
+        let learner = sample(rng, learners, 1);
+        let two_voters = sample(rng, voters, 2);
+        let two_learners = sample(rng, learners, 2);
+
+        let majority = self.options.members as usize / 2 + 1;
+        let spare_voters = voters.len().saturating_sub(majority);
+        let has_learners = !learners.is_empty();
         let promote = |members: Vec<MemberId>| members.into_iter().map(Step::Promote);
         let demote = |members: Vec<MemberId>| members.into_iter().map(Step::Learn);
+        let remove = |members: Vec<MemberId>| members.into_iter().map(Step::Remove);
+
         match rng.below(20) {
-            // Invalid changes: an unknown member, a voter that is promoted, an empty membership.
+            // These three are invalid: an unknown member, the promotion of a voter, and a cluster without voters.
             0 => vec![Step::Remove(MemberId(99))],
             1 => promote(voter).collect(),
             2 => demote(voters.iter().copied().collect()).collect(),
-            3..=5 if !learners.is_empty() => promote(learner).collect(),
-            6..=9 if !learners.is_empty() => promote(two_learners).collect(),
-            _ if voters.len() <= fewest && !learners.is_empty() => promote(learner).chain(demote(voter)).collect(),
-            10..=12 if voters.len() > fewest + 1 => demote(two_voters).collect(),
-            13..=14 if voters.len() > fewest => voter.into_iter().map(Step::Remove).collect(),
-            15 if !learners.is_empty() => learner.into_iter().map(Step::Remove).collect(),
+
+            3..=5 if has_learners => promote(learner).collect(),
+            6..=9 if has_learners => promote(two_learners).collect(),
+            _ if spare_voters == 0 && has_learners => promote(learner).chain(demote(voter)).collect(),
+            10..=12 if spare_voters >= 2 => demote(two_voters).collect(),
+            13..=14 if spare_voters >= 1 => remove(voter).collect(),
+            15 if has_learners => remove(learner).collect(),
             _ => demote(voter).collect(),
         }
     }
 
-    /// Ends a member that has learned of a committed change, if the trap is set.
-    pub(super) fn trip_on(&mut self, member: u64, entries: &[Entry]) {
-        let change = entries.iter().any(|entry| entry.kind == EntryKind::ConfChangeV2);
-        if change && self.busy && std::mem::take(&mut self.trap) {
+    /// Schedules the planned crash, if the entries that a member is about to apply change the membership.
+    pub(super) fn schedule_crash_on_change(&mut self, member: u64, entries: &[Entry]) {
+        let is_planned = self.is_under_load && self.crashes_on_next_change;
+        if is_planned && entries.iter().any(|entry| entry.kind == EntryKind::ConfChangeV2) {
+            self.crashes_on_next_change = false;
             let life = self.nodes[&member].life;
-            self.after(0, Event::Trip { member, life });
+            self.schedule(0, Event::Trip { member, life });
         }
     }
 
-    /// Ends a process, which is started again after some time.
-    pub(super) fn trip(&mut self, member: u64, life: u64) -> Result<(), String> {
-        if !self.is_alive(member, life) || !self.busy {
+    pub(super) fn crash_during_change(&mut self, member: u64) -> Checked {
+        if !self.is_under_load {
             return Ok(());
         }
-        let loss = StoreLoss::Unsealed;
-        let how = if self.operator.chance(50) { End::Kill(loss) } else { End::PowerCut(loss) };
-        self.stop(member, how)?;
-        let life = self.nodes[&member].life;
-        let delay = self.operator.below(self.options.election_us() * 2);
-        self.after(delay, Event::Start { member, life });
+
+        let exit = if self.rngs.operator.chance(50) { Exit::KILL } else { Exit::POWER_CUT };
+        self.stop(member, exit)?;
+
+        let downtime = self.rngs.operator.below(self.options.election_us() * 2);
+        self.schedule_start(downtime, member);
         Ok(())
     }
+}
+
+/// Draws up to `count` different members.
+fn sample(rng: &mut Rng, members: &BTreeSet<MemberId>, count: usize) -> Vec<MemberId> {
+    let mut candidates: Vec<MemberId> = members.iter().copied().collect();
+    let mut chosen = Vec::new();
+    while chosen.len() < count && !candidates.is_empty() {
+        let position = rng.below(candidates.len() as u64) as usize;
+        chosen.push(candidates.swap_remove(position));
+    }
+    chosen
 }

@@ -1,101 +1,110 @@
-//! The repair of a member that damage keeps from starting: a donor commits a barrier, and the member replaces its disk
-//! with the donor's snapshot. Any step may fail; the member then tries to start again.
+//! Repairs a member that damage keeps from starting.
+//!
+//! Another member, the donor, commits a barrier. A snapshot that covers the barrier holds every entry that was
+//! committed with the damaged member's help, so that member may replace its whole disk with it. Any step may fail, and
+//! the member then tries to start again.
 
-use super::operator::OPERATOR;
-use super::*;
-use crate::machine::{SNAP_DIR, WAL_DIR};
-use crate::process::say_io;
+use super::World;
+use super::event::Event;
+use super::fetch::{Fetch, Progress, Source};
+use crate::clients::operation::{ClientRequest, OPERATOR_CLIENT, Outcome};
+use crate::hardware::machine::Machine;
+use crate::hardware::{SNAP_DIR, WAL_DIR};
+use crate::recording::event_log::Note;
 use crate::tested_core::disk::ensure_dir;
 use crate::tested_core::recovery::repair::begin_wal;
-use crate::tested_core::snapshot::manifest::Manifest;
-use crate::tested_core::wal::WalOptions;
-use mechi_proto::etcdserverpb as pb;
+use crate::violation::{Checked, io_context};
+use bytes::Bytes;
+use mechi_proto::etcdserverpb::DeleteRangeRequest;
 use mechi_proto::mechipb::command::Request;
 
 /// A repair that is under way.
-pub(crate) struct Repair {
-    donor: u64,
-    /// The number of the donor's process.
-    life: u64,
-    /// The operation that is the barrier.
-    barrier: u64,
+pub(super) struct Repair {
+    donor: Source,
+    barrier_op: u64,
+    /// The time by which the donor must have a snapshot that covers the barrier.
+    snapshot_deadline: u64,
+    /// `None` until the donor has that snapshot.
     fetch: Option<Fetch>,
-    /// The machine as it will be.
-    machine: Machine,
-    deadline: u64,
+    /// The machine that replaces the damaged one at the end.
+    replacement: Machine,
 }
 
 impl World {
-    /// Asks any other member for a barrier.
-    pub(super) fn begin_repair(&mut self, member: u64) -> Result<(), String> {
-        if self.options.members == 1 {
+    /// Asks a random other member for a barrier. The only member of a cluster stays down until its fault ends.
+    pub(super) fn begin_repair(&mut self, member: u64) -> Checked {
+        let members = self.options.members;
+        if members == 1 {
             return Ok(());
         }
-        let donor = (member + self.sched.below(self.options.members - 1)) % self.options.members + 1;
-        // It changes nothing, like the server's barrier, and the model knows it.
-        let nothing = pb::DeleteRangeRequest { key: Bytes::from_static(b"\0barrier"), ..Default::default() };
-        let barrier = self.issue(OPERATOR, donor, Ask::Write(Request::DeleteRange(nothing)));
-        let (machine, deadline) = (Machine::new(self.options.disk_bytes(member)), self.now + 2 * self.timeout);
-        ensure_dir(&machine.disk, SNAP_DIR).map_err(say_io("create a directory"))?;
-        let life = self.nodes[&donor].life;
-        self.node(member).repair = Some(Repair { donor, life, barrier, fetch: None, machine, deadline });
-        self.after(self.options.latency.max, Event::Repair { member });
+
+        let donor = (member + self.rngs.scheduler.below(members - 1)) % members + 1;
+        // The delete of an unused key changes nothing, like the server's barrier, and the model can replay it.
+        let barrier = DeleteRangeRequest { key: Bytes::from_static(b"\0barrier"), ..Default::default() };
+        let barrier_op = self.issue(OPERATOR_CLIENT, donor, ClientRequest::Write(Request::DeleteRange(barrier)));
+
+        let replacement = Machine::new(self.options.disk_bytes(member));
+        ensure_dir(&replacement.disk, SNAP_DIR).map_err(io_context("create a directory"))?;
+
+        let donor = Source { member: donor, life: self.nodes[&donor].life };
+        let snapshot_deadline = self.now + 2 * self.client_timeout();
+        self.repairs.insert(member, Repair { donor, barrier_op, snapshot_deadline, fetch: None, replacement });
+        self.schedule(self.options.latency.max, Event::Repair { member });
         Ok(())
     }
 
-    /// Does the next step of a repair.
-    pub(super) fn repair(&mut self, member: u64) -> Result<(), String> {
-        let Some(mut repair) = self.node(member).repair.take() else { return Ok(()) };
-        match self.step_repair(member, &mut repair)? {
-            None => self.start_again(member),
-            Some(false) => {
-                self.node(member).repair = Some(repair);
-                let delay = self.network.delay() + self.options.fsync.max;
-                self.after(delay, Event::Repair { member });
+    pub(super) fn step_repair(&mut self, member: u64) -> Checked {
+        let Some(mut repair) = self.repairs.remove(&member) else { return Ok(()) };
+
+        match self.advance_repair(member, &mut repair)? {
+            Progress::Ongoing => {
+                self.repairs.insert(member, repair);
+                let delay = self.draw_file_transfer_time();
+                self.schedule(delay, Event::Repair { member });
             }
-            Some(true) => {
-                let snapshot = repair.fetch.and_then(|fetch| fetch.manifest).expect("it was fetched");
-                self.install(member, repair.machine, &snapshot)?;
-            }
+            Progress::Complete => self.finish_repair(member, repair)?,
+            Progress::Failed => self.schedule_start_after_failure(member),
         }
         Ok(())
     }
 
-    /// Returns whether the snapshot is complete; `None` if the repair has failed.
-    fn step_repair(&mut self, member: u64, repair: &mut Repair) -> Result<Option<bool>, String> {
-        let (from, to) = (repair.donor, member);
-        let is_cut = self.network.is_cut(Link { from, to }) || self.network.is_cut(Link { from: to, to: from });
-        if is_cut || !self.is_alive(from, repair.life) || self.nodes[&from].stopped.is_some() {
-            return Ok(None);
+    /// Waits for the barrier, then for the donor's snapshot, and then fetches one file in each call.
+    fn advance_repair(&mut self, member: u64, repair: &mut Repair) -> Checked<Progress> {
+        if !self.can_fetch_from(member, repair.donor) {
+            return Ok(Progress::Failed);
         }
-        let barrier = match &self.ops[repair.barrier as usize - 1].outcome {
-            None => return Ok(Some(false)),
-            Some(Outcome::Answer { at, .. }) => *at,
-            Some(_) => return Ok(None),
+
+        let barrier = match self.operation(repair.barrier_op).outcome {
+            None => return Ok(Progress::Ongoing),
+            Some(Outcome::Answer { at, .. }) => at,
+            Some(_) => return Ok(Progress::Failed),
         };
-        let is_in_time = self.now < repair.deadline;
-        let donor = self.node(from).process.as_mut().expect("it is alive");
+
+        let donor = self.node_mut(repair.donor.member).expect_process_mut();
         let Some(fetch) = &mut repair.fetch else {
-            repair.fetch = donor.donate(barrier)?.map(|index| Fetch::new(from, repair.life, index));
-            return Ok(is_in_time.then_some(false));
+            repair.fetch = donor.snapshot_for_repair(barrier)?.map(|index| Fetch::new(repair.donor, index));
+            return Ok(if self.now < repair.snapshot_deadline { Progress::Ongoing } else { Progress::Failed });
         };
-        fetch.next(donor, &repair.machine.disk).map_err(say_io("fetch a snapshot"))
+
+        fetch.copy_next_file(donor, &repair.replacement.disk).map_err(io_context("fetch a snapshot"))
     }
 
-    /// Gives the member the new machine, and starts it.
-    fn install(&mut self, member: u64, mut machine: Machine, snapshot: &Manifest) -> Result<(), String> {
-        let (index, term) = (snapshot.index(), snapshot.term());
-        self.log.event(self.now, &[36, member, index], || format!("  {member} is repaired with snapshot {index}"));
-        let layout =
-            WalOptions { segment_bytes: self.options.segment_bytes, reserve_segments: 1, ..Default::default() };
-        begin_wal(&machine.disk, WAL_DIR, layout, snapshot).map_err(|error| format!("begin the WAL: {error}"))?;
-        machine.shadow.repaired(&self.ledger.terms[..index as usize]);
-        self.ledger.forget_votes(member, term);
-        self.repairs += 1;
-        let node = self.node(member);
-        (node.machine, node.killed) = (machine, true);
-        let life = node.life;
-        self.after(0, Event::Start { member, life });
+    /// Begins a WAL after the fetched snapshot, and starts the member on its new machine.
+    fn finish_repair(&mut self, member: u64, repair: Repair) -> Checked {
+        let snapshot = repair.fetch.and_then(|fetch| fetch.manifest).expect("a complete fetch has its manifest");
+        let index = snapshot.index();
+        self.log
+            .note(self.now, Note::Repaired, &[member, index], || format!("{member} is repaired with snapshot {index}"));
+
+        let mut machine = repair.replacement;
+        begin_wal(&machine.disk, WAL_DIR, self.options.wal_options(), &snapshot)
+            .map_err(|error| format!("begin the WAL: {error}"))?;
+        machine.wal_model.on_repair(&self.raft.terms_up_to(index).expect("a snapshot holds only committed entries"));
+        self.raft.forget_votes(member, snapshot.term());
+
+        self.counters.repairs += 1;
+        self.node_mut(member).machine = machine;
+        self.schedule_start(0, member);
         Ok(())
     }
 }

@@ -1,155 +1,101 @@
-//! The transfer of a snapshot to a lagging member: it fetches file by file, verifies each and makes it durable, the
-//! manifest last.
+//! Transfers a snapshot from the leader to a lagging member.
 //!
-//! The member is then stopped and opened again as usual, and finds a snapshot that is newer than its log.
+//! The leader offers the snapshot, and the member fetches it while it keeps running. The member is then stopped and
+//! opened again, and finds a snapshot that is newer than its WAL. The leader learns of every success and failure.
 
-use super::machine::{Machine, SNAP_DIR, StoreLoss};
-use super::network::Link;
-use super::options::STORE_SPARE_BYTES;
-use super::process::{Process, say_io};
-use super::volume::Volume;
-use super::world::{End, Event, World};
+use super::event::Event;
+use super::fetch::{Fetch, Progress, Source};
+use super::{Exit, World};
+use crate::recording::event_log::Note;
 use crate::tested_core::disk;
-use crate::tested_core::disk::sim::SimDisk;
-use crate::tested_core::keeper::bytes_to_install;
-use crate::tested_core::snapshot::manifest::Manifest;
-use crate::tested_core::snapshot::{self, chunk};
 use crate::tested_core::types::{Index, Term};
-use std::io;
-
-/// A transfer.
-#[derive(Clone, Debug)]
-pub(super) struct Fetch {
-    /// The sender.
-    pub(super) from: u64,
-    /// The number of the sender's process.
-    pub(super) life: u64,
-    index: Index,
-    /// The snapshot, once the transfer has begun.
-    pub(super) manifest: Option<Manifest>,
-    /// The fetched files.
-    done: usize,
-}
-
-impl Fetch {
-    /// The transfer of the snapshot at `index` from the process `life` of member `from`.
-    pub(super) fn new(from: u64, life: u64, index: Index) -> Self {
-        Self { from, life, index, manifest: None, done: 0 }
-    }
-
-    /// Makes room for the rest of the snapshot and for its database; returns whether there is enough.
-    fn make_room(&self, source: &Process, own: &SimDisk, volume: &Volume) -> bool {
-        let Some(manifest) = self.manifest.as_ref().or(source.snapshot_at(self.index)) else { return true };
-        let missing = manifest.chunks[self.done..].iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
-        volume.make_way(own, bytes_to_install(manifest.bytes(), missing, volume.database()) + STORE_SPARE_BYTES)
-    }
-
-    /// Fetches the next file; returns whether it was the last one, or `None` if it is not available.
-    ///
-    /// - Errors: those of the receiver's disk.
-    pub(super) fn next(&mut self, source: &Process, own: &SimDisk) -> io::Result<Option<bool>> {
-        if self.manifest.is_none() {
-            self.manifest = source.snapshot_at(self.index).cloned();
-        }
-        let Some(manifest) = &self.manifest else { return Ok(None) };
-        let Some(chunk) = manifest.chunks.get(self.done) else {
-            // The keeper may have given up a snapshot of its own that had one of the chunks.
-            if snapshot::verify(own, SNAP_DIR, manifest).is_err() {
-                return Ok(None);
-            }
-            let path = disk::join(SNAP_DIR, &manifest.name());
-            return disk::write_atomic(own, &path, &manifest.encode()).map(|()| Some(true));
-        };
-        let path = disk::join(SNAP_DIR, &chunk.name());
-        let whole = |bytes: &[u8]| chunk::check(chunk, bytes, &path).is_ok();
-        // Snapshots share chunks: an existing intact one is not fetched again.
-        if !disk::read(own, &path).is_ok_and(|bytes| whole(&bytes)) {
-            let bytes = disk::read(source.disk(), &path).ok().filter(|bytes| whole(bytes));
-            let Some(bytes) = bytes else { return Ok(None) };
-            disk::write_atomic(own, &path, &bytes)?;
-        }
-        self.done += 1;
-        Ok(Some(false))
-    }
-}
+use crate::violation::{Checked, io_context};
 
 impl World {
-    /// The leader offers a snapshot over the network.
-    pub(super) fn offer(&mut self, from: u64, to: u64, index: Index, term: Term) {
-        let life = self.nodes[&from].life;
-        self.log.event(self.now, &[40, from, to, index], || {
-            format!("  {from} offers snapshot {index} of term {term} to {to}")
+    pub(super) fn offer_snapshot(&mut self, from: u64, to: u64, index: Index, term: Term) {
+        self.log.note(self.now, Note::SnapshotOffered, &[from, to, index], || {
+            format!("{from} offers snapshot {index} of term {term} to {to}")
         });
-        let delay = self.network.delay();
-        let cut = self.network.is_cut(Link { from, to }) || self.network.is_cut(Link { from: to, to: from });
-        let node = self.nodes.get_mut(&to).expect("a member");
-        let taken = node.process.as_mut().filter(|_| !cut && node.fetch.is_none() && node.stopped.is_none());
-        let Some(process) = taken else {
-            self.after(delay, Event::Taken { member: from, life, to, ok: false });
+
+        let source = Source { member: from, life: self.nodes[&from].life };
+        let is_connected = self.network.connects(from, to);
+        let receiver = self.node_mut(to);
+        let accepts = is_connected && receiver.is_responsive() && receiver.fetch.is_none();
+        if !accepts {
+            self.schedule_after_latency(source.taken(to, false));
             return;
-        };
-        process.fetching = true;
-        node.fetch = Some(Fetch::new(from, life, index));
-        let event = Event::Fetch { member: to, life: node.life };
-        self.after(delay, event);
+        }
+
+        receiver.expect_process_mut().is_fetching = true;
+        receiver.fetch = Some(Fetch::new(source, index));
+        let life = receiver.life;
+        self.schedule_after_latency(Event::Fetch { member: to, life });
     }
 
-    /// Fetches the next file.
-    pub(super) fn fetch(&mut self, member: u64, life: u64) -> Result<(), String> {
-        if !self.is_alive(member, life) {
+    pub(super) fn step_fetch(&mut self, member: u64, life: u64) -> Checked {
+        let Some(mut fetch) = self.node_mut(member).fetch.take() else { return Ok(()) };
+        let Fetch { source, index, .. } = fetch;
+        let result = self.fetch_next_file(member, &mut fetch);
+
+        // The fetch goes back first, so that an exit of the process reports its failure to the source.
+        self.node_mut(member).fetch = Some(fetch);
+        let Some(progress) = self.exit_on_disk_error(member, result)? else { return Ok(()) };
+        let is_complete = progress == Progress::Complete;
+        self.log.note(self.now, Note::SnapshotFileFetched, &[member, index, progress as u64], || {
+            let completion = (progress != Progress::Failed).then_some(is_complete);
+            format!("{member} fetches snapshot {index}: {completion:?}")
+        });
+
+        let delay = self.draw_file_transfer_time();
+        if progress == Progress::Ongoing {
+            self.schedule(delay, Event::Fetch { member, life });
             return Ok(());
         }
-        let Some(mut fetch) = self.node(member).fetch.take() else { return Ok(()) };
-        let (from, index) = (fetch.from, fetch.index);
-        let link = Link { from, to: member };
-        let source = self.nodes[&from].process.as_ref().filter(|_| {
-            self.nodes[&from].life == fetch.life
-                && self.nodes[&from].stopped.is_none()
-                && !self.network.is_cut(link)
-                && !self.network.is_cut(Link { from: member, to: from })
-        });
-        let Machine { disk: own, volume, .. } = &self.nodes[&member].machine;
-        let source = source.filter(|source| fetch.make_room(source, own, volume));
-        let done = source.map_or(Ok(None), |source| fetch.next(source, own));
-        let done = match done {
-            // Without disk space the transfer is canceled, and its files are removed as garbage.
-            Err(error) if disk::is_full(&error) => Ok(None),
-            done => done.map_err(say_io("fetch a snapshot")),
-        };
-        // Tells the sender about the end of the transfer.
-        self.node(member).fetch = Some(fetch.clone());
-        let Some(done) = self.survives(member, done)? else { return Ok(()) };
-        self.node(member).fetch = None;
-        self.log.event(self.now, &[41, member, index, done.map_or(2, u64::from)], || {
-            format!("  {member} fetches snapshot {index}: {done:?}")
-        });
-        let delay = self.network.delay() + self.options.fsync.max;
-        match done {
-            Some(false) => {
-                self.node(member).fetch = Some(fetch);
-                self.after(delay, Event::Fetch { member, life });
-            }
-            done => {
-                self.after(delay, Event::Taken { member: from, life: fetch.life, to: member, ok: done.is_some() });
-                if let Some(process) = &mut self.node(member).process {
-                    process.fetching = false;
-                }
-                if done.is_some() {
-                    self.installs += 1;
-                    self.reopen(member)?;
-                }
-            }
+
+        let node = self.node_mut(member);
+        node.fetch = None;
+        node.expect_process_mut().is_fetching = false;
+        self.schedule(delay, source.taken(member, is_complete));
+        if is_complete {
+            self.install_snapshot(member)?;
         }
         Ok(())
     }
 
-    /// Stops a process and opens it again, as after a transfer.
-    pub(super) fn reopen(&mut self, member: u64) -> Result<(), String> {
-        let how = if self.now.is_multiple_of(3) { End::Kill(StoreLoss::Unsealed) } else { End::Close };
-        self.stop(member, how)?;
-        let life = self.nodes[&member].life;
-        let delay = self.options.fsync.max;
-        self.after(delay, Event::Start { member, life });
+    fn fetch_next_file(&self, member: u64, fetch: &mut Fetch) -> Checked<Progress> {
+        if !self.can_fetch_from(member, fetch.source) {
+            return Ok(Progress::Failed);
+        }
+
+        let source = self.nodes[&fetch.source.member].expect_process();
+        let machine = &self.nodes[&member].machine;
+        if !fetch.make_room(source, machine) {
+            return Ok(Progress::Failed);
+        }
+
+        match fetch.copy_next_file(source, &machine.disk) {
+            // A full disk only cancels the transfer. The keeper removes its files as garbage.
+            Err(error) if disk::is_full(&error) => Ok(Progress::Failed),
+            result => result.map_err(io_context("fetch a snapshot")),
+        }
+    }
+
+    /// Reopens a member on the snapshot that it has fetched. A third of the time, it is killed before it can close.
+    fn install_snapshot(&mut self, member: u64) -> Checked {
+        self.counters.installs += 1;
+
+        let exit = if self.now.is_multiple_of(3) { Exit::KILL } else { Exit::Close };
+        self.stop(member, exit)?;
+        self.schedule_start(self.options.fsync.max, member);
         Ok(())
+    }
+
+    pub(super) fn can_fetch_from(&self, member: u64, source: Source) -> bool {
+        let node = &self.nodes[&source.member];
+        node.is_alive(source.life) && node.is_responsive() && self.network.connects(source.member, member)
+    }
+
+    pub(super) fn draw_file_transfer_time(&mut self) -> u64 {
+        self.network.draw_latency() + self.options.fsync.max
     }
 }

@@ -1,84 +1,85 @@
-//! Faults of disks, apart from losing what was not synced.
+//! Faults of disks: slow and failing fsyncs, lack of space, and damage to stored data.
 //!
-//! Damage of stored data must be found or have no effect: a member starts with everything that it promised, or refuses
-//! to start, names the damage, and is repaired from another member. If that has not happened by the end of the fault, the
-//! damage is undone, as by a mirror: no member has to recover what only its disk held. A failed fsync must end the process at once, and a full disk must
-//! make the log wait. `World::start` and `World::survives` check this.
+//! A member must find damage, or be unaffected by it. It starts with everything that it promised, or it refuses to
+//! start and is repaired from another member. The end of the fault undoes remaining damage, as a mirror would, so no
+//! member has to recover data that only its own disk held.
 
-use super::begin::Strike;
-use super::*;
-use crate::damage::{self, Harm};
-use crate::machine::StoreLoss;
-use crate::options::Span;
+use super::schedule::Injection;
+use crate::config::options::DelayRange;
+use crate::hardware::damage::{self, DamageKind};
+use crate::recording::event_log::Note;
 use crate::tested_core::disk::sim::Fault as SyncFault;
-use crate::world::{End, Event, World};
+use crate::violation::Checked;
+use crate::world::{Exit, World};
+use mechi_harness::rng::Rng;
 
 impl World {
-    /// Injects a fault of a disk; returns how long it lasts.
-    pub(super) fn strike_disk(&mut self, strike: Strike) -> Result<u64, String> {
-        let Strike { fault, kind, target, duration, detail } = strike;
-        let election = self.options.election_us();
-        let mut rng = Rng::new(detail);
-        match kind {
-            FaultKind::SlowDisk => {
-                let max = rng.below(2 * election);
-                self.node(target).slow.insert(fault, Span { min: 0, max });
-            }
-            FaultKind::Stall => {
-                let min = (2 + rng.below(3)) * election;
-                self.node(target).slow.insert(fault, Span { min, max: min });
-                // Long enough for one fsync to begin, which then takes its time.
-                return Ok(election / 8 + duration / 8);
-            }
-            FaultKind::SyncError => {
-                let how = *rng.pick(&[SyncFault::SyncKeepsPages, SyncFault::SyncDropsPages]);
-                let machine = &mut self.node(target).machine;
-                machine.disk.fail_next_sync(how);
-                machine.sync_error = Some(fault);
-            }
-            FaultKind::DiskFull => {
-                let room = rng.below(2 * self.options.segment_bytes);
-                let machine = &mut self.node(target).machine;
-                machine.volume.fill(&machine.disk, machine.store.as_deref(), room);
-                machine.full.insert(fault);
-            }
-            FaultKind::BitFlip => self.harm(target, fault, Harm::Flip, &mut rng)?,
-            FaultKind::StaleBlock => self.harm(target, fault, Harm::Stale, &mut rng)?,
-            FaultKind::Misdirected => self.harm(target, fault, Harm::Misdirected, &mut rng)?,
-            _ => unreachable!("only disks' faults come here"),
-        }
-        // A single member may be down while its disk is damaged, so no client is served meanwhile.
-        let alone = self.options.members == 1 && !self.nodes[&target].machine.damages.is_empty();
-        Ok(if alone { duration / 4 } else { duration })
+    pub(super) fn inject_slow_disk(&mut self, fault: &mut Injection) {
+        let max = Rng::new(fault.seed).below(2 * self.options.election_us());
+        self.node_mut(fault.target).fsync_delays.insert(fault.number, DelayRange { min: 0, max });
+
+        self.shorten_if_only_member_is_damaged(fault);
     }
 
-    /// Damages stored data, and usually ends the process, so that the data is read again.
-    fn harm(&mut self, target: u64, fault: u64, harm: Harm, rng: &mut Rng) -> Result<(), String> {
-        let end = match rng.below(4) {
-            0 => None,
-            1 => Some(End::PowerCut(StoreLoss::Unsealed)),
-            _ => Some(End::Kill(StoreLoss::Unsealed)),
-        };
-        if let Some(how) = end
-            && self.nodes[&target].process.is_some()
-        {
-            self.stop(target, how)?;
+    pub(super) fn inject_disk_stall(&mut self, fault: &mut Injection) {
+        let election = self.options.election_us();
+        let stall = (2 + Rng::new(fault.seed).below(3)) * election;
+        self.node_mut(fault.target).fsync_delays.insert(fault.number, DelayRange { min: stall, max: stall });
+
+        // The fault lasts just long enough for one fsync to begin, which then takes its whole time.
+        fault.duration = election / 8 + fault.duration / 8;
+    }
+
+    pub(super) fn inject_sync_error(&mut self, fault: &mut Injection) {
+        let failure = *Rng::new(fault.seed).pick(&[SyncFault::SyncKeepsPages, SyncFault::SyncDropsPages]);
+        let machine = &mut self.node_mut(fault.target).machine;
+        machine.disk.fail_next_sync(failure);
+        machine.sync_fault = Some(fault.number);
+
+        self.shorten_if_only_member_is_damaged(fault);
+    }
+
+    pub(super) fn inject_full_disk(&mut self, fault: &mut Injection) {
+        let room = Rng::new(fault.seed).below(2 * self.options.segment_bytes);
+        let machine = &mut self.node_mut(fault.target).machine;
+        machine.fill_disk(room);
+        machine.full_disk_faults.insert(fault.number);
+
+        self.shorten_if_only_member_is_damaged(fault);
+    }
+
+    /// Damages stored data. The process usually crashes first, so that its next start reads the data again.
+    pub(super) fn inject_damage(&mut self, fault: &mut Injection, kind: DamageKind) -> Checked {
+        let Injection { number, target, .. } = *fault;
+        let mut rng = Rng::new(fault.seed);
+        match rng.below(4) {
+            0 => {}
+            1 => self.stop(target, Exit::POWER_CUT)?,
+            _ => self.stop(target, Exit::KILL)?,
         }
-        let now = self.now;
-        let machine = &mut self.node(target).machine;
-        if let Some(damage) = damage::harm(&machine.disk, harm, &machine.damages, rng) {
-            self.log.event(now, &[53, fault, target], || format!("  fault {fault} at {target}: {damage}"));
-            if let Some(trace) = &mut self.trace {
-                trace.disk(now, target, damage.to_string());
-            }
-            self.node(target).machine.damages.push((fault, damage));
-            self.chaos.had_effect(fault);
-            // It meets the damage, unless it stays down until that is undone.
+
+        let machine = &self.nodes[&target].machine;
+        if let Some(damage) = damage::inflict(&machine.disk, kind, &machine.damages, &mut rng) {
+            self.log
+                .note(self.now, Note::Damaged, &[number, target], || format!("fault {number} at {target}: {damage}"));
+            self.trace_disk_event(target, damage.to_string());
+            self.node_mut(target).machine.damages.insert(number, damage);
+            self.faults.mark_effective(number);
+
+            // The member usually starts soon, and meets the damage. Otherwise it stays down until that is undone.
             if rng.chance(80) {
-                let (life, delay) = (self.nodes[&target].life, rng.below(self.options.election_us() / 2));
-                self.after(delay, Event::Start { member: target, life });
+                self.schedule_start(rng.below(self.options.election_us() / 2), target);
             }
         }
+
+        self.shorten_if_only_member_is_damaged(fault);
         Ok(())
+    }
+
+    /// The only member of a cluster cannot be repaired, and may serve no client while its disk is damaged.
+    fn shorten_if_only_member_is_damaged(&self, fault: &mut Injection) {
+        if self.options.members == 1 && !self.nodes[&fault.target].machine.damages.is_empty() {
+            fault.duration /= 4;
+        }
     }
 }

@@ -1,65 +1,76 @@
-//! The end of faults: damage is repaired, and members that are down because of it start again.
+//! Ends faults: undoes their effects, and starts the members that are down because of them.
 
-use super::*;
-use crate::machine::StoreLoss;
-use crate::world::{End, Event, World};
+use super::schedule::Injection;
+use crate::config::fault_kind::FaultKind;
+use crate::hardware::machine::StoreLoss;
+use crate::recording::event_log::Note;
+use crate::violation::Checked;
+use crate::world::{Exit, World};
 
 impl World {
-    /// Ends a fault.
-    pub(crate) fn fault_ends(&mut self, fault: u64) -> Result<(), String> {
-        let Some((kind, hit)) = self.chaos.open.remove(&fault) else { return Ok(()) };
-        self.log.event(self.now, &[51, fault], || format!("  fault {fault} ends: {kind:?}"));
-        if let Some(trace) = &mut self.trace {
-            trace.fault_ends(self.now, fault);
+    /// Ends all faults for good, and starts all members.
+    pub(crate) fn heal(&mut self) -> Checked {
+        self.faults.is_healed = true;
+        let active: Vec<u64> = self.faults.active.keys().copied().collect();
+        for fault in active {
+            self.end_fault(fault)?;
         }
-        if kind == FaultKind::Lag && fault.is_multiple_of(2) {
-            // A lagging member starts with the store of another one, which is ahead of its log.
-            for member in &hit {
-                self.end(*member, fault, End::Kill(StoreLoss::Foreign))?;
-            }
-        }
-        self.network.mend(fault);
-        self.chaos.ambush.take_if(|waiting| *waiting == fault);
-        for node in self.nodes.values_mut() {
-            node.slow.remove(&fault);
-            node.machine.mend(fault);
-            if let Some(by) = node.jumped.remove(&fault) {
-                node.clock.jump(-by);
-            }
-        }
-        for member in hit {
-            let paused = self.chaos.open.values().any(|(kind, hit)| *kind == FaultKind::Pause && hit.contains(&member));
-            if !paused {
-                self.resume(member);
-            }
-            if kind.ends_processes() && self.nodes[&member].process.is_none() {
-                let life = self.nodes[&member].life;
-                let delay = self.network.delay() * 4;
-                self.after(delay, Event::Start { member, life });
+        self.network.heal();
+
+        for member in self.member_ids() {
+            self.resume(member);
+            let node = self.node_mut(member);
+            node.fsync_delays.clear();
+            node.machine.disk.heal();
+            if !node.is_up() {
+                self.schedule_start(0, member);
             }
         }
         Ok(())
     }
 
-    /// Ends all faults at once, and starts all members.
-    pub(crate) fn heal(&mut self) -> Result<(), String> {
-        self.chaos.healed = true;
-        let open: Vec<u64> = self.chaos.open.keys().copied().collect();
-        for fault in open {
-            self.fault_ends(fault)?;
+    /// Ends a fault, unless it has ended already.
+    pub(in crate::world) fn end_fault(&mut self, fault: u64) -> Checked {
+        let Some(Injection { kind, target, victims, .. }) = self.faults.active.remove(&fault) else { return Ok(()) };
+        self.log.note(self.now, Note::FaultEnded, &[fault], || format!("fault {fault} ends: {kind:?}"));
+        if let Some(trace) = &mut self.trace {
+            trace.fault_ended(self.now, fault);
         }
-        self.network.heal();
-        let members: Vec<u64> = self.nodes.keys().copied().collect();
-        for member in members {
-            self.resume(member);
-            let node = self.node(member);
-            node.slow.clear();
-            node.machine.disk.heal();
-            if node.process.is_none() {
-                let life = node.life;
-                self.after(0, Event::Start { member, life });
+
+        // Half of the lagging members restart with the database of another member, which is ahead of their WAL.
+        if kind == FaultKind::Lag && fault.is_multiple_of(2) {
+            self.stop_by_fault(target, fault, Exit::Kill(StoreLoss::Foreign))?;
+        }
+        self.undo_effects(fault);
+
+        for member in victims {
+            if !self.has_active_pause(member) {
+                self.resume(member);
+            }
+            if kind.ends_processes() && !self.nodes[&member].is_up() {
+                let delay = self.network.draw_latency() * 4;
+                self.schedule_start(delay, member);
             }
         }
         Ok(())
+    }
+
+    fn undo_effects(&mut self, fault: u64) {
+        self.network.end_fault(fault);
+        if self.faults.ambush == Some(fault) {
+            self.faults.ambush = None;
+        }
+
+        for node in self.nodes.values_mut() {
+            node.fsync_delays.remove(&fault);
+            node.machine.end_fault(fault);
+            if let Some(jump_ms) = node.clock_jumps_ms.remove(&fault) {
+                node.clock.jump(-jump_ms);
+            }
+        }
+    }
+
+    fn has_active_pause(&self, member: u64) -> bool {
+        self.faults.active.values().any(|fault| fault.kind == FaultKind::Pause && fault.target == member)
     }
 }

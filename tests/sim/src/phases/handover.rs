@@ -1,0 +1,57 @@
+//! Decides whether a member that avoids leadership hands it over even after an election that only it could win (V9).
+//!
+//! Random faults rarely produce that case, so this phase stages it. The leader replicates a write to the avoiding
+//! member alone, and then falls silent. Of three voters, only the avoiding one then has a log that can win.
+
+use crate::hardware::network::Link;
+use crate::tested_core::types::MemberId;
+use crate::violation::Checked;
+use crate::world::World;
+use crate::world::leader_avoidance::HANDOVER_ELECTIONS;
+
+/// The number under which this phase cuts links. No drawn fault has it.
+const STAGED_FAULT: u64 = u64::MAX;
+
+/// Stages the case in a healed cluster, if it has enough voters, and restores the network at the end.
+pub(super) fn check_worst_case(world: &mut World) -> Checked {
+    let Some(avoider) = world.options.avoider else { return Ok(()) };
+    let conf = world.raft.configuration();
+    if conf.voters.len() < 3 || !conf.is_voter(MemberId(avoider)) {
+        return Ok(());
+    }
+
+    let leader = wait_for_leader(world, &[avoider])?;
+    for peer in world.peers_of(leader) {
+        if peer != avoider {
+            disconnect(world, leader, peer);
+        }
+    }
+
+    world.issue_probe_put(leader);
+    world.run_for(world.options.election_us() / 4)?;
+    disconnect(world, leader, avoider);
+
+    wait_for_leader(world, &[avoider, leader])?;
+    world.network.end_fault(STAGED_FAULT);
+    Ok(())
+}
+
+fn disconnect(world: &mut World, one: u64, other: u64) {
+    world.network.cut(Link { from: one, to: other }, STAGED_FAULT);
+    world.network.cut(Link { from: other, to: one }, STAGED_FAULT);
+}
+
+/// Runs until a member that is not among `unwanted` leads and has committed in its term. Returns that member.
+fn wait_for_leader(world: &mut World, unwanted: &[u64]) -> Checked<u64> {
+    let election = world.options.election_us();
+    let deadline = world.now + HANDOVER_ELECTIONS * election;
+
+    while world.now <= deadline {
+        let leader = world.leader().filter(|leader| !unwanted.contains(leader) && world.nodes[leader].role.settled);
+        if let Some(leader) = leader {
+            return Ok(leader);
+        }
+        world.run_for(election / 10)?;
+    }
+    Err(format!("V9: after {HANDOVER_ELECTIONS} election timeouts, the leader is {:?}", world.leader()))
+}

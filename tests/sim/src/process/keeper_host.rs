@@ -1,0 +1,126 @@
+//! The simulated process as the core's keeper sees it.
+
+use super::wal::WalRequest;
+use crate::hardware::disk_space::DiskSpace;
+use crate::tested_core::apply::state::State;
+use crate::tested_core::disk::sim::SimDisk;
+use crate::tested_core::input::Room;
+use crate::tested_core::keeper::{Event, FreeSpace, Host};
+use crate::tested_core::mvcc::Mvcc;
+use crate::tested_core::outcome::Fatal;
+use crate::tested_core::store::Store;
+use crate::tested_core::store::catalog::Catalog;
+use crate::tested_core::store::in_memory::MemStore;
+use crate::tested_core::types::Index;
+use crate::tested_core::wal::Wal;
+use crate::violation::DISK_ERROR_PREFIX;
+use std::cell::{Cell, Ref, RefCell, RefMut};
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
+
+/// The parts of a process that the keeper borrows for one call. Cells stand in for the server's locks.
+pub(super) struct KeeperHost<'a> {
+    pub(super) state: RefCell<&'a mut State>,
+    pub(super) catalog: RefCell<&'a mut Catalog>,
+    pub(super) store: &'a MemStore,
+    pub(super) disk: &'a SimDisk,
+    pub(super) space: &'a DiskSpace,
+    pub(super) wal: &'a Wal<SimDisk>,
+    pub(super) wal_queue: RefCell<&'a mut Vec<WalRequest>>,
+    /// The snapshot that the WAL has recorded last.
+    pub(super) recorded_snapshot: Index,
+    pub(super) dispatched: i64,
+    pub(super) is_fetching: bool,
+    /// Another program has filled the disk for a moment.
+    pub(super) is_full: bool,
+    pub(super) is_wal_waiting: bool,
+    pub(super) time: Cell<Duration>,
+    /// The time that passes between two readings of the clock.
+    pub(super) clock_step: Duration,
+    /// The room that the keeper has reported for the core.
+    pub(super) room: Cell<Option<Room>>,
+    /// An error that ends the process after the call.
+    pub(super) failure: RefCell<Option<String>>,
+}
+
+impl Host for KeeperHost<'_> {
+    fn now(&self) -> Duration {
+        self.time.replace(self.time.get() + self.clock_step)
+    }
+
+    fn state(&self) -> impl Deref<Target = State> {
+        Ref::map(self.state.borrow(), |state| &**state)
+    }
+
+    fn with_mvcc<T>(&self, change: impl FnOnce(&mut Mvcc) -> T) -> T {
+        change(&mut self.state.borrow_mut().mvcc)
+    }
+
+    fn catalog(&self) -> impl Deref<Target = Catalog> {
+        Ref::map(self.catalog.borrow(), |catalog| &**catalog)
+    }
+
+    fn catalog_mut(&self) -> impl DerefMut<Target = Catalog> {
+        RefMut::map(self.catalog.borrow_mut(), |catalog| &mut **catalog)
+    }
+
+    fn store(&self) -> &impl Store {
+        self.store
+    }
+
+    fn oldest_view(&self) -> i64 {
+        i64::MAX
+    }
+
+    fn dispatched(&self) -> i64 {
+        self.dispatched
+    }
+
+    fn wal_bytes(&self) -> u64 {
+        self.wal.bytes()
+    }
+
+    fn wal_bytes_since(&self, index: Index) -> u64 {
+        if self.recorded_snapshot < index { 0 } else { self.wal.bytes_since(index) }
+    }
+
+    fn free_space(&self) -> FreeSpace {
+        self.space.recount(self.disk, Some(self.store));
+        let data = if self.is_full || self.is_wal_waiting { Some(0) } else { self.space.free_bytes(self.disk) };
+        FreeSpace { data, wal: None, ballast: self.space.ballast_bytes() }
+    }
+
+    fn resize_ballast(&self, bytes: u64) -> bool {
+        self.space.resize_ballast(self.disk, bytes)
+    }
+
+    fn delete_evidence(&self) {}
+
+    fn may_have_deleted_snapshots(&self) -> bool {
+        false
+    }
+
+    fn is_pinned(&self, _: &str) -> bool {
+        self.is_fetching
+    }
+
+    fn is_evidence(&self, _: &Fatal) -> bool {
+        true
+    }
+
+    fn report(&self, event: Event<'_>) {
+        match event {
+            Event::SnapshotMade { manifest, trim } => {
+                let record = WalRequest::RecordSnapshot { index: manifest.index(), term: manifest.term() };
+                self.wal_queue.borrow_mut().extend([record, WalRequest::Trim(trim)]);
+            }
+            Event::Trim(index) => self.wal_queue.borrow_mut().push(WalRequest::Trim(index)),
+            Event::Room(room) => self.room.set(Some(room)),
+            // The server would go on, but here only the end of a process clears a failed fsync.
+            Event::RepairFailed(error) => {
+                *self.failure.borrow_mut() = Some(format!("{DISK_ERROR_PREFIX}repair: {error}"))
+            }
+            _ => {}
+        }
+    }
+}

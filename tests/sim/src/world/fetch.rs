@@ -1,0 +1,100 @@
+//! Copies a snapshot from another member, one file in each step.
+//!
+//! Each chunk is verified and made durable. The manifest comes last, so a crash never leaves a manifest without its
+//! chunks.
+
+use super::event::Event;
+use crate::config::options::STORE_SPARE_BYTES;
+use crate::hardware::SNAP_DIR;
+use crate::hardware::machine::Machine;
+use crate::process::Process;
+use crate::tested_core::disk;
+use crate::tested_core::disk::sim::SimDisk;
+use crate::tested_core::keeper::bytes_to_install;
+use crate::tested_core::snapshot::manifest::Manifest;
+use crate::tested_core::snapshot::{self, chunk};
+use crate::tested_core::types::Index;
+use std::io;
+
+#[derive(Clone, Debug)]
+pub(super) struct Fetch {
+    pub(super) source: Source,
+    /// The index of the snapshot.
+    pub(super) index: Index,
+    /// `None` before the first step.
+    pub(super) manifest: Option<Manifest>,
+    fetched_chunks: usize,
+}
+
+/// The process that serves a snapshot.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Source {
+    pub(super) member: u64,
+    pub(super) life: u64,
+}
+
+impl Source {
+    /// The event that tells the source whether `receiver` has taken its snapshot.
+    pub(super) fn taken(self, receiver: u64, ok: bool) -> Event {
+        Event::Taken { member: self.member, life: self.life, to: receiver, ok }
+    }
+}
+
+/// The state of a fetch or of a repair after a step. Its number enters the hash of the run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Progress {
+    Ongoing = 0,
+    Complete = 1,
+    Failed = 2,
+}
+
+impl Fetch {
+    pub(super) fn new(source: Source, index: Index) -> Self {
+        Self { source, index, manifest: None, fetched_chunks: 0 }
+    }
+
+    /// Makes room for the rest of the snapshot and for its database. Returns whether there is enough.
+    pub(super) fn make_room(&self, source: &Process, receiver: &Machine) -> bool {
+        let Some(manifest) = self.manifest.as_ref().or(source.snapshot_at(self.index)) else { return true };
+
+        let missing = manifest.chunks[self.fetched_chunks..].iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
+        let needed = bytes_to_install(manifest.bytes(), missing, receiver.space.database_bytes()) + STORE_SPARE_BYTES;
+        receiver.space.make_room(&receiver.disk, needed)
+    }
+
+    /// Copies the next file to `target`. The fetch fails if the source has no intact copy.
+    ///
+    /// # Errors
+    ///
+    /// A write to `target` has failed.
+    pub(super) fn copy_next_file(&mut self, source: &Process, target: &SimDisk) -> io::Result<Progress> {
+        if self.manifest.is_none() {
+            self.manifest = source.snapshot_at(self.index).cloned();
+        }
+        let Some(manifest) = &self.manifest else { return Ok(Progress::Failed) };
+        let Some(chunk) = manifest.chunks.get(self.fetched_chunks) else { return write_manifest(manifest, target) };
+
+        let path = disk::join(SNAP_DIR, &chunk.name());
+        let read_intact =
+            |from: &SimDisk| disk::read(from, &path).ok().filter(|bytes| chunk::check(chunk, bytes, &path).is_ok());
+
+        // Snapshots share chunks, so the target may already have this one.
+        if read_intact(target).is_none() {
+            let Some(bytes) = read_intact(&source.disk) else { return Ok(Progress::Failed) };
+            disk::write_atomic(target, &path, &bytes)?;
+        }
+
+        self.fetched_chunks += 1;
+        Ok(Progress::Ongoing)
+    }
+}
+
+fn write_manifest(manifest: &Manifest, target: &SimDisk) -> io::Result<Progress> {
+    // Meanwhile, the keeper may have given up a snapshot of its own that had one of the chunks.
+    if snapshot::verify(target, SNAP_DIR, manifest).is_err() {
+        return Ok(Progress::Failed);
+    }
+
+    disk::write_atomic(target, &disk::join(SNAP_DIR, &manifest.name()), &manifest.encode())?;
+    Ok(Progress::Complete)
+}
