@@ -1,105 +1,110 @@
-//! After a power cut, a member recovers everything that was acknowledged and nothing that was never written, whatever part of
-//! the unsynced writes reached the disk.
+//! After a power cut, a member recovers everything that was acknowledged and nothing that was never written, whatever
+//! part of the unsynced writes reached the disk.
 //!
-//! A seed generates a program of appends, syncs, marks, snapshots, trims, kills and restarts. The program is stopped at each of
-//! its disk operations. For each stop, the possible contents of the disk (images) are enumerated, opened and checked.
-//! [`harness`] does this for the WAL alone, with conflicts and tiny snapshots; [`member`] and [`judge`] do it for a whole
-//! member, with real snapshots and a store, and compare everything that a reader sees.
+//! A seed generates a program of appends, syncs, marks, snapshots, trims, kills and restarts. The program is stopped at
+//! each of its disk operations. For each stop, the possible contents of the disk (images) are enumerated, opened and
+//! checked. [`wal`] does this for the WAL alone, and [`member`] for a whole member.
 
-mod harness;
-mod judge;
+mod images;
+mod wal;
 mod member;
 #[cfg(feature = "mutants")]
 mod mutants;
 
-use harness::{Counts, Program, judge_program};
-use judge::judge_life;
+use images::Coverage;
 use mechi_harness::size;
 use mechi_sim::tested_core::disk::Disk;
 use mechi_sim::tested_core::disk::crash_images::Numbers;
 use mechi_sim::tested_core::disk::sim::{Fate, Fault, SimDisk};
 use mechi_sim::tested_core::outcome::Fatal;
-use member::Life;
 
 /// With fewer different images for each program, a run proves too little.
 const DISTINCT_IMAGES_MIN: u64 = 300;
 
-/// The same for each life of a whole member.
-const DISTINCT_LIFE_IMAGES_MIN: u64 = 450;
+/// The smallest number of different images for each program of a whole member.
+const DISTINCT_MEMBER_IMAGES_MIN: u64 = 450;
 
 #[test]
 fn every_power_cut_keeps_what_was_acknowledged() {
     let seeds = size::seeds(12, 36);
-    let mut counts = Counts::default();
+    let mut coverage = Coverage::default();
     for seed in seeds.clone() {
-        if let Err(violation) = judge_program(&Program::random(seed), seed, &mut counts) {
+        if let Err(violation) = wal::check_program(&wal::Program::random(seed), seed, &mut coverage) {
             panic!("seed {seed}: {violation}");
         }
     }
 
-    println!("{counts}");
-    let kinds = ["first start", "append", "rotate", "recycle", "snapshot", "trim", "reopen", "during recovery"];
-    assert_enough_images(&counts, DISTINCT_IMAGES_MIN * seeds.count() as u64, &kinds);
+    println!("{coverage}");
+    let activities = ["first start", "append", "rotate", "recycle", "snapshot", "trim", "reopen", "during recovery"];
+    assert_enough_images(&coverage, DISTINCT_IMAGES_MIN * seeds.count() as u64, &activities);
 }
 
-/// Asserts that the usual seeds gave so many distinct images, and some of each kind. A chosen seed may be a short
+/// Asserts that the usual seeds gave so many distinct images, and some of each activity. A chosen seed may be a short
 /// program without a trim, so any image will do.
-fn assert_enough_images(counts: &Counts, distinct_min: u64, kinds: &[&str]) {
-    assert!(counts.distinct() > 0, "no image was judged");
+fn assert_enough_images(coverage: &Coverage, distinct_min: u64, activities: &[&str]) {
+    assert!(coverage.distinct() > 0, "no image was checked");
     if !size::has_usual_seeds() {
         return;
     }
 
-    assert!(counts.distinct() as u64 >= distinct_min, "only {} distinct images", counts.distinct());
-    for kind in kinds {
-        assert!(counts.of(kind) > 0, "no image of {kind}");
+    assert!(coverage.distinct() as u64 >= distinct_min, "only {} distinct images", coverage.distinct());
+    for activity in activities {
+        assert!(coverage.covers(activity), "no image of {activity}");
     }
 }
 
 #[test]
 fn a_power_cut_after_a_rotation_and_a_trim_keeps_term_and_vote() {
-    assert_eq!(judge_program(&Program::trim_after_rotation(), 0, &mut Counts::default()), Ok(()));
+    assert_eq!(wal::check_program(&wal::Program::trim_after_rotation(), 0, &mut Coverage::default()), Ok(()));
 }
 
 #[test]
 fn every_power_cut_leaves_a_member_that_holds_what_was_acknowledged() {
     let seeds = size::seeds(4, 12);
-    let mut counts = Counts::default();
+    let mut coverage = Coverage::default();
     for seed in seeds.clone() {
-        if let Err(violation) = judge_life(&Life::random(seed), &mut counts) {
+        if let Err(violation) = member::check_program(&member::Program::random(seed), &mut coverage) {
             panic!("seed {seed}: {violation}");
         }
     }
     if size::has_usual_seeds() {
-        assert_eq!(judge_life(&Life::snapshots(1, 4), &mut counts), Ok(()), "four snapshots in a row");
+        assert_eq!(
+            member::check_program(&member::Program::snapshots(1, 4), &mut coverage),
+            Ok(()),
+            "four snapshots in a row"
+        );
     }
 
-    println!("whole member, {counts}");
-    let kinds = ["first start", "append", "snapshot", "garbage", "trim", "close", "reopen", "during recovery"];
-    assert_enough_images(&counts, DISTINCT_LIFE_IMAGES_MIN * seeds.count() as u64, &kinds);
+    println!("whole member, {coverage}");
+    let activities = ["first start", "append", "snapshot", "garbage", "trim", "close", "reopen", "during recovery"];
+    assert_enough_images(&coverage, DISTINCT_MEMBER_IMAGES_MIN * seeds.count() as u64, &activities);
 }
 
 #[test]
 fn with_a_damaged_snapshot_recovery_uses_the_previous_one_and_the_log() {
     for seed in 0..8 {
-        judge::judge_damaged_snapshot(&Life::snapshots(seed, 3)).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+        member::check_damaged_snapshot(&member::Program::snapshots(seed, 3))
+            .unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }
 }
 
 #[test]
 fn damage_in_the_vouched_part_of_the_log_is_never_cut() {
     let mut numbers = Numbers::new(7);
-    let (mut refused, mut whole) = (0, 0);
+    let mut refused = 0;
+    let mut harmless = 0;
+
     for seed in 0..12 {
-        let run = harness::run(&Program::appends(seed), &SimDisk::new());
+        let run = wal::Run::to_end(&wal::Program::appends(seed)).unwrap();
         let disk = run.disk.power_cut(|_| Fate::Applied);
         for _ in 0..100 {
             let image = disk.fork();
             let files: Vec<_> = image.files().into_iter().filter(|(path, _)| path.ends_with(".wal")).collect();
             let (path, bytes) = &files[numbers.below(files.len() as u64) as usize];
             let at = numbers.below(bytes.len() as u64) as usize;
-            image.damage(path, at, &[bytes[at] ^ 1 << numbers.below(8)]);
-            match harness::reopen(&image) {
+            image.damage(path, at, &[bytes[at] ^ (1 << numbers.below(8))]);
+
+            match wal::recover(&image) {
                 Err(Fatal::Corrupt { file, offset, .. }) => {
                     assert!(path.ends_with(&file), "{path} was damaged, {file} accused");
                     assert!(offset <= at as u64, "byte {at} was damaged, byte {offset} accused");
@@ -108,29 +113,34 @@ fn damage_in_the_vouched_part_of_the_log_is_never_cut() {
                 Err(other) => panic!("seed {seed}: {path}:{at}: {other}"),
                 Ok(recovered) => {
                     // The flipped bit was in padding, in unused space, or in the mark, whose loss is allowed.
-                    run.judge_recovered(&recovered).unwrap_or_else(|why| panic!("seed {seed}: {path}:{at}: {why}"));
-                    whole += 1;
+                    wal::check_recovered(&run, &recovered)
+                        .unwrap_or_else(|why| panic!("seed {seed}: {path}:{at}: {why}"));
+                    harmless += 1;
                 }
             }
         }
     }
-    println!("bit flips: {refused} refused, {whole} harmless");
+
+    println!("bit flips: {refused} refused, {harmless} harmless");
     assert!(refused > 100, "too few flips hit the log to prove anything: {refused}");
 }
 
 #[test]
 fn a_failed_sync_or_write_acknowledges_nothing_and_ends_the_log() {
-    let program = Program::appends(3);
-    let operations = harness::run(&program, &SimDisk::new()).disk.operations();
+    let program = wal::Program::appends(3);
+    let operations = wal::Run::to_end(&program).unwrap().disk.operations();
+
     for fault in [Fault::Error, Fault::SyncKeepsPages, Fault::SyncDropsPages] {
         for operation in 0..operations {
             let disk = SimDisk::new();
             disk.fail_at(operation, fault);
-            let run = harness::run(&program, &disk);
+            let run = wal::Run::until_error(&program, &disk);
             disk.heal();
+
             for fate in [Fate::Lost, Fate::Applied] {
                 let image = disk.power_cut(|_| fate.clone());
-                run.judge(&image).unwrap_or_else(|why| panic!("{fault:?} at operation {operation}: {why}"));
+                wal::check_image(&run, &image)
+                    .unwrap_or_else(|why| panic!("{fault:?} at operation {operation}: {why}"));
             }
         }
     }
@@ -138,23 +148,26 @@ fn a_failed_sync_or_write_acknowledges_nothing_and_ends_the_log() {
 
 #[test]
 fn a_full_disk_loses_nothing_and_the_log_goes_on_once_there_is_room() {
-    for extra in [0, 1000, 4096, 6000, 9000, 20_000] {
+    for free_bytes in [0, 1000, 4096, 6000, 9000, 20_000] {
         let disk = SimDisk::new();
-        let full = harness::run_until_full(&disk, extra);
-        assert!(full.refused > 0, "the disk never ran full");
+        let mut run = wal::Run::until_error(&wal::Program::empty(), &disk);
+        let refusals = run.append_on_full_disk(free_bytes);
+        assert!(refusals > 0, "the disk never ran full");
+
         for fate in [Fate::Lost, Fate::Applied] {
             let image = disk.power_cut(|_| fate.clone());
             image.set_capacity(None);
-            full.run.judge(&image).unwrap_or_else(|why| panic!("{extra}: {why}"));
+            wal::check_image(&run, &image).unwrap_or_else(|why| panic!("{free_bytes}: {why}"));
         }
     }
 }
 
 #[test]
 fn opening_works_on_a_full_disk_by_giving_up_the_reserve() {
-    let run = harness::run(&Program::appends(5), &SimDisk::new());
+    let run = wal::Run::to_end(&wal::Program::appends(5)).unwrap();
     let image = run.disk.power_cut(|_| Fate::Applied);
     image.set_capacity(Some(image.used()));
-    run.judge_recovered(&harness::reopen(&image).expect("the reserve gives room")).unwrap();
+
+    wal::check_recovered(&run, &wal::recover(&image).expect("the reserve gives room")).unwrap();
     assert!(image.list("wal").unwrap().iter().all(|name| !name.ends_with(".free")));
 }

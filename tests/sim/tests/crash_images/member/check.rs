@@ -1,15 +1,17 @@
-//! Stops a member at every operation, and checks what each stop may leave on its disk.
+//! Decides whether a member survives every crash: it restarts at an index between the last acknowledged and the last
+//! appended entry, a reader sees exactly the state of that index, and a further power cut takes none of it back.
 
-use crate::harness::Counts;
-use crate::member::{FOUNDERS, Life, Member, Run, Seen};
-use mechi_sim::tested_core::apply::state::State;
-use mechi_sim::tested_core::apply::{AnswerTo, Outcomes, apply};
+use super::process::Process;
+use super::program::Program;
+use super::run::Run;
+use super::view::{View, expected_views};
+use crate::images::{Coverage, halted_at, sample_crashes};
 use mechi_sim::tested_core::disk;
-use mechi_sim::tested_core::disk::crash_images::{self, Numbers};
+use mechi_sim::tested_core::disk::crash_images::{Numbers, power_cuts, torn_power_cut};
 use mechi_sim::tested_core::disk::sim::{Fate, SimDisk};
 use mechi_sim::tested_core::snapshot::{self, chunk::Chunk};
-use mechi_sim::tested_core::store::{AllInMemory, catalog::Stored, in_memory::MemStore};
-use mechi_sim::tested_core::types::entry::Entry;
+use mechi_sim::tested_core::store::{catalog::Stored, in_memory::MemStore};
+use mechi_sim::tested_core::types::Index;
 
 /// Images per stop: every subset of the unsynced writes up to this number, otherwise as many samples.
 const IMAGES_PER_STOP: u64 = 16;
@@ -17,151 +19,160 @@ const IMAGES_PER_STOP: u64 = 16;
 /// Images with torn writes per stop.
 const TORN_PER_STOP: u64 = 4;
 
-/// For one in so many stops, the recovery is stopped at every operation, too.
-const RECOVERIES_EACH: u64 = 7;
+/// For one in this many stops, the recovery is stopped at every operation, too.
+const STOPS_PER_INTERRUPTED_RECOVERY: u64 = 7;
 
-/// What a reader must see at each index, from 0 on.
-pub(crate) struct Expected(Vec<Seen>);
+/// Stops a program at every operation of its disk, and checks a kill and the images of a power cut there.
+pub(crate) fn check_program(program: &Program, coverage: &mut Coverage) -> Result<(), String> {
+    let mut numbers = Numbers::new(program.seed ^ 0xbeef);
+    let whole = Run::to_end(program)?;
+    let expected = expected_views(&whole.entries);
 
-impl Expected {
-    /// Applies `entries` to an empty state in memory.
-    pub(crate) fn of(entries: &[Entry]) -> Self {
-        let (mut state, nobody) = (State::empty(), AnswerTo { member: 0, boot: 0 });
-        state.found(FOUNDERS);
-        let seen = |state: &State| Seen::of(state, &AllInMemory).expect("everything is in memory");
-        let mut all = vec![seen(&state)];
-        for entry in entries {
-            apply(&mut state, entry, nobody, &AllInMemory, &mut Outcomes::default()).expect("a valid entry");
-            all.push(seen(&state));
-        }
-        Self(all)
-    }
-}
-
-/// Stops `life` at every operation; checks the next process on the same machine, and the images of a power cut.
-pub(crate) fn judge_life(life: &Life, counts: &mut Counts) -> Result<(), String> {
-    let mut numbers = Numbers::new(life.seed ^ 0xbeef);
-    let (whole, end) = Run::new(life, &SimDisk::new());
-    end.map_err(|why| format!("the life ended early on a whole disk: {why}"))?;
-    let expected = Expected::of(&whole.entries);
-    let operations = whole.disk.operations();
-    for stop in 0..=operations {
+    for stop in 0..=whole.disk.operations() {
         let disk = SimDisk::new();
-        disk.halt_at(stop);
-        let (run, _) = Run::new(life, &disk);
-        disk.heal();
-        let at = |how: &str, why: String| format!("{how} at operation {stop} ({}): {why}", run.kind);
-        judge_killed(&run, &expected, &mut numbers).map_err(|why| at("killed", why))?;
-        let (mut result, mut again) = (Ok(()), None);
-        crash_images::power_cuts(&disk, &mut numbers, IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
-            if result.is_ok() && counts.add(run.kind, &image, [run.boot, run.acknowledged, 0]) {
-                if stop.is_multiple_of(RECOVERIES_EACH) && again.is_none() {
-                    again = Some(image.fork());
-                }
-                result = judge(&run, &expected, &image, run.store.clone());
+        let run = halted_at(&disk, stop, || Run::until_error(program, &disk));
+        let checker = Checker { run: &run, expected: &expected };
+        let describe = |crash: &str, why: String| format!("{crash} at operation {stop} ({}): {why}", run.activity);
+
+        checker.check_kill(&mut numbers).map_err(|why| describe("killed", why))?;
+
+        let mut new_images = Vec::new();
+        power_cuts(&disk, &mut numbers, IMAGES_PER_STOP, TORN_PER_STOP, &mut |image| {
+            if coverage.add(run.activity, &image, run.promise()) {
+                new_images.push(image);
             }
         });
-        result.map_err(|why| at("power cut", why))?;
-        if let Some(image) = again {
-            judge_recovery(&run, &expected, &image, counts, &mut numbers).map_err(|why| at("recovery", why))?;
+
+        // A check opens its image, and thereby changes it.
+        let unopened = new_images.first().map(SimDisk::fork);
+        for image in &new_images {
+            checker.check_image(image, run.store.clone()).map_err(|why| describe("power cut", why))?;
+        }
+
+        if stop.is_multiple_of(STOPS_PER_INTERRUPTED_RECOVERY)
+            && let Some(image) = unopened
+        {
+            checker
+                .check_interrupted_recovery(&image, &mut numbers, coverage)
+                .map_err(|why| describe("recovery", why))?;
         }
     }
     Ok(())
 }
 
-/// The process is killed, and the next one reads the page cache, with the store or without. It trims its WAL as far as it can;
-/// then the power is cut. Everything that it read must still be there.
-fn judge_killed(run: &Run, expected: &Expected, numbers: &mut Numbers) -> Result<(), String> {
-    for store in [run.store.clone(), MemStore::default()] {
-        let disk = run.disk.fork();
-        let mut member = open(run, expected, &disk, store)?;
-        Run::trim_all(&mut member).map_err(|fatal| fatal.to_string())?;
-        let index = member.state.applied_index;
-        for image in [
-            disk.power_cut(|_| Fate::Lost),
-            crash_images::torn_power_cut(&disk, numbers),
-            disk.power_cut(|_| Fate::Applied),
-        ] {
-            let found = open(run, expected, &image, MemStore::default())
-                .map_err(|why| format!("its successor was killed by a power cut: {why}"))?;
-            if found.state.applied_index < index || found.boot <= member.boot {
-                return Err(format!(
-                    "its successor was at index {index}, and after a power cut {} was left",
-                    found.state.applied_index
-                ));
-            }
-        }
-    }
-    Ok(())
-}
+/// Damages each file of the newest snapshot in turn, except those that the older snapshot shares.
+pub(crate) fn check_damaged_snapshot(program: &Program) -> Result<(), String> {
+    let run = Run::to_end(program)?;
+    let checker = Checker { run: &run, expected: &expected_views(&run.entries) };
 
-/// Stops the recovery from `image` at every operation, cuts the power there, and checks again.
-fn judge_recovery(
-    run: &Run,
-    expected: &Expected,
-    image: &SimDisk,
-    counts: &mut Counts,
-    numbers: &mut Numbers,
-) -> Result<(), String> {
-    let whole = image.fork();
-    open(run, expected, &whole, MemStore::default())?;
-    for stop in 0..=whole.operations() {
-        let disk = image.fork();
-        disk.halt_at(stop);
-        // The open must fail here.
-        let _ = Member::open(&disk, &mut MemStore::default());
-        disk.heal();
-        for image in [disk.power_cut(|_| Fate::Lost), crash_images::torn_power_cut(&disk, numbers), disk.fork()] {
-            if counts.add("during recovery", &image, [run.boot, run.acknowledged, 0]) {
-                judge(run, expected, &image, MemStore::default()).map_err(|why| format!("stopped at {stop}: {why}"))?;
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Opens an image after a reboot of the machine and checks it, then cuts the power again and checks what is left.
-fn judge(run: &Run, expected: &Expected, image: &SimDisk, store: MemStore) -> Result<(), String> {
-    let member = open(run, expected, image, store)?;
-    let cut = image.power_cut(|_| Fate::Lost);
-    let again = open(run, expected, &cut, MemStore::default()).map_err(|why| format!("second cut: {why}"))?;
-    if again.boot <= member.boot || again.state.applied_index < member.state.applied_index {
-        let (was, is) = (member.state.applied_index, again.state.applied_index);
-        return Err(format!("boot {} stood at index {was}, and boot {} at {is}", member.boot, again.boot));
-    }
-    Ok(())
-}
-
-/// Opens a member and compares its whole state with the expected one at its index.
-fn open(run: &Run, expected: &Expected, disk: &SimDisk, mut store: MemStore) -> Result<Member, String> {
-    let member = Member::open(disk, &mut store).map_err(|fatal| fatal.to_string())?;
-    let index = member.state.applied_index;
-    if member.boot <= run.boot {
-        return Err(format!("boot {} was given again", member.boot));
-    }
-    if index < run.acknowledged || index > run.appended {
-        let (from, to) = (run.acknowledged, run.appended);
-        return Err(format!("{from} was acknowledged and {to} appended, index {index} came back"));
-    }
-    let seen = Seen::of(&member.state, &Stored(&member.catalog, &store)).map_err(|fatal| fatal.to_string())?;
-    let wanted = &expected.0[index as usize];
-    if seen != *wanted {
-        return Err(format!("at index {index} {seen:?} came back instead of {wanted:?}"));
-    }
-    Ok(member)
-}
-
-/// Damages one file of the newest snapshot after the other, except those that the older snapshot shares.
-pub(crate) fn judge_damaged_snapshot(life: &Life) -> Result<(), String> {
-    let (run, _) = Run::new(life, &SimDisk::new());
-    let expected = Expected::of(&run.entries);
     let (manifests, _) = snapshot::list(&run.disk, "snap").map_err(|fatal| fatal.to_string())?;
     let [older, newest] = &manifests[..] else { return Err(format!("{} snapshots", manifests.len())) };
-    let own = newest.chunks.iter().filter(|chunk| !older.chunks.contains(chunk)).map(Chunk::name);
-    for name in own.chain([newest.name()]) {
+    let unshared_chunks = newest.chunks.iter().filter(|chunk| !older.chunks.contains(chunk));
+
+    for name in unshared_chunks.map(Chunk::name).chain([newest.name()]) {
         let image = run.disk.fork();
         image.damage(&disk::join("snap", &name), 32, b"damage");
-        judge(&run, &expected, &image, MemStore::default()).map_err(|why| format!("{name} damaged: {why}"))?;
+        checker.check_image(&image, MemStore::default()).map_err(|why| format!("{name} damaged: {why}"))?;
     }
     Ok(())
+}
+
+/// Checks the restarts after one stop of a program.
+struct Checker<'a> {
+    run: &'a Run,
+    /// The right view at each index.
+    expected: &'a [View],
+}
+
+impl Checker<'_> {
+    /// After a kill, the next process reads the page cache, with its database or without. Everything that it has read
+    /// must survive a power cut, even after it has trimmed its WAL as far as it can.
+    fn check_kill(&self, numbers: &mut Numbers) -> Result<(), String> {
+        for store in [self.run.store.clone(), MemStore::default()] {
+            let disk = self.run.disk.fork();
+            let mut successor = self.restart(&disk, store)?;
+            successor.wal.trim(Index::MAX).map_err(|fatal| fatal.to_string())?;
+
+            let images =
+                [disk.power_cut(|_| Fate::Lost), torn_power_cut(&disk, numbers), disk.power_cut(|_| Fate::Applied)];
+            for image in images {
+                let after_cut = self
+                    .restart(&image, MemStore::default())
+                    .map_err(|why| format!("its successor was killed by a power cut: {why}"))?;
+                if !follows(&after_cut, &successor) {
+                    return Err(format!(
+                        "its successor was at index {}, and after a power cut {} was left",
+                        successor.state.applied_index, after_cut.state.applied_index
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops the recovery from `image` at every operation, crashes there, and checks again.
+    fn check_interrupted_recovery(
+        &self,
+        image: &SimDisk,
+        numbers: &mut Numbers,
+        coverage: &mut Coverage,
+    ) -> Result<(), String> {
+        let whole = image.fork();
+        self.restart(&whole, MemStore::default())?;
+
+        for stop in 0..=whole.operations() {
+            let disk = image.fork();
+            // Only the files that this recovery leaves matter.
+            let _ = halted_at(&disk, stop, || Process::open(&disk, &mut MemStore::default()));
+
+            for image in sample_crashes(&disk, numbers) {
+                if coverage.add("during recovery", &image, self.run.promise()) {
+                    self.check_image(&image, MemStore::default()).map_err(|why| format!("stopped at {stop}: {why}"))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Restarts from an image, cuts the power again, and restarts once more.
+    fn check_image(&self, image: &SimDisk, store: MemStore) -> Result<(), String> {
+        let first = self.restart(image, store)?;
+        let after_cut = image.power_cut(|_| Fate::Lost);
+        let second = self.restart(&after_cut, MemStore::default()).map_err(|why| format!("second cut: {why}"))?;
+
+        if !follows(&second, &first) {
+            return Err(format!(
+                "boot {} stood at index {}, and boot {} at {}",
+                first.boot, first.state.applied_index, second.boot, second.state.applied_index
+            ));
+        }
+        Ok(())
+    }
+
+    /// Opens a member, and compares its whole state with the expected one at its index.
+    fn restart(&self, disk: &SimDisk, mut store: MemStore) -> Result<Process, String> {
+        let process = Process::open(disk, &mut store).map_err(|fatal| fatal.to_string())?;
+        if process.boot <= self.run.boot {
+            return Err(format!("boot {} was given again", process.boot));
+        }
+
+        let index = process.state.applied_index;
+        let acknowledged = self.run.acknowledged;
+        let appended = self.run.last_index();
+        if !(acknowledged..=appended).contains(&index) {
+            return Err(format!("{acknowledged} was acknowledged and {appended} appended, index {index} came back"));
+        }
+
+        let view = View::read(&process.state, &Stored(&process.catalog, &store)).map_err(|fatal| fatal.to_string())?;
+        let wanted = &self.expected[index as usize];
+        if view != *wanted {
+            return Err(format!("at index {index} {view:?} came back instead of {wanted:?}"));
+        }
+        Ok(process)
+    }
+}
+
+/// Whether a later process has a new boot number, and all entries of an earlier one.
+fn follows(later: &Process, earlier: &Process) -> bool {
+    later.boot > earlier.boot && later.state.applied_index >= earlier.state.applied_index
 }
