@@ -1,12 +1,12 @@
-//! What a mutant is, and how it is patched into a text. The build script and the tests share this file.
+//! The definition of a mutant, and the patching of its source. The build script and the tests share this file.
 
 /// A known bug that a test can switch on.
 #[derive(Clone, Copy, Debug)]
 pub struct Mutant {
     pub name: &'static str,
-    /// What is wrong with it.
-    pub wrong: &'static str,
-    /// Each of these tests must find it.
+    /// The bug, in one sentence.
+    pub description: &'static str,
+    /// Each of these tests must find the bug.
     pub finders: &'static [Finder],
     pub patches: &'static [Patch],
 }
@@ -18,11 +18,12 @@ pub enum Finder {
     Simulator(u64, &'static str),
     /// The crash images of the WAL.
     Images(&'static str),
-    /// The same with damage in the middle of the WAL.
+    /// The recovery of a WAL that is damaged in its middle.
     Damage(&'static str),
     /// The crash images of a whole member.
     Lives(&'static str),
-    /// The careless operator, with the plans whose debug output has all of the first texts. One of the rules suffices.
+    /// The careless operator. It runs the plans whose debug output contains every text of the first list, and must
+    /// report one rule of the second list.
     Operator(&'static [&'static str], &'static [&'static str]),
 }
 
@@ -63,30 +64,34 @@ pub(crate) const fn always(file: &'static str, old: &'static str, new: &'static 
 
 pub(crate) const fn mutant(
     name: &'static str,
-    wrong: &'static str,
+    description: &'static str,
     finders: &'static [Finder],
     patches: &'static [Patch],
 ) -> Mutant {
-    Mutant { name, wrong, finders, patches }
+    Mutant { name, description, finders, patches }
 }
 
 impl Mutant {
-    /// Whether it needs a build of the whole server, and not only of the core.
+    /// Whether the mutant needs a build of the whole server, and not only of the core.
     pub fn is_of_server(&self) -> bool {
         matches!(self.finders, [Finder::Operator(..)])
     }
 }
 
 impl Patch {
-    /// The file's `text` with the bug behind a `switch`, which is an expression.
+    /// Returns the file's `text` with the bug in it. `switch` is an expression that is true while the mutant is on.
     ///
-    /// - Errors: the file does not have the old text exactly once.
+    /// # Errors
+    ///
+    /// The file does not have the old text exactly once.
     pub fn apply(&self, text: &str, switch: &str) -> Result<String, String> {
-        let (Self { form, file, old, .. }, new) = (self, self.new.replace("ACTIVE", switch));
+        let Self { form, file, old, new } = self;
         let found = text.matches(old).count();
         if found != 1 {
             return Err(format!("{file} has this text {found} times, wanted it once: {old}"));
         }
+
+        let new = new.replace("ACTIVE", switch);
         let patched = match form {
             Form::Instead if old.ends_with(';') => format!("if {switch} {{ {new} }} else {{ {old} }}"),
             Form::Instead => format!("(if {switch} {{ {new} }} else {{ {old} }})"),
