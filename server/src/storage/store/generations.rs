@@ -24,7 +24,7 @@ use mechi_core::snapshot;
 use mechi_core::store::Store;
 use mechi_core::store::entry::Entry;
 use mechi_core::types::Revision;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::{Mutex, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::ops::{Range, RangeInclusive};
