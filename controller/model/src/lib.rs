@@ -46,5 +46,3 @@ mod released;
 
 pub use client as api;
 pub use now::Now;
-#[doc(hidden)]
-pub use rules as objects;
