@@ -1,4 +1,5 @@
-//! The API server's store: any [`Kv`] behind one type, so that the server is compiled once.
+//! Object-safe wrappers for the store's traits. They let the API server use any [`Kv`] without being generic over it,
+//! so that the server is compiled only once.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -16,7 +17,7 @@ pub(crate) trait Backend: Send + Sync {
     fn lease(&self, ttl: Duration) -> Reply<'_, LeaseId>;
 }
 
-/// Any [`Watch`] behind one type.
+/// The object-safe form of [`Watch`].
 pub(crate) trait Changes: Send {
     fn batch(&mut self) -> Reply<'_, Batch>;
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     pub(crate) resource: Arc<Resource>,
-    /// Empty for all namespaces, and for a resource without any.
+    /// Empty for a request across all namespaces, and for a cluster-scoped resource.
     pub(crate) namespace: String,
     /// Empty for the collection.
     pub(crate) name: String,
@@ -20,7 +20,7 @@ pub(crate) struct Call {
     pub(crate) query: Query,
     /// The header `User-Agent`.
     pub(crate) agent: String,
-    /// The fields that the body has twice, in words.
+    /// A message for each field that occurs more than once in the request body.
     pub(crate) duplicates: Vec<String>,
     /// The warnings for the headers of the response. Clones of a call share them.
     pub(crate) warnings: Arc<Mutex<Vec<String>>>,
@@ -57,7 +57,7 @@ impl Call {
         candidates.into_iter().find(|name| !name.is_empty()).unwrap_or("unknown").to_owned()
     }
 
-    /// Adds a warning to the response, unless that has it already, or has [`WARNINGS_MAX`].
+    /// Adds a warning to the response. Duplicates are dropped, as are warnings beyond [`WARNINGS_MAX`].
     pub(crate) fn warn(&self, text: String) {
         let mut warnings = self.warnings.lock().expect("no thread panics while it has the lock");
         if warnings.len() < WARNINGS_MAX && !warnings.contains(&text) {
@@ -74,7 +74,7 @@ impl Query {
     pub(crate) fn parse(text: &str) -> Self {
         let mut parameters = HashMap::new();
         for (name, value) in form_urlencoded::parse(text.as_bytes()).into_owned() {
-            // Of repeated parameters the first counts, as in Kubernetes.
+            // If a parameter is repeated, its first value wins, as in Kubernetes.
             parameters.entry(name).or_insert(value);
         }
         Self(parameters)

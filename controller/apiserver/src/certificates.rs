@@ -1,7 +1,8 @@
-//! Checks the X.509 in objects, and signs approved CertificateSigningRequests of Kubernetes' three signers.
+//! Validates the X.509 data in API objects, and signs approved CertificateSigningRequests for Kubernetes' three
+//! built-in signers.
 //!
-//! The certificate is encoded here: rcgen keeps one value for each attribute of a subject, so a user would lose all
-//! groups but one.
+//! This module encodes certificates itself instead of using rcgen. A user's groups are repeated organization attributes
+//! in the subject, and rcgen keeps only one value per attribute.
 
 use super::credentials::{SharedKeys, certificate_pem};
 use super::limits::{CERTIFICATE_BACKDATE_SECONDS, CERTIFICATE_SECONDS_MAX, CERTIFICATE_SECONDS_MIN};
@@ -64,7 +65,8 @@ const CLIENT_AUTH: [u8; 8] = [0x2b, 6, 1, 5, 5, 7, 3, 2];
 /// The algorithm of the CA's key: ECDSA with SHA-256.
 const ALGORITHM: &[u8] = b"\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02";
 
-/// What a certificate takes from a request whose signature is valid. Its other extensions are ignored.
+/// The parts of a verified signing request that are copied into the certificate. All requested extensions except the
+/// alternative names are ignored.
 pub(super) struct Request {
     /// The common name.
     pub(super) user: String,
@@ -105,7 +107,7 @@ impl Request {
         })
     }
 
-    /// Checks the rules of a signer.
+    /// Checks that the request and its key usages satisfy the rules of `signer`.
     fn check(&self, signer: &str, usages: &[&str]) -> Result<()> {
         let purpose = if signer == KUBELET_SERVING { "server auth" } else { "client auth" };
         let allowed = [purpose, "digital signature", "key encipherment"];
@@ -128,7 +130,8 @@ impl Request {
     }
 }
 
-/// Reads a part of a subject. One that is no text is an error, because another parser could still read a group in it.
+/// Reads an attribute of a subject. An attribute that we cannot decode is an error: the subject is copied into the
+/// certificate verbatim, and another parser might find a group in it that we have not checked.
 fn attribute_text(attribute: &AttributeTypeAndValue<'_>) -> Result<String> {
     attribute.as_str().map(str::to_owned).context("read the subject")
 }
@@ -152,7 +155,7 @@ fn alternative_names(request: &X509CertificationRequest<'_>) -> Vec<AlternativeN
     names
 }
 
-/// Validates the X.509 that a write gives to a CertificateSigningRequest or a ClusterTrustBundle.
+/// Validates the X.509 fields that a write changes in a CertificateSigningRequest or a ClusterTrustBundle.
 pub(super) fn validate(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     type Check = fn(&Value) -> Result<()>;
     let checks: [(&str, Check); 3] =
@@ -166,7 +169,7 @@ pub(super) fn validate(new: &Value, old: &Value, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// Accepts a signature of an unknown algorithm, because another signer may know it.
+/// Checks `spec.request`. A signature with an unknown algorithm is accepted, because an external signer may support it.
 fn check_request(object: &Value) -> Result<()> {
     match Request::of(object) {
         Err(why) if why.downcast_ref() != Some(&X509Error::SignatureUnsupportedAlgorithm) => Err(why),
@@ -175,16 +178,17 @@ fn check_request(object: &Value) -> Result<()> {
 }
 
 fn check_issued(object: &Value) -> Result<()> {
-    check_certificates(&BASE64_STANDARD.decode(object.text("status.certificate"))?, false)
+    let are_anchors = false;
+    check_certificates(&BASE64_STANDARD.decode(object.text("status.certificate"))?, are_anchors)
 }
 
 fn check_bundle(object: &Value) -> Result<()> {
-    // The server's own bundle also has its `--tls-cert`, which need not be a CA.
+    // The bundle that the server publishes also contains its `--tls-cert`, which need not be a CA.
     let are_anchors = object.name() != CA_BUNDLE;
     check_certificates(object.text("spec.trustBundle").as_bytes(), are_anchors)
 }
 
-/// Checks that a PEM text has only certificates. Trust anchors must also be CAs, and distinct.
+/// Checks that a PEM text contains only certificates. If they are trust anchors, they must also be distinct CAs.
 fn check_certificates(pem: &[u8], are_anchors: bool) -> Result<()> {
     let blocks = file::blocks(pem);
     ensure!(!blocks.is_empty(), "must contain at least one CERTIFICATE PEM block");
@@ -232,11 +236,12 @@ pub(super) fn issue(keys: &SharedKeys, object: &Value, now: Time) -> Result<Stri
     ];
     let signed = der(SEQUENCE, &fields);
 
+    // A bit string starts with its count of unused bits, which is 0 here.
     let signature = der(BITS, &[vec![0], keys.ca_key()?.sign(&signed)?]);
     Ok(certificate_pem(&der(SEQUENCE, &[&signed[..], ALGORITHM, &signature])))
 }
 
-/// Draws a serial number. Its leading 1 keeps it positive.
+/// Generates a random serial number. DER integers are signed, so a leading byte of 1 keeps it positive.
 fn serial_number() -> Result<Vec<u8>> {
     let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new())
         .map_err(|_| anyhow!("the system gives no random numbers"))?
@@ -255,47 +260,54 @@ fn validity(object: &Value, now: Time) -> Vec<u8> {
 }
 
 fn extensions(request: &Request, signer: &str, usages: &[&str], authority: &X509Certificate<'_>) -> Vec<Vec<u8>> {
-    // The number of unused bits, then the bits of digitalSignature and perhaps keyEncipherment.
+    // A DER bit string: the count of unused bits, then the flags digitalSignature (0x80) and keyEncipherment (0x20).
     let key_usage = if usages.contains(&"key encipherment") { [5, 0xa0] } else { [7, 0x80] };
     let purpose = if signer == KUBELET_SERVING { SERVER_AUTH } else { CLIENT_AUTH };
     let mut extensions = vec![
-        extension(KEY_USAGE, true, &der(BITS, &[key_usage])),
-        extension(EXTENDED_KEY_USAGE, false, &der(SEQUENCE, &[der(OID, &[purpose])])),
-        // Empty constraints say that the certificate is no CA.
-        extension(BASIC_CONSTRAINTS, true, &[SEQUENCE, 0]),
+        extension(KEY_USAGE, Critical::Yes, &der(BITS, &[key_usage])),
+        extension(EXTENDED_KEY_USAGE, Critical::No, &der(SEQUENCE, &[der(OID, &[purpose])])),
+        // Empty constraints mean that the certificate is not a CA.
+        extension(BASIC_CONSTRAINTS, Critical::Yes, &[SEQUENCE, 0]),
     ];
 
-    for of_authority in authority.extensions() {
-        if let ParsedExtension::SubjectKeyIdentifier(id) = of_authority.parsed_extension() {
+    for ca_extension in authority.extensions() {
+        if let ParsedExtension::SubjectKeyIdentifier(id) = ca_extension.parsed_extension() {
             let identifier = der(SEQUENCE, &[der(KEY_IDENTIFIER, &[id.0])]);
-            extensions.push(extension(AUTHORITY_KEY_IDENTIFIER, false, &identifier));
+            extensions.push(extension(AUTHORITY_KEY_IDENTIFIER, Critical::No, &identifier));
         }
     }
 
     if !request.alternative_names.is_empty() {
         let names: Vec<_> = request.alternative_names.iter().map(|name| der(name.tag, &[&name.value])).collect();
-        extensions.push(extension(SUBJECT_ALT_NAME, false, &der(SEQUENCE, &names)));
+        extensions.push(extension(SUBJECT_ALT_NAME, Critical::No, &der(SEQUENCE, &names)));
     }
     extensions
 }
 
-/// Encodes the extension whose identifier is 2.5.29 and this number.
-fn extension(number: u8, is_critical: bool, value: &[u8]) -> Vec<u8> {
-    let critical = if is_critical { vec![BOOLEAN, 1, 0xff] } else { Vec::new() };
+/// Whether a verifier that does not understand an extension must reject the certificate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Critical {
+    Yes,
+    No,
+}
+
+/// Encodes the extension with the object identifier `2.5.29.<number>`.
+fn extension(number: u8, critical: Critical, value: &[u8]) -> Vec<u8> {
+    let critical = if critical == Critical::Yes { vec![BOOLEAN, 1, 0xff] } else { Vec::new() };
     der(SEQUENCE, &[der(OID, &[[0x55, 0x1d, number]]), critical, der(OCTETS, &[value])])
 }
 
-/// Encodes a time. X.509 writes a year before 2050 with two digits, and a later one with four under another tag.
+/// Encodes a time. X.509 requires UTCTime, with a two-digit year, before 2050, and GeneralizedTime from then on.
 fn time(time: Time) -> Vec<u8> {
     let text = time.to_string().replace(['-', 'T', ':'], "");
     if text.as_str() < "2050" { der(UTC_TIME, &[&text[2..]]) } else { der(GENERALIZED_TIME, &[text]) }
 }
 
-/// Encodes a value of DER whose content is these parts.
+/// Encodes a DER value whose content is the concatenation of `parts`.
 fn der(tag: u8, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let content: Vec<u8> = parts.iter().flat_map(|part| part.as_ref()).copied().collect();
 
-    // A length below 128 takes one byte. A larger one follows a byte that says how many bytes it takes.
+    // A length below 128 takes one byte. A larger length is preceded by a byte that gives its size in bytes.
     if content.len() < 0x80 {
         return [vec![tag, content.len() as u8], content].concat();
     }

@@ -1,4 +1,7 @@
-//! Empties deleted CRDs where no controllers run, as kube-apiserver does. The steps are the garbage collector's.
+//! Deletes the custom objects of a CRD that is being deleted.
+//!
+//! Normally our garbage collector does this. In Kubernetes it is kube-apiserver's job, so it must also work when no
+//! controllers run. This task covers that case, and reuses the garbage collector's logic.
 
 use super::backend::Backend;
 use super::clock::Clock;
@@ -11,7 +14,7 @@ use mechi_model::kv::Error;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-/// Runs until it is dropped. After a panic, which its hook logs, it starts again.
+/// Runs until the future is dropped, and restarts after a panic. The panic hook logs the panic.
 pub(super) async fn run(kv: Arc<dyn Backend>) {
     while AssertUnwindSafe(follow(&*kv)).catch_unwind().await.is_err() {
         tokio::time::sleep(READ_RETRY).await;
@@ -30,7 +33,8 @@ async fn follow(kv: &dyn Backend) {
     }
 }
 
-/// Reads one page into the cache. Once the cache is complete, it follows the store and empties CRDs until an error.
+/// Reads the next page into the cache if the cache is incomplete. Otherwise watches the store and cleans up CRDs until
+/// an error occurs.
 async fn step(kv: &dyn Backend, reflector: &mut Reflector<Cache>, cache: &mut Cache) -> Result<(), Error> {
     let from = match reflector.next_request(cache) {
         Request::List(range) => return reflector.listed(cache, kv.read(range).await).map(drop),
@@ -39,7 +43,8 @@ async fn step(kv: &dyn Backend, reflector: &mut Reflector<Cache>, cache: &mut Ca
 
     let mut changes = kv.follow(ROOT.into(), prefix_end(ROOT).into(), from).await?;
     loop {
-        // A committed write causes a change, and a refused one was overtaken by one. So the wait below ends either way.
+        // The outcome of a write can be ignored. If it commits, the watch reports it; if its guard fails, the watch
+        // reports the conflicting write. Either way the loop wakes up and plans again.
         for txn in empty_crds(cache, Clock::new().now()) {
             kv.write(&txn).await?;
         }

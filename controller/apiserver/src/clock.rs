@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// By how many seconds the clock was moved.
 static AHEAD_SECONDS: AtomicU64 = AtomicU64::new(0);
 
-/// The time, which the library receives as an argument.
+/// The source of the current time for the controllers and the scheduler, which never read a clock themselves.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     begun: Instant,
@@ -26,13 +26,13 @@ impl Clock {
         Self { begun: Instant::now() }
     }
 
-    /// The monotonic and the wall clock's time.
+    /// Returns the current monotonic time and wall-clock time.
     pub fn now(&self) -> Now {
         let elapsed_ms = self.begun.elapsed().as_millis() as u64;
         Now { ms: elapsed_ms + ahead_ms(), time: now() }
     }
 
-    /// Returns the instant at which this clock will show `ms`, unless it is moved before.
+    /// Returns the instant at which this clock will show `ms`, unless [`advance`] is called in the meantime.
     pub fn at_ms(&self, ms: u64) -> tokio::time::Instant {
         let elapsed_ms = ms.saturating_sub(ahead_ms());
         (self.begun + Duration::from_millis(elapsed_ms)).into()
@@ -48,13 +48,14 @@ pub fn now() -> Time {
     Time(of_machine().0.saturating_add_unsigned(AHEAD_SECONDS.load(Relaxed)))
 }
 
-/// The wall clock's time without [`advance`]: the time by which TLS judges certificates.
+/// The machine's real time, unaffected by [`advance`]. Certificates need it, because TLS checks them against real time.
 pub(super) fn of_machine() -> Time {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     Time(i64::try_from(seconds).unwrap_or(0))
 }
 
-/// Moves all clocks of this process forward. The roles notice it within a second; the store's leases do not.
+/// Moves all clocks of this process forward. The controllers, the scheduler and the simulated nodes notice the change
+/// within a second. The store's leases are not affected.
 pub fn advance(seconds: u64) -> Time {
     AHEAD_SECONDS.fetch_add(seconds, Relaxed);
     now()

@@ -1,4 +1,4 @@
-//! Deletes objects. `mechi_model::rules::delete` decides whether an object goes at once, or stays as terminating.
+//! Deletes objects. `mechi_model::rules::delete` decides whether an object is removed at once or marked as terminating.
 
 use super::call::Call;
 use super::limits::WRITE_TRIES_MAX;
@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 impl ApiServer {
     /// Deletes an object under `DeleteOptions`, and returns the body of the response.
     ///
-    /// That is the object if it stays, or if it is a Pod, a Service or a ServiceAccount. Otherwise it is a `Status`.
+    /// The body is the object itself if it remains as terminating, or if it is a Pod, a Service or a ServiceAccount.
+    /// Otherwise the body is a `Status`.
     pub(crate) async fn delete(&self, call: &Call, options: &Value) -> Result<Value> {
         for _ in 0..WRITE_TRIES_MAX {
             if let Some(response) = self.try_delete(call, options).await? {
@@ -40,7 +41,7 @@ impl ApiServer {
         }
 
         let Some(change) = change else { return Ok(Some(new)) };
-        let stays = !change.removes;
+        let remains_terminating = !change.removes;
         if kind == "Namespace" && self.has_controllers && !call.is_dry_run() {
             self.drop_events(&call.name, unchanged(call.key(), old.modified)).await?;
         }
@@ -48,8 +49,10 @@ impl ApiServer {
             return Ok(None);
         }
 
+        if remains_terminating {
+            return Ok(Some(new));
+        }
         let response = match kind {
-            _ if stays => new,
             "Pod" => new,
             "Service" | "ServiceAccount" => old.object,
             _ => removal_status(call, &new),

@@ -1,4 +1,5 @@
-//! Discovery: which groups, versions and resources there are. The aggregated form has all of them in one answer.
+//! Serves the discovery documents, which list the API's groups, versions and resources. Aggregated discovery returns
+//! all of them in a single response.
 
 use mechi_model::rules::resources::Resource;
 use serde_json::{Value, json};
@@ -8,7 +9,7 @@ use std::sync::Arc;
 /// The media type of the aggregated form.
 pub(crate) const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// The resources of one version of a group. There is at least one.
+/// The resources of one version of a group. The slice is never empty, so `version[0]` supplies the group and version.
 pub(crate) type Version<'a> = &'a [Arc<Resource>];
 
 /// The answer to `/version`: the release whose API is served.
@@ -27,7 +28,7 @@ pub(crate) fn version() -> Value {
     })
 }
 
-/// Sorts resources by group, built-in groups first, and then by version, the preferred one first. Returns the versions.
+/// Splits resources into group versions. Built-in groups come first, and each group starts with its preferred version.
 pub(crate) fn by_version(resources: &mut [Arc<Resource>]) -> Vec<Version<'_>> {
     resources.sort_by_cached_key(|resource| {
         let Resource { group, version, .. } = &**resource;
@@ -45,7 +46,7 @@ enum Stability {
     Stable,
 }
 
-/// The preference for a version such as `v2beta1`. The fields count in their order, and greater is better.
+/// The priority of a version such as `v2beta1`. The fields are compared in order, and the greater rank is preferred.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     stability: Stability,
@@ -69,7 +70,7 @@ fn rank(version: &str) -> Option<Rank> {
 
 /// Answers a path below `/api` or `/apis`. Returns `None` if there is no such group or version.
 pub(crate) fn answer(versions: &[Version<'_>], path: &[&str], is_aggregated: bool) -> Option<Value> {
-    // `/api` has only the core group, whose name is empty. `/apis` has all others.
+    // `/api` serves only the core group, whose name is empty. `/apis` serves all other groups.
     let wants_core = path[0] == "api";
     let mut groups = versions
         .chunk_by(|first, second| first[0].group == second[0].group)

@@ -1,4 +1,5 @@
-//! Finds the fields that a body has twice. The decoders silently keep the last value, so this is a pass of its own.
+//! Finds duplicate fields in a request body. This needs a separate pass, because the decoders silently keep the last
+//! value of a field.
 
 use crate::limits::{BODY_BYTES_MAX, JSON_DEPTH_MAX, WARNINGS_MAX};
 use mechi_model::rules::schema::Path;

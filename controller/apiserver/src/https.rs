@@ -1,4 +1,4 @@
-//! Connects over TLS, and sends one request with JSON: to a webhook, or to a control plane's API.
+//! A minimal HTTPS client that sends one JSON request per connection, to a webhook or to a control plane's API.
 
 use crate::limits::ANSWER_BYTES_MAX;
 use anyhow::{Context as _, Result, anyhow};
@@ -20,10 +20,10 @@ use tokio_rustls::rustls::{ClientConfig, ConfigBuilder, Error};
 /// The status of a response, and its body if that is JSON.
 type Response = (StatusCode, Option<Value>);
 
-/// A server, and how to trust it.
+/// The URL of a request, with the trust anchors and credentials to use for it.
 pub struct Target<'a> {
     pub url: &'a str,
-    /// The CA's certificates: PEM in base64.
+    /// The certificates of the trusted certificate authority, as base64-encoded PEM.
     pub authority: &'a str,
     pub token: Option<&'a str>,
     pub timeout: Duration,
@@ -39,7 +39,7 @@ pub(crate) fn tls(roots: Arc<Roots>) -> ConfigBuilder<ClientConfig, WantsClientC
     ClientConfig::builder().dangerous().with_custom_certificate_verifier(Arc::new(Verifier::new(roots)))
 }
 
-/// A client's configuration that accepts any server, and shows no certificate.
+/// A client configuration that accepts any server certificate, and presents no client certificate.
 pub(crate) fn unverified() -> Arc<ClientConfig> {
     let verifier = Arc::new(Verifier::new(Arc::new(AnyServer)));
     Arc::new(ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
@@ -69,7 +69,7 @@ pub(crate) async fn connect(
 }
 
 impl Target<'_> {
-    /// Posts the body, or without one gets the URL.
+    /// Sends a POST if there is a body, and a GET otherwise. Returns the body of the response.
     ///
     /// # Errors
     ///
@@ -78,9 +78,11 @@ impl Target<'_> {
         self.send_to(&[], body).await
     }
 
-    /// Like [`Target::send`], to the first of these hosts and ports that accepts a connection for the URL's host.
+    /// Like [`Target::send`], but connects to the first working entry of `addresses`. The server's certificate must
+    /// still be valid for the URL's host.
     pub(crate) async fn send_to(&self, addresses: &[(String, u16)], body: Option<&Value>) -> Result<Value> {
-        let (status, response) = self.exchange_in_time("GET", addresses, body).await?;
+        let method = if body.is_some() { "POST" } else { "GET" };
+        let (status, response) = self.exchange_with_timeout(method, addresses, body).await?;
 
         if status != 200 {
             let message = response.as_ref().and_then(|response| response["message"].as_str()).unwrap_or_default();
@@ -91,10 +93,10 @@ impl Target<'_> {
 
     /// Sends a request of any method; a PATCH is a merge patch. Returns the status, and the body if it is JSON.
     pub async fn call(&self, method: &str, body: Option<&Value>) -> Result<Response> {
-        self.exchange_in_time(method, &[], body).await
+        self.exchange_with_timeout(method, &[], body).await
     }
 
-    async fn exchange_in_time(
+    async fn exchange_with_timeout(
         &self,
         method: &str,
         addresses: &[(String, u16)],
@@ -110,15 +112,16 @@ impl Target<'_> {
     async fn exchange(&self, method: &str, addresses: &[(String, u16)], body: Option<&Value>) -> Result<Response> {
         let url: Uri = self.url.parse()?;
         let is_https = url.scheme_str() == Some("https");
-        let authority = url.authority().filter(|_| is_https).context("the URL is not https://HOST")?;
+        let host_and_port = url.authority().filter(|_| is_https).context("the URL is not https://HOST")?;
 
-        let host = authority.host().trim_matches(['[', ']']);
-        let stream = self.connect_to_any(host, authority.port_u16().unwrap_or(443), addresses).await?;
+        let host = host_and_port.host().trim_matches(['[', ']']);
+        let stream = self.connect_to_any(host, host_and_port.port_u16().unwrap_or(443), addresses).await?;
 
-        // envtest's URLs begin their path with two slashes, which Go's client joins.
+        // envtest generates URLs whose path starts with two slashes. Go's client collapses them, so we do too.
         let path = url.path_and_query().map_or("/", |path| path.as_str()).replace("//", "/");
         let media_type = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
-        let mut request = http::request(authority.as_str(), &path).method(method).header("content-type", media_type);
+        let mut request =
+            http::request(host_and_port.as_str(), &path).method(method).header("content-type", media_type);
         if let Some(token) = self.token {
             request = request.header("authorization", format!("Bearer {token}"));
         }
@@ -128,7 +131,7 @@ impl Target<'_> {
         Ok((StatusCode::from_u16(status)?, serde_json::from_slice(&body).ok()))
     }
 
-    /// Tries the addresses in turn, each with an equal share of the timeout. Without any, it tries the URL's.
+    /// Tries the addresses in turn, each with an equal share of the timeout. If there are none, uses the URL's host.
     async fn connect_to_any(
         &self,
         url_host: &str,

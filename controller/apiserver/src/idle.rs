@@ -1,4 +1,4 @@
-//! Tells when a connection is idle.
+//! Detects idle connections, so that the listener can close them.
 
 use super::limits::WATCH_SECONDS_MAX;
 use std::time::Duration;
@@ -24,8 +24,8 @@ impl Activity {
 
     /// Waits until the connection has had no request for `idle_timeout`.
     ///
-    /// An open request extends the wait only by the longest duration of a watch. Otherwise a client that stops reading
-    /// a response would keep its connection for ever.
+    /// An open request extends the wait, but only by the maximum duration of a watch. Without that limit, a client that
+    /// stops reading a response would keep its connection for ever.
     pub(super) async fn idle(&self, idle_timeout: Duration) {
         let mut open_requests = self.open_requests.subscribe();
         loop {

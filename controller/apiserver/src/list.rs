@@ -9,7 +9,7 @@
 use super::ApiServer;
 use super::call::Call;
 use super::selector::Selector;
-use super::storage::{after, check_list_size};
+use super::storage::{LATEST, after, check_list_size};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use mechi_model::json::Json;
@@ -60,7 +60,7 @@ impl ApiServer {
         let is_exact = call.query.get("resourceVersionMatch") == "Exact";
         let (revision, from) = match call.query.get("continue") {
             "" if is_exact => (call.query.number("resourceVersion")?, None),
-            "" => (0, None),
+            "" => (LATEST, None),
             token => {
                 let (revision, from) = decode_token(token)?;
                 (revision, Some(from))
@@ -74,7 +74,7 @@ impl ApiServer {
         self.page(call, revision, from, limit).await
     }
 
-    /// Reads up to `limit` selected objects, from the key `from` on. The revision 0 stands for the newest.
+    /// Reads up to `limit` selected objects, starting at the key `from`.
     pub(crate) async fn page(
         &self,
         call: &Call,
@@ -87,7 +87,7 @@ impl ApiServer {
         let is_across_namespaces = call.resource.is_namespaced && namespace.is_empty();
         let prefix = call.resource.prefix(namespace);
 
-        // A client must not reach other resources or namespaces with a token that it made up.
+        // `from` comes from the client's token. A forged token must not give access to other resources or namespaces.
         let from = from.unwrap_or_else(|| prefix.clone().into_bytes());
         if !from.starts_with(prefix.as_bytes()) {
             return Err(invalid_token());
@@ -122,7 +122,7 @@ impl ApiServer {
             check_list_size(&call.resource.plural, bytes)?;
             list.next = batch.next;
 
-            // A store in memory never makes the task wait, so a long list would keep other tasks from running.
+            // Reads of an in-memory store never suspend, so without this a long list would starve other tasks.
             tokio::task::yield_now().await;
         }
         Ok(list)
@@ -141,8 +141,8 @@ impl ApiServer {
         Ok(Batch::new(page, None))
     }
 
-    /// Reads the object of this name in the next namespace that has objects from the key `from` on. The next batch
-    /// begins behind that namespace.
+    /// Finds the first namespace with a key at or after `from`, and reads the object called `name` in it. The next
+    /// batch starts after that namespace.
     async fn next_named(&self, prefix: &str, from: Vec<u8>, name: &str, revision: Revision) -> Result<Batch> {
         let range = Range { key: from.into(), end: prefix_end(prefix).into(), limit: 1, revision };
         let first = self.read_range(range).await?;
@@ -155,7 +155,7 @@ impl ApiServer {
         let namespace_key = &item.key[..prefix.len() + namespace_length];
         let page = self.read_one(&[namespace_key, b"/", name.as_bytes()].concat(), first.revision).await?;
 
-        // `0` follows `/` in ASCII, so this is the first key behind all keys of the namespace.
+        // `0` follows `/` in ASCII, so this key sorts directly after all keys of the namespace.
         let next = [namespace_key, b"0"].concat();
         Ok(Batch::new(page, Some(next)))
     }
@@ -166,9 +166,9 @@ impl ApiServer {
         Ok(self.kv.count_keys(range).await?)
     }
 
-    /// Deletes the selected objects one at a time, and returns them. An object that is gone meanwhile is no error.
+    /// Deletes the selected objects one at a time, and returns them. Tolerates objects that are deleted concurrently.
     pub(crate) async fn delete_collection(&self, call: &Call, options: &Value) -> Result<List> {
-        let list = self.page(call, 0, None, usize::MAX).await?;
+        let list = self.page(call, LATEST, None, usize::MAX).await?;
 
         for object in &list.objects {
             let deletion =
@@ -183,8 +183,7 @@ impl ApiServer {
     }
 }
 
-/// Returns the only namespace that a list has to read: that of the URL, or else that of the selector. It is empty if
-/// the list has to read all.
+/// Returns the namespace to which the URL or the field selector restricts a list, or `""` for all namespaces.
 fn listed_namespace<'a>(call: &'a Call, selector: &'a Selector) -> &'a str {
     if !call.namespace.is_empty() {
         return &call.namespace;

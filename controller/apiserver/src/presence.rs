@@ -1,12 +1,15 @@
-//! Which kubelets and API servers are alive. Each has a key that is rewritten with every sign of life; its value is
-//! the number of seconds for which it may be silent.
+//! Tracks which kubelets and API servers are alive.
 //!
-//! A kubelet's key comes and goes together with the heartbeat key that the node controller watches. Neither is under a
-//! lease of the store: that would also expire while no API server runs that the kubelet could reach. Instead each
-//! serving API server counts the seconds of silence that it has seen itself.
+//! Each of them has a *presence key*, which is rewritten at every sign of life. Its value is the number of seconds that
+//! the owner may stay silent. A kubelet also has a *heartbeat key*, which the node controller watches, and which is
+//! created and deleted together with the presence key.
+//!
+//! Neither key uses a store lease, because a lease would also expire while no API server is running for the kubelet to
+//! report to. Instead, each API server counts the seconds of silence that it observes, and deletes expired keys.
 
 use super::ApiServer;
 use super::limits::{RETURN_SECONDS_MIN, SILENCE_SECONDS, SILENCE_SECONDS_MAX};
+use super::storage::LATEST;
 use bytes::Bytes;
 use mechi_model::keys;
 use mechi_model::kv::{KeyValue, Revision, Txn};
@@ -19,35 +22,36 @@ pub(super) const PREFIX: &str = "/mechi-control/_coord/presence/";
 const NODES: &str = "/mechi-control/_coord/presence/nodes/";
 const SERVERS: &str = "/mechi-control/_coord/presence/servers/";
 
-/// The value of a heartbeat key that an API server wrote. Agents that write their own also end their own.
-const OF_KUBELET: &str = "kubelet";
+/// The value of a heartbeat key that an API server wrote on behalf of a kubelet. The agents of simulated nodes manage
+/// their own heartbeat keys, so we delete only keys with this value.
+const KUBELET_HEARTBEAT: &str = "kubelet";
 
 impl ApiServer {
     /// Returns the writes that record a kubelet's sign of life.
     ///
-    /// `lease_seconds` is the silence that its Lease allows, or `None` for a write of its node's status.
+    /// `lease_seconds` is the duration of the Lease that the kubelet renews, or `None` if it updates its Node's status.
     pub(super) async fn heartbeat(&self, node: &str, lease_seconds: Option<i64>) -> Result<Txn> {
         let presence_key = format!("{NODES}{node}");
         let heartbeat_key = keys::heartbeat(node);
-        let heartbeat = self.read_key(&heartbeat_key, 0).await?;
+        let heartbeat = self.read_key(&heartbeat_key, LATEST).await?;
 
         let seconds = match lease_seconds {
             Some(seconds) => seconds.clamp(1, SILENCE_SECONDS_MAX),
-            None => self.read_key(&presence_key, 0).await?.as_ref().map_or(SILENCE_SECONDS, allowed_silence),
+            None => self.read_key(&presence_key, LATEST).await?.as_ref().map_or(SILENCE_SECONDS, allowed_silence),
         };
         let modified = heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.modified);
         let txn = unchanged(heartbeat_key.clone(), modified).put(presence_key, seconds.to_string());
 
-        // A kubelet may take over the name of a simulated node, whose heartbeat would go on without it. So the renewal
-        // of a Lease replaces a heartbeat that an agent wrote.
+        // A kubelet may take over the name of a simulated node. The simulated node's heartbeat key would then keep the
+        // node alive even after the kubelet dies, so a Lease renewal overwrites that key with ours.
         let writes_heartbeat = match heartbeat {
-            Some(heartbeat) => heartbeat.value != OF_KUBELET && lease_seconds.is_some(),
+            Some(heartbeat) => heartbeat.value != KUBELET_HEARTBEAT && lease_seconds.is_some(),
             None => true,
         };
-        Ok(if writes_heartbeat { txn.put(heartbeat_key, OF_KUBELET) } else { txn })
+        Ok(if writes_heartbeat { txn.put(heartbeat_key, KUBELET_HEARTBEAT) } else { txn })
     }
 
-    /// Records that this server answers at an address.
+    /// Writes this server's presence key, which expires after `seconds` of silence.
     pub(super) async fn announce(&self, address: SocketAddrV4, seconds: i64) -> Result<()> {
         self.kv.write(&Txn::new().put(format!("{SERVERS}{address}"), seconds.to_string())).await?;
         Ok(())
@@ -59,8 +63,8 @@ impl ApiServer {
         let mut txn = unchanged(key.clone(), item.modified).delete(item.key.clone());
 
         if let Some(heartbeat_key) = key.strip_prefix(NODES).map(keys::heartbeat)
-            && let Some(heartbeat) = self.read_key(&heartbeat_key, 0).await?
-            && heartbeat.value == OF_KUBELET
+            && let Some(heartbeat) = self.read_key(&heartbeat_key, LATEST).await?
+            && heartbeat.value == KUBELET_HEARTBEAT
         {
             txn = txn.and(unchanged(heartbeat_key, heartbeat.modified)).delete(heartbeat.key);
         }
@@ -84,10 +88,10 @@ fn allowed_silence(item: &KeyValue) -> i64 {
     str::from_utf8(&item.value).ok().and_then(|text| text.parse().ok()).unwrap_or(SILENCE_SECONDS)
 }
 
-/// Counts down the silence that each key is allowed.
+/// Counts down the remaining seconds of each presence key.
 ///
-/// It counts ticks and reads no clock, so a paused process counts nothing. After an outage, the caller starts over with
-/// a new value, which gives every key at least [`RETURN_SECONDS_MIN`].
+/// It counts ticks instead of reading a clock, so no key expires because this process was paused. After an outage, the
+/// caller creates a new `Silences`, which gives every existing key at least [`RETURN_SECONDS_MIN`].
 #[derive(Default)]
 pub(super) struct Silences {
     /// The store's revision at the first tick.
@@ -113,6 +117,7 @@ impl Silences {
         for item in items {
             let seconds_left = match previous.get(&item.key) {
                 Some(countdown) if countdown.modified == item.modified => countdown.seconds_left.saturating_sub(1),
+                // The key predates our first tick, so its owner may need extra time to reconnect.
                 _ if item.modified <= first_revision => allowed_silence(item).max(RETURN_SECONDS_MIN),
                 _ => allowed_silence(item),
             };

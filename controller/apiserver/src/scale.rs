@@ -1,4 +1,4 @@
-//! The subresource `scale`: an object's number of replicas as an object of its own.
+//! The subresource `scale`, which presents an object's replica count as a separate object of the kind Scale.
 
 use super::selector;
 use mechi_model::json::Json;
@@ -30,7 +30,7 @@ pub(crate) fn of(resource: &Resource, object: &Value) -> Value {
     scale
 }
 
-/// Returns the object with the replicas and the resource version of a Scale.
+/// Returns a copy of `object` with the replica count and the resource version taken from `scale`.
 pub(crate) fn applied(resource: &Resource, object: &Value, scale: &Value) -> Result<Value> {
     let replicas = if scale.has("spec.replicas") { scale.at("spec.replicas").as_i64() } else { Some(0) };
     let replicas = replicas.ok_or_else(|| Status::bad_request("spec.replicas of a Scale must be a whole number"))?;
@@ -41,7 +41,8 @@ pub(crate) fn applied(resource: &Resource, object: &Value, scale: &Value) -> Res
     Ok(object)
 }
 
-/// Returns where an object keeps a part of its Scale. A CRD names that path under `keyword`.
+/// Returns the path of the object's field that backs a Scale field. For a custom resource, the CRD specifies the path
+/// under `keyword`; for a built-in kind, it is `builtin_path`.
 fn path<'a>(resource: &'a Resource, keyword: &str, builtin_path: &'a str) -> &'a str {
     match &resource.custom {
         Some(custom) => custom.version.at("subresources.scale").text(keyword).trim_start_matches('.'),

@@ -23,26 +23,28 @@ static REQUIREMENT: LazyLock<Regex> = LazyLock::new(|| {
     Regex::new(pattern).expect("the pattern is valid")
 });
 
-/// The fields of built-in kinds that have no default. A stored object that has a value there has it in its text, too.
+/// Selectable fields of built-in kinds that decoding never fills with a default. An object can match a value in such a
+/// field only if its stored JSON contains that value.
 const FIELDS_WITHOUT_DEFAULT: [&str; 3] = ["spec.nodeName", "involvedObject.name", "involvedObject.uid"];
 
 /// Selects objects.
 ///
 /// Decoding an object costs much more than searching its text. So [`Selector::may_match`] first rules out most stored
-/// objects, and [`Selector::matches`] decides about the others once they are decoded.
+/// objects, and [`Selector::matches`] checks the remaining objects after they are decoded.
 pub(crate) struct Selector {
     labels: LabelSelector,
     fields: Vec<FieldRequirement>,
     is_custom: bool,
-    /// Whether an object's labels are those in the store: a webhook may change them, and a namespace gets one.
-    has_stored_labels: bool,
+    /// Whether decoding leaves the stored labels unchanged. This is false if a conversion webhook may change them, and
+    /// for Namespaces, which get a default label.
+    decoding_keeps_labels: bool,
 }
 
 /// One term of a field selector.
 struct FieldRequirement {
     path: String,
     value: String,
-    /// Whether the field must have the value. Otherwise it must not have it.
+    /// True for the operators `=` and `==`, false for `!=`.
     is_equal: bool,
 }
 
@@ -75,8 +77,8 @@ impl Selector {
 
         let crd = call.resource.custom.as_ref().map(|custom| &*custom.definition);
         let is_converted = crd.is_some_and(|crd| crd.text("spec.conversion.strategy") == "Webhook");
-        let has_stored_labels = !is_converted && call.resource.builtin_kind() != "Namespace";
-        Ok(Self { labels, fields, is_custom: crd.is_some(), has_stored_labels })
+        let decoding_keeps_labels = !is_converted && call.resource.builtin_kind() != "Namespace";
+        Ok(Self { labels, fields, is_custom: crd.is_some(), decoding_keeps_labels })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -94,7 +96,7 @@ impl Selector {
             && (self.labels.is_empty() || self.labels.matches(&labels(object)))
     }
 
-    /// Returns false only if a stored object is not selected.
+    /// A cheap prefilter on a stored object: false means that it is certainly not selected, and true that it may be.
     pub(crate) fn may_match(&self, item: &KeyValue) -> bool {
         if self.is_empty() {
             return true;
@@ -104,13 +106,13 @@ impl Selector {
         self.may_match_key(&item.key) && self.may_match_fields(text) && self.may_match_labels(text)
     }
 
-    /// Returns false only if the object at this key is not selected.
+    /// The prefilter on an object's key, whose last segment is the object's name.
     pub(crate) fn may_match_key(&self, key: &[u8]) -> bool {
         let Some(name) = self.required("metadata.name") else { return true };
         key.rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
     }
 
-    /// Returns false only if an object's JSON lacks a value that it would have to contain literally.
+    /// The prefilter on fields, which searches an object's JSON for the required values.
     fn may_match_fields(&self, text: &str) -> bool {
         if self.is_custom {
             return true;
@@ -123,9 +125,9 @@ impl Selector {
             .all(|value| text.contains(value))
     }
 
-    /// Returns false only if the labels in an object's JSON are not selected.
+    /// The prefilter on labels, which parses only the labels in an object's JSON.
     fn may_match_labels(&self, text: &str) -> bool {
-        if self.labels.is_empty() || !self.has_stored_labels {
+        if self.labels.is_empty() || !self.decoding_keeps_labels {
             return true;
         }
 
@@ -160,7 +162,7 @@ impl FieldRequirement {
     }
 
     fn matches(&self, object: &Value) -> bool {
-        // Go leaves out false and 0.
+        // Kubernetes' JSON omits fields that are false or 0, so a missing field matches those values.
         let is_omitted = !object.has(&self.path) && matches!(self.value.as_str(), "false" | "0");
         let has_value = is_omitted || json::shown(object.at(&self.path)) == self.value;
         has_value == self.is_equal
@@ -230,15 +232,16 @@ fn labels(object: &Value) -> Labels {
     Labels::deserialize(object.at("metadata.labels")).unwrap_or_default()
 }
 
-/// Whether an object's labels match a selector within another object. An empty or missing selector matches all.
+/// Whether an object's labels match a `LabelSelector` given as JSON. An empty or null selector matches everything.
 pub(crate) fn selects(selector: &Value, object: &Value) -> bool {
     LabelSelector::deserialize(selector).unwrap_or_default().matches(&labels(object))
 }
 
-/// Formats a selector within an object, which is a `LabelSelector` or just labels.
+/// Formats a selector given as JSON, which is either a `LabelSelector` or a plain map of labels.
 pub(crate) fn shown(selector: &Value) -> String {
     let mut terms = Vec::new();
 
+    // With an empty path, `entries` reads the value itself instead of one of its fields.
     let plain_labels = selector.entries("").filter(|(_, value)| value.is_string());
     for (name, value) in selector.entries("matchLabels").chain(plain_labels) {
         terms.push(format!("{name}={}", json::shown(value)));

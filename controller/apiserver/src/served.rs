@@ -5,6 +5,7 @@
 
 use super::ApiServer;
 use super::limits::DEFINITIONS_CACHED_MAX;
+use super::storage::LATEST;
 use mechi_model::json::Json;
 use mechi_model::kv::{KeyValue, Revision};
 use mechi_model::rules::resources::{BUILTIN, DEFINITIONS, Resource, find_builtin, named};
@@ -33,7 +34,7 @@ impl ParsedCrd {
 }
 
 impl ApiServer {
-    /// Returns all versions of a resource, also those that are not served. An unknown resource has none.
+    /// Returns all versions of the resource `plural.group`, including unserved versions. Empty for an unknown resource.
     pub(crate) async fn versions(&self, qualified: &str) -> Result<Vec<Arc<Resource>>> {
         if let Some(builtin) = find_builtin(qualified) {
             let versions =
@@ -41,7 +42,7 @@ impl ApiServer {
             return Ok(versions.cloned().collect());
         }
 
-        let crd = self.read_key(&named(DEFINITIONS).key("", qualified), 0).await?;
+        let crd = self.read_key(&named(DEFINITIONS).key("", qualified), LATEST).await?;
         Ok(crd.map(|crd| self.defined_by(&crd)).unwrap_or_default())
     }
 

@@ -16,22 +16,26 @@ use mechi_model::rules::write::{Change, Stored};
 use serde_json::Value;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The kinds of which a write through the API also rewrites the key [`BY_USER`], for the auditor.
+/// The revision to pass to a read in order to get the store's current state.
+pub(crate) const LATEST: Revision = 0;
+
+/// A write of one of these kinds also rewrites the key [`BY_USER`]. That tells the auditor, which checks the
+/// controllers' safety rules, that the change came from a user and not from a controller.
 const AUDITED_KINDS: [&str; 6] =
     ["Pod", "ReplicaSet", "Job", "PersistentVolumeClaim", "Namespace", "CustomResourceDefinition"];
 
 impl ApiServer {
-    /// Reads a range. The page has the revision that was read, and not the store's newest.
+    /// Reads a range. If the range names a revision, the page reports that revision instead of the store's latest.
     pub(crate) async fn read_range(&self, range: Range) -> Result<Page> {
         let requested = range.revision;
         let mut page = self.kv.read(range).await?;
-        if requested != 0 {
+        if requested != LATEST {
             page.revision = requested;
         }
         Ok(page)
     }
 
-    /// Reads a key as a page, at a revision; 0 is the newest.
+    /// Reads a single key at a revision, and returns it as a page.
     pub(crate) async fn read_one(&self, key: &[u8], revision: Revision) -> Result<Page> {
         self.read_range(Range { key: key.to_vec().into(), end: after(key).into(), limit: 1, revision }).await
     }
@@ -40,9 +44,9 @@ impl ApiServer {
         Ok(self.read_one(key.as_bytes(), revision).await?.items.pop())
     }
 
-    /// Reads the store's newest revision. Any key would do for that.
+    /// Returns the store's latest revision. Every read reports it, so the choice of key is arbitrary.
     pub(crate) async fn revision(&self) -> Result<Revision> {
-        Ok(self.read_one(BY_USER.as_bytes(), 0).await?.revision)
+        Ok(self.read_one(BY_USER.as_bytes(), LATEST).await?.revision)
     }
 
     /// Reads the next keys of a prefix, beginning with `from`. The page has the revision that was read.
@@ -52,7 +56,7 @@ impl ApiServer {
 
     /// Reads all keys of a prefix at one revision, and returns that revision, too.
     pub(crate) async fn read_prefix_at(&self, prefix: &str) -> Result<(Vec<KeyValue>, Revision)> {
-        let mut all = self.read_page(prefix, prefix.into(), 0).await?;
+        let mut all = self.read_page(prefix, prefix.into(), LATEST).await?;
         while all.more
             && let Some(last) = all.items.last()
         {
@@ -72,7 +76,7 @@ impl ApiServer {
 
     /// Reads an object, if it exists.
     pub(crate) async fn read(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Stored>> {
-        let Some(item) = self.read_key(&resource.key(namespace, name), 0).await? else { return Ok(None) };
+        let Some(item) = self.read_key(&resource.key(namespace, name), LATEST).await? else { return Ok(None) };
 
         let object = self.decode(resource, &item).await?;
         Ok(Some(Stored { object, modified: item.modified, lease: item.lease }))
@@ -113,7 +117,7 @@ impl ApiServer {
         Ok(objects)
     }
 
-    /// Gives stored objects the defaults of their version, converts them to the resource's, and completes them.
+    /// Converts stored objects to the resource's version. Defaults are applied both before and after the conversion.
     async fn convert_stored(&self, resource: &Resource, objects: &mut [Value]) -> Result<()> {
         let api_version = resource.api_version();
 
@@ -188,7 +192,8 @@ impl ApiServer {
         }
 
         let outcome = self.kv.write(&txn).await;
-        // A store that serves reads and fails writes, as a full one does, must not make kubelets look silent.
+        // A full store still serves reads, but rejects heartbeats. Tell the periodic presence check, so that it does
+        // not mistake the missing heartbeats for dead kubelets.
         if outcome.is_err() && matches!(kind, "Node" | "Lease") {
             self.has_refused_heartbeat.store(true, Relaxed);
         }

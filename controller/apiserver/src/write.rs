@@ -1,15 +1,16 @@
 //! Creates and updates objects.
 //!
-//! A write passes these steps: decoding, defaults, field ownership, mutating webhooks, what its kind reads from the
-//! store, the rules in `mechi_model::rules`, validating webhooks, and a guarded transaction.
+//! A write goes through these steps: decoding, defaults, field ownership, mutating webhooks, kind-specific preparation
+//! (`kinds`), the rules in `mechi_model::rules`, validating webhooks, and a guarded transaction.
 //!
-//! No lock is held meanwhile, and other servers may write to the same store. The transaction's guards fail if another
-//! write came between. The server then reads again and repeats the steps that depend on what it read, up to
+//! No lock is held during these steps, and other servers may write to the same store. A conflicting write makes the
+//! transaction's guards fail. The server then reads again and repeats the steps that depend on what it read, up to
 //! [`WRITE_TRIES_MAX`] times.
 
 use super::call::Call;
 use super::limits::{JSON_DEPTH_MAX, WRITE_TRIES_MAX};
 use super::patch::{Patch, ownership};
+use super::storage::LATEST;
 use super::webhooks::admission::Phase;
 use super::{ApiServer, clock, scale};
 use mechi_model::client::change::generated;
@@ -37,7 +38,7 @@ impl ApiServer {
     pub(crate) async fn create(&self, call: &Call, mut object: Value) -> Result<Value> {
         accept(call, &mut object)?;
 
-        // Only a node is created with a status: it has its capacity there.
+        // Discard the client's status. A Node is the exception, because it registers with its capacity in the status.
         let blank = blank(&call.resource);
         if call.resource.has("status") && call.resource.builtin_kind() != "Node" {
             object.copy("status", &blank);
@@ -48,7 +49,7 @@ impl ApiServer {
         self.insert(call, object).await
     }
 
-    /// Admits and stores a new object whose managers are recorded.
+    /// Admits and stores a new object. The caller must already have recorded its field managers.
     async fn insert(&self, call: &Call, mut given: Value) -> Result<Value> {
         let resource = &call.resource;
         if given.has("metadata.resourceVersion") && !call.is_dry_run() {
@@ -56,7 +57,8 @@ impl ApiServer {
         }
 
         if resource.builtin_kind() == "Pod" {
-            // Webhooks see the pod with its account. Whether that exists is checked after they could change it.
+            // Apply the service account first, so that webhooks see it. A missing account is not an error yet, because
+            // a webhook may still choose a different one.
             self.admit_account(&mut given).await?;
         }
         self.admit(call, Phase::Mutating, &mut given, &Value::Null).await?;
@@ -89,12 +91,13 @@ impl ApiServer {
         self.admit(call, Phase::Validating, &mut object, &Value::Null).await?;
 
         let key = resource.key(&call.namespace, object.name());
-        if self.read_key(&key, 0).await?.is_some() {
+        if self.read_key(&key, LATEST).await?.is_some() {
             return if generates_name { Ok(None) } else { Err(Status::already_exists(resource, object.name())) };
         }
 
         if resource.builtin_kind() == "Namespace" && !call.is_dry_run() {
-            // Controllers may have reported about an earlier namespace of this name while they emptied it.
+            // Remove leftover Events, which controllers may have written while deleting an earlier namespace of this
+            // name.
             let still_absent = write::unchanged(resource.key("", object.name()), 0);
             self.drop_events(object.name(), still_absent).await?;
         }
@@ -159,7 +162,7 @@ impl ApiServer {
         let mut new = patched(call, &old.object, patch)?;
         check_preconditions(call, patch, &old.object, &new)?;
 
-        // A webhook, too, may change only what the call's subresource may change.
+        // Like the client, a webhook may change only the fields that belong to the call's subresource.
         self.admit(call, Phase::Mutating, &mut new, &old.object).await?;
         restrict_to_subresource(call, &old.object, &mut new);
 
@@ -175,7 +178,7 @@ impl ApiServer {
     }
 }
 
-/// Returns an object to which nothing was written yet.
+/// Returns an empty object of the resource, which serves as the previous state in a creation.
 fn blank(resource: &Resource) -> Value {
     let mut object = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {}});
     if resource.custom.is_none() {
@@ -222,7 +225,7 @@ fn report_ignored_fields(call: &Call, unknown_paths: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// Gives an object the version, kind, namespace and name of the call's URL, and refuses one that has others.
+/// Fills in an object's version, kind, namespace and name from the call's URL. Fails if the object contradicts the URL.
 fn match_url(call: &Call, object: &mut Value) -> Result<()> {
     if !call.resource.is_namespaced {
         object.set("metadata.namespace", Value::Null);
@@ -275,7 +278,7 @@ fn patched(call: &Call, old: &Value, patch: &Patch) -> Result<Value> {
     Ok(new)
 }
 
-/// Refuses an update whose object does not say which one it replaces.
+/// Refuses an update whose object has no name.
 fn require_name(call: &Call, object: &Value) -> Result<()> {
     if object.is_object() && object.name().is_empty() {
         return Err(Status::bad_request(format!("metadata.name must be provided; it is {:?} in the URL", call.name)));
@@ -329,7 +332,8 @@ fn restrict_to_subresource(call: &Call, old: &Value, new: &mut Value) {
 fn keep_only_change_of(path: &str, resource: &Resource, old: &Value, new: &mut Value) {
     let given = std::mem::replace(new, old.clone());
 
-    // Kubernetes' built-in kinds take metadata through a subresource, with two exceptions. Custom resources take none.
+    // A subresource of a built-in kind may also change these metadata fields, except for a Deployment's labels and a
+    // Pod's owners. A subresource of a custom resource (the empty kind) may change none of them.
     let kind = resource.builtin_kind();
     for field in ["annotations", "labels", "finalizers", "ownerReferences"] {
         let is_protected = matches!((kind, field), ("", _) | ("Deployment", "labels") | ("Pod", "ownerReferences"));
