@@ -1,7 +1,7 @@
 //! Aggregated ClusterRoles, which have the rules of the ClusterRoles that they select.
 //!
-//! Authorization computes these rules itself. The stored ones are only for clients to read, so no leader has to keep
-//! them current: any server corrects them when a request touches ClusterRoles.
+//! Authorization computes these rules itself. The rules stored in an aggregated role are only for clients to read, so
+//! no leader has to keep them current: any server corrects them when a request touches ClusterRoles.
 
 use super::{Mentions, rbac, undecided};
 use crate::ApiServer;
@@ -23,10 +23,11 @@ impl ApiServer {
         Ok(self.cluster_roles().await?.rules_of(role)?.into_iter().cloned().collect())
     }
 
-    /// Corrects the stored rules of aggregated roles, if that is due and the call is for ClusterRoles.
+    /// Corrects the stored rules of aggregated roles, if `is_due` is set and the call is for ClusterRoles.
     ///
-    /// It is due after a write. It is also due before a read, because the garbage collector deletes roles without a
-    /// correction, and a server may stop between a write and its correction. A failure does not fail the call.
+    /// A correction is due after a write. It is also due before a read, because the garbage collector deletes roles
+    /// without a correction, and a server may stop between a write and its correction. A failure does not fail the
+    /// call.
     pub(crate) async fn aggregate_if(&self, is_due: bool, call: &Call) {
         if !is_due || call.resource.builtin_kind() != "ClusterRole" || call.is_dry_run() {
             return;
@@ -38,7 +39,8 @@ impl ApiServer {
     }
 
     async fn aggregate(&self) -> Result<()> {
-        // The last pass finds nothing to correct, so a correction from an old read does not stay.
+        // A role may change between our read and our write, which makes the correction stale. So repeat until a fresh
+        // read shows nothing to correct.
         for _ in 0..WRITE_TRIES_MAX {
             let corrections = self.cluster_roles().await?.corrections()?;
             if corrections.is_empty() {
@@ -61,7 +63,7 @@ impl ApiServer {
 struct ClusterRoles {
     items: Vec<KeyValue>,
     parsed: Vec<OnceCell<Result<Value>>>,
-    /// How often a role's text was searched. [`AGGREGATION_STEPS_MAX`] bounds it.
+    /// The number of text searches so far, counting one per searched role. [`AGGREGATION_STEPS_MAX`] bounds it.
     steps: Cell<usize>,
 }
 
@@ -102,10 +104,11 @@ impl ClusterRoles {
         Ok(Some(unchanged.put_leased(item.key.clone(), value, item.lease)))
     }
 
-    /// Returns the distinct rules of all plain roles that an aggregated one reaches, in Kubernetes' order.
+    /// Returns the distinct rules of all non-aggregated roles that `root` selects, directly or indirectly, in
+    /// Kubernetes' order.
     ///
-    /// The stored rules of aggregated roles do not count: roles that select each other would keep a removed rule for
-    /// ever.
+    /// The stored rules of aggregated roles are ignored. Otherwise two roles that select each other would keep copying
+    /// a removed rule from one another.
     fn rules_of<'a>(&'a self, root: &'a Value) -> Result<Vec<&'a Value>> {
         let mut rules = Vec::new();
         let mut seen_rules = HashSet::new();
@@ -139,7 +142,7 @@ impl ClusterRoles {
         Ok(rules)
     }
 
-    /// Returns the indexes of the roles whose text has these strings.
+    /// Returns the indexes of the roles whose stored JSON contains all the given strings.
     fn mentioning(&self, mentions: &Mentions) -> Result<Vec<usize>> {
         self.steps.set(self.steps.get() + self.items.len());
         if self.steps.get() > AGGREGATION_STEPS_MAX {

@@ -1,7 +1,7 @@
 //! Creates the roles and bindings of `default_roles.txt` at each start, and restores what was removed from them.
 //!
-//! They are formatted as text and written in few transactions: the path of a client's write would take several times
-//! as long as the rest of the start.
+//! The objects are formatted directly as JSON text and written in a few transactions. Sending each through the normal
+//! write path would take several times as long as the rest of the start.
 
 use super::{rbac, rules};
 use crate::limits::WRITE_TRIES_MAX;
@@ -17,7 +17,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// With the value `false`, this annotation keeps an object as its administrator left it.
+/// An administrator sets this annotation to `false` to prevent an object from being restored.
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// The default objects, by the key prefix of their resource and namespace.
@@ -30,19 +30,20 @@ struct DefaultObject {
 
 impl ApiServer {
     pub(crate) async fn ensure_default_roles(&self) -> Result<()> {
-        // Most of the table is for the parts of kube-controller-manager, and would slow the start of every test.
+        // Most default roles are for the individual controllers of kube-controller-manager. An in-memory test cluster
+        // that runs our own controllers does not need them, and starts faster without them.
         let with_controller_roles = self.is_durable || !self.has_controllers;
         let objects = default_objects(with_controller_roles);
 
         for _ in 0..WRITE_TRIES_MAX {
-            let mut is_overtaken = false;
+            let mut had_conflict = false;
             for txn in self.writes_of_missing_defaults(&objects).await? {
                 if !txn.is_empty() {
                     let outcome = self.kv.write(&txn).await?;
-                    is_overtaken |= !matches!(outcome, Outcome::Committed(_));
+                    had_conflict |= !matches!(outcome, Outcome::Committed(_));
                 }
             }
-            if !is_overtaken {
+            if !had_conflict {
                 return Ok(());
             }
         }
@@ -82,18 +83,19 @@ fn write_of(default: &DefaultObject, stored: Option<&KeyValue>) -> Option<Txn> {
     Some(Txn::new().guard(Guard::Seen { key: default.key.clone(), modified }).put(default.key.clone(), value))
 }
 
-/// Returns a stored object with all that its default has, or `None` if it is to stay as it is.
+/// Adds whatever a stored object lacks compared to its default. Returns `None` if the object needs no write.
 fn restored(item: &KeyValue, default: &[u8]) -> Option<Bytes> {
     let old = parse_object(item).inspect_err(|error| tracing::warn!(%error, "a default role is not restored")).ok()?;
     if old["metadata"]["annotations"][AUTOUPDATE] == "false" {
         return None;
     }
 
-    // A binding to another role is replaced whole, because its subjects must not get the default role.
+    // If the stored binding refers to a different role, replace it entirely. Correcting only its `roleRef` would grant
+    // the default role to subjects that were never meant to have it.
     let default: Value = serde_json::from_slice(default).expect("the table's words need no escapes");
     let mut new = if old["roleRef"] == default["roleRef"] { old.clone() } else { default.clone() };
 
-    // Where both have a label or an annotation, the stored value wins.
+    // If both objects define the same label or annotation, the stored value wins.
     for path in ["metadata.labels", "metadata.annotations"] {
         let entries = default.entries(path).chain(new.entries(path));
         let entries: Value = entries.map(|(name, value)| (name.clone(), value.clone())).collect();
@@ -120,12 +122,12 @@ fn rules_cover(held: &[Value], wanted: &Value) -> bool {
     rules::missing(held, std::slice::from_ref(wanted)).is_ok_and(|missing| missing.is_empty())
 }
 
-/// A role in `default_roles.txt`, whose head describes the format.
+/// A role in the table `default_roles.txt`. The comment at the top of that file describes the format.
 struct TableRole {
     /// It is empty for a ClusterRole.
     namespace: &'static str,
     name: &'static str,
-    /// The words of each entry.
+    /// The indented entries below the role's name, such as rules and bindings, each split into words.
     entries: Vec<Vec<&'static str>>,
 }
 
@@ -135,7 +137,7 @@ impl TableRole {
     }
 }
 
-/// Reads the table, with or without its end: the roles of single controllers.
+/// Parses the table. The roles of individual controllers come last in it, and are included only on request.
 fn read_table(with_controller_roles: bool) -> Vec<TableRole> {
     let lines = include_str!("default_roles.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
 
@@ -197,7 +199,7 @@ impl Formatter {
                     let selector = format!(r#"{{"matchLabels":{{"{RBAC}/aggregate-to-{name}":"true"}}}}"#);
                     aggregation = format!(r#","aggregationRule":{{"clusterRoleSelectors":[{selector}]}}"#);
                 }
-                ["part-of", whole] => labels = format!(r#","{RBAC}/aggregate-to-{whole}":"true""#),
+                ["part-of", aggregated_role] => labels = format!(r#","{RBAC}/aggregate-to-{aggregated_role}":"true""#),
                 ["binding", "-", subjects @ ..] => self.add_binding(role, name, subjects),
                 ["binding", binding, subjects @ ..] => self.add_binding(role, binding, subjects),
                 ["controller"] => {
@@ -226,8 +228,9 @@ impl Formatter {
     fn add(&mut self, kind: &str, namespace: &str, name: &str, more_labels: &str, fields: &str) {
         let uid = identity::random_uid();
         let now = &self.now;
-        let place = if namespace.is_empty() { String::new() } else { format!(r#","namespace":"{namespace}""#) };
-        let identity = format!(r#""name":"{name}"{place},"uid":"{uid}","creationTimestamp":"{now}""#);
+        let namespace_field =
+            if namespace.is_empty() { String::new() } else { format!(r#","namespace":"{namespace}""#) };
+        let identity = format!(r#""name":"{name}"{namespace_field},"uid":"{uid}","creationTimestamp":"{now}""#);
         let annotations = format!(r#""annotations":{{"{AUTOUPDATE}":"true"}}"#);
         let labels = format!(r#""labels":{{"kubernetes.io/bootstrapping":"rbac-defaults"{more_labels}}}"#);
         let metadata = format!("{{{identity},{annotations},{labels}}}");
@@ -272,7 +275,8 @@ fn expand_verbs(verbs: &str) -> Vec<&str> {
     expanded
 }
 
-/// Appends a field with a list of strings to an open object of JSON. The word `core` becomes the empty string.
+/// Appends a list-of-strings field to JSON text whose object is not yet closed. The word `core`, which names the core
+/// API group in the table, becomes the empty string.
 fn push_words(object: &mut String, field: &str, words: &[&str]) {
     if !object.ends_with('{') {
         object.push(',');

@@ -34,7 +34,7 @@ impl ApiServer {
         }
         self.check_held(call, new.name(), new.items("rules")).await?;
 
-        // An aggregated role can select any other.
+        // An aggregated role can select any other role, so only a user with all permissions may write it.
         let is_aggregated = new.has("aggregationRule") || old.is_some_and(|old| old.has("aggregationRule"));
         if is_aggregated && !self.holds_everything(call).await? {
             let why = "must have cluster-admin privileges to use the aggregationRule";
@@ -62,12 +62,13 @@ impl ApiServer {
             }
         }
 
-        // A role that does not exist yet may get any rules.
+        // Refuse a binding to a missing role: the role could later be created with rules that the user lacks.
         let rules = self.bound_rules(binding).await?.ok_or_else(|| Status::not_found(&call.resource, name))?;
         self.check_held(call, binding.name(), &rules).await
     }
 
-    /// Checks that the user holds the wanted rules in the call's namespace. `name` is that of the written object.
+    /// Checks that the user holds the wanted rules in the call's namespace. `name` names the written object in the
+    /// error.
     async fn check_held(&self, call: &Call, name: &str, wanted: &[Value]) -> Result<()> {
         let held = self.held(&call.user, &call.namespace).await?;
         let missing = rules::missing(&held.rules, wanted)?;

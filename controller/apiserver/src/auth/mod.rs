@@ -28,7 +28,7 @@ mod reviews;
 
 use super::ApiServer;
 use super::limits::IMPERSONATION_HEADERS_MAX;
-use crate::storage::parse_object;
+use crate::storage::{LATEST, parse_object};
 use axum::http::HeaderMap;
 use mechi_model::json::Json;
 use mechi_model::kv::KeyValue;
@@ -67,7 +67,7 @@ impl User {
         Self { name: name.to_owned(), groups, login: name.to_owned(), ..Self::default() }
     }
 
-    /// A user in these groups, and in that of the authenticated or of the unauthenticated users.
+    /// A user in the given groups, plus `system:authenticated` (or `system:unauthenticated` for the anonymous user).
     fn new(name: &str, groups: &[impl AsRef<str>]) -> Self {
         let mut user = Self::exact(name, groups);
         let group = if name == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
@@ -86,7 +86,7 @@ impl User {
         Self::new(name, &[MASTERS])
     }
 
-    /// The user of a verified certificate: its common name, in the groups that are its organizations.
+    /// The user of a verified certificate. The common name is the user name, and the organizations are the groups.
     pub(crate) fn of_certificate(der: &[u8]) -> Option<Self> {
         let certificate = mechi_pki::Certificate::parse(der).ok()?;
         if certificate.common_name.is_empty() {
@@ -95,7 +95,7 @@ impl User {
         Some(Self::new(&certificate.common_name, &certificate.organizations))
     }
 
-    /// The node whose kubelet this user is.
+    /// Returns the name of the user's node, if the user is a kubelet.
     pub(crate) fn node(&self) -> Option<&str> {
         self.name.strip_prefix("system:node:").filter(|name| !name.is_empty() && self.is_in("system:nodes"))
     }
@@ -128,7 +128,8 @@ fn service_account(user: &str) -> Option<(&str, &str)> {
 }
 
 impl ApiServer {
-    /// Finds the user of a request. `certified`, the user of the connection's client certificate, goes before a token.
+    /// Finds the user of a request. `certified` is the user of the connection's client certificate, and takes
+    /// precedence over a token.
     pub(crate) async fn authenticate(&self, headers: &HeaderMap, certified: Option<User>) -> Result<User> {
         let unauthorized = || Status::new(401, "Unauthorized", "Unauthorized");
         let user = match (certified, bearer_token(headers)) {
@@ -146,7 +147,7 @@ impl ApiServer {
         }
     }
 
-    /// Checks that a user may take each attribute of another, and gives that one its implied groups.
+    /// Checks that `user` may impersonate every attribute of `wanted`. Returns `wanted` with its implied groups added.
     async fn impersonate(&self, user: User, wanted: User) -> Result<User> {
         for access in needed_to_impersonate(&wanted) {
             self.authorize(&user, &access).await?;
@@ -159,9 +160,9 @@ impl ApiServer {
         Ok(User { groups, login: user.login, ..wanted })
     }
 
-    /// Reads an object on which a decision depends, as it is stored.
+    /// Reads the current stored form of an object that an authorization decision depends on.
     async fn read_for_decision(&self, key: &str) -> Result<Option<Value>> {
-        let item = self.read_key(key, 0).await.map_err(undecided)?;
+        let item = self.read_key(key, LATEST).await.map_err(undecided)?;
         item.as_ref().map(parse_object).transpose()
     }
 }
@@ -231,12 +232,14 @@ fn impersonated(headers: &HeaderMap) -> Result<Option<User>> {
     Ok(None)
 }
 
-/// Makes a failed read of the store an error of the server. It says nothing about the client's credentials or rights.
+/// Turns a failed read of the store into a 5xx status, so that the client does not mistake the failure for a rejection
+/// of its credentials or permissions.
 fn undecided(status: Status) -> Status {
     if status.code >= 500 { status } else { Status::new(503, "ServiceUnavailable", status.message) }
 }
 
-/// Strings that an object must contain. The search for them costs much less than parsing the object.
+/// Strings that an object's JSON must contain. They serve as a prefilter, because searching the text is much cheaper
+/// than parsing it.
 struct Mentions {
     /// Each string as JSON writes it, with its quotes.
     literals: Vec<String>,

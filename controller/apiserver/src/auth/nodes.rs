@@ -1,7 +1,7 @@
 //! The Node authorizer: a kubelet may read what belongs to its node and to the pods that are bound to it.
 //!
-//! It allows most writes whatever their object, since a path does not name the object of a creation. `restriction`
-//! then refuses those of other nodes.
+//! Most writes are allowed here for any object, because the path of a create request does not name its object. The
+//! module `restriction` later sees the object, and refuses the write if the object belongs to another node.
 
 use super::rbac::Decision;
 use super::rules::Access;
@@ -18,11 +18,11 @@ use serde_json::Value;
 #[derive(Clone, Copy)]
 enum Scope {
     All,
-    /// The one with the node's name.
+    /// The object that has the node's name.
     Own,
-    /// Those whose `spec.nodeName` is the node.
+    /// The objects whose `spec.nodeName` is the node.
     Bound,
-    /// Those that the node's pods use.
+    /// The objects that the node's pods use.
     Used,
 }
 
@@ -62,7 +62,8 @@ const RULES: [(&str, &str, Scope); 31] = [
 ];
 
 impl ApiServer {
-    /// Decides whether a node may do something. The refusal of what no node may do has no reason.
+    /// Decides whether a node may make an access. If no row of `RULES` covers the access, the refusal's reason is
+    /// empty.
     pub(super) async fn decide_for_node(&self, node: &str, access: &Access<'_>) -> Result<Decision> {
         let Access { verb, group, resource, namespace, name, .. } = *access;
         let qualified = if group.is_empty() { resource.to_owned() } else { format!("{resource}.{group}") };
@@ -133,7 +134,7 @@ impl ApiServer {
         Ok(on_node.any(|pod| references::of_pod(pod, resource).iter().any(|used| used == name)))
     }
 
-    /// Returns the stored objects of a prefix that contain a string.
+    /// Returns the objects under a key prefix whose JSON contains the string `text`.
     async fn mentioning(&self, prefix: &str, text: &str) -> Result<Vec<Value>> {
         let items = self.read_prefix(prefix).await.map_err(undecided)?;
         let mentions = Mentions::of([text]);
@@ -143,7 +144,7 @@ impl ApiServer {
 
 /// Looks an access up in [`RULES`]. `qualified` is its resource with the group.
 fn scope_of(qualified: &str, access: &Access<'_>) -> Option<Scope> {
-    // A dot in the path's resource must not stand for a group.
+    // `RULES` joins resource and group with a dot, so a resource name with a dot could match a row of another group.
     if access.resource.contains('.') {
         return None;
     }

@@ -1,8 +1,8 @@
-//! Which rules a user has, by roles and their bindings. [`ApiServer::authorize`] decides for every request.
+//! Role-based access control. [`ApiServer::authorize`] is called for every request.
 //!
-//! Every decision comes from what the store holds now. An allowed request usually reads only the binding that allowed
-//! the last one of its sort, and that binding's role. Any other searches all bindings, and parses those that mention
-//! its user.
+//! Every decision is based on the current contents of the store. The server remembers which binding last allowed a user
+//! to make a given access, so a repeated request usually reads only that binding and its role. All other requests scan
+//! every binding, and parse the bindings whose text mentions the user.
 
 use super::rules::Access;
 use super::{MASTERS, Mentions, SERVICE_ACCOUNT, User, undecided};
@@ -51,7 +51,7 @@ impl Hints {
 /// Whether a user may do something.
 pub(crate) struct Decision {
     pub(crate) is_allowed: bool,
-    /// The binding that allows it, or why it is refused. It may be empty.
+    /// Names the binding that allows the access, or says why the access is refused. May be empty.
     pub(super) reason: String,
 }
 
@@ -65,7 +65,7 @@ impl Decision {
     }
 }
 
-/// All that a user may do in a namespace.
+/// The rules that a user holds in a namespace.
 #[derive(Default)]
 pub(super) struct Held {
     pub(super) rules: Vec<Value>,
@@ -91,12 +91,12 @@ impl ApiServer {
             return Ok(Decision::allowed(String::new()));
         }
 
-        let as_node = match user.node() {
+        let node_decision = match user.node() {
             Some(node) => self.decide_for_node(node, access).await?,
             None => Decision::refused(String::new()),
         };
-        if as_node.is_allowed {
-            return Ok(as_node);
+        if node_decision.is_allowed {
+            return Ok(node_decision);
         }
 
         if let Some(binding) = self.hinted_binding(user, access).await? {
@@ -107,7 +107,7 @@ impl ApiServer {
         for scope in scopes(access.namespace) {
             for binding in self.bindings_of(user, scope).await? {
                 let Some(rules) = self.bound_rules(&binding).await? else {
-                    missing_roles.push(no_role(&binding));
+                    missing_roles.push(missing_role_message(&binding));
                     continue;
                 };
                 if access.is_allowed_by(&rules) {
@@ -118,13 +118,13 @@ impl ApiServer {
         }
 
         Ok(match &missing_roles[..] {
-            [] => as_node,
+            [] => node_decision,
             [only] => Decision::refused(format!("RBAC: {only}")),
             several => Decision::refused(format!("RBAC: [{}]", several.join(", "))),
         })
     }
 
-    /// Returns the binding that allowed the last request of this sort, if it also allows this one.
+    /// Returns the binding that last allowed this user a similar access, if the binding also allows `access` now.
     async fn hinted_binding(&self, user: &User, access: &Access<'_>) -> Result<Option<Value>> {
         for scope in scopes(access.namespace) {
             let Some(name) = self.binding_hints.get(self.binding_hints.key(user, access, scope)) else { continue };
@@ -142,21 +142,22 @@ impl ApiServer {
         Ok(None)
     }
 
-    /// The rules that hold for a user in a namespace; with an empty one, those that hold everywhere.
+    /// Returns the rules that a user holds in a namespace. For an empty `namespace`, returns only cluster-wide rules.
     pub(super) async fn held(&self, user: &User, namespace: &str) -> Result<Held> {
         let mut held = Held::default();
         for scope in scopes(namespace) {
             for binding in self.bindings_of(user, scope).await? {
                 match self.bound_rules(&binding).await? {
                     Some(rules) => held.rules.extend(rules),
-                    None => held.errors.push(no_role(&binding)),
+                    None => held.errors.push(missing_role_message(&binding)),
                 }
             }
         }
         Ok(held)
     }
 
-    /// The bindings of a user in a scope, one for each role.
+    /// Returns a user's bindings in `scope`, which is a namespace, or empty for ClusterRoleBindings. If several
+    /// bindings refer to the same role, only the first is returned.
     async fn bindings_of(&self, user: &User, scope: &str) -> Result<Vec<Value>> {
         let spellings = spellings_as_subject(user);
         let items = self.read_prefix(&bindings(scope).prefix(scope)).await.map_err(undecided)?;
@@ -205,7 +206,7 @@ fn spellings_as_subject(user: &User) -> Vec<Mentions> {
     spellings
 }
 
-/// A resource of the group of roles and bindings.
+/// Looks up a resource of the RBAC API group by its plural name.
 pub(super) fn resource(plural: &str) -> Arc<Resource> {
     resources::named(&format!("{plural}.{RBAC}"))
 }
@@ -219,13 +220,14 @@ pub(super) fn bound_resource(binding: &Value) -> Option<Arc<Resource>> {
     }
 }
 
-/// Returns the access that another verb on the object of a call would need.
+/// Returns the access for applying `verb` to the object of a call.
 pub(crate) fn access_of<'a>(call: &'a Call, verb: &'a str) -> Access<'a> {
     let Call { resource, namespace, name, .. } = call;
     Access { verb, group: &resource.group, resource: &resource.plural, namespace, name, ..Default::default() }
 }
 
-/// Returns the scopes whose bindings apply to a namespace: the cluster's, which is empty, and the namespace itself.
+/// Returns the scopes whose bindings apply to a namespace: the cluster scope, written as `""`, and the namespace
+/// itself.
 fn scopes(namespace: &str) -> impl Iterator<Item = &str> {
     let count = if namespace.is_empty() { 1 } else { 2 };
     ["", namespace].into_iter().take(count)
@@ -236,7 +238,7 @@ fn bindings(scope: &str) -> Arc<Resource> {
     resource(if scope.is_empty() { "clusterrolebindings" } else { "rolebindings" })
 }
 
-/// The subject of a binding that stands for a user.
+/// Returns the first subject of a binding that matches the user.
 fn subject<'a>(user: &User, binding: &'a Value) -> Option<&'a Value> {
     binding.items("subjects").iter().find(|subject| match (subject.text("kind"), subject.text("name")) {
         ("User", name) => user.name == name,
@@ -249,7 +251,7 @@ fn subject<'a>(user: &User, binding: &'a Value) -> Option<&'a Value> {
     })
 }
 
-/// Returns the namespace of a subject that is a service account. Without one of its own, it has the binding's.
+/// Returns the namespace of a service account subject, which defaults to the binding's namespace.
 fn account_namespace<'a>(subject: &'a Value, binding: &'a Value) -> &'a str {
     match subject.text("namespace") {
         "" => binding.namespace(),
@@ -277,7 +279,7 @@ fn describe(kind: &str, name: &str, namespace: &str) -> String {
     format!("{kind} {qualified:?}")
 }
 
-fn no_role(binding: &Value) -> String {
+fn missing_role_message(binding: &Value) -> String {
     format!("{}.{RBAC} {:?} not found", binding.text("roleRef.kind").to_lowercase(), binding.text("roleRef.name"))
 }
 

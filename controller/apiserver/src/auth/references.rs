@@ -4,8 +4,8 @@
 
 use serde_json::Value;
 
-/// For each resource, the paths at which a pod names its objects.
-const OF_PODS: [(&str, &[&str]); 5] = [
+/// For each resource, the paths in a pod that name objects of that resource.
+const POD_REFERENCE_PATHS: [(&str, &[&str]); 5] = [
     (
         "secrets",
         &[
@@ -32,17 +32,18 @@ const OF_PODS: [(&str, &[&str]); 5] = [
     ("resourceclaims", &["spec.resourceClaims.resourceClaimName", "status.resourceClaimStatuses.resourceClaimName"]),
 ];
 
-/// The Secrets of a PersistentVolume that a node needs. Those of a CSI driver's controller are not among them.
-const OF_VOLUMES: [&str; 4] = [
+/// The paths in a PersistentVolume that name Secrets which a node needs. Secrets that only a CSI driver's controller
+/// needs are left out.
+const VOLUME_SECRET_PATHS: [&str; 4] = [
     "spec.*.secretRef",
     "spec.csi.nodeStageSecretRef",
     "spec.csi.nodePublishSecretRef",
     "spec.csi.nodeExpandSecretRef",
 ];
 
-/// Returns the names of the objects of a resource that a pod uses in its namespace.
+/// Returns the names of the `resource` objects that a pod uses. They are all in the pod's namespace.
 pub(super) fn of_pod(pod: &Value, resource: &str) -> Vec<String> {
-    let Some((_, paths)) = OF_PODS.iter().find(|(known, _)| *known == resource) else { return Vec::new() };
+    let Some((_, paths)) = POD_REFERENCE_PATHS.iter().find(|(known, _)| *known == resource) else { return Vec::new() };
     let mut names: Vec<String> =
         values_at(pod, paths).into_iter().filter_map(Value::as_str).map(str::to_owned).collect();
 
@@ -62,7 +63,7 @@ pub(super) fn of_pod(pod: &Value, resource: &str) -> Vec<String> {
 
 /// Returns the first resource to which a pod refers, if there is any.
 pub(super) fn first_resource_of_pod(pod: &Value) -> Option<&'static str> {
-    for (resource, _) in OF_PODS {
+    for (resource, _) in POD_REFERENCE_PATHS {
         if !of_pod(pod, resource).is_empty() {
             return Some(resource);
         }
@@ -76,7 +77,7 @@ pub(super) fn first_resource_of_pod(pod: &Value) -> Option<&'static str> {
 pub(super) fn volume_needs(volume: &Value, namespace: &str, name: &str) -> bool {
     let claim_namespace = &volume["spec"]["claimRef"]["namespace"];
 
-    values_at(volume, &OF_VOLUMES).into_iter().any(|secret| {
+    values_at(volume, &VOLUME_SECRET_PATHS).into_iter().any(|secret| {
         let secret_namespace = secret.get("namespace").unwrap_or(claim_namespace);
         secret["name"] == name && secret_namespace == namespace
     })

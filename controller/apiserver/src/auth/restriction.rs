@@ -1,5 +1,5 @@
-//! NodeRestriction: a kubelet writes only the objects of its own node, and nothing that would draw pods to that node or
-//! give it their credentials.
+//! The NodeRestriction admission plugin. A kubelet may write only the objects of its own node. It may not make changes
+//! that would attract pods to its node, or give it access to the credentials of other pods.
 //!
 //! Each check returns why it refuses a write, as the end of a sentence that begins with the node's name.
 
@@ -14,7 +14,7 @@ use mechi_model::rules::status::{Result, Status};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// The labels in Kubernetes' own domains that a kubelet may set, beside those of [`KUBELET_DOMAINS`].
+/// The labels in Kubernetes' own domains that a kubelet may set, in addition to all labels in [`KUBELET_DOMAINS`].
 const KUBELET_LABELS: &str = "kubernetes.io/hostname kubernetes.io/arch kubernetes.io/os beta.kubernetes.io/arch \
     beta.kubernetes.io/os beta.kubernetes.io/instance-type topology.kubernetes.io/zone topology.kubernetes.io/region \
     failure-domain.beta.kubernetes.io/zone failure-domain.beta.kubernetes.io/region";
@@ -26,7 +26,8 @@ const RESIZING: [&str; 4] =
     ["status.capacity", "status.conditions", "status.allocatedResources", "status.allocatedResourceStatuses"];
 
 impl ApiServer {
-    /// Refuses a kubelet's write to what is not its own. `old` is null for a creation, and `new` for a deletion.
+    /// Refuses a kubelet's write if it breaks a restriction. `old` is null for a creation; `new` is null for a
+    /// deletion.
     pub(crate) async fn restrict_node(&self, call: &Call, new: &Value, old: &Value) -> Result<()> {
         let Some(node) = call.user.node() else { return Ok(()) };
         let object = if old.is_null() { new } else { old };
@@ -60,7 +61,8 @@ impl ApiServer {
     }
 }
 
-/// Gives a kubelet only tokens that are bound to one of its pods. `private` has the claims of the token.
+/// Refuses a kubelet's token request unless the token is bound to a pod on its node. `private` is the token's
+/// `kubernetes.io` claim, which names the pod and the node.
 pub(super) fn restrict_token(call: &Call, request: &Value, private: &Value) -> Result<()> {
     let Some(node) = call.user.node() else { return Ok(()) };
     let forbidden = |why: &str| Status::forbidden(&call.resource, &call.name, why);
@@ -86,7 +88,8 @@ fn check_mirror_pod(node: &str, pod: &Value, node_object: &Value) -> Option<Stri
         return Some("can only create pods with a single controller owner reference set to itself".to_owned());
     }
 
-    // A kubelet may read what its pods use. With such a reference, it could give itself any Secret.
+    // A kubelet may read every object that its pods refer to. If a mirror pod could refer to objects, the kubelet could
+    // gain access to any Secret by creating a pod.
     let resource = references::first_resource_of_pod(pod)?;
     Some(format!("can not create pods that reference {resource}"))
 }
@@ -135,6 +138,7 @@ fn check_own_node(new: &Value, old: &Value) -> Option<String> {
 /// Returns the sorted names of the reserved labels that were added, changed or removed.
 fn changed_reserved_labels<'a>(new_labels: &'a Value, old_labels: &'a Value) -> Vec<&'a str> {
     let mut names = BTreeSet::new();
+    // With an empty path, `entries` reads the value itself instead of one of its fields.
     for (name, _) in new_labels.entries("").chain(old_labels.entries("")) {
         if new_labels[name] != old_labels[name] && is_reserved(name) {
             names.insert(name.as_str());
@@ -143,7 +147,8 @@ fn changed_reserved_labels<'a>(new_labels: &'a Value, old_labels: &'a Value) -> 
     names.into_iter().collect()
 }
 
-/// Whether a label is in Kubernetes' domains, and not one of a kubelet's. Workloads trust these to select nodes.
+/// Whether a label is in one of Kubernetes' domains and kubelets may not set it. Workloads trust such labels when they
+/// select nodes.
 fn is_reserved(label: &str) -> bool {
     let domain = label.split_once('/').map_or("", |(domain, _)| domain);
     let is_within = |parent: &str| domain == parent || domain.ends_with(&format!(".{parent}"));
@@ -158,7 +163,8 @@ fn is_of_other_node(object: &Value, node: &str) -> bool {
     !object.is_null() && object.text("spec.nodeName") != node
 }
 
-/// Whether a write names this node or no host as the event's source, and replaces no event of another source.
+/// Whether an event belongs to the node. The new event must name either this node or no host at all, and the event that
+/// it replaces, if any, must name this node.
 fn is_own_event(node: &str, new: &Value, old: &Value) -> bool {
     let new_hosts = hosts(new);
     let is_own = new_hosts.contains(&node) || new_hosts.iter().all(|host| host.is_empty());
@@ -171,7 +177,7 @@ fn hosts(event: &Value) -> [&str; 3] {
     ["source.host", "deprecatedSource.host", "reportingInstance"].map(|path| event.text(path))
 }
 
-/// Checks that a kubelet asks the kubelets' signers only for a certificate with its own name.
+/// Checks that a kubelet requests a kubelet certificate only for its own user name.
 fn check_signing_request(user: &str, new: &Value) -> Option<String> {
     let is_for_kubelets = new.text("spec.signerName").contains("kubelet");
     if !is_for_kubelets || Request::of(new).is_ok_and(|request| request.user == user) {

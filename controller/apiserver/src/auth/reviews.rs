@@ -1,4 +1,4 @@
-//! Answers questions about users and permissions.
+//! Serves TokenReview, SubjectAccessReview and the related kinds, with which clients ask about users and permissions.
 
 use super::User;
 use super::rules::Access;
@@ -96,12 +96,12 @@ fn first_error(call: &Call, user: &User, review: &Value) -> Option<FieldError> {
     }
 
     let spec = &review["spec"];
-    let of_path = &spec["nonResourceAttributes"];
-    let is_for_path = !of_path.is_null();
+    let path_attributes = &spec["nonResourceAttributes"];
+    let is_for_path = !path_attributes.is_null();
     let is_for_resource = spec.has("resourceAttributes");
     if is_for_path && is_for_resource {
         let detail = "cannot be specified in combination with resourceAttributes";
-        return Some(FieldError::invalid("spec.nonResourceAttributes", of_path, detail));
+        return Some(FieldError::invalid("spec.nonResourceAttributes", path_attributes, detail));
     }
     if !is_for_path && !is_for_resource {
         let detail = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
@@ -116,10 +116,14 @@ fn first_error(call: &Call, user: &User, review: &Value) -> Option<FieldError> {
         return Some(FieldError::invalid("spec.groups", user.groups.len(), &detail));
     }
 
-    // The permission for a local review holds only for its namespace.
+    // The caller of a LocalSubjectAccessReview is authorized for one namespace, and may not ask about anything else.
     let is_local = call.resource.is_namespaced;
     if is_local && is_for_path {
-        return Some(FieldError::invalid("spec.nonResourceAttributes", of_path, "disallowed on this kind of request"));
+        return Some(FieldError::invalid(
+            "spec.nonResourceAttributes",
+            path_attributes,
+            "disallowed on this kind of request",
+        ));
     }
     let namespace = spec.text("resourceAttributes.namespace");
     if is_local && namespace != call.namespace {

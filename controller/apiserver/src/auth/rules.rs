@@ -1,4 +1,4 @@
-//! Decides what the rules of a role allow: one request, or all that other rules allow.
+//! Decides whether RBAC rules allow a request, and whether they cover everything that another set of rules allows.
 //!
 //! A rule has lists of groups, resources, names and verbs, or of paths and verbs. It grants every combination of one
 //! [`Part`] from each list. A request is one such combination.
@@ -10,7 +10,7 @@ use mechi_model::rules::status::{Result, Status};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// What a request wants: a verb on a path if it has one, and otherwise on a resource.
+/// The permission that a request needs: a verb on a non-resource URL if `path` is set, and otherwise on a resource.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub(crate) struct Access<'a> {
     pub(crate) verb: &'a str,
@@ -20,12 +20,12 @@ pub(crate) struct Access<'a> {
     pub(crate) namespace: &'a str,
     pub(crate) name: &'a str,
     pub(crate) path: Option<&'a str>,
-    /// The only `spec.nodeName` that a request for a collection can match; empty if there is none.
+    /// The `spec.nodeName` to which the field selector restricts a collection request; empty if it is unrestricted.
     pub(crate) node: &'a str,
 }
 
 impl<'a> Access<'a> {
-    /// Turns what the path of a request names into what the request needs permission for.
+    /// Completes an access that was parsed from a request's path, and returns the access that must be authorized.
     pub(crate) fn needed(self, path: &'a str, query: &'a Query) -> Self {
         match self {
             Self { resource: "", .. } => Self { path: Some(path), ..self },
@@ -59,16 +59,16 @@ impl<'a> Access<'a> {
     }
 }
 
-/// The only value of a field that a field selector can match; empty if there is none.
+/// Returns the value that the field selector requires `field` to equal, or an empty string if it requires none.
 fn selected<'a>(query: &'a Query, field: &str) -> &'a str {
     let selector = query.get("fieldSelector");
 
-    // After an escaped comma, what looks like a term is the rest of a value.
+    // The split below does not understand escapes, and could mistake the text after an escaped comma for a term.
     if selector.contains('\\') {
         return "";
     }
 
-    // Of several values any would do, because an object has to match them all.
+    // If several terms name the field, any of their values will do, because an object has to match all terms.
     selector
         .split(',')
         .filter_map(|term| term.strip_prefix(field)?.strip_prefix('='))
@@ -78,7 +78,7 @@ fn selected<'a>(query: &'a Query, field: &str) -> &'a str {
         .unwrap_or_default()
 }
 
-/// A part of a permission. A rule allows a permission if it has all of its parts.
+/// A part of a permission. A rule allows a permission if it covers every part of the permission.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part<'a> {
     Group(&'a str),
@@ -90,7 +90,7 @@ enum Part<'a> {
 }
 
 impl Part<'_> {
-    /// The list of a rule that has such parts.
+    /// Returns the rule's list for this kind of part, such as `verbs` for a verb.
     fn list(self, rule: &Value) -> &[Value] {
         rule.items(match self {
             Self::Group(_) => "apiGroups",
@@ -161,7 +161,8 @@ fn parts<'a>(rule: &'a Value, field: &str, to_part: impl Fn(&'a str) -> Part<'a>
     rule.texts(field).into_iter().map(to_part).collect()
 }
 
-/// A search through all combinations of a rule's parts. They can be far more than the rule has bytes.
+/// A search through all combinations of a rule's parts. Their number is the product of the lists' lengths, so even a
+/// small rule can be expensive, and the work must be bounded.
 #[derive(Default)]
 struct Search<'a> {
     chosen: Vec<Part<'a>>,
@@ -170,9 +171,9 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Chooses one part of each list in every way, and notes the combinations that no rule has.
+    /// Visits every combination of one part from each list, and records the combinations that no held rule covers.
     ///
-    /// `held` are the rules that have all parts chosen so far.
+    /// `held` contains only the rules that cover all parts chosen so far.
     fn visit(&mut self, held: &[&Value], lists: &[&[Part<'a>]]) -> Result<()> {
         let Some((list, later_lists)) = lists.split_first() else {
             if held.is_empty() {
@@ -206,7 +207,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Describes permissions in sorted lines. Those for one resource share a line, and each for a path has its own.
+/// Describes permissions in sorted lines. All verbs for a resource share one line; each verb for a path gets its own.
 fn describe_all(permissions: &[Vec<Part<'_>>]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut verbs_by_target = BTreeMap::<_, Vec<&str>>::new();

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use std::cmp::Ordering;
 
 impl ApiServer {
-    /// Records who creates a CertificateSigningRequest, checks who changes it, and signs it with its approval.
+    /// Prepares the write of a CertificateSigningRequest. A creation records the requesting user. An update is checked
+    /// against the user's permissions for the signer, and an approval also issues the certificate.
     pub(crate) async fn prepare_signing_request(
         &self,
         call: &Call,
@@ -30,7 +31,7 @@ impl ApiServer {
             "approval" => {
                 self.authorize_for_signer(call, "approve", signer).await?;
 
-                // A dry run would hand out a certificate of which no record remains.
+                // Do not sign in a dry run: the client would get a valid certificate without any record of it.
                 if self.has_controllers && !call.is_dry_run() {
                     self.sign_request(new);
                 }
@@ -44,7 +45,7 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Checks that the user has a verb for a signer, or for all signers of its domain.
+    /// Checks that the user may apply `verb` to the signer, or to all signers of the signer's domain.
     async fn authorize_for_signer(&self, call: &Call, verb: &str, signer: &str) -> Result<()> {
         let whole_domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
         for name in [signer, &whole_domain] {
@@ -58,7 +59,8 @@ impl ApiServer {
         Err(Status::forbidden(&call.resource, &call.name, &why))
     }
 
-    /// Gives an approved request to a built-in signer its certificate, or the condition `Failed`.
+    /// Issues the certificate if the request is approved and names a built-in signer. Adds the condition `Failed` if
+    /// the signer rejects the request.
     fn sign_request(&self, request: &mut Value) {
         let is_approved = request.condition("Approved")["status"] == "True";
         let is_refused = !request.condition("Denied").is_null() || !request.condition("Failed").is_null();
@@ -95,7 +97,7 @@ fn prepare_new_request(call: &Call, new: &mut Value) -> Result<()> {
         return Err(Status::forbidden(&call.resource, new.name(), &why));
     }
 
-    // Approvers trust these fields.
+    // Approvers trust these fields, so overwrite whatever the client sent.
     let user = call.user.to_json();
     for field in ["username", "uid", "groups", "extra"] {
         new.set(&format!("spec.{field}"), user[field].clone());

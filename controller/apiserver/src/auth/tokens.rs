@@ -1,4 +1,5 @@
-//! Makes and verifies tokens: those of administrators, and those of service accounts, which have Kubernetes' claims.
+//! Issues and verifies the bearer tokens of administrators and of service accounts. Service account tokens carry the
+//! same claims as in Kubernetes.
 //!
 //! A token is a JWT, signed with the secret that all servers of a store share. No token is stored. A service account's
 //! token names the uids of its account and of its bound object, and every verification reads those objects. So deleting
@@ -23,7 +24,8 @@ use std::sync::Arc;
 /// The issuer of all tokens, and the audience that stands for the API itself.
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// The claim that names a service account, and the object to which its token is bound.
+/// Kubernetes' private JWT claim, which names the service account and the object to which the token is bound. Variables
+/// called `private` hold its value.
 const PRIVATE: &str = "kubernetes.io";
 
 /// How long a service account's token lasts, unless the request says otherwise.
@@ -35,7 +37,7 @@ const INVALID: &str = "invalid bearer token";
 pub(super) enum Verdict {
     Valid {
         user: User,
-        /// Those of the wanted audiences for which the token is valid.
+        /// The wanted audiences for which the token is valid.
         audiences: Vec<String>,
     },
     Invalid {
@@ -63,11 +65,11 @@ impl ApiServer {
         self.token_keys.sign(claims).expect("a shared secret signs")
     }
 
-    /// Verifies a token for any of the wanted audiences. Without any, the audience is the API itself.
+    /// Verifies that a token is valid for at least one wanted audience. An empty `wanted` means the API itself.
     ///
     /// # Errors
     ///
-    /// Fails if the store does not answer. An invalid token is no error.
+    /// Fails if the store does not answer. An invalid token yields `Verdict::Invalid`, not an error.
     pub(super) async fn verify(&self, token: &str, wanted: &[&str]) -> Result<Verdict> {
         let Some(claims) = self.signed_claims(token) else { return Ok(Verdict::invalid()) };
         let wanted = if wanted.is_empty() { &[ISSUER] } else { wanted };
@@ -113,9 +115,10 @@ impl ApiServer {
         Ok(Verdict::Valid { user: user_of(claims), audiences })
     }
 
-    /// Returns why a token has ended early, if it has: its account or its bound object was deleted or replaced.
+    /// Returns the reason if a token is revoked, because its account or its bound object was deleted or replaced.
     async fn revocation(&self, private: &Value, now: i64) -> Result<Option<String>> {
-        // Only the first of these claims binds the token. A pod's token names its node, and is not bound to it.
+        // The token is bound only to the first of these claims that is present. A pod's token also names the pod's
+        // node, but is not bound to the node.
         let bound = ["pod", "secret", "node"].into_iter().find(|claim| private.has(claim));
 
         for claim in ["serviceaccount"].into_iter().chain(bound) {
@@ -257,7 +260,7 @@ fn check_bound_reference(wanted: &Value) -> Result<()> {
     Ok(())
 }
 
-/// Checks that an object is the one that a `boundObjectRef` means, and that a pod runs as the account.
+/// Checks that `object` has the uid given in the `boundObjectRef`, if any. A pod must also run as `account`.
 fn check_bound_object(wanted: &Value, object: &Value, account: &str) -> Result<()> {
     let kind = wanted.text("kind");
     if kind == "Pod" && object.at("spec.serviceAccountName").as_str().unwrap_or("default") != account {
