@@ -1,6 +1,7 @@
 //! Bounds the cost of checks that a user defines: schemas, patterns and CEL.
 //!
-//! Cost is counted and not timed, and what a cache saves is counted too, so a request always gets the same verdict.
+//! Cost is counted in abstract units, not measured in time, and cached work is charged as if it were done again. A
+//! request therefore always gets the same verdict.
 
 use super::pattern::Matcher;
 use crate::limits::{COMPILED_CACHED_MAX, COMPILER_STACK_BYTES, INLINE_COST_MAX};
@@ -8,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, LazyLock, Mutex};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// The cost of one check so far, and what it has paid for already.
+/// The cost of one check so far, and the patterns and expressions whose compilation the check has already paid for.
 #[derive(Default)]
 pub(super) struct Budget {
     used: u64,
@@ -24,8 +25,8 @@ impl Budget {
 
     /// Runs a check with a limit.
     ///
-    /// Most checks are cheap, so the first attempt runs in place under [`INLINE_COST_MAX`]. A check that exceeds that
-    /// starts again, once this thread's other tasks have moved away.
+    /// Most checks are cheap, so the first attempt runs directly on the async worker, limited to [`INLINE_COST_MAX`]. A
+    /// check that needs more is restarted as blocking work, so that it does not stall the worker's other tasks.
     pub(super) fn run<T>(limit: u64, check: impl Fn(&mut Self) -> T) -> T {
         let mut inline_budget = Self::new(INLINE_COST_MAX);
         let result = check(&mut inline_budget);
@@ -46,7 +47,7 @@ impl Budget {
         if self.is_spent() { Err("cost limit exceeded".to_owned()) } else { Ok(()) }
     }
 
-    /// Pays for reading or writing so many bytes.
+    /// Pays for reading or writing this many bytes.
     pub(super) fn spend_bytes(&mut self, bytes: usize) -> Result<(), String> {
         self.spend(1 + bytes as u64 / 10)
     }
@@ -59,7 +60,7 @@ impl Budget {
         self.used > self.limit
     }
 
-    /// Runs a part of the check under a limit of its own; `None` if it exceeds that one or the whole check's.
+    /// Runs a part of the check with its own `limit`. Returns `None` if the part exceeds `limit` or the overall limit.
     pub(super) fn within<T>(&mut self, limit: u64, part: impl FnOnce(&mut Self) -> T) -> Option<T> {
         let outer_limit = self.limit;
         self.limit = outer_limit.min(self.used.saturating_add(limit));
@@ -67,14 +68,14 @@ impl Budget {
         let result = part(self);
         let is_exceeded = self.is_spent();
 
-        // A step that was refused has done no work, so it counts only as far as it takes to exceed the limit.
+        // A refused step did no work, so do not charge its full cost. Charge just enough to exceed the limit.
         self.used = self.used.min(self.limit + 1);
         self.limit = outer_limit;
         if is_exceeded { None } else { Some(result) }
     }
 }
 
-/// Runs slow work, and lets other threads take over this one's tasks meanwhile, if the runtime has others.
+/// Runs slow work. On a multi-threaded runtime, other threads take over this thread's tasks in the meantime.
 fn blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
@@ -112,7 +113,7 @@ pub(super) fn cached<T: Send + Sync>(
         Err(error) => return (Err(format!("start a thread for the compiler: {error}")), INLINE_COST_MAX),
     };
 
-    // A full cache starts over.
+    // When the cache is full, evict everything.
     let (by_text, total_cost) = &mut *lock();
     if *total_cost > COMPILED_CACHED_MAX {
         *by_text = HashMap::new();

@@ -1,4 +1,4 @@
-//! Validates a CRD: its names, its versions, and what each version has besides its schema.
+//! Validates a CRD: its names, its conversion settings and its versions. Schemas are delegated to `structural`.
 
 use super::budget::Budget;
 use super::formats::dns1035_label;
@@ -18,12 +18,14 @@ const APPROVAL: &str = "api-approved.kubernetes.io";
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 
-/// The keywords that a schema's root may have if the subresource `status` exists, whose updates are checked alone.
-const BESIDE_STATUS: &str = "description type format title maximum exclusiveMaximum minimum exclusiveMinimum maxLength \
-                             minLength pattern maxItems minItems uniqueItems multipleOf required items properties \
-                             externalDocs example x-kubernetes-preserve-unknown-fields x-kubernetes-validations";
+/// The keywords allowed at a schema's root if the subresource `status` is enabled. A status update is validated against
+/// the status schema alone, so the root must not constrain the status in other ways.
+const ROOT_KEYWORDS_WITH_STATUS: &str = "description type format title maximum exclusiveMaximum minimum \
+    exclusiveMinimum maxLength minLength pattern maxItems minItems uniqueItems multipleOf required items properties \
+    externalDocs example x-kubernetes-preserve-unknown-fields x-kubernetes-validations";
 
-/// Validates a new CRD, or an update. What an update leaves as it is stays valid, so a stored CRD can be deleted.
+/// Validates a new CRD or an update. Unchanged parts are not validated again. Otherwise a stored CRD that breaks a rule
+/// could not have its finalizers removed, and so could not be deleted.
 pub(crate) fn validate(definition: &Value, old: Option<&Value>, errors: &mut Vec<FieldError>) {
     let is_changed = |path| old.is_none_or(|old| old.at(path) != definition.at(path));
 
@@ -55,7 +57,7 @@ fn validate_stored_versions(definition: &Value, errors: &mut Vec<FieldError>) {
 }
 
 /// Validates a field that must be a lower case RFC 1035 label.
-fn label(path: &str, text: &str, errors: &mut Vec<FieldError>) {
+fn validate_label(path: &str, text: &str, errors: &mut Vec<FieldError>) {
     if errors.len() >= FIELD_ERRORS_MAX {
         return;
     }
@@ -99,15 +101,15 @@ fn validate_names(definition: &Value, errors: &mut Vec<FieldError>) {
 
     let names = definition.at("spec.names");
     for field in ["plural", "singular"] {
-        label(&format!("spec.names.{field}"), names.text(field), errors);
+        validate_label(&format!("spec.names.{field}"), names.text(field), errors);
     }
-    // A kind is a label in mixed case.
+    // A kind follows the rules of an RFC 1035 label, except that it may contain upper case letters.
     for field in ["kind", "listKind"] {
-        label(&format!("spec.names.{field}"), &names.text(field).to_lowercase(), errors);
+        validate_label(&format!("spec.names.{field}"), &names.text(field).to_lowercase(), errors);
     }
     for field in ["shortNames", "categories"] {
         for (index, text) in names.texts(field).into_iter().enumerate() {
-            label(&format!("spec.names.{field}[{index}]"), text, errors);
+            validate_label(&format!("spec.names.{field}[{index}]"), text, errors);
         }
     }
 
@@ -122,7 +124,7 @@ fn one_of(path: &str, text: &str, known: &[&str], errors: &mut Vec<FieldError>) 
     }
 }
 
-/// The groups of Kubernetes' own domains need a note on who has approved them.
+/// Checks that a CRD in one of Kubernetes' own domains has the approval annotation.
 fn validate_approval(definition: &Value, errors: &mut Vec<FieldError>) {
     let group = format!(".{}", definition.text("spec.group"));
     let is_protected = group.ends_with(".k8s.io") || group.ends_with(".kubernetes.io");
@@ -193,7 +195,7 @@ fn validate_service(service: &Value, path: &str, errors: &mut Vec<FieldError>) {
 
 /// Returns the versions whose `field` has to be checked, each with the path for its errors.
 ///
-/// If all versions have the same value, Kubernetes reports an error once, for the field `shared_name` of `spec`.
+/// If all versions have the same value, Kubernetes reports an error only once, at the path `spec.<shared_name>`.
 fn versions_to_check<'a>(versions: &'a [Value], field: &str, shared_name: &str) -> Vec<(&'a Value, String)> {
     if let Some(first) = versions.first()
         && versions.iter().all(|version| version[field] == first[field])
@@ -230,7 +232,7 @@ fn validate_versions(definition: &Value, errors: &mut Vec<FieldError>) {
 }
 
 fn validate_version(version: &Value, path: &str, errors: &mut Vec<FieldError>) {
-    label(&format!("{path}.name"), version.text("name"), errors);
+    validate_label(&format!("{path}.name"), version.text("name"), errors);
     if !version.has(SCHEMA) {
         errors.push(FieldError::required(format!("{path}.{SCHEMA}"), ""));
     }
@@ -240,11 +242,11 @@ fn validate_version(version: &Value, path: &str, errors: &mut Vec<FieldError>) {
         let detail = "can only be set for deprecated versions";
         errors.push(FieldError::invalid(format!("{path}.deprecationWarning"), quoted(warning), detail));
     }
-    if warning.text("").len() > DEPRECATION_BYTES_MAX {
+    if warning.as_str().unwrap_or_default().len() > DEPRECATION_BYTES_MAX {
         errors.push(FieldError::too_long(format!("{path}.deprecationWarning"), DEPRECATION_BYTES_MAX));
     }
 
-    let is_allowed = |keyword: &str| BESIDE_STATUS.split(' ').any(|allowed| allowed == keyword);
+    let is_allowed = |keyword: &str| ROOT_KEYWORDS_WITH_STATUS.split(' ').any(|allowed| allowed == keyword);
     if version.has("subresources.status")
         && let Some((keyword, _)) = version.entries(SCHEMA).find(|(keyword, _)| !is_allowed(keyword))
     {

@@ -1,5 +1,7 @@
-//! Writes the status of a CRD. Every request reads its resource's CRD, so a CRD is served once it is stored with names
-//! that no other CRD of its group has.
+//! Computes the status of a CRD when it is written.
+//!
+//! No background step is needed to establish a CRD, because every request for a custom resource reads the CRD from the
+//! store. A CRD is served as soon as it is stored, unless another CRD of its group already uses one of its names.
 
 use crate::call::Call;
 use crate::{ApiServer, clock};
@@ -11,14 +13,14 @@ use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// Names conflict only within one of these two sorts.
+/// What a name refers to. A resource name can conflict only with resource names, and a kind only with kinds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum NameOf {
     Resource,
     Kind,
 }
 
-/// The fields of a CRD's names, each with the reason of its conflict.
+/// The fields of `spec.names`, each with the condition reason that reports a conflict in that field.
 const NAMES: [(&str, &str, NameOf); 5] = [
     ("plural", "PluralConflict", NameOf::Resource),
     ("singular", "SingularConflict", NameOf::Resource),
@@ -27,14 +29,14 @@ const NAMES: [(&str, &str, NameOf); 5] = [
     ("listKind", "ListKindConflict", NameOf::Kind),
 ];
 
-/// A name that another CRD of the group has.
+/// Reports that another CRD of the group already uses a name.
 struct Conflict {
     reason: &'static str,
     message: String,
 }
 
 impl ApiServer {
-    /// Writes the status. As in Kubernetes, a CRD with another's name is stored, and says so in its conditions.
+    /// Fills in a CRD's status. As in Kubernetes, a name conflict does not fail the write, but shows in the conditions.
     pub(crate) async fn establish(&self, call: &Call, definition: &mut Value) -> Result<()> {
         record_stored_version(definition);
 
@@ -76,12 +78,13 @@ fn accept_names(definition: &mut Value, served: &[Arc<Resource>]) -> Option<Conf
     definition.set("status.acceptedNames.categories", definition.at("spec.names.categories").clone());
 
     let mut conflict = None;
-    for (field, reason, sort) in NAMES {
+    for (field, reason, name_of) in NAMES {
         // A field has either one name, or a list of them.
         let wanted = definition.at("spec.names")[field].clone();
+        // With an empty path, `texts` reads the value itself instead of one of its fields.
         let mut names = wanted.as_str().into_iter().chain(wanted.texts(""));
 
-        match names.find(|name| taken.contains(&((*name).to_owned(), sort))) {
+        match names.find(|name| taken.contains(&((*name).to_owned(), name_of))) {
             Some(name) => conflict = Some(Conflict { reason, message: format!("{name:?} is already in use") }),
             None => definition.set(&format!("status.acceptedNames.{field}"), wanted.clone()),
         }

@@ -7,7 +7,7 @@ use regex::Regex;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
 
-/// Whether a text has the form of a pattern, which is compiled at its first use.
+/// Whether the whole text matches a regular expression, which is compiled on first use.
 macro_rules! is_like {
     ($text:expr, $($pattern:tt)+) => {{
         static PATTERN: LazyLock<Regex> =
@@ -16,7 +16,7 @@ macro_rules! is_like {
     }};
 }
 
-/// The units of a duration in words: their nanoseconds, their abbreviations, and how their names begin.
+/// The units of a duration such as `3 days`: the nanoseconds, the abbreviations, and a prefix of the full name.
 const UNITS: [(i64, &[&str], &str); 8] = [
     (1, &["ns"], "nano"),
     (1_000, &["us", "µs"], "micro"),
@@ -30,9 +30,9 @@ const UNITS: [(i64, &[&str], &str); 8] = [
 
 const SECOND: i64 = 1_000_000_000;
 
-/// Whether a text has a format.
+/// Whether a text is valid in a format. Every text is valid in an unknown format.
 pub(super) fn fits(format: &str, text: &str) -> bool {
-    // The UUID's 13th digit is its version, and its 17th begins with its variant.
+    // Ignoring dashes, a UUID has its version at index 12 and its variant at index 16.
     let is_uuid = || is_like!(text, "(?i-u)[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}");
     let uuid_has = |position: usize, allowed: &str| {
         let mut digits = text.chars().filter(|character| *character != '-');
@@ -50,7 +50,7 @@ pub(super) fn fits(format: &str, text: &str) -> bool {
         "email" => is_email(text),
         "hexcolor" => is_like!(text, "#?([0-9a-fA-F]{3}){1,2}"),
         "hostname" => is_hostname(text),
-        "ipv4" => text.contains('.') && padded_ip(text).is_some(),
+        "ipv4" => text.contains('.') && parse_padded_ip(text).is_some(),
         "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
         "isbn" => is_isbn10(text) || is_isbn13(text),
         "isbn10" => is_isbn10(text),
@@ -120,7 +120,7 @@ pub(super) fn duration(text: &str) -> Option<i64> {
     sum
 }
 
-/// Splits a text behind the characters at its start that pass a test.
+/// Splits a text after its longest prefix of characters that satisfy `is_in_run`.
 fn split_run(text: &str, is_in_run: fn(char) -> bool) -> (&str, &str) {
     let rest = text.trim_start_matches(is_in_run);
     text.split_at(text.len() - rest.len())
@@ -135,9 +135,9 @@ fn unit_nanos(word: &str) -> Option<i64> {
     None
 }
 
-/// An address whose numbers may have leading zeros.
-fn padded_ip(text: &str) -> Option<IpAddr> {
-    // An IPv6 address may end with an IPv4 address, and only that part needs repair.
+/// Parses an IP address, allowing leading zeros in IPv4 octets.
+fn parse_padded_ip(text: &str) -> Option<IpAddr> {
+    // Rust's parser rejects such zeros, so normalize the IPv4 part, which may also be the end of an IPv6 address.
     let last_start = text.rfind(':').map_or(0, |colon| colon + 1);
     let (groups, last) = text.split_at(last_start);
     if !last.contains('.') {
@@ -154,7 +154,7 @@ fn decimal(text: &str) -> Option<u8> {
 }
 
 fn is_cidr(text: &str) -> bool {
-    let parsed = text.split_once('/').and_then(|(address, bits)| padded_ip(address).zip(decimal(bits)));
+    let parsed = text.split_once('/').and_then(|(address, bits)| parse_padded_ip(address).zip(decimal(bits)));
     parsed.is_some_and(|(address, bits)| bits <= if address.is_ipv4() { 32 } else { 128 })
 }
 
@@ -166,20 +166,23 @@ fn is_mac(text: &str) -> bool {
     })
 }
 
-/// A name of one label may have a dash only after its first character. Of several labels, the last has only letters.
+/// Whether a text is a host name. In a single-label name, only the second character may be a dash. In a name with
+/// several labels, the last label must consist of letters.
 fn is_hostname(text: &str) -> bool {
     let is_label = |label: &str| {
-        let is_framed = !label.starts_with('-') && !label.ends_with('-');
-        label.len() <= 63 && is_framed && is_like!(label, r"[-0-9\pL\pS]+")
+        let has_valid_ends = !label.starts_with('-') && !label.ends_with('-');
+        label.len() <= 63 && has_valid_ends && is_like!(label, r"[-0-9\pL\pS]+")
     };
+    if text.len() > 255 {
+        return false;
+    }
     match text.rsplit_once('.') {
-        _ if text.len() > 255 => false,
-        Some((above, top)) => above.split('.').all(is_label) && top.len() <= 63 && is_like!(top, r"\pL\pL+"),
+        Some((subdomains, top)) => subdomains.split('.').all(is_label) && top.len() <= 63 && is_like!(top, r"\pL\pL+"),
         None => text.len() <= 63 && is_like!(text, r"[0-9\pL\pS]-?[0-9\pL\pS]*"),
     }
 }
 
-/// An address of RFC 5322, perhaps with a name or a comment.
+/// Whether a text is an RFC 5322 address, optionally with a display name or a comment.
 fn is_email(text: &str) -> bool {
     static EMAIL: LazyLock<Regex> = LazyLock::new(|| {
         let atom = r#"[^\x00-\x20\x7f()<>\[\]:;@\\,".]+"#;
@@ -200,7 +203,7 @@ fn is_rgb_color(text: &str) -> bool {
     parts.is_some_and(|parts| parts.split(',').count() == 3 && parts.split(',').all(is_byte))
 }
 
-/// The sum of a number's digits, each changed by its position. An `X` counts 10.
+/// Sums `weigh(position, digit)` over all digits. An `X` has the value 10.
 fn checksum(digits: impl Iterator<Item = char>, weigh: fn(u32, u32) -> u32) -> u32 {
     (0..).zip(digits).map(|(position, digit)| weigh(position, digit.to_digit(10).unwrap_or(10))).sum()
 }
@@ -222,7 +225,7 @@ fn is_isbn13(text: &str) -> bool {
             .is_multiple_of(10)
 }
 
-/// The number of a known issuer, with Luhn's checksum.
+/// Whether a text is a card number of a known issuer, with a valid Luhn checksum.
 fn is_credit_card(text: &str) -> bool {
     let digits = text.replace(|character: char| !character.is_ascii_digit(), "");
     let has_issuer = match digits.len() {

@@ -1,4 +1,5 @@
-//! Where CEL is used: in the rules of a schema, and in the conditions of a webhook.
+//! Validates and evaluates the two uses of CEL: a schema's `x-kubernetes-validations` rules, and a webhook's
+//! `matchConditions`.
 
 use super::budget::Budget;
 use super::cel::{self, Program, Type, Value as Cel};
@@ -21,13 +22,13 @@ pub(super) const ADVICE: &str = "try simplifying the rule, or adding maxItems, m
 
 const REASONS: [&str; 4] = ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// Evaluates the `matchConditions` of a webhook. A false one decides, even if another is an error.
+/// Whether all `matchConditions` of a webhook hold. If any condition is false, errors in the others are ignored.
 pub(crate) fn conditions_hold(conditions: &[Value], variables: &[(&str, &Value)]) -> Result<bool, String> {
     if conditions.is_empty() {
         return Ok(true);
     }
 
-    // The size of a request bounds the cost of converting it.
+    // Converting the variables needs no budget, because the size of the request already bounds that work.
     let mut unbounded = Budget::new(u64::MAX);
     let mut converted = Vec::new();
     for &(name, json) in variables {
@@ -108,8 +109,10 @@ fn too_expensive() -> String {
     format!("call cost exceeds limit of {RULE_COST_MAX}")
 }
 
-/// Checks the rules of one value. After a rule that costs too much, no other may be checked.
+/// Evaluates the rules of one value. Returns `Break` if a rule does not compile or is too expensive; the caller must
+/// then evaluate no further rules.
 pub(super) fn check(node: &Node<'_>, errors: &mut Vec<FieldError>, budget: &mut Budget) -> ControlFlow<()> {
+    // With an empty path, `items` reads the value itself instead of one of its fields.
     let rules = node.schema.get(KEYWORD).items("");
     if rules.is_empty() {
         return ControlFlow::Continue(());
@@ -146,7 +149,7 @@ fn check_all(
         if errors.len() >= FIELD_ERRORS_MAX {
             break;
         }
-        // A value that an update leaves as it is stays valid under a stricter rule.
+        // Ratcheting: an unchanged value is accepted even if the rule has become stricter since the value was stored.
         if is_unchanged && !program.is_transition {
             continue;
         }
@@ -223,7 +226,7 @@ fn violation(node: &Node<'_>, rule: &Value, message: &str) -> FieldError {
     }
 }
 
-/// A path such as `.a['b.c']` as messages write it; `None` if the schema has no such field.
+/// Converts a path such as `.a['b.c']` to the notation of error messages. Returns `None` if the schema lacks the field.
 fn field_path(schema: Schema<'_>, path: &str) -> Option<String> {
     field_at(schema, path).map(|(shown, _)| shown)
 }
@@ -251,13 +254,14 @@ pub(super) fn field_at<'a>(mut schema: Schema<'a>, mut rest: &str) -> Option<(St
     Some((shown, schema))
 }
 
-/// Where in a CRD a schema with rules stands.
+/// A schema within a CRD, with the context that is needed to validate its rules.
 pub(super) struct Place<'a> {
     pub(super) schema: &'a Value,
     pub(super) path: &'a Path<'a>,
-    /// How many values an object can have here; `None` if a list or a map above has no bound.
+    /// The maximum number of values that one object can have at this path; `None` if an enclosing list or map is
+    /// unbounded.
     pub(super) count: Option<u64>,
-    /// Whether a value here can be paired with its old one: every list above has keys.
+    /// Whether an update can match a value at this path with its previous value. Every enclosing list must have keys.
     pub(super) is_correlated: bool,
 }
 
@@ -291,11 +295,12 @@ pub(super) fn validate(place: &Place<'_>, errors: &mut Vec<FieldError>, budget: 
         let old_type = if is_optional { Type::around("optional", self_type.clone()) } else { self_type.clone() };
         let variables = [("self", self_type.clone()), ("oldSelf", old_type)];
 
+        // The rule is charged once per value, and the message expression only once.
         for (field, wanted_type, runs) in [("rule", "bool", value_count), ("messageExpression", "string", 1)] {
             let Some(text) = rule.rule[field].as_str() else { continue };
 
             let analysis = analyze(text, &variables, schema_bytes, runs, budget);
-            match rule.judge_expression(field, wanted_type, analysis) {
+            match rule.validate_expression(field, wanted_type, analysis) {
                 Ok(cost) => total_cost = total_cost.saturating_add(cost),
                 Err(error) => errors.push(error),
             }
@@ -305,10 +310,10 @@ pub(super) fn validate(place: &Place<'_>, errors: &mut Vec<FieldError>, budget: 
     total_cost
 }
 
-/// What is known of an expression before any object exists.
+/// The result of type-checking an expression.
 struct Analysis {
     result_type: &'static str,
-    /// The estimated cost of all its runs for one object.
+    /// The estimated cost of all evaluations of the expression for one object.
     cost: u64,
     /// Whether it reads `oldSelf`.
     is_transition: bool,
@@ -345,7 +350,7 @@ impl RuleInCrd<'_> {
     }
 
     /// Judges the expression in `rule` or in `messageExpression`. Returns its cost, or its first error.
-    fn judge_expression(
+    fn validate_expression(
         &self,
         field: &str,
         wanted_type: &str,

@@ -1,5 +1,7 @@
 //! Validates the schema of a CRD. It must be structural: every value has one type, and `allOf`, `anyOf`, `oneOf` and
 //! `not` only restrict values that are declared outside of them.
+//!
+//! The subschemas of those four keywords are called *alternatives* here. All other schemas are *declared*.
 
 use super::budget::Budget;
 use super::pattern;
@@ -24,7 +26,7 @@ const MAP_TYPE: &str = "x-kubernetes-map-type";
 const UNSUPPORTED: [&str; 7] =
     ["$ref", "$schema", "additionalItems", "definitions", "dependencies", "id", "patternProperties"];
 
-/// Keywords that describe a value instead of restricting it, so that an alternative may not have them.
+/// Keywords that describe a value instead of restricting it. They are forbidden in alternatives.
 const DESCRIBING: [&str; 13] = [
     "type",
     "additionalProperties",
@@ -47,7 +49,7 @@ pub(super) fn validate(schema: &Value, path: &str, errors: &mut Vec<FieldError>,
     let mut check = Check { errors, budget, estimate: 0, is_in_map: false };
     check.root(schema, path);
 
-    // Rules at the root see a kind and metadata, whether or not the schema says so.
+    // Rules at the root can always access `kind` and `metadata`, so treat the root as an embedded resource.
     let mut root = schema.clone();
     root.set(EMBEDDED, true);
     check.declared(&Place { schema: &root, path, count: Some(1), is_correlated: true }, Level::Root);
@@ -81,7 +83,7 @@ struct Check<'a> {
 
 impl Check<'_> {
     /// Pays for one more schema, and returns whether the walk has to stop.
-    fn is_done(&mut self) -> bool {
+    fn charge_and_should_stop(&mut self) -> bool {
         self.errors.len() >= FIELD_ERRORS_MAX || self.budget.spend(10).is_err()
     }
 
@@ -120,6 +122,7 @@ impl Check<'_> {
     /// Checks what the root says about the fields that every object has.
     fn root_fields(&mut self, schema: &Value, properties: &Path<'_>) {
         let metadata = schema.at("properties.metadata");
+        // With an empty path, `entries` reads the value itself instead of one of its fields.
         let has_other_keyword =
             metadata.entries("").any(|(keyword, _)| !matches!(keyword.as_str(), "type" | "properties" | "default"));
         let has_other_field =
@@ -138,21 +141,21 @@ impl Check<'_> {
         }
     }
 
-    /// Checks a schema outside of any alternative, and those within it.
+    /// Checks a declared schema, and recursively all schemas nested in it.
     fn declared(&mut self, place: &Place<'_>, level: Level) {
-        if self.is_done() {
+        if self.charge_and_should_stop() {
             return;
         }
 
         let &Place { schema, path, .. } = place;
         let earlier_errors = self.errors.len();
         self.keywords(schema, path);
-        self.kind(schema, path, level);
-        self.topology(schema, path);
+        self.type_keywords(schema, path, level);
+        self.merge_keywords(schema, path);
         self.alternatives(schema, schema, path, level);
-        self.parts(place);
+        self.nested_schemas(place);
 
-        // Rules and defaults mean something only under a valid schema.
+        // Rules and defaults can be checked only if the schema itself is valid.
         if self.errors.len() == earlier_errors {
             self.estimate = self.estimate.saturating_add(rules::validate(place, self.errors, self.budget));
         }
@@ -162,7 +165,7 @@ impl Check<'_> {
     }
 
     /// Checks the schemas of an object's fields, of a list's items, and of a map's values.
-    fn parts(&mut self, place: &Place<'_>) {
+    fn nested_schemas(&mut self, place: &Place<'_>) {
         let &Place { schema, path, count, is_correlated } = place;
         let count_times = |bound: &str| Some(count?.saturating_mul(schema[bound].as_u64()?));
 
@@ -195,7 +198,7 @@ impl Check<'_> {
         }
     }
 
-    /// Checks what must hold for every schema, also in an alternative.
+    /// Checks the restrictions that apply to declared schemas and alternatives alike.
     fn keywords(&mut self, schema: &Value, path: &Path<'_>) {
         for keyword in UNSUPPORTED.into_iter().filter(|keyword| schema.has(keyword)) {
             self.forbid(path, keyword, &format!("{keyword} is not supported"));
@@ -223,7 +226,7 @@ impl Check<'_> {
     }
 
     /// Checks the type, and the keywords that depend on it.
-    fn kind(&mut self, schema: &Value, path: &Path<'_>, level: Level) {
+    fn type_keywords(&mut self, schema: &Value, path: &Path<'_>, level: Level) {
         self.one_of(schema, path, "type", &TYPES);
 
         let is_embedded = schema.is(EMBEDDED) && level != Level::Root;
@@ -266,7 +269,7 @@ impl Check<'_> {
     }
 
     /// Checks how a list or a map is merged.
-    fn topology(&mut self, schema: &Value, path: &Path<'_>) {
+    fn merge_keywords(&mut self, schema: &Value, path: &Path<'_>) {
         self.one_of(schema, path, LIST_TYPE, &["atomic", "set", "map"]);
         self.one_of(schema, path, MAP_TYPE, &["atomic", "granular"]);
         for (keyword, wanted) in [(LIST_TYPE, "array"), (MAP_TYPE, "object")] {
@@ -316,7 +319,7 @@ impl Check<'_> {
         let properties = Path::Field(path, "items.properties");
         for key in keys {
             let Some(field) = fields.get(key) else { continue };
-            if self.is_done() {
+            if self.charge_and_should_stop() {
                 return;
             }
             self.key_field(field, &Path::Key(&properties, key), required.contains(key));
@@ -338,7 +341,7 @@ impl Check<'_> {
     /// Checks the alternatives in `schema`, which restrict the value that `declared` describes.
     fn alternatives(&mut self, schema: &Value, declared: &Value, path: &Path<'_>, level: Level) {
         for keyword in ["allOf", "anyOf", "oneOf"].into_iter().filter(|keyword| schema.has(keyword)) {
-            // The one form in which alternatives may have types.
+            // This int-or-string idiom is the only case in which alternatives may specify types.
             if keyword == "anyOf" && schema[keyword] == json!([{"type": "integer"}, {"type": "string"}]) {
                 continue;
             }
@@ -352,9 +355,10 @@ impl Check<'_> {
         }
     }
 
-    /// Checks an alternative, or a part of one. `level` is that of the schema whose alternative it is.
+    /// Checks an alternative, or a schema nested in one. `level` is the level of the declared schema that contains the
+    /// outermost alternative.
     fn alternative(&mut self, schema: &Value, declared: &Value, path: &Path<'_>, level: Level) {
-        if self.is_done() {
+        if self.charge_and_should_stop() {
             return;
         }
         if declared.is_null() && level == Level::Root {
@@ -403,7 +407,7 @@ impl Check<'_> {
         let (mut errors, has_rules) = against_schema(&node, self.budget);
         errors.retain(|error| error.reason() != "FieldValueDuplicate");
 
-        // A default is the value of a new object, and may be both values of an update.
+        // The rules must accept the default both on creation and in an update that leaves it unchanged.
         for old in [None, Some(value)] {
             if errors.is_empty() && has_rules {
                 errors = against_rules(&Node { old, ..node }, self.budget);

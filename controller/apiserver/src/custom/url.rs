@@ -1,5 +1,5 @@
-//! URLs as Go reads them. Crates follow the standard of browsers, which repairs a URL, drops a default port, and has no
-//! URL that is only a path.
+//! Parses URLs as Go's `net/url` does. Rust's URL crates follow the WHATWG standard instead: they repair malformed
+//! URLs, drop default ports, and reject a URL that is only a path.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use std::net::Ipv6Addr;
@@ -9,14 +9,14 @@ use std::net::Ipv6Addr;
 pub(super) struct Url<'a> {
     pub(super) scheme: String,
     pub(super) user: Option<&'a str>,
-    /// With its port, and the brackets of an IPv6 address.
+    /// The host, including the port and the brackets around an IPv6 address.
     pub(super) host: &'a str,
     pub(super) path: &'a str,
     pub(super) query: &'a str,
 }
 
 impl<'a> Url<'a> {
-    /// Parses the target of a request, in which `#` is a letter like others.
+    /// Parses the target of an HTTP request. A target has no fragment, so `#` is an ordinary character.
     pub(super) fn of_request(text: &'a str) -> Option<Self> {
         if text.contains(|character: char| character.is_ascii_control()) {
             return None;
@@ -47,7 +47,7 @@ impl<'a> Url<'a> {
         is_valid.then_some(url)
     }
 
-    /// Parses a URL, and drops its fragment. The URL must be valid both with it and without it.
+    /// Parses a URL, and drops its fragment. The URL must be valid both with and without the fragment.
     pub(super) fn parse(text: &'a str) -> Option<Self> {
         let (without_fragment, fragment) = text.split_once('#').unwrap_or((text, ""));
         if Self::of_request(text).is_none() || !has_valid_escapes(fragment) {
@@ -61,8 +61,9 @@ impl<'a> Url<'a> {
         (name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name), port)
     }
 
-    /// The path as it was written if that is a valid encoding, and else encoded anew.
+    /// Returns the path as written if it is validly encoded, and re-encodes it otherwise.
     pub(super) fn escaped_path(&self) -> String {
+        // An `AsciiSet` lists the characters to escape, so each `remove` exempts one character.
         const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
         const DELIMITERS: &AsciiSet = &UNRESERVED.remove(b'$').remove(b'&').remove(b'+').remove(b',').remove(b'/');
         const ESCAPED: &AsciiSet = &DELIMITERS.remove(b':').remove(b';').remove(b'=').remove(b'@');

@@ -1,8 +1,10 @@
 //! Validates a custom resource against its schema, with Kubernetes' messages.
 //!
 //! Two passes walk the object: the first checks the schema's keywords, and the second its CEL rules. Each pass has a
-//! [`Budget`], because a CRD's author can make either arbitrarily expensive. The walk pairs each value with its old
-//! one, so that a value that an update leaves as it is stays valid under a stricter schema.
+//! [`Budget`], because a CRD's author can make either arbitrarily expensive.
+//!
+//! In an update, the walk pairs each value with its previous value. An unchanged value is accepted even if the schema
+//! has become stricter since it was stored, which Kubernetes calls ratcheting.
 
 use super::budget::Budget;
 use super::{formats, pattern, rules};
@@ -15,10 +17,11 @@ use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 use std::ops::ControlFlow;
 
-/// What checking one value against one schema costs, without what depends on their sizes.
+/// The base cost of checking one value against one schema. Costs that depend on size are charged in addition.
 const VALUE_COST: u64 = 10;
 
-/// Validates an object: first against the schema, and if that holds, against its rules.
+/// Validates an object against the schema's keywords, and then against its CEL rules. The rules are skipped after
+/// errors that could break them, such as a wrong type or a missing field.
 pub(crate) fn validate(schema: Schema<'_>, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let root = Node { schema, value: object, old, path: &Path::Root("") };
     let (mut errors, has_rules) = Budget::run(OBJECT_COST_MAX, |budget| against_schema(&root, budget));
@@ -37,7 +40,7 @@ pub(crate) fn validate(schema: Schema<'_>, object: &Value, old: Option<&Value>) 
     errors
 }
 
-/// Returns the errors, and whether a value has rules.
+/// Runs the first pass. Returns the errors, and whether any visited value has CEL rules for the second pass.
 pub(super) fn against_schema(root: &Node<'_>, budget: &mut Budget) -> (Vec<FieldError>, bool) {
     let mut errors = Vec::new();
     let mut has_rules = false;
@@ -50,7 +53,7 @@ pub(super) fn against_schema(root: &Node<'_>, budget: &mut Budget) -> (Vec<Field
             let spent = format!("checking the object against its schema costs more than {OBJECT_COST_MAX}");
             errors.push(FieldError::forbidden(node.shown_path(), if budget.is_spent() { &spent } else { &why }));
         }
-        goes_on(&errors, budget)
+        continue_within_limits(&errors, budget)
     });
     (errors, has_rules)
 }
@@ -59,12 +62,12 @@ pub(super) fn against_rules(root: &Node<'_>, budget: &mut Budget) -> Vec<FieldEr
     let mut errors = Vec::new();
     let _ = walk(root, &mut |node| {
         rules::check(node, &mut errors, budget)?;
-        goes_on(&errors, budget)
+        continue_within_limits(&errors, budget)
     });
     errors
 }
 
-fn goes_on(errors: &[FieldError], budget: &Budget) -> ControlFlow<()> {
+fn continue_within_limits(errors: &[FieldError], budget: &Budget) -> ControlFlow<()> {
     if errors.len() >= FIELD_ERRORS_MAX || budget.is_spent() {
         ControlFlow::Break(())
     } else {
@@ -76,7 +79,7 @@ fn goes_on(errors: &[FieldError], budget: &Budget) -> ControlFlow<()> {
 pub(super) struct Node<'a> {
     pub(super) schema: Schema<'a>,
     pub(super) value: &'a Value,
-    /// The same value before an update, if it can be told which one that is.
+    /// The value before the update; `None` if there was none, or if it cannot be identified.
     pub(super) old: Option<&'a Value>,
     pub(super) path: &'a Path<'a>,
 }
@@ -109,6 +112,7 @@ fn walk(node: &Node<'_>, visit: &mut dyn FnMut(&Node<'_>) -> ControlFlow<()>) ->
 
 fn walk_fields(node: &Node<'_>, visit: &mut dyn FnMut(&Node<'_>) -> ControlFlow<()>) -> ControlFlow<()> {
     let schema = node.schema;
+    // With an empty path, `entries` reads the value itself instead of one of its fields.
     for (name, value) in node.value.entries("") {
         let field = schema.get("properties").get(name).unwrap_or_else(|| schema.get("additionalProperties"));
         if field.is_object() {
@@ -119,7 +123,7 @@ fn walk_fields(node: &Node<'_>, visit: &mut dyn FnMut(&Node<'_>) -> ControlFlow<
     ControlFlow::Continue(())
 }
 
-/// Walks the items of a list. In a list that has changed, only its keys can pair an item with its old one.
+/// Walks the items of a list. If the list has changed, an item can be paired with its previous value only by its key.
 fn walk_items(
     node: &Node<'_>,
     items: &[Value],
@@ -144,10 +148,10 @@ fn walk_items(
     ControlFlow::Continue(())
 }
 
-/// Checks one value, without the values in it.
+/// Checks one value, but not the values nested in it.
 ///
-/// Most broken keywords share one form of error. The checks by type return those as texts, and add the errors of other
-/// forms themselves.
+/// Most violations are reported as `<path> in body <text>`. Helpers such as `check_text` return only the text for
+/// these, and push errors of any other form to `errors` directly.
 ///
 /// # Errors
 ///
@@ -162,15 +166,15 @@ fn check(node: &Node<'_>, errors: &mut Vec<FieldError>, budget: &mut Budget) -> 
     let earlier_errors = errors.len();
     check_enum(node, errors, budget)?;
 
-    let mut broken = alternatives(node, budget)?;
+    let mut violations = alternatives(node, budget)?;
     match node.value {
-        Value::Number(number) => broken.extend(number_bounds(node.schema, number.as_f64().unwrap_or_default())),
-        Value::String(text) => broken.extend(check_text(node, text, errors, budget)?),
-        Value::Array(items) => broken.extend(check_list(node, items, errors, budget)?),
-        Value::Object(_) => broken.extend(check_object(node, errors, budget)?),
+        Value::Number(number) => violations.extend(number_bounds(node.schema, number.as_f64().unwrap_or_default())),
+        Value::String(text) => violations.extend(check_text(node, text, errors, budget)?),
+        Value::Array(items) => violations.extend(check_list(node, items, errors, budget)?),
+        Value::Object(_) => violations.extend(check_object(node, errors, budget)?),
         Value::Null | Value::Bool(_) => {}
     }
-    for rule in broken {
+    for rule in violations {
         budget.spend_bytes(size(node.value))?;
         let detail = format!("{} in body {rule}", node.path);
         errors.push(FieldError::invalid(node.shown_path(), quoted(node.value), &detail));
@@ -227,22 +231,22 @@ fn check_text(
     let format = schema.text("format");
     budget.spend_bytes(if format.is_empty() { text.len() } else { 10 * text.len() + format.len() })?;
 
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     let length = text.chars().count();
     if let Some(min) = missed_minimum(schema, "minLength", length) {
-        broken.push(format!("should be at least {min} chars long"));
+        violations.push(format!("should be at least {min} chars long"));
     }
     if let Some(max) = exceeded_maximum(schema, "maxLength", length) {
         errors.push(FieldError::too_long(path.to_string(), max));
     }
 
     if !pattern.is_empty() && !pattern::is_match(pattern, text, budget)? {
-        broken.push(format!("should match '{pattern}'"));
+        violations.push(format!("should match '{pattern}'"));
     }
     if !format.is_empty() && !formats::fits(format, text) {
         errors.push(wrong_type(path, format, text));
     }
-    Ok(broken)
+    Ok(violations)
 }
 
 fn check_list(
@@ -303,12 +307,12 @@ fn check_object(
     Ok(missed_minimum(schema, "minProperties", count).map(|min| format!("should have at least {min} properties")))
 }
 
-/// Returns the bound under a keyword if the count is below it.
+/// Returns the minimum that `keyword` sets, if `count` is below it.
 fn missed_minimum(schema: Schema<'_>, keyword: &str, count: usize) -> Option<usize> {
     schema.get(keyword).as_u64().map(|min| min as usize).filter(|min| count < *min)
 }
 
-/// Returns the bound under a keyword if the count is above it.
+/// Returns the maximum that `keyword` sets, if `count` is above it.
 fn exceeded_maximum(schema: Schema<'_>, keyword: &str, count: usize) -> Option<usize> {
     schema.get(keyword).as_u64().map(|max| max as usize).filter(|max| count > *max)
 }
@@ -320,40 +324,40 @@ fn too_many(path: &Path<'_>, count: usize, max: usize) -> FieldError {
 }
 
 fn number_bounds(schema: Schema<'_>, number: f64) -> Vec<String> {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
 
     if let Some(minimum) = schema.get("minimum").as_f64() {
         let is_exclusive = schema.get("exclusiveMinimum") == true;
         if is_exclusive && number <= minimum {
-            broken.push(format!("should be greater than {minimum}"));
+            violations.push(format!("should be greater than {minimum}"));
         } else if number < minimum {
-            broken.push(format!("should be greater than or equal to {minimum}"));
+            violations.push(format!("should be greater than or equal to {minimum}"));
         }
     }
     if let Some(maximum) = schema.get("maximum").as_f64() {
         let is_exclusive = schema.get("exclusiveMaximum") == true;
         if is_exclusive && number >= maximum {
-            broken.push(format!("should be less than {maximum}"));
+            violations.push(format!("should be less than {maximum}"));
         } else if number > maximum {
-            broken.push(format!("should be less than or equal to {maximum}"));
+            violations.push(format!("should be less than or equal to {maximum}"));
         }
     }
 
     if let Some(step) = schema.get("multipleOf").as_f64() {
         let nearest_multiple = (number / step).round() * step;
         if (nearest_multiple - number).abs() > 1e-9 * step {
-            broken.push(format!("should be a multiple of {step}"));
+            violations.push(format!("should be a multiple of {step}"));
         }
     }
     if schema.text("type") == "integer" && number.abs() > i64::MAX as f64 {
-        broken.push("must be of type integer with at most 64 bits".to_owned());
+        violations.push("must be of type integer with at most 64 bits".to_owned());
     }
-    broken
+    violations
 }
 
 /// Checks `allOf`, `anyOf`, `oneOf` and `not`.
 fn alternatives(node: &Node<'_>, budget: &mut Budget) -> Result<Vec<String>, String> {
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for keyword in ["allOf", "anyOf", "oneOf"] {
         let Some(schemas) = node.schema.get(keyword).as_array() else { continue };
 
@@ -370,15 +374,15 @@ fn alternatives(node: &Node<'_>, budget: &mut Budget) -> Result<Vec<String>, Str
             _ => (satisfied == 1, "one and only one schema"),
         };
         if !holds {
-            broken.push(format!("must validate {wanted} ({keyword})"));
+            violations.push(format!("must validate {wanted} ({keyword})"));
         }
     }
 
     let negated = node.schema.get("not");
     if negated.is_object() && satisfies(node, negated, budget)? {
-        broken.push("must not validate the schema (not)".to_owned());
+        violations.push("must not validate the schema (not)".to_owned());
     }
-    Ok(broken)
+    Ok(violations)
 }
 
 /// Whether a node's value is valid under another schema.
@@ -386,7 +390,7 @@ fn satisfies(node: &Node<'_>, schema: &Value, budget: &mut Budget) -> Result<boo
     let alternative = Node { schema: Schema::new(schema), value: node.value, old: None, path: node.path };
     let (errors, _) = against_schema(&alternative, budget);
 
-    // This fails if the budget has cut the check short.
+    // If the budget ran out during the check, `errors` is unreliable. This payment then fails.
     budget.spend(1)?;
     Ok(errors.is_empty())
 }

@@ -1,7 +1,8 @@
-//! Checks the names and types of an expression against a schema, and estimates its cost on the largest value.
+//! Type-checks an expression against a schema, and estimates its cost for the largest value that the schema allows.
 //!
-//! Where the check cannot tell a type it allows any, and where it cannot tell a size it assumes zero. So it refuses
-//! less than Kubernetes does, and never more. The budget of an evaluation stops the rest.
+//! If a type cannot be inferred, any type is allowed; if a size cannot be inferred, it is taken as zero. So the check
+//! may accept a rule that Kubernetes refuses, but never the reverse. A rule whose cost was underestimated is stopped
+//! when its evaluation runs out of budget.
 //!
 //! Two costs appear here. The *estimate* is what an evaluation could cost. The *budget* pays for the check itself.
 
@@ -29,7 +30,7 @@ pub(crate) fn check<'a>(
 }
 
 struct Checker<'a> {
-    /// The variables in scope. Those of inner loops come last, and hide earlier ones of the same name.
+    /// The variables in scope, innermost last. A later variable shadows an earlier one with the same name.
     variables: Vec<(&'a str, Type<'a>)>,
     /// The estimated cost of what was checked so far.
     estimate: u64,
@@ -43,7 +44,7 @@ impl<'a> Checker<'a> {
         self.estimate = self.estimate.saturating_add(cost);
     }
 
-    /// Checks any expression. This only dispatches, since its frame is on the stack once for each level.
+    /// Checks any expression. This function is recursive, so it only dispatches, to keep its stack frame small.
     fn type_of(&mut self, expression: &'a Expression) -> Result<Type<'a>> {
         self.budget.spend(self.step_cost)?;
         match expression {
@@ -54,7 +55,7 @@ impl<'a> Checker<'a> {
             Expression::List(items) => self.list(items),
             Expression::Map(entries) => self.map(entries),
             Expression::Call { name, arguments } => self.call(name, arguments),
-            Expression::Loop(each) => self.check_loop(each),
+            Expression::Loop(comprehension) => self.check_loop(comprehension),
         }
     }
 
@@ -106,7 +107,7 @@ impl<'a> Checker<'a> {
     }
 
     fn call(&mut self, name: &str, arguments: &'a [Expression]) -> Result<Type<'a>> {
-        // Each argument is estimated apart, because a conditional evaluates only one of its branches.
+        // Each argument is estimated separately, because a conditional evaluates only one of its branches.
         let outer_estimate = self.estimate;
         let mut types = Vec::new();
         let mut estimates = Vec::new();
@@ -131,39 +132,39 @@ impl<'a> Checker<'a> {
         call_type(name, &types, literal)
     }
 
-    fn check_loop(&mut self, each: &'a Loop) -> Result<Type<'a>> {
-        let range = self.type_of(&each.range)?;
+    fn check_loop(&mut self, comprehension: &'a Loop) -> Result<Type<'a>> {
+        let range = self.type_of(&comprehension.range)?;
 
-        // One step is estimated apart, and then counted for each item that the range can have.
+        // Estimate one iteration on its own, then multiply by the maximum number of items in the range.
         let outer_estimate = std::mem::take(&mut self.estimate);
         let outer_count = self.variables.len();
-        self.bind_variables(each, &range)?;
-        let filter = each.filter.as_ref().map(|filter| self.type_of(filter)).transpose()?;
-        let body = self.type_of(&each.body)?;
+        self.bind_variables(comprehension, &range)?;
+        let filter = comprehension.filter.as_ref().map(|filter| self.type_of(filter)).transpose()?;
+        let body = self.type_of(&comprehension.body)?;
         self.variables.truncate(outer_count);
 
-        self.add_estimate(step_overhead(each.kind));
+        self.add_estimate(step_overhead(comprehension.kind));
         self.estimate = self.estimate.saturating_mul(range.size).saturating_add(outer_estimate);
 
         if let Some(filter) = &filter {
             require_bool(filter)?;
         }
-        loop_type(each.kind, range, body)
+        loop_type(comprehension.kind, range, body)
     }
 
     /// Checks that a loop can run over its range, and declares its variables.
-    fn bind_variables(&mut self, each: &'a Loop, range: &Type<'a>) -> Result<()> {
+    fn bind_variables(&mut self, comprehension: &'a Loop, range: &Type<'a>) -> Result<()> {
         let is_valid_range = match range.name {
             "dyn" => true,
-            "list" | "map" => !each.kind.has_optional_range(),
-            "optional" => each.kind.has_optional_range(),
+            "list" | "map" => !comprehension.kind.has_optional_range(),
+            "optional" => comprehension.kind.has_optional_range(),
             _ => false,
         };
         if !is_valid_range {
             return Err(format!("expression of type '{}' cannot be range of a comprehension", range.name));
         }
 
-        match each.variables.as_slice() {
+        match comprehension.variables.as_slice() {
             [key, value] => self.variables.extend([(key.as_str(), range.key()), (value.as_str(), range.inner())]),
             [key] if range.name == "map" => self.variables.push((key.as_str(), range.key())),
             [value] => self.variables.push((value.as_str(), range.inner())),
@@ -195,7 +196,8 @@ fn field_type<'a>(operand: &Type<'a>, name: &str) -> Result<Type<'a>> {
     }
 }
 
-/// Returns the type that all these names share, or else `dyn`. Objects share none, since their fields may differ.
+/// Returns the named type if all names are equal, and otherwise `dyn`. Objects always yield `dyn`, since their fields
+/// may differ.
 fn common_type<'a>(names: &[&'static str]) -> Type<'a> {
     match *names {
         [first, ..] if first != "object" && names.iter().all(|name| *name == first) => Type::named(first),
@@ -238,7 +240,7 @@ fn call_type<'a>(name: &str, arguments: &[Type<'a>], literal: Option<&str>) -> R
         }
         ("_[_]" | "_[?_]", [container, key]) => match container.name {
             "list" | "map" if !key.may_be(&container.key()) => None,
-            // An item keeps the size that its schema gives it, so it is not marked as computed.
+            // Return early to skip `Type::computed`, which would discard the item's size from the schema.
             "list" | "map" | "dyn" if name == "_[_]" => return Ok(container.inner()),
             "list" | "map" | "dyn" | "optional" => Some(Type::named("optional")),
             _ => None,
@@ -250,7 +252,10 @@ fn call_type<'a>(name: &str, arguments: &[Type<'a>], literal: Option<&str>) -> R
     result.map(Type::computed).ok_or_else(|| no_overload(name, arguments))
 }
 
-/// Looks the type of a call's result up in the table of signatures; `None` if no overload fits.
+/// Looks up a call's result type in the table of signatures. Returns `None` if no overload fits.
+///
+/// The table has three special result types: `first` is the type of the first argument, `item` is the type of that
+/// argument's items, and `strings` is a list of strings.
 fn type_by_signature<'a>(name: &str, arguments: &[Type<'a>]) -> Option<Type<'a>> {
     let mut fitting = signatures::overloads(name).iter().filter(|signature| fits(signature, arguments));
     let result = fitting.next()?.result;
@@ -289,7 +294,7 @@ fn no_overload(name: &str, arguments: &[Type<'_>]) -> String {
     format!("found no matching overload for '{name}' applied to '({})'", type_names.join(", "))
 }
 
-/// Returns what each step of a loop costs beside its body, in the fold into which Kubernetes expands the macro.
+/// Returns the cost that Kubernetes charges for each iteration of a loop, in addition to the cost of the body.
 fn step_overhead(kind: LoopKind) -> u64 {
     match kind {
         LoopKind::All => 3,
@@ -307,7 +312,7 @@ fn call_estimate(name: &str, types: &[Type<'_>], estimates: &[u64]) -> u64 {
     }
 }
 
-/// Returns the least that Kubernetes estimates for a function, without its arguments.
+/// Returns a lower bound on Kubernetes' cost estimate for a function, excluding the evaluation of its arguments.
 fn function_estimate(name: &str, arguments: &[Type<'_>]) -> u64 {
     let read_cost = |text: &Type<'_>| text.size.div_ceil(10);
 

@@ -1,8 +1,8 @@
 //! Evaluates an expression, and pays for each step before it is taken.
 //!
 //! In CEL an error need not end the evaluation: `false && error` and `error && false` are both false. So `&&`, `||`,
-//! `all` and `exists` go on after an error, and return it only if no other operand decides the result. That is safe for
-//! the error of a spent budget, too, because every later payment also fails.
+//! `all` and `exists` continue after an error, and return it only if no other operand decides the result. An expression
+//! cannot use this to outrun its budget: once the budget is spent, every later payment fails too.
 
 use super::field_names::field_key;
 use super::syntax::{Element, Entry, Expression, Loop, LoopKind, Program};
@@ -21,12 +21,12 @@ pub(crate) fn evaluate(program: &Program, variables: &[(&str, Value)], budget: &
 }
 
 struct Evaluation<'a> {
-    /// The variables in scope. Those of inner loops come last, and hide earlier ones of the same name.
+    /// The variables in scope, innermost last. A later variable shadows an earlier one with the same name.
     variables: Vec<(&'a str, Value)>,
     budget: &'a mut Budget,
 }
 
-/// An item of a loop's range, or what the loop's body has made of it.
+/// An item of a loop's range, or the result of the loop's body for that item, together with the item's key.
 struct Keyed {
     /// The item's index in a list, or its key in a map. It is null in an optional value.
     key: Value,
@@ -34,7 +34,7 @@ struct Keyed {
 }
 
 impl<'a> Evaluation<'a> {
-    /// Evaluates any expression. This only dispatches, since its frame is on the stack once for each level.
+    /// Evaluates any expression. This function is recursive, so it only dispatches, to keep its stack frame small.
     fn value(&mut self, expression: &'a Expression) -> Result<Value> {
         match expression {
             Expression::Literal(value) => Ok(value.clone()),
@@ -44,7 +44,7 @@ impl<'a> Evaluation<'a> {
             Expression::List(items) => self.list(items),
             Expression::Map(entries) => self.map(entries),
             Expression::Call { name, arguments } => self.call(name, arguments),
-            Expression::Loop(each) => self.run_loop(each),
+            Expression::Loop(comprehension) => self.run_loop(comprehension),
         }
     }
 
@@ -55,7 +55,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// Returns the value of a variable, or else the type of this name.
+    /// Resolves an identifier: as a variable if one is in scope, and otherwise as a type name such as `int`.
     fn variable(&mut self, name: &str) -> Result<Value> {
         self.budget.spend_bytes(name.len() / 4 + self.variables.len())?;
 
@@ -140,7 +140,8 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// Evaluates `&&` or `||`. An operand with the value `decisive` is the result, even if the other is an error.
+    /// Evaluates `&&` or `||`. `decisive` is the operand value that decides the result even if the other operand fails:
+    /// false for `&&`, and true for `||`.
     fn logical(&mut self, left: &'a Expression, right: &'a Expression, decisive: bool) -> Result<bool> {
         self.budget.spend(1)?;
 
@@ -166,33 +167,33 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    fn run_loop(&mut self, each: &'a Loop) -> Result<Value> {
+    fn run_loop(&mut self, comprehension: &'a Loop) -> Result<Value> {
         self.budget.spend(1)?;
-        let range = self.value(&each.range)?;
+        let range = self.value(&comprehension.range)?;
 
-        if matches!(each.kind, LoopKind::All | LoopKind::Exists) {
-            return self.quantify(each, &range).map(Value::Bool);
+        if matches!(comprehension.kind, LoopKind::All | LoopKind::Exists) {
+            return self.quantify(comprehension, &range).map(Value::Bool);
         }
 
         let mut results = Vec::new();
-        for item in items(each.kind, &range)? {
+        for item in items(comprehension.kind, &range)? {
             self.budget.spend(1)?;
             let key = item.key.clone();
-            if let Some(value) = self.step(each, &range, item)? {
+            if let Some(value) = self.step(comprehension, &range, item)? {
                 results.push(Keyed { key, value });
             }
         }
-        combine(each.kind, &range, results, self.budget)
+        combine(comprehension.kind, &range, results, self.budget)
     }
 
     /// Evaluates `all` or `exists`. The first error is the result only if no item decides it.
-    fn quantify(&mut self, each: &'a Loop, range: &Value) -> Result<bool> {
-        let decisive = each.kind == LoopKind::Exists;
+    fn quantify(&mut self, comprehension: &'a Loop, range: &Value) -> Result<bool> {
+        let decisive = comprehension.kind == LoopKind::Exists;
 
         let mut first_error = None;
-        for item in items(each.kind, range)? {
+        for item in items(comprehension.kind, range)? {
             self.budget.spend(1)?;
-            match self.step(each, range, item) {
+            match self.step(comprehension, range, item) {
                 Ok(Some(Value::Bool(holds))) if holds == decisive => return Ok(decisive),
                 Err(error) if first_error.is_none() => first_error = Some(error),
                 _ => {}
@@ -206,29 +207,32 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Evaluates a loop's body with its variables bound to one item; `None` if the filter skips the item.
-    fn step(&mut self, each: &'a Loop, range: &Value, item: Keyed) -> Result<Option<Value>> {
+    fn step(&mut self, comprehension: &'a Loop, range: &Value, item: Keyed) -> Result<Option<Value>> {
         let outer_count = self.variables.len();
-        match each.variables.as_slice() {
+        match comprehension.variables.as_slice() {
             [key, value] => self.variables.extend([(key.as_str(), item.key), (value.as_str(), item.value)]),
             [key] if matches!(range, Value::Map(_)) => self.variables.push((key.as_str(), item.key)),
             [value] => self.variables.push((value.as_str(), item.value)),
             _ => unreachable!("a loop has one or two variables"),
         }
 
-        let result = self.filtered_body(each);
+        let result = self.filtered_body(comprehension);
         self.variables.truncate(outer_count);
         result
     }
 
-    fn filtered_body(&mut self, each: &'a Loop) -> Result<Option<Value>> {
-        if let Some(filter) = &each.filter
+    fn filtered_body(&mut self, comprehension: &'a Loop) -> Result<Option<Value>> {
+        if let Some(filter) = &comprehension.filter
             && !self.condition(filter)?
         {
             return Ok(None);
         }
 
-        let value =
-            if each.kind.is_test() { Value::Bool(self.condition(&each.body)?) } else { self.value(&each.body)? };
+        let value = if comprehension.kind.is_test() {
+            Value::Bool(self.condition(&comprehension.body)?)
+        } else {
+            self.value(&comprehension.body)?
+        };
         Ok(Some(value))
     }
 }
@@ -293,7 +297,7 @@ fn union_of_maps(results: &[Keyed], budget: &mut Budget) -> Result<Value> {
     Value::map(entries)
 }
 
-/// Adds an entry to a map that must not have its key yet.
+/// Adds an entry to a map, and fails if the map already contains the key.
 fn insert_new(entries: &mut BTreeMap<Key, Value>, key: Key, value: Value, budget: &mut Budget) -> Result<()> {
     budget.spend_bytes(Value::from(&key).weight())?;
 

@@ -1,7 +1,8 @@
 //! Converts between the name of a field in a schema and the identifier by which a rule refers to it.
 //!
-//! An identifier of CEL has no dots, dashes or slashes, and is no reserved word. So Kubernetes escapes these: a rule
-//! writes `a__dash__b` for the field `a-b`. The keys of an object's value are the escaped names.
+//! A CEL identifier cannot contain dots, dashes or slashes, and cannot be a reserved word. Kubernetes therefore escapes
+//! such field names: a rule writes `a__dash__b` for the field `a-b`. When an object is converted to a CEL map, the
+//! escaped names become the map's keys.
 
 /// The texts that are escaped, each with its escape.
 const ESCAPES: [(&str, &str); 4] = [("__", "__underscores__"), (".", "__dot__"), ("-", "__dash__"), ("/", "__slash__")];
@@ -31,11 +32,11 @@ const RESERVED: [&str; 21] = [
     "while",
 ];
 
-/// Returns the key under which an object's value holds a field of the schema.
+/// Escapes a field name from the schema, which gives the field's key in the CEL map.
 pub(super) fn escaped(name: &str) -> String {
     let mut key = name.to_owned();
     if name.contains(['_', '.', '-', '/']) {
-        // The underscores come first, since the other escapes add some.
+        // `ESCAPES` lists `__` first, because the other escapes add underscores that must not be escaped again.
         for (plain, escape) in ESCAPES {
             key = key.replace(plain, escape);
         }
@@ -43,13 +44,13 @@ pub(super) fn escaped(name: &str) -> String {
     key
 }
 
-/// Returns the key of the field that a rule names. A reserved word may stand with or without its underscores.
+/// Returns the map key for an identifier in a rule. A reserved word may be written as either `word` or `__word__`.
 pub(super) fn field_key(identifier: &str) -> &str {
     let word = identifier.strip_prefix("__").and_then(|rest| rest.strip_suffix("__"));
     word.filter(|word| RESERVED.contains(word)).unwrap_or(identifier)
 }
 
-/// Returns the schema's name of the field that a rule names.
+/// Converts an identifier in a rule back to the field name in the schema.
 pub(super) fn unescaped(identifier: &str) -> String {
     let mut name = String::new();
     let mut rest = field_key(identifier);

@@ -1,7 +1,8 @@
-//! Operators and functions on lists, maps and optional values, and those on strings whose cost needs care.
+//! Implements operators, the functions on lists, maps and optional values, and the potentially expensive string
+//! functions.
 //!
-//! [`call`] tries one group of functions after the other. Each group returns `None` if it has no function of that name
-//! for those arguments. The crate `cel` gets what is left.
+//! [`call`] tries several groups of functions in turn. A group returns `None` if none of its functions matches the name
+//! and the arguments. Calls that no group handles are passed to the crate `cel`.
 
 use super::field_names::field_key;
 use super::value::Identity;
@@ -13,14 +14,14 @@ use mechi_model::rules::schema::cut;
 use std::cmp::Ordering;
 use std::collections::HashMap;
 
-/// An error repeats so many bytes of a missing key.
-const KEY_BYTES: usize = 253;
+/// An error message quotes at most this many bytes of a missing key.
+const QUOTED_KEY_BYTES_MAX: usize = 253;
 
 /// Calls a function or an operator.
 pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Result<Value> {
     budget.spend(arguments.len() as u64 / 4)?;
 
-    // These need not read their arguments in full.
+    // Equality and the cheap functions may read only part of their arguments, so they compute their own cost.
     if let ("_==_" | "_!=_", [left, right]) = (name, arguments) {
         let is_equal = left.equals(right, budget)?;
         return Ok(Bool(if name == "_==_" { is_equal } else { !is_equal }));
@@ -30,7 +31,7 @@ pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Resu
         return Ok(result);
     }
 
-    // All others read their strings, and the items of their lists, at least once.
+    // Every other function reads all its strings and list items at least once, so charge for that up front.
     budget.spend_bytes(arguments.iter().map(bytes_to_read).fold(0, usize::saturating_add))?;
     for group in [call_on_strings, call_on_lists, kubernetes::call] {
         if let Some(result) = group(name, arguments, budget)? {
@@ -50,7 +51,7 @@ fn bytes_to_read(argument: &Value) -> usize {
     }
 }
 
-/// Pays for the crate's functions of strings whose result or search can be much larger than their arguments.
+/// Pays in advance for the `cel` crate's string functions whose cost can far exceed the size of their arguments.
 fn prepay_library(name: &str, arguments: &[Value], budget: &mut Budget) -> Result<()> {
     let [Value::String(text), Value::String(part), rest @ ..] = arguments else { return Ok(()) };
     let occurrences = || text.matches(&**part).count();
@@ -108,7 +109,7 @@ fn call_cheap(name: &str, arguments: &[Value], budget: &mut Budget) -> Result<Op
     Ok(Some(result))
 }
 
-/// Whether a comparison holds for operands in this order.
+/// Whether a comparison operator is true, given how its left operand compares to its right operand.
 fn comparison_holds(operator: &str, order: Ordering) -> bool {
     match order {
         Ordering::Less => matches!(operator, "_<_" | "_<=_"),
@@ -172,7 +173,7 @@ pub(super) fn index(container: &Value, key: &Value) -> Result<Value> {
 
 fn shown_key(key: &Value) -> String {
     match key {
-        Value::String(text) => cut(text, KEY_BYTES).into_owned(),
+        Value::String(text) => cut(text, QUOTED_KEY_BYTES_MAX).into_owned(),
         Int(number) => number.to_string(),
         other => other.type_name().to_owned(),
     }
@@ -188,7 +189,7 @@ fn call_on_strings(name: &str, arguments: &[Value], budget: &mut Budget) -> Resu
         ("matches" | ".matches", []) => Bool(pattern::is_match(other, text, budget)?),
         (".find", []) => pattern::find(other, text, 1, budget)?.pop().unwrap_or_default().into(),
         (".findAll", [] | [Int(_)]) => {
-            // A negative limit means none.
+            // A negative limit means unlimited.
             let limit = if let [Int(limit @ 0..)] = rest { *limit as usize } else { usize::MAX };
             let found = pattern::find(other, text, limit, budget)?;
             Value::list(found.into_iter().map(Value::from).collect())?
@@ -286,7 +287,7 @@ fn slice(items: &[Value], start: i64, end: i64) -> Option<&[Value]> {
     items.get(start..end)
 }
 
-/// Returns the values within those optional items that are present.
+/// Unwraps a list of optional values, skipping the absent ones.
 fn present_values(items: &[Value]) -> Vec<Value> {
     let mut values = Vec::new();
     for item in items {
@@ -311,7 +312,7 @@ fn sum(items: &[Value], budget: &mut Budget) -> Result<Value> {
 
 /// Concatenates two lists. In a set or a keyed list, an item replaces an earlier one with the same id.
 fn merge(items: &[Value], more: &[Value], identity: &Identity, budget: &mut Budget) -> Result<Vec<Value>> {
-    /// An id that was met, and the position of its item in the result.
+    /// The id of an earlier item, and that item's position in the result.
     struct Seen {
         id: Value,
         position: usize,
@@ -347,7 +348,7 @@ fn item_id(item: &Value, identity: &Identity, budget: &mut Budget) -> Result<Val
     Value::list(keys.iter().map(|key| fields.get(key).cloned().unwrap_or(Value::Null)).collect())
 }
 
-/// Appends items to `flat`. A list among them is replaced by its items, down to so many levels.
+/// Appends items to `flat`, replacing nested lists by their items up to `levels` levels deep.
 fn flatten(items: &[Value], levels: i64, flat: &mut Vec<Value>, budget: &mut Budget) -> Result<()> {
     budget.spend(items.len() as u64)?;
 

@@ -36,7 +36,7 @@ pub(super) const FORMATS: [&str; 13] = [
 /// The billionths in one unit of a quantity.
 const NANOS_PER_UNIT: i128 = 1_000_000_000;
 
-/// Calls a function of these types.
+/// Calls a function or method of one of Kubernetes' extension types.
 pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Result<Option<Value>> {
     match (name, arguments) {
         (_, []) => Ok(name.strip_prefix("format.").and_then(named_format)),
@@ -59,6 +59,7 @@ fn call_parser(name: &str, text: &Arc<str>, options: &[Value]) -> Result<Option<
         ("quantity" | "isQuantity", []) => parse_quantity(text).map(Extension::Quantity),
         ("url", []) => Url::parse(text).map(|_| Extension::Url(text.clone())),
         ("isURL", []) => Url::of_request(text).map(|_| Extension::Url(text.clone())),
+        // The optional second argument says whether to normalize the version first.
         ("semver" | "isSemver", [] | [Value::Bool(false)]) => parse_semver(text),
         ("semver" | "isSemver", [Value::Bool(true)]) => parse_semver(&normalized_semver(text)),
         _ => return Ok(None),
@@ -193,14 +194,14 @@ fn parse_quantity(text: &str) -> Option<i128> {
     Some(if text.starts_with('-') { -nanos } else { nanos })
 }
 
-/// What the suffix of a quantity multiplies it by: `factor` times ten to the power of `exponent`.
+/// The multiplier that a quantity's suffix stands for: `factor * 10^exponent`.
 struct Unit {
     factor: u128,
     exponent: i64,
 }
 
 impl Unit {
-    /// Parses a suffix of a valid quantity: a binary one such as `Mi`, a decimal one such as `m`, or one such as `e3`.
+    /// Parses the suffix of a valid quantity, which is binary (`Mi`), decimal (`m`) or an exponent (`e3`).
     fn parse(suffix: &str) -> Option<Self> {
         if let Some(letter) = suffix.strip_suffix('i') {
             let power = "KMGTPE".find(letter)? as u32 + 1;
@@ -245,7 +246,7 @@ fn quantity_method(name: &str, nanos: i128, arguments: &[Value]) -> Result<Optio
     Ok(Some(value))
 }
 
-/// Returns the result of a method that compares two quantities or two versions, which have this order.
+/// Evaluates a comparison method of quantities or versions. `order` is how the target compares to the argument.
 fn comparison_method(name: &str, order: Ordering) -> Option<Value> {
     match name {
         ".compareTo" => Some(Value::Int(order as i64)),
@@ -304,7 +305,7 @@ fn normalized_semver(text: &str) -> String {
     parts.join(".")
 }
 
-/// Removes the leading zeros from a part of a version, but keeps one if its number is zero, as in `00-beta`.
+/// Removes the leading zeros from a part of a version. The number zero keeps one digit: `00-beta` becomes `0-beta`.
 fn without_leading_zeros(part: &str) -> String {
     let rest = part.trim_start_matches('0');
     let is_zero = part.starts_with('0') && !rest.starts_with(|character: char| character.is_ascii_digit());
@@ -326,9 +327,10 @@ fn named_format(name: &str) -> Option<Value> {
     Some(Value::Extension(Extension::Format(format)))
 }
 
-/// Returns an optional list of what is wrong with a text. It is absent if the text has the format.
+/// Validates a text against a named format. Returns an optional list of problems, which is absent for a valid text.
 fn validate(format: &str, text: &str) -> Result<Value> {
-    // More characters will follow a prefix, so it may end with a dash. It is checked with a letter in that place.
+    // A name prefix may end with a dash, because more characters will be appended. Replace the dash with a letter, so
+    // that the check for complete names accepts it.
     let problems = match text.strip_suffix('-') {
         Some(stem) if format.ends_with("Prefix") && !stem.is_empty() => format_problems(format, &format!("{stem}a")),
         _ => format_problems(format, text),
@@ -352,7 +354,7 @@ fn format_problems(format: &str, text: &str) -> Vec<Value> {
         _ => return vec![format!("invalid {format}").into()],
     }
 
-    // The message of a field's error begins with the value. Only the explanation after it is returned.
+    // A `FieldError` prints the value before the explanation. Return only the explanation.
     let beginning = format!(": Invalid value: {text:?}: ");
     errors.iter().map(|error| error.to_string().trim_start_matches(&beginning).into()).collect()
 }

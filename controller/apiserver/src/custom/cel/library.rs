@@ -1,6 +1,7 @@
 //! Calls the crate `cel` for arithmetic, conversions, times and the plain functions of strings.
 //!
-//! The crate's interpreter cannot be stopped, so it gets only single calls, whose arguments are already evaluated.
+//! The crate's interpreter cannot be interrupted when the budget runs out. So we never give it a whole expression, only
+//! a single call whose arguments are already evaluated.
 
 use super::value::{Key, Value};
 use super::{Result, signatures};
@@ -14,10 +15,10 @@ use std::sync::{Arc, LazyLock};
 /// What a call costs beyond reading its arguments.
 const CALL_COST: u64 = 3;
 
-/// An error's message may quote an argument, and is cut to so many bytes.
+/// An error message may quote a large argument, so it is truncated to this many bytes.
 const MESSAGE_BYTES: usize = 200;
 
-/// The variables in which the crate gets the arguments of a call.
+/// The names of the variables through which we pass a call's arguments to the crate.
 const ARGUMENT_NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| {
@@ -70,7 +71,8 @@ pub(super) fn literal(literal: &LiteralValue) -> Result<Value> {
     from_library(&value)
 }
 
-/// Converts an argument. A container costs its whole weight, since the crate copies each part, and may print it.
+/// Converts an argument to the crate's value type. A container is charged its full weight (roughly its size as JSON),
+/// because the crate copies every element, and may also format it.
 fn to_library(value: &Value, budget: &mut Budget) -> Result<Cel> {
     Ok(match value {
         Value::Null => Cel::Null,

@@ -1,7 +1,8 @@
-//! CEL as Kubernetes has it.
+//! Kubernetes' dialect of the Common Expression Language (CEL).
 //!
-//! The crate `cel` parses, and has the functions of numbers, strings and times. But its interpreter cannot be stopped,
-//! and it checks no types. So evaluation and checking are done here, and both pay for each step from a budget.
+//! The crate `cel` provides the parser and the functions on numbers, strings and times. But its interpreter cannot be
+//! interrupted, and it has no type checker. So this module evaluates and type-checks expressions itself, and charges
+//! each step to a cost budget.
 //!
 //! In reading order:
 //!

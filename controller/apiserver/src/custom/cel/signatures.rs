@@ -13,7 +13,7 @@ pub(super) struct Signature {
 
 static SIGNATURES: LazyLock<HashMap<String, Vec<Signature>>> = LazyLock::new(read_table);
 
-/// Returns the overloads of a function; none if it does not exist.
+/// Returns the overloads of a function, or an empty slice for an unknown function.
 pub(super) fn overloads(function: &str) -> &'static [Signature] {
     SIGNATURES.get(function).map_or(&[], Vec::as_slice)
 }

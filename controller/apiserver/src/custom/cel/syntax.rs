@@ -18,7 +18,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 /// A parsed expression.
 pub(crate) struct Program {
     pub(super) root: Expression,
-    /// Whether it reads `oldSelf`.
+    /// Whether this is a transition rule, that is, whether it reads `oldSelf`.
     pub(crate) is_transition: bool,
 }
 
@@ -61,26 +61,27 @@ pub(super) struct Entry {
 pub(super) struct Loop {
     pub(super) kind: LoopKind,
     pub(super) range: Expression,
-    /// One or two names. One is a list's item or a map's key. Two are an index or a key, and its value.
+    /// The loop variables. A single variable is bound to a list's item or a map's key. With two variables, the first is
+    /// bound to the index or key, and the second to the value.
     pub(super) variables: Vec<String>,
-    /// The condition for which items the body is evaluated.
+    /// If present, the body is evaluated only for the items that satisfy this condition.
     pub(super) filter: Option<Expression>,
     pub(super) body: Expression,
 }
 
-/// What a loop makes of the values of its body.
+/// How a loop combines the results of its body.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LoopKind {
     All,
     Exists,
     ExistsOne,
-    /// A list of them: `map`, `filter` and `transformList`.
+    /// Collects the results in a list: `map`, `filter` and `transformList`.
     List,
-    /// A map from the range's keys to them: `transformMap`.
+    /// Maps each key of the range to its result: `transformMap`.
     Map,
-    /// The union of them, which are maps: `transformMapEntry`.
+    /// Merges the results, each of which is a map: `transformMapEntry`.
     MapEntries,
-    /// The range's items, sorted by them.
+    /// Sorts the range's items by their results.
     SortBy,
     OptionalMap,
     OptionalFlatMap,
@@ -97,7 +98,7 @@ impl LoopKind {
         matches!(self, Self::OptionalMap | Self::OptionalFlatMap)
     }
 
-    /// Returns the macro of a name that the parser leaves as a call.
+    /// Recognizes, by its method name, a macro that the parser has not expanded.
     fn from_method(name: &str) -> Option<Self> {
         match name {
             "all" => Some(Self::All),
@@ -116,7 +117,8 @@ impl LoopKind {
 
 /// Parses an expression, or takes it from the process's cache.
 ///
-/// A budget pays for the parsing of each text once, also if the cache has it. So the cache changes no result.
+/// A budget is charged once for each distinct text, even on a cache hit, so the cache cannot affect whether a check
+/// stays within its budget.
 pub(crate) fn compile(text: &str, budget: &mut Budget) -> Result<Arc<Program>> {
     static PROGRAMS: Cache<Program> = LazyLock::new(Mutex::default);
 
@@ -134,7 +136,8 @@ pub(crate) fn compile(text: &str, budget: &mut Budget) -> Result<Arc<Program>> {
     program
 }
 
-/// The cost of parsing grows with the number of calls, because at each the parser copies what stands before it.
+/// Returns the cost of parsing. It grows with the number of calls, because the parser copies the preceding expression
+/// at each call.
 fn parse_cost(text: &str) -> u64 {
     let call_count = text.matches('(').count();
     100 + (text.len() * (16 + call_count) / 16) as u64
@@ -230,8 +233,8 @@ fn lower_call(call: &CallExpr, depth: usize) -> Result<Expression> {
 
 /// Makes a loop of a macro's arguments: its variables, perhaps a filter, and its body.
 ///
-/// Returns `None` if the arguments do not fit. The parser has already expanded the standard macros with one variable,
-/// so an `all` or an `exists` has two here.
+/// Returns `None` if the arguments do not fit. The parser has already expanded the one-variable forms of the standard
+/// macros, so an `all` or `exists` that gets here must have two variables.
 fn loop_from_call(kind: LoopKind, range: Expression, mut arguments: Vec<Expression>) -> Option<Expression> {
     let variable_count = if kind == LoopKind::SortBy || kind.has_optional_range() { 1 } else { 2 };
     let may_filter = matches!(kind, LoopKind::List | LoopKind::Map | LoopKind::MapEntries);
@@ -268,7 +271,7 @@ struct Macro<'a> {
 }
 
 impl<'a> Macro<'a> {
-    /// Tells the macro by the step that updates the fold's result.
+    /// Identifies the macro from the expression that updates the fold's result in each iteration.
     fn recognize(fold: &'a ComprehensionExpr) -> Option<Self> {
         let Expr::Call(step) = &fold.loop_step.expr else { return None };
         let is_counting = matches!(fold.accu_init.expr, Expr::Literal(LiteralValue::Int(_)));

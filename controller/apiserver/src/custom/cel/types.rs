@@ -1,4 +1,4 @@
-//! The types of expressions, as far as they can be told without values.
+//! The static types of expressions, with the maximum sizes of their values for cost estimates.
 
 use super::field_names::unescaped;
 use crate::limits::BODY_BYTES_MAX;
@@ -9,10 +9,10 @@ use std::rc::Rc;
 /// The size of the largest request. It bounds every value whose schema sets no bound.
 pub(crate) const BODY_BYTES: u64 = BODY_BYTES_MAX as u64;
 
-/// The most bytes between the quotes or brackets of such a value.
+/// The maximum content of an unbounded value: a whole request, minus the value's two quotes or brackets.
 const CONTENT_BYTES: u64 = BODY_BYTES - 2;
 
-/// The bytes that each item adds to a list, and each entry to a map, beside its value.
+/// The JSON bytes that a list item or a map entry takes in addition to its value.
 const ITEM_OVERHEAD_BYTES: u64 = 1;
 const ENTRY_OVERHEAD_BYTES: u64 = 6;
 
@@ -35,24 +35,24 @@ const NAMES: [&str; 15] = [
     "uint",
 ];
 
-/// Returns the name of a type, if the identifier is one.
+/// Returns the identifier as a static string if it names a type.
 pub(super) fn type_name(identifier: &str) -> Option<&'static str> {
     NAMES.into_iter().find(|name| *name == identifier)
 }
 
-/// Whether identifiers with a dot between them are the name of a type, or its beginning.
+/// Whether a dotted name is a type name, such as `net.IP`, or the package `google.protobuf` that precedes a type name.
 pub(super) fn is_qualifier(text: &str) -> bool {
     text == "google.protobuf" || type_name(text).is_some()
 }
 
-/// A type. It is `dyn` wherever the check cannot tell.
+/// The static type of an expression, or `dyn` if the type cannot be inferred.
 #[derive(Clone)]
 pub(crate) struct Type<'a> {
     /// As in `signatures.txt`, or `object`.
     pub(crate) name: &'static str,
     /// The most items or bytes that a value can have; 0 if that is unknown.
     pub(super) size: u64,
-    /// The type of a list's items, a map's values, or an optional's value, unless `schema` tells it.
+    /// The type of a list's items, a map's values, or an optional's value. If `None`, it is derived from `schema`.
     inner: Option<Rc<Type<'a>>>,
     schema: Option<Schema<'a>>,
     /// Whether the value is the result of a call, or a part of one. The size of such a value is not estimated.
@@ -65,9 +65,9 @@ impl<'a> Type<'a> {
         Self { name, size: 0, inner: None, schema: None, is_computed: false }
     }
 
-    /// Returns the type of a container with this content.
+    /// Returns the type of the container `name` whose elements have the type `inner`.
     ///
-    /// A type remembers at most two levels of content, so that an expression cannot build one of any depth.
+    /// Only two levels of element types are kept, so that an expression cannot build an arbitrarily deep type.
     pub(crate) fn around(name: &'static str, mut inner: Self) -> Self {
         inner.inner = inner.inner.filter(|content| content.inner.is_none());
         Self { inner: Some(Rc::new(inner)), ..Self::named(name) }
@@ -94,12 +94,12 @@ impl<'a> Type<'a> {
         Self { name, size, inner: None, schema: Some(schema), is_computed: false }
     }
 
-    /// Marks the type as that of a call's result.
+    /// Marks the type as the result of a call, and discards its size.
     pub(super) fn computed(self) -> Self {
         Self { size: 0, is_computed: true, ..self }
     }
 
-    /// Passes the mark of a computed value on to the type of one of its parts.
+    /// Marks the type of a field or an item as computed if its container, `self`, is computed.
     fn mark_part(&self, part: Self) -> Self {
         if self.is_computed { part.computed() } else { part }
     }
@@ -124,9 +124,9 @@ impl<'a> Type<'a> {
         }
     }
 
-    /// Returns the type of an object's field; `None` if it has none of this name.
+    /// Returns the type of an object's field, or `None` if there is no such field.
     pub(super) fn field(&self, name: &str) -> Option<Self> {
-        // The only object without a schema is a resource's metadata. Of that, a rule sees the name and its prefix.
+        // The only object without a schema is a resource's metadata, in which a rule can access just two fields.
         let Some(schema) = self.schema else {
             return matches!(name, "name" | "generateName").then(|| Self::named("string"));
         };
@@ -136,7 +136,7 @@ impl<'a> Type<'a> {
         match name {
             "apiVersion" | "kind" if is_resource => Some(Self::named("string")),
             "metadata" if is_resource => {
-                // A schema may declare more of the metadata than those two fields.
+                // If the schema declares metadata fields beyond `name` and `generateName`, allow any field.
                 let declares_more = declared.is_some_and(|metadata| metadata.entries("properties").count() > 2);
                 Some(Self::named(if declares_more { "dyn" } else { "object" }))
             }
@@ -164,6 +164,7 @@ fn string_bytes_max(schema: Schema<'_>) -> u64 {
         return characters.saturating_mul(4);
     }
 
+    // With an empty path, `texts` reads the value itself instead of one of its fields.
     let longest_of_enum = schema.get("enum").texts("").iter().map(|text| text.len() as u64).max();
     longest_of_enum.unwrap_or(CONTENT_BYTES)
 }
@@ -178,7 +179,8 @@ fn entries_max(map: Schema<'_>, values: Schema<'_>) -> u64 {
     declared.unwrap_or_else(|| CONTENT_BYTES / (size_min(values) + ENTRY_OVERHEAD_BYTES))
 }
 
-/// Returns the bytes of the smallest value of a schema, as Kubernetes counts them.
+/// Returns the JSON size in bytes of a schema's smallest value, as Kubernetes counts it. For example, a boolean takes 4
+/// (`true`), and a date 12 (`"2000-01-01"`).
 pub(crate) fn size_min(schema: Schema<'_>) -> u64 {
     match (schema.text("type"), schema.text("format")) {
         ("boolean", _) => 4,
@@ -191,7 +193,7 @@ pub(crate) fn size_min(schema: Schema<'_>) -> u64 {
     }
 }
 
-/// The smallest object has its braces, and the required fields that have no default.
+/// Returns the size of the smallest valid object: two braces, plus the required fields that have no default.
 fn object_size_min(schema: Schema<'_>) -> u64 {
     let mut required = schema.get("required").texts("");
     required.sort_unstable();

@@ -1,8 +1,9 @@
 //! The values of CEL.
 //!
-//! A short rule can build a huge value, for example a list that holds another list twice, and so on. Copying such a
-//! value is cheap, because copies share their content, but comparing it is not. So each container records its *weight*:
-//! about its bytes as JSON, with shared parts counted each time. An operation pays by that weight before it starts.
+//! A short rule can build a huge value, for example by repeatedly putting two copies of a list into a new list. Copying
+//! such a value is cheap, because copies share their content, but comparing it is not. So each container records its
+//! *weight*: its approximate size as JSON, with a shared part counted wherever it occurs. An operation is charged
+//! according to the weight before it starts.
 //!
 //! Invariant: no value is nested more than [`RULE_DEPTH_MAX`] levels deep, so functions may recurse over values.
 
@@ -24,7 +25,7 @@ use std::net::IpAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The weight of any value beside its content, like the quotes or brackets of JSON.
+/// The weight that every value has in addition to its content, like the quotes or brackets in JSON.
 const BASE_WEIGHT: usize = 2;
 
 /// A value. Its clones share their content.
@@ -100,7 +101,7 @@ impl Extension {
         }
     }
 
-    /// The bytes of its text, if that may be long.
+    /// The length of the value's variable-sized text; 0 for types of fixed size.
     fn text_bytes(&self) -> usize {
         match self {
             Self::Url(text) => text.len(),
@@ -135,7 +136,8 @@ pub(crate) struct Weighed<T> {
 }
 
 impl<T> Weighed<T> {
-    /// Wraps a content whose parts together have the size `parts`. Fails if it is nested too deeply.
+    /// Wraps the content of a container. `parts` is the combined size of its elements. Fails if it is nested too
+    /// deeply.
     fn shared(content: T, parts: Size) -> Result<Arc<Self>> {
         if parts.depth >= RULE_DEPTH_MAX {
             return Err(format!("a value has more than {RULE_DEPTH_MAX} levels"));
@@ -236,7 +238,8 @@ impl Value {
         for (name, field) in fields {
             budget.spend_bytes(name.len())?;
 
-            // A declared field that is null counts as absent. Other names are the keys of a map, and are not escaped.
+            // A field declared in `properties` is escaped, and counts as absent if it is null. Any other name is a map
+            // key, and is kept unchanged.
             let is_declared = schema.get("properties").get(name).is_some();
             if is_declared && field.is_null() {
                 continue;
@@ -260,7 +263,7 @@ impl Value {
         }
     }
 
-    /// Returns about its bytes as JSON, with shared parts counted each time.
+    /// Returns the value's approximate size as JSON, with a shared part counted wherever it occurs.
     pub(super) fn weight(&self) -> usize {
         self.size().weight
     }
@@ -358,7 +361,7 @@ impl Value {
         }
     }
 
-    /// Returns a hash that equal values share. That of a list does not depend on the order of its items.
+    /// Returns a hash that is the same for equal values. A list's hash does not depend on the order of its items.
     pub(super) fn fingerprint(&self) -> u64 {
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         match self {

@@ -1,10 +1,11 @@
 //! Searches with regular expressions in Go's dialect, and counts the cost.
 //!
-//! A lazy DFA does the search byte by byte: a known transition is cheap, and a new one costs as much as the pattern is
-//! large. So a long text is affordable for the usual patterns, and no pattern can make a search take long.
+//! A lazy DFA searches byte by byte, and builds its transitions on demand. Following a known transition is cheap, while
+//! building a new one is charged in proportion to the pattern's size. So ordinary patterns can search long texts, and a
+//! pathological pattern soon exhausts its budget.
 //!
-//! The process caches compiled patterns. The transitions belong to one budget, so the cost of a check does not depend
-//! on earlier checks.
+//! Compiled patterns are cached for the whole process. Transitions are cached only per budget, so that the cost of a
+//! check does not depend on earlier checks.
 
 mod syntax;
 
@@ -65,7 +66,7 @@ fn with_matcher<T>(
     }
     budget.spend(1 + pattern.len() as u64 / 32)?;
 
-    // The search borrows both the matcher and the budget, so the matcher is taken out meanwhile.
+    // The matcher is stored in the budget, and the search borrows both mutably, so remove the matcher temporarily.
     let (key, mut matcher) = match budget.patterns.remove_entry(pattern) {
         Some(known) => known,
         None => (pattern.to_owned(), Matcher::new(pattern, budget)?),
@@ -132,14 +133,14 @@ impl Matcher {
                 matches.push(matched);
             }
 
-            // After an empty match at `from`, the search has to move on by itself.
+            // After an empty match at `from`, advance by one byte to avoid finding the same match again.
             from = if end == from { end + 1 } else { end };
             previous_end = Some(end);
         }
         Ok(matches)
     }
 
-    /// Returns where the first match ends. If the input asks for the earliest match, that is as soon as one is certain.
+    /// Returns the offset at which the first match ends. With `Input::earliest`, stops as soon as any match is found.
     fn match_end(&mut self, input: &Input<'_>, budget: &mut Budget) -> Result<Option<usize>, String> {
         let start = self.pattern.dfa.start_state_forward(&mut self.transitions, input);
         let mut state = start.map_err(|error| error.to_string())?;
@@ -165,7 +166,7 @@ impl Matcher {
         Ok(if last.is_match() { Some(input.end()) } else { end })
     }
 
-    /// Follows the transition for a byte. Only one that is not known yet, or that leaves a tagged state, is paid for.
+    /// Follows the transition for a byte. This is free if the quick look-up finds it, and costs `step_cost` otherwise.
     fn next_state(&mut self, state: LazyStateID, byte: u8, budget: &mut Budget) -> Result<LazyStateID, String> {
         let Pattern { dfa, step_cost } = &*self.pattern;
 

@@ -1,5 +1,6 @@
-//! Parses Go's regular expressions into the syntax tree of the crate `regex`, whose own dialect differs: there `\d` and
-//! `\b` know all of Unicode, classes nest and have operators, and a brace is never a literal.
+//! Parses Go's regular expressions into the syntax tree of the crate `regex`. We cannot use the crate's parser, because
+//! its dialect differs: its `\d` and `\b` are Unicode-aware, its classes can nest and have operators, and it never
+//! treats a brace as a literal.
 //!
 //! The parser descends recursively. It bounds the depth of groups and the product of nested repetition counts, and pays
 //! for large classes from a budget, so a short pattern cannot yield a huge tree unnoticed.
@@ -13,8 +14,8 @@ type Result<T> = std::result::Result<T, String>;
 /// The cost of looking a class up in the tables of Unicode.
 const UNICODE_CLASS_COST: u64 = 100;
 
-/// The classes of ASCII: those such as `\d`, and after a colon those such as `[:alpha:]`. Each pair of characters is
-/// the first and the last of a range.
+/// The ASCII classes by name: `d` stands for `\d`, and `:alpha` for `[:alpha:]`. The second string lists the ranges as
+/// pairs of characters, so `09AZ` means `0-9A-Z`.
 const ASCII_CLASSES: [(&str, &str); 17] = [
     ("d", "09"),
     ("s", "\t\n\x0c\r  "),
@@ -40,7 +41,7 @@ pub(super) struct Part {
     pub(super) tree: Hir,
     /// The number of its characters, classes and operators, with counted repetitions written out.
     pub(super) size: u64,
-    /// How often counted repetitions copy its innermost part.
+    /// The largest product of nested repetition counts within the part: 6 for `(a{2}){3}`.
     copies: u32,
 }
 
@@ -97,7 +98,8 @@ enum FlagsEnd {
     Closed,
 }
 
-/// A parameter `start` of its methods is the value that `rest` had where the current construct began.
+/// The parser's state. In its methods, the parameter `start` is the value of `rest` at the beginning of the current
+/// construct, which error messages quote.
 struct Parser<'a> {
     whole: &'a str,
     /// The end of `whole` that is not read yet.
@@ -122,7 +124,7 @@ pub(super) fn parse(text: &str, budget: &mut Budget) -> Result<Part> {
 }
 
 impl<'a> Parser<'a> {
-    /// Reads a prefix if it follows, and returns whether it did.
+    /// Consumes `prefix` if the remaining input starts with it, and returns whether it did.
     fn eat(&mut self, prefix: &str) -> bool {
         let Some(rest) = self.rest.strip_prefix(prefix) else { return false };
         self.rest = rest;
@@ -166,9 +168,11 @@ impl<'a> Parser<'a> {
     /// Reads a sequence of parts, up to a `|`, a closing parenthesis or the end.
     fn branch(&mut self, depth: usize) -> Result<Part> {
         let mut parts = Vec::new();
-        // Where the operator began, if the last thing read was a repetition. Another one must not follow it directly.
+        // The start of the previous token, if it was a repetition operator. Two operators in a row (`a**`) are an
+        // error.
         let mut repetition_start = None;
-        // The repetitions of the last part. With flags between them, as in `a*(?i)*`, they deepen the tree like groups.
+        // The number of repetitions applied to the last part. Flags can separate them, as in `a*(?i)*`. Each adds a
+        // level to the tree, so they count towards the depth limit.
         let mut repetition_count = 0;
 
         while !self.rest.is_empty() && !self.rest.starts_with(['|', ')']) {
@@ -198,7 +202,7 @@ impl<'a> Parser<'a> {
         Ok(Part::joined(parts, Hir::concat))
     }
 
-    /// Reads a group, a quoted text or an atom, and appends its parts. Flags alone and an empty text have none.
+    /// Reads a group, a quoted text or an atom, and appends its parts. `(?i)` and an empty `\Q\E` append nothing.
     fn push_parts(&mut self, parts: &mut Vec<Part>, depth: usize) -> Result<()> {
         let start = self.rest;
         if self.eat("(") {
@@ -217,7 +221,8 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// Reads the operator of a repetition, if one follows. A brace that begins none is a literal, and is not read.
+    /// Reads a repetition operator, if one follows. A brace that does not start a count is a literal, and is left
+    /// unread.
     fn repetition_counts(&mut self) -> Result<Option<Counts>> {
         for (operator, min, max) in [("*", 0, None), ("+", 1, None), ("?", 0, Some(1))] {
             if self.eat(operator) {
@@ -253,7 +258,7 @@ impl<'a> Parser<'a> {
         Ok(Some(part))
     }
 
-    /// Reads and checks the name of a group. No search returns groups, so it is not kept.
+    /// Reads and validates the name of a capture group. The name is discarded, since our searches return no captures.
     fn capture_name(&mut self, start: &str) -> Result<()> {
         let name = self.until(">").ok_or_else(|| format!("invalid named capture: `{start}`"))?;
 
@@ -264,7 +269,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// Reads and applies flags such as `im-s`. Those after the dash are switched off, and there must be at least one.
+    /// Reads and applies flags such as `im-s`. A dash switches off the flags after it, and must precede at least one.
     fn set_flags(&mut self, start: &str) -> Result<FlagsEnd> {
         let mut is_on = true;
         let mut is_after_dash = false;
@@ -322,7 +327,7 @@ impl<'a> Parser<'a> {
         None
     }
 
-    /// Returns the tree for one character. It is a class, since under the flag `i` it also matches its other cases.
+    /// Returns the tree for one character. This is a class, because with the flag `i` it must match every letter case.
     fn literal(&mut self, code_point: u32) -> Result<Hir> {
         let class = self.class(range(code_point, code_point))?;
         Ok(Hir::class(Class::Unicode(class)))
@@ -379,7 +384,7 @@ impl<'a> Parser<'a> {
         let start = self.rest;
         let Some(inside) = start.strip_prefix("[:") else { return Ok(None) };
 
-        // The search for the end may read the whole rest.
+        // The search for `:]` may scan the rest of the pattern, so pay for that first.
         self.budget.spend_bytes(start.len())?;
         let Some((name, rest)) = inside.split_once(":]") else { return Ok(None) };
         self.rest = rest;
@@ -510,7 +515,8 @@ fn negated_if(is_negated: bool, mut class: ClassUnicode) -> ClassUnicode {
 
 /// Returns the characters from one code point to another; `None` if there are none.
 ///
-/// Go allows surrogates, which no text has. An end among them moves inwards to the nearest character.
+/// Go allows surrogate code points in a range, but they cannot occur in UTF-8. If a bound is a surrogate, the range is
+/// narrowed to the nearest valid character.
 fn range(low: u32, high: u32) -> Option<ClassUnicodeRange> {
     let low = char::from_u32(low).unwrap_or('\u{e000}');
     let high = char::from_u32(high).unwrap_or('\u{d7ff}');
@@ -525,7 +531,8 @@ fn ascii_ranges(name: &str) -> Option<Vec<ClassUnicodeRange>> {
 
 /// Returns the ranges of a general category or a script. Go knows no other properties.
 fn unicode_ranges(name: &str) -> Option<Vec<ClassUnicodeRange>> {
-    // The name becomes part of a pattern for the crate, which accepts more names than Go.
+    // We look up the name by passing a pattern to `regex_syntax`. That crate accepts more names than Go, so filter
+    // first.
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphabetic() || b"_- ".contains(&byte));
     if name.starts_with("Is") || !is_plain {
         return None;
@@ -539,7 +546,7 @@ fn unicode_ranges(name: &str) -> Option<Vec<ClassUnicodeRange>> {
             let text = String::from_utf8_lossy(&bytes);
             Some(text.chars().map(|character| ClassUnicodeRange::new(character, character)).collect())
         }
-        // This is the category of the surrogates, which no text has.
+        // `Cs` is the category of the surrogates, which cannot occur in UTF-8.
         _ if name == "Cs" => Some(Vec::new()),
         _ => None,
     }
