@@ -1,4 +1,4 @@
-//! Explains a pod by what its kubelet reports: the states of its containers, its events, and the end of a log.
+//! Explains why a pod is failing, from what its kubelet reports: container states, events, and the tail of a log.
 
 use super::{DESCRIBE, Problem};
 use crate::ApiServer;
@@ -12,10 +12,10 @@ use serde_json::Value;
 const PULL_FAILURES: [&str; 5] =
     ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "RegistryUnavailable"];
 
-/// The log that tells why a container has ended.
+/// Identifies the container log to show with a problem.
 pub(super) struct Log {
     container: String,
-    /// Whether the container was started again since.
+    /// Whether to read the log of the previous run, as `kubectl logs --previous` does.
     is_previous: bool,
 }
 
@@ -54,7 +54,7 @@ fn first_container_problem(pod: &Value, warnings: &[&Value]) -> Option<Problem> 
     None
 }
 
-/// Explains a pod in which no container has begun. A volume or the network can keep all of them from being created.
+/// Explains a pod none of whose containers has started, for example because a volume or the network is not ready.
 fn setup_problem(pod: &Value, warnings: &[&Value]) -> Option<Problem> {
     let mut statuses = CONTAINER_LISTS.into_iter().flat_map(|(_, status_list)| pod["status"].items(status_list));
     let has_begun = pod.text("status.phase") != "Pending" || statuses.any(|status| status.has("state.running"));
@@ -90,8 +90,8 @@ impl Container<'_> {
         self.status.text("state.waiting.reason")
     }
 
-    /// Returns how the container's last run has ended, or null if none has.
-    fn last_end(&self) -> &Value {
+    /// Returns the container's most recent `terminated` state, or null if it has never terminated.
+    fn last_termination(&self) -> &Value {
         let path = if self.status.has("state.terminated") { "state.terminated" } else { "lastState.terminated" };
         self.status.at(path)
     }
@@ -119,12 +119,12 @@ impl Container<'_> {
     }
 
     fn has_crashed(&self) -> bool {
-        let end = self.last_end();
+        let end = self.last_termination();
         if !self.status.has("state.running") {
             return !end.is_null() && (end.int("exitCode") != 0 || self.waiting_reason() == "CrashLoopBackOff");
         }
 
-        // Between its crashes a container runs, and may even be ready.
+        // A container in a crash loop is running between its crashes, and may even be ready, so look at its history.
         let has_ended_recently = seconds_since(&end["finishedAt"]).is_some_and(|seconds| seconds <= LOOP_SECONDS_MAX);
         let is_looping = self.status.int("restartCount") >= LOOP_RESTARTS_MIN;
         let is_recovering_from_oom = end["reason"] == "OOMKilled" && !self.status.is("ready");
@@ -144,13 +144,13 @@ impl Container<'_> {
 
     fn crash_problem(&self) -> Problem {
         let name = self.name();
-        let end = self.last_end();
+        let end = self.last_termination();
         let states = [self.waiting_reason(), end.text("reason")];
         let state = states.into_iter().find(|state| !state.is_empty()).unwrap_or("Error");
         let restarts = self.status.int("restartCount");
-        let reason = format!("{}, {restarts} restarts: container {name} {}", shown(state), self.describe_end());
+        let reason = format!("{}, {restarts} restarts: container {name} {}", shown(state), self.describe_termination());
 
-        // For a container that waits, the kubelet gives the log of its last run either way.
+        // A waiting container counts as previous too: the kubelet returns its last log with or without that flag.
         let is_previous = !self.status.has("state.terminated");
         let next = if end["reason"] == "OOMKilled" {
             format!("give container {name} more memory (resources.limits.memory), or make it use less")
@@ -162,8 +162,8 @@ impl Container<'_> {
         Problem { log: Some(log), ..Problem::new(reason, &next) }
     }
 
-    fn describe_end(&self) -> String {
-        let end = self.last_end();
+    fn describe_termination(&self) -> String {
+        let end = self.last_termination();
         if end["reason"] == "OOMKilled" {
             return match self.spec.at("resources.limits.memory").as_str() {
                 Some(limit) => format!("was killed for memory (OOMKilled) at its limit of {limit}"),
@@ -203,7 +203,7 @@ fn tail(log: &str) -> Vec<String> {
     log.lines().skip(skipped).map(shown).collect()
 }
 
-/// Returns the beginning of a text, with the characters escaped that could steer a terminal.
+/// Prepares untrusted text for display: truncates it, and escapes terminal control characters.
 pub(super) fn shown(text: &str) -> String {
     let mut characters = text.trim_end().chars();
     let mut shown = String::new();

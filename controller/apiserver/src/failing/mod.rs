@@ -1,6 +1,7 @@
 //! Finds the objects that are not in their desired state: why, since when, and what to do next.
 //!
-//! In reading order: the search and the simple kinds here, `containers` (real pods), `workloads`.
+//! This file scans all objects and diagnoses the simple kinds. `containers` diagnoses pods on real nodes, and
+//! `workloads` diagnoses workloads and volume claims.
 
 mod containers;
 mod workloads;
@@ -23,9 +24,9 @@ use std::collections::{HashMap, HashSet};
 /// Why an object is not in its desired state.
 struct Problem {
     reason: String,
-    /// A timestamp; null for the object's creation.
+    /// When the problem began. Null means that it has existed since the object's creation.
     since: Value,
-    /// The next step. `OBJECT` stands for the object as kubectl names it.
+    /// Advice on what the user should do next. The placeholder `OBJECT` is replaced by the object's name for kubectl.
     next: String,
     log: Option<containers::Log>,
 }
@@ -43,7 +44,7 @@ impl Problem {
 
 const DESCRIBE: &str = "kubectl describe OBJECT";
 
-/// The objects that explain others.
+/// The state of the cluster that is needed to diagnose individual objects.
 struct Evidence<'a> {
     has_controllers: bool,
     nodes: HashMap<&'a str, &'a Value>,
@@ -55,8 +56,8 @@ struct Evidence<'a> {
 }
 
 impl ApiServer {
-    /// Returns an item for each object that is not in its desired state. Some get the end of a log, if the user may
-    /// read that.
+    /// Returns a report item for each object that is not in its desired state. The items of crashed pods include the
+    /// tail of the container's log, if the user is allowed to read it.
     pub(super) async fn failing(&self, user: &User) -> Result<Vec<Value>> {
         let nodes = self.read_all(&resources::named("nodes"), "").await?;
         let jobs = self.read_all(&resources::named(resources::JOBS), "").await?;
@@ -171,6 +172,7 @@ impl Evidence<'_> {
             "APIService" if object.condition("Available")["status"] == "False" => {
                 Some(of_condition("NotAvailable", object.condition("Available"), DESCRIBE))
             }
+            // A custom resource has no built-in kind.
             "" => custom(object),
             _ => None,
         }
@@ -184,7 +186,7 @@ impl Evidence<'_> {
         }
     }
 
-    /// Explains what keeps a terminating object from going.
+    /// Explains why a terminating object has not been removed yet.
     fn terminating(&self, object: &Value) -> Problem {
         let finalizers = object.texts(FINALIZERS);
         let (why, next) = if self.has_controllers && finalizers.contains(&"kubernetes.io/pvc-protection") {
@@ -217,14 +219,14 @@ impl Evidence<'_> {
     }
 
     fn pod(&self, pod: &Value, warnings: &[&Value]) -> Option<Problem> {
-        // A Job that has succeeded keeps the pods of its failed attempts.
+        // A successful Job keeps the pods of its failed attempts, and those are no longer a problem.
         let owners = pod.items("metadata.ownerReferences");
         let is_of_complete_job = owners.iter().any(|owner| self.complete_jobs.contains(owner.text("uid")));
         if is_of_complete_job || pod.text("status.phase") == "Succeeded" {
             return None;
         }
 
-        // A pod that was evicted or has passed its deadline has a reason of its own.
+        // If `status.reason` is set, as after an eviction, it explains the pod better than the containers do.
         let is_on_real_node = self.nodes.get(pod.text("spec.nodeName")).is_some_and(|node| !is_simulated(node));
         if is_on_real_node
             && !pod.has("status.reason")
@@ -256,9 +258,9 @@ fn of_condition(state: &str, condition: &Value, next: &str) -> Problem {
     Problem::new(reason, next).since(&condition["lastTransitionTime"])
 }
 
-/// The next step for a pod that the scheduler cannot place, by a part of its message. The first row that fits counts.
-const UNPLACED: [(&str, &str); 6] = [
-    // This fits both `claim` and `Claim`.
+/// Advice for an unschedulable pod, keyed by a substring of the scheduler's message. The first matching row wins.
+const UNSCHEDULABLE_ADVICE: [(&str, &str); 6] = [
+    // This matches both `claim` and `Claim`.
     ("laim", "see its claims in this list, or create them: kubectl get pvc,pv,sc"),
     ("RuntimeClass", "correct runtimeClassName in the pod or its template"),
     ("does not implement", "remove that from the pod or its template"),
@@ -304,7 +306,8 @@ fn unscheduled_pod(pod: &Value) -> Problem {
     }
 
     let message = scheduled.text("message");
-    let (_, next) = UNPLACED.into_iter().find(|(part, _)| message.contains(*part)).expect("the last row fits all");
+    let (_, next) =
+        UNSCHEDULABLE_ADVICE.into_iter().find(|(part, _)| message.contains(*part)).expect("the last row fits all");
     of_condition("Pending", scheduled, next)
 }
 

@@ -1,6 +1,6 @@
-//! Judges workloads and claims by the status that their controllers write.
+//! Diagnoses workloads and volume claims from the status that their controllers write.
 //!
-//! A parameter `warnings` has the object's events of the type Warning, the newest first.
+//! Throughout this file, `warnings` contains the object's events of the type Warning, newest first.
 
 use super::containers::shown;
 use super::{DESCRIBE, Problem, holds, of_condition};
@@ -35,7 +35,7 @@ pub(super) fn replicas(object: &Value) -> Option<Problem> {
     Some(Problem::new(state, SEE_PODS).since(&object.condition("Available")["lastTransitionTime"]))
 }
 
-/// Describes the pods of a workload, unless enough are available and none is outdated.
+/// Describes a workload's missing or outdated pods. Returns `None` if there are none.
 fn shortage(available: i64, desired: i64, outdated: i64) -> Option<String> {
     if outdated > 0 {
         Some(format!("{available} of {desired} pods are available, {outdated} are outdated"))
@@ -82,7 +82,7 @@ pub(super) fn set(set: &Value, warnings: &[&Value]) -> Option<Problem> {
         return Some(Problem::new(format!("no controller has observed generation {generation}"), DESCRIBE));
     }
 
-    // Pods that are meant to keep their template do not count as outdated.
+    // With `OnDelete`, or below a partition, pods keep their old template on purpose, and do not count as outdated.
     let PodCounts { available, desired, current, updated } = PodCounts::of(set);
     let kept = match set.text("spec.updateStrategy.type") {
         "OnDelete" => current,
@@ -134,9 +134,9 @@ pub(super) fn cron_job(cron_job: &Value) -> Option<Problem> {
         return None;
     }
 
-    // Timestamps sort like their texts.
+    // RFC 3339 timestamps in UTC can be compared as strings.
     let scheduled = cron_job.at("status.lastScheduleTime");
-    if scheduled.text("") <= cron_job.text("status.lastSuccessfulTime") {
+    if scheduled.as_str().unwrap_or_default() <= cron_job.text("status.lastSuccessfulTime") {
         return None;
     }
     Some(Problem::new("its last Job has not succeeded".to_owned(), "see its Jobs in this list").since(scheduled))
