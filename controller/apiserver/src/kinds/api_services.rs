@@ -1,4 +1,5 @@
-//! APIServices: their validation, and the condition `Available`. No request is passed on to their Services.
+//! Validates APIServices, and maintains their condition `Available`. Unlike kube-apiserver, this server does not proxy
+//! requests to their Services.
 
 use crate::call::Call;
 use crate::patch::Patch;
@@ -62,8 +63,12 @@ impl ApiServer {
         };
 
         let port = reference.int("port");
-        Ok(match self.ready_endpoints(&service, port).await? {
-            _ if service.text("spec.type") == "ExternalName" => ("Passed", format!("{name} has an external name")),
+        let endpoints = self.ready_endpoints(&service, port).await?;
+        if service.text("spec.type") == "ExternalName" {
+            return Ok(("Passed", format!("{name} has an external name")));
+        }
+
+        Ok(match endpoints {
             None => ("ServicePortError", format!("{name} is not listening on port {port}")),
             Some(ready) if ready.is_empty() => ("MissingEndpoints", format!("{name} has no ready endpoints")),
             Some(_) => ("Passed", format!("{name} has ready endpoints; mechi-control passes no requests on to them")),
@@ -71,7 +76,7 @@ impl ApiServer {
     }
 }
 
-/// Checks the rules that concern several fields. The table of `mechi_model::rules` has the others.
+/// Checks the rules that involve several fields. `mechi_model::rules` checks the individual fields.
 pub(super) fn validate(object: &Value, errors: &mut Vec<FieldError>) {
     let group = object.text("spec.group");
     let version = object.text("spec.version");

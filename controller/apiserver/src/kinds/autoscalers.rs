@@ -1,7 +1,7 @@
 //! Converts HorizontalPodAutoscalers between `autoscaling/v2`, which is stored, and `autoscaling/v1`.
 //!
-//! Version 1 has fields only for the use of CPU. It shows the rest in Kubernetes' annotations, so an update through it
-//! loses nothing.
+//! Version 1 has fields only for CPU utilization. As in Kubernetes, all other data is carried in annotations, so a
+//! client can read and update an autoscaler as version 1 without losing anything.
 
 use mechi_model::json::Json;
 use mechi_model::rules::resources::{AUTOSCALERS, named};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 /// A field of version 2 that version 1 keeps in an annotation, as JSON.
 struct Annotated {
     path: &'static str,
-    /// The end of the annotation's name.
+    /// The annotation's name, without the prefix `autoscaling.alpha.kubernetes.io/`.
     name: &'static str,
     /// The protobuf message of the value, or of its items.
     message: &'static str,
@@ -70,12 +70,12 @@ const SOURCE_FIELDS: [(&str, &str); 9] = [
 const TARGET_CPU: &str = "spec.targetCPUUtilizationPercentage";
 const CURRENT_CPU: &str = "status.currentCPUUtilizationPercentage";
 
-/// Converts an autoscaler of the other version.
+/// Converts an autoscaler to `api_version`. It must currently be in the other of the two versions.
 pub(crate) fn convert(object: &mut Value, api_version: &str) {
     if api_version == "autoscaling/v1" { to_v1(object) } else { to_v2(object) }
 }
 
-/// Validates all but the metadata by the rules of version 2.
+/// Validates a version 1 autoscaler by converting it to version 2. Errors in the metadata are left out.
 pub(super) fn validate_v1(new: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let converted = |object: &Value| {
         let mut object = object.clone();
@@ -140,7 +140,7 @@ fn to_v2(object: &mut Value) {
 }
 
 impl Annotated {
-    /// Returns the value of version 2 for the text of an annotation, or `None` if any part of it is invalid.
+    /// Decodes an annotation into the version 2 value. Returns `None` if any part of the annotation is invalid.
     fn decode(&self, text: &Value) -> Option<Value> {
         let parsed: Value = serde_json::from_str(text.as_str()?).ok()?;
         match (self.content, parsed) {
@@ -170,14 +170,15 @@ fn cpu_utilization(metric: &Value, part: &str) -> Option<i64> {
     metric["resource"][part]["averageUtilization"].as_i64()
 }
 
-/// Returns a metric of version 2 for the CPU. `v1_field` names the percentage as a metric of version 1 does.
+/// Builds a version 2 CPU metric. `v1_field` is the name of the percentage field in a version 1 metric.
 fn cpu_metric(v1_field: &str, percent: &Value) -> Value {
     let mut metric = json!({"type": "Resource", "resource": {"name": "cpu", v1_field: percent}});
     convert_metric(&mut metric, Version::V2);
     metric
 }
 
-/// Converts a metric of the other version. Its source is the field that holds an object, such as `resource` or `pods`.
+/// Converts a metric to the version `to`. Only its source changes, which is a nested object such as `resource` or
+/// `pods`.
 fn convert_metric(metric: &mut Value, to: Version) {
     let Some(fields) = metric.as_object_mut() else { return };
     for (kind, source) in fields {
@@ -206,7 +207,8 @@ fn converted_source(kind: &str, old: &Value, to: Version) -> Value {
     }
 
     match to {
-        // Version 1 always has the value of an object's metric, which is how its two kinds of averages are told apart.
+        // In version 1, an `object` metric always has `currentValue` or `targetValue`. The conversion back relies on
+        // that to tell whether `averageValue` is a current value or a target.
         Version::V1 if kind == "object" => {
             let value_path = if old.has("current") { "currentValue" } else { "targetValue" };
             source.fill(value_path, "0");
@@ -217,8 +219,9 @@ fn converted_source(kind: &str, old: &Value, to: Version) -> Value {
     source
 }
 
-/// Derives the type of a source's target, which version 1 does not have, from the values in it.
+/// Sets `target.type`, which does not exist in version 1, according to which target value is present.
 fn set_target_type(source: &mut Value) {
+    // Drop the placeholder that the conversion to version 1 added.
     if source.text("target.value") == "0" && source.has("target.averageValue") {
         source.set("target.value", Value::Null);
     }
@@ -233,7 +236,7 @@ fn set_target_type(source: &mut Value) {
     source.set("target.type", target_type);
 }
 
-/// Changes the case of the first letter of each field: the annotation of the behavior has Go's names.
+/// Changes the case of the first letter of each field name. The `behavior` annotation uses Go's capitalized names.
 fn recase(value: &mut Value, change: fn(&mut str)) {
     match value {
         Value::Array(items) => {

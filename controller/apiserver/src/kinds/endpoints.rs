@@ -1,4 +1,4 @@
-//! Reads the endpoints of a Service, and writes those of the Service `kubernetes`.
+//! Reads the endpoints of a Service, and publishes the API's own endpoints in the Service `kubernetes`.
 
 use crate::ApiServer;
 use crate::call::Call;
@@ -15,9 +15,9 @@ const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// A ready endpoint of a Service.
 pub(crate) struct Endpoint {
     pub(crate) address: SocketAddr,
-    /// Empty if the EndpointSlice names none.
+    /// The name of the endpoint's node; empty if unknown.
     pub(crate) node: String,
-    /// The name of its target; empty if the EndpointSlice names none.
+    /// The name in the endpoint's `targetRef`, normally a pod; empty if unknown.
     pub(crate) pod: String,
 }
 
@@ -46,7 +46,7 @@ impl ApiServer {
         Ok(stored.map(|stored| stored.object))
     }
 
-    /// Returns the ready endpoints behind a TCP port of a Service, or `None` if it has no such port.
+    /// Returns the ready endpoints that serve a TCP port of a Service, or `None` if the Service has no such port.
     pub(crate) async fn ready_endpoints(&self, service: &Value, port: i64) -> Result<Option<Vec<Endpoint>>> {
         let is_wanted = |candidate: &&Value| candidate.int("port") == port && candidate["protocol"] == "TCP";
         let Some(service_port) = service.items("spec.ports").iter().find(is_wanted) else { return Ok(None) };
@@ -63,14 +63,16 @@ impl ApiServer {
         Ok(Some(ready))
     }
 
-    /// Points the Service `kubernetes` to the API servers that pods can reach, and without any to the nodes' relay.
+    /// Points the Service `kubernetes` to `servers`, the API addresses that pods can reach. If there are none and
+    /// controllers run, it points to `RELAY`, where each node forwards connections to the API.
     pub(crate) async fn publish_endpoints(&self, servers: &[SocketAddrV4]) -> Result<()> {
         let servers: &[_] = match servers {
             [] if self.has_controllers => &[RELAY],
             _ => servers,
         };
 
-        // An EndpointSlice has one port for all its addresses.
+        // An EndpointSlice uses the same port for all addresses, so publish only the servers on the first server's
+        // port.
         let Some(port) = servers.first().map(SocketAddrV4::port) else { return Ok(()) };
         let ips: Vec<String> =
             servers.iter().filter(|server| server.port() == port).map(|server| server.ip().to_string()).collect();
@@ -93,7 +95,8 @@ impl ApiServer {
         self.publish_own("endpoints", legacy_endpoints).await
     }
 
-    /// Creates the object `default/kubernetes` of a resource, or updates it if a field beside its metadata differs.
+    /// Creates the object `default/kubernetes` of a resource, or updates it if anything other than its metadata
+    /// differs.
     async fn publish_own(&self, resource: &str, object: Value) -> Result<()> {
         let call = Call::own(resources::named(resource), "default", "kubernetes");
         let Some(old) = self.read(&call.resource, &call.namespace, &call.name).await? else {
@@ -101,6 +104,7 @@ impl ApiServer {
             return Ok(());
         };
 
+        // With an empty path, `entries` reads the value itself instead of one of its fields.
         let differs = object.entries("").any(|(name, new)| name != "metadata" && old.object[name] != *new);
         if differs {
             self.update(&call, &Patch::Merge(object)).await?;

@@ -1,4 +1,5 @@
-//! Events end with a lease of the store, or with their namespace. No cache has them, so no controller can delete them.
+//! Removes Events. An Event is deleted when its store lease expires, or when its namespace is deleted. The API server
+//! has to arrange both, because the controllers do not cache Events and so cannot collect them.
 
 use crate::ApiServer;
 use mechi_model::kv::{LeaseId, Txn};
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 impl ApiServer {
     /// Returns a lease that lasts at least as long as an event is kept.
     ///
-    /// The events of each period of [`EVENT_LEASE_MS`] share one lease, which therefore lasts that much longer.
+    /// All events within a period of [`EVENT_LEASE_MS`] share one lease. Its TTL is extended by that period, so that
+    /// even the last of them is kept for the full time.
     pub(crate) async fn event_lease(&self) -> Result<LeaseId> {
         let shared_for = Duration::from_millis(EVENT_LEASE_MS);
         let mut current = self.event_lease.lock().await;

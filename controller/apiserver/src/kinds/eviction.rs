@@ -1,7 +1,8 @@
 //! The subresource `eviction`: deletes a pod if the status of its PodDisruptionBudget allows that.
 //!
-//! One transaction takes a disruption from the budget and deletes the pod. So two evictions never take the same
-//! disruption, and a controller that has not seen the deletion cannot write the budget's status.
+//! A single transaction decrements the budget's `disruptionsAllowed` and deletes the pod. So two evictions can never
+//! use the same allowance. The transaction also changes the budget's revision, so a controller that has not yet seen
+//! the deletion cannot overwrite the status with a stale count.
 
 use crate::call::Call;
 use crate::limits::{BUDGET_RETRY_SECONDS, DISRUPTED_PODS_MAX, WRITE_TRIES_MAX};
@@ -64,7 +65,7 @@ impl ApiServer {
         self.commit(call, change, budget_write, &mut pod).await
     }
 
-    /// Returns the write of the pod's budget that goes with its eviction. It is empty if the eviction costs nothing.
+    /// Returns the write that charges the eviction to the pod's budget, or an empty transaction if no charge is needed.
     async fn charge_budget(&self, pod: &Value) -> Result<Txn> {
         if pod.is_terminating() || matches!(pod.text("status.phase"), "Pending" | "Succeeded" | "Failed") {
             return Ok(Txn::new());
@@ -110,7 +111,8 @@ fn lets_unhealthy_pods_go(budget: &Value) -> bool {
     is_satisfied || budget.text("spec.unhealthyPodEvictionPolicy") == "AlwaysAllow"
 }
 
-/// Returns the budget with one disruption less, and with the pod among its disrupted ones.
+/// Returns the budget with `disruptionsAllowed` decremented and the pod added to `disruptedPods`. Fails if the budget
+/// does not allow the eviction.
 fn charged(resource: &Resource, budget: &Value, pod: &str) -> Result<Value> {
     let status = &budget["status"];
     if status.int("observedGeneration") < budget.int("metadata.generation") {

@@ -1,4 +1,4 @@
-//! What the server does for single kinds beyond `mechi_model::rules`, mostly because it needs the store for it.
+//! Kind-specific behaviour that is not part of `mechi_model::rules`, mostly because it has to read the store.
 //!
 //! Every creation and update calls [`ApiServer::prepare`] and [`ApiServer::more_rules`], which dispatch by kind to the
 //! modules here.
@@ -36,7 +36,8 @@ const INERT: [&str; 10] = [
     "ValidatingAdmissionPolicyBinding",
 ];
 
-/// The kinds that another part of a cluster acts on. Without controllers, no client expects that.
+/// The kinds whose controller we do not implement. They get a warning only if our controllers run, since otherwise
+/// clients do not expect any object to be acted on.
 const WITHOUT_CONTROLLER: [&str; 7] = [
     "DeviceTaintRule",
     "HorizontalPodAutoscaler",
@@ -48,7 +49,8 @@ const WITHOUT_CONTROLLER: [&str; 7] = [
 ];
 
 impl ApiServer {
-    /// Adds to an object what depends on other objects. Returns the guards and writes that go with it.
+    /// Runs the checks and fills in the fields that depend on other objects. Returns the guards and extra writes that
+    /// must be committed together with the object.
     pub(crate) async fn prepare(&self, call: &Call, new: &mut Value, old: Option<&Value>) -> Result<Txn> {
         let old_or_null = old.unwrap_or(&Value::Null);
         self.restrict_node(call, new, old_or_null).await?;
@@ -80,12 +82,14 @@ impl ApiServer {
         INERT.contains(&kind) || (self.has_controllers && WITHOUT_CONTROLLER.contains(&kind))
     }
 
-    /// Validates what the model's rules do not: custom resources, CRDs, and what the built-in controllers cannot do.
+    /// Runs the validation that `mechi_model::rules` does not cover, such as that of custom resources and CRDs. Also
+    /// refuses settings that our controllers do not support.
     pub(crate) fn more_rules(&self, resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
         const NODE: &str = "spec.template.spec.nodeName";
 
         let mut errors = Vec::new();
         match resource.builtin_kind() {
+            // A custom resource has no built-in kind.
             "" => return custom::validate::validate(resource.schema(), new, old),
             "CustomResourceDefinition" => custom::crd::validate(new, old, &mut errors),
             "CertificateSigningRequest" | "ClusterTrustBundle" => {

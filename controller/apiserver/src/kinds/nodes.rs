@@ -1,7 +1,9 @@
-//! Real nodes: their pods' network, and the writes that count as their heartbeat.
+//! Handles writes for real (not simulated) nodes: allocates each node's pod network, and records a heartbeat when a
+//! kubelet updates its Node or its Lease.
 
 use crate::ApiServer;
 use crate::call::Call;
+use crate::storage::LATEST;
 use mechi_model::json::Json;
 use mechi_model::kv::Txn;
 use mechi_model::rules::fixed::POD_NETWORK;
@@ -14,7 +16,8 @@ use std::net::Ipv4Addr;
 /// The namespace of the Leases that kubelets renew.
 pub(crate) const LEASES: &str = "kube-node-lease";
 
-/// Every write of a `podCIDR` compares and rewrites this key, so a node never gets the network of another.
+/// The key that serializes allocations. Every write that sets a `podCIDR` guards and rewrites this key, so that two
+/// concurrent allocations cannot pick the same network.
 const ALLOCATION: &str = "/mechi-control/_coord/pod-networks";
 
 /// The prefix length of a node's network.
@@ -23,7 +26,7 @@ const NODE_BITS: u32 = 24;
 /// The number of addresses in a node's network.
 const NODE_ADDRESSES: u32 = 1 << (32 - NODE_BITS);
 
-/// Whether a node runs no containers. Nothing listens at its addresses, or at those of its pods.
+/// Whether a node is simulated. Such a node runs no containers, and nothing listens at its or its pods' addresses.
 pub(crate) fn is_simulated(node: &Value) -> bool {
     node.text("status.nodeInfo.kubeletVersion").contains("mechi-fake")
 }
@@ -39,7 +42,8 @@ impl ApiServer {
         Ok(self.read(&resources::named("nodes"), "", name).await?.map(|found| found.object))
     }
 
-    /// Returns the writes that go with a node: the allocation of its network, and a heartbeat if its kubelet reports.
+    /// Returns the extra writes to commit with a Node: the allocation of its network, and a heartbeat if the write is a
+    /// status report from a kubelet.
     pub(super) async fn prepare_node(&self, call: &Call, node: &mut Value, old: &Value) -> Result<Txn> {
         const HEARTBEAT: &str = "lastHeartbeatTime";
         let allocation = self.allocate_network(call, node, old).await?;
@@ -67,9 +71,10 @@ impl ApiServer {
         self.heartbeat(lease.name(), lease.at("spec.leaseDurationSeconds").as_i64()).await
     }
 
-    /// Gives the node that a kubelet writes the lowest free network, unless it has one.
+    /// Assigns the lowest free pod network when a kubelet writes a Node that has none.
     ///
-    /// A network that another client chooses is taken as it is. Its write also rewrites [`ALLOCATION`].
+    /// If another client sets a network, it is accepted unchecked. That write still rewrites [`ALLOCATION`], so that a
+    /// concurrent allocation retries and sees the network.
     async fn allocate_network(&self, call: &Call, node: &mut Value, old: &Value) -> Result<Txn> {
         let allocates = self.has_controllers && call.user.node().is_some();
         let gets_network = !old.has("spec.podCIDR") && (allocates || node.has("spec.podCIDR"));
@@ -77,8 +82,8 @@ impl ApiServer {
             return Ok(Txn::new());
         }
 
-        // The key is read before the nodes, so its guard fails if a network was taken after they were read.
-        let last_allocation = self.read_key(ALLOCATION, 0).await?.map_or(0, |item| item.modified);
+        // Read the key before the nodes. Any allocation that our list of nodes misses then fails our guard on the key.
+        let last_allocation = self.read_key(ALLOCATION, LATEST).await?.map_or(0, |item| item.modified);
         if allocates {
             let nodes = self.read_all(&call.resource, "").await?;
             let Some(network) = lowest_free_network(&nodes) else {
@@ -92,7 +97,7 @@ impl ApiServer {
     }
 }
 
-/// Returns the lowest network in [`POD_NETWORK`] that overlaps none of a node. The very first one is never given out.
+/// Returns the lowest subnet of [`POD_NETWORK`] that overlaps no node's network. The first subnet is never assigned.
 fn lowest_free_network(nodes: &[Value]) -> Option<String> {
     let taken: Vec<_> = nodes.iter().flat_map(|node| node.texts("spec.podCIDRs")).filter_map(span).collect();
     let is_free = |start: &u32| taken.iter().all(|(first, last)| last < start || start + NODE_ADDRESSES <= *first);

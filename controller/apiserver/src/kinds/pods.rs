@@ -1,4 +1,4 @@
-//! What the server adds to a new pod, and the subresource `binding`.
+//! Admission of pods (service account, Pod Security and priority), and the subresource `binding`.
 
 use crate::ApiServer;
 use crate::call::Call;
@@ -10,7 +10,7 @@ use mechi_model::rules::{account, priority, resources};
 use serde_json::{Value, json};
 
 impl ApiServer {
-    /// Admits a new pod. For an existing one, it checks that only a binding gives it a node.
+    /// Admits a new pod. For an update, checks that `spec.nodeName` is set only through the subresource `binding`.
     pub(super) async fn prepare_pod(&self, call: &Call, pod: &mut Value, old: Option<&Value>) -> Result<()> {
         let Some(old) = old else {
             self.require_account(call, pod).await?;
@@ -26,7 +26,7 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Gives a new pod its ServiceAccount. Returns whether that exists, or is not needed.
+    /// Applies a new pod's ServiceAccount to the pod. Returns false if the pod must be refused for a missing account.
     pub(crate) async fn admit_account(&self, pod: &mut Value) -> Result<bool> {
         if !self.admits_service_accounts || account::is_mirror(pod) {
             return Ok(true);
@@ -35,7 +35,7 @@ impl ApiServer {
         let stored = self.read(&resources::named("serviceaccounts"), pod.namespace(), account::name(pod)).await?;
         account::admit(pod, stored.as_ref().map(|stored| &stored.object));
 
-        // A controller creates the default account a moment after its namespace, so a pod need not wait for it.
+        // Allow a missing account if it is `default`, which a controller creates shortly after the namespace.
         Ok(stored.is_some() || account::name(pod) == "default")
     }
 
@@ -43,7 +43,7 @@ impl ApiServer {
         if self.admit_account(pod).await? {
             return Ok(());
         }
-        // A later step refuses a pod without its namespace, with the more useful error.
+        // If the namespace is missing too, let a later step refuse the pod: that error is more useful.
         if self.namespace_of(call).await?.is_none() {
             return Ok(());
         }

@@ -8,7 +8,7 @@ use mechi_model::rules::{pod_security, resources};
 use serde_json::Value;
 
 impl ApiServer {
-    /// Refuses a new pod below the enforced level of its namespace, and warns of one below the level of `warn`.
+    /// Refuses a new pod that violates its namespace's `enforce` level, and warns if it violates the `warn` level.
     pub(super) async fn enforce_pod_security(&self, call: &Call, pod: &Value) -> Result<()> {
         let namespace = self.namespace_or_null(call).await?;
 
@@ -21,7 +21,8 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Adds the warnings for all other writes: of a template of pods, of a pod's images, and of a stricter level.
+    /// Adds Pod Security warnings to a write that contains a pod template, changes a pod's images, or tightens a
+    /// namespace's level. These writes are never refused here.
     pub(super) async fn warn_of_pod_security(&self, call: &Call, new: &Value, old: Option<&Value>) -> Result<()> {
         if !call.subresource.is_empty() {
             return Ok(());
@@ -46,7 +47,7 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Names the pods that a namespace would now refuse. The update goes on even if they cannot be read.
+    /// Warns about existing pods that violate a namespace's new level. A failure to list them does not fail the update.
     async fn warn_of_existing_pods(&self, call: &Call, namespace: &Value) {
         let Ok(pods) = self.read_all(&resources::named("pods"), &call.name).await else {
             call.warn("the existing pods could not be listed, and are not checked against the new level".to_owned());
@@ -58,14 +59,15 @@ impl ApiServer {
         }
     }
 
-    /// Reads the call's namespace. A missing one has no labels here, and a later step refuses a creation in it.
+    /// Reads the call's namespace. Returns null, which has no labels, if the namespace is missing; a later step refuses
+    /// to create objects there.
     async fn namespace_or_null(&self, call: &Call) -> Result<Value> {
         let stored = self.read(&resources::named("namespaces"), "", &call.namespace).await?;
         Ok(stored.map(|stored| stored.object).unwrap_or_default())
     }
 }
 
-/// Returns an object's template of pods; null if it has none.
+/// Returns an object's pod template, or null if it has none.
 fn template<'a>(kind: &str, object: &'a Value) -> &'a Value {
     match kind {
         "DaemonSet" | "Deployment" | "Job" | "ReplicaSet" | "ReplicationController" | "StatefulSet" => {

@@ -5,6 +5,7 @@
 
 use crate::ApiServer;
 use crate::call::Call;
+use crate::storage::LATEST;
 use mechi_model::json::Json;
 use mechi_model::kv::Txn;
 use mechi_model::rules::FieldError;
@@ -41,7 +42,7 @@ impl ApiServer {
             return Ok(Txn::new());
         }
 
-        let last_allocation = self.read_key(ALLOCATION, 0).await?.map_or(0, |item| item.modified);
+        let last_allocation = self.read_key(ALLOCATION, LATEST).await?.map_or(0, |item| item.modified);
         let mut others = self.read_all(&call.resource, "").await?;
         others.retain(|other| other.namespace() != new.namespace() || other.name() != new.name());
 
@@ -65,6 +66,7 @@ impl ApiServer {
             self.service_addresses.contains(&address.to_bits()) && !used.contains(&*address.to_string())
         };
 
+        // Match on the requested and the stored address. Empty means unset, and `None` means a headless service.
         let address = match (spec.text("clusterIP"), old.text("clusterIP")) {
             ("", "") if spec.has("clusterIPs") => {
                 let why = "must be empty when `clusterIP` is not specified";
@@ -85,7 +87,7 @@ impl ApiServer {
             return Err(FieldError::invalid("spec.clusterIPs", json!([spec["clusterIP"]]), why));
         };
 
-        // A client that knows only the older field leaves the list as it was.
+        // A client that knows only `clusterIP` leaves `clusterIPs` unset or unchanged, so keep the list in sync for it.
         if !spec.has("clusterIPs") || spec["clusterIPs"] == old["clusterIPs"] {
             spec.set("clusterIPs", json!([address]));
         }
@@ -106,7 +108,7 @@ fn choose_families(spec: &mut Value, old: &Value) -> FieldResult {
     }
     spec.fill("ipFamilyPolicy", if allows_any_family { "RequireDualStack" } else { "SingleStack" });
 
-    // A service that becomes single-stack, and whose list the client left as it was, keeps its first family.
+    // If the client switches to single-stack without changing `ipFamilies`, keep only the first family.
     spec.fill("ipFamilies", json!(["IPv4"]));
     let is_single_stack = spec["ipFamilyPolicy"] == "SingleStack";
     if is_single_stack && spec["ipFamilies"] == old["ipFamilies"] {
@@ -152,7 +154,7 @@ fn allocate_ports(spec: &mut Value, old: &Value, others: &[Value]) -> FieldResul
     }
 
     let mut allocator = PortAllocator {
-        of_others: others.iter().flat_map(|other| node_ports(&other["spec"])).collect(),
+        used_by_other_services: others.iter().flat_map(|other| node_ports(&other["spec"])).collect(),
         requested: node_ports(spec).collect(),
         previous: node_ports(old).collect(),
         candidates: NODE_PORTS,
@@ -173,7 +175,7 @@ fn node_ports(spec: &Value) -> impl Iterator<Item = i64> {
 
 /// Chooses the node ports for one write of a service.
 struct PortAllocator {
-    of_others: HashSet<i64>,
+    used_by_other_services: HashSet<i64>,
     /// The node ports that the write itself names.
     requested: HashSet<i64>,
     /// The node ports of the stored service.
@@ -183,7 +185,8 @@ struct PortAllocator {
 }
 
 impl PortAllocator {
-    /// Gives each port the node port that it asks for, or else the one that it had, or else a free one.
+    /// Assigns a node port to each service port. In order of preference, that is the requested node port, the previous
+    /// one, or a free one.
     fn assign_to_ports(&mut self, spec: &mut Value, old: &Value) -> FieldResult {
         let is_automatic = spec["type"] == "NodePort" || spec["allocateLoadBalancerNodePorts"] != false;
         let previous_by_name: HashMap<&Value, i64> =
@@ -198,7 +201,7 @@ impl PortAllocator {
                 continue;
             }
 
-            // In a new service, the protocols of one port share their node port.
+            // In a new service, entries with the same port number but different protocols share a node port.
             let shared = if old.is_null() { assigned_by_port.get(&port.int("port")).copied() } else { None };
             let chosen = wanted.or(shared).or_else(|| self.next_free());
             let Some(number) = chosen.filter(|number| self.is_available(*number)) else {
@@ -224,12 +227,12 @@ impl PortAllocator {
     }
 
     fn next_free(&mut self) -> Option<i64> {
-        let taken = [&self.of_others, &self.requested, &self.previous];
+        let taken = [&self.used_by_other_services, &self.requested, &self.previous];
         self.candidates.find(|number| taken.iter().all(|ports| !ports.contains(number)))
     }
 
     fn is_available(&self, number: i64) -> bool {
-        NODE_PORTS.contains(&number) && !self.of_others.contains(&number)
+        NODE_PORTS.contains(&number) && !self.used_by_other_services.contains(&number)
     }
 }
 
