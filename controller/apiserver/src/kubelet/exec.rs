@@ -28,19 +28,19 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const EXIT_STATUS: u8 = 3;
 
-/// The exit code that a client gets for a script that a signal has ended.
+/// The exit code that is reported if the script is killed by a signal.
 const KILLED: i32 = 137;
 
 /// A script for `sh`. Its arguments are the command that a client wants to run.
 #[derive(Clone, Debug)]
 pub struct ExecScript {
-    /// Its text.
+    /// The source code of the script.
     pub script: OsString,
-    /// Variables beside `POD_NAMESPACE`, `POD_NAME` and `CONTAINER_NAME`.
+    /// Environment variables to set in addition to `POD_NAMESPACE`, `POD_NAME` and `CONTAINER_NAME`.
     pub variables: Vec<(&'static str, OsString)>,
 }
 
-/// What the client gets. A stream that it has not asked for is `None`.
+/// The script's output for the client. A stream that the client has not requested is `None`.
 struct Output {
     stdout: Option<Vec<u8>>,
     stderr: Option<Vec<u8>>,
@@ -49,7 +49,7 @@ struct Output {
 }
 
 impl ExecScript {
-    /// Runs the script, and returns the response that upgrades the connection over which its output then goes.
+    /// Runs the script, and returns an upgrade response. The script's output is then sent over the upgraded connection.
     ///
     /// `options` are the call's `PodExecOptions`. The client's input is discarded, and so are errors of its connection.
     pub(super) async fn answer(
@@ -63,16 +63,16 @@ impl ExecScript {
         if header(&head.headers, "upgrade").eq_ignore_ascii_case("websocket") {
             let upgrade = WebSocketUpgrade::from_request_parts(head, &()).await;
             let upgrade = upgrade.map_err(|why| Status::bad_request(why.body_text()))?;
-            let output = self.run_in_time(pod, container, options).await?;
+            let output = self.run_with_timeout(pod, container, options).await?;
             return Ok(answer_over_websocket(upgrade, output, permit));
         }
 
         let client = tunnel::Client::of(head)?;
-        let output = self.run_in_time(pod, container, options).await?;
+        let output = self.run_with_timeout(pod, container, options).await?;
         answer_over_spdy(client, output, options, permit)
     }
 
-    async fn run_in_time(&self, pod: &Value, container: &str, options: &Value) -> Result<Output> {
+    async fn run_with_timeout(&self, pod: &Value, container: &str, options: &Value) -> Result<Output> {
         let output = match timeout(EXEC_SCRIPT_MAX, self.run(pod, container, options)).await {
             Ok(output) => output,
             Err(_) => Err(anyhow!("it has not ended within {EXEC_SCRIPT_MAX:?}")),
@@ -82,6 +82,7 @@ impl ExecScript {
 
     async fn run(&self, pod: &Value, container: &str, options: &Value) -> anyhow::Result<Output> {
         let mut command = Command::new("sh");
+        // The word after the script becomes `$0`, so that the client's command starts at `$1`.
         command.arg("-c").arg(&self.script).arg("exec").args(options.texts("command"));
         command.envs(self.variables.clone());
         command.envs([("POD_NAMESPACE", pod.namespace()), ("POD_NAME", pod.name()), ("CONTAINER_NAME", container)]);
@@ -128,7 +129,7 @@ fn answer_over_spdy(
     options: &Value,
     permit: OwnedSemaphorePermit,
 ) -> Result<Response> {
-    // The client opens the streams that it has asked for in this order. It gets nothing on those that it writes.
+    // The client opens its requested streams in this order. Nothing is sent on its input streams, stdin and tty resize.
     let empty_if = |option: &str| if options.is(option) { Some(Vec::new()) } else { None };
     let streams = [Some(output.exit_status), empty_if("stdin"), output.stdout, output.stderr, empty_if("tty")];
     let streams: Vec<Vec<u8>> = streams.into_iter().flatten().collect();

@@ -1,11 +1,11 @@
 //! Passes the subresources `log`, `exec`, `attach` and `portforward` of a pod on to its kubelet.
 //!
-//! No response of a kubelet is buffered, so a slow client slows the kubelet. Upgraded connections are passed on as
-//! bytes: client and kubelet agree on SPDY or WebSocket, and kubectl falls back to SPDY when the container runtime
-//! refuses its version of WebSocket.
+//! Kubelet responses are not buffered, so a slow client slows the kubelet down. An upgraded connection is forwarded as
+//! raw bytes: the client and the kubelet negotiate SPDY or WebSocket themselves. If the container runtime refuses
+//! kubectl's WebSocket protocol version, kubectl falls back to SPDY.
 //!
-//! In reading order: the request here, `tunnel` (upgraded connections), `proxy` (requests to any path of a kubelet or a
-//! pod), `exec` with `spdy` (a test's answers in place of a simulated node).
+//! Read this file first, then `tunnel` (upgraded connections), `proxy` (requests to any path of a kubelet or a pod),
+//! and `exec` with `spdy` (scripted responses for simulated nodes).
 
 mod tunnel;
 mod proxy;
@@ -90,7 +90,7 @@ struct Answer {
     connection: JoinSet<()>,
 }
 
-/// The options of a call, in both forms.
+/// The options of a call, both as an API object and as a query string for the kubelet.
 struct CallOptions {
     /// The object that webhooks see, such as `PodExecOptions`.
     object: Value,
@@ -143,7 +143,7 @@ impl ApiServer {
         client.connect(answer, permit).await
     }
 
-    /// Reads the log of a container, with these parameters of the kubelet.
+    /// Reads the log of a container. `parameters` is the query string for the kubelet.
     pub(super) async fn read_log(
         &self,
         node: &Value,
@@ -157,7 +157,8 @@ impl ApiServer {
         answer.read_body().await.map(Vec::from).map_err(Status::internal)
     }
 
-    /// Checks the permission `create`: a WebSocket begins with a GET, and a reader must not run commands.
+    /// Requires the permission `create`. A WebSocket starts with a GET, so without this check a user with read-only
+    /// access could run commands.
     async fn require_create(&self, call: &Call) -> Result<()> {
         self.authorize(&call.user, &Access { subresource: &call.subresource, ..access_of(call, "create") }).await
     }
@@ -183,12 +184,12 @@ impl ApiServer {
         Err(match code.as_u16() {
             400 | 422 => Status::bad_request(text),
             404 => Status::new(404, "NotFound", text),
-            // A 401 or 403 is about this server's certificate, not the client's.
+            // Do not forward a 401 or 403: the kubelet has rejected this server's certificate, not the client's.
             _ => Status::internal(format!("the kubelet of node {} answered {code}: {text}", node.name())),
         })
     }
 
-    /// Sends a request with this server's certificate, to a kubelet that has one of the shared CA.
+    /// Sends a request to a kubelet over mutual TLS. The kubelet's certificate must be signed by the cluster's CA.
     async fn send_to_kubelet(&self, node: &Value, request: Request<Body>) -> Result<Answer> {
         let Some((host, port)) = kubelet_address(node) else {
             return Err(Status::bad_request(format!("node {} names no address and port of a kubelet", node.name())));
@@ -211,7 +212,7 @@ impl ApiServer {
     }
 }
 
-/// Tells the client that the pod's node runs no containers. Only a request for the log succeeds, with that as its text.
+/// Explains that the pod's node runs no containers: as the log text for `log`, and as an error for everything else.
 fn answer_for_simulated_node(call: &Call, node: &str) -> Result<Response> {
     let why = format!("pod {} is on the simulated node {node}, which runs no containers", call.name);
     match &*call.subresource {
@@ -244,7 +245,7 @@ async fn exchange(
     let (mut sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
     let mut connection = JoinSet::new();
     connection.spawn(async move {
-        // The response, or its body, reports an error of the connection.
+        // A connection error can be ignored here, because it also surfaces through the response or its body.
         let _ = driver.with_upgrades().await;
     });
 
@@ -265,7 +266,7 @@ impl Answer {
 
 /// Returns a body that keeps its connection and its permit until it is dropped.
 fn streamed(body: Incoming, connection: JoinSet<()>, permit: OwnedSemaphorePermit) -> Body {
-    // The closure does nothing but own the two.
+    // The closure exists only to own the connection and the permit.
     Body::from_stream(Body::new(body).into_data_stream().inspect(move |_| {
         let _owned = (&connection, &permit);
     }))

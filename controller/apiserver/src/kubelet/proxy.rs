@@ -1,7 +1,8 @@
 //! The subresource `proxy` of pods, services and nodes.
 //!
-//! Users write the addresses in Endpoints and in the status of pods, so none is trusted. The server connects only to a
-//! kubelet that has a certificate of the shared CA, and to a pod's address that belongs to the pod's real node.
+//! Users can write arbitrary addresses into Endpoints and into the status of pods, so those addresses are not trusted.
+//! The server connects to a kubelet only if its certificate is signed by the cluster's CA, and to a pod only if the
+//! pod's address belongs to the real node that it runs on.
 
 use super::{Answer, PORT, exchange, streamed, tunnel, unavailable};
 use crate::call::Call;
@@ -23,7 +24,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Whether a call is passed on.
+/// Whether a call is for the subresource `proxy`.
 pub(crate) fn is_proxied(call: &Call) -> bool {
     call.subresource == "proxy" && matches!(call.resource.builtin_kind(), "Pod" | "Service" | "Node")
 }
@@ -57,7 +58,7 @@ enum PodAddress {
 impl ApiServer {
     /// Answers a call for which [`is_proxied`] holds.
     ///
-    /// The first `own_segments` of the request's path end with `proxy`, and the others are passed on.
+    /// `own_segments` is the number of path segments up to and including `proxy`. The rest of the path is forwarded.
     pub(crate) async fn proxy(
         &self,
         call: &Call,
@@ -68,17 +69,17 @@ impl ApiServer {
         let Destination { scheme, name, port } = Destination::parse(&call.name)?;
         let kind = &*call.resource.kind;
         let uri = head.uri.clone();
-        let (own_path, passed_path) = split_path(uri.path(), own_segments);
+        let (own_path, forwarded_path) = split_path(uri.path(), own_segments);
 
         if kind == "Node" && head.headers.contains_key("upgrade") {
             self.require_create(call).await?;
         }
         let call = Call { name: name.to_owned(), ..call.clone() };
-        let options = json!({"apiVersion": "v1", "kind": format!("{kind}ProxyOptions"), "path": passed_path});
+        let options = json!({"apiVersion": "v1", "kind": format!("{kind}ProxyOptions"), "path": forwarded_path});
         self.admit_connection(&call, options).await?;
         let object = self.get(&call).await?.object;
 
-        let request = passed_request(head, passed_path, body)?;
+        let request = forwarded_request(head, forwarded_path, body)?;
         let permit = self.stream_permit()?;
         let answer = match kind {
             "Node" => {
@@ -92,7 +93,7 @@ impl ApiServer {
         if answer.response.status() == StatusCode::SWITCHING_PROTOCOLS {
             return tunnel::Client::of(head)?.connect(answer, permit).await;
         }
-        passed_response(answer, permit, own_path)
+        forwarded_response(answer, permit, own_path)
     }
 
     async fn address_of_pod(&self, pod: &Value, scheme: &str, port: &str) -> Result<SocketAddr> {
@@ -107,7 +108,7 @@ impl ApiServer {
         }
     }
 
-    /// Chooses a ready endpoint at random, of those that are pods of the Service's namespace with a trusted address.
+    /// Chooses a random ready endpoint. The endpoint must be a pod in the Service's namespace, with a trusted address.
     async fn address_of_service(&self, service: &Value, port: &str) -> Result<SocketAddr> {
         let is_wanted = |candidate: &&Value| candidate.text("name") == port || shown(&candidate["port"]) == port;
         let number = service.items("spec.ports").iter().find(is_wanted).map_or(0, |found| found.int("port"));
@@ -136,7 +137,8 @@ impl ApiServer {
         Err(unavailable(format!("no endpoints available for service {:?}{last_refusal}", service.name())))
     }
 
-    /// Checks that a pod's address belongs to its real node: it is in the node's network, or is the node's own.
+    /// Checks that a pod runs on a real node, and that its address is in that node's pod network. A host-network pod
+    /// may use the node's own address instead.
     async fn check_address(&self, pod: &Value) -> Result<PodAddress> {
         let name = pod.name();
         let pod_ip = pod.text("status.podIP");
@@ -161,7 +163,7 @@ impl ApiServer {
     }
 }
 
-/// Returns the first port of a pod's containers, or else that of the scheme.
+/// Returns the first port of a pod's containers, or else the scheme's default port.
 fn default_port(pod: &Value, scheme: &str) -> String {
     let mut ports = pod.items("spec.containers").iter().flat_map(|container| container.items("ports"));
     match ports.next() {
@@ -178,7 +180,8 @@ fn is_in_network(ip: IpAddr, network: &str) -> bool {
     }
 }
 
-/// Whether an address leads away from the server's own machine and link, to which no kubelet must direct the server.
+/// Whether an address is neither loopback, link-local, unspecified nor multicast. A kubelet reports its own address,
+/// and must not be able to direct the server at services on the server's own machine or link.
 fn is_routed(address: IpAddr) -> bool {
     let is_local = match address.to_canonical() {
         IpAddr::V4(address) => address.is_loopback() || address.is_link_local() || address.octets()[0] == 0,
@@ -200,7 +203,7 @@ fn check_node(node: &Value, scheme: &str, port: &str) -> Result<()> {
     Ok(())
 }
 
-/// Splits a path behind so many segments that are not empty. If nothing follows them, the second part is `/`.
+/// Splits a path after its first `segments` non-empty segments. If nothing follows them, the second part is `/`.
 fn split_path(path: &str, segments: usize) -> (&str, &str) {
     let ends_segment = |slash: &usize| *slash > 0 && !path[..*slash].ends_with('/');
     let mut segment_ends = path.match_indices('/').map(|(slash, _)| slash).filter(ends_segment);
@@ -211,8 +214,8 @@ fn split_path(path: &str, segments: usize) -> (&str, &str) {
     }
 }
 
-/// Returns the client's request as the destination gets it.
-fn passed_request(head: &Parts, path: &str, body: Bytes) -> Result<Request<Body>> {
+/// Builds the request to forward to the destination.
+fn forwarded_request(head: &Parts, path: &str, body: Bytes) -> Result<Request<Body>> {
     let target = match head.uri.query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
@@ -223,19 +226,19 @@ fn passed_request(head: &Parts, path: &str, body: Bytes) -> Result<Request<Body>
         .body(Body::from(body))
         .map_err(|why| Status::bad_request(why.to_string()))?;
 
-    *request.headers_mut() = passed_headers(&head.headers);
+    *request.headers_mut() = forwarded_headers(&head.headers);
     if head.headers.contains_key("upgrade") {
         request.headers_mut().extend(tunnel::handshake(&head.headers));
     }
     Ok(request)
 }
 
-/// Returns the destination's response as the client gets it.
-fn passed_response(answer: Answer, permit: OwnedSemaphorePermit, own_path: &str) -> Result<Response> {
+/// Builds the response to forward to the client. `own_path` is the request's path up to and including `proxy`.
+fn forwarded_response(answer: Answer, permit: OwnedSemaphorePermit, own_path: &str) -> Result<Response> {
     let (head, body) = answer.response.into_parts();
     let mut response = Response::new(streamed(body, answer.connection, permit));
     *response.status_mut() = head.status;
-    *response.headers_mut() = passed_headers(&head.headers);
+    *response.headers_mut() = forwarded_headers(&head.headers);
 
     // A redirect to a path of the destination has to lead through the proxy again.
     let location = header(&head.headers, "location");
@@ -246,8 +249,8 @@ fn passed_response(answer: Answer, permit: OwnedSemaphorePermit, own_path: &str)
     Ok(response)
 }
 
-/// Returns the headers without credentials for this server, and without those of a single connection.
-fn passed_headers(headers: &HeaderMap) -> HeaderMap {
+/// Returns the headers to forward, which exclude credentials for this server and hop-by-hop headers.
+fn forwarded_headers(headers: &HeaderMap) -> HeaderMap {
     const NAMES: &str = "authorization connection content-length expect host keep-alive te trailer transfer-encoding \
                          upgrade x-stream-protocol-version";
     const PREFIXES: [&str; 4] = ["impersonate-", "proxy-", "sec-websocket-", "x-remote-"];
@@ -262,7 +265,7 @@ fn passed_headers(headers: &HeaderMap) -> HeaderMap {
         .collect()
 }
 
-/// Sends a request to a pod. As in Kubernetes its certificate is not verified, and it gets none of this server.
+/// Sends a request to a pod. As in Kubernetes, the pod's certificate is not verified. We present no client certificate.
 async fn send(address: SocketAddr, scheme: &str, request: Request<Body>) -> Result<Answer> {
     let host = address.ip().to_string();
     let authority = address.to_string();

@@ -1,25 +1,28 @@
-//! As much of SPDY/3.1 as it takes to send client-go the finished output of a command.
+//! A minimal SPDY/3.1 server, just enough to send the output of a finished command to client-go.
 //!
 //! The client opens its streams in a known order, so their compressed headers need not be read.
 
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-// A frame begins with two words. The first is one of these two for a control frame, and a stream's id for data.
+// A frame starts with two 32-bit words. In a data frame, the first word is the stream id. In a control frame, it holds
+// the protocol version and the frame type, of which we need these two.
 const SYN_STREAM: u32 = 0x8003_0001;
 const SYN_REPLY: u32 = 0x8003_0002;
 
-// The second word has the flags and the length.
+// The second word contains the flags in its top byte, and the length in the rest.
+const NO_FLAGS: u32 = 0;
 const FIN: u32 = 1 << 24;
 const LENGTH_MASK: u32 = 0x00ff_ffff;
 
-/// The header blocks of a connection are one zlib stream, which begins with this.
+/// All header blocks of a connection form a single zlib stream, so only the first block starts with this header.
 const ZLIB_HEADER: [u8; 2] = [0x78, 0x01];
 
-/// An uncompressed deflate block with a count of zero headers, and an empty one that flushes it.
+/// An empty header list: an uncompressed deflate block containing the count 0, then an empty block as a flush.
 const NO_HEADERS: [u8; 14] = [0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
 
-/// Accepts a stream for each of `contents`, sends them, and reads until the client closes. Each is below 16 MiB.
+/// Accepts one stream per item of `contents`, sends each item on its stream, and reads until the client closes. Each
+/// item must be smaller than 16 MiB, to fit into one frame.
 pub(super) async fn send(mut client: impl AsyncRead + AsyncWrite + Unpin, contents: &[Vec<u8>]) -> io::Result<()> {
     let mut stream_ids = Vec::new();
     while stream_ids.len() < contents.len() {
@@ -27,14 +30,14 @@ pub(super) async fn send(mut client: impl AsyncRead + AsyncWrite + Unpin, conten
 
         let zlib_start = if stream_ids.is_empty() { &ZLIB_HEADER[..] } else { &[] };
         let reply = [&id.to_be_bytes()[..], zlib_start, &NO_HEADERS].concat();
-        write_frame(&mut client, SYN_REPLY, 0, &reply).await?;
+        write_frame(&mut client, SYN_REPLY, NO_FLAGS, &reply).await?;
         stream_ids.push(id);
     }
 
-    // The first stream has the exit code, which a client expects last.
+    // Send in reverse order: the first stream carries the exit code, which the client expects last.
     for (id, content) in stream_ids.into_iter().zip(contents).rev() {
         if !content.is_empty() {
-            write_frame(&mut client, id, 0, content).await?;
+            write_frame(&mut client, id, NO_FLAGS, content).await?;
         }
         write_frame(&mut client, id, FIN, &[]).await?;
     }

@@ -1,4 +1,4 @@
-//! Joins a client's upgraded connection with one to a kubelet.
+//! Tunnels: copies bytes between a client's upgraded connection and an upgraded connection to a kubelet.
 
 use super::Answer;
 use crate::limits::CLOSE_MAX;
@@ -13,8 +13,10 @@ use std::pin::pin;
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-/// An extension of each request of a connection. It hands a tunnel to the connection's task, which runs it after the
-/// upgrade: so a tunnel counts as a connection, and ends with the server.
+/// A channel to the task that serves a connection, attached to each request as an HTTP extension.
+///
+/// A handler sends its tunnel here instead of spawning it, and the task runs the tunnel after the upgrade. This way a
+/// tunnel counts towards the connection limit, and stops when the server does.
 #[derive(Clone)]
 pub(crate) struct Tunnels(pub(crate) mpsc::Sender<BoxFuture<'static, ()>>);
 
@@ -32,9 +34,9 @@ impl Client {
         }
     }
 
-    /// Returns the response that upgrades the client's connection, and joins that with the kubelet's.
+    /// Returns the upgrade response for the client, and sets up a tunnel to the kubelet that sent `answer`.
     pub(super) async fn connect(self, answer: Answer, permit: OwnedSemaphorePermit) -> Result<Response> {
-        // The connection's task has to run until it has handed over the upgraded connection.
+        // Keep `_connection` alive: its task must run until hyper has handed over the upgraded connection.
         let Answer { response, connection: _connection } = answer;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(Status::internal("the kubelet did not upgrade the connection"));
@@ -45,7 +47,7 @@ impl Client {
         self.switch(headers, permit, |client| join(client, kubelet))
     }
 
-    /// Returns the response that upgrades the client's connection, which `serve` then gets.
+    /// Returns the upgrade response for the client, and arranges for `serve` to run on the upgraded connection.
     pub(super) fn switch<F: Future<Output = ()> + Send>(
         self,
         headers: HeaderMap,
@@ -65,7 +67,7 @@ impl Client {
     }
 }
 
-/// The headers that negotiate an upgrade. No others are passed on, least of all the client's credentials.
+/// Returns only the headers that negotiate an upgrade. In particular, the client's credentials are left out.
 pub(super) fn handshake(headers: &HeaderMap) -> HeaderMap {
     let mut passed = HeaderMap::new();
     for (name, value) in headers {
@@ -78,14 +80,15 @@ pub(super) fn handshake(headers: &HeaderMap) -> HeaderMap {
     passed
 }
 
-/// Removes a bearer token from a list of subprotocols, which is the only place in which a browser can send one.
+/// Removes a bearer token from a list of WebSocket subprotocols. Browsers send their token there, because they cannot
+/// set other headers.
 fn without_token(value: &HeaderValue) -> Option<HeaderValue> {
     let items = value.to_str().ok()?.split(',');
     let kept: Vec<&str> = items.filter(|item| !item.trim().starts_with("base64url.bearer.")).collect();
     kept.join(",").trim().parse().ok()
 }
 
-/// Copies in both directions until one ends. The other then has a moment to deliver its rest.
+/// Copies in both directions until one direction ends. The other direction then gets `CLOSE_MAX` to finish.
 async fn join(client: Upgraded, kubelet: Upgraded) {
     let (from_client, to_client) = tokio::io::split(TokioIo::new(client));
     let (from_kubelet, to_kubelet) = tokio::io::split(TokioIo::new(kubelet));
@@ -101,7 +104,7 @@ async fn join(client: Upgraded, kubelet: Upgraded) {
 }
 
 async fn copy(mut from: ReadHalf<TokioIo<Upgraded>>, mut to: WriteHalf<TokioIo<Upgraded>>) {
-    // An error ends the direction as its end does, and the peers' protocol tells them apart.
+    // Treat an error like the end of the stream. The tunnelled protocol lets the peers detect a premature end.
     let _ = tokio::io::copy(&mut from, &mut to).await;
     let _ = to.shutdown().await;
 }
