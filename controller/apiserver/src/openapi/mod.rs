@@ -1,7 +1,8 @@
-//! OpenAPI, as far as kubectl and Helm need it to validate, to compute patches, and to explain fields. Of the
-//! built-in fields only a few that every custom resource has are described.
+//! Serves OpenAPI documents with enough detail for kubectl and Helm to validate objects, compute patches and explain
+//! fields. Built-in fields have no `description`, except for a few that every custom resource shares.
 //!
-//! In reading order: version 3 here, `v2` (made from the same schemas), `protobuf` (the binary form of version 2).
+//! This file builds version 3. `v2` derives version 2 from the same schemas, and `protobuf` encodes version 2 in
+//! binary.
 
 pub(crate) mod v2;
 mod protobuf;
@@ -16,7 +17,7 @@ use serde_json::{Map, Value, json};
 const KIND: &str = "x-kubernetes-group-version-kind";
 const EMBEDDED: &str = "x-kubernetes-embedded-resource";
 
-/// The parameters of a write, by which clients tell what the server can do.
+/// The query parameters of a write. Clients look for them in the document to detect what the server supports.
 const PARAMETERS: [&str; 3] = ["dryRun", "fieldManager", "fieldValidation"];
 
 /// Returns the path of a resource's group and version, such as `apis/apps/v1`.
@@ -26,8 +27,8 @@ fn path_of(resource: &Resource) -> String {
 
 /// Returns the template for the path of a resource's collection.
 fn collection(resource: &Resource) -> String {
-    let place = if resource.is_namespaced { "/namespaces/{namespace}" } else { "" };
-    format!("/{}{place}/{}", path_of(resource), resource.plural)
+    let namespace_segment = if resource.is_namespaced { "/namespaces/{namespace}" } else { "" };
+    format!("/{}{namespace_segment}/{}", path_of(resource), resource.plural)
 }
 
 fn kind_of(resource: &Resource) -> Value {
@@ -38,7 +39,7 @@ fn info() -> Value {
     json!({"title": "Kubernetes", "version": "v1.37"})
 }
 
-/// Returns the index, or the document of the version at this path. Returns `None` if there is no such version.
+/// Returns the document of the group version at `path`, or `None` if there is none. An empty path returns the index.
 pub(crate) fn answer(versions: &[Version<'_>], path: &[&str]) -> Option<Value> {
     if path.is_empty() {
         return Some(index(versions));
@@ -80,7 +81,7 @@ fn document(version: Version<'_>) -> Value {
     json!({"openapi": "3.0.0", "info": info(), "paths": paths, "components": {"schemas": schemas}})
 }
 
-/// Adds the schema of a resource, and those to which it refers.
+/// Adds the schema of a resource, and every schema that it refers to.
 fn add_schemas(resource: &Resource, schemas: &mut Map<String, Value>) {
     let Resource { group, version, kind, .. } = resource;
     let (name, mut schema) = match &resource.custom {
@@ -146,7 +147,7 @@ fn add_common_fields(schema: &mut Value) {
     schema.set("properties.metadata", json!({"$ref": "meta.k8s.io/v1.ObjectMeta", "description": description}));
 }
 
-/// Gives a schema's `$ref`, if it has one, the published form, and adds the schema to which it refers.
+/// Rewrites a schema's `$ref`, if any, to Kubernetes' name for the target, and adds the target to `schemas`.
 fn publish_reference(schema: &mut Value, schemas: &mut Map<String, Value>) {
     let Some(keywords) = schema.as_object_mut() else { return };
     let Some(Value::String(name)) = keywords.remove("$ref") else { return };

@@ -1,10 +1,12 @@
-//! Encodes a document of OpenAPI v2 as the message `openapi.v2.Document` of gnostic, whose field numbers these are.
+//! Encodes an OpenAPI v2 document as the protobuf message `openapi.v2.Document`, which client-go requests.
+//!
+//! Every integer literal in this file is a field number from `OpenAPIv2.proto` in Google's gnostic library.
 
 use mechi_model::json::Json;
 use prost::encoding;
 use serde_json::Value;
 
-/// The keywords of a schema that have one plain value.
+/// The field numbers of a schema's string keywords. The next three tables cover the other scalar types.
 const TEXTS: [(u32, &str); 5] = [(1, "$ref"), (2, "format"), (3, "title"), (4, "description"), (13, "pattern")];
 const DOUBLES: [(u32, &str); 3] = [(6, "multipleOf"), (7, "maximum"), (9, "minimum")];
 const FLAGS: [(u32, &str); 3] = [(8, "exclusiveMaximum"), (10, "exclusiveMinimum"), (16, "uniqueItems")];
@@ -28,7 +30,7 @@ impl Message {
         encoding::string::encode(number, &text.to_owned(), &mut self.bytes);
     }
 
-    /// Adds the fields that an object has, of those with these numbers and names.
+    /// Encodes the listed string fields of `object`, skipping any that are absent.
     fn texts(&mut self, object: &Value, fields: &[(u32, &str)]) {
         for &(number, name) in fields {
             if object.has(name) {
@@ -47,7 +49,7 @@ impl Message {
         encoding::bytes::encode(number, &inner.bytes, &mut self.bytes);
     }
 
-    /// Adds a map, which is a list of names with their values.
+    /// Encodes a map as repeated messages, each with a name and a value.
     fn map<'a>(
         &mut self,
         number: u32,
@@ -63,6 +65,7 @@ impl Message {
     }
 
     fn extensions(&mut self, number: u32, object: &Value) {
+        // With an empty path, `entries` reads the value itself instead of one of its fields.
         self.map(number, object.entries("").filter(|(name, _)| name.starts_with("x-")), any);
     }
 }
@@ -76,7 +79,7 @@ pub(super) fn document(document: &Value) -> Vec<u8> {
     out.bytes
 }
 
-/// Encodes any value. The message holds it as YAML, of which JSON is a part.
+/// Encodes an arbitrary value. gnostic stores it as YAML text, and JSON is valid YAML.
 fn any(out: &mut Message, value: &Value) {
     out.text(2, &value.to_string());
 }
@@ -106,7 +109,8 @@ fn response(out: &mut Message, response: &Value) {
 /// Encodes the parameters of a path or of an operation.
 fn parameters(out: &mut Message, number: u32, owner: &Value) {
     for parameter in owner.items("parameters") {
-        // Two messages of alternatives wrap each one: a parameter and no reference, and one without a body.
+        // Two `oneof` wrappers surround each parameter. The outer selects an inline parameter (1) rather than a
+        // reference, and the inner selects a non-body parameter (2).
         out.nested(number, |item| {
             item.nested(1, |wrapper| wrapper.nested(2, |out| parameter_without_body(out, parameter)));
         });
@@ -115,10 +119,10 @@ fn parameters(out: &mut Message, number: u32, owner: &Value) {
 
 fn parameter_without_body(out: &mut Message, parameter: &Value) {
     let is_in_query = parameter["in"] == "query";
-    let place_number = if is_in_query { 3 } else { 4 };
+    let location_number = if is_in_query { 3 } else { 4 };
     let type_number = if is_in_query { 6 } else { 5 };
 
-    out.nested(place_number, |out| {
+    out.nested(location_number, |out| {
         out.flag(1, parameter.is("required"));
         out.texts(parameter, &[(2, "in"), (4, "name"), (type_number, "type")]);
     });
@@ -152,7 +156,7 @@ fn schema(out: &mut Message, keywords: &Value) {
     out.extensions(31, keywords);
 }
 
-/// Encodes the keywords of a schema that have one plain value.
+/// Encodes the keywords of a schema whose values are scalars.
 fn plain_keywords(out: &mut Message, keywords: &Value) {
     out.texts(keywords, &TEXTS);
 

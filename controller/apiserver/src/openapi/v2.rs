@@ -11,12 +11,13 @@ use serde_json::{Map, Value, json};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-/// client-go asks for this type with `@` in place of the dot before `v1`, and could not parse that in a response.
+/// The media type of the protobuf encoding. client-go requests it as `...spec.v2@v1.0+protobuf`, but cannot parse an
+/// `@` in a response's content type, so we respond with a dot instead.
 const PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 
-/// The document in the encoding that a request asks for, or 304 if the client has it.
+/// Returns the document in the requested encoding, or 304 if the client's cached copy is current.
 pub(crate) fn answer(resources: &[Arc<Resource>], headers: &HeaderMap) -> Response {
     let is_binary = header(headers, "accept").contains("protobuf");
     let tag = entity_tag(resources, is_binary);
@@ -31,7 +32,7 @@ pub(crate) fn answer(resources: &[Arc<Resource>], headers: &HeaderMap) -> Respon
     ([("etag", &*tag), ("vary", "Accept"), ("cache-control", "no-cache, private")], response).into_response()
 }
 
-/// Hashes all that the document depends on, so that it need not be built for a client that has it.
+/// Computes the ETag from the document's inputs, so that a 304 response does not require building the document.
 fn entity_tag(resources: &[Arc<Resource>], is_binary: bool) -> String {
     let mut hasher = DefaultHasher::new();
     (env!("CARGO_PKG_VERSION"), is_binary).hash(&mut hasher);
@@ -59,7 +60,7 @@ fn document(resources: &[Arc<Resource>]) -> Value {
     }
 
     for schema in schemas.values_mut() {
-        // A kind that keeps unknown fields is published as any object.
+        // A kind that preserves unknown fields is published as an object without constraints.
         if schema.is(PRESERVE) && schema.has(KIND) {
             *schema = json!({"type": "object", KIND: schema[KIND]});
         }
@@ -78,14 +79,17 @@ fn add_path(paths: &mut Map<String, Value>, path: String, method: &str, operatio
     paths.insert(path, json!({method: operation, "parameters": parameters}));
 }
 
-/// Turns a schema of version 3 into one that accepts at least the same values. Clients validate with it, and version 2
-/// has neither alternatives nor null nor unknown fields beside known ones.
+/// Converts a version 3 schema to version 2.
+///
+/// Version 2 cannot express alternatives, nullable values, or unknown fields next to known ones. Clients validate
+/// objects against the result, so such schemas are loosened until they accept at least the same values.
 fn downgrade(schema: &mut Value) {
     if let Some(target) = schema["allOf"][0]["$ref"].as_str() {
         schema.set("$ref", target.replace("/components/schemas/", "/definitions/"));
     }
 
-    // These are Quantity and IntOrString. Clients take any scalar for a string.
+    // Only Quantity and IntOrString have typed alternatives. `string` works for them, since clients accept any scalar
+    // as a string.
     if schema["oneOf"][0].has("type") {
         schema.fill("type", "string");
     }
@@ -103,7 +107,7 @@ fn downgrade(schema: &mut Value) {
     for_each_part(schema, downgrade);
 }
 
-/// Returns the required fields of a schema that cannot be null, or null if there are none.
+/// Returns a schema's `required` list without the nullable fields, or JSON null if no field remains.
 fn required_fields(schema: &Value) -> Value {
     if schema.is("additionalProperties.nullable") {
         return Value::Null;
