@@ -1,19 +1,21 @@
 //! Sets of an object's fields, as `metadata.managedFields` stores them.
 //!
-//! A field is named by its [`Path`], and a set of fields is a sorted set of paths. In that order, the parts of a field
-//! directly follow it. Several functions rely on this to find them.
+//! A field is named by its [`Path`], and a set of fields is a sorted set of paths. The *parts* of a field are the
+//! fields and list items nested in it. They sort directly after the field itself, and several functions rely on that
+//! order.
 
 use mechi_model::json::Json;
 use mechi_model::rules::schema::Schema;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-/// The steps to a field: `f:NAME` for a field, `k:{KEYS}` for an item of a list with keys, `v:VALUE` for one of a set.
+/// The steps to a field: `f:NAME` for an object's field, `k:{KEYS}` for a keyed list's item, `v:VALUE` for a set's
+/// item.
 pub(super) type Path = Vec<String>;
 
 pub(super) type Fields = BTreeSet<Path>;
 
-/// The fields of an object. Those that are owned as a whole have their value; those with parts have none.
+/// The fields of an object. An atomic field maps to its value, and a field whose parts are owned separately to `None`.
 pub(super) type Values<'a> = BTreeMap<Path, Option<&'a Value>>;
 
 /// Returns the fields of an object that managers can own.
@@ -34,6 +36,7 @@ fn collect_values<'a>(schema: Schema<'_>, value: &'a Value, path: &mut Path, val
     }
     values.insert(path.clone(), None);
 
+    // With an empty path, `entries` reads the value itself instead of one of its fields.
     let fields = value.entries("").map(|(name, part)| (field_step(name), schema.field_or_any(name), part));
     let items = value.items("").iter().map(|item| (item_step(schema, item), schema.item(), item));
     for (step, part_schema, part) in fields.chain(items) {
@@ -56,10 +59,11 @@ fn has_parts(schema: Schema<'_>, value: &Value) -> bool {
 
 /// Whether a field identifies the object, or is written by the server.
 fn belongs_to_server(path: &[String]) -> bool {
-    const OF_USERS: [&str; 5] = ["f:labels", "f:annotations", "f:finalizers", "f:ownerReferences", "f:generateName"];
+    const USER_METADATA: [&str; 5] =
+        ["f:labels", "f:annotations", "f:finalizers", "f:ownerReferences", "f:generateName"];
     match path {
         [top] => top == "f:apiVersion" || top == "f:kind",
-        [top, name] => top == "f:metadata" && !OF_USERS.contains(&name.as_str()),
+        [top, name] => top == "f:metadata" && !USER_METADATA.contains(&name.as_str()),
         _ => false,
     }
 }
@@ -78,7 +82,7 @@ pub(super) fn is_keyed_item(path: &[String]) -> bool {
     path.last().is_some_and(|step| step.starts_with('k'))
 }
 
-/// Whether the set has this field, or one within it.
+/// Whether the set contains the field at `path`, or any field nested in it.
 pub(super) fn reaches(fields: &Fields, path: &[String]) -> bool {
     fields.range(path.to_vec()..).next().is_some_and(|found| found.starts_with(path))
 }
@@ -99,13 +103,14 @@ pub(super) fn merge(schema: Schema<'_>, value: &mut Value, applied: &Value) {
     }
 }
 
-/// An item of a configuration, merged into the live item with its key if there is one.
+/// A list item from the applied configuration, merged into the stored (live) item with the same key, if any.
 struct MergedItem {
     value: Value,
     was_live: bool,
 }
 
-/// Merges lists. Items that both have take the configuration's order, and the other live items keep their places.
+/// Merges an applied list into the live list. Items present in both lists are reordered as in the applied list. All
+/// other live items keep their places.
 fn merge_items(list: Schema<'_>, items: &mut Vec<Value>, applied: &[Value]) {
     let positions: HashMap<String, usize> =
         items.iter().enumerate().map(|(position, item)| (item_step(list, item), position)).collect();
@@ -122,7 +127,7 @@ fn merge_items(list: Schema<'_>, items: &mut Vec<Value>, applied: &[Value]) {
         merged.push(MergedItem { value, was_live });
     }
 
-    // Each gap takes the configuration's items up to the next one that was live.
+    // Fill the gaps in the applied order. Each gap gets the next formerly live item, and the new items that precede it.
     let mut merged = merged.into_iter();
     for place in places {
         if let Some(untouched) = place {
@@ -139,12 +144,12 @@ fn merge_items(list: Schema<'_>, items: &mut Vec<Value>, applied: &[Value]) {
     items.extend(merged.map(|item| item.value));
 }
 
-/// Removes fields from an object. The items of lists that stay keep their keys.
+/// Removes fields from an object. A list item that is not removed itself always keeps its key fields.
 pub(super) fn remove(schema: Schema<'_>, object: &mut Value, removed: &Fields) {
     remove_within(schema, object, removed, &mut Path::new(), &[]);
 }
 
-/// Removes parts of the value at `path`. If that is an item of a list, `keys` are the fields that identify it.
+/// Removes parts of the value at `path`. If the value is a list item, `keys` are the fields that identify it.
 fn remove_within(schema: Schema<'_>, value: &mut Value, removed: &Fields, path: &mut Path, keys: &[&str]) {
     // Prunes one part, and returns whether that part itself stays.
     let mut prune = |step: String, part_schema: Schema<'_>, part: &mut Value, part_keys: &[&str]| {
@@ -169,7 +174,8 @@ fn remove_within(schema: Schema<'_>, value: &mut Value, removed: &Fields, path: 
     }
 }
 
-/// Encodes a set as `FieldsV1`: a tree, in which `.` marks a field that is in the set together with parts of it.
+/// Encodes a set as a `FieldsV1` tree. Every leaf is in the set. An inner node is in the set only if it has the key
+/// `.`.
 pub(super) fn to_tree(fields: &Fields) -> Value {
     let mut tree = json!({});
     let mut paths = fields.iter().peekable();

@@ -1,4 +1,4 @@
-//! The four kinds of patches.
+//! Parses and applies updates: full replacements, and the four kinds of patches.
 //!
 //! In reading order: [`Patch`] here, `strategic` (strategic merge patches), `fields` (sets of fields), `ownership`
 //! (which manager owns which field, and server-side apply).
@@ -64,7 +64,8 @@ impl Patch {
         })
     }
 
-    /// Returns the patched object. A configuration is only merged here: server-side apply needs [`ownership::apply`].
+    /// Returns the patched object. `Apply` is treated as a plain merge patch here; [`ownership::apply`] implements real
+    /// server-side apply.
     pub(crate) fn applied_to(&self, resource: &Resource, mut object: Value) -> Result<Value> {
         match self {
             Self::Replace(new) => return Ok(new.clone()),
@@ -77,7 +78,7 @@ impl Patch {
         Ok(object)
     }
 
-    /// The resource version that the object must have; empty if it names none.
+    /// The resource version that the patch requires the object to have; empty if there is no such precondition.
     pub(crate) fn resource_version(&self) -> &str {
         match self {
             Self::Replace(new) | Self::Merge(new) | Self::Strategic(new) | Self::Apply(new) => {
@@ -88,7 +89,8 @@ impl Patch {
     }
 }
 
-/// Applies one operation at a time, since copies and moves can make an object grow without bound.
+/// Applies a JSON patch. Size and depth are checked before each operation, because repeated copies and moves let a
+/// small patch build a huge object.
 fn apply_operations(object: &mut Value, patch: &json_patch::Patch) -> Result<()> {
     if patch.len() > PATCH_OPERATIONS_MAX {
         let message = format!("the patch has {} operations, and may have {PATCH_OPERATIONS_MAX} at most", patch.len());
@@ -97,7 +99,7 @@ fn apply_operations(object: &mut Value, patch: &json_patch::Patch) -> Result<()>
 
     let mut written_bytes = 0;
     for operation in patch.iter() {
-        // In Kubernetes a missing field equals null, and kube-rs relies on that before it adds a finalizer.
+        // Kubernetes lets a test for null pass on a missing field. kube-rs relies on that when it adds a finalizer.
         if let PatchOperation::Test(test) = operation
             && test.value.is_null()
             && object.pointer(test.path.as_str()).is_none()

@@ -1,7 +1,8 @@
-//! Which manager owns which field of an object, and server-side apply.
+//! Field ownership and server-side apply.
 //!
-//! A manager owns the fields that it changed last. Appliers also share the fields to which they gave the same value.
-//! An apply fails if it changes another manager's field, and removes the fields that only its last version had.
+//! A *manager* is a client that writes an object, and a field belongs to the manager that last changed it. Managers
+//! that apply the same value to a field share its ownership. An apply fails if it would change another manager's field.
+//! If a manager omits a field that it applied before, and no other manager owns it, the field is removed.
 
 use super::fields::{self, Fields, Path, Values, is_keyed_item, reaches};
 use crate::call::Call;
@@ -43,7 +44,8 @@ impl Manager {
         object.set(MANAGED_FIELDS, if entries.is_empty() { Value::Null } else { Value::Array(entries) });
     }
 
-    /// Takes a manager of the call's subresource out of the list, or makes a new one.
+    /// Removes and returns the manager with this name and operation and the call's subresource, or creates a new
+    /// manager.
     fn take(managers: &mut Vec<Self>, call: &Call, name: &str, operation: &str) -> Self {
         let position = managers.iter().position(|Self { entry, .. }| {
             entry.text("manager") == name
@@ -63,7 +65,7 @@ impl Manager {
         manager
     }
 
-    /// Records that the manager has written now, in the call's version.
+    /// Sets the entry's time to now, and its API version to the call's.
     fn touch(&mut self, call: &Call) {
         self.entry.set("apiVersion", call.resource.api_version());
         self.entry.set("time", clock::now().to_string());
@@ -82,9 +84,9 @@ impl Manager {
     }
 }
 
-/// Gives the caller the fields that differ between `old` and `new`.
+/// Makes the call's manager the owner of the fields that differ between `old` and `new`.
 pub(crate) fn record_update(call: &Call, old: &Value, new: &mut Value) {
-    // A client that does not know the field omits it, and one that sends an empty entry clears it.
+    // If the client omits `managedFields`, keep the stored managers. To clear them, a client sends one empty entry.
     let sends_managers = call.subresource.is_empty() && !new.items(MANAGED_FIELDS).is_empty();
     let mut managers = Manager::read_all(if sends_managers { new } else { old });
 
@@ -126,17 +128,17 @@ pub(crate) fn apply(call: &Call, live: &Value, configuration: &Value) -> Result<
     // The applier takes the fields that it changes from the other managers.
     let changed = changed_fields(&before, &fields::values(schema, &merged));
     if !call.query.is("force") {
-        let contested = &changed - &of_client_side_apply(call, live, &before);
+        let contested = &changed - &client_side_applied_fields(call, live, &before);
         check_conflicts(&others, &contested)?;
     }
     for other in &mut others {
         other.fields.retain(|path| !changed.contains(path));
     }
 
-    // The fields that the applier has dropped from its configuration go, unless another manager owns them.
+    // Remove the fields that the applier has dropped from its configuration, unless another manager owns them.
     let applied = applied_fields(&fields::values(schema, configuration));
     let owned: Fields = others.iter().flat_map(|other| &other.fields).chain(&applied).cloned().collect();
-    let removed: Fields = applier.fields.difference(&applied).filter_map(|path| abandoned(path, &owned)).collect();
+    let removed: Fields = applier.fields.difference(&applied).filter_map(|path| path_to_remove(path, &owned)).collect();
     fields::remove(schema, &mut merged, &removed);
 
     let after = fields::values(schema, &merged);
@@ -157,8 +159,8 @@ pub(crate) fn apply(call: &Call, live: &Value, configuration: &Value) -> Result<
     Ok(merged)
 }
 
-/// Returns the managers of an object. The built-in controllers write objects without any, so such an object gets one
-/// that owns all but its status.
+/// Returns the managers of an object. Our built-in controllers record no managers, so an object may have none. In that
+/// case a synthetic manager is returned, which owns everything except the status.
 fn managers_before_apply(call: &Call, live: &Value, values: &Values<'_>) -> Vec<Manager> {
     let mut managers = Manager::read_all(live);
 
@@ -171,7 +173,7 @@ fn managers_before_apply(call: &Call, live: &Value, values: &Values<'_>) -> Vec<
     managers
 }
 
-/// Puts the configuration into the annotation of kubectl's client-side apply, if the object has that.
+/// Updates the last-applied annotation of kubectl's client-side apply, if the object has the annotation.
 fn update_last_applied(object: &mut Value, configuration: &Value) {
     if let Some(annotations) = object.at_mut("metadata.annotations")
         && let Some(last_applied) = annotations.get_mut(LAST_APPLIED)
@@ -180,7 +182,7 @@ fn update_last_applied(object: &mut Value, configuration: &Value) {
     }
 }
 
-/// Returns the fields of `new` that `old` lacks, or in which it has another value.
+/// Returns the fields that `new` adds or changes compared to `old`.
 fn changed_fields(old: &Values<'_>, new: &Values<'_>) -> Fields {
     new.iter().filter(|(path, value)| old.get(*path) != Some(value)).map(|(path, _)| path.clone()).collect()
 }
@@ -198,21 +200,24 @@ fn applied_fields(values: &Values<'_>) -> Fields {
     owned
 }
 
-/// Returns what to remove for a field that its applier gave up.
+/// Returns the path to remove when an applier drops the field at `path`, or `None` if the field still has an owner.
 ///
-/// That is the largest part around it that has no owner, since defaults within that part would otherwise stay.
-fn abandoned(path: &Path, owned: &Fields) -> Option<Path> {
+/// The result is the outermost enclosing field in which nothing is owned. Removing only `path` would leave behind the
+/// defaults that the server has filled in around it.
+fn path_to_remove(path: &Path, owned: &Fields) -> Option<Path> {
     if is_keyed_item(path) && !owned.contains(path) {
         return Some(path.clone());
     }
 
-    // The built-in controllers own nothing, so their annotations and status must not go with a neighbour.
+    // Never widen the removal to a whole top-level field such as `status`, or to a whole map such as
+    // `metadata.annotations`. Our built-in controllers write there without recording ownership.
     let length_min = if path[0] == "f:metadata" { 3 } else { path.len().min(2) };
     (length_min..=path.len()).map(|length| &path[..length]).find(|part| !reaches(owned, part)).map(Vec::from)
 }
 
-/// Returns the fields that kubectl may take over from its client-side apply: those that still have the applied value.
-fn of_client_side_apply(call: &Call, live: &Value, before: &Values<'_>) -> Fields {
+/// Returns the fields that kubectl may take over without a conflict when it moves from client-side to server-side
+/// apply. These are the fields that still have the value in the last-applied annotation.
+fn client_side_applied_fields(call: &Call, live: &Value, before: &Values<'_>) -> Fields {
     if call.manager() != "kubectl" {
         return Fields::new();
     }

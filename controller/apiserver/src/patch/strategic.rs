@@ -35,6 +35,7 @@ pub(super) fn merge(schema: Schema<'_>, value: &mut Value, patch: &Value) -> Res
             *value = fields.into();
         }
         Value::Array(patch_items) if schema.text("x-kubernetes-patch-strategy").contains("merge") => {
+            // With an empty path, `items` reads the value itself instead of one of its fields.
             *value = merge_items(schema, value.items(""), patch_items)?.into();
         }
         other => *value = other.clone(),
@@ -84,7 +85,7 @@ fn merge_fields(schema: Schema<'_>, fields: &mut Object, patch: &Object) -> Resu
     Ok(())
 }
 
-/// Returns the directives with a prefix: the name of the list that each is for, and its items.
+/// Returns the list name and the items of each directive whose key is `<prefix><list name>`.
 fn list_directives<'a>(patch: &'a Object, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a [Value])> {
     patch.iter().filter_map(move |(name, items)| Some((name.strip_prefix(prefix)?, items.items(""))))
 }
@@ -114,7 +115,8 @@ fn merge_items(list: Schema<'_>, old: &[Value], patch: &[Value]) -> Result<Vec<V
     Ok(ordered(list, items, patch, old))
 }
 
-/// Sorts the items that `order` names as it does. Each other item stays ahead of those that it preceded in `before`.
+/// Sorts the items that appear in `order` into that order. The remaining items are interleaved according to their
+/// positions in `before`, the list before the patch.
 fn ordered(list: Schema<'_>, items: Vec<Value>, order: &[Value], before: &[Value]) -> Vec<Value> {
     let wanted_positions = positions(list, order);
     let old_positions = positions(list, before);
@@ -142,7 +144,7 @@ fn key<'a>(list: Schema<'_>, item: &'a Value) -> &'a Value {
     list.get(MERGE_KEY).as_str().map_or(item, |name| &item[name])
 }
 
-/// Returns the position of each key. Of items with the same key, the first counts.
+/// Returns the position of each key's first occurrence.
 fn positions<'a>(list: Schema<'_>, items: &'a [Value]) -> HashMap<&'a Value, usize> {
     items.iter().enumerate().rev().map(|(position, item)| (key(list, item), position)).collect()
 }
