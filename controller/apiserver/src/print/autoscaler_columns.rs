@@ -5,7 +5,7 @@ use crate::kinds::autoscalers;
 use mechi_model::json::{Json, shown};
 use serde_json::Value;
 
-/// How many metrics the column Targets shows. It counts the others.
+/// How many metrics the column Targets shows before it ends with `+ N more...`.
 const SHOWN_METRICS: usize = 2;
 
 pub(super) fn autoscaler(autoscaler: &Value) -> AroundAge {
@@ -20,7 +20,7 @@ pub(super) fn autoscaler(autoscaler: &Value) -> AroundAge {
     ])
 }
 
-/// Version 1 keeps most metrics in annotations, so it is converted first.
+/// Formats the column Targets. Version 1 keeps most metrics in annotations, so it is converted to version 2 first.
 fn targets_of_any_version(autoscaler: &Value) -> String {
     if autoscaler["apiVersion"] != "autoscaling/v1" {
         return targets(autoscaler);

@@ -4,16 +4,16 @@ use crate::selector;
 use mechi_model::json::Json;
 use serde_json::Value;
 
-/// How many items of a list a cell names. It counts the others.
+/// How many items of a list a cell shows before it ends with `+ N more...`.
 const SHOWN_ITEMS: usize = 3;
 
-/// Ends the title of a column that only `-o wide` shows.
+/// A suffix on a column's title, which marks the column as shown only with `-o wide`. Clients never see the suffix.
 pub(super) const WIDE: &str = "\u{0}";
 
 /// The title and the value of each column.
 pub(super) type Cells = Vec<(&'static str, Value)>;
 
-/// Lists titles and values; `wide` marks the columns of `-o wide`.
+/// Builds `Cells` from `(title, value)` pairs. Writing `wide(title, value)` appends `WIDE` to the title.
 macro_rules! cells {
     (@title wide $title:literal) => { concat!($title, "\u{0}") };
     (@title $title:literal) => { $title };
@@ -23,7 +23,7 @@ macro_rules! cells {
 }
 pub(super) use cells;
 
-/// The cells of a kind that has the usual columns Name and Age. Name comes first.
+/// The kind-specific cells of a row with the usual layout: Name, the cells in `before`, Age, the cells in `after`.
 #[derive(Default)]
 pub(super) struct AroundAge {
     pub(super) before: Cells,
@@ -47,7 +47,7 @@ pub(super) fn joined(parts: impl IntoIterator<Item = impl Into<String>>) -> Stri
     or(&parts.join(","), "<none>").to_owned()
 }
 
-/// Names the first [`SHOWN_ITEMS`] of `count` items, and counts the others.
+/// Joins the first [`SHOWN_ITEMS`] of `count` items, and summarizes the rest as `+ N more...`.
 pub(super) fn abridged(items: impl Iterator<Item = String>, count: usize, if_none: &str) -> String {
     let text = items.take(SHOWN_ITEMS).collect::<Vec<_>>().join(",");
     match count.saturating_sub(SHOWN_ITEMS) {
@@ -71,7 +71,7 @@ pub(super) fn template(workload: &Value) -> Cells {
     ]
 }
 
-/// Appends its API group to a kind or a resource, unless that is the core group.
+/// Returns `name.group`, or just `name` for the core group.
 pub(super) fn with_group(name: &str, group: &str) -> String {
     if group.is_empty() { name.to_owned() } else { format!("{name}.{group}") }
 }

@@ -6,7 +6,7 @@ use mechi_model::json::{Json, shown};
 use mechi_model::rules::resources::Resource;
 use serde_json::Value;
 
-/// Returns the cells of an object. Their titles do not depend on it.
+/// Returns the cells of an object's row. The titles depend only on the resource, not on the object.
 pub(super) fn of(resource: &Resource, object: &Value) -> Cells {
     let created = object.at("metadata.creationTimestamp");
     let AroundAge { before, after } = match resource.builtin_kind() {
@@ -174,7 +174,7 @@ fn external_addresses(service: &Value) -> String {
     if service.text("spec.type") == "LoadBalancer" && text == "<none>" { "<pending>".to_owned() } else { text }
 }
 
-/// Returns the cells of an event of either group. The two name most fields differently.
+/// Returns the cells of an Event from the core group or from `events.k8s.io`. The groups name most fields differently.
 fn event(event: &Value) -> Cells {
     let first_of =
         |paths: &[&str]| paths.iter().map(|path| event.at(path)).find(|value| !value.is_null()).unwrap_or(&Value::Null);

@@ -1,11 +1,11 @@
 //! The part of kubectl's JSONPath that columns use: fields, indexes, `[*]`, and filters with `==` or `!=`.
 //!
-//! Libraries follow RFC 9535, which has neither dashes nor escaped dots in names.
+//! We cannot use a library: JSONPath crates follow RFC 9535, which allows neither dashes nor escaped dots in names.
 
 use mechi_model::json::{Json, shown};
 use serde_json::Value;
 
-/// What may surround a name or a value in brackets.
+/// The characters to trim from a name or a value in brackets.
 const QUOTES: [char; 3] = ['"', '\'', ' '];
 
 /// Returns the first value that a path selects. A null counts as no value.
@@ -20,6 +20,7 @@ pub(super) fn first<'a>(value: &'a Value, path: &str) -> Option<&'a Value> {
     }
 
     let (subscript, rest) = path.strip_prefix('[')?.split_once(']')?;
+    // With an empty path, `items` reads the value itself instead of one of its fields.
     let items = value.items("");
     if subscript == "*" {
         return items.iter().find_map(|item| first(item, rest));
@@ -28,7 +29,7 @@ pub(super) fn first<'a>(value: &'a Value, path: &str) -> Option<&'a Value> {
         return items.iter().filter(|item| filter.matches(item)).find_map(|item| first(item, rest));
     }
 
-    // A slice such as `[-1:]` counts as its first item.
+    // Only the first result is needed, so a slice such as `[-1:]` is treated as the index at which it starts.
     let selected = match subscript.trim_end_matches(':').parse::<isize>() {
         Ok(index @ 0..) => items.get(index.unsigned_abs())?,
         Ok(from_end) => items.get(items.len().checked_add_signed(from_end)?)?,

@@ -42,7 +42,8 @@ impl Form {
         }
     }
 
-    /// Returns an object in this form. A `Status` stays whole, and only an object of the call's kind has a table.
+    /// Converts an object to this form. A `Status` is never converted, and only an object of the call's own kind can
+    /// become a table.
     pub(crate) fn object(self, call: &Call, object: Value) -> Value {
         match self {
             Self::Metadata if object["kind"] != "Status" => partial(&object),
@@ -67,7 +68,7 @@ impl Form {
             if self == Self::Metadata {
                 *item = partial(item);
             } else if call.resource.custom.is_none() {
-                // The items of a built-in kind do not repeat the list's type.
+                // As in Kubernetes, the items of a built-in kind's list omit `apiVersion` and `kind`.
                 item.set("apiVersion", Value::Null);
                 item.set("kind", Value::Null);
             }
@@ -84,7 +85,7 @@ fn partial(object: &Value) -> Value {
 }
 
 fn table(call: &Call, objects: &[Value], metadata: &Value) -> Value {
-    // The titles do not depend on the object, so a null yields them.
+    // The column titles do not depend on the object, so take them from the row of a null object.
     let header = cells(&call.resource, &Value::Null);
     let columns: Value = header.iter().map(|(title, _)| column_definition(title)).collect();
     let rows: Value = objects.iter().map(|object| row(call, object)).collect();
@@ -143,7 +144,7 @@ fn age(time: &Value) -> String {
     seconds_since(time).map_or("<unknown>".to_owned(), duration)
 }
 
-/// Formats a duration as kubectl does: with one unit, or with two while the first is small.
+/// Formats a duration as kubectl does. A second unit is added only while the first number is small: `5m30s`, but `45m`.
 pub fn duration(seconds: i64) -> String {
     let minutes = seconds / 60;
     let hours = seconds / 3_600;

@@ -5,7 +5,7 @@ use super::{age, duration, seconds_since};
 use mechi_model::json::{Json, shown};
 use serde_json::Value;
 
-/// Returns the cells beside Name and Age; `None` for a kind that this file does not cover.
+/// Returns the cells other than Name and Age, or `None` for a kind that this file does not cover.
 pub(super) fn of(kind: &str, object: &Value) -> Option<AroundAge> {
     let around_age = match kind {
         "Job" => job(object),
@@ -94,7 +94,7 @@ fn endpoints(endpoints: &Value) -> AroundAge {
     AroundAge::before(cells![("Endpoints", abridged(addresses, count, "<none>"))])
 }
 
-/// Combines each host of a subset with each port. There can be very many, so they are made only when they are needed.
+/// Yields every combination of a subset's hosts and ports. The iterator is lazy, because the product can be huge.
 fn addresses_of_subset(subset: &Value) -> impl Iterator<Item = String> {
     let mut suffixes: Vec<String> = subset.items("ports").iter().map(|port| format!(":{}", port["port"])).collect();
     if suffixes.is_empty() {

@@ -1,7 +1,8 @@
 //! The columns of pods.
 //!
-//! A *sidecar* is an init container that keeps running beside the pod's containers. It always counts like one of them.
-//! The restarts of the other init containers count only until the pod is initialized.
+//! A *sidecar* is an init container that keeps running alongside the pod's regular containers. The columns Ready and
+//! Restarts treat it as a regular container. Restarts of other init containers are shown only until the pod is
+//! initialized.
 
 use super::cells::{AroundAge, cells, or};
 use super::{duration, seconds_since};
@@ -26,7 +27,7 @@ pub(super) fn pod(pod: &Value) -> AroundAge {
 struct InitProgress<'a> {
     /// The statuses of the leading init containers that have succeeded, or are sidecars that have started.
     done: &'a [Value],
-    /// The status of the next one. In an initialized pod, this can be a sidecar that has stopped.
+    /// The status of the first init container that is not done. In an initialized pod, this can be a stopped sidecar.
     current: Option<&'a Value>,
     /// Whether the pod's containers still wait for `current`.
     is_initializing: bool,
@@ -111,8 +112,8 @@ pub(crate) fn pod_status(pod: &Value) -> String {
     init.status(pod).unwrap_or_else(|| or(pod.text("status.reason"), phase).to_owned())
 }
 
-/// Returns the reason of the first container that waits or has ended. But a pod is not `Completed` while another of its
-/// containers runs, or if one has failed.
+/// Returns the reason of the first waiting or terminated container. The reason `Completed` is overridden if another
+/// container is still running or has failed.
 fn containers_reason(pod: &Value) -> Option<&str> {
     let statuses = pod.items("status.containerStatuses");
     let reason = statuses.iter().map(state_reason).find(|reason| !reason.is_empty())?;
@@ -121,16 +122,19 @@ fn containers_reason(pod: &Value) -> Option<&str> {
     }
 
     let has_running = statuses.iter().any(|status| status.is("ready") && status.has("state.running"));
+    if has_running && holds(pod, "Ready") {
+        return Some("Running");
+    }
+
     let failed = statuses.iter().find(|status| status.int("state.terminated.exitCode") != 0);
     match failed {
-        _ if has_running && holds(pod, "Ready") => Some("Running"),
         Some(failed) => Some(or(state_reason(failed), "Error")),
         None if has_running => Some("NotReady"),
         None => Some(reason),
     }
 }
 
-/// Returns why a container waits or has ended. It is empty for one that runs.
+/// Returns the reason why a container is waiting or terminated, or an empty string if it is running.
 fn state_reason(status: &Value) -> &str {
     or(status.text("state.waiting.reason"), status.text("state.terminated.reason"))
 }

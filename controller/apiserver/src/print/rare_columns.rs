@@ -5,7 +5,7 @@ use super::cells::{AroundAge, Cells, cells, joined, or, selector_or_none, with_g
 use mechi_model::json::{Json, shown};
 use serde_json::Value;
 
-/// Returns the cells beside Name and Age; `None` for a kind that this file does not cover.
+/// Returns the cells other than Name and Age, or `None` for a kind that this file does not cover.
 pub(super) fn of(kind: &str, object: &Value) -> Option<AroundAge> {
     let before = match kind {
         // These kinds also have columns after Age.
@@ -212,7 +212,7 @@ pub(super) fn migration(migration: &Value) -> Cells {
     ]
 }
 
-/// Returns the type of the object's last condition that holds and has one of these types.
+/// Returns the type of the last true condition whose type is in `types`.
 fn last_true_condition<'a>(object: &'a Value, types: [&'a str; 3]) -> Option<&'a str> {
     let holding = object.items("status.conditions").iter().filter(|condition| condition["status"] == "True");
     holding.map(|condition| condition.text("type")).rfind(|name| types.contains(name))
