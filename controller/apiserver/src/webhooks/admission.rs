@@ -38,10 +38,10 @@ impl Phase {
 }
 
 impl ApiServer {
-    /// Lets the webhooks of a phase see a write.
+    /// Calls the webhooks of a phase for a write.
     ///
-    /// `old` is null for a creation, and `new` for a deletion. For a connection to a pod, `new` has its options, and
-    /// for an eviction the `Eviction`.
+    /// `old` is null for a creation, and `new` is null for a deletion. For a connection such as `exec`, `new` is the
+    /// connection's options; for an eviction, it is the `Eviction`.
     pub(crate) async fn admit(&self, call: &Call, phase: Phase, new: &mut Value, old: &Value) -> Result<()> {
         // A broken webhook must not prevent its own removal.
         if call.resource.group == "admissionregistration.k8s.io" {
@@ -59,9 +59,9 @@ impl ApiServer {
             }
         }
 
-        // A webhook that asks for it is called once more if a later one has changed the object.
-        for (hook, as_it_left) in reinvocable {
-            if as_it_left != *new {
+        // A webhook with the policy `IfNeeded` is called once more if a later webhook has changed the object.
+        for (hook, object_after_hook) in reinvocable {
+            if object_after_hook != *new {
                 self.invoke(call, phase, hook, new, old).await?;
             }
         }
@@ -96,7 +96,7 @@ impl ApiServer {
             return Err(denial(hook, &response["status"]));
         }
 
-        let may_patch = phase == Phase::Mutating && !new.is_null() && !has_own_kind(call);
+        let may_patch = phase == Phase::Mutating && !new.is_null() && !has_subresource_kind(call);
         if !may_patch || !response.has("patch") {
             return Ok(());
         }
@@ -107,12 +107,14 @@ impl ApiServer {
         Ok(())
     }
 
-    /// Applies a patch to the object that a webhook was sent, and returns that in the call's version, with defaults.
+    /// Applies a webhook's patch to the object that was sent to it. Returns the result in the call's version, with
+    /// defaults.
     async fn patched_by_webhook(&self, call: &Call, sent: &Value, patch: &Patch) -> Result<Value> {
         let mut object = patch.applied_to(&call.resource, sent.clone())?;
         self.convert(&call.resource, std::slice::from_mut(&mut object), &call.resource.api_version()).await?;
 
-        // The client's `fieldValidation` is for its own fields, and not for those of a webhook.
+        // Ignore unknown fields that the webhook added: the client's `fieldValidation` applies only to the client's
+        // input.
         let mut lenient = call.clone();
         lenient.query.set("fieldValidation", "Ignore");
         write::accept(&lenient, &mut object)?;
@@ -131,7 +133,7 @@ impl ApiServer {
         }
 
         let mut objects = [new.clone(), old.clone()];
-        let (group, kind, name) = if has_own_kind(call) {
+        let (group, kind, name) = if has_subresource_kind(call) {
             let group = new.text("apiVersion").split_once('/').map_or("", |(group, _)| group);
             (group, new.text("kind"), &*call.name)
         } else {
@@ -158,7 +160,7 @@ impl ApiServer {
         })))
     }
 
-    /// Returns the version of the call's resource that a webhook's rules cover. The call's own version goes first.
+    /// Returns a version of the call's resource that the webhook's rules cover, preferring the call's own version.
     async fn asked_version(&self, call: &Call, hook: &Value, operation: &str) -> Result<Option<Arc<Resource>>> {
         let mut candidates = vec![call.resource.clone()];
         if hook["matchPolicy"] == "Equivalent" {
@@ -203,8 +205,8 @@ fn operation(call: &Call, new: &Value, old: &Value) -> &'static str {
     }
 }
 
-/// Whether the object of a call is not one of its resource.
-fn has_own_kind(call: &Call) -> bool {
+/// Whether the call's object has a different kind than its resource, such as an `Eviction` for `pods`.
+fn has_subresource_kind(call: &Call) -> bool {
     is_for_kubelet(call) || is_proxied(call) || call.subresource == "eviction"
 }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 const CONVERSION_REVIEW: ReviewType = ReviewType { api_version: "apiextensions.k8s.io/v1", kind: "ConversionReview" };
 
 impl ApiServer {
-    /// Converts the objects that have another `apiVersion`. A null stays as it is.
+    /// Converts objects to `api_version` in place. Skips nulls, and objects that are already in that version.
     pub(crate) async fn convert(&self, resource: &Resource, objects: &mut [Value], api_version: &str) -> Result<()> {
         let mut pending: Vec<&mut Value> =
             objects.iter_mut().filter(|object| object.is_object() && object["apiVersion"] != api_version).collect();
@@ -63,7 +63,7 @@ impl ApiServer {
         ensure!(converted.len() == objects.len(), "it returned {} objects for {}", converted.len(), objects.len());
 
         for (object, converted) in objects.iter_mut().zip(converted) {
-            // Of the metadata, a webhook may change only labels and annotations.
+            // A webhook may not change any metadata except labels and annotations, so restore the rest.
             let before = std::mem::replace(*object, converted.clone());
             object.copy("metadata", &before);
             object.copy("metadata.labels", converted);

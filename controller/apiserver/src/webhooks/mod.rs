@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
-/// The error for a Service that cannot answer, because its pods run no programs.
+/// The error for a webhook Service that cannot answer, because its pods are on simulated nodes.
 #[derive(Debug, thiserror::Error)]
 #[error("the pods of service {0} are on simulated nodes, which run no containers")]
 struct Simulated(String);
@@ -34,7 +34,8 @@ struct ReviewType {
 type Address = (String, u16);
 
 impl ApiServer {
-    /// Sends a request within a review, and returns the response. `client` is the webhook's `clientConfig`.
+    /// Wraps a request in a review object, sends it, and returns the response. `client` is the webhook's
+    /// `clientConfig`.
     async fn call_webhook(
         &self,
         client: &Value,
@@ -88,14 +89,14 @@ impl ApiServer {
         bail!("no endpoints available for service {name}")
     }
 
-    /// Chooses up to [`WEBHOOK_ENDPOINTS_MAX`] endpoints at random, of those that are not simulated.
+    /// Chooses up to [`WEBHOOK_ENDPOINTS_MAX`] endpoints at random, skipping endpoints on simulated nodes.
     async fn choose_addresses(&self, mut endpoints: Vec<Endpoint>) -> Result<Vec<Address>> {
         let random = RandomState::new();
         endpoints.sort_by_cached_key(|endpoint| random.hash_one(endpoint.address));
 
         let mut addresses = Vec::new();
         for Endpoint { address, node, .. } in endpoints {
-            // The address of a simulated pod may belong to any machine.
+            // A simulated pod's address is made up, so connecting to it could reach an unrelated machine.
             let is_real = node.is_empty() || self.node(&node).await?.is_some_and(|node| !is_simulated(&node));
             if is_real {
                 addresses.push((address.ip().to_string(), address.port()));
@@ -107,7 +108,8 @@ impl ApiServer {
         Ok(addresses)
     }
 
-    /// Whether a Service has pods, and each is on a simulated node or waits for a node while all are simulated.
+    /// Whether a Service has pods, and all of them are simulated. An unscheduled pod counts as simulated if every node
+    /// is.
     async fn has_only_simulated_pods(&self, service: &Value) -> Result<bool> {
         let has_selector = service.entries("spec.selector").next().is_some();
         if !has_selector {
