@@ -1,8 +1,9 @@
-//! The identities of the kubelet and of kube-proxy. Their keys are made on the node, and never leave it.
+//! Obtains the certificates of the kubelet and of kube-proxy. Private keys are generated on the node, and never leave
+//! it.
 
 use super::client::{Client, Identity};
 use super::layout::Layout;
-use super::limits::{EXPIRY_WARNING_DAYS, POLL_INTERVAL, PUBLISHING_MAX};
+use super::limits::{CA_PUBLISH_TIMEOUT, EXPIRY_WARNING_DAYS, POLL_INTERVAL};
 use crate::files::replace;
 use anyhow::{Context as _, Error, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -22,7 +23,8 @@ const SIGNING_REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningr
 const PUBLISHED_CA: &str = "/api/v1/namespaces/kube-system/configmaps/kube-root-ca.crt";
 const DAY_SECONDS: u64 = 86_400;
 
-/// Gets new certificates as the administrator, whose own credentials are not stored.
+/// Requests and approves new certificates with an administrator's client, and stores them in the node's folder. The
+/// administrator's own credentials are not stored.
 pub(super) async fn issue(administrator: &Client, layout: &Layout) -> Result<()> {
     let node_user = format!("system:node:{}", layout.name);
     let node_subject = [(DnType::OrganizationName, "system:nodes"), (DnType::CommonName, &node_user)];
@@ -33,7 +35,7 @@ pub(super) async fn issue(administrator: &Client, layout: &Layout) -> Result<()>
     let proxy = request(administrator, "kube-apiserver-client", &proxy_subject, Vec::new()).await?;
     let authority = find_issuer(administrator, &kubelet.certificate).await?;
 
-    // A later start takes the kubelet's kubeconfig as the sign that there are credentials, so it is written last.
+    // Write the kubelet's kubeconfig last: a later start assumes that all credentials exist if this file does.
     replace(&layout.folder.join(AUTHORITY), &authority)?;
     replace(&layout.folder.join(SERVING), &(serving.certificate + &serving.key))?;
     replace(&layout.folder.join(PROXY), &administrator.kubeconfig(&proxy))?;
@@ -54,14 +56,15 @@ async fn find_issuer(api: &Client, certificate: &str) -> Result<String> {
         return Ok(api.authority.clone());
     }
 
-    // With --tls-cert the kubeconfig has another CA. A controller publishes the cluster's own.
+    // If the API runs with --tls-cert, the kubeconfig trusts a different CA than the one that signs client
+    // certificates. A controller publishes the signing CA in a ConfigMap.
     let config_map = wait_for_published_ca(api).await?;
     let pem = config_map["data"]["ca.crt"].as_str().filter(|pem| has_issuer(pem));
     pem.map(str::to_owned).with_context(|| format!("{PUBLISHED_CA} lacks the CA {:?}", leaf.issuer))
 }
 
 async fn wait_for_published_ca(api: &Client) -> Result<Value> {
-    let deadline = Instant::now() + PUBLISHING_MAX;
+    let deadline = Instant::now() + CA_PUBLISH_TIMEOUT;
     loop {
         if let Some(config_map) = api.get(PUBLISHED_CA).await? {
             return Ok(config_map);
@@ -71,7 +74,8 @@ async fn wait_for_published_ca(api: &Client) -> Result<Value> {
     }
 }
 
-/// Makes a key, and gets a certificate for it. With `hosts` that is for a server, and otherwise for a client.
+/// Generates a key and gets it signed. Returns a server certificate for `hosts`, or a client certificate if there are
+/// none.
 async fn request(api: &Client, signer: &str, subject: &[(DnType, &str)], hosts: Vec<String>) -> Result<Identity> {
     let usage = if hosts.is_empty() { "client auth" } else { "server auth" };
     let mut parameters = CertificateParams::new(hosts)?;
@@ -101,7 +105,8 @@ async fn request(api: &Client, signer: &str, subject: &[(DnType, &str)], hosts: 
     Ok(Identity { certificate, key: key.serialize_pem() })
 }
 
-/// Approves a signing request, and returns its certificate. Mechi's API signs within the approval.
+/// Approves a signing request, and returns its certificate. Mechi's API signs as part of the approval, so there is no
+/// need to wait.
 async fn approve(api: &Client, path: &str, mut request: Value) -> Result<String> {
     request.push("status.conditions", json!({"type": "Approved", "status": "True", "reason": "MechiControlNode"}));
     let signed = api.send("PUT", &format!("{path}/approval"), &request).await?.context("the request was deleted")?;
@@ -110,7 +115,7 @@ async fn approve(api: &Client, path: &str, mut request: Value) -> Result<String>
     Ok(String::from_utf8(BASE64_STANDARD.decode(signed.text("status.certificate"))?)?)
 }
 
-/// Checks that the credentials of an earlier start are those of this name and address.
+/// Checks that the credentials from an earlier start match the node's current name and address.
 pub(super) fn check_stored(kubelet: &Client, layout: &Layout) -> Result<()> {
     let user = kubelet.certificate.as_ref().map_or("", |certificate| &certificate.common_name);
     ensure!(user == format!("system:node:{}", layout.name), "they are those of {user:?}");
@@ -123,7 +128,7 @@ pub(super) fn check_stored(kubelet: &Client, layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Warns once a day before the certificates expire.
+/// Logs a daily warning once the certificates are close to expiry.
 pub(super) async fn warn_of_expiry(kubelet: Client) {
     loop {
         if let Some(certificate) = &kubelet.certificate {

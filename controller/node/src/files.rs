@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Writes a file that only its owner can read, completely or not at all.
+/// Atomically replaces a file. The new file is readable only by its owner.
 pub fn replace(path: &Path, text: &str) -> Result<()> {
     let write = || {
         let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
@@ -19,7 +19,7 @@ pub fn replace(path: &Path, text: &str) -> Result<()> {
     write().with_context(|| format!("write {}", path.display()))
 }
 
-/// Locks a file until the result is dropped; `None` if another process has it.
+/// Locks a file until the result is dropped. Returns `None` if another process holds the lock.
 pub fn try_lock(path: &Path) -> Result<Option<File>> {
     let opened = OpenOptions::new().create(true).append(true).mode(0o600).open(path);
     let file = opened.with_context(|| format!("open {}", path.display()))?;
@@ -31,7 +31,7 @@ pub fn try_lock(path: &Path) -> Result<Option<File>> {
     }
 }
 
-/// The folder of this program, and those of PATH.
+/// Returns the folders to search for programs: the folder of the running executable, then the folders in PATH.
 pub fn program_folders() -> Vec<PathBuf> {
     let mut folders = Vec::new();
     if let Ok(own_path) = std::env::current_exe() {
@@ -41,7 +41,7 @@ pub fn program_folders() -> Vec<PathBuf> {
     folders
 }
 
-/// A program beside this one, or in PATH.
+/// Finds a program next to the running executable, or in PATH.
 pub fn find_program(name: &str) -> Option<PathBuf> {
     program_folders().iter().map(|folder| folder.join(name)).find(|path| path.is_file())?.canonicalize().ok()
 }

@@ -1,18 +1,19 @@
-//! Everything that a node changes on its machine: this module describes it, records it, does it, and undoes it.
+//! Makes and undoes the changes that a node needs on its machine: links, routes, packet filters, cgroups and folders.
 //!
-//! A node may be killed at any step, and must not leave the machine changed for good. So the record of the machine's
-//! earlier state is written before the first change, and removed after the last change is undone. Each step of the
-//! undoing can be repeated, and also works if its change was never made. The next start, or `node undo`, can then undo
-//! what a killed node has left.
+//! A node may be killed at any step, and must not leave the machine permanently changed. So a record of the machine's
+//! original state is written before the first change, and removed after the last change is undone. Each undo step is
+//! idempotent, and also works if its change was never made. The next start, or `node undo`, can therefore clean up
+//! after a killed node.
 //!
-//! Two locks order this. The *node lock* gives one process the right to change the machine. The *programs lock* is held
-//! as long as any process of the node lives, and the undoing waits for it.
+//! Two file locks coordinate this. The *node lock* gives one process the right to change the machine. The *programs
+//! lock* is held as long as any of the node's programs (containerd, the kubelet, kube-proxy) or containers is alive. An
+//! undo waits for the programs lock.
 
 use super::layout::{
-    CGROUP, DNS_PORT, KUBELET_PORT, LINKS, LOCAL_ADDRESS, Layout, MOUNTS, POD_NETWORK, PRIVATE, PROXY_HEALTH_PORT,
-    PROXY_METRICS_PORT, RELAY_PORT, ROUTE_PROTOCOL, RUN, TABLES,
+    CGROUP, DNS_PORT, KUBELET_PORT, LINKS, LOCAL_ADDRESS, Layout, MOUNTS, OWN_TABLE, POD_NETWORK, PRIVATE_FOLDER,
+    PROXY_HEALTH_PORT, PROXY_METRICS_PORT, RELAY_PORT, ROUTE_PROTOCOL, RUN_FOLDER, TABLES,
 };
-use super::limits::{CGROUP_DEPTH_MAX, POLL_INTERVAL, STOP_MAX};
+use super::limits::{CGROUP_DEPTH_MAX, POLL_INTERVAL, STOP_TIMEOUT};
 use super::programs::{self, ip, nft, run};
 use crate::files::{replace, try_lock};
 use anyhow::{Context as _, Result, bail, ensure};
@@ -29,7 +30,7 @@ pub(super) const CGROUPS: &str = "/sys/fs/cgroup";
 
 pub(super) const ALREADY_RUNNING: &str = "a node runs on this machine already, and there can be only one";
 
-// Files in `RUN`.
+// Files in `RUN_FOLDER`.
 const RECORD: &str = "changes.json";
 const NODE_LOCK: &str = "node.lock";
 const PROGRAMS_LOCK: &str = "programs.lock";
@@ -50,36 +51,36 @@ pub(super) fn describe(layout: &Layout) -> String {
          127.0.0.1:{PROXY_METRICS_PORT} and a free one
   cgroups    {CGROUP}
   folders    empty, where missing: {points}
-It keeps images, volumes, logs and credentials in {}, and two lock files in {RUN}.
+It keeps images, volumes, logs and credentials in {}, and two lock files in {RUN_FOLDER}.
 Whoever can create pods in the cluster can become root on this machine.",
         LINKS.join(" and "),
         folder.display(),
     )
 }
 
-/// What the machine was like before.
+/// The machine's state before the node changed it.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
     was_forwarding: bool,
-    /// Whether the machine drops forwarded packets, so that the node adds rules to iptables.
+    /// Whether the node adds accept rules to iptables, which it does if the machine drops forwarded packets by default.
     has_forward_rules: bool,
     /// The mount points that did not exist.
     made_folders: Vec<PathBuf>,
 }
 
-/// The right to change the machine. One process has it at a time.
+/// Holds the node lock, and with it the exclusive right to change the machine.
 pub(super) struct Host {
     _lock: File,
 }
 
 fn in_run(name: &str) -> PathBuf {
-    Path::new(RUN).join(name)
+    Path::new(RUN_FOLDER).join(name)
 }
 
-/// Whether a node's changes are in effect: it runs, or it was killed.
+/// Whether a node's changes are in effect, either because the node is running or because it was killed.
 pub(super) fn is_changed() -> Result<bool> {
-    in_run(RECORD).try_exists().with_context(|| format!("read {RUN}"))
+    in_run(RECORD).try_exists().with_context(|| format!("read {RUN_FOLDER}"))
 }
 
 /// Whether a node runs. Only root can tell.
@@ -94,9 +95,9 @@ impl Host {
     ///
     /// Fails if a node runs.
     pub(super) async fn take() -> Result<Self> {
-        create_folder(Path::new(RUN), 0o711)?;
+        create_folder(Path::new(RUN_FOLDER), 0o711)?;
 
-        // Another process may hold the lock for a moment in `is_running`, so one failure proves nothing.
+        // Another process may hold the lock briefly in `is_running`, so retry before concluding that a node is running.
         for _ in 0..3 {
             if let Some(lock) = try_lock(&in_run(NODE_LOCK))? {
                 return Ok(Self { _lock: lock });
@@ -108,12 +109,12 @@ impl Host {
 
     /// Waits until the programs of an earlier start have ended, and takes the programs lock.
     pub(super) async fn lock_programs(&self) -> Result<File> {
-        let deadline = Instant::now() + STOP_MAX;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
             if let Some(lock) = try_lock(&in_run(PROGRAMS_LOCK))? {
                 return Ok(lock);
             }
-            ensure!(Instant::now() < deadline, "the node's processes have not ended after {STOP_MAX:?}");
+            ensure!(Instant::now() < deadline, "the node's processes have not ended after {STOP_TIMEOUT:?}");
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -123,7 +124,7 @@ impl Host {
         let record = Record::of_machine().await?;
         replace(&in_run(RECORD), &serde_json::to_string(&record)?)?;
 
-        create_folder(Path::new(PRIVATE), 0o700)?;
+        create_folder(Path::new(PRIVATE_FOLDER), 0o700)?;
         for mount in MOUNTS {
             create_folder(Path::new(mount.point), 0o755)?;
             create_folder(&layout.folder.join(mount.source), 0o755)?;
@@ -137,14 +138,15 @@ impl Host {
             }
         }
 
-        // Forwarding begins last, when the table keeps the machine from routing other packets.
+        // Enable forwarding last. By now our nftables table is in place, and blocks the forwarding of unrelated
+        // packets.
         fs::write(FORWARDING, "1").context(FORWARDING)
     }
 
     /// Undoes the recorded changes, once the node's programs have ended. Returns whether there were any.
     pub(super) async fn undo(&self) -> Result<bool> {
         let Some(bytes) = unless_missing(fs::read(in_run(RECORD)))? else { return Ok(false) };
-        let record: Record = serde_json::from_slice(&bytes).with_context(|| format!("read {RUN}/{RECORD}"))?;
+        let record: Record = serde_json::from_slice(&bytes).with_context(|| format!("read {RUN_FOLDER}/{RECORD}"))?;
         let _programs_lock = self.lock_programs().await?;
 
         // A step that fails does not keep the others from running.
@@ -181,11 +183,12 @@ async fn add_link_and_routes(layout: &Layout) -> Result<()> {
     run(&format!("ip link add {link} up type veth peer name {peer}")).await?;
     run(&format!("ip link set {peer} up")).await?;
 
-    // With this scope the kernel does not choose the address as the source of other packets.
+    // With `scope host`, the kernel never picks this address as the source of outgoing packets.
     run(&format!("ip address add {LOCAL_ADDRESS}/32 dev {link} scope host")).await?;
     run(&format!("ip route add unreachable {POD_NETWORK} proto {ROUTE_PROTOCOL}")).await?;
 
-    // A connection to a Service needs a route before kube-proxy's rules see it.
+    // kube-proxy's rules rewrite Service addresses, but without a route the kernel rejects a connection before they
+    // run.
     let Layout { address, services, .. } = layout;
     run(&format!("ip route add {services} dev {link} src {address} proto {ROUTE_PROTOCOL}")).await?;
     Ok(())
@@ -196,11 +199,11 @@ async fn add_link_and_routes(layout: &Layout) -> Result<()> {
 fn table(layout: &Layout, was_forwarding: bool) -> String {
     let mut forward = Vec::new();
     if !was_forwarding {
-        // The machine was no router, and forwards only for pods.
+        // The machine did not forward packets before, so forward only the traffic of pods.
         forward.push(format!("ip saddr != {POD_NETWORK} ip daddr != {POD_NETWORK} ct status ! dnat drop"));
     }
     if layout.address == LOCAL_ADDRESS {
-        // Other machines reach only host ports.
+        // The node has no external address, so other machines may reach pods only through the machine's own ports.
         let networks = format!("{{ {POD_NETWORK}, {} }}", layout.services);
         forward.push(format!("iifname != \"veth*\" ct state new ct original ip daddr {networks} drop"));
     }
@@ -232,15 +235,15 @@ fn table(layout: &Layout, was_forwarding: bool) -> String {
   }}
 }}
 "#,
-        TABLES[0],
+        OWN_TABLE,
         forward.join("\n    "),
     )
 }
 
 /// Whether iptables drops forwarded packets by default, as Docker makes it do.
 ///
-/// No rule in the node's own table can accept what that chain drops. A machine without a working iptables has no such
-/// policy.
+/// An accept rule in the node's own nftables table cannot override that drop, so the node then needs rules in iptables
+/// too. If iptables is missing or fails, we assume that there is no such policy.
 async fn drops_forwarded() -> bool {
     run("iptables --wait --list-rules FORWARD").await.is_ok_and(|rules| rules.contains("-P FORWARD DROP"))
 }
@@ -251,19 +254,19 @@ fn forward_rules() -> [String; 2] {
 }
 
 async fn undo_filters(record: &Record) -> Result<()> {
-    // Forwarding ends first, because only the table keeps the machine from being a router.
+    // Disable forwarding before deleting our table. Otherwise the machine would briefly forward any packet.
     if !record.was_forwarding {
         fs::write(FORWARDING, "0").context(FORWARDING)?;
     }
 
-    // Adding a table first makes its deletion repeatable.
+    // Deleting a missing table is an error, so add each table first, which does nothing if it exists.
     nft(&TABLES.map(|table| format!("add table {table}\ndelete table {table}\n")).concat()).await?;
 
     if record.has_forward_rules {
         for rule in forward_rules() {
             let mut check = programs::parse(&format!("iptables --wait --check {rule}"));
             // Only this exit code proves that the rule is absent.
-            let is_absent = programs::output(&mut check, "").await?.status.code() == Some(1);
+            let is_absent = programs::output(&mut check, programs::NO_INPUT).await?.status.code() == Some(1);
             if !is_absent {
                 run(&format!("iptables --wait --delete {rule}")).await?;
             }
@@ -275,14 +278,14 @@ async fn undo_filters(record: &Record) -> Result<()> {
 async fn undo_links() -> Result<()> {
     run(&format!("ip -4 route flush proto {ROUTE_PROTOCOL}")).await?;
 
-    // The deletion of one end of the pair deletes both.
+    // Deleting one end of a veth pair deletes both ends.
     let [own_link, _] = LINKS;
     if ip("link show").await?.iter().any(|link| link.text("ifname") == own_link) {
         run(&format!("ip link delete {own_link}")).await?;
     }
 
-    // The kernel removes a pod's veth some time after the pod's last process.
-    let deadline = Instant::now() + STOP_MAX;
+    // The kernel removes a pod's veth asynchronously after the pod's last process exits, so wait for that.
+    let deadline = Instant::now() + STOP_TIMEOUT;
     while let Some(link) = any_pod_link().await? {
         ensure!(Instant::now() < deadline, "the link {link} of a pod still exists");
         sleep(POLL_INTERVAL).await;
@@ -303,7 +306,7 @@ async fn any_pod_link() -> Result<Option<String>> {
 
 /// The cgroups of this name that exist, in every hierarchy.
 pub(super) fn cgroups(name: &str) -> Result<Vec<PathBuf>> {
-    // Version 2 of cgroups has one hierarchy. Version 1 has a folder for each.
+    // cgroup v2 has a single hierarchy. cgroup v1 has several, each in its own folder.
     let top = Path::new(CGROUPS);
     let is_version_2 = top.join("cgroup.controllers").try_exists()?;
     let hierarchies = if is_version_2 {
@@ -316,7 +319,7 @@ pub(super) fn cgroups(name: &str) -> Result<Vec<PathBuf>> {
 }
 
 async fn undo_cgroups() -> Result<()> {
-    let deadline = Instant::now() + STOP_MAX;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     for cgroup in cgroups(CGROUP)? {
         while let Err(error) = unless_missing(remove_cgroup(&cgroup, CGROUP_DEPTH_MAX)) {
             // A cgroup is busy until its last process has ended.
@@ -328,7 +331,7 @@ async fn undo_cgroups() -> Result<()> {
     Ok(())
 }
 
-/// Removes a cgroup with its children. Its files belong to the kernel, and go with their folder.
+/// Removes a cgroup and its children. Only the folders need removing: the kernel deletes their control files.
 fn remove_cgroup(path: &Path, levels_left: usize) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -340,8 +343,9 @@ fn remove_cgroup(path: &Path, levels_left: usize) -> io::Result<()> {
 }
 
 fn undo_folders(record: &Record) -> Result<()> {
-    // The programs' mounts were in their own namespace, so this cannot reach into a volume.
-    unless_missing(fs::remove_dir_all(PRIVATE)).with_context(|| format!("remove {PRIVATE}"))?;
+    // Recursive removal cannot delete data in a volume, because volumes were mounted only in the programs' own
+    // namespace.
+    unless_missing(fs::remove_dir_all(PRIVATE_FOLDER)).with_context(|| format!("remove {PRIVATE_FOLDER}"))?;
 
     for folder in &record.made_folders {
         match unless_missing(fs::remove_dir(folder)) {

@@ -1,7 +1,8 @@
-//! The images that a node has without a registry: two that it makes from busybox, and the user's archives.
+//! Provides container images without a registry: builds two images from the machine's busybox, and loads the user's
+//! image archives.
 
-use super::layout::STATE;
-use super::limits::{POLL_INTERVAL, RUNTIME_START_MAX};
+use super::layout::RUNTIME_FOLDER;
+use super::limits::{CONTAINERD_START_TIMEOUT, POLL_INTERVAL};
 use super::{host, programs};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -20,18 +21,20 @@ const BUSYBOX: &str = "localhost/mechi/busybox:1";
 /// The archive of both images, in the node's folder.
 pub(super) const ARCHIVE: &str = "images.tar";
 
-/// Makes the archive unless it exists. A new one would have other digests, and would fill the store of images.
+/// Builds the archive unless it exists. A rebuilt archive would have different digests, so every start would add
+/// another copy of the images to containerd's store.
 pub(super) async fn make_archive(folder: &Path) -> Result<()> {
     if folder.join(ARCHIVE).try_exists()? {
         return Ok(());
     }
 
-    // The archive is built elsewhere and then renamed, so that a killed node leaves no part of one.
+    // Build in a temporary folder and then rename, so that a killed node leaves no partial archive.
     let temporary = tempfile::tempdir_in(folder)?;
     let work = temporary.path();
     let layer_digest = make_layer(work).await?;
 
     let mut manifest = Vec::new();
+    // The pause image runs as an unprivileged user. An empty user means root.
     for (name, file, user) in [(PAUSE, "pause.json", "65535:65535"), (BUSYBOX, "busybox.json", "")] {
         fs::write(work.join(file), image_config(user, &layer_digest).to_string())?;
         manifest.push(json!({"Config": file, "RepoTags": [name], "Layers": ["layer.tar"]}));
@@ -39,7 +42,7 @@ pub(super) async fn make_archive(folder: &Path) -> Result<()> {
     fs::write(work.join("manifest.json"), json!(manifest).to_string())?;
 
     let mut pack = programs::parse("busybox tar -cf all.tar manifest.json pause.json busybox.json layer.tar");
-    programs::succeed(pack.current_dir(work), "").await?;
+    programs::succeed(pack.current_dir(work), programs::NO_INPUT).await?;
     Ok(fs::rename(work.join("all.tar"), folder.join(ARCHIVE))?)
 }
 
@@ -56,7 +59,8 @@ async fn make_layer(work: &Path) -> Result<String> {
         fs::set_permissions(work.join(path), Permissions::from_mode(mode))?;
     }
 
-    programs::succeed(programs::parse("busybox tar -C root -cf layer.tar .").current_dir(work), "").await?;
+    programs::succeed(programs::parse("busybox tar -C root -cf layer.tar .").current_dir(work), programs::NO_INPUT)
+        .await?;
     let digest = ring::digest::digest(&ring::digest::SHA256, &fs::read(work.join("layer.tar"))?);
     Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
 }
@@ -79,7 +83,7 @@ fn image_config(user: &str, layer_digest: &str) -> Value {
 }
 
 fn ctr(words: &str) -> Command {
-    programs::parse(&format!("ctr --address {STATE}/containerd.sock --namespace k8s.io {words}"))
+    programs::parse(&format!("ctr --address {RUNTIME_FOLDER}/containerd.sock --namespace k8s.io {words}"))
 }
 
 /// The command that imports an archive. It unpacks nothing: containerd does so when a container first needs an image.
@@ -102,23 +106,23 @@ pub(super) async fn load(archives: &[PathBuf]) -> Result<()> {
         ensure!(status.success(), "{path} was not loaded; it must be an OCI or Docker archive (`docker save`)");
     }
 
-    let names = programs::succeed(&mut ctr("images list --quiet"), "").await?;
+    let names = programs::succeed(&mut ctr("images list --quiet"), programs::NO_INPUT).await?;
     for name in names.lines().filter(|name| !name.starts_with("sha256:")) {
         println!("{name}");
     }
     Ok(())
 }
 
-/// Waits for the socket of a running node. A killed node may have left its socket behind.
+/// Waits for containerd's socket. Also checks that a node is running, since a killed node may have left a stale socket.
 async fn wait_for_containerd() -> Result<()> {
-    let socket = Path::new(STATE).join("containerd.sock");
-    let deadline = Instant::now() + RUNTIME_START_MAX;
+    let socket = Path::new(RUNTIME_FOLDER).join("containerd.sock");
+    let deadline = Instant::now() + CONTAINERD_START_TIMEOUT;
     loop {
         ensure!(host::is_running()?, "no node runs on this machine: start `mechi-control node` first");
         if socket.try_exists()? {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "the node's containerd has not started after {RUNTIME_START_MAX:?}");
+        ensure!(Instant::now() < deadline, "the node's containerd has not started after {CONTAINERD_START_TIMEOUT:?}");
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,12 +1,13 @@
-//! The first process of the node's PID and mount namespaces: it starts containerd, the kubelet and kube-proxy, and
-//! starts each again when it ends.
+//! The init process (PID 1) of the node's PID and mount namespaces. It starts containerd, the kubelet and kube-proxy,
+//! and restarts them when they exit.
 //!
-//! When this process ends, the kernel ends all containers and removes all their mounts. It stops at the end of its
-//! standard input, so nothing outlives a killed node.
+//! When this process exits, the kernel kills all containers and removes their mounts. The process stops when its
+//! standard input, a pipe from the main node process, is closed. So nothing outlives the node, even if the node is
+//! killed.
 
-use super::layout::{Layout, MOUNTS, STATE};
+use super::layout::{Layout, MOUNTS, RUNTIME_FOLDER};
 use super::limits::{
-    GRACE_MAX, LAST_LINE_BYTES_MAX, LOG_BYTES_MAX, POLL_INTERVAL, RESTART_PAUSE_MAX, RESTART_PAUSE_MIN,
+    GRACE_PERIOD, LAST_LINE_BYTES_MAX, LOG_BYTES_MAX, POLL_INTERVAL, RESTART_PAUSE_MAX, RESTART_PAUSE_MIN,
 };
 use super::{credentials, images, programs, settings};
 use anyhow::{Context as _, Result, ensure};
@@ -21,7 +22,8 @@ use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// The kubelet sets these sysctls for the whole machine, and fails if it cannot. It gets plain files in their place.
+/// Sysctls that the kubelet insists on setting, although they affect the whole machine. We mount a regular file over
+/// each, so that the kubelet's write succeeds without effect.
 const SHIELDED_SYSCTLS: [&str; 6] = [
     "vm/overcommit_memory",
     "vm/panic_on_oom",
@@ -31,7 +33,7 @@ const SHIELDED_SYSCTLS: [&str; 6] = [
     "kernel/keys/root_maxbytes",
 ];
 
-/// Runs a command in new namespaces. They see the machine's later mounts, and the machine sees none of theirs.
+/// The command prefix that creates the new namespaces. Mounts propagate from the machine into them, but not back.
 pub(super) const UNSHARE: &str = "unshare --mount --pid --fork --kill-child --mount-proc --propagation=slave --";
 
 #[derive(clap::Args, Debug)]
@@ -41,7 +43,8 @@ pub(crate) struct Init {
     address: Ipv4Addr,
 }
 
-/// Starts [`Init`]. It gets `lock` as its standard output, so the lock is held until the namespace's last process ends.
+/// Starts [`Init`]. The locked file `lock` becomes its standard output, which keeps the file open, and so locked, until
+/// the namespace's last process exits.
 pub(super) fn spawn(layout: &Layout, lock: File) -> Result<Child> {
     let mut command = programs::parse(UNSHARE);
     command.arg(std::env::current_exe()?).args(["node", "init"]);
@@ -59,7 +62,8 @@ impl Init {
             reap(&mut programs)?;
             for program in &mut programs {
                 program.supervise().with_context(|| format!("run {}", program.name))?;
-                // The programs after the import of images wait for it: the kubelet needs the pause image.
+                // Do not start the remaining programs until the image import is done: the kubelet needs the pause
+                // image.
                 if program.runs_once && program.state != State::Done {
                     break;
                 }
@@ -75,7 +79,7 @@ impl Init {
             bind(&self.folder.join(mount.source), Path::new(mount.point)).await?;
         }
 
-        // Of the kernel's settings, only those of the network stay writable: the CNI plugins need them.
+        // Make all sysctls read-only except the network's, which the CNI plugins need to write.
         for path in ["/proc/sys", "/proc/sys/net"].map(Path::new) {
             bind(path, path).await?;
         }
@@ -83,12 +87,12 @@ impl Init {
 
         for name in SHIELDED_SYSCTLS {
             let real = Path::new("/proc/sys").join(name);
-            let copy = Path::new(STATE).join(name.replace('/', "."));
+            let copy = Path::new(RUNTIME_FOLDER).join(name.replace('/', "."));
             fs::write(&copy, fs::read(&real).with_context(|| format!("read {}", real.display()))?)?;
             bind(&copy, &real).await?;
         }
 
-        // Volumes can then propagate mounts between containers.
+        // Make all mounts shared, so that volumes can propagate mounts between containers.
         programs::run("mount --no-mtab --make-rshared /").await?;
         Ok(())
     }
@@ -114,7 +118,7 @@ impl Init {
     /// The command of a program with its configuration file.
     fn command(&self, name: &str, config_file: &str) -> Command {
         let mut command = Command::new(name);
-        // Only containerd, which pulls images, gets the variables for proxies.
+        // Only containerd inherits our environment, because it needs variables such as HTTPS_PROXY to pull images.
         if name != "containerd" {
             command.env_clear();
         }
@@ -125,13 +129,13 @@ impl Init {
 }
 
 async fn bind(source: &Path, point: &Path) -> Result<()> {
-    programs::succeed(programs::parse("mount --no-mtab --bind").arg(source).arg(point), "").await?;
+    programs::succeed(programs::parse("mount --no-mtab --bind").arg(source).arg(point), programs::NO_INPUT).await?;
     Ok(())
 }
 
 /// Asks all containers to end, and gives them some time. The kernel kills the rest when this process ends.
 async fn stop_containers(programs: &[Program]) -> Result<()> {
-    // The kubelet would start the containers again.
+    // Kill the kubelet first, or it would restart the containers.
     for program in programs {
         if program.name == "kubelet"
             && let State::Running(id) = program.state
@@ -145,7 +149,7 @@ async fn stop_containers(programs: &[Program]) -> Result<()> {
         let _ = kill_process(id, Signal::TERM);
     }
 
-    let deadline = Instant::now() + GRACE_MAX;
+    let deadline = Instant::now() + GRACE_PERIOD;
     while !containers()?.is_empty() && Instant::now() < deadline {
         reap(&mut [])?;
         sleep(POLL_INTERVAL).await;
@@ -161,9 +165,9 @@ struct Program {
     /// Whether it is done after its first success.
     runs_once: bool,
     state: State,
-    /// The last start while it runs, and the next one while it waits.
+    /// If the program is running, when it was started. If it is waiting, when it is due to start.
     start: Instant,
-    /// The wait after its next failure.
+    /// How long to wait before restarting the program after its next failure.
     pause: Duration,
 }
 
@@ -191,7 +195,7 @@ impl Program {
     fn supervise(&mut self) -> Result<()> {
         // The program keeps its log open, so the log is copied and emptied, and not renamed.
         if self.log.metadata().is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
-            // On a full disk the older lines are lost, and the program goes on.
+            // Ignore a failed copy, as on a full disk: losing old log lines is better than stopping the node.
             let _ = fs::copy(&self.log, self.log.with_extension("log.1"));
             File::create(&self.log)?;
         }
@@ -261,11 +265,12 @@ fn reap(programs: &mut [Program]) -> Result<()> {
 
 /// The first process of each container.
 fn containers() -> Result<Vec<Pid>> {
-    Ok(fs::read_dir("/proc")?.filter_map(|entry| container_id(&entry.ok()?.path())).collect())
+    Ok(fs::read_dir("/proc")?.filter_map(|entry| container_init_pid(&entry.ok()?.path())).collect())
 }
 
-/// The id of the process in this folder of `/proc`, if it has the id 1 in a PID namespace directly within this one.
-fn container_id(process: &Path) -> Option<Pid> {
+/// Given a folder `/proc/PID`, returns the PID if the process is a container's first process, that is, PID 1 of a
+/// direct child of our PID namespace.
+fn container_init_pid(process: &Path) -> Option<Pid> {
     let status = fs::read_to_string(process.join("status")).ok()?;
     let ids: Vec<&str> = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?.split_whitespace().collect();
     let [outer_id, "1"] = ids[..] else { return None };

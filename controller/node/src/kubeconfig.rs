@@ -7,10 +7,11 @@ use serde_json::Value;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// The fields that name a file, which is relative to the kubeconfig that has the field.
+/// The fields that hold file paths. A relative path is resolved against the kubeconfig file that contains it.
 const FILE_FIELDS: [&str; 4] = ["certificate-authority", "client-certificate", "client-key", "tokenFile"];
 
-/// One or more files. If several have a setting or a name, the first one counts. Missing files are skipped.
+/// One or more kubeconfig files. If several define the same setting or entry, the first wins. Missing files are
+/// skipped.
 pub struct Kubeconfig {
     paths: Vec<PathBuf>,
 }
@@ -33,7 +34,7 @@ impl Kubeconfig {
         Self { paths: vec![path.into()] }
     }
 
-    /// The file of `--kubeconfig`, or else those of KUBECONFIG.
+    /// Returns the file given with `--kubeconfig`, or else the files listed in the variable KUBECONFIG.
     pub fn named(flag: Option<PathBuf>) -> Option<Self> {
         if let Some(path) = flag {
             return Some(Self::at(path));
@@ -99,7 +100,7 @@ fn with_resolved_paths(mut section: Value, kubeconfig: &Path) -> Value {
     section
 }
 
-/// Shows the paths as KUBECONFIG has them.
+/// Shows the paths separated by colons, as in KUBECONFIG.
 impl std::fmt::Display for Kubeconfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let paths: Vec<String> = self.paths.iter().map(|path| path.display().to_string()).collect();

@@ -1,7 +1,8 @@
 //! The steps of a node's start and stop.
 //!
-//! A start first collects every problem that it can find, so that the user can mend them all at once. It changes the
-//! machine only if there is none, and then undoes its changes however the node ends.
+//! A start first collects every problem that it can find, so that the user can fix them all at once. The machine (its
+//! links, routes and packet filters; see `host`) is changed only if there are no problems. The changes are undone when
+//! the node stops, whether normally or with an error.
 
 use crate::client::Client;
 use crate::files::replace;
@@ -42,7 +43,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Checks the machine, before there is a control plane.
+    /// Checks that this machine can be a node, without contacting a control plane.
     pub async fn check(&self, services: Option<Network>) -> Result<()> {
         preflight::linux()?;
 
@@ -93,7 +94,7 @@ impl Node {
         };
         print(&host::describe(&layout));
 
-        // Only a client from the user's kubeconfig can get new credentials.
+        // Requesting new credentials takes an administrator's kubeconfig. The node's stored credentials are not enough.
         let administrator = if kubeconfig.is_some() { api } else { None };
         tokio::select! {
             filled = fill_folder(&layout, administrator) => filled?,
@@ -103,7 +104,7 @@ impl Node {
         change_serve_and_undo(&host, layout, stop).await
     }
 
-    /// The layout as far as it is known without the API.
+    /// Builds the node's layout from the flags and defaults. `join` later fills in the parts that depend on the API.
     fn layout(&self, problems: &mut Problems) -> Result<Layout> {
         let host_name = rustix::system::uname().nodename().to_string_lossy().to_ascii_lowercase();
         let layout = Layout {
@@ -133,19 +134,19 @@ impl Node {
             });
         }
 
-        // KUBECONFIG may happen to name another cluster, which must not get this node.
+        // KUBECONFIG may happen to point to an unrelated Kubernetes cluster, which this node must not join.
         let is_mechi = version?.is_some_and(|version| version.text("gitVersion").contains("+mechi-"));
         ensure!(is_mechi, "the API at {} is not that of mechi-control: {KUBECONFIG_ADVICE}", api.server);
 
         layout.services = service_network(&api).await?;
-        // An invalid name is already a problem, and must not get into a URL.
+        // An invalid name has already been reported, and must not be put into a URL.
         if check_name(&layout.name).is_ok() {
             check_name_is_free(&api, layout).await?;
         }
         Ok(api)
     }
 
-    /// The node's address: that of the flag, or else the one from which this machine reaches the API.
+    /// Returns the node's address: `--node-ip` if given, or else the local address of a connection to the API.
     async fn address_towards(&self, api: &Client) -> Result<Ipv4Addr> {
         let connection = api.connect().await.with_context(|| format!("connect to the API at {}", api.server))?;
         match (self.node_ip, connection.local_addr()?.ip()) {
@@ -190,7 +191,8 @@ async fn service_network(api: &Client) -> Result<Network> {
     Ok(Network::of_service(address.context("the Service `kubernetes` has no IPv4 address")?))
 }
 
-/// Undoes the changes that a killed node has left, if there are any. It then returns the host that it took for that.
+/// Undoes any changes left by a killed node. That requires the node lock, which is then returned as a `Host`. Returns
+/// `None` if there was nothing to undo.
 async fn undo_killed_node(problems: &mut Problems) -> Result<Option<Host>> {
     let was_killed = preflight::is_root() && host::is_changed()? && !host::is_running()?;
     if !was_killed {
@@ -203,7 +205,7 @@ async fn undo_killed_node(problems: &mut Problems) -> Result<Option<Host>> {
     Ok(Some(host))
 }
 
-/// Notes what the machine lacks, and what on it conflicts with a node.
+/// Adds the machine's missing prerequisites, and its conflicts with other software, to `problems`.
 ///
 /// `services` is the network of Services, if it is known. `taken_host` is set if this process has the node's lock.
 async fn check_machine(
@@ -217,19 +219,20 @@ async fn check_machine(
     if taken_host.is_none() && preflight::is_root() && host::is_running()? {
         problems.add(host::ALREADY_RUNNING);
     } else if !host::is_changed()? {
-        // The changes that a killed node has left are no conflict: a start undoes them.
+        // Check for conflicts only on an unchanged machine. A killed node's leftovers would look like conflicts,
+        // although a start removes them.
         problems.check_conflicts(layout.address, services).await;
     }
     Ok(())
 }
 
-/// Fills the node's folder. With an administrator's client it also gets new credentials.
+/// Writes the images and configuration files into the node's folder, and new credentials if `administrator` is given.
 async fn fill_folder(layout: &Layout, administrator: Option<Client>) -> Result<()> {
     let folder = &layout.folder;
     fs::create_dir_all(folder)
         .and_then(|()| fs::set_permissions(folder, Permissions::from_mode(0o700)))
         .with_context(|| format!("create {}", folder.display()))?;
-    replace(&folder.join(preflight::MARK), "")?;
+    replace(&folder.join(preflight::MARKER_FILE), "")?;
 
     if let Some(administrator) = administrator {
         credentials::issue(&administrator, layout).await.context("get the node's credentials")?;

@@ -1,4 +1,4 @@
-//! The addresses and paths of a node.
+//! The addresses, ports and paths used by a node and by its programs: containerd, the kubelet and kube-proxy.
 
 use anyhow::{Context as _, Result};
 use mechi_model::rules::fixed::RELAY;
@@ -10,7 +10,8 @@ use std::str::FromStr;
 /// The addresses of all pods. The API gives each real node a /24 of them.
 pub(super) const POD_NETWORK: Network = Network::around(LOCAL_ADDRESS, 16);
 
-/// Every node has this address, for its own pods only. It serves DNS, and relays the API.
+/// The address at which a node serves DNS and forwards connections to the API. All nodes use the same address, and a
+/// pod always reaches its own node there.
 pub(super) const LOCAL_ADDRESS: Ipv4Addr = *RELAY.ip();
 
 pub(super) const DNS_PORT: u16 = 53;
@@ -24,27 +25,32 @@ pub(super) const DOMAIN: &str = "cluster.local";
 /// The veth pair that holds [`LOCAL_ADDRESS`].
 pub(super) const LINKS: [&str; 2] = ["mechi0", "mechi1"];
 
-/// Marks the node's routes. No routing daemon has registered this number.
+/// The routing protocol number that tags the routes which the node adds. No routing daemon has registered this number.
 pub(super) const ROUTE_PROTOCOL: &str = "177";
 
-/// The node's nftables, and those of kube-proxy.
-pub(super) const TABLES: [&str; 3] = ["ip mechi", "ip kube-proxy", "ip6 kube-proxy"];
+/// The nftables table that contains the node's own rules.
+pub(super) const OWN_TABLE: &str = "ip mechi";
 
-/// The kubelet's cgroup in each hierarchy.
+/// The nftables tables that are deleted when the node stops: its own, and kube-proxy's.
+pub(super) const TABLES: [&str; 3] = [OWN_TABLE, "ip kube-proxy", "ip6 kube-proxy"];
+
+/// The name of the cgroup under which the kubelet places pods, in each cgroup hierarchy.
 pub(super) const CGROUP: &str = "kubepods";
 
-/// Holds the locks, and the record of the changes. A reboot clears it, as it does the changes.
-pub(super) const RUN: &str = "/run/mechi-node";
+/// The folder for the node's lock files, and for the record needed to undo its changes to the machine's network (see
+/// `host`). A reboot clears both this folder and those changes.
+pub(super) const RUN_FOLDER: &str = "/run/mechi-node";
 
-/// The folder of the programs' volatile state. Only root can enter it, whatever modes they give their files.
-pub(super) const PRIVATE: &str = "/run/mechi-node/state";
+/// The folder for the programs' volatile state. Only root can enter it, which protects files with lax permissions.
+pub(super) const PRIVATE_FOLDER: &str = "/run/mechi-node/state";
 
-/// Sockets, and other state that ends with the node's processes. They see it as `/run/containerd`.
-pub(super) const STATE: &str = "/run/mechi-node/state/containerd";
+/// containerd's sockets and other runtime state. The node's programs see this folder as `/run/containerd`.
+pub(super) const RUNTIME_FOLDER: &str = "/run/mechi-node/state/containerd";
 
-/// The paths that are fixed in the programs. Within their mount namespace, a folder of the node is mounted on each.
+/// The paths that containerd and the kubelet hard-code. In their private mount namespace, we mount one of the node's
+/// own folders on each path.
 pub(super) const MOUNTS: [Mount; 5] = [
-    Mount { point: "/run/containerd", source: STATE },
+    Mount { point: "/run/containerd", source: RUNTIME_FOLDER },
     Mount { point: "/var/lib/cni", source: "/run/mechi-node/state/cni-results" },
     Mount { point: "/var/lib/kubelet", source: "kubelet" },
     Mount { point: "/var/log/pods", source: "logs/pods" },
@@ -53,16 +59,16 @@ pub(super) const MOUNTS: [Mount; 5] = [
 
 pub(super) struct Mount {
     pub(super) point: &'static str,
-    /// A relative path is in the node's folder.
+    /// The folder to mount. A relative path is resolved against the node's data folder.
     pub(super) source: &'static str,
 }
 
-/// What distinguishes one node from another.
+/// The settings that differ from node to node.
 pub(super) struct Layout {
     pub(super) name: String,
     pub(super) address: Ipv4Addr,
     pub(super) services: Network,
-    /// An absolute path in UTF-8.
+    /// The node's data folder, as an absolute UTF-8 path.
     pub(super) folder: PathBuf,
 }
 
@@ -74,12 +80,12 @@ pub struct Network {
 }
 
 impl Network {
-    /// The network with this prefix length that has an address.
+    /// Returns the network with a prefix length of `bits` that contains `address`.
     const fn around(address: Ipv4Addr, bits: u32) -> Self {
         Self { first: Ipv4Addr::from_bits(address.to_bits() & u32::MAX.unbounded_shl(32 - bits)), bits }
     }
 
-    /// The network of Services, from the address of one of them.
+    /// Returns the Service network, which is always a /16, given the address of any Service.
     pub fn of_service(address: Ipv4Addr) -> Self {
         Self::around(address, 16)
     }
@@ -87,7 +93,7 @@ impl Network {
     /// Parses the value of `--service-network`.
     pub fn parse_for_services(text: &str) -> Result<Self, String> {
         if let Ok(network) = text.parse::<Self>() {
-            // Parsing drops the bits of a host, so only a text without them comes back the same.
+            // Parsing clears the host bits, so a round trip detects input such as `10.96.0.1/16`.
             let is_exact = network.to_string() == text;
             if is_exact && network.bits == 16 && network.first.is_private() && network != POD_NETWORK {
                 return Ok(network);
@@ -96,19 +102,19 @@ impl Network {
         Err(format!("it must be a private /16 such as 10.96.0.0/16, and not {POD_NETWORK}"))
     }
 
-    pub(super) fn has(self, address: Ipv4Addr) -> bool {
+    pub(super) fn contains_address(self, address: Ipv4Addr) -> bool {
         Self::around(address, self.bits) == self
     }
 
     pub(super) fn contains(self, other: Self) -> bool {
-        other.bits >= self.bits && self.has(other.first)
+        other.bits >= self.bits && self.contains_address(other.first)
     }
 }
 
 impl FromStr for Network {
     type Err = anyhow::Error;
 
-    /// A single address is a network, too.
+    /// Parses CIDR notation. A plain address is read as a /32.
     fn from_str(text: &str) -> Result<Self> {
         let (address, bits) = text.split_once('/').unwrap_or((text, "32"));
         let address = address.parse()?;

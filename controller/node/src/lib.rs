@@ -1,8 +1,8 @@
 //! The command `node`, which makes this machine a node with containerd, a kubelet and kube-proxy.
 //!
-//! A start checks the machine, gets credentials from the API, and records and makes its changes to the machine. It then
-//! runs the three programs in namespaces of their own, and serves the pods' network and DNS itself. A stop ends the
-//! programs and undoes the changes.
+//! On start, the node checks the machine, gets credentials from the API, and sets up links, routes and packet filters,
+//! recording how to undo these changes. It then runs the three programs in their own Linux namespaces, and itself
+//! provides the pods' networking and DNS. On stop, it terminates the programs and undoes the changes.
 //!
 //! | modules | job |
 //! | --- | --- |
@@ -75,7 +75,7 @@ enum Subcommand {
 }
 
 impl Command {
-    /// Whether it stops at the end of its standard input.
+    /// Whether this is the internal subcommand `init`, which must stop when its parent closes its standard input.
     pub fn has_parent(&self) -> bool {
         matches!(self.subcommand, Some(Subcommand::Init(_)))
     }

@@ -9,39 +9,39 @@ pub(super) const REQUEST_MAX: Duration = Duration::from_secs(20);
 pub(super) const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// The API ends a watch after this time, so a connection that is silent for longer is dead.
-pub(super) const WATCH_MAX: Duration = Duration::from_secs(60);
+pub(super) const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Objects of one kind in a mirror.
+/// The most objects in a mirror, the node's local copy of one API collection.
 pub(super) const OBJECTS_MAX: usize = 200_000;
 
 /// Pause after a watch or an `accept` that has failed.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Interval at which the node checks something that it waits for.
+/// Interval between checks while the node waits for a condition.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a new control plane may take to publish its CA.
-pub(super) const PUBLISHING_MAX: Duration = Duration::from_secs(30);
+pub(super) const CA_PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The node warns when its certificates expire within so many days.
+/// The node warns when its certificates expire within this many days.
 pub(super) const EXPIRY_WARNING_DAYS: i64 = 30;
 
 /// Timeout of `ip`, `nft` and the like.
-pub(super) const COMMAND_MAX: Duration = Duration::from_secs(30);
+pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval at which routes that were lost are added again.
-pub(super) const ROUTES_EVERY: Duration = Duration::from_secs(10);
+/// Interval at which routes and other network settings are reapplied, in case another program has removed them.
+pub(super) const NETWORK_RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long containerd may take to start.
-pub(super) const RUNTIME_START_MAX: Duration = Duration::from_secs(60);
+pub(super) const CONTAINERD_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long containers may take to end after SIGTERM, when the node stops.
-pub(super) const GRACE_MAX: Duration = Duration::from_secs(10);
+pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// How long the node's processes, cgroups and links may take to disappear.
-pub(super) const STOP_MAX: Duration = Duration::from_secs(30);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Wait before a program is started again; doubled while it keeps ending.
+/// The initial delay before a program is restarted. It doubles while the program keeps exiting.
 pub(super) const RESTART_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The longest wait before a program is started again.
@@ -53,35 +53,37 @@ pub(super) const LOG_BYTES_MAX: u64 = 16 << 20;
 /// Bytes of a program's last log line that a warning shows.
 pub(super) const LAST_LINE_BYTES_MAX: u64 = 600;
 
-/// Levels of cgroups that are removed; containers can make their own.
+/// How many levels of nested cgroups the cleanup removes. Containers can create nested cgroups of their own.
 pub(super) const CGROUP_DEPTH_MAX: usize = 64;
 
-/// Connections of pods that are relayed to the API; further ones wait to be accepted.
+/// The most connections from pods that are relayed to the API at once. Further connections wait to be accepted.
 pub(super) const RELAYED_MAX: usize = 256;
 
-/// DNS queries over UDP in progress, and DNS connections; further ones wait.
+/// The most concurrent DNS queries over UDP, and also the most DNS connections over TCP. Further clients wait.
 pub(super) const QUERIES_MAX: usize = 192;
 
-/// Queries that wait for the machine's name servers; further ones fail, so that the cluster's names still resolve.
+/// The most queries that wait for the machine's name servers. Further forwarded queries fail at once, which leaves
+/// capacity for queries for the cluster's names.
 pub(super) const FORWARDED_MAX: usize = 128;
 
-/// The machine's name servers that are asked, as in the C library.
+/// How many of the machine's name servers are tried. The C library has the same limit.
 pub(super) const NAME_SERVERS_MAX: usize = 3;
 
 /// Timeout of a query to one name server.
-pub(super) const FORWARD_MAX: Duration = Duration::from_millis(1_500);
+pub(super) const UPSTREAM_QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// A DNS connection is closed after this time.
-pub(super) const DNS_CONNECTION_MAX: Duration = Duration::from_secs(10);
+pub(super) const DNS_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes of a DNS query.
 pub(super) const QUERY_BYTES_MAX: usize = 1_232;
 
-/// Bytes of the node's own responses over UDP; clients get longer ones over TCP.
+/// The largest DNS response that the node builds for UDP. A longer response is truncated, and the client retries over
+/// TCP.
 pub(super) const DATAGRAM_BYTES_MAX: usize = 512;
 
 /// Records in a DNS response.
 pub(super) const RECORDS_MAX: usize = 1_000;
 
-/// Services of the type ExternalName that one query follows.
+/// The longest chain of aliases (ExternalName Services) that one DNS query follows.
 pub(super) const ALIASES_MAX: usize = 8;

@@ -1,13 +1,13 @@
 //! Mirrors: local copies of a collection of the API, which a watch keeps up to date.
 //!
-//! The first watch asks for all objects as initial events, and a bookmark ends that list. When the server ends a watch
-//! in order, the next one continues at the last resource version. After any error the next watch lists again, since the
-//! server may have another history.
+//! The first watch asks for all objects as initial events, and a bookmark marks the end of that list. When the server
+//! ends a watch normally, the next watch resumes at the last resource version. After an error the next watch lists
+//! everything again, because the store may have been replaced, which would make that version meaningless.
 //!
-//! Readers never see a part of a list. While the API cannot be reached, they keep the last complete state.
+//! Readers never see a partial list. While the API is unreachable, they keep seeing the last complete state.
 
 use super::client::{Client, printable_message};
-use super::limits::{OBJECTS_MAX, REQUEST_MAX, RESPONSE_BYTES_MAX, RETRY_PAUSE, WATCH_MAX};
+use super::limits::{OBJECTS_MAX, REQUEST_MAX, RESPONSE_BYTES_MAX, RETRY_PAUSE, WATCH_TIMEOUT};
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::StreamExt as _;
 use mechi_model::json::Json;
@@ -46,7 +46,7 @@ impl Reflector {
         let mut resume_version = None;
         let mut has_warned = false;
         loop {
-            let watched = match timeout(WATCH_MAX + REQUEST_MAX, self.watch(resume_version)).await {
+            let watched = match timeout(WATCH_TIMEOUT + REQUEST_MAX, self.watch(resume_version)).await {
                 Ok(watched) => watched,
                 Err(elapsed) => Err(elapsed).context("the connection is silent"),
             };
@@ -101,7 +101,7 @@ impl Reflector {
             None => "sendInitialEvents=true&resourceVersionMatch=NotOlderThan".to_owned(),
         };
         let separator = if self.path.contains('?') { '&' } else { '?' };
-        let seconds = WATCH_MAX.as_secs();
+        let seconds = WATCH_TIMEOUT.as_secs();
         format!("{}{separator}watch=true&allowWatchBookmarks=true&timeoutSeconds={seconds}&{start}", self.path)
     }
 
@@ -126,7 +126,8 @@ impl Reflector {
         }
     }
 
-    /// Changes the unfinished list, or else the published objects. `change` returns whether it has changed anything.
+    /// Applies `change` to the list that is being received, if any, and otherwise to the published objects. `change`
+    /// returns whether it modified anything.
     fn update(&mut self, change: impl FnOnce(&mut Objects) -> bool) -> Result<()> {
         let mut was_full = false;
         let check_and_change = |objects: &mut Objects| {

@@ -1,10 +1,11 @@
-//! Connects the pods: their addresses, the routes to other nodes, host ports, and the relay to the API.
+//! Pod networking: address assignment, routes to other nodes, host ports, and the relay to the API.
 //!
-//! Each pod has a veth pair and a route, and there is no bridge. So all its packets pass kube-proxy's rules.
+//! Each pod has a veth pair and a route, and there is no bridge. All pod traffic is therefore routed by the machine,
+//! and goes through kube-proxy's rules.
 
 use super::client::Client;
-use super::layout::{Layout, Network, POD_NETWORK, ROUTE_PROTOCOL, STATE, TABLES};
-use super::limits::{RELAYED_MAX, RETRY_PAUSE, ROUTES_EVERY};
+use super::layout::{Layout, Network, OWN_TABLE, POD_NETWORK, ROUTE_PROTOCOL, RUNTIME_FOLDER};
+use super::limits::{NETWORK_RESYNC_INTERVAL, RELAYED_MAX, RETRY_PAUSE};
 use super::mirror::{Mirror, Objects};
 use super::programs::{ip, nft, run};
 use super::settings::NETWORKS;
@@ -20,12 +21,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-// The fields that the mirrors must keep.
+// The fields that this module reads. The mirrors, the node's local copies of API objects, keep only these.
 pub(super) const NODE_FIELDS: &[&str] = &["metadata.name", "spec.podCIDR", "status.addresses"];
 pub(super) const POD_FIELDS: &[&str] =
     &["spec.hostNetwork", "spec.containers", "spec.initContainers", "status.podIP", "status.phase"];
 
-/// Keeps a part of the machine in the state that a mirror calls for.
+/// Keeps a part of the machine's network configuration in sync with the objects in a mirror.
 ///
 /// `apply` runs when the result of `wanted_state` changes. It also runs at an interval, which repeats a failed attempt
 /// and repairs what another program has changed. The same error is logged only once in a row.
@@ -52,7 +53,7 @@ async fn reconcile<T: PartialEq, F: Future<Output = Result<()>>>(
             last_error = error;
         }
 
-        is_due = match timeout(ROUTES_EVERY, mirror.changed()).await {
+        is_due = match timeout(NETWORK_RESYNC_INTERVAL, mirror.changed()).await {
             Ok(Ok(())) => false,
             Ok(Err(_mirror_closed)) => return,
             Err(_elapsed) => true,
@@ -60,7 +61,8 @@ async fn reconcile<T: PartialEq, F: Future<Output = Result<()>>>(
     }
 }
 
-/// A node's part of the pod network. Any other network is ignored, so that no Node can redirect the machine's traffic.
+/// Returns a node's `podCIDR` if it is a proper subnet of the pod network. Any other value is ignored, so that a Node
+/// object cannot redirect the machine's other traffic.
 fn pod_network(node: &Value) -> Option<Network> {
     let network = node.text("spec.podCIDR").parse().ok()?;
     let is_part = POD_NETWORK.contains(network) && network != POD_NETWORK;
@@ -72,7 +74,7 @@ pub(super) fn internal_address(node: &Value) -> Option<Ipv4Addr> {
     internal.find_map(|address| address.text("address").parse().ok())
 }
 
-/// Tells containerd the node's part of the pod network. Until then the node is not ready.
+/// Keeps this node's `podCIDR` in containerd's CNI configuration. The node is not ready until that file exists.
 pub(super) async fn keep_addresses(nodes: Mirror, layout: Arc<Layout>) {
     let key = format!("/{}", layout.name);
     let own_network = |nodes: &Objects| nodes.get(&key).map(pod_network);
@@ -91,13 +93,13 @@ fn write_cni_config(network: Option<Network>) -> Result<()> {
         format!("the Node has no podCIDR in {POD_NETWORK}, so no pod starts: delete the Node, and start again")
     })?;
     let addresses = json!({
-        "type": "host-local", "dataDir": format!("{STATE}/addresses"),
+        "type": "host-local", "dataDir": format!("{RUNTIME_FOLDER}/addresses"),
         "ranges": [[{"subnet": network.to_string()}]], "routes": [{"dst": "0.0.0.0/0"}],
     });
     let config = json!({"cniVersion": "0.4.0", "name": "mechi", "plugins": [{"type": "ptp", "ipam": addresses}]});
     let text = config.to_string();
 
-    let folder = Path::new(STATE).join(NETWORKS);
+    let folder = Path::new(RUNTIME_FOLDER).join(NETWORKS);
     let path = folder.join("mechi.conflist");
     if std::fs::read_to_string(&path).is_ok_and(|old_text| old_text == text) {
         return Ok(());
@@ -120,7 +122,7 @@ pub(super) async fn keep_routes(nodes: Mirror, layout: Arc<Layout>) {
 async fn set_routes(wanted: BTreeMap<Network, Ipv4Addr>) -> Result<()> {
     let mut missing = wanted;
     for route in ip(&format!("-4 route show proto {ROUTE_PROTOCOL}")).await? {
-        // The node's routes without a gateway belong to the module `host`.
+        // Skip routes without a gateway. They carry our protocol tag too, but the module `host` manages them.
         let (Ok(network), Ok(gateway)) = (route.text("dst").parse(), route.text("gateway").parse()) else { continue };
         if missing.get(&network) == Some(&gateway) {
             missing.remove(&network);
@@ -132,7 +134,7 @@ async fn set_routes(wanted: BTreeMap<Network, Ipv4Addr>) -> Result<()> {
     // One node that cannot be reached does not keep the others from getting their routes.
     let mut failures = Vec::new();
     for (network, gateway) in missing {
-        if POD_NETWORK.has(gateway) {
+        if POD_NETWORK.contains_address(gateway) {
             failures.push(format!("{network}: its node has only a local address, and needs --node-ip"));
         } else if let Err(error) = run(&format!("ip route add {network} via {gateway} proto {ROUTE_PROTOCOL}")).await {
             failures.push(format!("{error:#}"));
@@ -146,9 +148,10 @@ async fn set_routes(wanted: BTreeMap<Network, Ipv4Addr>) -> Result<()> {
     Ok(())
 }
 
-/// The rules of nftables for the `hostPort`s of this node's pods, each behind the name of its chain.
+/// Returns the nftables rules for the `hostPort`s of this node's pods. Each rule starts with the name of its chain.
 ///
-/// Root runs them as a script, so only parsed numbers and addresses get into them, and no text of a pod.
+/// The rules run in a script as root. To prevent injection, they contain only parsed numbers and addresses, never text
+/// from a pod.
 fn host_port_rules(pods: &Objects) -> BTreeSet<String> {
     let mut rules = BTreeSet::new();
     for pod in pods.values() {
@@ -194,10 +197,9 @@ pub(super) async fn keep_host_ports(pods: Mirror) {
 
 /// Replaces all rules in one transaction of nftables, so that no packet sees the chains empty.
 async fn set_host_ports(rules: BTreeSet<String>) -> Result<()> {
-    let table = TABLES[0];
-    let mut script = format!("flush chain {table} host-ports\nflush chain {table} hairpins\n");
+    let mut script = format!("flush chain {OWN_TABLE} host-ports\nflush chain {OWN_TABLE} hairpins\n");
     for rule in rules {
-        script += &format!("add rule {table} {rule}\n");
+        script += &format!("add rule {OWN_TABLE} {rule}\n");
     }
     nft(&script).await.context("set the pods' host ports")
 }
@@ -224,7 +226,8 @@ where
     }
 }
 
-/// Passes the connections of pods to the API, which may listen on loopback. TLS goes through unopened.
+/// Forwards TCP connections from pods to the API, which pods cannot reach directly if it listens on loopback. TLS is
+/// passed through, not terminated.
 pub(super) async fn relay(listener: TcpListener, api: Client) {
     accept(listener, RELAYED_MAX, |pod| relay_connection(pod, api.clone())).await;
 }
@@ -234,7 +237,8 @@ async fn relay_connection(mut pod: TcpStream, api: Client) -> Result<()> {
     pod.set_nodelay(true)?;
     server.set_nodelay(true)?;
 
-    // The end of either direction ends both: the API closes idle connections, and a pod that is gone never would.
+    // Close the connection as soon as either direction ends. Waiting for both could leak it: the API closes its side
+    // when idle, but a pod that has disappeared never closes its side.
     let (mut from_pod, mut to_pod) = pod.split();
     let (mut from_server, mut to_server) = server.split();
     tokio::select! {

@@ -1,4 +1,5 @@
-//! Finds everything that keeps this machine from being a node, and says for each what to do. It changes nothing.
+//! Finds every problem that prevents this machine from being a node, with advice on how to fix it. The checks do not
+//! modify the machine.
 
 use super::host::{self, CGROUPS, FORWARDING};
 use super::init::UNSHARE;
@@ -16,10 +17,10 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// The file that marks a folder as a node's.
-pub(super) const MARK: &str = "mechi-node";
+/// The name of the marker file that identifies a node's data folder.
+pub(super) const MARKER_FILE: &str = "mechi-node";
 
-/// Each program with the package of Debian and Ubuntu that has it.
+/// The required programs, each with the Debian or Ubuntu package that provides it.
 const DEBIAN_PACKAGES: [(&str, &str); 9] = [
     ("containerd", "containerd"),
     ("containerd-shim-runc-v2", "containerd"),
@@ -32,14 +33,14 @@ const DEBIAN_PACKAGES: [(&str, &str); 9] = [
     ("unshare", "util-linux"),
 ];
 
-/// Each program with the major and minor number of its oldest version that works.
+/// The minimum supported (major, minor) version of each program.
 const OLDEST_VERSIONS: [(&str, (u32, u32)); 4] =
     [("containerd", (1, 6)), ("nft", (1, 0)), ("kubelet", (1, 31)), ("kube-proxy", (1, 31))];
 
 const INSTALL_KUBERNETES: &str = "micromamba create --yes --prefix ~/kubernetes -c conda-forge kubernetes-node=1.34.3 \
                           && sudo install ~/kubernetes/bin/kubelet ~/kubernetes/bin/kube-proxy /usr/local/bin";
 
-/// Each capability with its bit.
+/// The required Linux capabilities, each with its bit number.
 const CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
 const CGROUP_CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
@@ -85,7 +86,8 @@ impl Problems {
         self.note(cgroups(is_privileged));
     }
 
-    /// Checks that nothing else uses what the node would change. Without root, it cannot see all of it.
+    /// Checks that no other software uses the tables, links, networks and ports that the node needs. The check of the
+    /// nftables tables requires root.
     ///
     /// `services` is the network of Services, if it is known.
     pub(super) async fn check_conflicts(&mut self, address: Ipv4Addr, services: Option<Network>) {
@@ -147,13 +149,13 @@ fn kubernetes_programs() -> Result<()> {
     Ok(())
 }
 
-/// The node copies busybox into images that have no libraries.
+/// Whether busybox is statically linked. It must be, because the node copies it into images that have no libraries.
 fn has_static_busybox() -> bool {
     let program = find("busybox").and_then(|path| fs::read(path).ok());
     program.is_some_and(|program| is_static(&program) == Some(true))
 }
 
-/// Whether a program in ELF with 64 bits, little-endian, names no dynamic linker; `None` if it is cut short.
+/// Whether a file is a 64-bit little-endian ELF program without a dynamic linker. Returns `None` if it is truncated.
 fn is_static(program: &[u8]) -> Option<bool> {
     const MAGIC: &[u8] = b"\x7fELF\x02\x01";
     /// The type of the program header that names the dynamic linker.
@@ -163,6 +165,7 @@ fn is_static(program: &[u8]) -> Option<bool> {
         let bytes = program.get(offset..offset.checked_add(size)?)?;
         Some(bytes.iter().rfold(0, |number, byte| (number << 8) | usize::from(*byte)))
     };
+    // These are the fields `e_phoff`, `e_phentsize` and `e_phnum` of the ELF header.
     let headers_offset = number_at(32, 8)?;
     let header_size = number_at(54, 2)?;
     let header_count = number_at(56, 2)?;
@@ -207,9 +210,9 @@ async fn privileges() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the kernel has the controllers of cgroups. Without privileges it cannot tell whether they are writable.
+/// Checks that the required cgroup controllers exist and, if `is_privileged`, that cgroups are writable.
 fn cgroups(is_privileged: bool) -> Result<()> {
-    // Version 2 of cgroups lists its controllers in a file. Version 1 has a folder for each.
+    // cgroup v2 lists its controllers in a file. cgroup v1 has a folder for each controller.
     let top = Path::new(CGROUPS);
     let version_2_list = match fs::read_to_string(top.join("cgroup.controllers")) {
         Ok(list) => Some(list),
@@ -263,7 +266,7 @@ async fn links_and_routes_are_free() -> Result<()> {
     Ok(())
 }
 
-/// Checks that no route of the machine leads into a network, or has its gateway there.
+/// Checks that no existing route has its destination or its gateway inside `network`.
 async fn network_is_free(network: Network, advice: &str) -> Result<()> {
     for route in ip("-4 route show table all").await? {
         for used in [route.text("dst"), route.text("gateway")] {
@@ -295,11 +298,11 @@ fn ports_are_free(node_address: Ipv4Addr) -> Result<()> {
 
 /// Whether a socket listens on a port of this address, or of all addresses.
 ///
-/// The node's local address does not exist yet, so this cannot simply try to listen. It reads the kernel's tables.
+/// We cannot simply try to bind, because `LOCAL_ADDRESS` is not assigned yet. So we read the kernel's socket tables.
 fn has_listener(protocol: &str, address: Ipv4Addr, port: u16) -> Result<bool> {
     let path = format!("/proc/net/{protocol}");
     let mut sockets = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
-    // A socket for all IPv6 addresses takes those of IPv4, too.
+    // Include IPv6 sockets, because a socket bound to `::` also occupies the port for IPv4.
     sockets += &host::unless_missing(fs::read_to_string(path + "6"))?.unwrap_or_default();
 
     // The tables show addresses in hex. A listener's remote address and port are all zeros.
@@ -312,7 +315,7 @@ fn has_listener(protocol: &str, address: Ipv4Addr, port: u16) -> Result<bool> {
     }))
 }
 
-/// Checks that other machines could reach this one at an address, unless it is the node's local one.
+/// Checks that `address` is either a routable address of this machine, or the default `LOCAL_ADDRESS`.
 pub(super) fn own_address(address: Ipv4Addr) -> Result<()> {
     let is_special =
         address.is_loopback() || address.is_unspecified() || address.is_multicast() || address.is_link_local();
@@ -321,16 +324,16 @@ pub(super) fn own_address(address: Ipv4Addr) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a folder is missing, empty or a node's. It configures programs that run as root, so only root may write
-/// it.
+/// Checks that the node's data folder is missing, empty, or marked by an earlier start. The folder holds the
+/// configuration of programs that run as root, so it must be writable only by root.
 pub(super) fn own_folder(folder: &Path) -> Result<()> {
     let shown = folder.display();
 
-    // Colons and commas separate the options of an overlay's mount.
+    // The path ends up in overlayfs mount options, where colons and commas are separators.
     let is_plain = folder.to_str().is_some_and(|path| !path.contains([':', ',']));
     ensure!(is_plain, "the node's folder {shown} must have a path in UTF-8 without a colon or a comma");
 
-    // A user without root may be unable to look. The lack of root is reported elsewhere.
+    // Ignore errors for a non-root user, who may lack access. Another check reports that root is required.
     let metadata = match folder.metadata() {
         Err(error) if error.kind() == ErrorKind::NotFound || !is_root() => return Ok(()),
         metadata => metadata.with_context(|| format!("read {shown}"))?,
@@ -338,7 +341,7 @@ pub(super) fn own_folder(folder: &Path) -> Result<()> {
     let is_private = metadata.is_dir() && metadata.uid() == 0 && (metadata.mode() & 0o022) == 0;
     ensure!(is_private, "{shown} is not a folder that only root can write: name a new one with --node-dir");
 
-    if is_root() && !folder.join(MARK).try_exists()? {
+    if is_root() && !folder.join(MARKER_FILE).try_exists()? {
         let is_empty = fs::read_dir(folder)?.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"));
         ensure!(is_empty, "{shown} is not empty, and not a node's folder: name another one with --node-dir");
     }

@@ -1,6 +1,6 @@
-//! Finds and runs the machine's programs.
+//! Finds and runs external programs, such as `ip` and `nft`.
 
-use super::limits::COMMAND_MAX;
+use super::limits::COMMAND_TIMEOUT;
 use crate::files::program_folders;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
@@ -12,12 +12,16 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 use tokio::time::timeout;
 
+/// The standard input of a command that reads none.
+pub(super) const NO_INPUT: &str = "";
+
 /// Where distributions put the CNI plugins.
 const PLUGIN_FOLDERS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 
 fn folders() -> Vec<PathBuf> {
     let all = program_folders().into_iter().chain(["/usr/sbin".into(), "/sbin".into()]);
-    // Root must not run what happens to be in the current folder.
+    // Skip relative folders, so that root does not run whatever happens to be in the current folder. A folder with a
+    // colon cannot be listed in PATH.
     all.filter(|folder| folder.is_absolute() && !folder.to_string_lossy().contains(':')).collect()
 }
 
@@ -42,22 +46,23 @@ pub(super) fn plugin_folder() -> Option<PathBuf> {
 
 pub(super) fn command(name: &str) -> Command {
     let mut command = Command::new(name);
-    // In a process group of its own the command does not get Ctrl-C, which could leave a change half undone.
+    // Use a separate process group, so that Ctrl-C does not interrupt the command halfway through a change.
     command.env("PATH", search_path()).process_group(0);
     command
 }
 
-/// Runs a command to its end, whatever its exit code is.
+/// Runs a command with `input` as its standard input, and waits for it. A non-zero exit code is not an error.
 pub(super) async fn output(command: &mut Command, input: &str) -> Result<Output> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn()?;
     let mut stdin = child.stdin.take().expect("the input is piped");
 
-    // A failed write is ignored: a program that does not read its input says why in its output.
+    // Ignore a failed write: if the program exits without reading its input, its own error message is more useful.
     let write_input = async move { stdin.write_all(input.as_bytes()).await };
     let run_to_end = async { tokio::join!(write_input, child.wait_with_output()) };
-    let (_written, output) =
-        timeout(COMMAND_MAX, run_to_end).await.with_context(|| format!("it takes more than {COMMAND_MAX:?}"))?;
+    let (_written, output) = timeout(COMMAND_TIMEOUT, run_to_end)
+        .await
+        .with_context(|| format!("it takes more than {COMMAND_TIMEOUT:?}"))?;
     Ok(output?)
 }
 
@@ -73,7 +78,7 @@ fn command_line(command: &Command) -> String {
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
-/// The standard output of a success. A failure becomes an error with the standard error on one line.
+/// Returns a command's standard output if it succeeded. Otherwise fails with its standard error, joined into one line.
 fn successful_stdout(Output { status, stdout, stderr }: Output) -> Result<String> {
     let stderr = String::from_utf8_lossy(&stderr);
     ensure!(status.success(), "{} ({status})", stderr.split_whitespace().collect::<Vec<_>>().join(" "));
@@ -90,10 +95,10 @@ pub(super) fn parse(line: &str) -> Command {
 
 /// Runs a command line that must succeed, and returns its standard output.
 pub(super) async fn run(line: &str) -> Result<String> {
-    succeed(&mut parse(line), "").await
+    succeed(&mut parse(line), NO_INPUT).await
 }
 
-/// Applies a script to the nftables, completely or not at all.
+/// Applies an nftables script atomically.
 pub(super) async fn nft(script: &str) -> Result<()> {
     succeed(&mut parse("nft -f -"), script).await.map(drop)
 }

@@ -1,4 +1,5 @@
-//! A running node: the supervisor of its programs, and the tasks that serve its pods.
+//! Runs a node: starts the `init` process, which supervises containerd, the kubelet and kube-proxy, and the tasks that
+//! provide DNS and networking to pods.
 //!
 //! Every task runs for ever. If one ends, or if the supervisor does, the whole node stops with an error.
 
@@ -6,7 +7,7 @@ use crate::client::Client;
 use crate::host::Host;
 use crate::kubeconfig::Kubeconfig;
 use crate::layout::{DNS_PORT, LOCAL_ADDRESS, Layout, RELAY_PORT};
-use crate::limits::STOP_MAX;
+use crate::limits::STOP_TIMEOUT;
 use crate::mirror::{self, Mirror};
 use crate::{credentials, dns, init, network};
 use anyhow::{Context as _, Result, anyhow};
@@ -17,12 +18,13 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Runs the node on a changed machine until `stop` is done.
+/// Runs the node until `stop` completes. The caller must already have prepared the machine with `Host::change`.
 pub(super) async fn serve(host: &Host, layout: Arc<Layout>, stop: impl Future<Output = ()>) -> Result<()> {
     let mut tasks = spawn_tasks(&layout).await?;
 
     let mut init = init::spawn(&layout, host.lock_programs().await?)?;
-    // The supervisor stops at the end of its input. `wait` would close that pipe, so it is taken out.
+    // The supervisor stops when its standard input closes. `Child::wait` would close the pipe, so we hold it
+    // separately.
     let init_input = init.stdin.take();
     tracing::info!(logs = %layout.folder.join("logs").display(), "starting containerd, the kubelet and kube-proxy");
 
@@ -32,9 +34,9 @@ pub(super) async fn serve(host: &Host, layout: Arc<Layout>, stop: impl Future<Ou
         ended = tasks.join_next() => Err(anyhow!("a part of the node has ended: {ended:?}")),
     };
 
-    // The tasks end last, because containers that stop may still need DNS.
+    // Stop the supervisor before the tasks, because containers may still need DNS while they shut down.
     drop(init_input);
-    if timeout(STOP_MAX, init.wait()).await.is_err() {
+    if timeout(STOP_TIMEOUT, init.wait()).await.is_err() {
         init.kill().await?;
     }
     tasks.shutdown().await;
@@ -46,7 +48,7 @@ async fn spawn_tasks(layout: &Arc<Layout>) -> Result<JoinSet<()>> {
     let proxy = Client::read(&Kubeconfig::at(layout.folder.join(credentials::PROXY)))?;
     let mut tasks = JoinSet::new();
 
-    // kube-proxy's identity may read these objects of the whole cluster, and the kubelet's those of its own node.
+    // Watch cluster-wide collections as kube-proxy. The kubelet's credentials are used for this node and its pods.
     let services = mirror::spawn(&mut tasks, &proxy, "/api/v1/services", dns::SERVICE_FIELDS);
     let slices = mirror::spawn(&mut tasks, &proxy, "/apis/discovery.k8s.io/v1/endpointslices", dns::SLICE_FIELDS);
     let nodes = mirror::spawn(&mut tasks, &proxy, "/api/v1/nodes", network::NODE_FIELDS);

@@ -1,7 +1,7 @@
 //! Writes the configuration of containerd, the kubelet and kube-proxy.
 
 use super::layout::{
-    DOMAIN, KUBELET_PORT, LOCAL_ADDRESS, Layout, POD_NETWORK, PROXY_HEALTH_PORT, PROXY_METRICS_PORT, STATE,
+    DOMAIN, KUBELET_PORT, LOCAL_ADDRESS, Layout, POD_NETWORK, PROXY_HEALTH_PORT, PROXY_METRICS_PORT, RUNTIME_FOLDER,
 };
 use super::{credentials, dns, images, preflight, programs};
 use crate::files::replace;
@@ -14,7 +14,7 @@ pub(super) const KUBELET: &str = "kubelet.json";
 pub(super) const PROXY: &str = "kube-proxy.json";
 const RESOLVER: &str = "resolv.conf";
 
-/// containerd reads the description of the pod network from this folder of [`STATE`].
+/// The subfolder of [`RUNTIME_FOLDER`] from which containerd reads the CNI configuration.
 pub(super) const NETWORKS: &str = "networks";
 
 /// Lets a process lower its OOM score.
@@ -35,8 +35,8 @@ pub(super) fn write(layout: &Layout) -> Result<()> {
     replace(&layout.folder.join(PROXY), &format!("{:#}\n", proxy(layout, oom_score)))
 }
 
-/// The `resolv.conf` that the kubelet takes for the machine's. It has the machine's search domains, but the node's own
-/// name server, because pods cannot reach one on the machine's loopback.
+/// Returns the `resolv.conf` that the kubelet uses instead of the machine's. It keeps the machine's search domains, but
+/// points to the node's own name server, because pods cannot reach a name server on the machine's loopback address.
 fn resolv_conf() -> Result<String> {
     let machine = dns::machine_config()?;
     let domains: Vec<String> = machine.get_last_search_or_domain().map(ToString::to_string).collect();
@@ -50,11 +50,11 @@ fn resolv_conf() -> Result<String> {
 
 /// containerd's configuration in version 2 of its format, which both containerd 1 and 2 read.
 fn containerd(layout: &Layout, may_lower_oom_scores: bool) -> Result<String> {
-    // A string of JSON is one of TOML, too, so this quotes the paths.
+    // A JSON string is also a valid TOML string, so `json!` quotes the paths for us.
     let root = json!(layout.folder.join("containerd"));
     let plugins = json!(programs::plugin_folder().context("the CNI plugins are gone")?.to_string_lossy());
 
-    // An overlay cannot keep its changes on another overlay.
+    // overlayfs cannot use another overlayfs as its writable layer, as would happen inside a container.
     let is_overlay = rustix::fs::statfs(&layout.folder)?.f_type as u64 == OVERLAYFS_MAGIC;
     let snapshotter = if is_overlay { "native" } else { "overlayfs" };
     let pause = images::PAUSE;
@@ -78,7 +78,7 @@ runtime_type = "io.containerd.runc.v2"
 SystemdCgroup = false
 [plugins."io.containerd.grpc.v1.cri".cni]
 bin_dir = {plugins}
-conf_dir = "{STATE}/{NETWORKS}"
+conf_dir = "{RUNTIME_FOLDER}/{NETWORKS}"
 [plugins."io.containerd.grpc.v1.cri".registry]
 config_path = "/etc/containerd/certs.d"
 "#
@@ -102,7 +102,8 @@ fn kubelet(layout: &Layout, oom_score: i32) -> Value {
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
         "cgroupDriver": "cgroupfs", "failCgroupV1": false, "failSwapOn": false, "oomScoreAdj": oom_score,
         "makeIPTablesUtilChains": false,
-        // Loaded images cannot be pulled again, and the disk is shared with the machine's other work.
+        // Disable image garbage collection, because images loaded from archives cannot be pulled again. Also disable
+        // disk-based eviction, because other software on the machine may fill the disk.
         "imageGCHighThresholdPercent": 100,
         "evictionHard": {"memory.available": "100Mi", "nodefs.available": "0%", "imagefs.available": "0%"},
     })
@@ -117,7 +118,7 @@ fn proxy(layout: &Layout, oom_score: i32) -> Value {
         "metricsBindAddress": format!("127.0.0.1:{PROXY_METRICS_PORT}"),
         "mode": "nftables", "clusterCIDR": POD_NETWORK.to_string(), "nodePortAddresses": ["primary"],
         "oomScoreAdj": oom_score,
-        // Zeros leave the kernel's settings alone.
+        // With zeros, kube-proxy leaves the kernel's machine-wide conntrack settings unchanged.
         "conntrack": {"maxPerCore": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
     })
 }

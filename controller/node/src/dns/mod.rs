@@ -1,8 +1,10 @@
 //! The pods' name server.
 //!
-//! It answers for the cluster's names from mirrors of the Services and EndpointSlices, so pods find each other even
-//! while the API is down. `zone` computes those records. It forwards every other query to the machine's name servers,
-//! which pods often cannot reach themselves, because they listen on loopback.
+//! It answers queries for the cluster's names from *mirrors*, local copies of the Services and EndpointSlices, so pods
+//! can find each other even while the API is down. The module `zone` computes those records.
+//!
+//! All other queries are forwarded to the machine's name servers. Pods often cannot query those servers directly,
+//! because the servers listen on the machine's loopback address.
 
 mod zone;
 
@@ -10,8 +12,8 @@ pub(super) use zone::{SERVICE_FIELDS, SLICE_FIELDS};
 
 use super::layout::{DNS_PORT, DOMAIN, LOCAL_ADDRESS, Network, POD_NETWORK};
 use super::limits::{
-    ALIASES_MAX, DATAGRAM_BYTES_MAX, DNS_CONNECTION_MAX, FORWARD_MAX, FORWARDED_MAX, NAME_SERVERS_MAX, QUERIES_MAX,
-    QUERY_BYTES_MAX, RETRY_PAUSE,
+    ALIASES_MAX, DATAGRAM_BYTES_MAX, DNS_CONNECTION_TIMEOUT, FORWARDED_MAX, NAME_SERVERS_MAX, QUERIES_MAX,
+    QUERY_BYTES_MAX, RETRY_PAUSE, UPSTREAM_QUERY_TIMEOUT,
 };
 use super::mirror::Mirror;
 use super::network;
@@ -45,7 +47,8 @@ pub(super) fn machine_config() -> Result<resolv_conf::Config> {
     Ok(config)
 }
 
-/// The machine's name servers, apart from this one. They are read for each query, since those of a laptop change.
+/// Returns the machine's name servers, excluding our own address. Called for each forwarded query, because the servers
+/// change when a laptop switches networks.
 pub(super) fn machine_servers() -> Result<Vec<SocketAddr>> {
     let servers = machine_config()?.get_nameservers_or_local().into_iter().map(IpAddr::from);
     Ok(servers.filter(|server| *server != LOCAL_ADDRESS).map(|server| (server, DNS_PORT).into()).collect())
@@ -63,7 +66,7 @@ pub(super) struct Resolver {
     service_network: Network,
     /// Returns the name servers to which other queries are forwarded.
     upstream_servers: Box<dyn Fn() -> Result<Vec<SocketAddr>> + Send + Sync>,
-    /// Bounds the forwarded queries, so that a silent name server cannot hold up the cluster's own names.
+    /// Limits concurrent forwarded queries, so that an unresponsive upstream cannot block queries for cluster names.
     forward_permits: Semaphore,
 }
 
@@ -101,7 +104,7 @@ impl Resolver {
         }
     }
 
-    /// A datagram that is no query gets no response.
+    /// Answers one datagram. A datagram that is not a valid query gets no response.
     async fn serve_datagram(self: Arc<Self>, socket: Arc<UdpSocket>, query: Vec<u8>, client: SocketAddr) -> Result<()> {
         let response = self.respond(&query, Transport::Udp).await?;
         socket.send_to(&response, client).await?;
@@ -109,7 +112,7 @@ impl Resolver {
     }
 
     pub(super) async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
-        let serve = |stream| timeout(DNS_CONNECTION_MAX, self.clone().serve_connection(stream));
+        let serve = |stream| timeout(DNS_CONNECTION_TIMEOUT, self.clone().serve_connection(stream));
         network::accept(listener, QUERIES_MAX, serve).await;
     }
 
@@ -131,8 +134,12 @@ impl Resolver {
         ensure!(!query.has_flags(PacketFlag::RESPONSE), "it is no query");
 
         let mut response = empty_response(&query);
+        if query.opcode() != OPCODE::StandardQuery {
+            *response.rcode_mut() = RCODE::NotImplemented;
+            return encode_to_fit(response, transport);
+        }
+
         let code = match &query.questions[..] {
-            _ if query.opcode() != OPCODE::StandardQuery => RCODE::NotImplemented,
             [question] if self.is_authoritative_for(&question.qname) => {
                 response.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
                 self.answer(question, query.id(), &mut response.answers).await.unwrap_or(RCODE::ServerFailure)
@@ -152,7 +159,8 @@ impl Resolver {
     fn is_authoritative_for(&self, name: &Name<'_>) -> bool {
         let name = name.to_string().to_ascii_lowercase();
         let is_in_domain = name == DOMAIN || name.ends_with(&format!(".{DOMAIN}"));
-        let is_own_address = |address| POD_NETWORK.has(address) || self.service_network.has(address);
+        let is_own_address =
+            |address| POD_NETWORK.contains_address(address) || self.service_network.contains_address(address);
         is_in_domain || zone::address_of_reverse_name(&name).is_some_and(is_own_address)
     }
 
@@ -160,7 +168,8 @@ impl Resolver {
         let services = self.services.borrow();
         let slices = self.slices.borrow();
 
-        // Before the first list the query fails. A denial of the name could be wrong, and clients would cache it.
+        // Fail the query until the mirrors are loaded. Answering "no such name" could be wrong, and clients would cache
+        // it.
         let (Some(services), Some(slices)) = (&*services, &*slices) else { bail!("the mirrors are empty") };
         Ok(Zone { services, slices }.records(&name.to_string().to_ascii_lowercase()))
     }
@@ -171,7 +180,8 @@ impl Resolver {
         let mut name = question.qname.clone().into_owned();
         for _ in 0..ALIASES_MAX {
             if !self.is_authoritative_for(&name) {
-                let question = Question::new(name, question.qtype, question.qclass, false);
+                let unicast_response = false;
+                let question = Question::new(name, question.qtype, question.qclass, unicast_response);
                 return self.answer_from_upstream(question, id, answers).await;
             }
 
@@ -208,13 +218,16 @@ impl Resolver {
         Ok(response.rcode())
     }
 
-    /// Asks the machine's name servers in their order, until one neither fails nor refuses.
+    /// Tries the machine's name servers in order, and returns the first response other than SERVFAIL or REFUSED. If
+    /// there is none, returns the last response received.
     async fn forward(&self, query: &[u8], transport: Transport) -> Result<Vec<u8>> {
         let _permit = self.forward_permits.try_acquire()?;
 
         let mut last_refusal = None;
         for server in (self.upstream_servers)()?.into_iter().take(NAME_SERVERS_MAX) {
-            let Ok(Ok(response)) = timeout(FORWARD_MAX, ask(server, query, transport)).await else { continue };
+            let Ok(Ok(response)) = timeout(UPSTREAM_QUERY_TIMEOUT, ask(server, query, transport)).await else {
+                continue;
+            };
             match header_buffer::rcode(&response)? {
                 RCODE::ServerFailure | RCODE::Refused => last_refusal = Some(response),
                 _ => return Ok(response),
@@ -237,7 +250,7 @@ fn empty_response<'a>(query: &Packet<'a>) -> Packet<'a> {
     response
 }
 
-/// Encodes a response. If it is too long for its transport, it loses answers and is marked as truncated.
+/// Encodes a response. If it is too long for its transport, drops answers until it fits and marks it as truncated.
 fn encode_to_fit(mut response: Packet<'_>, transport: Transport) -> Result<Vec<u8>> {
     let bytes_max = match transport {
         Transport::Udp => DATAGRAM_BYTES_MAX,
@@ -298,7 +311,7 @@ async fn ask_over_udp(server: SocketAddr, query: &[u8]) -> Result<Vec<u8>> {
     Ok(response)
 }
 
-/// Reads a message from TCP, where two bytes with its length precede it.
+/// Reads a DNS message from TCP, where each message is prefixed with a two-byte length.
 async fn read_message(stream: &mut TcpStream, bytes_max: usize) -> Result<Vec<u8>> {
     let bytes = stream.read_u16().await?.into();
     ensure!(bytes <= bytes_max, "the message has more than {bytes_max} bytes");

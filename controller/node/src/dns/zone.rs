@@ -1,4 +1,4 @@
-//! The cluster's DNS records, computed from Services and EndpointSlices as Kubernetes' specification for DNS has them.
+//! Computes the cluster's DNS records from Services and EndpointSlices, following Kubernetes' DNS specification.
 //!
 //! | name, before `.cluster.local` | records |
 //! | --- | --- |
@@ -15,7 +15,7 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-// The fields that the mirrors must keep.
+// The fields that this module reads. The node's local copies of the objects (see `mirror`) keep only these.
 pub(crate) const SERVICE_FIELDS: &[&str] = &["spec.clusterIP", "spec.externalName", "spec.type", "spec.ports"];
 pub(crate) const SLICE_FIELDS: &[&str] = &["metadata.labels", "endpoints", "ports"];
 
@@ -43,7 +43,7 @@ struct Endpoint<'a> {
     ports: &'a [Value],
 }
 
-/// Where the clients of a Service connect: to the Service's own address, or to an endpoint if it is headless.
+/// Where the clients of a Service connect: its cluster IP, or one of its endpoints if the Service is headless.
 struct Target<'a> {
     /// The full domain name.
     name: String,
@@ -58,7 +58,7 @@ pub(super) fn address_of_reverse_name(name: &str) -> Option<Ipv4Addr> {
 }
 
 impl Zone<'_> {
-    /// The records of a name in lower case, without a final dot.
+    /// Returns the records of a name. The name must be in lower case, without a final dot.
     pub(super) fn records(&self, name: &str) -> Records {
         if let Some(address) = address_of_reverse_name(name) {
             return self.reverse_records(address);
@@ -105,12 +105,12 @@ impl Zone<'_> {
     }
 
     fn endpoints(&self, service: &str, namespace: &str) -> Vec<Endpoint<'_>> {
-        // The range has the keys that begin with `NAMESPACE/`, because the digit 0 follows the slash in ASCII.
+        // The range covers exactly the keys that begin with `NAMESPACE/`, because `0` follows `/` in ASCII.
         let slices = self.slices.range(format!("{namespace}/")..format!("{namespace}0")).map(|(_, slice)| slice);
         slices.filter(|slice| service_of(slice) == service).flat_map(ready_endpoints).collect()
     }
 
-    /// The names of the Services and endpoints that have an address.
+    /// Returns a PTR record for each Service and endpoint whose IP is `address`.
     fn reverse_records(&self, address: Ipv4Addr) -> Records {
         let mut names = Vec::new();
 
@@ -169,7 +169,7 @@ fn service_of(slice: &Value) -> &str {
     slice["metadata"]["labels"]["kubernetes.io/service-name"].as_str().unwrap_or_default()
 }
 
-/// The ready endpoints of a slice that have an address of IPv4. An endpoint without the condition counts as ready.
+/// Returns the ready IPv4 endpoints of a slice. An endpoint without a `ready` condition counts as ready.
 fn ready_endpoints(slice: &Value) -> impl Iterator<Item = Endpoint<'_>> {
     let ready = slice.items("endpoints").iter().filter(|endpoint| *endpoint.at("conditions.ready") != false);
     ready.filter_map(|endpoint| {
