@@ -18,6 +18,7 @@ use mechi_core::apply::state::State;
 use mechi_core::disk;
 use mechi_proto::etcdserverpb as pb;
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 
 /// The file with the peer URLs of the last start, each on a line.
 const PATH: &str = "member/advertised";
@@ -81,27 +82,37 @@ impl Bootstrap {
         )
     }
 
-    /// The peer URLs that this member must publish, if any. `known` are those that the cluster lists for it.
-    pub(super) fn new_urls(&self, config: &Config, known: &[String]) -> Option<Vec<String>> {
-        let urls = url_texts(advertised(config)?);
-        if urls == known {
-            return None;
+    /// Returns the peer URLs that this member must publish, if any. `listed` are its URLs in the cluster's member list.
+    ///
+    /// # Errors
+    ///
+    /// The URLs of the last start cannot be read. A guess could undo a `member update`, or ignore changed flags.
+    pub(super) fn new_urls(&self, config: &Config, listed: &[String]) -> Result<Option<Vec<String>>> {
+        let Some(urls) = advertised(config).map(url_texts) else { return Ok(None) };
+        if urls == listed {
+            return Ok(None);
         }
 
         let are_flags_unchanged = match disk::read(&RealDisk::new(&config.data_dir), PATH) {
             Ok(before) => String::from_utf8_lossy(&before).lines().eq(urls.iter().map(String::as_str)),
-            // An earlier version wrote no such file. Its members' ids are made of the URLs of the first start.
-            Err(_) => identity::member_id(&urls, &self.identity.token, None).0 == self.identity.member_id,
+            // An earlier version did not write this file. But its member ids are hashes of the URLs of the first
+            // start, so flags that give the same id have not changed since then.
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                identity::member_id(&urls, &self.identity.token, None).0 == self.identity.member_id
+            }
+            Err(error) => return Err(error).with_context(|| format!("read {PATH} in {}", config.data_dir.display())),
         };
-        if are_flags_unchanged && !known.is_empty() { None } else { Some(urls) }
+        Ok(if are_flags_unchanged && !listed.is_empty() { None } else { Some(urls) })
     }
 
-    /// Where the others are to reach this member.
+    /// Returns the URLs at which the other members should try to reach this member.
     pub fn own_urls(&self, config: &Config, state: &State) -> Vec<Url> {
+        // After a read error, either the listed URLs or the flags may be right, so both are returned. The start reports
+        // the error when it publishes the URLs.
+        let has_moved = |own: &pb::Member| matches!(self.new_urls(config, &own.peer_ur_ls), Ok(Some(_)));
+
         match state.members.get(&self.identity.member_id) {
-            Some(own) if self.new_urls(config, &own.peer_ur_ls).is_none() => {
-                union(peer_probe::listed_urls(own), advertised(config).unwrap_or_default())
-            }
+            Some(own) if !has_moved(own) => union(peer_probe::listed_urls(own), advertised(config).unwrap_or_default()),
             _ => config.advertise_peer_urls.clone(),
         }
     }

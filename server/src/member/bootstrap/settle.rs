@@ -27,7 +27,7 @@ impl Bootstrap {
     ///
     /// # Errors
     ///
-    /// The member was stopped, or its peer URLs cannot be written to the data directory.
+    /// The member was stopped, or its peer URLs cannot be read from or written to the data directory.
     pub async fn settle(&self, handle: &MemberHandle, config: &Config) -> Result<()> {
         let ready = self.become_ready(handle, config);
         tokio::pin!(ready);
@@ -90,7 +90,10 @@ impl Bootstrap {
     async fn publish(&self, handle: &MemberHandle, config: &Config) -> Result<()> {
         let own_id = self.identity.member_id;
         let listed = handle.members().into_iter().find(|member| member.id == own_id);
-        let new_peer_urls = listed.and_then(|listed| self.new_urls(config, &listed.peer_ur_ls));
+        let new_peer_urls = match listed {
+            Some(listed) => self.new_urls(config, &listed.peer_ur_ls)?,
+            None => None,
+        };
 
         // The member publishes even if nothing has changed. The cluster then knows of this start, and refuses an older
         // copy of the directory.

@@ -123,3 +123,18 @@ fn a_restore_without_cluster_flags_is_refused_as_one_of_several_members_until_it
     state.applied_index = 2;
     restored.check(&config(dir.path(), &A), &state).unwrap();
 }
+
+#[test]
+fn unreadable_urls_of_the_last_start_are_not_taken_for_missing_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let bootstrap = data_of_a(dir.path());
+    let flags = config(dir.path(), &A);
+    let listed = ["http://127.0.0.1:8".to_owned()];
+    assert_eq!(bootstrap.new_urls(&flags, &listed).unwrap(), None);
+
+    // A link to itself cannot be opened, even by root.
+    let file = dir.path().join("member/advertised");
+    std::os::unix::fs::symlink(&file, &file).unwrap();
+    let error = bootstrap.new_urls(&flags, &listed).unwrap_err().to_string();
+    assert!(error.contains("read member/advertised"), "{error}");
+}
