@@ -225,6 +225,17 @@ impl Disk for RealDisk {
     }
 }
 
+/// Turns the error for a lost file or folder into `None`. It is lost if it is gone, or if the drive cannot read it.
+///
+/// Any other error, such as a lack of permission or of descriptors, may hide intact data, and so remains an error.
+pub(super) fn unless_lost<T>(read: io::Result<T>) -> io::Result<Option<T>> {
+    let gone = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory, io::ErrorKind::IsADirectory];
+    match read {
+        Err(error) if gone.contains(&error.kind()) || sectors::is_unreadable(&error) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
 #[cfg(feature = "failpoints")]
 fn disk_full(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, why)

@@ -47,7 +47,7 @@ pub(super) fn read(
     let disk = &ReadOnly::new(&arguments.data_dir.join("member"), arguments.wal_dir.as_deref());
     let Identity { cluster_id, member_id, voters, .. } = read_identity(&arguments.data_dir, notes)?;
 
-    let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir);
+    let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir).context(UNREADABLE)?;
     let database = DatabaseFiles::fullest(&databases);
     // The versions without this database had no file `vouched` either.
     let has_had_vouched = wal_tag::is_in(disk, "") || !database.generations().is_empty();

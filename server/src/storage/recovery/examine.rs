@@ -52,7 +52,8 @@ pub(super) struct Replayed {
 ///
 /// The refusal of the start, with the operator's next step.
 pub(super) fn examine(disk: &RealDisk, settings: &Settings, identity: &Identity) -> Result<Examined> {
-    let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR));
+    let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR))
+        .map_err(|error| refusal::advise(error.into(), identity.member_id))?;
     let examine_with = |reading| {
         let evidence = Evidence::read(&salvage::member_files(disk, identity), &databases, reading)?;
         Examination { disk, settings, identity, evidence }.run()

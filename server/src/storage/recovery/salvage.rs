@@ -6,12 +6,13 @@
 use super::identity::Identity;
 use super::{folder, wal_tag};
 use crate::limits::SALVAGE_MISSES_MAX;
-use crate::storage::disk::RealDisk;
+use crate::storage::disk::{RealDisk, unless_lost};
 use crate::storage::layout::{MEMBER_DIR, SCRATCH_DIR, SNAP_DIR, STORE_DIR, WAL_DIR, generation_name};
 use crate::storage::store::{LOG, SledStore};
 use anyhow::Result;
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, File, join};
+use mechi_core::outcome::Fatal;
 use mechi_core::recovery::salvage::{Damaged, Evidence, Reading, Remains, Salvage, Scratch};
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::store::Store;
@@ -32,14 +33,36 @@ pub struct DatabaseFiles {
     folder: PathBuf,
     /// sled writes when it opens a generation, so it gets a copy in this folder.
     scratch: PathBuf,
+    /// The bytes of the checkpoint, unless it is missing or lost.
+    checkpoint: Option<Vec<u8>>,
+    generations: Vec<u64>,
 }
 
 impl DatabaseFiles {
-    /// The database of a data directory, and those that were set aside.
-    pub fn all(data_dir: &Path, scratch: &Path) -> Vec<Self> {
-        let mut folders = folder::aside(&data_dir.join(MEMBER_DIR)).unwrap_or_default();
-        folders.push(data_dir.join(STORE_DIR));
-        folders.into_iter().map(|folder| Self { folder, scratch: scratch.to_owned() }).collect()
+    /// Finds the current database of a data directory, and all databases that were set aside.
+    ///
+    /// # Errors
+    ///
+    /// [`Fatal::Io`] if a folder or a checkpoint cannot be read for another reason than damage. It may hold the only
+    /// evidence that the WAL lacks writes.
+    pub fn all(data_dir: &Path, scratch: &Path) -> Result<Vec<Self>, Fatal> {
+        let member = data_dir.join(MEMBER_DIR);
+        let mut databases = Vec::new();
+        for name in list_unless_lost(&member)? {
+            if own_files::is_aside(&name) {
+                databases.push(Self::read(member.join(name), scratch)?);
+            }
+        }
+
+        databases.push(Self::read(data_dir.join(STORE_DIR), scratch)?);
+        Ok(databases)
+    }
+
+    /// Lists the generations and reads the checkpoint in advance, because [`Remains`] cannot report their errors.
+    fn read(folder: PathBuf, scratch: &Path) -> Result<Self, Fatal> {
+        let generations = list_unless_lost(&folder)?.iter().filter_map(|name| own_files::generation(name)).collect();
+        let checkpoint = read_checkpoint(&folder)?;
+        Ok(Self { folder, scratch: scratch.to_owned(), checkpoint, generations })
     }
 
     /// Chooses the database with the newest checkpoint from [`DatabaseFiles::all`], and among equals the largest.
@@ -95,12 +118,11 @@ impl DatabaseFiles {
 
 impl Remains for DatabaseFiles {
     fn checkpoint(&self) -> Option<Vec<u8>> {
-        fs::read(self.folder.join("checkpoint")).ok()
+        self.checkpoint.clone()
     }
 
     fn generations(&self) -> Vec<u64> {
-        let names = RealDisk::new(&self.folder).list("").unwrap_or_default();
-        names.iter().filter_map(|name| own_files::generation(name)).collect()
+        self.generations.clone()
     }
 
     fn open(&self, id: u64) -> io::Result<impl File> {
@@ -119,6 +141,18 @@ impl Remains for DatabaseFiles {
             }
         }
     }
+}
+
+/// Lists the names in a folder. A missing or lost folder counts as empty.
+fn list_unless_lost(folder: &Path) -> Result<Vec<String>, Fatal> {
+    let names = unless_lost(RealDisk::new(folder).list(""));
+    names.map(Option::unwrap_or_default).map_err(disk::fatal(format!("read {}", folder.display())))
+}
+
+/// Reads the checkpoint of the database in `folder`; `None` if it is missing or lost.
+pub(super) fn read_checkpoint(folder: &Path) -> Result<Option<Vec<u8>>, Fatal> {
+    let path = folder.join("checkpoint");
+    unless_lost(fs::read(&path)).map_err(disk::fatal(format!("read {}", path.display())))
 }
 
 /// The files of the member with this `identity`, as the core reads them.
@@ -153,7 +187,7 @@ fn salvage(disk: &RealDisk, identity: &Identity, store: &SledStore, resident_byt
     disk::ensure_dir(disk, SCRATCH_DIR)?;
     disk::ensure_dir(disk, dir)?;
 
-    let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR));
+    let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR))?;
     let member = member_files(disk, identity);
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed)?;
     let scratch = Scratch { disk, dir, store, resident_bytes };

@@ -336,3 +336,53 @@ fn a_start_says_when_the_index_does_not_fit_into_memory() {
     let why = lacks_memory(2_000_000, 256 << 20).unwrap();
     assert!(why.contains("needs more than 286 MiB of memory, and this process has 256 MiB"), "{why}");
 }
+
+/// Runs `action` while `path` is a link to itself, which not even root can open.
+fn while_unreachable<T>(path: &Path, action: impl FnOnce() -> T) -> T {
+    let kept = path.with_file_name("kept");
+    fs::rename(path, &kept).unwrap();
+    std::os::unix::fs::symlink(path, path).unwrap();
+
+    let result = action();
+
+    fs::remove_file(path).unwrap();
+    fs::rename(kept, path).unwrap();
+    result
+}
+
+/// Checks that each of `paths` stops a start while it cannot be read, and that these starts lose no data.
+fn assert_start_needs(paths: &[&str]) {
+    let dir = tempfile::tempdir().unwrap();
+    kill(run(dir.path()));
+    let settings = settings(dir.path(), "boot-1");
+
+    for path in paths {
+        let error = while_unreachable(&settings.data_dir.join(path), || open(&settings).err().unwrap());
+        let text = format!("{error:#}");
+        assert!(text.contains(path) && text.contains("Check disk, mount and permissions"), "{text}");
+        assert!(!error.is::<Damaged>(), "{text}");
+    }
+
+    let opened = open(&settings).unwrap();
+    assert_eq!(opened.rebuilt, None);
+    assert_holds(&opened, 60);
+}
+
+#[test]
+fn an_unreachable_database_is_not_taken_for_an_empty_one() {
+    assert_start_needs(&["member/store-v3", "member/store-v3/checkpoint"]);
+}
+
+#[test]
+fn a_failed_search_for_databases_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let count = || salvage::DatabaseFiles::all(dir.path(), dir.path()).map(|databases| databases.len());
+    assert_eq!(count().unwrap(), 1);
+
+    let member = dir.path().join("member");
+    fs::create_dir_all(member.join("aside-0")).unwrap();
+    assert_eq!(count().unwrap(), 2);
+
+    let error = while_unreachable(&member, count).unwrap_err().to_string();
+    assert!(error.starts_with(&format!("read {}:", member.display())), "{error}");
+}
