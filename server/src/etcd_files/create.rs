@@ -62,7 +62,7 @@ impl Place {
         let unfinished = Path::new(&wal_pair::place(&self.data_dir)).join(folder::UNFINISHED);
         let is_of_unfinished = match wal_pair::Tie::read(&wal, "") {
             Ok(Some(tie)) => Path::new(&tie.other) == unfinished,
-            Ok(None) => folder::is_there(&unfinished)? && !wal_tag::is_in(&wal, ""),
+            Ok(None) => folder::is_there(&unfinished)? && !wal_tag::is_in(&wal, "")?,
             Err(_) => false,
         };
         if !is_of_unfinished {

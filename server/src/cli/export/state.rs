@@ -50,7 +50,7 @@ pub(super) fn read(
     let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir).context(UNREADABLE)?;
     let database = DatabaseFiles::fullest(&databases);
     // The versions without this database had no file `vouched` either.
-    let has_had_vouched = wal_tag::is_in(disk, "") || !database.generations().is_empty();
+    let has_had_vouched = wal_tag::is_in(disk, "").context(UNREADABLE)? || !database.generations().is_empty();
     let member = Damaged { disk, wal: WAL, snapshots: SNAP, has_had_vouched, member_id, cluster_id, voters: &voters };
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE)?;
 
@@ -232,7 +232,7 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
     }
 
     ensure!(
-        !wal_tag::differ(disk, "", WAL),
+        !wal_tag::differ(disk, "", WAL).context(UNREADABLE)?,
         "the WAL in {wal_dir} is not that of data directory {data_dir}, but of another member or cluster"
     );
 

@@ -55,7 +55,7 @@ pub(super) fn examine(disk: &RealDisk, settings: &Settings, identity: &Identity)
     let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR))
         .map_err(|error| refusal::advise(error.into(), identity.member_id))?;
     let examine_with = |reading| {
-        let evidence = Evidence::read(&salvage::member_files(disk, identity), &databases, reading)?;
+        let evidence = Evidence::read(&salvage::member_files(disk, identity)?, &databases, reading)?;
         Examination { disk, settings, identity, evidence }.run()
     };
 

@@ -156,16 +156,16 @@ pub(super) fn read_checkpoint(folder: &Path) -> Result<Option<Vec<u8>>, Fatal> {
 }
 
 /// The files of the member with this `identity`, as the core reads them.
-pub(super) fn member_files<'a>(disk: &'a RealDisk, identity: &'a Identity) -> Damaged<'a, RealDisk> {
-    Damaged {
+pub(super) fn member_files<'a>(disk: &'a RealDisk, identity: &'a Identity) -> Result<Damaged<'a, RealDisk>, Fatal> {
+    Ok(Damaged {
         disk,
         wal: WAL_DIR,
         snapshots: SNAP_DIR,
-        has_had_vouched: wal_tag::is_in(disk, MEMBER_DIR),
+        has_had_vouched: wal_tag::is_in(disk, MEMBER_DIR).map_err(disk::fatal("read the member's tag"))?,
         member_id: identity.member_id,
         cluster_id: identity.cluster_id,
         voters: &identity.voters,
-    }
+    })
 }
 
 /// Salvages a snapshot that the WAL continues, adds it to the locked data directory, and returns its index.
@@ -188,7 +188,7 @@ fn salvage(disk: &RealDisk, identity: &Identity, store: &SledStore, resident_byt
     disk::ensure_dir(disk, dir)?;
 
     let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR))?;
-    let member = member_files(disk, identity);
+    let member = member_files(disk, identity)?;
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed)?;
     let scratch = Scratch { disk, dir, store, resident_bytes };
     let salvaged = Salvage::new(member, DatabaseFiles::fullest(&databases), &evidence, scratch).complete()?;

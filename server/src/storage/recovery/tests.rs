@@ -386,3 +386,8 @@ fn a_failed_search_for_databases_is_an_error() {
     let error = while_unreachable(&member, count).unwrap_err().to_string();
     assert!(error.starts_with(&format!("read {}:", member.display())), "{error}");
 }
+
+#[test]
+fn an_unreachable_tag_is_not_taken_for_a_missing_one() {
+    assert_start_needs(&["member/member-tag", "member/wal/member-tag"]);
+}

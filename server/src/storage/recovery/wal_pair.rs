@@ -182,7 +182,9 @@ impl Folders<'_> {
     }
 
     fn check_tags(&self) -> Result<()> {
-        if !wal_tag::differ(self.disk, MEMBER_DIR, WAL_DIR) {
+        let tags_differ = wal_tag::differ(self.disk, MEMBER_DIR, WAL_DIR)
+            .map_err(|error| refusal::unreadable(error, Some(self.member)))?;
+        if !tags_differ {
             return Ok(());
         }
 

@@ -5,7 +5,7 @@
 //! again: the WAL of an earlier release has none, and the start also compares the WAL with all other files.
 
 use super::unique_id::unique_name;
-use crate::storage::disk::RealDisk;
+use crate::storage::disk::{RealDisk, unless_lost};
 use crate::storage::layout::{MEMBER_DIR, WAL_DIR};
 use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::wal::inspect::VOUCHED;
@@ -14,22 +14,24 @@ use std::io;
 /// The file's name in both folders: the tag, then the CRC-32C over it.
 pub const FILE: &str = "member-tag";
 
-/// Whether the folders `member` and `wal` are of different members.
-pub fn differ(disk: &impl Disk, member: &str, wal: &str) -> bool {
-    match (read(disk, member), read(disk, wal)) {
-        (Some(member_tag), Some(wal_tag)) => member_tag != wal_tag,
-        _ => false,
+/// Whether the folders `member` and `wal` belong to different members. Fails if a tag is out of reach.
+pub fn differ(disk: &impl Disk, member: &str, wal: &str) -> io::Result<bool> {
+    match (read(disk, member)?, read(disk, wal)?) {
+        (Some(member_tag), Some(wal_tag)) => Ok(member_tag != wal_tag),
+        _ => Ok(false),
     }
 }
 
-/// Whether `dir` has an intact tag, which proves that the WAL has had a durable file `vouched`.
-pub fn is_in(disk: &impl Disk, dir: &str) -> bool {
-    read(disk, dir).is_some()
+/// Whether `dir` contains an intact tag. Fails if the tag is out of reach.
+///
+/// A tag is written only after the WAL's file `vouched` is durable, so it proves that `vouched` has existed.
+pub fn is_in(disk: &impl Disk, dir: &str) -> io::Result<bool> {
+    Ok(read(disk, dir)?.is_some())
 }
 
 /// Gives both folders of an open WAL the same tag: a new one if the WAL `is_new`, or if neither has one.
 pub(super) fn write(disk: &RealDisk, is_new: bool) -> io::Result<()> {
-    let stored = read(disk, MEMBER_DIR).or_else(|| read(disk, WAL_DIR));
+    let stored = read(disk, MEMBER_DIR)?.or(read(disk, WAL_DIR)?);
     let tag = match stored {
         Some(tag) if !is_new => tag,
         _ => unique_name().into_bytes(),
@@ -39,16 +41,20 @@ pub(super) fn write(disk: &RealDisk, is_new: bool) -> io::Result<()> {
     // A tag promises that this file exists, so the file becomes durable first.
     disk.open(&join(WAL_DIR, VOUCHED))?.sync()?;
     for dir in [WAL_DIR, MEMBER_DIR] {
-        if read(disk, dir).as_ref() != Some(&tag) {
+        if read(disk, dir)?.as_ref() != Some(&tag) {
             disk::write_atomic(disk, &join(dir, FILE), &bytes)?;
         }
     }
     Ok(())
 }
 
-/// Reads the tag in `dir`; `None` if it is missing, unreadable or damaged.
-fn read(disk: &impl Disk, dir: &str) -> Option<Vec<u8>> {
-    let bytes = disk::read(disk, &join(dir, FILE)).ok()?;
+/// Reads the tag in `dir`; `None` if it is missing or damaged. Any other failure may hide an intact tag.
+fn read(disk: &impl Disk, dir: &str) -> io::Result<Option<Vec<u8>>> {
+    let bytes = unless_lost(disk::read(disk, &join(dir, FILE)))?;
+    Ok(bytes.as_deref().and_then(decode))
+}
+
+fn decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let (tag, crc) = bytes.split_last_chunk::<4>()?;
     let is_intact = !tag.is_empty() && u32::from_le_bytes(*crc) == crc32c::crc32c(tag);
     is_intact.then(|| tag.to_vec())
