@@ -5,13 +5,14 @@
 
 use super::identity::{self, Identity};
 use super::locks::{Locks, lock_data_dir, lock_wal_dir};
+use super::salvage::read_checkpoint;
 use super::{Settings, folder, founders, wal_pair};
-use crate::storage::disk::RealDisk;
+use crate::storage::disk::{RealDisk, unless_lost};
 use crate::storage::layout::{MEMBER_DIR, SNAP_DIR, STORE_DIR, WAL_DIR};
-use crate::storage::store::SledStore;
 use anyhow::{Context, Result};
 use mechi_core::disk::own_files::{self, Folder};
 use mechi_core::disk::{self, Disk, join};
+use mechi_core::outcome::Fatal;
 use mechi_core::recovery::repair;
 use mechi_core::snapshot;
 use mechi_core::snapshot::manifest::Manifest;
@@ -49,14 +50,14 @@ pub struct Remains {
 ///
 /// # Errors
 ///
-/// Another process uses the directory.
+/// Another process uses the directory, or the checkpoint or the snapshots' folder is out of reach.
 pub fn examine(disk: &RealDisk) -> Result<(Remains, Locks)> {
     let mut locks = vec![lock_data_dir(disk)?];
     if disk.has_log_elsewhere() {
         locks.push(lock_wal_dir(disk)?);
     }
 
-    let newest = newest_meta(disk);
+    let newest = newest_meta(disk)?;
     let identity = Identity::load(disk).ok().flatten();
     let founders = founders::read(disk).unwrap_or_default();
 
@@ -68,13 +69,16 @@ pub fn examine(disk: &RealDisk) -> Result<(Remains, Locks)> {
 }
 
 /// The metadata of the newest readable checkpoint or snapshot; empty if there is none.
-fn newest_meta(disk: &RealDisk) -> StateMeta {
-    let store = SledStore::new(disk.clone(), STORE_DIR, SNAP_DIR);
-    let checkpoint = Checkpoint::load(&store).ok().flatten();
-    let (manifests, _) = snapshot::list(disk, SNAP_DIR).unwrap_or_default();
+fn newest_meta(disk: &RealDisk) -> Result<StateMeta> {
+    let checkpoint = read_checkpoint(&disk.resolve(STORE_DIR))?.and_then(Checkpoint::from_bytes);
+    let (manifests, _) = match snapshot::list(disk, SNAP_DIR) {
+        Ok(listed) => listed,
+        Err(Fatal::Io { context, source }) => unless_lost(Err(source)).context(context)?.unwrap_or_default(),
+        Err(error) => return Err(error.into()),
+    };
 
     let metas = manifests.into_iter().map(|manifest| manifest.meta).chain(checkpoint.map(|checkpoint| checkpoint.meta));
-    metas.max_by_key(|meta| meta.applied_index).unwrap_or_default()
+    Ok(metas.max_by_key(|meta| meta.applied_index).unwrap_or_default())
 }
 
 /// Moves WAL, snapshots and identity aside, and makes the member of `settings` from `snapshot` in [`FETCHED_DIR`].

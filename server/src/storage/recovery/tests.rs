@@ -391,3 +391,20 @@ fn a_failed_search_for_databases_is_an_error() {
 fn an_unreachable_tag_is_not_taken_for_a_missing_one() {
     assert_start_needs(&["member/member-tag", "member/wal/member-tag"]);
 }
+
+#[test]
+fn a_repair_does_not_take_unreachable_files_for_lost_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = kill(run(dir.path()));
+    let disk = RealDisk::new(dir.path().join("data"));
+
+    for path in ["member/store-v3/checkpoint", SNAP_DIR] {
+        let error = while_unreachable(&disk.resolve(path), || replace::examine(&disk).unwrap_err());
+        assert!(format!("{error:#}").contains(path), "{error:#}");
+    }
+
+    fs::remove_dir_all(store).unwrap();
+    fs::remove_dir_all(disk.resolve(SNAP_DIR)).unwrap();
+    let (remains, _locks) = replace::examine(&disk).unwrap();
+    assert_eq!(remains.cluster_id, Some(1));
+}
