@@ -408,3 +408,16 @@ fn a_repair_does_not_take_unreachable_files_for_lost_ones() {
     let (remains, _locks) = replace::examine(&disk).unwrap();
     assert_eq!(remains.cluster_id, Some(1));
 }
+
+#[test]
+fn an_unreachable_file_does_not_count_as_synced() {
+    let dir = tempfile::tempdir().unwrap();
+    let opened = open(&Settings { syncs: false, ..settings(dir.path(), "boot-1") }).unwrap();
+    let disk = opened.disk.clone().with_syncs(true);
+    kill(opened);
+
+    let check = || unsynced::Unsynced::check(&disk, "boot-1");
+    let error = while_unreachable(&disk.resolve(founders::PATH), check).unwrap_err();
+    assert_eq!(error.to_string(), "stat member/founders");
+    assert_eq!(check().unwrap(), unsynced::Unsynced::InThisBoot);
+}

@@ -79,7 +79,11 @@ impl Unsynced {
 fn sync_files(disk: &RealDisk, dir: &str) -> Result<()> {
     for name in disk.list(dir)? {
         let path = join(dir, &name);
-        if disk.resolve(&path).is_file() {
+        let is_file = match disk.resolve(&path).metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => false,
+            found => found.with_context(|| format!("stat {path}"))?.is_file(),
+        };
+        if is_file {
             disk.sync_path(&disk.resolve(&path)).with_context(|| format!("sync {path}"))?;
         }
     }
