@@ -34,8 +34,8 @@ pub const TABLE: &[Mutant] = &[
             always("wal/recover.rs", "    hard_state_seen: bool,", "    hard_state_seen: bool, end: Position,"),
             always(
                 "wal/recover.rs",
-                "self.chain_sum = Some(header.chain);",
-                "self.chain_sum = Some(header.chain); self.end = header.end();",
+                "self.checksum = Some(header.chain);",
+                "self.checksum = Some(header.chain); self.end = header.end();",
             ),
             always(
                 "wal/recover.rs",
@@ -45,7 +45,7 @@ pub const TABLE: &[Mutant] = &[
                     .iter()
                     .any(|name| crate::mutants::active(name))
                 {
-                    (self.log.vouched, self.log.chain) = (self.end, self.chain_sum.unwrap_or_default());
+                    (self.log.vouched, self.log.checksum_at_vouched) = (self.end, self.checksum.unwrap_or_default());
                 }
                 Ok(self.log)
                 "#,
@@ -416,19 +416,19 @@ pub const TABLE: &[Mutant] = &[
     mutant(
         "ballast_kept",
         "the keeper gets none of the ballast, so freeing space needs free space",
-        &[Simulator(4, "V9")],
+        &[Simulator(4, "V10")],
         &[instead("keeper/ballast.rs", "space.ballast.checked_sub(missing)", "None")],
     ),
     mutant(
         "followers_room_ignored",
         "a leader takes growth that its followers have no room for",
-        &[Simulator(4, "V9")],
+        &[Simulator(4, "V10")],
         &[instead("raft/disk_room.rs", "self.read_report(message)", "()")],
     ),
     mutant(
         "short_follower_left_behind",
         "a follower that has run out of room never gets past the puts before a delete",
-        &[Simulator(4, "V9")],
+        &[Simulator(4, "V10")],
         &[instead("raft/disk_room.rs", "self.rescue_followers();", "")],
     ),
     // The guards against an operator's slips. These patches name files from the top of the repository.

@@ -1,4 +1,4 @@
-//! Decides whether a cluster recovers from full disks (V9).
+//! Decides whether a cluster recovers from full disks (V10).
 //!
 //! The cluster must refuse growth in time, still serve reads, and take a delete and a compaction. Every member must
 //! then take puts again without a further step. That holds also if another program has taken the rest of all disks, and
@@ -68,7 +68,7 @@ fn write_until_refused(world: &mut World, rng: &mut Rng) -> Checked {
             return Ok(());
         }
     }
-    Err("V9: growth is never refused".into())
+    Err("V10: growth is never refused".into())
 }
 
 /// Makes room as an operator would.
@@ -109,7 +109,7 @@ fn retry_until_ok(world: &mut World, member: Option<u64>, request_for_op: impl F
             return Ok(());
         }
         if world.now > deadline {
-            return Err(format!("V9: on full disks, {member} answers {request:?} with {outcome:?}"));
+            return Err(format!("V10: on full disks, {member} answers {request:?} with {outcome:?}"));
         }
         world.run_for(election)?;
     }
