@@ -4,9 +4,10 @@
 //! again, for example to install a snapshot. So no service keeps the member. Each request looks it up in a
 //! [`CurrentMember`], and is refused with `server stopped` if there is none.
 //!
-//! A start fills it in steps, and each step lets more requests be served:
+//! A start fills the `CurrentMember` step by step, and each step lets more requests be served:
 //!
-//! 1. [`CurrentMember::set_blank`] or [`CurrentMember::set_loaded`]: other starting members learn what this one has.
+//! 1. [`CurrentMember::set_blank`] or [`CurrentMember::set_loaded`]: other starting members can ask whether this member
+//!    has data.
 //! 2. [`CurrentMember::set`]: peers, health checks and metrics reach the open member.
 //! 3. [`CurrentMember::serve`]: clients are served.
 //!
@@ -69,7 +70,8 @@ impl CurrentMember {
         self.state.write().is_blank = true;
     }
 
-    /// Records that the member is being opened. It counts as live meanwhile, since a restart would not shorten that.
+    /// Records that the member is being opened. Liveness checks pass meanwhile, since a restart would not make it open
+    /// any sooner.
     pub fn set_starting(&self) {
         self.state.write().has_stopped = false;
     }
@@ -128,7 +130,8 @@ impl CurrentMember {
         self.state.read().server.clone()
     }
 
-    /// The last peer that has called while no member was open. That peer expects a member of its cluster here.
+    /// The last peer that has called while no member was open. That peer expects a member of its cluster at this
+    /// address.
     pub fn caller(&self) -> Option<Expecting> {
         self.state.read().caller.clone()
     }

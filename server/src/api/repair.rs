@@ -1,4 +1,4 @@
-//! The route of the peer listener at which a damaged member asks this one for a repair.
+//! The route of the peer listener at which a damaged member asks this member for help in repairing its data.
 
 use super::current_member::CurrentMember;
 use crate::admission::request_budget::bodies;
@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use mechi_core::outcome::Error;
 
-/// The route for requests for a repair. Any failure gets the status 503, with the reason as text.
+/// The route for repair requests. Any failure gets the status 503, with the reason as text.
 ///
 /// Unlike the route of `mechi join`, it needs a peer's certificate.
 pub fn router(current: CurrentMember) -> Router {

@@ -1,7 +1,8 @@
 //! The loop that accepts a listener's connections, and starts a task for each.
 //!
-//! A connection needs a slot. If none is free, one accepted connection waits here, and later ones wait in the kernel's
-//! listen backlog. A connection is closed at once if its address already has its share of the slots.
+//! A connection needs one of the listener's limited number of slots. If none is free, one accepted connection waits
+//! here, and later ones wait in the kernel's listen backlog. A connection is closed at once if its address already has
+//! its share of the slots.
 
 use super::dispatch::{Dispatcher, Incoming};
 use super::service::{Handlers, Http2, Limits, stopped};
@@ -65,7 +66,8 @@ impl<S: Http2> Acceptor<S> {
                 }
                 accepted = self.listener.accept(), if self.waiting.is_none() => match accepted {
                     Ok((socket, remote)) => self.admit(socket, remote),
-                    // The client has left already, or the process has no file descriptor. A later accept may succeed.
+                    // The client has left already, or the process has run out of file descriptors. A later accept may
+                    // succeed.
                     Err(error) => {
                         if self.failure_log.may_log() {
                             tracing::warn!(%error, address = self.listener.address(), "failed to accept a connection");

@@ -11,12 +11,13 @@ use tokio::net::TcpListener;
 /// machine without IPv6.
 pub(super) fn tcp(address: SocketAddr, options: SocketOptions) -> io::Result<TcpListener> {
     let is_wildcard = address.ip().to_canonical().is_unspecified();
-    // Another listener has this port on an IPv6 address.
+    // If another listener uses this port on an IPv6 address, a dual-stack socket would conflict with it.
     let is_ipv4_only = options.leaves_ipv6 && address.is_ipv4();
     if !is_wildcard || is_ipv4_only {
         return listen(address, options);
     }
 
+    // Try a dual-stack socket first. Any error other than a port in use is taken to mean that IPv6 is unavailable.
     let listen_on = |ip: IpAddr| listen(SocketAddr::new(ip, address.port()), options);
     match listen_on(Ipv6Addr::UNSPECIFIED.into()) {
         Err(error) if error.kind() != ErrorKind::AddrInUse => listen_on(Ipv4Addr::UNSPECIFIED.into()),

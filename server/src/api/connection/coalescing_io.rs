@@ -4,8 +4,9 @@
 //! [`CoalescingIo`] buffers the writes of `h2`, and ignores its flushes. The connection's loop has a second handle to
 //! the buffer, the [`IoControl`], and flushes once it has no more work.
 //!
-//! The client's bytes pass through the [`Translator`] before `h2` reads them. The translator also sees what `h2`
-//! writes, and adds frames of its own to the buffer.
+//! The client's bytes pass through the [`Translator`] before `h2` reads them. It rewrites the HTTP/2 that gRPC clients
+//! send and that `h2` would refuse. The translator also sees what `h2` writes, and adds frames of its own to the
+//! buffer.
 //!
 //! Only the connection's task uses the two handles, so their lock is never contended.
 
@@ -38,8 +39,8 @@ struct Shared<I> {
     unread: Bytes,
     /// Bytes for the client that the socket has not taken yet.
     unsent: BytesMut,
-    /// Whether the socket was full at the last flush. `h2` must then wait, because `unsent` is outside the budget of
-    /// unsent responses.
+    /// Whether the socket was full at the last flush. `h2` must then wait, because `unsent` is not counted in the
+    /// response budget, and must not keep growing.
     is_blocked: bool,
     last_received: Instant,
     /// The connection's task. A readable socket wakes it directly, and not through the waker that `h2` passes.

@@ -1,5 +1,5 @@
-//! The task of one connection: it runs the greeting, passes the connection to the handler of its protocol, and logs why
-//! the connection has ended.
+//! The task of one connection: it runs the *greeting* (the TLS handshake and the detection of the HTTP version), passes
+//! the connection to the handler of its protocol, and logs why the connection has ended.
 
 use super::handshake::{self, Greeted, Security};
 use super::handshake_limit::Greetings;
@@ -68,7 +68,8 @@ impl<S: Http2> Dispatcher<S> {
             Either::Right(_) => None,
         };
 
-        // The greeting's future is larger than the rest of this one. In a box, its memory is freed when it ends.
+        // The greeting's future is larger than the rest of this function's future. Boxing it frees its memory as soon
+        // as the greeting ends.
         let has_spoken = Arc::<AtomicBool>::default();
         let greeting = Box::pin(self.greet(socket, address, &has_spoken));
         let mut shutdown = self.shutdown.clone();

@@ -88,7 +88,7 @@ async fn greet_with_tls(io: Rewound<Socket>, remote: Remote, tls: &Arc<Tls>) -> 
         .await
         .unwrap_or_else(|_| Err("the lookup of the names in the certificate took too long".into()));
 
-    // A refusal needs the protocol too.
+    // Detect the protocol even if the address check has failed, because the refusal must be sent in that protocol.
     let (protocol, io) = sniff(Box::new(stream), HEADER_TIMEOUT).await?;
     if let Err(reason) = address_check {
         return Err(refuse(io, protocol, &reason).await);

@@ -4,7 +4,8 @@
 //! connections and sends nothing must neither fill the memory nor keep other clients out.
 //!
 //! So at the bound, a new connection evicts the oldest one that is silent or slow. If there is none, the new connection
-//! is closed. Otherwise many clients that reconnect at once would evict each other, and no handshake would finish.
+//! is closed. If any connection could be evicted, many clients that reconnect at once would evict each other, and no
+//! handshake would finish.
 
 use crate::config::limits::{GREETING_YOUNG, GREETINGS_MAX, GREETINGS_PART};
 use parking_lot::Mutex;
@@ -26,7 +27,7 @@ pub(super) struct Greetings {
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    /// By id, and so oldest first.
+    /// The greetings by id. Ids increase, so the oldest greeting comes first.
     greetings: BTreeMap<u64, Greeting>,
 }
 

@@ -1,7 +1,9 @@
-//! Estimates the unfinished input of an HTTP/1 or WebSocket connection, for the request budget.
+//! Estimates the memory that a partly received request or message (an *input*) takes on an HTTP/1 or WebSocket
+//! connection, for the request budget.
 //!
-//! The estimate needs no parser. It counts the bytes that the library has read since it last delivered a request's
-//! head, a part of a body, or a message. The code that receives those must call [`Backlog::clear`].
+//! The estimate needs no parser. It counts the bytes that the HTTP or WebSocket library has read since it last
+//! delivered a request's head, a part of a body, or a message. The code that receives such a delivery must call
+//! [`Backlog::clear`].
 
 use super::metered_io::Gauge;
 use crate::config::limits::{HTTP1_READ_BYTES, UNFINISHED_SMALL_BYTES};
@@ -11,7 +13,7 @@ use std::sync::Arc;
 /// The memory that one byte of input may take, because the libraries' buffers grow by doubling.
 const MEMORY_PER_BYTE: usize = 2;
 
-/// Bytes of a client's control frame beside its payload (RFC 6455, 5.2 and 5.5).
+/// The size of a client's WebSocket control frame without its payload (RFC 6455, 5.2 and 5.5).
 const CONTROL_FRAME_BYTES: usize = 6;
 
 /// The bytes of one connection that the library has read and not delivered. Clones share the count.
@@ -26,8 +28,8 @@ struct Count {
     bytes: usize,
     /// The largest input so far. It still takes memory, because the libraries' buffers never shrink.
     largest_bytes: usize,
-    /// Whether the deadline must start anew.
-    has_finished: bool,
+    /// Whether an input has ended or begun since the budget last asked.
+    needs_new_deadline: bool,
     is_websocket: bool,
 }
 
@@ -50,15 +52,15 @@ impl Backlog {
         let mut count = self.count.lock();
         count.largest_bytes = count.largest_bytes.max(count.bytes);
         count.bytes = 0;
-        count.has_finished = true;
+        count.needs_new_deadline = true;
     }
 
-    /// Notes that the library has delivered a ping or a pong, which may stand between the fragments of a message.
+    /// Notes that the library has delivered a ping or a pong, which may arrive between the fragments of a message.
     pub fn skip_control_frame(&self, payload_bytes: usize) {
         let mut count = self.count.lock();
         count.bytes = count.bytes.saturating_sub(CONTROL_FRAME_BYTES + payload_bytes);
         if count.bytes == 0 {
-            count.has_finished = true;
+            count.needs_new_deadline = true;
         }
     }
 
@@ -78,12 +80,12 @@ impl Gauge for Backlog {
 
         // A new input begins. Its deadline must not include the idle time before it.
         if was_idle && !count.is_idle() {
-            count.has_finished = true;
+            count.needs_new_deadline = true;
         }
     }
 
     fn take_finished(&mut self) -> bool {
-        std::mem::take(&mut self.count.lock().has_finished)
+        std::mem::take(&mut self.count.lock().needs_new_deadline)
     }
 
     fn unfinished_bytes(&self) -> Option<usize> {

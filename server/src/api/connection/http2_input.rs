@@ -1,12 +1,13 @@
-//! Estimates the unfinished input of an HTTP/2 connection, for the request budget.
+//! Estimates the memory that partly received input takes on an HTTP/2 connection, for the request budget.
 //!
 //! The input is an unfinished frame or an unfinished header block. A frame is small, and needs only a deadline. A
-//! header block may have megabytes in many frames, so its memory counts too.
+//! header block may span megabytes in many frames, so its memory counts too.
 
 use super::http2::frames::{CONTINUATION, Frames, HEADERS, PUSH_PROMISE};
 use super::metered_io::Gauge;
 
-/// The memory that one byte of a header block may take. The library keeps it in a growing buffer, and again decoded.
+/// The memory that one byte of a header block may take. The library keeps it in a growing buffer, and also keeps a
+/// decoded copy.
 const MEMORY_PER_BYTE: usize = 4;
 
 /// Follows the frames that one client sends.

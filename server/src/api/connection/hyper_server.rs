@@ -37,8 +37,8 @@ pub struct Upgrades {
 }
 
 impl Upgrades {
-    /// Runs `work` in the connection's task, unless that task has ended. `work` must tell the backlog of each message
-    /// that it receives.
+    /// Runs `work` in the connection's task, unless that task has ended. `work` must call [`Backlog::clear`] for each
+    /// message that it receives, so that the message no longer counts against the request budget.
     pub fn run<F: Future<Output = ()> + Send + 'static>(self, work: impl FnOnce(Backlog) -> F) {
         self.backlog.begin_websocket();
         let _ = self.to_connection.try_send(Box::pin(work(self.backlog)));
@@ -87,7 +87,8 @@ pub(super) async fn http1(
     outbox.unless_shed(serve).await
 }
 
-/// Takes each part of a body out of the backlog when a route reads it. The route accounts for it from then on.
+/// Wraps a body so that each part is removed from the connection's count of buffered input when a route reads it. The
+/// route accounts for the part's memory from then on.
 fn clear_backlog_on_read(body: Incoming, backlog: Backlog) -> Body {
     Body::new(body.map_frame(move |frame| {
         backlog.clear();

@@ -1,8 +1,9 @@
-//! Reports a connection's unfinished input to the request budget.
+//! Reports a connection's unfinished input, such as a partly received request, to the request budget.
 //!
 //! An HTTP library buffers a request's head or a frame until it is complete, and does not say how much it holds. So a
 //! [`Gauge`] estimates that from the bytes that the library reads. Whenever a read has to wait, [`Metered`] reports the
-//! estimate to the budget. If the budget abandons the input, the read fails, which ends the connection.
+//! estimate to the budget. If the budget gives up on the input, because it has stalled or there is no room for it, the
+//! read fails, which ends the connection.
 
 use crate::admission::request_budget::{Abandoned, Budget, Unfinished};
 use std::io::{self, IoSlice};

@@ -46,7 +46,7 @@ async fn read_protocol<I: AsyncRead + Unpin>(mut io: I) -> io::Result<(Protocol,
             Some(&TLS_HANDSHAKE) => Protocol::Tls,
             Some(_) if has_closed || !PREFACE.starts_with(received) => Protocol::Http1,
             Some(_) if filled == PREFACE.len() => Protocol::Http2,
-            // A part of HTTP/2's preface has arrived.
+            // The bytes so far match the start of HTTP/2's preface, so more are needed to decide.
             Some(_) => continue,
         };
         return Ok((protocol, Rewound { unread: Bytes::copy_from_slice(received), io }));

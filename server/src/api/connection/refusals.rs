@@ -27,7 +27,8 @@ pub enum Ended {
 
 /// The refusals of one listener.
 ///
-/// Streams and connections have separate rate limits, so that one client's streams do not hide another's connection.
+/// Streams and connections have separate rate limits, so that a flood of refused streams from one client does not
+/// suppress the log line about another client's connection.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     /// `client` or `peer`.
@@ -60,7 +61,7 @@ impl Refusals {
     }
 }
 
-/// Finds the reason for which the member has ended a connection. Returns `None` if the client or the network has.
+/// Finds the reason for which the member has ended a connection. Returns `None` if the client or the network ended it.
 pub(super) fn reason<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
     if let Some(h2_error) = error.downcast_ref::<h2::Error>() {
         return match h2_error.get_io() {
@@ -74,7 +75,8 @@ pub(super) fn reason<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Er
         if hyper_error.is_parse() {
             return Some(error);
         }
-        // A timeout is no refusal, because hyper also closes idle connections with one.
+        // A timeout does not count as a refusal, because hyper also reports a timeout when it closes an idle
+        // connection.
         if hyper_error.is_user() || hyper_error.is_timeout() {
             return None;
         }

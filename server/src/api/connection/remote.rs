@@ -15,9 +15,9 @@ pub struct Remote {
     pub address: Option<SocketAddr>,
     /// The name in its certificate.
     pub name: Option<CertifiedName>,
-    /// Its certificate with the chain; empty without one.
+    /// The certificate chain that it has presented, which may be empty.
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// Whether it may only ask to join.
+    /// Whether it has connected without the required certificate, and so may only ask to join the cluster.
     pub is_joiner: bool,
     /// Whether it came over TLS.
     pub is_secure: bool,

@@ -41,6 +41,8 @@ pub(super) async fn serve(
         let outbox = outbox.clone();
         move |request, respond| {
             tokio::spawn(answer(router.clone(), remote.clone(), outbox.clone(), request, respond));
+
+            // The stream has its own task, so there is no future for the connection's task to poll.
             None
         }
     };
@@ -76,7 +78,7 @@ pub async fn answer(
     }
 }
 
-/// Passes a request to `router`, with the remote and the name in its certificate as extensions.
+/// Passes a request to `router`, after adding `remote` and the name in its certificate to the request's extensions.
 pub(super) async fn call_router(
     router: Router,
     remote: Remote,

@@ -18,8 +18,8 @@ pub struct Handlers<S> {
 
 /// A service for HTTP/2 connections.
 pub trait Http2: Clone + Send + Sync + 'static {
-    /// Serves a connection until its client leaves, or until its streams have ended after `shutdown` turned true. Each
-    /// request has the remote's name in its extensions.
+    /// Serves a connection until its client leaves, or until its streams have ended after `shutdown` turned true. The
+    /// name in the client's certificate is added to the extensions of each request.
     fn serve(
         self,
         io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -1,7 +1,7 @@
 //! Connection slots: a bounded pool that several listeners may share.
 //!
-//! Each open connection holds one slot. So that one client cannot take all of them, the pool also counts the
-//! connections of each address, and limits them to a share of the slots.
+//! Each open connection holds one slot. To keep one client from taking all slots, the pool also counts the connections
+//! of each address, and limits them to a share of the slots.
 
 use super::handshake_limit::Greetings;
 use crate::config::limits::{CONNECTIONS_ADDRESS_PART, CONNECTIONS_MAX};

@@ -27,7 +27,7 @@ pub struct Listener {
     address: String,
     pub(super) slots: Slots,
     security: Security,
-    /// The routes for machines that have no certificate yet, and ask to join.
+    /// The routes that serve join requests from machines that have no certificate yet.
     pub(super) join_routes: Router,
     pub(super) callers: Callers,
     _file: Option<SocketFile>,
@@ -47,7 +47,7 @@ pub(super) enum Callers {
 }
 
 impl Callers {
-    /// The word in log lines.
+    /// The name that log lines use for these callers.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Clients => "client",
@@ -136,7 +136,8 @@ impl Listener {
 
                 stream.set_nodelay(true)?;
                 SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(TCP_KEEPALIVE))?;
-                // The kernel would buffer megabytes for each client that does not read. Peers are too few to matter.
+                // Without a limit, the kernel would buffer megabytes for each client that does not read. Peers are too
+                // few to matter.
                 if self.callers == Callers::Clients {
                     platform::limit_unsent(&SockRef::from(&stream), BUDGET.socket_bytes_max());
                 }

@@ -1,6 +1,6 @@
 //! The Auth service: users, roles, permissions and logins.
 //!
-//! Changes go through the log. A password is hashed before that, so no log entry holds one.
+//! Changes go through the log. A password is hashed before it is proposed, so no log entry contains a plain password.
 
 use crate::api::grpc::session::Session;
 use crate::api::grpc::status::{Code, Status};
@@ -61,8 +61,8 @@ async fn propose_change(session: &Session, request: Request) -> Result<Option<pb
     }
 }
 
-/// Replaces the text of `NoSpace`, which would send operators to compact and defragment. Users and roles do not count
-/// against the store's quota, so here the error means that they have reached their own limit.
+/// Replaces the text of `NoSpace`, which would mislead operators into trying to compact and defragment. Users and roles
+/// do not count against the store's quota, so here the error means that they have reached their own limit.
 fn reword_no_space(status: Status) -> Status {
     if status.text() != Error::NoSpace.to_string() {
         return status;
@@ -89,8 +89,8 @@ pub async fn user_add(
     Ok(pb::AuthUserAddResponse { header })
 }
 
-/// `Auth.UserChangePassword`. As in etcd, the request has a password, or a password's hash in base64. With neither, the
-/// user can no longer log in with a password.
+/// `Auth.UserChangePassword`. As in etcd, the request contains a password, or a password's hash in base64. With
+/// neither, the user can no longer log in with a password.
 pub async fn user_change_password(
     session: Session,
     mut request: pb::AuthUserChangePasswordRequest,

@@ -4,8 +4,8 @@
 //! HTTP/2. [`Call`] has one method for each form of handler. The handler's first argument, `Ctx`, is the [`Session`],
 //! or only the [`Server`] if the handler needs no user.
 //!
-//! The connection's task polls the frequent unary calls itself. So their futures must stay small, and slow work, such
-//! as encoding a long response or reading a list, moves to a task of its own.
+//! The connection's task polls the frequent unary calls itself. The futures of these calls therefore must stay small,
+//! and slow work, such as encoding a long response or reading a list, moves to a task of its own.
 
 use crate::admission::response_budget::Charge;
 use crate::api::grpc::frame::{self, Body, Messages};
@@ -67,7 +67,8 @@ impl Call {
         self.charged(|ctx: Ctx, request| handler(ctx, request).map_ok(|response| Prepared { response, charge: None }))
     }
 
-    /// Like [`Call::unary`], for a handler that may itself charge its response to the budget of unsent responses.
+    /// Like [`Call::unary`], for a handler that may already have reserved its response's memory in the response budget.
+    /// Such a reservation is a *charge*.
     pub async fn charged<Ctx, Req, Resp, H, F>(self, handler: H)
     where
         Ctx: From<Session>,
@@ -88,7 +89,7 @@ impl Call {
         }
     }
 
-    /// Runs `KV.Range`. The current task reads a single key, and a list gets a task of its own.
+    /// Runs `KV.Range`. A single key is read in the current task, and a range of keys in a new task.
     pub async fn range<H, F>(self, handler: H)
     where
         H: FnOnce(Session, RangeRequest) -> F,
@@ -147,7 +148,8 @@ impl Call {
         self.run_stream(Kind::BidiStream, handler).await;
     }
 
-    /// Receives the request of a unary call. Returns the handler's two arguments, and the rest of the call.
+    /// Receives the request of a unary call. Returns the handler's two arguments, and the state that is needed to send
+    /// the response.
     ///
     /// Returns `None` if the call is over, because it was refused or its client has canceled it.
     async fn begin_unary<Req: Message + Default + Accesses>(mut self) -> Option<(Session, Req, UnaryCall)> {
@@ -197,7 +199,7 @@ impl Call {
             let messages = Messages::new(kind, &headers, body, server.options.message_bytes_max())
                 .counted_by(method, origin.clone());
             let credentials = Some(origin.credentials(&headers));
-            // A stream may live for days, and its headers may take megabytes.
+            // Free the headers now: they may take megabytes, and a stream may live for days.
             drop(headers);
 
             let session = Session { server, caller: Caller::Anonymous, credentials, origin, request_bytes: 0 };
@@ -210,7 +212,7 @@ impl Call {
             Ok((outflow, interruption))
         };
 
-        // No deadline is passed here, because the interruption includes it.
+        // No deadline is passed here, because `interruption` already resolves at the deadline.
         match responder.wait_for(None, pin!(start)).await {
             Ok((outflow, interruption)) => {
                 // A new task sends the stream, so that the much larger future of this task is freed.
@@ -256,7 +258,8 @@ async fn receive<Req: Message + Default + Accesses>(
             let mut identifying = pin!(member.identify(credentials).err_into::<Status>());
             match identifying.as_mut().now_or_never() {
                 Some(identified) => identified?,
-                // For an unknown token, the member first catches up. A reset or the deadline must end that wait.
+                // The token is unknown, so the member first catches up with the log, which may grant it. A reset or the
+                // deadline must be able to end that wait.
                 None => Box::pin(responder.wait_for(metadata.deadline, identifying)).await?,
             }
         }
@@ -268,7 +271,7 @@ async fn receive<Req: Message + Default + Accesses>(
     Ok(Received { request, encoded, caller, credentials, deadline: metadata.deadline })
 }
 
-/// A unary call from the start of its handler on: it records the call, and sends the response.
+/// The state of a unary call while its handler runs. It records the call's statistics, and sends the response.
 struct UnaryCall {
     server: Arc<Server>,
     origin: Arc<Origin>,
@@ -298,7 +301,8 @@ impl UnaryCall {
             self.timed_request.log(method, took, summary);
         }
 
-        // The time of a lock or an election is spent waiting for other clients, and is no load.
+        // Lock and election calls (`/v3lockpb`, `/v3electionpb`) mostly wait for other clients, so their duration does
+        // not count as load.
         let is_lock_or_election = method.path().starts_with("/v3");
         let micros = if is_lock_or_election { 0 } else { took.as_micros() as u64 };
         let cost = Cost { requests: 1, bytes: self.timed_request.bytes as u64 + summary.bytes, micros };
@@ -319,7 +323,7 @@ impl UnaryCall {
     }
 
     /// Waits for a charge if there is none yet, and only then encodes the response. Until it is encoded, the response
-    /// shares its values with the store.
+    /// shares its values with the store, and so takes little memory while it waits.
     async fn send_when_charged(mut self, response: impl Message, bytes: usize, charge: Option<Charge>) {
         let outbox = self.origin.outbox.clone();
         let charged = match charge {
@@ -355,7 +359,7 @@ impl UnaryCall {
     fn send_range(self, reply: RangeReply, charge: Option<Charge>) {
         let header = self.server.member.header(reply.revision);
         let outflow = match (reply, charge) {
-            // The budget had no room, so the range may hold no more than the client's window takes at once.
+            // The budget had no room, so read only as much at a time as the client's flow-control window accepts.
             (RangeReply { kvs: Kvs::Lazy(reader), more, count, .. }, None) => {
                 let other_fields = RangeResponse { header: Some(header), kvs: Vec::new(), more, count };
                 windowed_range::range(reader, other_fields, self.origin.outbox.clone())

@@ -1,5 +1,7 @@
-//! `Maintenance.Downgrade`. Where etcd's request and response have a version, Mechi's have a feature level.
+//! `Maintenance.Downgrade`. The `version` fields of its request and response contain a feature level instead of an etcd
+//! version.
 
+use super::response_header::CURRENT_REVISION;
 use super::session::Session;
 use super::status::{Code, Status};
 use crate::member::handle::MemberHandle;
@@ -8,7 +10,7 @@ use mechi_core::outcome::Error;
 use mechi_proto::etcdserverpb::{self as pb, downgrade_request::DowngradeAction};
 use mechi_proto::mechipb::{Downgrade, FeatureLevel, command::Request};
 
-/// Validates, enables or cancels a downgrade. The response has the cluster's level from before the call.
+/// Validates, enables or cancels a downgrade. The response contains the cluster's level from before the call.
 pub async fn downgrade(session: Session, request: pb::DowngradeRequest) -> Result<pb::DowngradeResponse, Status> {
     let action = DowngradeAction::try_from(request.action)
         .map_err(|_| Status::unknown_enum_value("downgrade action", request.action))?;
@@ -33,7 +35,7 @@ pub async fn downgrade(session: Session, request: pb::DowngradeRequest) -> Resul
         }
     }
 
-    Ok(pb::DowngradeResponse { header: Some(member.header(0)), version: level_before.to_string() })
+    Ok(pb::DowngradeResponse { header: Some(member.header(CURRENT_REVISION)), version: level_before.to_string() })
 }
 
 /// Parses `version` as a feature level, and checks that the cluster can go down to it.

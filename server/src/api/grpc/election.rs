@@ -115,8 +115,8 @@ impl Observer {
         Ok(())
     }
 
-    /// Waits for the next events, and makes a response of each write by the leader. Keeps the watch only if the leader
-    /// is still known afterwards.
+    /// Waits for the next events, and queues a response for each write by the leader. If the leader's key is deleted or
+    /// the watch is canceled, the watch is dropped, so that the leader is read again.
     async fn follow(&mut self, mut changes: Changes) -> Result<(), Status> {
         let Some(events) = changes.next().await? else { return Ok(()) };
 
@@ -124,7 +124,7 @@ impl Observer {
             let is_deletion = event.r#type() == EventType::Delete;
             let kv = event.kv.unwrap_or_default();
 
-            // In an election without a candidate, the first new one leads.
+            // If the election had no candidate, the first candidate to appear is the leader.
             let leader_key = self.leader_key.get_or_insert_with(|| kv.key.clone());
             if kv.key != *leader_key {
                 continue;

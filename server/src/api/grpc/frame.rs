@@ -1,7 +1,7 @@
 //! gRPC's framing: reads the messages of a request, and frames those of a response.
 //!
-//! A *frame* is one message behind a prefix of five bytes: a flag for compression, and the message's length. HTTP/2
-//! may cut the frames of a request anywhere, so [`Messages`] joins their fragments.
+//! A *frame* is one message, preceded by a prefix of five bytes: a flag for compression, and the message's length.
+//! HTTP/2 may cut the frames of a request anywhere, so [`Messages`] joins their fragments.
 //!
 //! A client controls these bytes. So the length in a prefix is checked before the message is buffered, decompression
 //! stops at the same limit, and an incomplete frame counts against the member's budget for incomplete input.
@@ -62,7 +62,7 @@ impl Body {
 /// A message that arrived in one piece is a slice of the connection's read buffer; only a fragmented one is copied.
 pub struct Messages {
     body: Body,
-    /// The bytes that were received last, as far as they are not used yet.
+    /// The unconsumed part of the bytes that were received last.
     chunk: Bytes,
     /// The beginning of a fragmented frame; empty between frames.
     partial: BytesMut,
@@ -70,7 +70,7 @@ pub struct Messages {
     bytes_max: usize,
     /// The compression that the call's headers name. Only gzip is supported.
     encoding: Option<String>,
-    /// grpc-go's error texts differ between unary and streaming calls.
+    /// Whether the call is a streaming call, for which grpc-go uses different error texts.
     is_streaming: bool,
     /// Whether the client may be silent between messages for as long as it likes.
     may_idle: bool,
@@ -105,12 +105,13 @@ impl Messages {
         Self { method, origin: Some(origin), ..self }
     }
 
-    /// Waits for the next message. Returns `None` once the client has sent its last. This method is cancel safe.
+    /// Waits for the next message. Returns `None` once the client has sent its last message. This method is cancel
+    /// safe.
     ///
     /// # Errors
     ///
-    /// The message exceeds the limit, has an unknown compression, or is cut short. Or its rest does not arrive within
-    /// the bounds for incomplete input, or the stream is reset.
+    /// The message exceeds the limit, has an unknown compression, or is cut short. It is also an error if the rest of a
+    /// message stalls or exceeds the request budget, or if the stream is reset.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         loop {
             if let Some(message) = self.take_message().map_err(|status| self.log_refusal(status))? {
@@ -178,7 +179,7 @@ impl Messages {
         self.log_refusal(why.into())
     }
 
-    /// Takes the next message from the received bytes. If it is incomplete, moves all of them to `partial`.
+    /// Takes the next message from the received bytes. If it is incomplete, moves the received bytes to `partial`.
     fn take_message(&mut self) -> Result<Option<Bytes>, Status> {
         while !self.chunk.is_empty() {
             // A frame that lies within the chunk needs no copy.
@@ -271,7 +272,7 @@ pub fn put_prefix(buffer: &mut impl BufMut, bytes: u64) -> Result<(), Status> {
 /// Encodes a message with its prefix.
 pub fn encode<M: Message>(message: &M) -> Result<Bytes, Status> {
     let bytes = message.encoded_len();
-    // A `BytesMut` would call `memcpy` for each byte of a number.
+    // Use a `Vec`, because a `BytesMut` would call `memcpy` for each byte of a varint.
     let mut buffer = Vec::with_capacity(PREFIX_BYTES + bytes);
     put_prefix(&mut buffer, bytes as u64)?;
     message.encode_raw(&mut buffer);

@@ -9,7 +9,8 @@ use mechi_proto::health::health_check_response::ServingStatus;
 use mechi_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use std::sync::Arc;
 
-/// A service name that only a member with `--insecure-peers` knows. So `mechictl security status` detects that flag.
+/// A pseudo-service that is reported as serving only if the member runs with `--insecure-peers`. `mechictl security
+/// status` queries it to detect that flag.
 const INSECURE_PEERS: &str = "mechi.v1.InsecurePeers";
 
 /// `Health.Check`.

@@ -1,8 +1,8 @@
 //! The KV service. Each handler checks its request, passes it to the member, and completes the response's header.
 //!
 //! A *list* is a range with a `range_end`, as opposed to the read of a single key. A list can be far larger than the
-//! memory. So reads wait for their turn in the fair queues, and their responses are *charged* to the budget of unsent
-//! responses.
+//! member's memory. So reads wait for their turn in the fair queues, and their responses are *charged* to the budget of
+//! unsent responses: their memory is reserved there until they are sent.
 
 use crate::admission::fair_queue::{Class, Overload, Queues, Seats};
 use crate::api::grpc::limits::{CHUNK_BYTES, STREAM_FIRST_CHUNK_KEYS};
@@ -46,7 +46,7 @@ async fn charged_range(
     let _seat = admit_read(&queues, is_list).await?;
     let list_queues = is_list.then_some(&queues);
 
-    // The block drops a reply that gets no charge, and with it the values, before the second read.
+    // If the reply gets no charge, the end of this block drops it and frees its values before the second read.
     {
         let reply = member.range(&session.caller, request, list_queues).await?;
         let held_bytes = match &reply.kvs {
@@ -60,13 +60,14 @@ async fn charged_range(
         }
     }
 
-    // Read again, and leave the values in the store. The first read has waited for the read index already.
+    // Read again, and leave the values in the store. This read need not wait for a read index, because the first read
+    // has done so.
     let reply = Box::pin(member.reads().range_lazily(&session.caller, request, list_queues)).await?;
     Ok(Prepared { response: reply, charge: None })
 }
 
-/// Admits a read to the fair queues. The read of a single key gets a seat now. A list takes seats later, one for each
-/// slice that it reads.
+/// Admits a read to the fair queues. The read of a single key gets its *seat*, the permit to run, right away. A list
+/// takes seats later, one for each slice that it reads.
 async fn admit_read(queues: &Queues, is_list: bool) -> Result<Option<Seats<'_>>, Overload> {
     if is_list {
         queues.check_room(Class::List)?;
@@ -100,7 +101,8 @@ pub async fn delete_range(
     }
 }
 
-/// `KV.Txn`. If the connection has no room for the response of a read-only txn, the txn runs again once there is.
+/// `KV.Txn`. If the connection has no room for the response of a read-only txn, the response is dropped, and the txn
+/// runs again when there is room.
 pub async fn charged_txn(session: Session, request: pb::TxnRequest) -> Result<Prepared<pb::TxnResponse>, Status> {
     if !command::is_read_only(&request) {
         let response = txn(session, request).await?;
@@ -151,7 +153,7 @@ pub async fn range_stream(session: Session, request: pb::RangeRequest) -> Result
     check_streamable(&request)?;
     let server = &session.server;
 
-    // While the stream is sent, one message waits in the HTTP/2 library, and the next one behind it.
+    // Up to two messages are in memory at once: one in the HTTP/2 library, and the next one waiting to be passed to it.
     let streaming_bytes = server.options.message_bytes_max().saturating_mul(2);
     let began = Instant::now();
     let Prepared { response: reply, charge } = charged_range(&session, &request, streaming_bytes).await?;
@@ -194,7 +196,8 @@ fn check_streamable(request: &pb::RangeRequest) -> Result<(), Status> {
     Ok(())
 }
 
-/// Cuts a list whose framed key-values have `kvs_bytes` into `RangeStreamResponse`s of about `target_bytes`.
+/// Cuts a list into `RangeStreamResponse`s of about `target_bytes` each. `kvs_bytes` is the total size of its
+/// key-values, including their protobuf tags and lengths.
 fn cut_into_messages(chunks: Chunks, kvs_bytes: u64, last_fields: &pb::RangeResponse, target_bytes: usize) -> Pieces {
     let cutter = MessageCutter {
         chunks,
@@ -213,9 +216,10 @@ fn cut_into_messages(chunks: Chunks, kvs_bytes: u64, last_fields: &pb::RangeResp
 /// Cuts a list into the messages of a RangeStream, which grow or shrink towards a target size.
 struct MessageCutter {
     chunks: Chunks,
-    /// The key-values of the last chunk that are in no message yet.
+    /// The key-values of the last chunk that have not been put into a message yet.
     buffered: VecDeque<Bytes>,
-    /// The size of all framed key-values that are in no message yet. The message that brings it to 0 is the last.
+    /// The size of all framed key-values that have not been put into a message yet. The message that brings it to 0 is
+    /// the last.
     remaining_bytes: u64,
     /// The most key-values that the next message may have.
     keys_max: usize,

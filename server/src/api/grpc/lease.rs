@@ -1,5 +1,6 @@
 //! The Lease service. The handlers choose a lease's id and enforce its shortest TTL; the member does the rest.
 
+use super::response_header::CURRENT_REVISION;
 use crate::admission::fair_queue::Class;
 use crate::api::grpc::frame::{self, Messages};
 use crate::api::grpc::limits::KEEP_ALIVES_IN_FLIGHT;
@@ -39,7 +40,7 @@ pub async fn grant(session: Session, mut request: pb::LeaseGrantRequest) -> Resu
     }
 }
 
-/// A positive id that is unlikely to be in use. If it is, the grant fails.
+/// A random positive lease id. In the unlikely case that it is already in use, the grant fails.
 ///
 /// Each `RandomState` is keyed by the operating system's randomness and a counter, which is random enough for an id.
 fn random_id() -> i64 {
@@ -93,7 +94,7 @@ type Received = Result<pb::LeaseKeepAliveRequest, Status>;
 /// One stream of keep-alives.
 ///
 /// Requests that have arrived together form a batch, and are renewed concurrently. A batch is complete before its first
-/// response is sent, so a client that does not read holds no seats in the fair queues.
+/// response is sent, so a client that does not read does not tie up capacity in the fair queues.
 struct KeepAlives {
     session: Session,
     messages: Messages,
@@ -108,7 +109,7 @@ impl KeepAlives {
             return Some(response);
         }
 
-        // Wait for one request, and add those that have arrived behind it.
+        // Wait for one request, and then add any further requests that have already arrived.
         let first: Received = self.messages.decode().await.transpose()?;
         let mut batch = Vec::new();
         if first.is_ok() {
@@ -126,7 +127,8 @@ impl KeepAlives {
     }
 }
 
-/// Takes up to `count_max` requests that need no wait. An error is the last item.
+/// Takes up to `count_max` requests that have already arrived. It stops at an error, which is returned as the last
+/// item.
 fn take_arrived(messages: &mut Messages, count_max: usize, cx: &mut Context<'_>) -> Vec<Received> {
     let mut requests = Vec::new();
     while requests.len() < count_max {
@@ -153,7 +155,7 @@ async fn respond(session: &Session, request: Received) -> Result<Bytes, End> {
 async fn renew(session: &Session, request: pb::LeaseKeepAliveRequest) -> Result<pb::LeaseKeepAliveResponse, Status> {
     let member = &session.server.member;
     // As in etcd, the revision is read before the renewal, so that it includes no later writes.
-    let revision = member.header(0).revision;
+    let revision = member.header(CURRENT_REVISION).revision;
 
     let caller = session.identify().await?;
     let queues = session.origin.queues(&caller);

@@ -4,10 +4,10 @@
 /// `grpc: trying to send message larger than max`.
 pub const RESPONSE_BYTES_MAX: u64 = i32::MAX as u64;
 
-/// Bytes that a large response reads per step. A slow client holds this much besides its flow-control window.
+/// Bytes that a large response reads per step. A slow client holds this much in addition to its flow-control window.
 pub const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Bytes of a response that the connection's task encodes between its other calls. A longer one gets a task of its own.
+/// The largest response that the connection's task encodes itself. A larger response is encoded in a separate task.
 pub const SHARED_TASK_BYTES_MAX: usize = 64 * 1024;
 
 /// Key-values in the first message of a RangeStream, as in etcd. For later messages the number doubles or halves, until
@@ -17,8 +17,9 @@ pub const STREAM_FIRST_CHUNK_KEYS: usize = 10;
 /// Keep-alives of one stream that are handled at once. The stream's further requests are read afterwards.
 pub const KEEP_ALIVES_IN_FLIGHT: usize = 64;
 
-/// Calls of one connection that the server may abandon after it has received only a small part of their request. One
-/// more closes the connection, because the HTTP/2 library keeps the memory of streams until their connection ends.
+/// Calls of one connection that the server may abandon after it has received only a small part of their request.
+/// Exceeding this number closes the connection, because the HTTP/2 library keeps the memory of streams until their
+/// connection ends.
 pub const ABANDONED_CALLS_MAX: usize = 64;
 
 /// Digits of a `grpc-timeout` (gRPC over HTTP/2, "Requests"). A longer one is malformed.
@@ -28,8 +29,8 @@ pub const TIMEOUT_DIGITS_MAX: usize = 8;
 /// bound is advertised to clients, and a longer list ends the connection.
 pub const HEADER_BYTES_MAX: u32 = 16 << 20;
 
-/// Bytes of a request message that is kept until its response, for the log of slow requests. Of a longer one, only a
-/// description is kept.
+/// The largest request that is kept in memory until its response, in case it must be logged as slow. For a larger
+/// request, only a description is kept.
 pub const KEPT_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Bytes of a slow request's description in the log. A longer one is cut, and ends with `...`.

@@ -1,11 +1,11 @@
 //! The queue behind a lock or an election.
 //!
 //! Each *candidate* creates the key `NAME/LEASE`, attached to its lease. The candidate whose key is the oldest holds
-//! the lock, or leads. Any other candidate watches only its predecessor, so a release wakes one waiter and not all.
-//! etcd's client libraries use the same keys, so they and these services can share a lock.
+//! the lock, or leads the election. Any other candidate watches only its predecessor, so a release wakes one waiter
+//! rather than all of them. etcd's client libraries use the same keys, so they and these services can share a lock.
 //!
 //! A key that is deleted and created again belongs to another candidate. So every txn on a candidate's key compares its
-//! create revision. All reads and writes are made for the calling user.
+//! create revision. All reads and writes are made with the calling user's permissions.
 
 use crate::api::grpc::session::Session;
 use crate::api::grpc::status::{Code, Status};
@@ -19,7 +19,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
 use prost::Message;
 
-/// The TTL of the lease that a candidate gets if it brings none, as in etcd.
+/// The TTL of the lease that a candidate gets if its request names no lease, as in etcd.
 const DEFAULT_TTL_SECONDS: i64 = 60;
 
 /// The create revision that a comparison sees for a key that does not exist.
@@ -41,8 +41,9 @@ pub(super) async fn win(mut session: Session, name: &[u8], mut lease: i64, value
     let key = candidate_key(name, lease);
     let put = pb::PutRequest { key: key.clone(), value: value.clone(), lease, ..Default::default() };
 
-    // If this future were dropped during the txn, the key would be created and never withdrawn. A task of its own
-    // always finishes the txn, and drops the withdrawal if this future is gone.
+    // If this future were dropped during the txn, the key would be created and never withdrawn. So the txn runs in a
+    // separate task, which always finishes. If this future is gone by then, the task's result is dropped, and its
+    // `Withdrawal` removes the key.
     let enqueuing = tokio::spawn(enqueue(session.clone(), put.clone()));
     let Enqueued { create_revision, existing_value, mut withdrawal } =
         enqueuing.await.map_err(|_| Error::Stopped)??;
@@ -96,7 +97,8 @@ async fn enqueue(session: Session, put: pb::PutRequest) -> Result<Enqueued, Stat
     Ok(Enqueued { create_revision, existing_value: None, withdrawal: Withdrawal { pending } })
 }
 
-/// Waits until no candidate is older than the one with `key`. Returns the header of the read that has shown it.
+/// Waits until no candidate is older than the one with `key`. Returns the header of the read that found no older
+/// candidate.
 ///
 /// # Errors
 ///
@@ -132,7 +134,8 @@ async fn wait_until_oldest(
     }
 }
 
-/// Removes a candidate's key when it is dropped. If that fails, the key ends with its lease.
+/// A guard that removes a candidate's key when the guard is dropped. If the removal fails, the key is deleted when its
+/// lease expires.
 struct Withdrawal {
     pending: Option<Removal>,
 }
@@ -185,7 +188,7 @@ pub(super) fn if_created_at(key: &Bytes, create_revision: i64, op: Op) -> pb::Tx
     pb::TxnRequest { compare: vec![compare], success: vec![pb::RequestOp { request: Some(op) }], failure: Vec::new() }
 }
 
-/// A txn that removes a candidate, but no later one with the same key.
+/// A txn that deletes a candidate's key, unless the key has been deleted and created again since `create_revision`.
 pub(super) fn remove_candidate(key: &Bytes, create_revision: i64) -> pb::TxnRequest {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
     if_created_at(key, create_revision, Op::RequestDeleteRange(delete))
@@ -214,7 +217,7 @@ impl KeyRange {
         Self { key: key.clone(), range_end: Bytes::new() }
     }
 
-    /// All keys with the prefix `NAME/`. The byte `0` follows `/` in ASCII.
+    /// All keys with the prefix `NAME/`. The range ends at `NAME0`, because the character `0` follows `/` in ASCII.
     pub(super) fn of_candidates(name: &[u8]) -> Self {
         Self { key: [name, b"/"].concat().into(), range_end: [name, b"0"].concat().into() }
     }

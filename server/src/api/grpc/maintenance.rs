@@ -1,5 +1,6 @@
 //! The Maintenance service: alarms, status, hashes, snapshots, and the transfer of leadership.
 
+use super::response_header::CURRENT_REVISION;
 use crate::api::grpc::frame;
 use crate::api::grpc::limits::SNAPSHOT_PART_BYTES;
 use crate::api::grpc::response::{End, Pieces};
@@ -26,7 +27,8 @@ const BLOB_FIELD: u32 = 3;
 pub async fn alarm(session: Session, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Status> {
     let action = AlarmAction::try_from(request.action)
         .map_err(|_| Status::unknown_enum_value("alarm action", request.action))?;
-    // An unknown alarm type matches nothing in GET and DEACTIVATE. Activating it would panic every etcd member.
+    // Only ACTIVATE refuses an unknown alarm type, on which etcd's members would panic. In GET and DEACTIVATE, such a
+    // type simply matches no alarm.
     if action == AlarmAction::Activate && pb::AlarmType::try_from(request.alarm).is_err() {
         return Err(Status::unknown_enum_value("alarm type", request.alarm));
     }
@@ -59,7 +61,7 @@ fn alarms_of_type(mut alarms: Vec<pb::AlarmMember>, alarm_type: i32) -> Vec<pb::
 /// `Maintenance.Status`. It needs no leader.
 pub async fn status(server: Arc<Server>, _: pb::StatusRequest) -> Result<pb::StatusResponse, Status> {
     let status = server.member.status();
-    let mut response = status_response(server.member.header(0), status);
+    let mut response = status_response(server.member.header(CURRENT_REVISION), status);
 
     // During a downgrade, two fields show the lowered feature level in place of a version.
     let level = server.member.level();
@@ -116,7 +118,7 @@ pub async fn defragment(_: Arc<Server>, _: pb::DefragmentRequest) -> Result<pb::
 /// `Maintenance.Hash`: a checksum of the whole state, for tests. It differs from etcd's, which covers etcd's file.
 pub async fn hash(server: Arc<Server>, _: pb::HashRequest) -> Result<pb::HashResponse, Status> {
     let hash = server.member.hash().await?;
-    Ok(pb::HashResponse { header: Some(server.member.header(0)), hash })
+    Ok(pb::HashResponse { header: Some(server.member.header(CURRENT_REVISION)), hash })
 }
 
 /// `Maintenance.HashKV`. The hash equals etcd's for the same history.
@@ -130,7 +132,7 @@ pub async fn move_leader(
     request: pb::MoveLeaderRequest,
 ) -> Result<pb::MoveLeaderResponse, Status> {
     let member = &server.member;
-    let is_leader = member.status().leader == member.header(0).member_id;
+    let is_leader = member.status().leader == member.header(CURRENT_REVISION).member_id;
     if !is_leader {
         return Err(Error::NotLeader.into());
     }
@@ -168,7 +170,7 @@ pub async fn snapshot(server: Arc<Server>, _: pb::SnapshotRequest) -> Result<Pie
 /// A snapshot that is being made.
 struct Exporter {
     export: Export<Records>,
-    /// The bytes of the database file that are in no message yet. The checksum does not count.
+    /// The bytes of the database file that have not been put into a message yet, not counting the trailing checksum.
     remaining_bytes: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Reads and checks the headers of a call: its deadline, its compression, its API version, and its need for a leader.
+//! Reads and checks the headers of a call: its deadline, its compression, its API version, and whether it requires a
+//! leader.
 
 use crate::api::grpc::limits::TIMEOUT_DIGITS_MAX;
 use crate::api::grpc::status::Status;
@@ -66,8 +67,8 @@ impl Metadata {
 
     /// Checks what etcd's interceptors check: first the API version, then that there is a leader if one is required.
     ///
-    /// A unary call without a leader is refused at once. A stream may begin during an election, because a client that
-    /// has lost its stream together with the old leader opens another one at once.
+    /// If a leader is required and there is none, a unary call is refused at once. A stream is still accepted during an
+    /// election, because clients that were connected to the lost leader reopen their streams immediately.
     pub fn check(&self, kind: Kind, member: &MemberHandle) -> Result<(), Status> {
         if !self.is_version_valid {
             return Err(Error::InvalidClientApiVersion.into());
@@ -110,7 +111,7 @@ fn parse_timeout(text: &[u8]) -> Result<Duration, String> {
         _ => return Err(malformed("unit is not recognized")),
     };
 
-    // Eight digits always fit.
+    // `count` cannot overflow, since there are at most eight digits.
     let mut count: u32 = 0;
     for digit in digits {
         if !digit.is_ascii_digit() {

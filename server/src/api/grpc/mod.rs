@@ -1,14 +1,15 @@
 //! etcd's gRPC services on the client port.
 //!
-//! Calls are dispatched here, directly on the `h2` crate. A generated server would not do: clients match on grpc-go's
-//! exact error texts, ranges and watch events must leave without being encoded again, and a large response must be
+//! Calls are dispatched here, directly on the `h2` crate. A generated server cannot be used: clients match on grpc-go's
+//! exact error texts, ranges and watch events must be sent without being encoded again, and a large response must be
 //! written as its client reads.
 //!
 //! [`Service`] serves one connection. For each request it makes a [`Call`], and picks the handler by the request's
 //! path. The call then reads the request, runs the handler, and sends the response.
 //!
 //! The connection's own task polls the calls of the most frequent methods. A future that it polls may compute only for
-//! microseconds, since all other calls of the connection wait meanwhile. Every other call gets a task of its own.
+//! microseconds, since all other calls of the connection wait meanwhile. Each of the remaining calls gets a task of its
+//! own.
 //!
 //! Each module imports only those that are listed before it.
 
@@ -112,7 +113,7 @@ impl Service {
         Self { current, calls: metrics.grpc.clone(), scheduler: Scheduler::new(&metrics.mechi), http_routes: None }
     }
 
-    /// Whether `metadata` has a token that identifies a user. Always false while authentication is disabled.
+    /// Whether `metadata` contains a token that identifies a user. Always false while authentication is disabled.
     ///
     /// # Errors
     ///
@@ -238,8 +239,8 @@ impl Connection {
     }
 }
 
-/// Runs a call in a task of its own, or refuses it if `path` names no method. This table has all methods but the
-/// frequent ones of [`Connection::open`].
+/// Runs a call in a task of its own, or refuses it if `path` names no method. This table lists all methods except the
+/// frequent ones, which are in [`Connection::open`].
 fn dispatch_to_task(path: &str, call: Call) {
     match path {
         "/etcdserverpb.KV/RangeStream" => spawn(call.server_stream(kv::range_stream)),

@@ -38,7 +38,7 @@ pub struct Origin {
 
     /// The number of calls that count against [`ABANDONED_CALLS_MAX`].
     abandoned_calls: AtomicUsize,
-    /// Wakes the connection's task when there are too many of them.
+    /// Wakes the connection's task when there are too many abandoned calls.
     connection_waker: AtomicWaker,
 }
 

@@ -1,5 +1,6 @@
 //! The Quota service: sets, deletes and lists the rules that limit key prefixes.
 
+use super::response_header::CURRENT_REVISION;
 use crate::admission::fair_queue::Class;
 use crate::api::grpc::session::Session;
 use crate::api::grpc::status::Status;
@@ -19,7 +20,7 @@ pub async fn delete(session: Session, request: QuotaDeleteRequest) -> Result<Quo
 
 async fn change(session: Session, request: Request) -> Result<QuotaChangeResponse, Status> {
     session.propose(request).await?;
-    Ok(QuotaChangeResponse { header: Some(session.server.member.header(0)) })
+    Ok(QuotaChangeResponse { header: Some(session.server.member.header(CURRENT_REVISION)) })
 }
 
 /// `Quota.List`. The read is linearizable, and waits in the fair queues as a list of keys does.
@@ -36,15 +37,16 @@ pub async fn list(session: Session, request: QuotaListRequest) -> Result<QuotaLi
     if !may_change_rules {
         hide_unreadable(&mut rules);
     }
-    Ok(QuotaListResponse { header: Some(member.header(0)), rules })
+    Ok(QuotaListResponse { header: Some(member.header(CURRENT_REVISION)), rules })
 }
 
-/// Removes what the rules tell about keys that the caller may not read.
+/// Removes all information about keys that the caller may not read.
 fn hide_unreadable(rules: &mut Vec<QuotaStatus>) {
-    // `uses` has only the prefixes that the caller may read.
+    // `uses` contains only the prefixes that the caller may read.
     rules.retain(|status| !status.uses.is_empty());
 
-    // A rule with a depth covers many folders, and counts the refusals of all of them together.
+    // A rule with a depth covers many folders, and counts the refusals of all of them together. The count would reveal
+    // activity in folders that the caller may not read.
     for status in rules {
         let covers_folders = status.rule.as_ref().is_some_and(|rule| rule.depth > 0);
         if covers_folders {

@@ -2,13 +2,13 @@
 //!
 //! The store keeps key-values in wire form, and the other fields are known before the first key-value is read. So a
 //! response is written as a *head* (the field `header`), the key-values, and a *tail* (the fields `more` and `count`).
-//! A *framed* key-value is one with the protobuf tag and length that precede it there.
+//! A *framed* key-value is a key-value preceded by its protobuf tag and length.
 //!
 //! Key-values that are in memory become one buffer. A longer list is read chunk by chunk while it is sent, so a list of
 //! a gigabyte costs one chunk of memory, and goes as fast as its client reads.
 //!
-//! gRPC's prefix announces the exact length before the first chunk is read. If the chunks then fail, or have another
-//! length, the stream is reset.
+//! gRPC's prefix announces the exact length before the first chunk is read. If the chunks then fail, or add up to a
+//! different length, the stream is reset.
 
 use crate::api::grpc::frame;
 use crate::api::grpc::limits::CHUNK_BYTES;
@@ -102,7 +102,7 @@ struct Rest {
 }
 
 impl Rest {
-    /// Returns the pieces of the next chunk; after the last chunk the tail, and then `None`.
+    /// Returns the pieces of the next chunk. After the last chunk it returns the tail once, and then `None`.
     async fn next(&mut self) -> Result<Option<Vec<Bytes>>, End> {
         let chunk = self.chunks.try_next().await.map_err(|error| End::Reset(error.to_string()))?;
         let Some(kvs) = chunk else {
@@ -112,7 +112,7 @@ impl Rest {
             return Ok(self.tail.take().map(|tail| vec![tail]));
         };
 
-        // The client would parse excess bytes as its next message.
+        // Never send more than the prefix has announced: the client would parse the excess as its next message.
         let bytes = framed_bytes(&kvs);
         if bytes > self.remaining_bytes {
             return Err(End::Reset(format!("{bytes} bytes came with {} left", self.remaining_bytes)));
@@ -184,7 +184,7 @@ pub fn framed_bytes(kvs: &[Bytes]) -> u64 {
     kvs.iter().map(|kv| framed_len(kv.len()) as u64).sum()
 }
 
-/// The size of a field of `bytes` together with its length and its tag of one byte.
+/// The encoded size of a protobuf field with a payload of `bytes`: a one-byte tag, the length, and the payload.
 pub fn framed_len(bytes: usize) -> usize {
     1 + encoded_len_varint(bytes as u64) + bytes
 }

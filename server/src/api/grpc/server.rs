@@ -21,15 +21,16 @@ pub struct Server {
 }
 
 impl Server {
-    /// Decides as which caller the client at `address` is served.
+    /// Checks that the client at `address` may be served, and returns the caller on whose behalf its request runs.
     ///
-    /// With [`Options::requires_authentication`], a client on another machine must be a user, unless its request is
-    /// never checked. That user becomes a [`Caller::Remote`], who has no permission at all if authentication is
-    /// disabled between now and the check of the request.
+    /// With [`Options::requires_authentication`], a client on another machine must be authenticated as a user, unless
+    /// its request needs no permission check. That user becomes a [`Caller::Remote`], who has no permission at all if
+    /// authentication is disabled between now and the check of the request.
     ///
     /// # Errors
     ///
-    /// For such a client, `LocalClientsOnly` while authentication is disabled, and `UserEmpty` if it is no user.
+    /// For such a client, `LocalClientsOnly` while authentication is disabled, and `UserEmpty` if it is not
+    /// authenticated.
     pub(super) fn admit(&self, address: Option<SocketAddr>, caller: Caller, checked: Checked) -> Result<Caller, Error> {
         let is_remote = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
         let needs_user = self.options.requires_authentication && address.is_some_and(is_remote);
@@ -85,13 +86,14 @@ impl Options {
 
 impl Default for Options {
     fn default() -> Self {
+        let election_timeout_ms = 1000;
         Self {
             max_request_bytes: REQUEST_BYTES_MAX,
             max_txn_ops: TXN_OPS_MAX,
             requires_authentication: false,
             insecure_peers: false,
             only_backups: false,
-            lease_ttl_min: Self::lease_ttl_min(1000),
+            lease_ttl_min: Self::lease_ttl_min(election_timeout_ms),
         }
     }
 }

@@ -24,7 +24,7 @@ pub struct Session {
     pub server: Arc<Server>,
     /// The client's user at the start of the call.
     pub caller: Caller,
-    /// The call's token or certificate; `None` if the call was not checked.
+    /// The call's token or certificate; `None` if the call needed no permission check.
     pub(super) credentials: Option<Arc<Credentials>>,
     pub(super) origin: Arc<Origin>,
     /// The size of the request message; 0 in a stream.
@@ -38,7 +38,8 @@ impl Session {
 
         command::check(&request, &self.server.options.request_limits())?;
 
-        // Writes of keys and leases wait for their turn in the fair queues. A larger one takes more seats there.
+        // Writes of keys and leases wait for their turn in the fair queues. A larger write takes more *seats*, the
+        // permits that bound how much of a client's work runs at once.
         let queues = self.queues();
         let _seats = match request {
             Put(_) | DeleteRange(_) | Txn(_) | LeaseGrant(_) | LeaseRevoke(_) => {
@@ -96,7 +97,8 @@ impl Session {
         self.server.member.watch(self.origin.traffic_address.clone(), self.origin.outbox.clone())
     }
 
-    /// Adds the cost of a stream's message to the traffic statistics. Unary calls are recorded without their handlers.
+    /// Adds the cost of a stream's message to the traffic statistics. Unary handlers need not call this, because `Call`
+    /// records their cost.
     pub(super) fn record_traffic(&self, caller: &Caller, folders: &Folders, cost: Cost) {
         self.server.member.traffic().record(&self.origin.traffic_address, caller, folders, cost);
     }

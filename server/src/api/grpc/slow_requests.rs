@@ -1,7 +1,7 @@
 //! etcd's `request stats` log line for slow unary requests.
 //!
-//! Only at its end is a request known to be slow, and by then its handler has consumed it. So a [`TimedRequest`] keeps
-//! the request in wire form, and decodes it again only if the line is written.
+//! Whether a request is slow is known only when it ends, and by then its handler has consumed it. So a [`TimedRequest`]
+//! keeps the request in wire form, and decodes it again only if the line is written.
 //!
 //! The line shows keys, but never values. It describes only requests to the KV service, since others may hold a
 //! password.
@@ -37,7 +37,7 @@ pub struct TimedRequest {
 enum Kept {
     /// The request in wire form.
     Message(Bytes),
-    /// A long request is described on arrival, so that its memory is free as soon as the store has it.
+    /// The description of a large request. It is made on arrival, so that the request itself need not stay in memory.
     Description(Option<Description>),
 }
 

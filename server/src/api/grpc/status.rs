@@ -96,7 +96,7 @@ impl Status {
         Self::new(Code::ResourceExhausted, text)
     }
 
-    /// The request does not decode as the method's message. grpc-go has another text for streaming calls.
+    /// The request does not decode as the method's message. grpc-go uses a different text for streaming calls.
     pub fn malformed_message(is_streaming: bool) -> Self {
         let context = if is_streaming {
             "grpc: failed to unmarshal the received message"
@@ -107,12 +107,12 @@ impl Status {
         Self::new(Code::Internal, format!("{context}: proto: cannot parse invalid wire-format data"))
     }
 
-    /// The request ended within a message. grpc-go has another code for streaming calls.
+    /// The request ended within a message. grpc-go uses a different code for streaming calls.
     pub fn cut_message(is_streaming: bool) -> Self {
         Self::new(if is_streaming { Code::Internal } else { Code::Unknown }, "unexpected EOF")
     }
 
-    /// The request ended before its only message. grpc-go has another code and text for streaming calls.
+    /// The request ended before its only message. grpc-go uses a different code and text for streaming calls.
     pub fn missing_message(is_streaming: bool) -> Self {
         if is_streaming {
             let text = "cardinality violation: received no request message from non-client-streaming RPC";
@@ -228,7 +228,8 @@ impl From<Error> for Status {
     }
 }
 
-/// Clients recognise an overload by etcd's exact text, so the limit and the retry time are details of the status.
+/// Clients recognise an overload by etcd's exact text, so the limit and the retry time go into the status's details
+/// instead of its text.
 impl From<Overload> for Status {
     fn from(Overload { identity, limit }: Overload) -> Self {
         let mut details = ErrorDetails::with_retry_info(Some(RETRY_AFTER));
@@ -263,8 +264,9 @@ impl fmt::Debug for Status {
 /// The code that etcd sends with `error`.
 ///
 /// etcd documents its codes in `api/v3rpc/rpctypes/error.go`, and maps errors to them in
-/// `server/etcdserver/api/v3rpc/util.go`. That mapping takes the client-side form of `too many requests` and of
-/// `not enough started members`. So etcd sends these two as `Unknown`, and not with their documented codes.
+/// `server/etcdserver/api/v3rpc/util.go`. That mapping uses the client-side error values, which carry no gRPC status,
+/// for `too many requests` and `not enough started members`. So etcd sends these two as `Unknown`, and not with their
+/// documented codes.
 pub fn code(error: &Error) -> Code {
     match error {
         Error::EmptyKey

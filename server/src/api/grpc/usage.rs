@@ -1,5 +1,6 @@
 //! The Usage service: which keys fill the store, and which clients cause this member's load.
 
+use super::response_header::CURRENT_REVISION;
 use crate::admission::fair_queue::Class;
 use crate::api::grpc::session::Session;
 use crate::api::grpc::status::Status;
@@ -20,7 +21,7 @@ pub async fn inspect(session: Session, request: InspectRequest) -> Result<Inspec
         Some(Topic::Load(_)) => {
             member.permit(&session.caller, &request)?;
             let load = member.load(&queues).await?;
-            Ok(InspectResponse { header: Some(member.header(0)), space: None, load: Some(load) })
+            Ok(InspectResponse { header: Some(member.header(CURRENT_REVISION)), space: None, load: Some(load) })
         }
         None => Err(Status::unimplemented("Inspect knows the topics space and load")),
     }

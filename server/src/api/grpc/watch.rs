@@ -59,7 +59,7 @@ pub async fn watch(session: Session, messages: Messages) -> Result<Pieces, Statu
     Ok(Box::pin(pieces.inspect_ok(move |piece: &Bytes| client.record_sent(piece))))
 }
 
-/// The client of a watch stream, which both directions share.
+/// The client of a watch stream. The task that forwards requests and the task that sends responses share it.
 struct WatchClient {
     session: Session,
     /// The user who was identified last. The traffic statistics count the stream's bytes for this user.
@@ -177,7 +177,7 @@ impl Outgoing {
         }
     }
 
-    /// Frames `first` together with the responses that are waiting behind it, up to about [`CHUNK_BYTES`].
+    /// Frames `first` together with the responses that are already queued after it, up to about [`CHUNK_BYTES`].
     fn frame_batch(&mut self, first: WatchMessage) -> Result<VecDeque<Bytes>, Status> {
         let mut batch = Batch::default();
         batch.push(first)?;
@@ -194,10 +194,10 @@ impl Outgoing {
 #[derive(Default)]
 struct Batch {
     pieces: VecDeque<Bytes>,
-    /// The small pieces after the last of `pieces`.
+    /// The small pieces that have been joined since the last entry of `pieces`.
     buffer: BytesMut,
     bytes: usize,
-    /// The responses count against their stream's limit until these are dropped.
+    /// Guards that keep the responses counted against their stream's limit until the guards are dropped.
     taken: Vec<Taken>,
 }
 
@@ -217,7 +217,7 @@ impl Batch {
             }
 
             // The buffer is empty between two large pieces, and must not be sent then: the HTTP/2 library of Rust
-            // clients takes a hundred empty frames for an attack, and ends the connection.
+            // clients treats a hundred empty frames as an attack, and ends the connection.
             if !self.buffer.is_empty() {
                 self.pieces.push_back(self.buffer.split().freeze());
             }
@@ -226,7 +226,7 @@ impl Batch {
         Ok(())
     }
 
-    /// Ends the batch. Its last piece keeps `taken` until it has been sent.
+    /// Ends the batch. The guards in `taken` are attached to the last piece, and are dropped once that piece is sent.
     fn into_pieces(mut self) -> VecDeque<Bytes> {
         if !self.buffer.is_empty() {
             self.pieces.push_back(self.buffer.freeze());

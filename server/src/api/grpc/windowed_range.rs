@@ -1,11 +1,12 @@
 //! Sends a range for which the budget of unsent responses has no room.
 //!
-//! Such a range must not wait for room. The room may be held by other streams of the same client, which reads them only
-//! after this one. So the range reads, at its pinned revision, no more than the client's window takes at once. While
-//! the window is closed it holds no value, and its pieces wait only for the socket.
+//! Such a range must not wait for room, because that could deadlock: the room may be held by other streams of the same
+//! client, which will read them only after this range. Instead, the range is read step by step at its pinned revision,
+//! and each step reads only what the client's HTTP/2 flow-control window accepts. While the window is closed, no value
+//! is held in memory.
 //!
-//! A key-value that is larger than the window leaves in slices, and is read again for each. Once the budget has room
-//! for its rest, that is sent whole.
+//! A key-value that is larger than the window is sent in slices, and is read from the store again for each slice. As
+//! soon as the budget has room for the remainder, the remainder is sent at once.
 
 use crate::admission::response_budget::Outbox;
 use crate::api::grpc::frame;
@@ -19,10 +20,10 @@ use mechi_proto::etcdserverpb as pb;
 use prost::Message;
 use std::sync::Arc;
 
-/// The most bytes that a message of a stream has before its key-values: gRPC's prefix, a tag and a length.
+/// The maximum size of what precedes the key-values in a `RangeStreamResponse`: gRPC's prefix, a tag and a length.
 const STREAM_HEAD_BYTES_MAX: usize = 16;
 
-/// The key-values of `reader` as one `RangeResponse`; `rest` has its other fields.
+/// Sends the key-values of `reader` as one `RangeResponse`; `rest` contains its other fields.
 ///
 /// # Errors
 ///
@@ -37,7 +38,7 @@ pub(super) fn range(reader: Reader, mut rest: pb::RangeResponse, outbox: Arc<Out
     Ok(outflow(reader, Framing::OneMessage { head: head.freeze() }, tail.into(), outbox))
 }
 
-/// The key-values of `reader` as `RangeStreamResponse`s; the last one has the fields of `rest`.
+/// Sends the key-values of `reader` as `RangeStreamResponse`s. The last message also contains the fields of `rest`.
 pub(super) fn range_stream(reader: Reader, rest: &pb::RangeResponse, outbox: Arc<Outbox>) -> Outflow {
     outflow(reader, Framing::MessagePerChunk, rest.encode_to_vec().into(), outbox)
 }
@@ -56,7 +57,7 @@ fn outflow(reader: Reader, framing: Framing, tail: Bytes, outbox: Arc<Outbox>) -
 
 /// How the key-values are divided into gRPC messages.
 enum Framing {
-    /// `head` precedes the first key-value, and is empty once that is sent.
+    /// All key-values go into one message. `head` precedes the first key-value, and is cleared once it has been sent.
     OneMessage {
         head: Bytes,
     },
@@ -69,11 +70,12 @@ struct Sender {
     outbox: Arc<Outbox>,
     window: Window,
     framing: Framing,
-    /// The fields behind the last key-value.
+    /// The encoded fields that follow the last key-value.
     tail: Bytes,
-    /// Bytes of the key-values that are not sent whole, each with tag and length.
+    /// The size of the key-values that have not been sent completely, including their tags and lengths.
     remaining_bytes: u64,
-    /// The sent bytes of the next chunk with its framing. Only a chunk of one key-value is ever sent in part.
+    /// How many bytes of the current chunk, including its framing, have been sent. A chunk is only ever sent in part if
+    /// it consists of a single key-value.
     chunk_offset: usize,
 }
 
@@ -104,7 +106,7 @@ impl Sender {
         } else if let Some(charge) = self.outbox.try_charge_list(unsent) {
             charge.attach(copy(&parts, self.chunk_offset, unsent)).collect()
         } else {
-            // Neither the window nor the budget has room, so one slice leaves, and the chunk is read again later.
+            // Neither the window nor the budget has room, so only one slice is sent, and the chunk is read again later.
             assert_eq!(chunk.kvs.len(), 1, "a chunk of several key-values fits its target");
             let slice = copy(&parts, self.chunk_offset, window);
             self.chunk_offset += window;
@@ -127,7 +129,7 @@ impl Sender {
         }
     }
 
-    /// A chunk with all that precedes and follows it on the wire.
+    /// Returns a chunk's key-values in wire form, between the head and the tail that belong to this chunk.
     fn frame(&self, kvs: Vec<Bytes>, kvs_bytes: u64, is_last: bool) -> Result<Vec<Bytes>, Status> {
         let tail = if is_last { self.tail.clone() } else { Bytes::new() };
         let head = match &self.framing {
@@ -144,7 +146,8 @@ impl Sender {
     }
 }
 
-/// Copies `bytes` from `offset` on out of the joined `parts`. A slice would keep the whole value in memory.
+/// Copies `bytes` bytes, starting at `offset`, from the concatenation of `parts`. Slicing instead of copying would keep
+/// the whole value in memory.
 fn copy(parts: &[Bytes], mut offset: usize, bytes: usize) -> Bytes {
     let mut copied = Vec::with_capacity(bytes);
     for part in parts {

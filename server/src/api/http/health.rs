@@ -1,6 +1,6 @@
 //! Health checks: `/health` for load balancers, and the probes `/livez` and `/readyz` for Kubernetes.
 //!
-//! `/health` responds with JSON that has the first reason for a failure. A probe runs a list of named checks, and
+//! `/health` responds with JSON that contains the first reason for a failure. A probe runs a list of named checks, and
 //! reports each on a line. `?exclude=NAME` skips a check, and a path such as `/readyz/NAME` runs only that check.
 //!
 //! Paths, parameters and texts follow `server/etcdserver/api/etcdhttp/health.go` of etcd.
@@ -148,7 +148,8 @@ async fn check_read(member: &Member, consistency: Consistency) -> Result<(), Str
     })
 }
 
-/// Serves a probe: the check that is named in the path, or else all that the query does not exclude.
+/// Serves a probe. If the path names a check, only that check runs. Otherwise all checks run, except those that the
+/// query excludes.
 async fn serve_probe(
     probe: Probe,
     only_check: Option<String>,

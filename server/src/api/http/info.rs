@@ -38,7 +38,7 @@ async fn metrics(State(shared): State<Shared>) -> Response {
 }
 
 async fn version() -> Response {
-    // Clients parse these versions, so they have only digits and dots.
+    // Clients parse these versions, so they must contain only digits and dots.
     responses::json(format!(
         r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"{CLUSTER_VERSION}","storage":"{CLUSTER_VERSION}"}}"#
     ))

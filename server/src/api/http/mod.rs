@@ -16,7 +16,7 @@ pub use state::{Member, Shared};
 use axum::Router;
 use responses::not_found;
 
-/// The router of client URLs, where it stands beside gRPC, and of client-http URLs.
+/// The HTTP router for client URLs, which also serve gRPC, and for `--listen-client-http-urls`.
 pub fn client_router(shared: Shared, gateway: Router) -> Router {
     let routes = health::routes().merge(info::metrics_route()).merge(info::client_routes()).fallback(not_found);
     let router = routes.with_state(shared.clone()).merge(gateway);

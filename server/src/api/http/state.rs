@@ -43,7 +43,7 @@ impl Shared {
 /// The local member's interface for the HTTP handlers. It consists of functions, so that a test needs no member.
 #[derive(Clone)]
 pub struct Member {
-    /// Returns the member's status, also without a leader.
+    /// Returns the member's status, even if there is no leader.
     pub status: Arc<dyn Fn() -> Status + Send + Sync>,
     /// Reads one key, which need not exist. The read is serializable if the argument is true, and else linearizable.
     pub read: Arc<dyn Fn(bool) -> BoxFuture<'static, Result<(), Error>> + Send + Sync>,
@@ -51,7 +51,7 @@ pub struct Member {
     pub is_starting: Arc<dyn Fn() -> bool + Send + Sync>,
     /// Returns the cluster's members. Fails while they are not known.
     pub members: Arc<dyn Fn() -> Result<Vec<pb::Member>, Error> + Send + Sync>,
-    /// Returns what other members ask about the cluster. Fails while that is not known.
+    /// Returns the information about the cluster that peers request. Fails while it is not known.
     pub cluster: Arc<dyn Fn() -> Result<ClusterInfo, Error> + Send + Sync>,
     /// Returns the replication progress of the member with this id. Only the leader knows it.
     pub reached: Arc<dyn Fn(u64) -> BoxFuture<'static, Result<Progress, Error>> + Send + Sync>,

@@ -1,7 +1,8 @@
 //! All listeners of a member: for clients, for other members, and for metrics.
 //!
-//! They are all bound before anything else starts, and each kind is served once the member can answer it. They close in
-//! two groups. The listeners for clients close before the member stops, and the others after it.
+//! They are all bound before anything else starts, and each kind is served once the member can handle its requests.
+//! They close in two groups: the client listeners before the member stops, and the peer and metrics listeners
+//! afterwards.
 
 mod file_descriptors;
 mod unserved;
@@ -31,7 +32,7 @@ pub struct Listeners {
 
     // The listeners that are bound and not served yet. Serving one moves it into a group.
     clients: Vec<Listener>,
-    /// Those of `--listen-client-http-urls`.
+    /// The listeners of `--listen-client-http-urls`.
     client_http: Vec<Listener>,
     metrics: Vec<Listener>,
     peers: Vec<Listener>,
@@ -43,7 +44,7 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Binds every URL of the configuration, so that an address in use ends the start before a file is changed.
+    /// Binds every URL of the configuration, so that an address in use makes the start fail before any file is changed.
     ///
     /// It first raises the process's limit of file descriptors, which decides how many connections are served at once.
     ///
@@ -144,7 +145,7 @@ impl Listeners {
         }
     }
 
-    /// Accepts no more clients, and waits at most `timeout` for their open calls. Returns whether those have ended.
+    /// Accepts no more clients, and waits at most `timeout` for their open calls. Returns whether the calls have ended.
     pub async fn close_clients(&mut self, timeout: Duration) -> bool {
         // Listeners that were never served are closed too, so that no client waits in their backlog.
         self.clients.clear();
@@ -154,7 +155,8 @@ impl Listeners {
 
     /// Closes the listeners for other members and metrics, as [`Self::close_clients`] closes those for clients.
     ///
-    /// Stop the member first. It ends its peer connections in order, while a broken one would look like a crash.
+    /// Stop the member first. The member closes its peer connections gracefully, whereas a connection that is cut here
+    /// would look like a crash to the peer.
     pub async fn close_peers(&mut self, timeout: Duration) -> bool {
         self.peers.clear();
         self.metrics.clear();
@@ -179,7 +181,7 @@ impl Group {
         self.tasks.push(serve(listener, handlers, limits, self.shutdown.subscribe()));
     }
 
-    /// Accepts no more connections, and waits at most `timeout` for the open ones. Returns whether those have ended.
+    /// Accepts no more connections, and waits at most `timeout` for the open ones. Returns whether they have all ended.
     async fn close(&mut self, timeout: Duration) -> bool {
         self.shutdown.send_replace(true);
 
@@ -218,7 +220,7 @@ fn group_by_socket(urls: &[Url]) -> Vec<Vec<&Url>> {
     groups
 }
 
-/// Whether both URLs mean every address, with the same fixed port.
+/// Whether both URLs have a wildcard address (`0.0.0.0` or `::`) and the same non-zero port.
 fn are_same_wildcard(one: &Url, other: &Url) -> bool {
     let is_wildcard = |url: &Url| matches!(url.bind_ip(), Ok(Some(ip)) if ip.is_unspecified());
     let have_same_port = one.port() == other.port() && one.port() != 0;

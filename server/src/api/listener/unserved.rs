@@ -1,8 +1,8 @@
 //! Handles the gRPC connections of a member that serves no gRPC yet, as during a takeover from etcd.
 //!
-//! A gRPC client counts an endpoint as ready once HTTP/2's handshake is done. So these connections are closed before
-//! the handshake. But a client backs off longer after each such failure, so a member that may serve soon holds them
-//! open instead.
+//! A gRPC client counts an endpoint as ready once HTTP/2's handshake is done, and would send its calls there. So these
+//! connections are closed before the handshake. But a client backs off longer after each such failure, so a member that
+//! may serve soon holds the connections open instead.
 
 use crate::api::connection::{Error, Http2, Limits, Remote};
 use axum::Router;
@@ -36,7 +36,7 @@ impl Http2 for Unserved {
             return Ok(());
         }
 
-        // The handshake fails if the client has given up meanwhile, which is no protocol error.
+        // The handshake fails if the client has given up meanwhile, which is not a protocol error.
         if let Ok(mut connection) = h2::server::handshake(io).await {
             connection.abrupt_shutdown(h2::Reason::NO_ERROR);
             let _ = std::future::poll_fn(|cx| connection.poll_closed(cx)).await;

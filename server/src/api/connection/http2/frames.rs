@@ -93,7 +93,8 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// The position at the start of a client's bytes. Its preface is returned as if it were the rest of a payload.
+    /// Starts at the beginning of a client's connection. The preface is returned as if it were the rest of a frame's
+    /// payload.
     pub fn of_client() -> Self {
         Self { payload_left: PREFACE.len(), ..Self::default() }
     }

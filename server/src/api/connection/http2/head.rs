@@ -4,7 +4,8 @@
 //! call keeps only its method, path, content type and known metadata. A request for the HTTP routes also keeps its
 //! other headers, which must then be valid.
 //!
-//! The content type tells the two apart, and may come last. Until it has come, the other headers are set aside.
+//! The content type distinguishes the two kinds of request, but may be the last header. Until it has been seen, the
+//! other headers are set aside.
 //!
 //! The rewritten block uses neither HPACK's dynamic table nor its Huffman code.
 
@@ -13,7 +14,8 @@ use crate::config::limits::{FIELDS_BYTES_MAX, FIELDS_EXPANSION_BYTES};
 use crate::limits::TOKEN_BYTES_MAX;
 use http::{HeaderName, Method};
 
-/// The metadata that the server reads from a gRPC call. Handlers see no other header, and only the first of each.
+/// The metadata that the server reads from a gRPC call. Handlers see no other header, and only the first value of each
+/// name.
 const METADATA: [&[u8]; 9] = [
     b"grpc-timeout",
     b"grpc-encoding",
@@ -84,11 +86,11 @@ struct Rewriter {
     others_bytes_max: usize,
     has_too_many_others: bool,
 
-    /// For each name in [`PSEUDO`], whether it has come.
+    /// For each name in [`PSEUDO`], whether it has been seen.
     has_pseudo: [bool; PSEUDO.len()],
-    /// For each name in [`METADATA`], whether it has come.
+    /// For each name in [`METADATA`], whether it has been seen.
     has_metadata: [bool; METADATA.len()],
-    /// Whether a header has come that is no pseudo-header.
+    /// Whether a regular header, as opposed to a pseudo-header, has been seen.
     has_regular: bool,
     is_grpc: bool,
 }
@@ -148,7 +150,8 @@ impl Rewriter {
                 put_string(&mut self.block, value);
             }
             b":method" | b":path" => return refuse("is invalid"),
-            // gRPC clients put any text here, so `h2` must not parse it. The routes read it as the first `host`.
+            // gRPC clients put any text here, so `h2` must not parse it. It is passed to the HTTP routes as the first
+            // `host` header instead.
             b":authority" => self.add_other(b"host", value),
             _ => {}
         }
@@ -200,12 +203,13 @@ impl Rewriter {
     }
 }
 
-/// Cuts a value to one byte more than the longest valid token. An overlong token, timeout or trace stays invalid.
+/// Truncates a value to bound its memory. It keeps one byte more than the longest valid token, so that an overlong
+/// token, timeout or trace header is still recognised as invalid.
 fn truncated(value: &[u8]) -> &[u8] {
     &value[..value.len().min(TOKEN_BYTES_MAX + 1)]
 }
 
-/// Returns the value, unless it has a control character. The error omits the value, which may be a secret.
+/// Returns the value, unless it contains a control character. The error omits the value, which may be a secret.
 fn check_value<'a>(name: &[u8], value: &'a [u8]) -> Result<&'a [u8], String> {
     if value.iter().any(|byte| byte.is_ascii_control() && *byte != b'\t') {
         return Err(format!("the value of the header {} has a control character", quoted(name)));

@@ -10,7 +10,8 @@ use crate::api::grpc::limits::HEADER_BYTES_MAX;
 use crate::config::limits::TABLE_BYTES_MAX;
 use std::collections::VecDeque;
 
-/// The bytes that a field counts beside its name and value, in the dynamic table and in a header list.
+/// The bytes that the RFC adds to a field's name and value when it computes the size of the dynamic table or of a
+/// header list.
 const FIELD_OVERHEAD_BYTES: usize = 32;
 
 /// The static table (RFC 7541, appendix A).
@@ -46,7 +47,7 @@ enum Kind {
     LiteralWithIndexing,
     /// A new size of the dynamic table.
     TableSize,
-    /// A literal field that is not added to the table, with the same integer.
+    /// A literal field that is not added to the table. The integer is the index of its name, or 0 if the name follows.
     Literal,
 }
 

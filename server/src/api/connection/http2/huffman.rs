@@ -1,10 +1,13 @@
 //! Decodes HPACK's Huffman code (RFC 7541, 5.2). The crate `h2` has a decoder too, but keeps it private.
 //!
-//! The code is *canonical*: its words are consecutive numbers, ordered by their length and then by their symbol. So the
-//! lengths alone define it, and decoding needs no tree. Read as a number, the next 32 bits of the input fall into the
-//! range of one length. Their offset within that range is the rank of the word among those of its length.
+//! The code is *canonical*: its code words (the bit patterns of the symbols) are consecutive numbers, ordered by their
+//! length and then by their symbol. So the lengths alone define it, and decoding needs no tree. When the words are
+//! left-aligned in 32 bits, all words of one length cover a contiguous range of numbers. The decoder reads the next 32
+//! bits of input as a number. The range that contains this number gives the word's length, and the offset within the
+//! range identifies the word.
 
-/// The length of the word for each byte, and last that of the end symbol, which must not occur (RFC 7541, appendix B).
+/// The length of the code word for each byte value (RFC 7541, appendix B). The last entry is for the end-of-string
+/// symbol, which must not occur in the input.
 #[rustfmt::skip]
 pub const WORD_BITS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28,
@@ -65,7 +68,7 @@ impl Code {
         (SHORTEST_WORD_BITS..=LONGEST_WORD_BITS).find(|bits| input < self.range_ends[*bits])
     }
 
-    /// The symbol of that word.
+    /// The symbol of the code word at the start of `input`, given the word's length.
     fn symbol(&self, input: u64, word_bits: usize) -> u16 {
         let range_start = self.range_ends[word_bits - 1];
         let rank = ((input - range_start) >> (32 - word_bits)) as usize;
@@ -96,7 +99,7 @@ pub(super) fn decode(mut coded: &[u8], text: &mut Vec<u8>) -> Option<()> {
             return is_padding.then_some(());
         }
 
-        // Only the end symbol does not fit into a byte.
+        // The conversion fails only for the end-of-string symbol, 256, which is invalid in the input.
         text.push(u8::try_from(CODE.symbol(input, word_bits)).ok()?);
         window <<= word_bits;
         unread_bits -= word_bits;

@@ -1,13 +1,13 @@
 //! Translates the HTTP/2 that grpc-go accepts into the HTTP/2 that the crate `h2` accepts.
 //!
-//! `h2` enforces all of RFC 9113, and has no lenient mode. gRPC clients, however, rely on what grpc-go ignores. So the
-//! `Translator` stands between the socket and `h2`, without doing any I/O itself:
+//! `h2` enforces all of RFC 9113, and has no lenient mode. gRPC clients, however, send violations that grpc-go
+//! tolerates. So the `Translator` stands between the socket and `h2`, without doing any I/O itself:
 //!
 //! - It drops the frames that grpc-go ignores.
 //! - It rewrites each header block (see `head`), and resets the streams of malformed requests.
 //! - It logs the streams that it or `h2` resets.
-//! - It pauses reading after a fixed number of frames, a *turn*. `h2` would read for as long as bytes arrive, and end
-//!   the connection once too many of its streams wait to be accepted.
+//! - It pauses reading after a fixed number of frames, a *turn*. Without the pause, `h2` would read for as long as
+//!   bytes arrive, and end the connection once too many of its streams wait to be accepted.
 //!
 //! The output does not depend on how the client's bytes are cut into reads. A *fault* is an error that ends the
 //! connection; the translator then ignores all further input.
@@ -40,7 +40,7 @@ pub(super) struct Translator {
     received: Frames,
     /// What happens to the frame that is arriving.
     action: Action,
-    /// The payload so far of the header block or the settings that are arriving.
+    /// The bytes received so far of an incomplete header block or SETTINGS frame.
     collected: Vec<u8>,
     /// The HEADERS frame that began the unfinished header block.
     block_start: Option<Frame>,
@@ -58,8 +58,8 @@ pub(super) struct Translator {
     sent: Frames,
     /// The error code of the RST_STREAM frame that `h2` is sending.
     sent_reset_code: u32,
-    /// Bytes of dropped DATA frames. The client has deducted them from the connection's window, and `h2` cannot give
-    /// them back.
+    /// Bytes of dropped DATA frames. The client has deducted them from the connection's flow-control window. `h2` never
+    /// sees them, so the translator must send the WINDOW_UPDATE for them.
     dropped_data_bytes: usize,
     /// Encoded RST_STREAM frames for malformed requests, until they can be sent.
     resets: Vec<u8>,
@@ -230,8 +230,8 @@ impl Translator {
         Ok(action)
     }
 
-    /// Drops a DATA frame that is late, or empty without ending its stream. `h2` counts such frames over the whole life
-    /// of a connection, and ends the connection at a bound.
+    /// Drops a DATA frame that arrives after its stream was closed, or is empty without ending its stream. `h2` counts
+    /// such frames over the whole life of a connection, and ends the connection at a bound.
     fn begin_data(&mut self, frame: Frame) -> Action {
         let is_expected = if frame.has(END_STREAM) {
             self.close_stream(frame.stream)
@@ -308,7 +308,7 @@ impl Translator {
         Ok(())
     }
 
-    /// Whether `h2` takes this stream for one that the client has opened, even if it is closed by now.
+    /// Whether `h2` considers this stream to have been opened by the client. The stream may have been closed since.
     fn is_known_to_h2(&self, stream: u32) -> bool {
         is_client_stream(stream) && stream <= self.last_stream
     }
@@ -328,7 +328,8 @@ impl Translator {
 
     fn log_reset_by_h2(&self, reason: Reason) {
         match reason {
-            // These are no refusals: the server has ended the call, or has reset it before.
+            // These codes do not indicate a refusal: the server has ended the call itself, or has already reset the
+            // stream.
             Reason::NO_ERROR | Reason::CANCEL | Reason::INTERNAL_ERROR | Reason::STREAM_CLOSED => {}
             Reason::REFUSED_STREAM => {
                 self.remote.log_refusal(Ended::Stream, &"the connection has --max-concurrent-streams open streams");

@@ -79,10 +79,11 @@ struct Server<I, S> {
     muting_waker: Arc<MutingWaker>,
     /// `muting_waker` in the form in which `h2` gets it.
     h2_waker: Waker,
-    /// Whether the last poll did nothing but yield to the runtime.
+    /// Whether the last poll only yielded to the runtime, without doing any work.
     has_yielded: bool,
 
-    /// Grows with each call that was reset before it began, and shrinks with each other call.
+    /// Detects a "rapid reset" attack. It rises by one for each call that was reset before it began, and falls by one
+    /// for every call that was not.
     rapid_resets: usize,
     /// Why the server has aborted the connection, if it has.
     abort_cause: Option<&'static str>,
@@ -109,8 +110,8 @@ where
     ) -> Self {
         let pings = connection.ping_pong().expect("only this function takes the handle for pings");
 
-        // The two monitors are idle while all is well, which also saves wake-ups: `FuturesUnordered` schedules its task
-        // again whenever one poll has visited all of its futures.
+        // Keeping the two monitors in the same set as the calls saves wake-ups. `FuturesUnordered` reschedules its task
+        // whenever one poll has visited all of its futures, and the normally idle monitors keep that from happening.
         let jobs = FuturesUnordered::new();
         jobs.push(Job::Monitor(wait_for_shutdown(shutdown).boxed()));
         jobs.push(Job::Monitor(wait_for_ping_timeout(pings, control.clone(), keepalive).boxed()));
@@ -132,8 +133,8 @@ where
 
     /// Does all work that is ready. Returns `Ready` when the connection has ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
-        // If the task of one stream has woken the connection, those of other streams may be about to send too. Yielding
-        // once lets them run first, so that all their messages leave with one write.
+        // If the task of one stream has woken the connection, the tasks of other streams may be about to send too.
+        // Yielding once lets them run first, so that all their messages leave with one write.
         if self.muting_waker.take_woken() && !self.has_yielded {
             self.has_yielded = true;
             cx.waker().wake_by_ref();
@@ -247,7 +248,8 @@ fn builder(limits: Limits) -> Builder {
     builder
         .max_concurrent_streams(limits.max_concurrent_streams)
         .max_header_list_size(HEADER_BYTES_MAX)
-        // The translator replaces the next two bounds: it pauses reading, and drops the frames of closed streams.
+        // The next two limits of `h2` are disabled, because the `Translator` gives the same protection: it pauses
+        // reading, and drops the frames of closed streams.
         .max_pending_accept_reset_streams(usize::MAX)
         .max_local_error_reset_streams(None)
         .data_frame_budget(SMALL_FRAMES_BYTES_MAX)

@@ -5,7 +5,7 @@ use crate::api::connection::Limits;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Far more than anything here takes.
+/// A timeout that no test should reach.
 const LONG: Duration = Duration::from_secs(60);
 
 pub(crate) struct Served {

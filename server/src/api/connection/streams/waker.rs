@@ -20,13 +20,13 @@ pub(super) struct MutingWaker {
 }
 
 impl MutingWaker {
-    /// Ignores wake-ups until [`Self::unmute`], and registers the task that later ones go to.
+    /// Ignores wake-ups until [`Self::unmute`], and registers the task that later wake-ups go to.
     pub(super) fn mute(&self, cx: &Context<'_>) {
         self.is_listening.store(false, SeqCst);
         self.task.register(cx.waker());
     }
 
-    /// Passes wake-ups on again. The caller must poll `h2` next, to find the work of those that were ignored.
+    /// Passes wake-ups on again. The caller must poll `h2` next, so that the work behind any ignored wake-up is done.
     pub(super) fn unmute(&self) {
         self.is_listening.store(true, SeqCst);
     }

@@ -1,11 +1,11 @@
 //! Sends the response of a call, and counts it in the metrics.
 //!
 //! A response is one message, an error status, or a stream of *pieces*. A piece is any run of the response's bytes in
-//! wire form: several messages, or a part of one. The next piece is made only when the HTTP/2 library has taken the one
-//! before, so a client that does not read holds a bounded amount of memory.
+//! wire form: several messages, or a part of one. The next piece is made only when the HTTP/2 library has taken the
+//! previous piece, so a client that does not read holds a bounded amount of memory.
 //!
-//! A stream that fails between two messages ends with a status. One that fails within a message is reset, since the
-//! client might otherwise take it for a short response.
+//! A stream that fails between two messages ends with a status. A stream that fails within a message is reset, since
+//! the client might otherwise take it for a short response.
 
 use crate::admission::response_budget::{Charge, OpenCall};
 use crate::api::grpc::status::{self, Status};
@@ -38,7 +38,7 @@ pub struct Responder {
 pub struct Prepared<T> {
     /// The response.
     pub response: T,
-    /// Its share of the budget of unsent responses, if the handler has obtained that already.
+    /// The memory reserved for the response in the response budget, if the handler has reserved it already.
     pub charge: Option<Charge>,
 }
 
@@ -91,7 +91,8 @@ impl From<Error> for End {
 pub struct Outflow {
     /// Its bytes.
     pub pieces: Pieces,
-    /// Set if the pieces are cut to the client's flow-control window. A piece is then made only while that is open.
+    /// Set if the pieces are cut to the client's flow-control window. A piece is then made only while the window has
+    /// room.
     pub window: Option<Window>,
 }
 
@@ -117,7 +118,8 @@ impl Window {
 /// Resolves to a status when a stream must end, whatever its handler does.
 pub type Interruption = Pin<Box<dyn Future<Output = Status> + Send>>;
 
-/// Keeps `charge` for as long as `pieces` are sent, and reports each piece to it as progress.
+/// Holds the memory reservation `charge` until all `pieces` are sent. Each piece counts as progress, so that the
+/// connection is not considered stalled.
 pub fn charged(pieces: Pieces, charge: Charge) -> Pieces {
     Box::pin(pieces.inspect(move |_| charge.note_progress()))
 }
@@ -141,7 +143,7 @@ impl Responder {
 
     /// Waits for `work`, but only until the deadline passes or the client cancels the call.
     ///
-    /// `work` is passed pinned, because each layer of futures would otherwise hold it twice.
+    /// `work` is passed pinned, because a future that is passed by value is stored twice in the enclosing future.
     pub async fn wait_for<T>(
         &mut self,
         deadline: Option<Instant>,
@@ -177,8 +179,9 @@ impl Responder {
 
         // An error means that the client has gone. Dropping `self` then counts the call as canceled.
         let Ok(mut stream) = self.send_headers() else { return };
+        let end_of_stream = false;
         for piece in charge.attach(message) {
-            if stream.send_data(piece, false).is_err() {
+            if stream.send_data(piece, end_of_stream).is_err() {
                 return;
             }
         }
@@ -189,7 +192,8 @@ impl Responder {
 
     /// Sends a status without a message, which gRPC calls "trailers only".
     pub fn refuse(mut self, status: &Status) {
-        if self.respond.send_response(status.response(), true).is_ok() {
+        let end_of_stream = true;
+        if self.respond.send_response(status.response(), end_of_stream).is_ok() {
             self.count_end(Some(status));
         }
     }
@@ -236,9 +240,11 @@ impl Responder {
                 frames.pass(&piece, counted);
             }
 
-            // A windowed piece has its capacity already. Reserving one byte would give the rest to other streams.
+            // With a window, the piece's capacity was reserved above. Reserving one byte now would shrink that
+            // reservation, and give the rest to other streams.
             let has_capacity = window.is_some() || wait_for_capacity(&mut stream, 1).await;
-            if !has_capacity || stream.send_data(piece, false).is_err() {
+            let end_of_stream = false;
+            if !has_capacity || stream.send_data(piece, end_of_stream).is_err() {
                 return;
             }
         };
@@ -253,7 +259,8 @@ impl Responder {
     fn send_headers(&mut self) -> Result<SendStream<Bytes>, h2::Error> {
         let mut response = Response::new(());
         *response.headers_mut() = status::response_headers();
-        self.respond.send_response(response, false)
+        let end_of_stream = false;
+        self.respond.send_response(response, end_of_stream)
     }
 
     /// Counts the end of the call in the metrics.

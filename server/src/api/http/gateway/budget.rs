@@ -1,4 +1,4 @@
-//! Bounds the memory of the responses that the gateway holds whole: those of streams and WebSockets.
+//! Bounds the memory of the responses that the JSON gateway buffers completely: those of streams and WebSockets.
 //!
 //! Such a response is *charged* to the budget of unsent responses until the HTTP client has taken it.
 
@@ -12,8 +12,8 @@ use tonic::Status;
 /// The methods that write, and whose response can be large.
 const WRITES: [&str; 3] = ["Put", "DeleteRange", "Txn"];
 
-/// Admits the response of a unary call by the length in its first frame. For a large one, waits until the budget has
-/// room, and returns the charge.
+/// Checks the size of a unary call's response, as announced by the gRPC prefix in `first_frame`. For a large response,
+/// waits until the budget has room, and returns the charge.
 ///
 /// # Errors
 ///
@@ -36,7 +36,8 @@ pub(super) async fn admit(
     Ok(Some(outbox.charge(bytes).await))
 }
 
-/// The error of a response above the limit. Clients retry after `ResourceExhausted`, so a write must not get that code.
+/// The error of a response above the limit. Clients retry after `ResourceExhausted`, so a write must not get that code:
+/// it has been executed, and would be executed again.
 fn too_large(rpc: &Rpc, bytes: usize, bytes_max: usize) -> Status {
     let excess = format!("response of {bytes} bytes exceeds a WebSocket's limit of {bytes_max} (see --memory-limit)");
     if WRITES.contains(&rpc.method.name()) {

@@ -1,7 +1,8 @@
-//! One call of the gateway: a gRPC call over a connection in memory.
+//! Runs one call of the JSON gateway. The gateway acts as a gRPC client of its own member, over an in-memory
+//! connection.
 //!
-//! That connection has the address and the certificate of the HTTP client. So the call passes the same checks as any
-//! other, and the gateway has no identity of its own that a client could borrow (CVE-2018-16886).
+//! That connection carries the address and the certificate of the HTTP client. So the call passes the same checks as
+//! any other gRPC call, and the gateway has no identity of its own that a client could borrow (CVE-2018-16886).
 //!
 //! A call is a stream of responses that owns both ends of the connection. Nothing happens until the stream is polled,
 //! and dropping it ends the call.
@@ -46,7 +47,7 @@ pub(super) type JsonRequests = BoxStream<'static, Result<Bytes, Status>>;
 /// What the gRPC service sends back. An error is the last item.
 type Responses = BoxStream<'static, Result<Received, Status>>;
 
-/// A response message or a part of one, with its charge to the budget of unsent responses.
+/// A response message or a part of one, with its *charge*: the memory that is reserved for it in the response budget.
 struct Received {
     bytes: Bytes,
     charge: Charge,
@@ -67,7 +68,7 @@ pub(super) struct Call {
     pub(super) rpc: Rpc,
     pub(super) remote: Remote,
     pub(super) metadata: HeaderMap,
-    /// The outbox of the HTTP client's connection.
+    /// The account of the HTTP client's connection in the response budget.
     pub(super) outbox: Arc<Outbox>,
 }
 
@@ -85,18 +86,21 @@ impl Call {
         texts.boxed()
     }
 
-    /// Like [`Call::run`], but returns the response in wire form, with gRPC's prefix and cut anywhere.
+    /// Like [`Call::run`], but returns the response in wire form, including gRPC's prefix, in parts that may be split
+    /// at any byte.
     pub(super) fn run_in_parts(self, requests: JsonRequests) -> BoxStream<'static, Result<Bytes, Status>> {
         self.responses(requests, Delivery::Parts).map_ok(|part| part.bytes).boxed()
     }
 
     fn responses(self, requests: JsonRequests, delivery: Delivery) -> Responses {
-        // The gRPC client's stream of requests cannot carry an error, so a bad request is reported on the side.
+        // The gRPC client's stream of requests cannot carry an error, so a bad request is reported through a separate
+        // channel.
         let (request_error_tx, request_error_rx) = mpsc::channel(1);
         let mut requests = translate_requests(&self.rpc, requests, request_error_tx).fuse();
 
         let responses = stream::once(async move {
-            // The connection takes much more memory than a waiting client, so it is made only for a whole request.
+            // Open the in-memory connection only once a complete request has arrived. It takes much more memory than an
+            // HTTP client that is still sending.
             let Some(first) = requests.next().await else { return Ok(stream::empty().boxed()) };
             self.exchange(stream::iter([first]).chain(requests).boxed(), delivery).await
         });
@@ -138,7 +142,7 @@ fn translate_requests(rpc: &Rpc, texts: JsonRequests, errors: mpsc::Sender<Statu
     let texts = if rpc.method.is_client_streaming() {
         texts
     } else {
-        // The method takes exactly one request. Without any, it gets an empty one.
+        // The method takes exactly one request. If the client sends none, an empty request is used.
         texts.chain(stream::iter([Ok(Bytes::new())])).take(1).boxed()
     };
 
@@ -155,7 +159,7 @@ fn translate_requests(rpc: &Rpc, texts: JsonRequests, errors: mpsc::Sender<Statu
     until_error.boxed()
 }
 
-/// Passes on `responses`, until an error of a request ends them.
+/// Forwards `responses`, but ends with an error as soon as `errors` reports a bad request.
 fn end_at_request_error(responses: Responses, errors: mpsc::Receiver<Status>) -> Responses {
     let responses = stream::try_unfold((responses, errors), async |(mut responses, mut errors)| {
         let response = tokio::select! {
@@ -164,7 +168,8 @@ fn end_at_request_error(responses: Responses, errors: mpsc::Receiver<Status>) ->
             response = responses.try_next() => response,
         };
 
-        // A bad request ends the stream of requests. Its error explains more than the server's reaction to that end.
+        // A bad request cuts the stream of requests short, and the server may respond to that with an error of its own.
+        // Prefer the request's error, which names the actual cause.
         if let Ok(status) = errors.try_recv() {
             return Err(status);
         }
@@ -174,7 +179,7 @@ fn end_at_request_error(responses: Responses, errors: mpsc::Receiver<Status>) ->
     responses.boxed()
 }
 
-/// Serves one end of the connection in memory. Dropping the result aborts that task.
+/// Spawns a task that serves the server's end of the in-memory connection. Dropping the result aborts the task.
 fn spawn_server(gateway: Gateway, remote: Remote, pipe: DuplexStream) -> JoinSet<Result<(), connection::Error>> {
     let mut server = JoinSet::new();
     server.spawn(async move {
@@ -184,18 +189,20 @@ fn spawn_server(gateway: Gateway, remote: Remote, pipe: DuplexStream) -> JoinSet
     server
 }
 
-/// Makes the gRPC client's channel on the other end.
+/// Opens a gRPC channel on the client's end of the in-memory connection.
 async fn connect(pipe: DuplexStream) -> Result<Channel, Status> {
     // There is only one pipe, so an attempt to reconnect fails.
     let mut pipe = Some(TokioIo::new(pipe));
     let connector = tower::service_fn(move |_| ready(pipe.take().ok_or(io::Error::from(io::ErrorKind::NotConnected))));
 
-    // The default window would hold megabytes for a client that does not read, outside the budget.
+    // With the default flow-control window, megabytes would be buffered outside the response budget if the HTTP client
+    // does not read.
     let endpoint = Endpoint::from_static("http://gateway").initial_stream_window_size(SEND_BUFFER_BYTES as u32);
     endpoint.connect_with_connector(connector).await.map_err(unavailable)
 }
 
-/// Sees the frames of a response before the gRPC client does, which returns only whole messages.
+/// Intercepts the frames of a response on their way to the gRPC client, because that client only ever returns whole
+/// messages.
 ///
 /// For [`Delivery::Parts`], it makes each frame look like a whole message. For [`Delivery::Messages`], it holds a unary
 /// response back until the budget has room for it.

@@ -21,7 +21,8 @@ fn serialize(message_type: MessageDescriptor, message: Bytes) -> anyhow::Result<
     Ok(String::from_utf8(serializer.into_inner())?)
 }
 
-/// The error of a unary call. The text stands twice: clients of etcd up to 3.5 read `error`, and later ones `message`.
+/// The error of a unary call. The text is included twice, because clients of etcd up to 3.5 read `error`, and later
+/// clients read `message`.
 pub(super) fn unary_error(status: &Status) -> String {
     let mut error = json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() });
     if let Some(details) = overload_details(status) {
@@ -42,7 +43,8 @@ fn overload_details(status: &Status) -> Option<Value> {
     ]))
 }
 
-/// One item of a stream: a response that is JSON already, or an error with the fields of all versions of etcd.
+/// Formats one item of a stream: either a response, which is already JSON, or an error. An error includes every field
+/// that any version of etcd sends.
 pub(super) fn stream_item(response: &Result<String, Status>) -> String {
     match response {
         Ok(message) => format!(r#"{{"result":{message}}}"#),

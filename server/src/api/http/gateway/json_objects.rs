@@ -15,13 +15,14 @@ pub(super) const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// How long a client may be silent before the first byte of an object. Within an object, there is always a deadline.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Idling {
-    /// For any time.
+    /// Indefinitely.
     Allowed,
     /// Until the deadline for incomplete input.
     Limited,
 }
 
-/// The objects in `pieces`. The stream fails if an incomplete object exceeds `bytes_max`, or its rest does not arrive.
+/// Splits `pieces` into JSON objects. The stream fails if an incomplete object exceeds `bytes_max`, or if the rest of
+/// the object does not arrive in time.
 pub(super) fn objects(
     pieces: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
     bytes_max: usize,
@@ -87,7 +88,7 @@ impl Splitter {
 
     /// Takes the first object out, if it is complete.
     ///
-    /// A byte that cannot begin an object is returned as if it were one, so that the parser refuses it.
+    /// A byte that cannot begin an object is returned as if it were a complete object, so that the parser refuses it.
     pub fn next_object(&mut self) -> Option<Bytes> {
         if self.scanned_bytes == 0 {
             let whitespace_bytes = self.buffer.len() - self.buffer.trim_ascii_start().len();

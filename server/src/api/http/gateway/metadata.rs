@@ -8,7 +8,8 @@ use http::{HeaderMap, HeaderValue, header};
 /// The WebSocket subprotocol that announces a token. A browser offers the token itself as a second subprotocol.
 pub(super) const BEARER: &str = "Bearer";
 
-/// The HTTP headers that are passed on, each with its name in gRPC. A later one replaces an earlier one.
+/// The HTTP headers that are forwarded, each with its gRPC metadata key. If two headers map to the same key, the later
+/// entry wins.
 const FORWARDED: [(&str, &str); 5] = [
     ("authorization", "authorization"),
     ("grpc-timeout", "grpc-timeout"),

@@ -98,7 +98,7 @@ async fn serve(
     }
 }
 
-/// The HTTP client as the gRPC service is to see it.
+/// Adjusts the description of the HTTP client for the in-memory connection to the gRPC service.
 fn remote_for_grpc(mut remote: Remote) -> Remote {
     // As in etcd, the gateway ignores a certificate without a common name. gRPC would take it for a user who has no
     // permissions.
@@ -158,7 +158,8 @@ async fn serve_unary(call: Call, requests: JsonRequests) -> Result<Response, Sta
     Ok((length_header, json_response(StatusCode::OK, body)).into_response())
 }
 
-/// Responds with one line for each message. The HTTP status tells of an error only if that comes first.
+/// Responds with one line for each message. The HTTP status is sent before the body, so it reflects an error only if
+/// the error is the first item.
 async fn serve_stream(call: Call, requests: JsonRequests) -> Response {
     let mut responses = call.run(requests);
     let first = responses.next().await;

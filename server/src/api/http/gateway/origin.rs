@@ -1,12 +1,13 @@
 //! Keeps web pages away from the gateway.
 //!
 //! Any page can make a browser post to a member on loopback (CVE-2018-1098). A browser always names the page in the
-//! header `Origin`. So a request with that header is refused, unless `--cors` lists the origin. Its default, `*`, lists
-//! none.
+//! header `Origin`. So a request with that header is refused, unless `--cors` lists the origin. The flag's default,
+//! `*`, does not count as listing any origin.
 //!
 //! WebSocket libraries need an exception, because they send the member's own address as their origin. But so does a
 //! page whose host name has been rebound to the member's address (CVE-2018-5702). So the exception applies only where
-//! rebinding is ruled out: with TLS, with a host that no stranger's name server resolves, or with a valid token.
+//! rebinding is ruled out: with TLS, with a host that is an IP address or one of the member's known names, or with a
+//! valid token.
 
 use super::state::Gateway;
 use crate::api::connection::Remote;
@@ -20,7 +21,8 @@ use tonic::Status;
 ///
 /// # Errors
 ///
-/// `PermissionDenied` if the origin is refused. If the decision needs the token in `metadata`, also that token's error.
+/// `PermissionDenied` if the origin is refused. If the token in `metadata` has to be checked and that fails, the error
+/// of that check.
 pub(super) async fn check(
     gateway: &Gateway,
     head: &Parts,
@@ -49,7 +51,7 @@ pub(super) async fn check(
     )))
 }
 
-/// Whether `origin` has the host and the port to which the request was sent.
+/// Whether `origin` names the host and the port to which the request was sent.
 fn is_request_target(origin: &str, head: &Parts) -> bool {
     let host_header = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let target = host_header.or_else(|| head.uri.authority().map(|authority| authority.as_str()));

@@ -1,4 +1,4 @@
-//! The gateway's paths, and the gRPC method behind each.
+//! The gateway's paths, and the gRPC method that each path calls.
 
 use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 use std::sync::LazyLock;
@@ -75,7 +75,7 @@ pub fn requests() -> Vec<MessageDescriptor> {
     PATHS.iter().filter_map(|(path, _)| find(path)).map(|rpc| rpc.method.input()).collect()
 }
 
-/// The method behind a path below `/v3/`.
+/// Finds the gRPC method for a path below `/v3/`.
 pub(super) fn find(path: &str) -> Option<Rpc> {
     let &(_, grpc_path) = PATHS.iter().find(|(http_path, _)| *http_path == path)?;
     let (service_name, method_name) = grpc_path.strip_prefix('/')?.split_once('/')?;

@@ -1,10 +1,10 @@
 //! Translates a request from JSON to protobuf, by the rules of Go's `protojson`.
 //!
-//! The reader of `prost-reflect` has other rules: it refuses line breaks in base64 and integers with an exponent, and
-//! takes the last value of a field that is given twice.
+//! The reader of `prost-reflect` cannot be used, because its rules differ: it refuses line breaks in base64 and
+//! integers with an exponent, and takes the last value of a field that is given twice.
 //!
 //! So two serde visitors write the wire form directly while the JSON is parsed. `MessageReader` reads an object, and
-//! calls `FieldReader` for the value of each field. That calls `MessageReader` in turn for a nested message.
+//! calls `FieldReader` for the value of each field. `FieldReader` calls `MessageReader` in turn for a nested message.
 
 use super::json_objects::BYTE_ORDER_MARK;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -128,7 +128,7 @@ impl FieldReader<'_> {
         E::custom(format_args!("invalid value for the field {}", self.field.name()))
     }
 
-    /// Writes `number`, if the field has an integer type that holds it.
+    /// Writes `number`, if the field has an integer type that can represent it.
     fn write_integer<E: Error>(self, number: i128) -> Result<Presence, E> {
         let range: RangeInclusive<i128> = match self.expected_kind() {
             Some(Kind::Int32 | Kind::Enum(_)) => i32::MIN.into()..=i32::MAX.into(),
@@ -182,7 +182,7 @@ impl<'de> Visitor<'de> for FieldReader<'_> {
         write!(f, "a value for the field {}", self.field.name())
     }
 
-    /// `null` leaves a field unset, but is no element of a list.
+    /// `null` leaves a field unset, but is not allowed as an element of a list.
     fn visit_unit<E: Error>(self) -> Result<Presence, E> {
         if self.is_element { Err(self.invalid()) } else { Ok(Presence::Null) }
     }
@@ -205,7 +205,8 @@ impl<'de> Visitor<'de> for FieldReader<'_> {
     fn visit_f64<E: Error>(self, number: f64) -> Result<Presence, E> {
         let text = format!("{number:e}");
 
-        // A number with more digits than a float keeps may have been rounded, and would name another lease or revision.
+        // A number with more digits than a float can represent may have been rounded, and could then identify the wrong
+        // lease or revision. So it is refused.
         let mantissa_digits = text.bytes().take_while(|byte| *byte != b'e').filter(u8::is_ascii_digit).count();
         if mantissa_digits > f64::DIGITS as usize {
             return Err(self.invalid());

@@ -11,15 +11,15 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub(super) struct Gateway {
     pub(super) grpc: grpc::Service,
-    /// The limits of the connections in memory.
+    /// The limits of the in-memory connections over which the gateway calls the gRPC service.
     pub(super) limits: Limits,
     /// `--cors`.
     pub(super) cors: Allowed,
     /// The host names that the operator has given to the member, and `localhost`.
     pub(super) known_hosts: Arc<[String]>,
-    /// Bytes of one response as protobuf, in a stream or a WebSocket.
+    /// The maximum size of one response in a stream or a WebSocket, measured as protobuf.
     pub(super) response_bytes_max: usize,
-    /// Bytes of one request as JSON.
+    /// The maximum size of one request, measured as JSON.
     pub(super) request_bytes_max: usize,
 }
 

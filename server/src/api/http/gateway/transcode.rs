@@ -1,9 +1,9 @@
-//! Translates a response to JSON while it arrives, so that its size does not matter.
+//! Translates a response to JSON while it arrives, so that a large response never has to be in memory as a whole.
 //!
-//! A field of up to [`WHOLE_BYTES_MAX`] is translated whole, by [`json::from_protobuf`]. A larger message is opened and
-//! its fields are translated in turn; larger bytes become base64 as they come. The result is the text that
-//! `from_protobuf` gives for the whole response, provided that fields come in the order of their numbers, as the
-//! server writes them.
+//! A field of up to [`WHOLE_BYTES_MAX`] is translated whole, by [`json::from_protobuf`]. If a larger field is a nested
+//! message, its fields are translated one by one. If it is of type `bytes`, it is encoded as base64 piece by piece. The
+//! result is the text that `from_protobuf` gives for the whole response, provided that fields come in the order of
+//! their numbers, as the server writes them.
 
 use super::json;
 use base64::Engine;
@@ -13,25 +13,26 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use tonic::Status;
 
-/// The bytes of a field that is translated whole.
+/// The size of the largest field that is translated in one step.
 const WHOLE_BYTES_MAX: usize = 16 << 10;
 
 /// The translation of one message.
 pub(super) struct Transcoder {
-    /// What has arrived and is not translated.
+    /// The protobuf bytes that have arrived, and have not been translated yet.
     input: BytesMut,
-    /// The messages that have begun, the outermost first.
+    /// The stack of nested messages that are being translated, with the outermost first.
     open: Vec<Object>,
-    /// What is still to come of a large field of bytes.
+    /// The number of bytes that remain to be translated in the current large `bytes` field; 0 outside of such a field.
     blob_bytes: usize,
     text: String,
 }
 
+/// A message whose JSON object has been opened, and not closed yet.
 struct Object {
     kind: MessageDescriptor,
-    /// The bytes of its fields that have not begun.
+    /// The size of the fields whose translation has not begun.
     left: usize,
-    /// Its last field.
+    /// The field that was written most recently.
     last: Option<FieldDescriptor>,
 }
 
@@ -44,7 +45,7 @@ struct Field {
 }
 
 impl Transcoder {
-    /// Begins a message of `bytes`.
+    /// Starts to translate a message of type `kind` whose encoded size is `bytes`.
     pub(super) fn new(kind: MessageDescriptor, bytes: usize) -> Self {
         let open = vec![Object { kind, left: bytes, last: None }];
         Self { input: BytesMut::new(), open, blob_bytes: 0, text: "{".to_owned() }
@@ -103,7 +104,8 @@ impl Transcoder {
         let run_bytes = field.run_bytes(arrived);
         object.left -= run_bytes;
         let whole = json::from_protobuf(object.kind.clone(), self.input.split_to(run_bytes).freeze())?;
-        // It has the form `{"name":value}` or `{"name":[values]}`, or is `{}` for a zero.
+        // Extract the value from the JSON, which has the form `{"name":value}` or `{"name":[values]}`. A field with its
+        // default value gives `{}`, and is skipped.
         if let Some((_, value)) = whole.split_once(':') {
             let brackets = usize::from(descriptor.is_list());
             object.begin_value(&descriptor, &mut self.text);
@@ -122,7 +124,8 @@ impl Transcoder {
         }
     }
 
-    /// Base64 pads all but groups of three bytes, so only the last step may take another number.
+    /// Encodes the available part of a large `bytes` field, and returns whether the field is complete. Every step but
+    /// the last encodes a multiple of three bytes, because base64 would otherwise add padding in the middle.
     fn step_blob(&mut self) -> bool {
         let is_last = self.input.len() >= self.blob_bytes;
         let bytes = if is_last { self.blob_bytes } else { self.input.len() / 3 * 3 };
@@ -173,7 +176,8 @@ impl Field {
         Some(Self { number, head_bytes, bytes: head_bytes.checked_add(payload_bytes)? })
     }
 
-    /// The bytes of this field, which begins `input`, and of its complete repetitions after it.
+    /// The total size of this field, which is at the start of `input`, and of the complete fields with the same number
+    /// that directly follow it.
     fn run_bytes(&self, input: &[u8]) -> usize {
         let mut bytes = self.bytes;
         while let Some(next) = Self::read(&input[bytes..])

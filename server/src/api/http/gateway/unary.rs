@@ -18,17 +18,17 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-/// The bytes of a gRPC response with its prefix, cut anywhere.
+/// The bytes of a gRPC response, including its prefix, in parts that may be split at any byte.
 type Parts = BoxStream<'static, Result<Bytes, Status>>;
 
-/// The bytes of JSON that one piece of a large body gathers.
+/// The amount of JSON that is collected before a piece of a large body is sent.
 const PIECE_BYTES: usize = 48 << 10;
 
 /// Returns the body, and its length if that is known.
 ///
 /// # Errors
 ///
-/// The call has failed before the body could begin. A later failure breaks the body off.
+/// The call has failed before the body could begin. A later failure aborts the body.
 pub(super) async fn body(
     mut parts: Parts,
     response_type: MessageDescriptor,
@@ -68,7 +68,7 @@ async fn fill(buffer: &mut BytesMut, bytes: usize, parts: &mut Parts) -> Result<
     Ok(())
 }
 
-/// Waits for a part that must come.
+/// Waits for the next part. It is an error if the response ends instead.
 async fn next_part(parts: &mut Parts) -> Result<Bytes, Status> {
     parts.try_next().await?.ok_or_else(|| Status::internal("the response has ended early"))
 }

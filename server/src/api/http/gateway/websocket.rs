@@ -30,7 +30,7 @@ pub(super) async fn run(call: Call, socket: WebSocket, backlog: Backlog) {
 
     let write = async {
         while let Some(response) = responses.next().await {
-            // The charge is kept until the message has been sent.
+            // Holding `_charge` keeps the response counted in the response budget until the message has been sent.
             let Charged { text, charge: _charge } = Charged::format(response, to_text);
             if outgoing.send(Message::text(text)).await.is_err() {
                 break;
@@ -42,7 +42,7 @@ pub(super) async fn run(call: Call, socket: WebSocket, backlog: Backlog) {
         () = write => {}
     }
 
-    // The client may be gone, or may not read.
+    // Closing needs a timeout, because the client may be gone, or may have stopped reading.
     let _ = timeout(FAREWELL_TIMEOUT, outgoing.close()).await;
 }
 
@@ -74,8 +74,8 @@ async fn read(
         };
         backlog.clear();
 
-        // As in etcd, a message ends a line. But if the only request is blank, it stands for one without fields, as an
-        // empty body does.
+        // As in etcd, a newline is appended to each message. But if the method takes a single request and the message
+        // is blank, `{}` is appended: like an empty POST body, it means a request without fields.
         let is_only_request = is_first && has_one_request;
         let ending: &'static [u8] = if is_only_request && data.trim_ascii().is_empty() { b"{}" } else { b"\n" };
         is_first = false;
