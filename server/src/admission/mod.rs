@@ -1,4 +1,4 @@
-//! Keeps one client from taking the member's memory or its turn from the others.
+//! Keeps one client from using up the member's memory, or starving other clients.
 //!
 //! | what a client can pile up | its bound |
 //! | --- | --- |

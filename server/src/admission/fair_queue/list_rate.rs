@@ -1,8 +1,9 @@
-//! The rate of one identity's lists. Seats alone do not bound it: most of a list's CPU time goes into sending it.
+//! Limits the rate at which one identity (a user or an anonymous client) reads lists. The fair queue's bound on
+//! concurrent reads is not enough, because most of a list's CPU time is spent later, in sending it.
 //!
-//! Each slice adds the time that its bytes take at the allowed rate to a debt. The next slice waits while that debt is
-//! more than a burst. Slices count only shortly after another identity has sent a request, so a client that has the
-//! member to itself lists at full speed.
+//! A list is read in slices. Each slice adds to a debt of time: its size divided by the allowed rate. The next slice
+//! waits while the debt exceeds `LIST_BURST`. Slices add to the debt only if another identity has recently sent a
+//! request, so a client that has the member to itself lists at full speed.
 
 use crate::limits::{LIST_BURST, LIST_BYTES_PER_SECOND};
 use std::time::{Duration, Instant};
@@ -14,9 +15,9 @@ const CONTENDED: Duration = Duration::from_secs(1);
 pub(super) struct Pace {
     /// The number of requests of other identities, as of the last slice.
     other_requests: Option<u64>,
-    /// Slices count until this time.
+    /// Slices add to the debt until this time.
     contended_until: Instant,
-    /// The time at which the rate has caught up with all slices so far.
+    /// The time at which the debt of all slices so far is paid off.
     paid_at: Instant,
 }
 

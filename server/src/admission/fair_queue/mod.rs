@@ -1,8 +1,9 @@
-//! Fair scheduling: each identity has a queue for each class of requests.
+//! Fair scheduling: each identity (a user or an anonymous client) has a queue for each class of requests.
 //!
 //! Without it, one client that sends many requests would make all others wait behind them.
 //!
-//! A request runs once it has *seats*: first of its identity's share, then of its class. Both are granted in order of
+//! A request must hold *seats*, which are semaphore permits, while it runs. It takes them twice: first from its
+//! identity's *share*, and then from the pool that all identities use for its class. Seats are granted in order of
 //! arrival. So an identity competes with at most its share, however many requests it sends, and no class waits for
 //! another. Internal work (raft, expiries, probes, administration) takes no seats.
 
@@ -23,8 +24,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The time after which a refused client should try again. It is also the shortest time between two log lines of a
-/// class.
+/// The time after which a refused client should try again. It is also the shortest time between two log lines about
+/// refusals in the same class.
 pub const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// A class of requests.
@@ -36,7 +37,8 @@ pub enum Class {
     Write,
     /// Reads of single keys.
     PointRead,
-    /// Reads of ranges. A list takes a seat for each slice, and holds none while its client receives.
+    /// Reads of ranges. A list is read in slices. It holds a seat while it reads a slice, but not while it waits for
+    /// its client.
     List,
 }
 
@@ -55,7 +57,8 @@ impl Class {
     /// The seats of one identity.
     fn share(self) -> u32 {
         match self {
-            // A slice keeps a core or a reader of the store busy. One identity gets half of each.
+            // Reading a slice occupies a core or one of the store's readers. One identity may use at most half of the
+            // cores, and half of the readers.
             Self::List => list_cores().min(STORE_READS_MAX) as u32 / 2,
             _ => IDENTITY_SEATS_MAX,
         }
@@ -103,7 +106,7 @@ impl fmt::Display for Identity {
 pub struct Scheduler {
     /// The seats, by class.
     pools: [Pool; 4],
-    /// Counts the requests of all identities, without lists.
+    /// The number of requests that all identities have sent, not counting lists.
     requests: AtomicU64,
     identities: Mutex<HashMap<Identity, Weak<Queues>>>,
 }
@@ -163,7 +166,7 @@ pub struct Queues {
     shares: [Semaphore; 4],
     /// The seats that its requests wait for, by class.
     waiting: [AtomicU32; 4],
-    /// This identity's part of the scheduler's requests.
+    /// The number of requests that this identity has sent, not counting lists.
     requests: AtomicU64,
     pace: Mutex<Pace>,
 }

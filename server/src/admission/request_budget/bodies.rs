@@ -1,7 +1,8 @@
 //! Applies the request budget to the bodies of requests on the peer listener.
 //!
 //! Libraries collect these bodies, and know nothing of the budget. So each body is wrapped: the wrapper counts the
-//! bytes that pass, reports them whenever it has to wait, and fails if the input is abandoned.
+//! bytes that pass, reports them whenever it has to wait for more, and fails if the request stalls or the budget has no
+//! room for it.
 
 use super::{PEERS, REPLICATION, Unfinished};
 use axum::body::Body;
@@ -74,7 +75,7 @@ impl Bounded {
         }
     }
 
-    /// Whether a stream is idle, which it may be for any time.
+    /// Whether the body is a stream with no partly received message. Such a stream may stay idle indefinitely.
     fn is_between_messages(&self) -> bool {
         matches!(self.framing, Framing::Messages { .. }) && self.input_bytes == 0
     }

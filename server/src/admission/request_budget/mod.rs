@@ -149,7 +149,7 @@ struct Inputs {
     bytes_max: usize,
     bytes: usize,
     last_id: u64,
-    /// By id, and so oldest first.
+    /// The inputs by id. Ids increase, so the oldest input comes first.
     waiting: BTreeMap<u64, Input>,
 }
 
@@ -167,10 +167,11 @@ impl Inputs {
         self.last_id
     }
 
-    /// Sets the size of an input, and makes room for it. Returns false if the input is evicted, or was before.
+    /// Sets the size of an input, and makes room for it. Returns false if the input is evicted now, or has been evicted
+    /// earlier.
     ///
-    /// The oldest inputs are evicted if they are slow, or if this input is small. Otherwise this input is evicted: if
-    /// many large requests arrived at once, each would evict another, and none would complete.
+    /// The oldest inputs are evicted if they are slow, or if this input is small. Otherwise this input is evicted.
+    /// Without this rule, if many large requests arrived at once, each would evict another, and none would complete.
     fn resize(&mut self, id: u64, bytes: usize, now: Instant, reader: &Waker) -> bool {
         let Some(input) = self.waiting.get_mut(&id) else { return false };
         input.reader.clone_from(reader);

@@ -1,14 +1,17 @@
-//! One bound of memory for all responses and watch events that wait for their clients.
+//! A shared memory budget for all responses and watch events that wait for their clients.
 //!
 //! Each connection has an [`Outbox`], and a response counts there, as a [`Charge`], until the socket has taken it.
 //!
-//! A client may leave a range or a watch unread until another of its calls has returned. If that call waited for their
-//! memory, the client would deadlock. So nothing waits for memory that a range or a watch holds:
+//! A client may leave a range or a watch unread until another of its calls has returned. If that call waited for the
+//! memory that the unread stream holds, the client would deadlock. So nothing waits for memory that a range or a watch
+//! holds:
 //!
-//! - A range without room is sent in pieces that its client's window takes at once ([`Outbox::piece_turn`]).
-//! - A watch without room continues from history.
-//! - Any other response waits, but only for others in its *lane*, the small or the large responses of its connection.
-//!   gRPC's libraries read those without the application's help.
+//! - If the budget has no room for a range, the range is sent in pieces that fit its client's HTTP/2 flow-control
+//!   window ([`Outbox::piece_turn`]).
+//! - If the budget has no room for a watch's events, the watch later catches up from history.
+//! - Any other response waits, but only for other responses in its *lane*. A connection has separate lanes for small
+//!   and for large responses. These lanes keep draining, because gRPC libraries read such responses without the
+//!   application's help.
 //!
 //! If connections together use up the budget or the process's memory, [`Budget::shed`] closes some.
 
@@ -44,11 +47,12 @@ pub struct Budget {
     used: AtomicUsize,
     /// The part of `used` in the lanes of large responses.
     large: AtomicUsize,
-    /// Memory is critical, so even the smallest responses count.
+    /// Set while memory is critical. Even the smallest responses are then charged to the budget.
     counts_all: AtomicBool,
     /// Notified when the number of connections or open calls has grown by a step.
     crowding: Notify,
-    /// Counts the responses that wait for `released`. Only the first response of each lane does.
+    /// The number of responses that wait for `released`. At most one response per lane waits there; the others wait for
+    /// the lane's `turn`.
     waiting: AtomicUsize,
     /// Notified when bytes return to the budget.
     released: Notify,
@@ -139,7 +143,7 @@ impl Budget {
     }
 }
 
-/// Bytes of a budget, until this is dropped.
+/// A guard for bytes that were taken from a budget. Dropping it returns them.
 #[derive(Debug)]
 struct Used {
     budget: &'static Budget,
@@ -186,7 +190,7 @@ pub struct Outbox {
 enum Kind {
     /// A response that fits into a stream's first window.
     Small,
-    /// A larger response that is no range.
+    /// A larger response, other than a range.
     Large,
     /// A large range.
     List,
@@ -228,14 +232,15 @@ impl Outbox {
 
     /// Counts bytes that may wait indefinitely for their stream's window, if there is room now.
     ///
-    /// Such bytes leave a quarter of the budget free, so that no connection is closed for them alone.
+    /// The charge is refused unless a quarter of the budget stays free. Such bytes alone can therefore never use up the
+    /// budget, which would cause connections to be closed.
     pub fn try_charge_list(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         let quarter = self.budget.bytes_max() / 4;
         let fits = self.lane(Kind::List).held.load(SeqCst) + bytes <= quarter && self.budget.room() >= quarter + bytes;
         if fits { Some(self.charge_lane(Kind::List, bytes)) } else { None }
     }
 
-    /// Waits until the connection may hold one more piece that its stream's window has room for.
+    /// Waits until the connection may hold one more piece of a range that is sent without room in the budget.
     pub async fn piece_turn(self: &Arc<Self>) -> PieceTurn {
         let permit = self.pieces.clone().acquire_owned().await.expect("it is never closed");
         PieceTurn { outbox: self.clone(), permit }
@@ -298,8 +303,8 @@ impl Outbox {
         }
     }
 
-    /// Counts a message of `bytes`, of which `shared` are counted by [`Budget::share`]. Its producer, such as the watch
-    /// hub, has left room for it.
+    /// Counts a message of `bytes` without checking for room, because its producer, such as the watch hub, has already
+    /// done so. `shared` is the part of `bytes` that [`Budget::share`] already counts in the budget.
     pub fn charge_admitted(self: &Arc<Self>, bytes: usize, shared: usize) -> Charge {
         self.hold(None, bytes, bytes - shared)
     }
@@ -309,7 +314,8 @@ impl Outbox {
         self.has_progressed.store(true, Relaxed);
     }
 
-    /// Serves the connection until it must be closed. The caller then drops the connection.
+    /// Runs `serve`, but fails as soon as [`Budget::shed`] chooses this connection for closing. The caller then drops
+    /// the connection.
     pub async fn unless_shed<E: From<&'static str>>(
         &self,
         serve: impl Future<Output = Result<(), E>>,
@@ -335,8 +341,9 @@ impl Outbox {
         let bytes_max = self.budget.bytes_max();
         let room = self.budget.room();
 
-        // Ranges and watches may hold the whole budget. An empty lane then still takes one small response, or one large
-        // response while all large ones together are below a quarter.
+        // Ranges and watches may hold the whole budget, and other responses must not wait for them. So an empty lane
+        // still accepts one response. A large response is accepted only while all large responses together hold less
+        // than a quarter of the budget.
         if room == 0 {
             return held == 0 && (bytes <= UNSENT_SMALL_BYTES || self.budget.large.load(SeqCst) < bytes_max / 4);
         }
@@ -405,7 +412,7 @@ impl Drop for Waiting {
     }
 }
 
-/// The bytes of one response in its outbox, until this is dropped. The default has none.
+/// A guard that counts one response in its outbox until it is dropped. The default value counts nothing.
 #[derive(Debug, Default)]
 pub struct Charge(Option<Held>);
 

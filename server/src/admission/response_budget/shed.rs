@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// One connection at one check.
+/// The memory that one connection holds, as measured by one check.
 struct Holder {
     outbox: Arc<Outbox>,
     /// Its bytes in the budget and in its socket.
@@ -21,12 +21,14 @@ struct Holder {
 }
 
 impl Budget {
-    /// Closes connections as `memory` requires, `elapsed` after the last call. Returns whether to check again soon.
+    /// Closes connections if that is necessary to free memory. `elapsed` is the time since the last call. Returns
+    /// whether to check again soon. A connection is *stalled* if its client has stopped reading.
     ///
-    /// - While the budget is used up, sockets included, it closes the stalled connections that hold most, until a
-    ///   quarter would be free.
+    /// - While the budget is used up, sockets included, it closes the stalled connections that hold the most bytes,
+    ///   until a quarter of the budget would be free.
     /// - While memory is short, it closes all stalled ones, since their open calls take memory outside the budget.
-    /// - While memory is critical, a shorter stall is enough, and it also closes those with the most open calls.
+    /// - While memory is critical, a shorter stall is enough, and it also closes the connections with the most open
+    ///   calls.
     pub fn shed(&self, memory: Usage, elapsed: Duration) -> bool {
         let is_short = memory.exceeds(MEMORY_SHORT_PERCENT);
         let is_critical = memory.exceeds(MEMORY_CRITICAL_PERCENT);
@@ -46,7 +48,8 @@ impl Budget {
             tracing::warn!(connections = holders.len(), "memory runs short: closing connections that are not read");
             close_stalled(holders, usize::MAX);
         } else if is_used_up {
-            close_stalled(holders, used - self.bytes_max() / 4 * 3);
+            let target_bytes = self.bytes_max() / 4 * 3;
+            close_stalled(holders, used - target_bytes);
         }
         is_short || is_used_up
     }
@@ -64,12 +67,13 @@ fn close_stalled(mut holders: Vec<Holder>, mut excess: usize) {
     }
 }
 
-/// Closes the connections with the most open calls, until all connections and calls are within their share.
+/// Closes the connections with the most open calls, until all connections and calls are within their share of the
+/// memory, `CALLS_MEMORY_SHARE`.
 ///
-/// Within that share they are not why memory is critical, and closing them would only add an outage.
+/// Within that share they are not the cause of the shortage, and closing them would only add an outage.
 fn close_crowded(holders: &[Holder], memory: Usage) {
     let mut sizes = Vec::new();
-    // Among equals, the newest goes first.
+    // The sort is stable, so reversing the list closes the newest connection first among those of equal size.
     for Holder { outbox, .. } in holders.iter().rev() {
         sizes.push((CONNECTION_BYTES + outbox.calls.load(Relaxed) as u64 * CALL_BYTES, outbox));
     }

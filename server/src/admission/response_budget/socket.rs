@@ -1,4 +1,5 @@
-//! What the kernel holds for a client. A cgroup of version 2 is charged for it, although the process does not see it.
+//! Measures the bytes that wait in the kernel's send queue of a client's socket. They count towards the memory of a
+//! version 2 cgroup, although they are not part of the process's own memory.
 
 use crate::limits::UNSENT_FREE_BYTES;
 use crate::platform::{self, SendQueue};
@@ -25,7 +26,7 @@ struct Open {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Queued {
     pub(super) bytes: usize,
-    /// The client has taken none of them since the last measurement.
+    /// Whether bytes have been waiting since the last measurement, and the client has acknowledged none of them.
     pub(super) is_stuck: bool,
 }
 
@@ -45,24 +46,31 @@ impl Socket {
         *self.open.lock() = None;
     }
 
-    /// Makes its close discard the queue, which the kernel would else keep for minutes.
+    /// Makes the kernel discard the send queue when the socket is closed. It would otherwise keep the queue for
+    /// minutes.
     pub(super) fn discard_at_close(&self) {
         if let Some(open) = &*self.open.lock() {
             platform::reset_at_close(open.descriptor);
         }
     }
 
-    /// Asks the kernel, unless the socket is idle.
+    /// Measures the send queue. Skips the system call if the queue was nearly empty last time, and nothing has been
+    /// written since.
     pub(super) fn measure(&self) -> Queued {
         let mut open = self.open.lock();
         let Some(open) = open.as_mut() else { return Queued::default() };
-        if !self.has_written.swap(false, Relaxed) && open.queue.bytes <= UNSENT_FREE_BYTES {
+        if !self.has_written.swap(false, Relaxed) && !has_backlog(open.queue) {
             return Queued::default();
         }
 
         let queue = platform::send_queue(open.descriptor).unwrap_or_default();
         let before = std::mem::replace(&mut open.queue, queue);
-        let has_waited = before.bytes.min(queue.bytes) > UNSENT_FREE_BYTES;
-        Queued { bytes: queue.bytes, is_stuck: has_waited && queue.acknowledged_bytes == before.acknowledged_bytes }
+        let has_progressed = queue.acknowledged_bytes != before.acknowledged_bytes;
+        Queued { bytes: queue.bytes, is_stuck: has_backlog(before) && has_backlog(queue) && !has_progressed }
     }
+}
+
+/// Whether the queue holds more than the few bytes that the budget ignores.
+fn has_backlog(queue: SendQueue) -> bool {
+    queue.bytes > UNSENT_FREE_BYTES
 }
