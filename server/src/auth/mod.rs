@@ -1,9 +1,10 @@
 //! Authentication: which user a call comes from. What that user may do is decided in `mechi_core::auth`.
 //!
-//! A call proves its user by a token or, without one, by its connection's certificate. A member takes one kind of
-//! token:
-//! - A *simple* token is `<random letters>.<index>`. The log's entry at that index grants the hash of the letters. So a
-//!   member that does not know the token can tell whether it merely lags.
+//! A call proves its user by a token or, without one, by its connection's certificate. A member accepts one of two
+//! kinds of token:
+//! - A *simple* token is `<random letters>.<index>`. The raft entry at that index grants the token, and contains the
+//!   hash of the letters. A member that does not know a token can therefore tell from the index whether it has yet to
+//!   apply the grant.
 //! - A *signed* token is a JWT, which any member with the key can verify.
 //!
 //! In reading order: [`Credentials`] (what a call brings), [`tokens`], [`jwt`], [`passwords`], [`password_queue`].
@@ -28,11 +29,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokens::{Hash, Tokens, hash};
 
-/// Where clients put their token; etcd's JSON gateway uses the second.
+/// The two headers that can carry a token. etcd's JSON gateway uses `authorization`.
 const TOKEN: HeaderName = HeaderName::from_static("token");
 const AUTHORIZATION: HeaderName = HeaderName::from_static("authorization");
 
-/// What the JSON gateway adds to its calls.
+/// A header that identifies calls from the JSON gateway.
 const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// Letters of a simple token's random part.
@@ -49,7 +50,7 @@ const BACKUP_TOKEN_TTL: Duration = Duration::from_secs(300);
 pub struct Credentials {
     token: Option<HeaderValue>,
     certified: Option<CertifiedName>,
-    /// The token as a simple one, once it was parsed; `None` if it is malformed.
+    /// Caches the result of parsing `token` as a simple token, which is `None` if it is malformed.
     simple: OnceLock<Option<SimpleToken>>,
     /// The hash of a signed token, once it was computed.
     signed: OnceLock<Hash>,
@@ -75,7 +76,8 @@ impl Credentials {
     /// Reads the credentials of a call; `certified` is the name in its connection's certificate.
     pub fn read(headers: &HeaderMap, certified: Option<&CertifiedName>) -> Self {
         let token = token_in(headers).map(|token| {
-            // A token that is too long is as invalid as an empty one, and must not stay in memory with its call.
+            // Replace an oversized token with an empty token. Both are invalid, but the empty token takes no memory
+            // while the call runs.
             let mut token = if token.len() <= TOKEN_BYTES_MAX { token.clone() } else { HeaderValue::from_static("") };
             token.set_sensitive(true);
             token
@@ -95,7 +97,7 @@ impl Credentials {
         self.token.is_some() && self.token.as_ref() == token_in(headers)
     }
 
-    /// The token without its scheme; `None` if it is no text.
+    /// The token without its `Bearer ` prefix; `None` if it is missing or is not ASCII text.
     pub fn token(&self) -> Option<&str> {
         let token = self.token.as_ref()?.to_str().ok()?;
         Some(token.strip_prefix("Bearer ").unwrap_or(token))
@@ -106,13 +108,13 @@ fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers.get(TOKEN).or_else(|| headers.get(AUTHORIZATION))
 }
 
-/// The way in which users prove their identity, and the proofs that this member knows.
+/// Identifies the users of calls, and issues their tokens.
 #[derive(Debug)]
 pub struct Authenticator {
     kind: Kind,
-    /// The known proofs.
+    /// The tokens that this member knows.
     pub tokens: Tokens,
-    /// Tokens that no log has granted; they are good for snapshots of this member only.
+    /// Tokens that were issued locally, without a raft entry. They only permit fetching a snapshot from this member.
     backup_tokens: Tokens,
     /// Hashes and checks passwords.
     pub passwords: Passwords,
@@ -121,7 +123,7 @@ pub struct Authenticator {
 /// The kind of token that this member takes.
 #[derive(Clone, Debug)]
 enum Kind {
-    /// Certificates alone.
+    /// No tokens are accepted. Users are identified only by their certificates.
     None,
     Simple,
     Jwt(Arc<Jwt>),
@@ -130,9 +132,9 @@ enum Kind {
 /// The result of a token lookup.
 #[derive(Debug, PartialEq)]
 pub enum Found {
-    /// The proof of an identity.
+    /// The caller has been identified.
     Caller(Caller),
-    /// Unknown here; the log's entry at this index may have granted it.
+    /// This member does not know the token, but the raft entry at this index may grant it.
     GrantedAt(u64),
     /// The token is invalid.
     Invalid,
@@ -143,12 +145,13 @@ pub enum Found {
 pub enum NewToken {
     /// It is signed: any member with the key can verify it.
     Signed(String),
-    /// Its random part. The hash of it must be granted through the log.
+    /// The random part of a simple token. It becomes valid once a raft entry has granted its hash.
     Random(String),
 }
 
 impl Authenticator {
-    /// Prepares for `method`; `jwt` has its keys, and `ttl` is that of simple tokens.
+    /// Creates an authenticator for `method`. `jwt` holds the keys for signed tokens, and `ttl` is the lifetime of
+    /// simple tokens.
     pub fn new(method: &AuthToken, jwt: Option<Arc<Jwt>>, ttl: Duration, bcrypt_cost: u32) -> Self {
         let kind = match (method, jwt) {
             (AuthToken::Jwt(_), Some(jwt)) => Kind::Jwt(jwt),
@@ -199,8 +202,9 @@ impl Authenticator {
         Some(Caller::User { name, revision })
     }
 
-    /// Makes a token for backups from a random part. Its index is never applied, so any other call with it fails like
-    /// all calls without a quorum, and then as invalid.
+    /// Makes a token that only permits backups. It has the form of a simple token, with an index that is never applied.
+    /// Any other call that uses it fails: for lack of a quorum while there is none, and otherwise because the token is
+    /// invalid.
     pub fn grant_for_backups(&self, random: &str, user: &str, revision: u64) -> String {
         let token = format!("{random}.{}", u64::MAX);
         self.backup_tokens.remember(hash(token.as_bytes()), user.into(), revision, BACKUP_TOKEN_TTL);
@@ -231,7 +235,8 @@ impl Authenticator {
 /// Unguessable letters: 91 bits of randomness.
 pub(crate) fn random_letters() -> Result<String, Error> {
     const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
-    // From the last multiple of 52 on, a byte would make some letters more frequent than others.
+    // Bytes at or above this multiple of 52 are discarded, because they would make some letters more likely than
+    // others.
     const UNBIASED_BYTES: usize = 4 * LETTERS.len();
 
     let random = SystemRandom::new();

@@ -1,10 +1,16 @@
 //! The order in which clients get the threads that hash and check passwords.
 //!
-//! A client that logs in has no user yet, so the queues of `fairness` cannot tell it from others. It passes five gates
-//! instead, in this order: that of its connection, that of its password on its machine, that of its user's name on its
-//! machine, that of its machine, and one that all clients share. Each gate has as many *seats* as there are threads,
-//! and gives them out in order of arrival. So a crowd that shares a gate delays a client that does not share it by a
-//! few checks, however large the crowd is.
+//! A client that logs in has no user yet, so the fair queues cannot tell it from other clients. Instead it passes five
+//! *gates*, which are semaphores. In order, it shares them with:
+//!
+//! 1. the requests of the same connection;
+//! 2. the requests from the same machine with the same password;
+//! 3. the requests from the same machine for the same user;
+//! 4. all requests from the same machine;
+//! 5. all requests.
+//!
+//! Each gate has as many *seats* as there are threads, and gives them out in order of arrival. A flood of similar
+//! requests therefore queues up at an early gate, and delays other clients by only a few checks.
 //!
 //! Waiting requests take memory, which is counted in *places*: one for a small request, and more for a large one.
 //!
@@ -24,7 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// The number of gates that a client passes.
 const GATE_COUNT: usize = 5;
 
-/// A client that has a password hashed or checked.
+/// A client that needs a password to be hashed or checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Applicant<'a> {
     /// Its address, if it came over TCP.
@@ -75,7 +81,8 @@ impl Turns {
     ///
     /// # Errors
     ///
-    /// `TooManyRequests` if too many wait. The only small request of a connection is never refused.
+    /// `TooManyRequests` if too many requests are waiting. A small request is never refused if its connection has no
+    /// other request in the queue.
     pub(super) async fn take(&self, applicant: Applicant<'_>, password: &str) -> Result<Turn, Error> {
         let (mut turn, gates) = self.enter(applicant, password)?;
         for gate in gates {
@@ -84,7 +91,8 @@ impl Turns {
         Ok(turn)
     }
 
-    /// Takes the applicant's places at all its gates. Returns its turn, which has no seats yet, and the gates' seats.
+    /// Registers the applicant at all its gates. Returns its turn, which holds no seats yet, and the semaphore of each
+    /// gate.
     fn enter(&self, applicant: Applicant<'_>, password: &str) -> Result<(Turn, [Arc<Semaphore>; GATE_COUNT]), Error> {
         let Applicant { address, user, request_bytes } = applicant;
         let machine = address.map(|address| address.ip().to_canonical());

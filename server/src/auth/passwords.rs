@@ -45,8 +45,8 @@ impl Passwords {
         })
     }
 
-    /// Whether the password matches the hash. Without a hash it returns false after the same time, so that timing does
-    /// not reveal which users exist.
+    /// Whether the password matches the hash. If `hash` is `None`, it does the same amount of work and returns false,
+    /// so that timing does not reveal which users exist.
     ///
     /// # Errors
     ///
@@ -74,7 +74,7 @@ impl Passwords {
 /// Runs `work` on a blocking thread, and keeps the turn until it has ended.
 async fn run_in_turn<T: Send + 'static>(turn: Turn, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(move || {
-        // A client that gives up does not free the thread earlier.
+        // The closure owns the turn, because the thread stays busy even if the client cancels its call.
         let _turn = turn;
         work()
     });

@@ -36,7 +36,8 @@ pub struct Tokens {
 #[derive(Debug)]
 struct Token {
     user: Arc<str>,
-    /// The auth revision that a signed token names; a simple one proves its user's identity anew with each use.
+    /// The auth revision in a signed token. `None` for a simple token, which always counts as having the current
+    /// revision.
     revision: Option<u64>,
     /// When it expires, in milliseconds since the table was made.
     expires_ms: AtomicU64,
@@ -63,12 +64,12 @@ impl Tokens {
         Some(Caller::User { name: token.user.clone(), revision: token.revision.unwrap_or(revision) })
     }
 
-    /// Remembers that a signed token was verified, for at most `rest`.
-    pub fn remember(&self, hash: Hash, user: Arc<str>, revision: u64, rest: Duration) {
-        self.insert(hash, user, Some(revision), rest);
+    /// Remembers that a signed token was verified, for at most `lifetime`.
+    pub fn remember(&self, hash: Hash, user: Arc<str>, revision: u64, lifetime: Duration) {
+        self.insert(hash, user, Some(revision), lifetime);
     }
 
-    /// Follows the changes that were applied.
+    /// Updates the table with the tokens that applied raft entries have granted or voided.
     pub fn apply(&self, events: &[TokenEvent]) {
         for event in events {
             match event {
@@ -83,9 +84,9 @@ impl Tokens {
         }
     }
 
-    fn insert(&self, hash: Hash, user: Arc<str>, revision: Option<u64>, rest: Duration) {
+    fn insert(&self, hash: Hash, user: Arc<str>, revision: Option<u64>, lifetime: Duration) {
         let now_ms = self.now_ms();
-        let token = Token { user, revision, expires_ms: AtomicU64::new(now_ms + millis(rest)) };
+        let token = Token { user, revision, expires_ms: AtomicU64::new(now_ms + millis(lifetime)) };
 
         let mut known = self.known.write();
         if known.len() >= TOKENS_MAX {
@@ -114,7 +115,8 @@ fn make_room(known: &mut HashMap<Hash, Token>, now_ms: u64) {
     known.retain(|_, token| token.expires_ms.load(Relaxed) > last_evicted_ms);
 }
 
-/// A duration in milliseconds. One that does not fit becomes half of the range, so that a time can be added to it.
+/// Converts a duration to milliseconds. On overflow it returns half of `u64::MAX`, so that adding the current time to
+/// it is still safe.
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX / 2)
 }

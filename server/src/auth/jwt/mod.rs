@@ -21,9 +21,9 @@ pub struct Jwt {
 pub struct Proof {
     /// The user.
     pub user: String,
-    /// The auth revision at which it was proved.
+    /// The auth revision at which the user logged in.
     pub revision: u64,
-    /// How long the token is still valid; `None` without an end.
+    /// How much longer the token is valid; `None` if it never expires.
     pub rest: Option<Duration>,
 }
 
