@@ -1,7 +1,6 @@
 //! Whether the names in a member's certificate resolve to the address that it connects from.
 
 use crate::limits::{CERTIFICATE_HOSTS_MAX, CERTIFICATE_LOOKUPS_MAX};
-use futures_util::future::{Either, ready};
 use futures_util::{StreamExt, stream};
 use mechi_net::discovery;
 use mechi_pki::Certificate;
@@ -10,12 +9,12 @@ use tokio::task::spawn_blocking;
 
 /// Checks, as etcd does, that a certificate is for the address `from`. A certificate without names passes.
 ///
-/// A name passes if it resolves to the address, or the address to it. A wildcard also stands for those host names of
-/// `members` that it covers, since many networks have no reverse DNS.
+/// A name passes if it resolves to the address, or if a reverse lookup of the address returns it. For a wildcard name,
+/// the host names in `members` that match it are resolved too, since many networks have no reverse DNS.
 ///
 /// # Errors
 ///
-/// No name passes. The message has the address and the names.
+/// No name passes. The message contains the address and the names.
 pub(super) async fn check(owner: &Certificate, from: IpAddr, members: &[String]) -> Result<(), String> {
     let from = from.to_canonical();
     let hosts = owner.hosts();
@@ -28,22 +27,26 @@ pub(super) async fn check(owner: &Certificate, from: IpAddr, members: &[String])
     let covered = members.iter().filter(|member| is_covered(member)).cloned();
     let names: Vec<String> = plain.chain(covered).take(CERTIFICATE_HOSTS_MAX).collect();
 
-    // All lookups run at once, so that one that hangs does not hide the others. A failed lookup proves nothing.
+    // The lookups run concurrently, so that a hanging lookup does not delay a match from another. A failed lookup
+    // counts as no match.
     let forward =
         stream::iter(names).map(move |name| resolves_to(name, from)).buffer_unordered(CERTIFICATE_LOOKUPS_MAX);
-    let reverse = match owner.host_names().next() {
-        None => Either::Left(ready(false)),
-        Some(_) => Either::Right(async {
-            let names = spawn_blocking(move || discovery::names_of(from)).await.unwrap_or_default();
-            names.iter().any(|name| is_covered(name))
-        }),
+    let has_host_names = owner.host_names().next().is_some();
+    let reverse = async {
+        if !has_host_names {
+            return false;
+        }
+        let names = spawn_blocking(move || discovery::names_of(from)).await.unwrap_or_default();
+        names.iter().any(|name| is_covered(name))
     };
 
-    let is_confirmed = stream::select(forward, stream::once(reverse)).boxed().any(ready).await;
-    if !is_confirmed {
-        return Err(format!("the member connects from {from}, and its certificate is for {}", hosts.join(", ")));
+    let mut lookups = stream::select(forward, stream::once(reverse)).boxed();
+    while let Some(is_match) = lookups.next().await {
+        if is_match {
+            return Ok(());
+        }
     }
-    Ok(())
+    Err(format!("the member connects from {from}, and its certificate is for {}", hosts.join(", ")))
 }
 
 async fn resolves_to(name: String, wanted: IpAddr) -> bool {

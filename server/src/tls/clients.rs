@@ -1,8 +1,9 @@
 //! The certificates that clients use, so that the member can warn before one expires.
 //!
-//! A handshake alone says too little: a kube-apiserver keeps its connection for months, and notices an expired
-//! certificate only when it reconnects. So a certificate counts while a connection with it is open, and for a while
-//! after the last one, for clients that come and go. It stops counting at once when its holder has renewed it.
+//! Checking only at the handshake is not enough: a kube-apiserver keeps its connection for months, and notices an
+//! expired certificate only when it reconnects. So a certificate is tracked while a connection with it is open, and for
+//! a while after the last connection closes, for clients that come and go. It is forgotten at once when its holder has
+//! renewed it.
 //!
 //! Several clients may share a name. The name is reported with the certificate that expires first.
 
@@ -15,7 +16,7 @@ use std::sync::Arc;
 /// The validity of a certificate, in Unix time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Validity {
-    /// The first field, so that certificates sort by it.
+    /// This field comes first, so that the derived order sorts by expiry.
     pub(super) end: i64,
     pub(super) begin: i64,
 }
@@ -67,7 +68,8 @@ impl ClientCertificates {
     pub(super) fn first_to_expire(&self, now: i64) -> BTreeMap<String, Validity> {
         let mut uses = self.uses.lock();
 
-        // From the last to expire, so that each certificate meets its successors first.
+        // Start with the certificate that expires last, so that a renewed certificate is visited before the one that it
+        // replaces.
         let mut last_use_of_name = BTreeMap::<String, i64>::new();
         let mut first = BTreeMap::new();
         let mut unused = Vec::new();

@@ -1,4 +1,4 @@
-//! Reads the files that the flags name. Each error has the flag, the file and its mistake.
+//! Reads the TLS files that the flags name. Each error names the flag, the file and what is wrong with it.
 
 use crate::config::tls::{Fault, File};
 use crate::limits::TLS_FILE_BYTES_MAX;

@@ -14,11 +14,7 @@ use std::time::Duration;
 /// Seconds of a day.
 const DAY: u64 = 86_400;
 
-/// Makes the pair unless a usable one is there that is valid for a while.
-///
-/// # Errors
-///
-/// The files cannot be written.
+/// Generates a certificate and its key, unless a usable pair exists that is not about to expire.
 pub(super) fn ensure(pair: &Pair, wanted: &Generated) -> Result<(), Fault> {
     if Identity::read(pair).is_ok_and(|identity| identity.leaf().not_after > warning_horizon()) {
         return Ok(());

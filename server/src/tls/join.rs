@@ -1,8 +1,8 @@
 //! TLS for a machine that joins without a certificate.
 //!
 //! The machine asks for `PROTOCOL` on a peer URL. A member with the CA's key then needs no client certificate, and
-//! appends the CA's certificate to its own. The machine recognises the CA by the hash in its token, before it sends the
-//! secret.
+//! appends the CA's certificate to the chain that it presents. The machine recognises the CA by the hash in its join
+//! token, and only then sends the token's secret.
 
 use super::Tls;
 use super::issue::certificate::{Period, Role};
@@ -32,14 +32,14 @@ const VALIDITY_DAYS: u32 = 365;
 /// Bytes of DER in one line of PEM, which has 64 characters.
 const PEM_LINE_BYTES: usize = 48;
 
-/// SHA-256 of a CA's public key, which a renewal of its certificate keeps.
+/// The SHA-256 hash of a CA's public key. It stays the same when the CA's certificate is renewed.
 pub type CaHash = [u8; 32];
 
 fn ca_hash(ca: &Certificate) -> CaHash {
     digest(&SHA256, &ca.key_der).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// Trusts those CAs in the member's own chain that have one of these hashes.
+/// Trusts a CA in the chain that the member presents if the CA's hash is among `hashes`.
 #[derive(Debug)]
 struct PinnedCas {
     hashes: Vec<CaHash>,
@@ -115,7 +115,8 @@ impl Tls {
     }
 }
 
-/// Begins TLS without a certificate. The member at `host` must have one from a CA with one of these hashes.
+/// Opens a TLS connection without a client certificate. The member at `host` must present a certificate from a CA whose
+/// hash is among `hashes`.
 pub async fn connect(host: &str, socket: TcpStream, hashes: &[CaHash]) -> Result<TlsStream<TcpStream>> {
     let provider = Arc::new(default_provider());
     let verifier = Verifier::new(Arc::new(PinnedCas { hashes: hashes.to_vec() }));

@@ -1,13 +1,15 @@
 //! TLS for every listener and for the connections between members.
 //!
-//! All handshakes are made here, so that none lacks a check. A member has two *sides*, one for clients and one for
-//! other members, and each has a [`Tls`]. That holds a `Setup`: the configurations from one reading of the side's
-//! files. A reload replaces the setup as a whole, so a handshake never sees a mix of two readings.
+//! All handshakes are made here, so that every connection gets the same checks. A member has two *sides*, one for
+//! clients and one for other members, and each has a [`Tls`]. A `Tls` holds a `Setup`, which contains the rustls
+//! configurations that were built from the side's files. A reload replaces the setup as a whole, so a handshake never
+//! sees a mix of old and new files.
 //!
 //! The modules, in reading order:
-//! - a handshake: `files`, `rules` (what the other end needs), `setup`, `address` (where a member connects from);
+//! - a handshake: `files`, `rules` (what is required of the other end's certificate), `setup`, `address` (where a
+//!   member connects from);
 //! - the member's own certificates: `self_check`, `generated`, [`reload`];
-//! - those of others: `clients` (when they expire), [`join`] (a machine without one), `issue`.
+//! - the certificates of others: `clients` (when they expire), [`join`] (for a machine that has none yet), `issue`.
 
 mod address;
 mod clients;
@@ -51,39 +53,40 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tokio_rustls::{client, server};
 use tokio_util::either::Either;
 
-/// A connection below TLS.
+/// The TCP or unix stream on which TLS runs.
 pub type Socket = Either<TcpStream, UnixStream>;
 
-/// The TLS of one side, clients or other members, with the newest usable files.
+/// The TLS state for either clients or other members. It uses the newest version of the files that could be loaded.
 #[derive(Debug)]
 pub struct Tls {
     settings: settings::Tls,
-    /// The hosts that the other end calls this member by.
+    /// The advertised hosts, at which the other end reaches this member.
     hosts: Vec<String>,
     /// Host names of the cluster's members, for certificates with a wildcard.
     members: RwLock<Vec<String>>,
     /// The setup for new handshakes. Open connections watch it for revocations.
     current: watch::Sender<Arc<Setup>>,
     prefers_http1: AtomicBool,
-    /// `None` between members, which report their own certificates.
+    /// Tracks when the clients' certificates expire. `None` on the peer side, because each member reports its own
+    /// certificates.
     client_certificates: Option<ClientCertificates>,
 }
 
-/// The TLS of this member; `None` where there is none.
+/// The two TLS sides of this member. A side that does not use TLS is `None`.
 #[derive(Clone, Debug, Default)]
 pub struct Sides {
-    /// Of the listeners for clients, metrics and health.
+    /// TLS for the client, metrics and health listeners.
     pub clients: Option<Arc<Tls>>,
     /// Between members.
     pub peers: Option<Arc<Tls>>,
 }
 
 impl Sides {
-    /// Reads all files, and makes the certificates that the member makes itself.
+    /// Reads all files, and generates self-signed certificates if the settings ask for them.
     ///
     /// # Errors
     ///
-    /// Those of [`check`].
+    /// The same as for [`check`].
     pub fn load(config: &Config) -> anyhow::Result<Self> {
         let members = config.initial_cluster.iter().flat_map(BTreeMap::values).flatten();
         let members: Vec<_> = members.map(|url| url.host().to_owned()).collect();
@@ -105,11 +108,11 @@ impl Sides {
     }
 }
 
-/// Reads the files of the settings, as a start does; it makes no certificate.
+/// Checks that the files in the settings can be loaded. Unlike a start, it does not generate a certificate.
 ///
 /// # Errors
 ///
-/// Names a flag, its file, and what is wrong with that.
+/// Names a flag, its file, and what is wrong with the file.
 pub fn check(settings: &settings::Tls) -> Result<(), Fault> {
     // A generated certificate is made when the member starts.
     if settings.generated.is_some() && !settings.pair.certificate.path.exists() {
@@ -197,7 +200,8 @@ impl Tls {
         Ok(stream)
     }
 
-    /// Sets whether a client that offers HTTP/1 and HTTP/2 gets the former. gRPC clients offer only the latter.
+    /// Sets whether HTTP/1 is chosen for a client that offers both HTTP/1 and HTTP/2. This does not affect gRPC
+    /// clients, which offer only HTTP/2.
     pub fn prefer_http1(&self, prefers: bool) {
         self.prefers_http1.store(prefers, Relaxed);
     }
@@ -209,7 +213,8 @@ impl Tls {
 
     /// Resolves once a certificate of this chain is revoked.
     ///
-    /// Each connection waits for this while it is open, so a client's certificate counts as in use meanwhile.
+    /// Each connection awaits this future for as long as it is open. The future therefore also marks a client's
+    /// certificate as in use, for the warnings about its expiry.
     pub async fn revoked(&self, chain: &[CertificateDer<'static>]) {
         let _in_use = self.note_use(chain);
 
@@ -236,8 +241,8 @@ impl Tls {
         *self.members.write() = urls.into_iter().map(|url| url.host().to_owned()).collect();
     }
 
-    /// The user that a client's certificate names: its common name, which may be empty, if the settings take that for a
-    /// user.
+    /// The user that a client's certificate identifies: its common name, which may be empty. Returns `None` if the
+    /// settings do not treat common names as users.
     pub fn user<I>(&self, stream: &server::TlsStream<I>) -> Option<String> {
         if !self.settings.names_users {
             return None;
@@ -250,7 +255,7 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// They do not. The message has the address and the names.
+    /// No name matches. The message contains the address and the names.
     pub async fn check_address<I>(
         &self,
         stream: &server::TlsStream<I>,
@@ -323,7 +328,7 @@ fn now() -> i64 {
     i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// The Unix time before which a certificate counts as about to expire.
+/// A certificate that expires before this Unix time counts as about to expire.
 fn warning_horizon() -> i64 {
     now().saturating_add_unsigned(CERTIFICATE_WARNING.as_secs())
 }

@@ -2,8 +2,9 @@
 //!
 //! An operator replaces the files one after the other, and one member after the other. No handshake may fail meanwhile:
 //! - Files are read only when two polls have seen the same content.
-//! - Until all files that belong together are there, the former ones stay in use.
-//! - The CAs that a new file lacks are accepted for a while, since other members still have certificates of theirs.
+//! - Until all files that belong together have been replaced, the previous versions stay in use.
+//! - A CA that was removed from its file stays trusted for a while, since other members may still use certificates that
+//!   it signed.
 
 use super::setup::Setup;
 use super::{Tls, format_time, generated, now, warning_horizon};
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::task::spawn_blocking;
 
-/// Polls the files, until it is dropped.
+/// Polls the files until the future is dropped.
 pub async fn run(sides: Vec<Arc<Tls>>, expiry: Expiry) {
     let mut watched: Vec<_> = sides.into_iter().map(Watched::new).collect();
     while !watched.is_empty() {
@@ -36,7 +37,7 @@ pub async fn run(sides: Vec<Arc<Tls>>, expiry: Expiry) {
     }
 }
 
-/// The files of one side.
+/// The reload state of the TLS files for either clients or peers.
 struct Watched {
     tls: Arc<Tls>,
     /// The checksum of the files at the last poll.
@@ -45,7 +46,7 @@ struct Watched {
     loaded_sum: u64,
     /// The CAs that were replaced, and are still accepted.
     former: Vec<FormerCa>,
-    /// When it has last warned that a certificate in the files expires.
+    /// The time of the last warning that a certificate in the files is about to expire.
     last_warning: Option<Instant>,
     /// The clients that have gauges, each with the time of the last warning about it.
     clients: BTreeMap<String, Option<Instant>>,
@@ -83,9 +84,10 @@ impl Watched {
         self.report_clients(expiry);
     }
 
-    /// Reads the files, and takes them into use if they can be used.
+    /// Reads the files, and switches to them if they are valid.
     fn reload(&mut self, now: Instant) {
-        // Each current CA counts as a former one, until the new file turns out to have it.
+        // Assume at first that every current CA has been removed. The CAs that the new file still contains are taken
+        // off this list below.
         let mut former = self.former.clone();
         let current = self.tls.current.borrow().clone();
         for authority in &current.authorities {
@@ -120,7 +122,7 @@ impl Watched {
         }
     }
 
-    /// Shows when the certificates in the files expire, and warns of those that do soon.
+    /// Updates the expiry gauges of the certificates in the files, and warns about those that expire soon.
     fn report_files(&mut self, expiry: &Expiry) {
         let current = self.tls.current.borrow().clone();
 
@@ -150,7 +152,7 @@ impl Watched {
         }
     }
 
-    /// Shows when the certificates of clients expire, and warns of those that do soon.
+    /// Updates the expiry gauges of the clients' certificates, and warns about those that expire soon.
     fn report_clients(&mut self, expiry: &Expiry) {
         let Some(certificates) = &self.tls.client_certificates else { return };
         let now = now();
@@ -167,7 +169,8 @@ impl Watched {
             expiry.clients.with_label_values(&[&name]).set(validity.end);
             expiry.client_lifetimes.with_label_values(&[&name]).set(validity.lifetime_seconds());
 
-            // Tools renew a short-lived certificate by themselves before its last fifth.
+            // Warn about a short-lived certificate only in the last fifth of its lifetime. Automatic tools renew it
+            // before then.
             let notice_seconds = (CERTIFICATE_WARNING.as_secs() as i64).min(validity.lifetime_seconds() / 5);
             let warned = self.clients.entry(name.clone()).or_default();
             let is_due = warned.is_none_or(|warned| warned.elapsed() >= CERTIFICATE_WARNING_PAUSE);
@@ -180,7 +183,7 @@ impl Watched {
 }
 
 impl Tls {
-    /// A sum over the contents of all files; those that cannot be read count, too.
+    /// A checksum over the contents of all files. For an unreadable file, the error is hashed instead.
     fn files_sum(&self) -> u64 {
         let settings = &self.settings;
         let pairs = std::iter::once(&settings.pair).chain(&settings.dialling);

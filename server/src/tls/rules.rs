@@ -7,11 +7,11 @@ use mechi_pki::{Certificate, Check, Refusal, Roots};
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{CertificateError, Error};
 
-/// The rules of one side.
+/// The rules for the certificates of either clients or peers.
 #[derive(Debug)]
 pub(super) struct Rules {
-    /// The trusted CAs. Without them no client is asked for a certificate, and a called member may have any: the
-    /// connection is encrypted, and its other end unknown.
+    /// The trusted CAs. Without them no client is asked for a certificate, and any certificate is accepted from a
+    /// member that we dial. Connections are then encrypted, but not authenticated.
     pub(super) roots: Option<Roots>,
     pub(super) revoked: Revoked,
     /// The allowed common names; all are allowed if it is empty.

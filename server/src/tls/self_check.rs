@@ -1,6 +1,7 @@
-//! Judges the member's own files as the other end will, and warns of refusals and of a shared CA.
+//! Checks the member's own certificates as clients and peers will check them. Warns if they are likely to be refused,
+//! or if clients and peers share a CA.
 //!
-//! These are warnings and no errors: the other end may trust other CAs, or call the member by other names.
+//! These are only warnings, because the other end may trust other CAs, or call the member by other names.
 
 use super::setup::Setup;
 use super::{Tls, now};
@@ -27,7 +28,7 @@ impl Warning<'_> {
     }
 }
 
-/// Warns if both sides trust one CA, and the peer port accepts any name.
+/// Warns if the client port and the peer port trust the same CA, and the peer port does not restrict names.
 pub(super) fn shared_authority(config: &Config) -> Option<Warning<'_>> {
     let peers = config.peer_tls.as_ref()?;
     if !peers.common_names.is_empty() || !peers.host_names.is_empty() {
@@ -46,10 +47,10 @@ pub(super) fn shared_authority(config: &Config) -> Option<Warning<'_>> {
     Some(Warning { file, consequence: "a client's certificate also opens the peer port".into(), reason })
 }
 
-/// One side of the member, as the other end sees it.
+/// The member's TLS settings for either clients or peers.
 pub(super) struct Side<'a> {
     pub settings: &'a settings::Tls,
-    /// The hosts that the other end calls this member by.
+    /// The advertised hosts, at which the other end reaches this member.
     pub hosts: &'a [String],
 }
 
@@ -67,7 +68,7 @@ impl Tls {
 impl<'a> Side<'a> {
     /// The reasons for which handshakes with these files will fail, each once.
     pub(super) fn warnings(&self, setup: &Setup) -> Vec<Warning<'a>> {
-        // No CA knows a generated certificate, so the other end does not check it.
+        // A generated certificate is self-signed, so the other end does not verify it.
         if self.settings.generated.is_some() {
             return Vec::new();
         }
@@ -108,7 +109,8 @@ impl<'a> Side<'a> {
 
         let verify = |roots: &[Certificate]| Roots(roots.to_vec()).verify(leaf, others, usage, now());
         let verdict = match verify(&setup.authorities) {
-            // The CAs of clients need not have signed the server's certificate. The rest is checked without its CA.
+            // The CA file is for verifying clients, and need not contain the CA of the server's certificate. Use the
+            // certificate as its own root, to check everything except its issuer.
             Err(Refusal::UnknownIssuer(_) | Refusal::BadSignature(_)) if !self.is_between_members() => {
                 verify(&chain[..1])
             }
@@ -146,8 +148,8 @@ fn describe_missing_host(leaf: &Certificate, host: &str) -> String {
     }
 }
 
-/// Why the first certificate of the CA file cannot sign, if none can. A file that has the member's own certificate is
-/// meant as a list of certificates.
+/// If no certificate in the CA file can act as a CA, returns the reason for the first of them. A file that contains the
+/// member's own certificate passes, because it is meant as a list of individually trusted certificates.
 fn unusable_authorities(setup: &Setup) -> Option<Refusal> {
     let is_usable = |ca: &Certificate| ca.check_signer(now()).is_ok() || ca.der == setup.listening_chain[0].der;
     if setup.authorities.iter().any(is_usable) {

@@ -26,13 +26,13 @@ pub(super) struct Setup {
     /// For machines that join, if this member has the CA's key.
     pub(super) signer: Option<Signer>,
     pub(super) rules: Arc<Rules>,
-    /// For connections to others, if there are any.
+    /// For outgoing connections to other members; `None` in the setup for clients.
     pub(super) dialling: Option<Arc<ClientConfig>>,
     /// The CAs of the other end, from their file.
     pub(super) authorities: Vec<Certificate>,
     /// The member's certificate for its listeners, followed by its intermediates.
     pub(super) listening_chain: Vec<Certificate>,
-    /// The chain for its connections to others, if it makes any.
+    /// The chain that the member presents on outgoing connections, if it makes any.
     pub(super) dialling_chain: Option<Vec<Certificate>>,
     /// All certificates in use.
     pub(super) certificates: Vec<InUse>,
@@ -40,7 +40,7 @@ pub(super) struct Setup {
 
 /// What a member needs to give certificates to machines that join.
 pub(super) struct Signer {
-    /// Asks for no certificate.
+    /// The listener's configuration for these machines. It does not ask for a client certificate.
     pub(super) accepting: Arc<ServerConfig>,
     pub(super) issuer: Issuer<'static, KeyPair>,
 }
@@ -66,7 +66,7 @@ impl fmt::Debug for Setup {
     }
 }
 
-/// A chain of this member's certificates, with the key of the first.
+/// One of this member's certificate chains, with the private key of its leaf certificate.
 #[derive(Clone)]
 pub(super) struct Identity {
     /// Never empty.
@@ -134,7 +134,7 @@ impl Setup {
             }
         };
 
-        // What it demands of the other end.
+        // The rules for the other end's certificate.
         let mut authorities = Vec::new();
         let mut roots = None;
         if let Some(file) = &settings.authorities {
@@ -192,7 +192,8 @@ impl Builder {
         Ok(Arc::new(config))
     }
 
-    /// The configuration for a machine that joins. It asks for no certificate, and shows the CAs behind its own chain.
+    /// The configuration for a machine that joins. It asks for no certificate, and appends the CAs' certificates to the
+    /// member's chain.
     fn join_server(
         &self,
         mut presented: CertifiedKey,
@@ -220,7 +221,7 @@ impl Builder {
     }
 }
 
-/// The cryptography, with the cipher suites that the settings allow. They restrict only those of TLS 1.2.
+/// The crypto provider, limited to the cipher suites that the settings allow. The suites of TLS 1.3 are always allowed.
 fn provider(protocol: &Protocol) -> CryptoProvider {
     let mut provider = default_provider();
     if !protocol.suites.is_empty() {
@@ -241,7 +242,7 @@ fn versions(protocol: &Protocol) -> Vec<&'static SupportedProtocolVersion> {
     versions
 }
 
-/// Reads the revocation lists, and gathers all that the other end must meet.
+/// Reads the revocation lists, and builds the rules for the other end's certificate.
 fn rules(settings: &Settings, roots: Option<Roots>) -> Result<Rules, Fault> {
     let revoked = match &settings.revoked {
         Some(file) => files::load(file, files::revoked)?,

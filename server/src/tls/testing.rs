@@ -17,7 +17,7 @@ pub(crate) struct Ends {
 }
 
 impl Ends {
-    /// A member whose certificate and whose CA are of `authority`.
+    /// A member that trusts `authority`, and has a certificate signed by it.
     pub(crate) fn peer(authority: &Authority) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let made = authority.issue_with(Wanted::default());
@@ -64,7 +64,7 @@ impl Ends {
     }
 }
 
-/// Runs a handshake, and sends a byte in each direction. An error has the results of both ends.
+/// Runs a handshake, and sends a byte in each direction. An error contains the results of both ends.
 pub(crate) async fn shake(server: &Tls, client: &Tls) -> Result<(), String> {
     let (near, far) = tokio::io::duplex(16 << 10);
     let answering = async {

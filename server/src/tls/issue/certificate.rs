@@ -17,7 +17,7 @@ use x509_parser::pem::{Pem, parse_x509_pem};
 /// Seconds of a day.
 const DAY: u64 = 24 * 60 * 60;
 
-/// Certificates are valid from so many seconds earlier, since the clocks of machines differ.
+/// A new certificate is backdated by this many seconds, since the clocks of machines differ.
 const CLOCK_DIFFERENCE: u64 = 60 * 60;
 
 /// When a certificate is valid, in seconds since 1970.
@@ -138,14 +138,14 @@ fn host(name: &GeneralName<'_>) -> Option<Host> {
 /// The use of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// A member's, for its clients.
+    /// A member presents it to its clients.
     Server,
-    /// A member's, for other members: it accepts their connections and connects to them.
+    /// A member presents it to other members, on both incoming and outgoing connections.
     Peer,
-    /// A member's for its own client port: etcd's HTTP gateway is a client of its member. It has no common name, so it
-    /// is no user.
+    /// etcd's HTTP gateway presents it when it connects to its own member's client port. It has no common name, so it
+    /// does not identify a user.
     Gateway,
-    /// A client's.
+    /// A client presents it to members.
     Client,
 }
 

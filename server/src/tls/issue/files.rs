@@ -12,11 +12,7 @@ pub(crate) fn make_folder(path: &Path) -> Result<()> {
     DirBuilder::new().mode(0o700).recursive(true).create(path).with_context(|| format!("create {}", path.display()))
 }
 
-/// Creates a folder with these files, or nothing.
-///
-/// # Errors
-///
-/// The folder exists and is not empty, or cannot be written.
+/// Atomically creates a folder that contains `files`, given as pairs of name and content.
 pub(crate) fn create_folder(path: &Path, files: &[(impl AsRef<str>, String)]) -> Result<()> {
     let parent = path.parent().context("the folder has no place")?;
     make_folder(parent)?;
@@ -37,12 +33,13 @@ fn fill_and_rename(temporary: &Path, path: &Path, files: &[(impl AsRef<str>, Str
     }
     sync(temporary)?;
 
-    // This replaces nothing but an empty folder.
+    // The rename fails if `path` exists, unless it is an empty folder.
     fs::rename(temporary, path)?;
     Ok(())
 }
 
-/// Removes a folder with its files. After a crash it is whole, or hidden.
+/// Removes a folder with its files. It is first renamed to a hidden name, so that a crash leaves no partial folder at
+/// `path`.
 pub(crate) fn remove_folder(path: &Path) -> Result<()> {
     hide_and_remove(path).with_context(|| format!("remove {}", path.display()))
 }
@@ -107,13 +104,14 @@ pub(crate) fn read_key(path: &Path) -> Result<KeyPair> {
     KeyPair::from_pem(&pem).with_context(|| format!("{shown} is damaged"))
 }
 
-/// A hidden neighbour of `path`, which is left behind only by a crash.
+/// A hidden temporary path in the same folder as `path`.
 fn temporary(path: &Path) -> PathBuf {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     path.with_file_name(format!(".{name}.{}.new", std::process::id()))
 }
 
-/// Removes what killed processes have left of `path` in its `folder`; it may be a key.
+/// Removes the temporary copies of `path` that killed processes have left in `folder`, since they may contain a private
+/// key.
 fn remove_temporaries(folder: &Path, path: &Path) -> Result<()> {
     let prefix = format!(".{}.", path.file_name().unwrap_or_default().to_string_lossy());
     for entry in fs::read_dir(folder)? {
@@ -127,7 +125,7 @@ fn remove_temporaries(folder: &Path, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Writes a new file; only its owner can read a key.
+/// Writes a new file. If it contains a private key, only its owner can read it.
 fn write_new(path: &Path, text: &str) -> Result<()> {
     let mode = if text.contains("PRIVATE KEY") { 0o600 } else { 0o644 };
 

@@ -7,7 +7,7 @@ use std::str::FromStr;
 /// The length that DNS allows for a name.
 const NAME_BYTES: usize = 253;
 
-/// The length that it allows for one label.
+/// The length that DNS allows for one label of a name.
 const LABEL_BYTES: usize = 63;
 
 /// A host for which a certificate is valid.
@@ -20,7 +20,8 @@ pub(crate) enum Host {
 }
 
 impl Host {
-    /// These hosts and loopback, which clients and probes use on a member's own machine; each once.
+    /// Returns `hosts` plus the loopback hosts, without duplicates. Clients and probes use loopback on a member's own
+    /// machine.
     pub(crate) fn with_loopback(hosts: &[Self]) -> Vec<Self> {
         let loopback = [
             Self::Name("localhost".to_owned()),
@@ -47,7 +48,7 @@ impl FromStr for Host {
             return Ok(Self::Address(address));
         }
 
-        // A certificate has no final dot.
+        // Names in certificates have no trailing dot.
         let text = text.strip_suffix('.').unwrap_or(text);
         let labels = text.strip_prefix("*.").unwrap_or(text);
         if text.len() > NAME_BYTES || !labels.split('.').all(is_label) {
