@@ -11,7 +11,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// Seconds above which an entry counts as slowly applied (etcd: 100 ms).
 const SLOW_APPLY_SECONDS: f64 = 0.1;
 
-/// Counts the bytes that one entry put, and whether it was slow. `from` is the first revision that it can have made.
+/// Records the bytes that an applied entry has put, and whether applying it was slow. `from` is the first revision that
+/// the entry can have created.
 pub fn entry(metrics: &Metrics, mvcc: &Mvcc, from: i64, seconds: f64) {
     if seconds > SLOW_APPLY_SECONDS {
         metrics.server.slow_apply_total.inc();
@@ -33,7 +34,8 @@ pub fn outcomes(metrics: &Metrics, outcomes: &Outcomes, seconds: f64) {
     metrics.mvcc.delete_total.inc_by(*deletes);
     metrics.mvcc.txn_total.inc_by(*txns);
 
-    // Entries are applied together: each command counts with its share. A run of equal commands needs only one lookup.
+    // The entries were timed together, so each command is recorded with an equal share of the time. Consecutive
+    // commands with the same labels share one lookup of the histogram.
     let share = seconds / commands.len().max(1) as f64;
     for run in commands.chunk_by(|a, b| a == b) {
         let (name, succeeded) = run[0];
@@ -61,7 +63,7 @@ pub fn outcomes(metrics: &Metrics, outcomes: &Outcomes, seconds: f64) {
     }
 }
 
-/// Sets the gauges of the database's size, and counts its `reads` since the last call.
+/// Sets the gauges of the database's size. `reads` is the number of database reads since the last call.
 pub fn database(metrics: &Metrics, catalog: &Catalog, reads: u64) {
     let sum = |measure: fn(&Generation) -> u64| gauge(catalog.generations().map(measure).sum());
     metrics.mechi.store_generations.set(sum(|_| 1));

@@ -21,7 +21,7 @@ pub struct Status {
     pub compact_revision: i64,
     pub auth_revision: u64,
     pub keys: u64,
-    /// A sentence about the WAL's disk, while it hangs.
+    /// A message that describes the problem while the WAL's disk hangs; otherwise `None`.
     pub hung_disk: Option<String>,
     /// Whether the member refuses growth because its own disk is full.
     pub is_disk_full: bool,

@@ -32,7 +32,8 @@ impl Traces {
             .with_service_name(config.service.clone())
             .with_attribute(KeyValue::new("service.instance.id", config.instance.clone()));
 
-        // The client's decision to sample a call counts. The ratio is for calls without one.
+        // If the client has decided whether to sample a call, that decision is followed. The ratio applies to all other
+        // calls.
         let ratio = Sampler::TraceIdRatioBased(f64::from(config.per_million) / 1e6);
         let provider = SdkTracerProvider::builder()
             .with_span_processor(batches.build())
@@ -44,7 +45,7 @@ impl Traces {
 
     /// Checks that [`Traces::start`] would accept the configuration. It must not be called within a runtime.
     pub fn check(config: &config::Traces) -> Result<()> {
-        // The exporter needs a runtime, even if that never runs.
+        // Building the exporter requires a runtime, even though the runtime never runs.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let _inside = runtime.enter();
         exporter(config).map(drop)
@@ -93,7 +94,7 @@ impl Span {
     }
 }
 
-/// Lets the library read the trace's context from a call's headers, except from oversized ones.
+/// Lets the library read the trace's context from a call's headers. Oversized headers are ignored.
 struct Headers<'a>(&'a HeaderMap);
 
 impl Extractor for Headers<'_> {

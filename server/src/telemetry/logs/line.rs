@@ -1,5 +1,5 @@
-//! The text of one log line in the shape that zap gives etcd's: one JSON object with `level`, `ts`, `caller`, `msg` and
-//! then the fields, or the same in columns for a console.
+//! Formats a log line as etcd's logging library, zap, does. A line is a JSON object with `level`, `ts`, `caller`, `msg`
+//! and then the event's fields. The console format has the same content in tab-separated columns.
 
 use serde_json::Value;
 use std::fmt::Write as _;
@@ -24,7 +24,8 @@ pub(super) fn of_event(event: &Event<'_>, now: SystemTime, console: bool) -> Arc
     text(level, now, caller, fields, console).into_bytes().into()
 }
 
-/// The line that reports dropped lines. It is no event, since it stands where the dropped lines would have stood.
+/// The line that reports dropped lines. It bypasses `tracing`, so that it can be written exactly where the lines are
+/// missing.
 pub(super) fn of_dropped(lines: u64, now: SystemTime, console: bool) -> Vec<u8> {
     let message = "log lines were dropped, since the log's output did not take them".to_owned();
     let fields = Fields { message, others: vec![("lines", lines.into())] };
@@ -76,7 +77,7 @@ fn pairs(text: &mut String, fields: &[(&'static str, Value)]) {
     }
 }
 
-/// The file with its folder, as zap's short caller has it.
+/// Formats a source location as `folder/file:line`, like zap's short caller format.
 fn caller(file: &str, line: u32) -> String {
     let folder_begins = file.rmatch_indices('/').nth(1).map_or(0, |(slash, _)| slash + 1);
     format!("{}:{line}", &file[folder_begins..])
@@ -100,7 +101,8 @@ impl Fields {
     fn add(&mut self, field: &Field, value: Value) {
         match field.name() {
             "message" => self.message = value.as_str().map_or_else(|| value.to_string(), str::to_string),
-            // Go's JSON decoder would take the field for the line's own key.
+            // Rename a field that collides with one of the line's own keys. Go's JSON decoder would otherwise let it
+            // overwrite that key.
             "level" => self.others.push(("level_", value)),
             "ts" => self.others.push(("ts_", value)),
             "caller" => self.others.push(("caller_", value)),

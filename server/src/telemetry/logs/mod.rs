@@ -1,10 +1,10 @@
-//! The process's log: events become lines in the shape of etcd's, and each output has a thread that writes them.
+//! The process's log: events become lines in etcd's format, and each output has a thread that writes them.
 //!
-//! No serving thread may wait for a slow reader of the log. So the thread of an event only formats its line and queues
-//! it. If an output is blocked, its lines are dropped and counted.
+//! No serving thread may wait for a slow reader of the log. So the thread that logs an event only formats its line and
+//! queues it. If an output is blocked, its lines are dropped and counted.
 //!
-//! In reading order: `line` (an event's text), `output` (where lines go), `rotation` (a file that is replaced
-//! when it is full) and `old_files` (what becomes of the full ones).
+//! In reading order: `line` (an event's text), `output` (where lines go), `rotation` (a file that is replaced when it
+//! is full) and `old_files` (the retention and compression of full files).
 
 mod line;
 mod old_files;
@@ -24,7 +24,8 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 
-/// The writers of the installed log, one for each output: one that blocks does not hold up the others.
+/// The writers of the installed log. Each output has its own writer, so that a blocked output does not hold up the
+/// others.
 static WRITERS: OnceLock<Vec<Writer>> = OnceLock::new();
 
 /// Whether [`flush`] has timed out.
@@ -66,7 +67,8 @@ pub fn flush() {
     }
 }
 
-/// Opens the log files again, which another program has renamed; does nothing without log files.
+/// Reopens the log files, for use after a program such as logrotate has renamed them. Does nothing if no output is a
+/// file.
 pub fn reopen() {
     for writer in installed() {
         writer.reopen();
@@ -86,10 +88,11 @@ struct Lines {
 
 impl<S: Subscriber> Layer<S> for Lines {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        // Libraries log what happens inside them; below a warning that would be most of the log.
+        // Log only the warnings and errors of libraries. Their other messages would make up most of the log.
         let most_verbose = match metadata.target() {
             target if target.starts_with("mechi") => Level::TRACE,
-            // A client can cause its warnings at any rate; the listeners log what it refuses.
+            // A client can make `h2` warn at any rate. The listeners log the refusals of `h2` themselves, with a rate
+            // limit.
             target if target.starts_with("h2::") => Level::ERROR,
             _ => Level::WARN,
         };

@@ -1,4 +1,4 @@
-//! The full log files beside the current one: their names, how long they are kept, and their compression.
+//! Manages the log files that have been rotated out: their names, their retention and their compression.
 
 use crate::config::LogRotation;
 use anyhow::{Context as _, Result};
@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The time in an old file's name.
+/// The format of the timestamp in an old file's name.
 const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 
 const COMPRESSED: &str = ".gz";
@@ -41,7 +41,8 @@ impl OldFiles {
         }
     }
 
-    /// The name for a file that is full now. Two that are full in one millisecond get names one millisecond apart.
+    /// The name for a file that is rotated out now. If that name exists, the timestamp is advanced by a millisecond at
+    /// a time until the name is free.
     pub(super) fn next_name(&self) -> PathBuf {
         let mut now = Timestamp::now();
         loop {
@@ -54,7 +55,7 @@ impl OldFiles {
         }
     }
 
-    /// Deletes the files that are too old or too many, and compresses the others if that is asked for.
+    /// Deletes the files that exceed the limits on age or number, and compresses the others if compression is enabled.
     ///
     /// # Errors
     ///
@@ -83,7 +84,7 @@ impl OldFiles {
             return None;
         }
 
-        // An age that reaches back beyond the library's first year keeps everything, too.
+        // If the age is so large that the subtraction overflows, the result is `None`, and no file is too old.
         let days = i64::try_from(self.rotation.max_age).unwrap_or(i64::MAX);
         let age = SignedDuration::from_secs(days.saturating_mul(24 * 60 * 60));
         Timestamp::now().checked_sub(age).ok()
@@ -99,13 +100,14 @@ impl OldFiles {
         Ok(())
     }
 
-    /// The old files by the time in their names. There are two of one time if a compression was cut off.
+    /// The old files by the time in their names. After an interrupted compression, the plain and the compressed file
+    /// have the same time.
     fn list(&self) -> Result<BTreeMap<DateTime, Vec<PathBuf>>> {
         let mut found = BTreeMap::<_, Vec<_>>::new();
         let entries = fs::read_dir(&self.folder).with_context(|| format!("list {}", self.folder.display()))?;
         for entry in entries {
             let entry = entry?;
-            // A name that is no UTF-8 does not begin with this log's.
+            // A file whose name is not UTF-8 cannot belong to this log.
             if let Some(time) = entry.file_name().to_str().and_then(|name| self.time(name)) {
                 found.entry(time).or_default().push(entry.path());
             }
@@ -121,7 +123,8 @@ impl OldFiles {
     }
 }
 
-/// Replaces a file by a compressed one. If that is cut off, the whole file is still there and is compressed anew.
+/// Replaces a file with a compressed copy. If this is interrupted, the original still exists, and is compressed again
+/// later.
 fn compress(path: &Path) -> io::Result<()> {
     let mut compressed = path.as_os_str().to_owned();
     compressed.push(COMPRESSED);

@@ -30,7 +30,7 @@ enum Target {
 }
 
 impl Output {
-    /// Opens an output; a file is appended to, and with `rotation` replaced when it is full.
+    /// Opens an output. A file is opened for appending. If `rotation` is set, the file is rotated when it is full.
     ///
     /// # Errors
     ///
@@ -46,10 +46,10 @@ impl Output {
     }
 }
 
-/// Tells the journal from other standard streams.
+/// Returns the target for a standard stream, depending on whether the stream is connected to systemd's journal.
 ///
-/// systemd puts the journal's device and inode into `JOURNAL_STREAM`. That the variable is set proves nothing, since a
-/// child process may inherit it together with another stream.
+/// systemd puts the journal's device and inode into `JOURNAL_STREAM`. They must be compared with the stream's, because
+/// a child process may inherit the variable while its stream is redirected.
 fn standard(stream: Stream) -> Target {
     let own = stream.file().metadata().map(|file| format!("{}:{}", file.dev(), file.ino()));
     match (own, std::env::var("JOURNAL_STREAM")) {
@@ -58,7 +58,7 @@ fn standard(stream: Stream) -> Target {
     }
 }
 
-/// Checks that this user could open the files of a log; makes none.
+/// Checks that the current user could open the log's files, without creating them.
 pub fn check(log: &Log) -> Result<()> {
     for output in &log.outputs {
         let LogOutput::File(path) = output else { continue };
@@ -99,7 +99,8 @@ impl mechi_logging::Output for Output {
             Target::Rotated(file) => file.reopen(),
         };
 
-        // This runs on the output's own thread: the event is queued for it, and written next.
+        // This runs on the output's own thread. Logging here is safe, because the event is only queued, and is written
+        // afterwards.
         match reopened {
             Ok(()) => tracing::info!("opened the log file again"),
             Err(error) => {

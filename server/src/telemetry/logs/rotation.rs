@@ -1,4 +1,4 @@
-//! A log file that is replaced when it has reached its size, in the way of lumberjack, which etcd uses.
+//! A log file that is rotated when it reaches its maximum size. It behaves like lumberjack, the library that etcd uses.
 //!
 //! The crate `file-rotate` is not used: it panics when a file cannot be renamed, compresses in the thread that writes,
 //! and bounds old files by age or by number, not by both.
@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 
-/// The size of a file when the configuration names none, in MB.
-const SIZE_MB: u64 = 100;
+/// The default size at which a file is rotated, in MiB.
+const DEFAULT_SIZE_MB: u64 = 100;
 
 /// An open log file and its rotation state.
 pub(super) struct Rotated {
@@ -38,7 +38,7 @@ impl Rotated {
     pub(super) fn open(path: &Path, rotation: LogRotation) -> Result<Self> {
         let file = append(path)?;
         let bytes = file.metadata().with_context(|| format!("stat {}", path.display()))?.len();
-        let size_mb = if rotation.max_size == 0 { SIZE_MB } else { rotation.max_size };
+        let size_mb = if rotation.max_size == 0 { DEFAULT_SIZE_MB } else { rotation.max_size };
         let full_bytes = size_mb.saturating_mul(1 << 20);
 
         let old_files = Arc::new(OldFiles::new(path, rotation));
@@ -56,7 +56,8 @@ impl Rotated {
             if let Err(error) = self.replace() {
                 tracing::warn!(error = format!("{error:#}"), "the full log file is not rotated and keeps growing");
             }
-            // Reset after a failure too, so that the next attempt comes after another full size, not with each line.
+            // Reset the count even after a failure, so that the rotation is retried after another `full_bytes`, and not
+            // for every line.
             self.bytes = 0;
             self.ask_to_tidy();
         }
@@ -94,7 +95,8 @@ impl Rotated {
     }
 }
 
-/// Starts the thread that deletes and compresses old files. It does so at each request, and ends with the sender.
+/// Starts the thread that deletes and compresses old files. It makes one pass for each message on the returned channel,
+/// and ends when the sender is dropped.
 fn spawn_tidier(old_files: Arc<OldFiles>) -> io::Result<SyncSender<()>> {
     let (tx, rx) = sync_channel(1);
     let tidy_on_request = move || {

@@ -7,11 +7,12 @@ use prometheus::{IntGaugeVec, Opts};
 /// The gauges about certificates. One task updates them all.
 #[derive(Clone, Debug)]
 pub struct Expiry {
-    /// By the flag that names a file.
+    /// The earliest expiry time in each certificate file, labelled with the flag that names the file.
     pub files: IntGaugeVec,
-    /// By the common name of a client.
+    /// The earliest expiry time of the certificates that clients use, labelled with their common name.
     pub clients: IntGaugeVec,
-    /// The whole validity of each certificate in `clients`. One that lasts a day is not about to expire at noon.
+    /// The total lifetime of each certificate in `clients`. It lets an alert tell a certificate that is short-lived by
+    /// design from one that is overdue for renewal.
     pub client_lifetimes: IntGaugeVec,
 }
 

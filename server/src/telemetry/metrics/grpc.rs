@@ -1,7 +1,7 @@
 //! Counts gRPC calls: how many began, how they ended, their messages, and how long requests took.
 //!
-//! Only methods of the table are counted, so that a client cannot grow the metrics by calling unknown methods. All
-//! handles are looked up once: what a call costs here is a few additions.
+//! Only the methods in `METHODS` are counted, so that a client cannot grow the metrics by calling unknown methods. All
+//! handles are looked up once, so counting a call costs only a few additions.
 
 use super::names::{Network, Server};
 use crate::config::limits::CLIENT_VERSIONS_MAX;
@@ -49,7 +49,7 @@ const UNARY: &str = "unary";
 const SERVER_STREAM: &str = "server_stream";
 const BIDI_STREAM: &str = "bidi_stream";
 
-/// Every method: service, type, names.
+/// The counted methods. Each row has a service, a type of call, and the names of the service's methods of that type.
 const METHODS: &[(&str, &str, &[&str])] = &[
     ("etcdserverpb.KV", UNARY, &["Range", "Put", "DeleteRange", "Txn", "Compact"]),
     ("etcdserverpb.KV", SERVER_STREAM, &["RangeStream"]),
@@ -93,7 +93,7 @@ const METHODS: &[(&str, &str, &[&str])] = &[
     ("grpc.health.v1.Health", SERVER_STREAM, &["Watch"]),
 ];
 
-/// What etcd calls the requests in `etcd_server_request_duration_seconds`: those that it reads or puts through its log.
+/// The methods that `etcd_server_request_duration_seconds` covers, each with the `type` label that etcd gives it.
 const TIMED: &[(&str, &str)] = &[
     ("/etcdserverpb.KV/Range", RANGE),
     ("/etcdserverpb.KV/Put", "Put"),
@@ -112,7 +112,7 @@ const RANGE: &str = "Range";
 pub struct Calls(Arc<Inner>);
 
 struct Inner {
-    /// The methods by the length of their path, which leaves few to compare with.
+    /// The methods, indexed by the length of their path, so that a lookup compares only a few paths.
     methods: Vec<Vec<Arc<Method>>>,
     client_requests: IntCounterVec,
     /// The API versions that have a label of their own.
@@ -145,7 +145,7 @@ pub struct Method {
     stream_failures: Option<IntCounter>,
 }
 
-/// The times of one kind of request. A histogram appears with its first request, as with etcd.
+/// The duration histograms of one kind of request. As in etcd, a histogram is exported only after its first request.
 #[derive(Debug)]
 struct Timed {
     kind: &'static str,
@@ -180,19 +180,19 @@ impl Method {
         &self.path
     }
 
-    /// Whether a unary request that took so long is to be logged.
+    /// Whether a unary request with this duration must be logged as slow.
     pub fn is_slow(&self, took: Duration) -> bool {
         took > self.slow_after
     }
 
-    /// Counts the time that the handler of a unary request took, which ended with `code`.
+    /// Records the duration of a unary request's handler. `code` is the status with which the request ended.
     pub fn took(&self, took: Duration, code: i32) {
         if let Some(timed) = &self.timed {
             timed.observe(took.as_secs_f64(), code);
         }
     }
 
-    /// Counts a message of the client, of `bytes` bytes as it came.
+    /// Counts a message from the client. `bytes` is its size before decompression.
     pub fn received(&self, bytes: usize) {
         self.received.inc();
         self.received_bytes.inc_by(bytes as u64);
@@ -204,7 +204,7 @@ impl Method {
     }
 }
 
-/// The `grpc_server_*` metrics, from which each method takes those with its labels.
+/// The `grpc_server_*` metric families. Each method looks up its own series in them by its labels.
 struct Families {
     started: IntCounterVec,
     handled: IntCounterVec,
@@ -281,8 +281,8 @@ impl Families {
 }
 
 impl Calls {
-    /// Registers the counters of every method at 0, as etcd does, so that rates have a start. Unary requests that take
-    /// longer than `slow_after` are slow.
+    /// Registers the counters of every method at 0, as etcd does, so that a rate includes the first call. Unary
+    /// requests that take longer than `slow_after` are slow.
     pub(super) fn new(
         registry: &Registry,
         extensive: bool,
@@ -315,11 +315,12 @@ impl Calls {
         self.0.methods.get(path.len())?.iter().find(|method| method.path == path)
     }
 
-    /// The counter of requests by the version of the client's API; `None` is a client that sends none.
+    /// The counter of requests by the version of the client's API; `version` is `None` if the client sent no version.
     fn client_requests(&self, stream: bool, version: Option<&str>) -> IntCounter {
         let version = version.unwrap_or("unknown");
 
-        // Clients choose the version, so only the first few get a label.
+        // A client can send any text as its version. To bound the number of series, only the first few distinct
+        // versions get a label.
         let mut labelled = self.0.client_versions.lock();
         if !labelled.contains(version) && labelled.len() < CLIENT_VERSIONS_MAX {
             labelled.insert(version.into());
@@ -339,7 +340,8 @@ impl Calls {
 #[derive(Debug)]
 pub struct Client {
     calls: Calls,
-    /// The last API version of unary calls and of streams, with its counter; the next call usually has the same.
+    /// Caches the last API version and its counter, for unary calls at index 0 and for streams at index 1. The next
+    /// call usually has the same version.
     last_versions: [Option<LastVersion>; 2],
 }
 
@@ -383,7 +385,8 @@ impl Client {
     }
 }
 
-/// One call until its status is known. A call dropped before that was canceled by its client.
+/// Tracks one call in the metrics until it ends. If it is dropped without a status, the call counts as canceled by its
+/// client.
 #[derive(Debug)]
 pub struct Counted {
     method: Arc<Method>,
@@ -404,7 +407,7 @@ impl Counted {
         self.method.sent(bytes as u64);
     }
 
-    /// Counts the end with a status; only the first counts.
+    /// Records that the call has ended with the status `code`. Does nothing if its end is already recorded.
     pub fn end(&mut self, code: i32) {
         if self.has_ended {
             return;
@@ -439,7 +442,8 @@ impl Drop for Counted {
     }
 }
 
-/// Finds the borders of gRPC messages (flag, 4 bytes of length, payload) in a streamed answer's pieces.
+/// Finds the boundaries of gRPC messages in the pieces of a streamed response. A message consists of a flag byte, four
+/// bytes of length, and the payload.
 #[derive(Debug, Default)]
 pub struct Frames {
     /// The header of the next message, which may be spread over several pieces.
@@ -461,12 +465,12 @@ impl Frames {
                 continue;
             }
 
-            let take = (5 - self.header_len).min(chunk.len());
+            let take = (self.header.len() - self.header_len).min(chunk.len());
             self.header[self.header_len..self.header_len + take].copy_from_slice(&chunk[..take]);
             self.header_len += take;
             chunk = &chunk[take..];
 
-            if self.header_len == 5 {
+            if self.header_len == self.header.len() {
                 let [_flag, length @ ..] = self.header;
                 self.header_len = 0;
                 self.payload_left = u64::from(u32::from_be_bytes(length));

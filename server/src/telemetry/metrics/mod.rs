@@ -16,7 +16,8 @@ use names::{Disk, Lease, Mechi, Mvcc, Network, Scrapes, Server};
 use prometheus::{Encoder, Registry, TextEncoder};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The labels of the metric of damaged files, and how the name of each begins or ends.
+/// The values of the `kind` label of `mechi_damaged_files_total`, each with the prefix or suffix that identifies the
+/// names of such files.
 pub const FILE_KINDS: [(&str, &str); 10] = [
     ("chunk", ".chunk"),
     ("manifest", ".snap"),
@@ -30,7 +31,7 @@ pub const FILE_KINDS: [(&str, &str); 10] = [
     ("folder", ""),
 ];
 
-/// All metrics; the fields of its parts are the handles that other modules set.
+/// All metrics, in groups. Other modules update a metric through its field in a group.
 #[derive(Debug)]
 pub struct Metrics {
     /// `etcd_server_*`.
@@ -83,7 +84,7 @@ impl Metrics {
         self.server.version.with_label_values(&[ETCD_VERSION]).set(1);
         self.server.go_version.with_label_values(&["none"]).set(1);
         self.mechi.build_info.with_label_values(&[Build::get().version, Build::get().commit]).set(1);
-        // The cluster's version is a major and a minor here, as etcd shows it.
+        // As in etcd, this label contains only the major and the minor version.
         let cluster_version = CLUSTER_VERSION.rsplit_once('.').map_or(CLUSTER_VERSION, |(major_minor, _)| major_minor);
         self.server.cluster_version.with_label_values(&[cluster_version]).set(1);
 
@@ -98,7 +99,7 @@ impl Metrics {
         }
     }
 
-    /// Makes counters with labels appear before their first event, so that their rates have a start.
+    /// Makes counters with labels appear before their first event, so that a rate includes that event.
     fn start_counters_at_zero(&self) {
         for code in ["200", "500", "503"] {
             self.scrapes.requests_total.with_label_values(&[code]).inc_by(0);
@@ -126,7 +127,8 @@ impl Metrics {
         text
     }
 
-    /// Shows the resident files as the program, and the memory that no other part accounts for as `other`.
+    /// Sets two parts of the memory gauge: `program` is the resident memory that is mapped from files, and `other` is
+    /// what no other part accounts for.
     fn refresh_memory(&self, resident_bytes: i64, file_bytes: i64) {
         let part = |name: &str| self.mechi.memory_bytes.with_label_values(&[name]);
         part("program").set(file_bytes);
@@ -146,7 +148,7 @@ impl Metrics {
         server.proposals_committed_total.set(count(status.committed_index));
         server.proposals_applied_total.set(count(status.applied_index));
         server.quota_backend_bytes.set(status.quota);
-        // Before the first change it is 1.
+        // The auth revision is reported as 1 until users or roles are first changed.
         server.auth_revision.set(count(status.auth_revision.max(1)));
 
         server.alarms.reset();

@@ -1,4 +1,8 @@
 //! Every metric's name, type, labels and buckets, as etcd 3.7.4 has them.
+//!
+//! Each field is named after its metric, and is documented by the metric's help text. A histogram's buckets are given
+//! as a pair such as `(0.001, 14)`: the first upper bound, and the number of buckets. Each bound is twice the previous
+//! one.
 
 use super::certificates::Expiry;
 use prometheus::core::Collector;
@@ -7,7 +11,7 @@ use prometheus::{
     Registry, exponential_buckets,
 };
 
-/// Declares a struct of handles together with what they are registered as.
+/// Declares a struct with one field for each metric, and a constructor that registers the metrics.
 macro_rules! metrics {
     ($(#[$doc:meta])* $name:ident { $($field:ident: $type:ty = $make:expr;)* }) => {
         $(#[$doc])*
@@ -25,7 +29,7 @@ macro_rules! metrics {
 }
 
 metrics! {
-    /// `etcd_server_*`: each field is named as the metric; its help says what it counts.
+    /// `etcd_server_*`.
     Server {
         has_leader: IntGauge = gauge("etcd_server_has_leader", "Whether or not a leader exists. 1 is existence, 0 is not.");
         is_leader: IntGauge = gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise.");
@@ -66,7 +70,7 @@ metrics! {
 }
 
 metrics! {
-    /// `etcd_mvcc_*` and `etcd_debugging_mvcc_*`: each field is named as the metric; its help says what it counts.
+    /// `etcd_mvcc_*` and `etcd_debugging_mvcc_*`.
     Mvcc {
         range_total: IntCounter = counter("etcd_mvcc_range_total", "Ranges seen by this member.");
         put_total: IntCounter = counter("etcd_mvcc_put_total", "Puts seen by this member.");
@@ -95,7 +99,7 @@ metrics! {
 }
 
 metrics! {
-    /// `etcd_disk_*` and `etcd_snap_*`: each field is named as the metric; its help says what it counts.
+    /// `etcd_disk_*` and `etcd_snap_*`.
     Disk {
         wal_fsync_duration_seconds: Histogram = histogram("etcd_disk_wal_fsync_duration_seconds", "Latency of the WAL's fsync.", (0.001, 14));
         wal_write_duration_seconds: Histogram = histogram("etcd_disk_wal_write_duration_seconds", "Latency of the WAL's writes.", (0.001, 14));
@@ -109,7 +113,7 @@ metrics! {
 }
 
 metrics! {
-    /// `etcd_network_*` and `etcd_snap_db_*`: each field is named as the metric; its help says what it counts.
+    /// `etcd_network_*` and `etcd_snap_db_*`.
     Network {
         active_peers: IntGaugeVec = gauges("etcd_network_active_peers", "Current active peer connections.", &["Local", "Remote"]);
         known_peers: IntGaugeVec = gauges("etcd_network_known_peers", "Known peers.", &["Local", "Remote"]);
@@ -136,7 +140,7 @@ metrics! {
 }
 
 metrics! {
-    /// `etcd_debugging_lease_*`: each field is named as the metric; its help says what it counts.
+    /// `etcd_debugging_lease_*`.
     Lease {
         granted_total: IntCounter = counter("etcd_debugging_lease_granted_total", "Granted leases.");
         revoked_total: IntCounter = counter("etcd_debugging_lease_revoked_total", "Revoked leases.");
@@ -146,7 +150,7 @@ metrics! {
 }
 
 metrics! {
-    /// `promhttp_*`, the scrapes themselves: each field is named as the metric; its help says what it counts.
+    /// `promhttp_*`: metrics about the scrapes themselves.
     Scrapes {
         requests_in_flight: IntGauge = gauge("promhttp_metric_handler_requests_in_flight", "Current number of scrapes being served.");
         requests_total: IntCounterVec = counters("promhttp_metric_handler_requests_total", "Total number of scrapes by HTTP status code.", &["code"]);
@@ -154,7 +158,7 @@ metrics! {
 }
 
 metrics! {
-    /// What etcd does not have: each field is named as the metric; its help says what it counts.
+    /// `mechi_*`: the metrics that etcd does not have.
     Mechi {
         certificate_expiration_timestamp_seconds: Expiry = Expiry::default();
         clock_seconds: Gauge =

@@ -17,7 +17,7 @@ pub static PROTOCOL_ERRORS: LazyLock<IntCounterVec> = LazyLock::new(|| {
     errors
 });
 
-/// `process_*` and `os_fd_*`, read from /proc at every scrape; what cannot be read keeps its last value.
+/// `process_*` and `os_fd_*`, read from /proc at every scrape. A metric that cannot be read keeps its last value.
 #[derive(Debug)]
 pub(super) struct Process {
     resident: Gauge,
@@ -71,7 +71,8 @@ impl Process {
             max_fds: gauge("process_max_fds", "Maximum number of open file descriptors."),
             fd_used: gauge("os_fd_used", "The number of used file descriptors."),
             fd_limit: gauge("os_fd_limit", "The file descriptor limit."),
-            // Go's collector has these two from the same file, which counts for the whole network namespace.
+            // Like Go's collector, these two counters come from `/proc/self/net/netstat`, which covers the whole
+            // network namespace.
             network_received: counter(
                 "process_network_receive_bytes_total",
                 "Number of bytes received over the network by the process's network namespace.",
@@ -87,7 +88,8 @@ impl Process {
         }
     }
 
-    /// Updates the metrics. Returns the resident bytes, and those of them that are files, if the system tells them.
+    /// Updates the metrics. Returns the size of the resident memory and of its file-backed part, in bytes, if the
+    /// system reports them.
     pub(super) fn refresh(&self) -> Option<(f64, f64)> {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default();
 
@@ -97,15 +99,15 @@ impl Process {
         }
 
         let status = read("/proc/self/status");
-        set(&self.resident, kilobytes(&status, "VmRSS:"));
-        set(&self.virtual_size, kilobytes(&status, "VmSize:"));
+        set(&self.resident, status_bytes(&status, "VmRSS:"));
+        set(&self.virtual_size, status_bytes(&status, "VmSize:"));
         let limits = read("/proc/self/limits");
         set(&self.virtual_max, limit(&limits, "Max address space"));
 
         let max_fds = open_files_limit();
         set(&self.max_fds, max_fds);
         set(&self.fd_limit, max_fds);
-        // The directory handle that counts is itself one of them.
+        // Subtract the descriptor that `read_dir` itself holds open.
         let open = std::fs::read_dir(crate::platform::OPEN_FDS).ok().map(|fds| fds.count().saturating_sub(1) as f64);
         set(&self.open_fds, open);
         set(&self.fd_used, open);
@@ -115,7 +117,7 @@ impl Process {
         raise(&self.network_sent, ip_bytes(&network, "OutOctets"));
 
         raise(&self.log_lines_dropped, Some(crate::telemetry::logs::dropped_lines() as f64));
-        kilobytes(&status, "VmRSS:").zip(kilobytes(&status, "RssFile:"))
+        status_bytes(&status, "VmRSS:").zip(status_bytes(&status, "RssFile:"))
     }
 }
 
@@ -137,7 +139,8 @@ fn raise(counter: &Counter, total: Option<f64>) {
     }
 }
 
-/// A counter of the group `IpExt`, whose first line has the names and whose second the numbers.
+/// Reads a counter of the group `IpExt` from the text of `/proc/self/net/netstat`. The group has two lines: first the
+/// names, then the values.
 fn ip_bytes(netstat: &str, name: &str) -> Option<f64> {
     let mut lines = netstat.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let names = lines.next()?;
@@ -169,8 +172,8 @@ fn stat_times(own: &str, machine: &str) -> Option<Times> {
     })
 }
 
-/// Reads a line of `/proc/self/status` that counts in kB, and returns bytes.
-fn kilobytes(status: &str, name: &str) -> Option<f64> {
+/// Reads a size in kB from the text of `/proc/self/status`, and converts it to bytes.
+fn status_bytes(status: &str, name: &str) -> Option<f64> {
     let line = status.lines().find_map(|line| line.strip_prefix(name))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<f64>().ok()? * 1024.0)
 }
@@ -192,7 +195,7 @@ mod tests {
         let times = stat_times(own, "cpu 1\nbtime 5000\n").unwrap();
         assert_eq!((times.cpu_seconds, times.start), (3.0, 5010.0));
         assert!(stat_times("", "").is_none());
-        assert_eq!(kilobytes("VmSize:\t 8 kB\nVmRSS:\t 4 kB\n", "VmRSS:"), Some(4096.0));
+        assert_eq!(status_bytes("VmSize:\t 8 kB\nVmRSS:\t 4 kB\n", "VmRSS:"), Some(4096.0));
         let limits = "Max open files            1024                 4096                 files\n\
                       Max address space         unlimited            unlimited            bytes\n";
         assert_eq!(limit(limits, "Max open files"), Some(1024.0));
