@@ -7,23 +7,23 @@ use mechi_core::limits::MEMBERS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// What to do if clients on other machines have TLS, but neither certificates nor passwords.
+/// The advice in the error for a TLS listener that other machines could use without a certificate or a password.
 pub const WITHOUT_CERTIFICATES: &str = "add --trusted-ca-file and --client-cert-auth; or first start on loopback and run \
                                         `mechictl auth enable`; or let every machine in with --insecure-listen";
 
 /// The kind of caller of a listener, which decides the protection that it needs on a non-local address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// Clients: TLS with certificates of theirs, or with passwords.
+    /// Clients need TLS, and either client certificates or passwords.
     Clients {
         /// `--insecure-listen` allows clients without either.
         insecure: bool,
         /// The cluster is not new, so authentication may be enabled. The member checks that once it has read its data.
         may_have_users: bool,
     },
-    /// Other members: certificates on both sides.
+    /// Other members need mutual TLS.
     Members {
-        /// `--insecure-peers` allows members without them.
+        /// `--insecure-peers` allows members without certificates.
         insecure: bool,
     },
     /// Health probes and metrics scrapers: no protection, since probes have no certificate and metrics hold no keys.
@@ -34,8 +34,8 @@ pub enum Reach {
 ///
 /// # Errors
 ///
-/// A URL has a DNS name, is secure without a certificate, or is not safe to listen on. The first two have etcd's words,
-/// and the last names the missing flags.
+/// A URL has a DNS name, is secure without a certificate, or is not safe to listen on. The first two errors use etcd's
+/// wording, and the last error names the missing flags.
 pub fn listeners(flags: &Flags, flag: &str, reach: Reach, tls: Option<&Tls>) -> Result<Vec<Url>, String> {
     let urls = urls::parse_list(flags.get(flag))?;
     for url in &urls {
@@ -93,7 +93,7 @@ fn check_protection(flag: &str, url: &Url, reach: Reach, tls: Option<&Tls>) -> R
 ///
 /// # Errors
 ///
-/// A URL has no host. The message has etcd's words, with `form` as what the URLs must look like.
+/// A URL has no host. The message uses etcd's wording, and includes `form`, which describes a valid URL.
 pub fn advertised(flags: &Flags, name: &str, form: &str) -> Result<Vec<Url>, String> {
     let urls = urls::parse_list(flags.get(name))?;
     for url in &urls {
@@ -104,18 +104,18 @@ pub fn advertised(flags: &Flags, name: &str, form: &str) -> Result<Vec<Url>, Str
     Ok(urls)
 }
 
-/// The first of the advertised peer URLs' IP addresses that other machines can reach.
+/// The first IP address in `urls` that other machines can reach.
 pub fn first_remote_ip(urls: &[Url]) -> Option<IpAddr> {
     let mut addresses = urls.iter().filter_map(|url| Some(url.bind_ip().ok()??.to_canonical()));
     addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
-/// URLs as a flag has them.
+/// Formats URLs as the comma-separated value of a flag.
 pub fn join(urls: &[Url]) -> String {
     urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// The members as `--initial-cluster` has them.
+/// Formats the members as a value of `--initial-cluster`.
 pub fn join_cluster(cluster: &BTreeMap<String, Vec<Url>>) -> String {
     let pairs = cluster.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
     pairs.collect::<Vec<_>>().join(",")
@@ -125,8 +125,8 @@ pub fn join_cluster(cluster: &BTreeMap<String, Vec<Url>>) -> String {
 ///
 /// # Errors
 ///
-/// The list is malformed or too long, has a URL twice, lacks this member or gives it other URLs, or needs TLS between
-/// members that is not set up. The message has etcd's words where etcd has any.
+/// The list is malformed or too long, contains a URL twice, lacks this member or gives it other URLs, or needs TLS
+/// between members that is not set up. The message uses etcd's wording if etcd has the same error.
 pub fn initial_cluster(
     flags: &Flags,
     name: &str,

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// etcd's lifetime of a signed token.
+/// The default lifetime of a signed token, as in etcd.
 const JWT_TTL: Duration = Duration::from_secs(300);
 
 /// How users prove their identity after they have given their password.
@@ -28,14 +28,15 @@ pub struct JwtOptions {
     pub method: String,
     /// The file with the public key.
     pub public_key: Option<PathBuf>,
-    /// The file with the private key or the common secret.
+    /// The file with the private key or the shared secret.
     pub private_key: Option<PathBuf>,
     /// How long a token is valid.
     pub ttl: Duration,
 }
 
 impl AuthToken {
-    /// Reads the flag; returns the unknown options, too, which etcd ignores with a warning.
+    /// Parses the flag's value. Also returns the names of unknown options, which are ignored with a warning, as in
+    /// etcd.
     ///
     /// # Errors
     ///
@@ -77,7 +78,7 @@ impl AuthToken {
 }
 
 impl JwtOptions {
-    /// Reads the known options, and removes them from `options`. An empty value counts as none.
+    /// Reads the known options, and removes them from `options`. An empty value counts as not set.
     fn take(options: &mut BTreeMap<&str, &str>) -> Result<Self, String> {
         let mut take = |name| options.remove(name).filter(|value| !value.is_empty());
 

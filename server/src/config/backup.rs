@@ -15,13 +15,13 @@ pub struct Backups {
     pub to: Location,
     /// The file with the key that encrypts them.
     pub key_file: Option<PathBuf>,
-    /// Time between two objects of changes.
+    /// The time between two writes of the newest changes to the backup.
     pub interval: Duration,
     /// Time between two full copies.
     pub full_interval: Duration,
     /// How far back a restore can reach.
     pub retention: Duration,
-    /// The rate of changes, and that of full copies and proofs.
+    /// The rate limit for writing changes. Full copies and proofs share a second limit of the same size.
     pub bytes_per_second: u64,
 }
 
@@ -39,13 +39,13 @@ pub enum Location {
     },
 }
 
-/// Whether a location may hold a secret, as the user or the query of a URL.
+/// Whether a location is a URL with a user or a query, either of which may contain a secret.
 pub fn may_hold_secret(location: &str) -> bool {
     location.contains("://") && location.contains(['@', '?'])
 }
 
 impl FromStr for Location {
-    /// The end of a sentence, which does not repeat the text.
+    /// The reason, worded to follow a flag's name. It omits the parsed text, which may contain a secret.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

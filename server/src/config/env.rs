@@ -1,7 +1,8 @@
-//! The `ETCD_*` variables: each flag has one, and a flag and its variable exclude each other.
+//! The `ETCD_*` variables: each flag has a variable, and setting both is an error.
 //!
 //! Tools sometimes leave extra characters in a variable: `docker --env-file` keeps quotes and a carriage return, a
-//! manifest a line break, a file its byte order mark. Mechi strips them; etcd treats them as part of the value.
+//! manifest may add a line break, and an env file may start with a byte order mark. Mechi strips them; etcd treats them
+//! as part of the value.
 
 use super::findings::Findings;
 use super::flags::{Flags, Source};
@@ -9,7 +10,8 @@ use super::notice::Notice;
 use super::table::{Effect, FLAGS, Flag, Group};
 use super::value::{Kind, parse_any_bool};
 
-/// Variables that etcd's tools set and that ask nothing of this server.
+/// Variables that are skipped here without a warning. `ETCD_CONFIG_FILE` is read separately, and the others concern
+/// only etcd.
 const KNOWN: [&str; 4] = ["ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "ETCD_VERIFY", "ETCD_CLIENT_DEBUG"];
 
 /// The variable of a flag: `ETCD_`, upper case, `_` for `-`.
@@ -44,7 +46,7 @@ pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Finding
         }
 
         let Some(flag) = FLAGS.iter().find(|flag| variable(flag.name) == name) else {
-            // Its value may be a secret: some container images use ETCD_ROOT_PASSWORD.
+            // Log only the name, because the value may be a secret: some container images set ETCD_ROOT_PASSWORD.
             let notice = Notice::warn("unrecognized environment variable");
             findings.notices.push(notice.with("environment-variable", name));
             continue;
@@ -58,7 +60,8 @@ pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Finding
         }
 
         let (value, is_quoted) = tidy(value);
-        // An older spelling's variable does not override the flag, nor the newer spelling's variable.
+        // The variable of an alias (an older name of a flag) is ignored if the flag is already set, on the command line
+        // or by another variable.
         let is_overridden = matches!(flag.effect, Effect::Alias(_)) && flags.is_set(flag.target().name);
         if value.is_empty() || is_overridden {
             continue;
@@ -72,9 +75,9 @@ pub fn apply(flags: &mut Flags, env: &[(String, String)], findings: &mut Finding
     }
 }
 
-/// Sets `flag` from the variable `name`, and reports that or its failure in `findings`.
+/// Sets `flag` from the variable `name`, and records a notice or an error in `findings`.
 fn set(flags: &mut Flags, flag: &'static Flag, name: &str, value: &str, findings: &mut Findings) {
-    // A variable may have more spellings of a boolean than a flag.
+    // A variable accepts more spellings of a boolean than a flag does, such as `yes` and `on`.
     let normalized = match (flag.target().kind, parse_any_bool(value)) {
         (Kind::Bool, Some(true)) => "true",
         (Kind::Bool, Some(false)) => "false",
@@ -88,7 +91,8 @@ fn set(flags: &mut Flags, flag: &'static Flag, name: &str, value: &str, findings
             let notice = Notice::info("recognized and used environment variable");
             findings.notices.push(notice.with("variable-name", name).with("variable-value", shown));
         }
-        // etcd ignores this variable, so a site may use the name for a script of its own.
+        // etcd does not have this flag, so an existing deployment may use the variable for another purpose. The error
+        // mentions that possibility.
         Err(reason) if flag.group == Group::Mechi => findings.refused.push(format!(
             "invalid value {shown:?} for {name}: {reason}. This variable sets Mechi's --{}: if it is meant for another \
              program, unset it for the member",
@@ -103,7 +107,7 @@ fn bare_name(name: &str) -> &str {
     name.trim_start_matches('\u{feff}')
 }
 
-/// A variable's value without blanks, line breaks and quotes around it, and whether there were quotes.
+/// Strips the whitespace and the quotes around a variable's value. Also returns whether there were quotes.
 fn tidy(value: &str) -> (&str, bool) {
     let value = value.trim_matches(|c: char| c.is_ascii_whitespace());
     for quote in ['"', '\''] {

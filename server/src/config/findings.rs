@@ -7,9 +7,9 @@ use super::notice::Notice;
 pub struct Findings {
     /// Lines for the log.
     pub notices: Vec<Notice>,
-    /// Malformed flags, in the words of Go's `flag` package: they end the start with the usage and exit code 2.
+    /// Malformed flags, in the words of Go's `flag` package: they make the start fail with the usage and exit code 2.
     pub malformed: Vec<String>,
-    /// Everything else that ends the start, with exit code 1.
+    /// All other errors. They make the start fail with exit code 1.
     pub refused: Vec<String>,
 }
 

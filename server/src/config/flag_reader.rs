@@ -33,7 +33,8 @@ impl<'a> FlagReader<'a> {
         }
     }
 
-    /// Records an error of the flags called `names`, unless one of them is malformed, and so has been reported already.
+    /// Records an error that concerns the flags in `names`. It is skipped if one of these flags is malformed, because
+    /// that has been reported already.
     pub(super) fn refuse(&mut self, names: &[&str], reason: String) {
         if names.iter().any(|name| self.flags.is_malformed(name)) {
             return;
@@ -78,7 +79,7 @@ impl<'a> FlagReader<'a> {
         self.take(&[name], value::duration(name, self.flags.get(name)))
     }
 
-    /// A duration that may be negative, as in etcd, and then counts as 0.
+    /// Reads a duration. As in etcd, a negative value is accepted, and treated as 0.
     pub(super) fn duration_or_zero(&mut self, name: &str) -> Duration {
         let is_negative = value::parse_duration(self.flags.get(name)).is_some_and(|nanos| nanos < 0);
         if is_negative { Duration::ZERO } else { self.duration(name) }

@@ -1,7 +1,8 @@
 //! Flag values: the command line, read by the rules of Go's `flag` package, and the values of all sources.
 //!
-//! Not clap: Go stops at the first word that is not a flag, lets a flag repeat (the last one wins), takes a boolean's
-//! value only after `=`, and words its refusals in a way that clients' test suites match on.
+//! clap cannot be used, because Go's rules differ. Go stops at the first word that is not a flag, lets a flag repeat
+//! (the last one wins), takes a boolean's value only after `=`, and words its refusals in a way that clients' test
+//! suites match on.
 
 use super::findings::Findings;
 use super::pasted_text;
@@ -17,7 +18,8 @@ use std::slice;
 pub struct Flags {
     /// The flags that are set, by their current names.
     values: BTreeMap<&'static str, Setting>,
-    /// Names as typed, for the rule that a flag and its variable exclude each other.
+    /// The names under which flags were set, with aliases unresolved. They are needed to detect that both a flag and
+    /// its variable are set.
     typed: Vec<&'static str>,
     /// Flags whose value was refused. They keep their default, and follow-up errors are suppressed.
     malformed: BTreeSet<&'static str>,
@@ -146,14 +148,14 @@ impl Flags {
     pub fn set(&mut self, flag: &'static Flag, value: &str, source: Source) -> Result<(), String> {
         let target = flag.target();
 
-        // etcd trims URLs, and takes an empty value of these two flags for their default.
+        // etcd trims URLs, and treats an empty `--log-format` or `--metrics` as the default.
         let value = match (target.name, target.kind) {
             ("initial-cluster", _) | (_, Kind::Urls) => value.trim_ascii(),
             ("log-format" | "metrics", _) if value.is_empty() => target.default,
             _ => value,
         };
 
-        // JSON may have line breaks between its values.
+        // The JSON flag is exempt from the check for stray characters, because JSON may contain line breaks.
         let is_json = target.name == "log-rotation-config-json";
         let read = match pasted_text::stray(value) {
             Some(reason) if !is_json => Err(reason),
@@ -167,13 +169,13 @@ impl Flags {
         self.typed.push(flag.name);
         self.values.insert(target.name, Setting { value, typed_as: flag.name, source });
 
-        // Only Mechi's own flags explain a parse error. etcd's keep etcd's words, which its test suites look for, and a
-        // config file has its own explanation.
+        // Add the expected form to a parse error only for Mechi's own flags. Flags that etcd also has must keep etcd's
+        // wording, which its test suites match on. The reader of config files adds its own explanation.
         let explains_errors = target.group == Group::Mechi && self.file.is_none();
         match read {
             Ok(_) => Ok(()),
             Err(reason) if explains_errors && reason == "parse error" => {
-                Err(format!("{reason}: it must be {}", target.kind.typed_form()))
+                Err(format!("{reason}: it must be {}", target.kind.command_line_form()))
             }
             Err(reason) => Err(reason),
         }
@@ -184,7 +186,7 @@ impl Flags {
         self.malformed.insert(flag.target().name);
     }
 
-    /// Whether the flag was set under this very name.
+    /// Whether the flag was set under exactly this name, as opposed to another of its names.
     pub fn was_typed(&self, name: &str) -> bool {
         self.typed.contains(&name)
     }
@@ -234,7 +236,7 @@ impl Flags {
         self.changed().any(|changed| changed.flag.name == name)
     }
 
-    /// The flags whose value differs from the default, and those that etcd ignores if they are set at all.
+    /// The flags whose value differs from the default. A flag that even etcd ignores is included whenever it is set.
     pub fn changed(&self) -> impl Iterator<Item = Changed<'_>> {
         self.values.iter().filter_map(|(name, setting)| {
             let flag = table::find(name).expect("only flags of the table are set");

@@ -1,11 +1,12 @@
-//! etcd's feature gates: which are on.
+//! Determines which of etcd's feature gates are enabled.
 
 use super::flags::{Changed, Flags};
 use super::table::{Effect, GATES};
 use super::value::parse_bool;
 use std::collections::BTreeMap;
 
-/// The only gate that has an effect: connections to other members leave from the advertised peer address.
+/// The only gate that has an effect: connections to other members use the advertised peer address as their source
+/// address.
 pub const LOCAL_ADDRESS: &str = "SetMemberLocalAddr";
 
 /// Whether a value of `--feature-gates` names a gate without an effect.

@@ -13,7 +13,8 @@ pub struct Build {
     pub commit: &'static str,
 }
 
-/// Set by `main`, so that a new commit does not recompile this library.
+/// The text `VERSION+COMMIT`. `main` sets it at run time, so that a new commit does not cause this library to be
+/// recompiled.
 static BUILD: OnceLock<&str> = OnceLock::new();
 
 impl Build {

@@ -10,7 +10,7 @@ use super::table::Effect;
 use super::{gates, value};
 use std::time::Duration;
 
-/// etcd's bound below which `--raft-read-timeout` and `--raft-write-timeout` are raised.
+/// etcd's minimum for `--raft-read-timeout` and `--raft-write-timeout`. It raises lower values to this.
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Refuses the flags that are unsafe to ignore, and names the harmless ones in one warning.
@@ -21,7 +21,7 @@ pub(super) fn report(read: &mut FlagReader<'_>) {
     let mut inert = Vec::new();
     for Changed { flag, typed_as, value } in flags.changed() {
         match flag.effect {
-            // etcd itself ignores these flags after its first start.
+            // Once the member has data, ignoring these flags is safe: etcd also uses them only at its first start.
             Effect::Refused(_) if has_data => inert.push(format!("--{typed_as}")),
             Effect::Refused(reason) if flag.is_secret() => {
                 read.refuse(&[flag.name], format!("--{typed_as} is refused: {reason}"));
@@ -31,7 +31,8 @@ pub(super) fn report(read: &mut FlagReader<'_>) {
                 read.refuse(&[flag.name], format!("--{typed_as}={value} is refused: {reason}"));
             }
 
-            // These two get no warning, because `mechi certs` prints them for the sake of etcd.
+            // These two flags get no warning, because `mechi certs` suggests them, so that its output also works with
+            // etcd.
             Effect::Inert if matches!(flag.name, "client-cert-file" | "client-key-file") => {}
             Effect::Inert | Effect::Ignored | Effect::Gate(_) => inert.push(format!("--{typed_as}")),
             Effect::Acts if flag.name == "feature-gates" && gates::names_inert(value) => {
@@ -47,7 +48,7 @@ pub(super) fn report(read: &mut FlagReader<'_>) {
     }
 }
 
-/// Adds the warnings that some flags have of their own.
+/// Adds the additional warnings that are specific to the flag `name`.
 fn warn_of_flag(read: &mut FlagReader<'_>, name: &str, value: &str) {
     match name {
         "feature-gates" => {

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-/// Connections that all listeners for clients serve at once, if the process has file descriptors for so many; further
-/// ones wait in the system's backlog until one ends.
+/// Connections that all listeners for clients serve at once, if the process has enough file descriptors; further ones
+/// wait in the system's backlog until one ends.
 pub const CONNECTIONS_MAX: usize = 20_000;
 
 /// The part (1/n) of [`CONNECTIONS_MAX`] that one client address may have; further connections from it are closed.
-/// Loopback and unix sockets have no such bound, and IPv6 addresses count by their network of 64 bits.
+/// Loopback and unix sockets have no such bound, and IPv6 addresses are counted by their /64 network.
 pub const CONNECTIONS_ADDRESS_PART: usize = 2;
 
-/// Connections on which TLS or the first bytes of HTTP are awaited. With more, the oldest silent or slow one is closed.
+/// Connections that may be in their *greeting*: the TLS handshake, and the wait for the first bytes of HTTP. Above this
+/// number, the oldest silent or slow connection is closed.
 pub const GREETINGS_MAX: usize = 1_024;
 
 /// The part (1/n) of all connections that may be in a handshake, if that is less than [`GREETINGS_MAX`].
@@ -26,17 +27,18 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refused client may take to read why; then the connection is closed.
 pub const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Refused connections of one listener that are logged within [`ACCEPT_LOG_PAUSE`], and as many streams; further ones
-/// are counted.
+/// Refused connections that one listener logs within [`ACCEPT_LOG_PAUSE`]. The same limit applies separately to refused
+/// streams. Further refusals are only counted.
 pub const REFUSALS_LOGGED_MAX: u32 = 10;
 
 /// Characters of a refusal's cause in the log; a longer one is cut.
 pub const REFUSAL_CHARS_MAX: usize = 500;
 
-/// Streams that one HTTP/2 connection may have open, whatever `--max-concurrent-streams` says; clients wait with more.
+/// Streams that one HTTP/2 connection may have open, whatever `--max-concurrent-streams` says; further calls wait in
+/// the client.
 pub const STREAMS_MAX: u32 = 1 << 16;
 
-/// How often a listener logs at most that connections wait, or that it cannot accept any.
+/// The minimum time between a listener's warnings that connections are waiting, or that accepting fails.
 pub const ACCEPT_LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// Connections that the system holds until they are accepted; further ones are refused by the system.
@@ -51,29 +53,30 @@ pub const HEADER_LIST_BYTES_MAX: u32 = 16 * 1024;
 /// Headers of an HTTP/1 request; one with more is refused with 431.
 pub const HTTP1_HEADERS_MAX: usize = 1_000;
 
-/// Bytes of the headers of a request that is no gRPC call, as in Go; with more, it is refused.
+/// Bytes of the headers of a request that is not a gRPC call, as in Go; with more, it is refused.
 pub const FIELDS_BYTES_MAX: usize = 1 << 20;
 
-/// Bytes that the decoded HTTP/2 headers of such a request may have beyond twice their size on the wire; with more, it
-/// is refused. In HPACK, one byte can stand for 4 KiB.
+/// The decoded HTTP/2 headers of a non-gRPC request may take twice their size on the wire plus this many bytes;
+/// otherwise the request is refused. The bound is needed because one byte of HPACK can expand to 4 KiB.
 pub const FIELDS_EXPANSION_BYTES: usize = 16 << 10;
 
 /// Streams that another member may reset before this one accepts them; with more, its connection is closed as a defence
 /// against rapid reset (CVE-2023-44487).
 pub const PENDING_RESETS_MAX: usize = 2_000;
 
-/// Calls that a client may reset before they begin, beyond as many as have begun; then its connection is closed. After
-/// a pause of this process, all expired calls of a client look like that.
+/// A connection is closed when the calls that its client has reset before they began outnumber its other calls by this
+/// many. The bound is high because, after a pause of this process, all calls that have timed out arrive already reset.
 pub const RAPID_RESETS_MAX: usize = 20_000;
 
 /// Frames after which a client's connection stops reading, until it has started their calls and other tasks have run.
 pub const TURN_FRAMES_MAX: usize = 512;
 
-/// Bytes of one read from a client's HTTP/2 connection. It can exceed [`TURN_FRAMES_MAX`] by the frames of one read.
+/// Bytes of one read from a client's HTTP/2 connection. A read is always processed completely, so this also bounds how
+/// far a connection can exceed [`TURN_FRAMES_MAX`].
 pub const TRANSLATED_BYTES_MAX: usize = 32 << 10;
 
-/// The memory of one connection's unread DATA frames below 256 bytes; with more, it is closed. This holds a stream's
-/// whole window of keep-alives, which wait while there is no leader.
+/// The memory that one connection's unread DATA frames of less than 256 bytes may take; with more, the connection is
+/// closed. It is enough for a stream's whole window of keep-alives, which pile up while there is no leader.
 pub const SMALL_FRAMES_BYTES_MAX: usize = 20 << 20;
 
 /// Bytes that a client may send on one HTTP/2 stream before it is read; the largest default request almost fits.
@@ -82,14 +85,15 @@ pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// Bytes that a client may send on one HTTP/2 connection before they are read.
 pub const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// Bytes of one stream's response that wait for the client's window, beside the current chunk; with more, the producer
-/// of the response waits. hyper's default of 400 KiB would take too much memory with a hundred lists at once.
+/// Bytes of one stream's response that wait for the client's window, in addition to the current chunk; with more, the
+/// producer of the response waits. hyper's default of 400 KiB would take too much memory with a hundred lists at once.
 pub const SEND_BUFFER_BYTES: usize = 64 << 10;
 
 /// Bytes that one HTTP/2 connection gathers into one write to the system; beyond, it writes at once.
 pub const GATHERED_BYTES_MAX: usize = 64 << 10;
 
-/// Idle time after which the system probes a TCP connection, so that a vanished client's is closed in the end.
+/// Idle time after which the system probes a TCP connection, so that the connection of a vanished client is eventually
+/// closed.
 pub const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// How long open connections may take to end after the shutdown began; then they are dropped.
@@ -101,21 +105,22 @@ pub const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 /// How long a health check's read may take; then it counts as failed.
 pub const HEALTH_READ_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// Client API versions told apart in metrics; further ones count as `other`, so that clients cannot grow them.
+/// Client API versions told apart in metrics; further ones count as `other`, so that clients cannot create an unbounded
+/// number of series.
 pub const CLIENT_VERSIONS_MAX: usize = 64;
 
 /// Bytes that the process may use in addition to `MEMORY_SHARE` times its memory limit: connections, requests in
 /// flight, code. The default limit is derived from the machine's or cgroup's memory minus these.
 pub const MEMORY_BESIDE_BYTES: u64 = 320 << 20;
 
-/// How many times its memory limit the process may take, to allow for the overhead of the allocator and the working
-/// store.
+/// The factor by which the process's memory may exceed `--memory-limit`, to allow for the overhead of the allocator and
+/// the store.
 pub const MEMORY_SHARE: u64 = 2;
 
 /// The least memory limit, in bytes; a smaller one is refused, since indexes and connections alone need as much.
 pub const MEMORY_LIMIT_MIN: u64 = 64 << 20;
 
-/// The minimum log size before a snapshot, in bytes; with less a member would do little else.
+/// The minimum log size before a snapshot, in bytes; with less, a member would spend most of its time taking snapshots.
 pub const SNAPSHOT_LOG_BYTES_LEAST: u64 = 1 << 20;
 
 /// The shortest `--backup-interval`; a shorter one is refused.
@@ -130,17 +135,17 @@ pub const BACKUP_RATE_BYTES_LEAST: u64 = 1 << 20;
 /// Years for which a generated certificate may be valid; more are refused.
 pub const CERTIFICATE_YEARS_MAX: u16 = 100;
 
-/// Milliseconds of the longest election timeout, etcd's; a longer one is refused.
+/// The longest election timeout in milliseconds, as in etcd; a longer timeout is refused.
 pub const ELECTION_MS_MAX: u64 = 50_000;
 
 /// Bytes of a config file; a larger one is refused. etcd's sample has 6,000.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Lists and mappings within each other in a config file; deeper ones are refused. A config file needs two.
+/// The nesting depth of lists and mappings in a config file; deeper nesting is refused. A config file needs two levels.
 pub const FILE_DEPTH_MAX: usize = 16;
 
-/// Values of a config file, those of aliases counted each time; more are refused, since aliases of aliases could fill
-/// the memory.
+/// Values in a config file, after YAML aliases are expanded. More are refused, since nested aliases could fill the
+/// memory.
 pub const FILE_VALUES_MAX: usize = 10_000;
 
 /// Bytes that the anchors and aliases of a config file copy; a file that copies more is refused.
@@ -156,8 +161,8 @@ pub const UNFINISHED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes by which an unfinished input must grow to get [`UNFINISHED_TIMEOUT`] again.
 pub const UNFINISHED_STEP_BYTES: usize = 64 << 10;
 
-/// The share (1/n) of `--memory-limit` for all unfinished inputs of clients; other members have half as much. At the
-/// bound, the oldest input or the growing one is given up.
+/// The share (1/n) of `--memory-limit` for all unfinished inputs of clients; peers have a separate budget of half that
+/// size. At the bound, the oldest input or the growing one is given up.
 pub const UNFINISHED_MEMORY_SHARE: u64 = 4;
 
 /// The least bytes of the share for unfinished inputs.
@@ -166,19 +171,21 @@ pub const UNFINISHED_BYTES_MIN: usize = 64 << 20;
 /// The most bytes of the share for unfinished inputs.
 pub const UNFINISHED_BYTES_MAX: usize = 256 << 20;
 
-/// Requests of `--max-request-bytes` that the share for unfinished inputs holds in any case.
+/// The budget for unfinished inputs always has room for at least this many requests of `--max-request-bytes`.
 pub const UNFINISHED_REQUESTS_MIN: usize = 16;
 
-/// Bytes that each unfinished input counts beside its own: the state of its call.
+/// Bytes that are added to the size of each unfinished input, for the state of its call.
 pub const UNFINISHED_OVERHEAD_BYTES: usize = 8 << 10;
 
-/// Up to this size an input takes the place of the oldest one, so that large ones never keep it out.
+/// When the budget is full, an input of up to this size evicts the oldest input, so that large inputs cannot starve
+/// small ones.
 pub const UNFINISHED_SMALL_BYTES: usize = 64 << 10;
 
-/// After this time an unfinished input is slow, and any other one may take its place.
+/// After this time an unfinished input counts as slow, and any other input may evict it from a full budget.
 pub const UNFINISHED_YOUNG: Duration = Duration::from_secs(1);
 
-/// Bytes of one read from a connection of HTTP/1 or WebSocket. The libraries keep a buffer of that size for each.
+/// Bytes of one read from a connection of HTTP/1 or WebSocket. The libraries keep a buffer of that size for each
+/// connection.
 pub const HTTP1_READ_BYTES: usize = 8 << 10;
 
 /// Bytes of a message in protobuf that the JSON gateway sends in a stream or a WebSocket; a larger one is refused.

@@ -8,7 +8,8 @@ use super::tls::{self, Tls};
 use super::urls::{self, Url};
 use std::path::Path;
 
-/// The TLS settings of both sides. A side is `None` if it has no TLS, or if its settings are refused.
+/// The TLS settings of the two sides, clients and peers. A side is `None` if it has no TLS, or if its settings are
+/// refused.
 pub(super) struct Security {
     pub(super) clients: Option<Tls>,
     pub(super) peers: Option<Tls>,
@@ -21,7 +22,7 @@ pub(super) struct ClientListeners {
     pub(super) urls: Vec<Url>,
     pub(super) http_urls: Vec<Url>,
     pub(super) metrics_urls: Vec<Url>,
-    /// Whether only passwords keep other machines out.
+    /// Whether other machines can connect without a certificate, so that password authentication must be enabled.
     pub(super) requires_authentication: bool,
 }
 
@@ -77,7 +78,8 @@ impl Security {
         urls
     }
 
-    /// Reads the other listen URLs. `may_have_users` says that the cluster is not new.
+    /// Reads the listen URLs for clients and metrics. `may_have_users` means that the cluster is not new, so
+    /// authentication may already be enabled.
     pub(super) fn client_listeners(&self, read: &mut FlagReader<'_>, may_have_users: bool) -> ClientListeners {
         let insecure = read.boolean("insecure-listen");
         let reach = Reach::Clients { insecure, may_have_users };
@@ -98,7 +100,8 @@ impl Security {
     fn listeners(&self, read: &mut FlagReader<'_>, name: &str, reach: Reach) -> Vec<Url> {
         let tls = if matches!(reach, Reach::Members { .. }) { &self.peers } else { &self.clients };
         match addresses::listeners(read.flags, name, reach, tls.as_ref()) {
-            // The error may only follow from the refused TLS settings.
+            // Suppress the error, since it may be a mere consequence of the invalid TLS settings, which have been
+            // reported.
             Err(_) if self.is_refused => Vec::new(),
             result => read.take(&[name], result),
         }

@@ -18,7 +18,7 @@ pub fn log(flags: &Flags) -> Result<Log, String> {
 }
 
 fn log_level(level: &str) -> Result<LevelFilter, String> {
-    // zap accepts any letter case and `warning`; an empty value means `info`.
+    // etcd's logging library, zap, accepts any letter case and `warning`; an empty value means `info`.
     match level.to_ascii_lowercase().as_str() {
         "debug" => Ok(LevelFilter::DEBUG),
         "info" | "" => Ok(LevelFilter::INFO),
@@ -62,7 +62,7 @@ fn log_rotation(flags: &Flags, outputs: &[LogOutput]) -> Result<Option<LogRotati
     Ok(Some(rotation))
 }
 
-/// Reads JSON as Go does: its keys in any letter case.
+/// Parses the rotation settings. As in Go, the JSON keys are case-insensitive.
 fn read_rotation(text: &str) -> serde_json::Result<LogRotation> {
     let options: serde_json::Map<String, serde_json::Value> = serde_json::from_str(text)?;
     let options = options.into_iter().map(|(key, value)| (key.to_ascii_lowercase(), value));

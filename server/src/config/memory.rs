@@ -8,7 +8,8 @@ use crate::platform;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-/// Without any source, assume a small machine: too small a budget is slow, too large a one is killed.
+/// The RAM that is assumed if the system does not report it. It is small, because an underestimate only slows the
+/// member down, while an overestimate can get it killed.
 const UNKNOWN_MACHINE_BYTES: u64 = 1 << 30;
 
 /// Whether the configuration of this process has asked for [`default_limit`].
@@ -18,13 +19,14 @@ static IS_LIMIT_DERIVED: AtomicBool = AtomicBool::new(false);
 struct Version {
     /// Its mount point, from the root of the file system.
     mount: &'static str,
-    /// Above `memory.high` the kernel stalls the process, which is no better than a kill.
+    /// The files that contain a memory limit. `memory.high` counts as a limit, because the kernel stalls a process that
+    /// exceeds it.
     limits: &'static [&'static str],
     /// The lines of `memory.stat` that count against the limit, and that the kernel cannot reclaim without swap.
     charges: &'static [&'static str],
 }
 
-/// Version 1 counts sockets against a limit of their own.
+/// Sockets are not among the charges, because version 1 counts them against a separate limit.
 const V1: Version = Version {
     mount: "sys/fs/cgroup/memory",
     limits: &["memory.limit_in_bytes"],
@@ -37,7 +39,7 @@ const V2: Version = Version {
     charges: &["anon", "sock", "shmem", "kernel_stack", "pagetables", "percpu", "slab_unreclaimable"],
 };
 
-/// The memory limit when none is given, in bytes: with it the process stays within what it is allowed.
+/// The default of `--memory-limit`, in bytes. It is chosen so that the whole process fits into its cgroup or machine.
 pub fn default_limit() -> u64 {
     IS_LIMIT_DERIVED.store(true, Relaxed);
     default_limit_of(1)
@@ -53,6 +55,7 @@ pub fn total() -> u64 {
     Gauge::of_process().read().limit_bytes
 }
 
+/// The `--memory-limit` with which a process, including its overhead, fits into `total` bytes.
 fn share(total: u64) -> u64 {
     (total.saturating_sub(MEMORY_BESIDE_BYTES) / MEMORY_SHARE).max(MEMORY_LIMIT_MIN)
 }
@@ -62,7 +65,7 @@ fn share(total: u64) -> u64 {
 pub struct Usage {
     /// What the cgroup or the machine allows.
     pub limit_bytes: u64,
-    /// What counts against that and cannot be reclaimed; 0 if the system does not tell.
+    /// The unreclaimable memory that counts against `limit_bytes`; 0 if the system does not report it.
     pub charged_bytes: u64,
 }
 
@@ -72,7 +75,7 @@ impl Usage {
         self.charged_bytes > self.limit_bytes / 100 * percent
     }
 
-    /// The default memory limit for this size; `None` if the process was given a limit.
+    /// The default `--memory-limit` for the current `limit_bytes`; `None` if that flag was set explicitly.
     pub fn derived_limit(&self) -> Option<u64> {
         IS_LIMIT_DERIVED.load(Relaxed).then(|| share(self.limit_bytes))
     }
@@ -102,7 +105,8 @@ impl Gauge {
                 _ => continue,
             };
 
-            // In a container, the process's own group may be mounted as the root, and the others do not exist.
+            // List every ancestor up to the root. In a container, the process's own group may be mounted at the root,
+            // and the longer paths then do not exist.
             for group in Path::new(path.trim_start_matches('/')).ancestors() {
                 groups.push((root.join(version.mount).join(group), version));
             }
@@ -110,7 +114,8 @@ impl Gauge {
         Self { machine_bytes, groups }
     }
 
-    /// Reads the present figures. A cgroup without a limit may hold a whole session, so only the process counts there.
+    /// Reads the current usage. If no cgroup sets a limit, only this process's memory is counted, because such a cgroup
+    /// may contain a whole login session.
     pub fn read(&self) -> Usage {
         let limit = self.group_limit().filter(|bytes| *bytes < self.machine_bytes);
         let charged = limit.and_then(|_| self.group_charge()).or_else(platform::anonymous_bytes);
@@ -119,11 +124,11 @@ impl Gauge {
 
     fn group_limit(&self) -> Option<u64> {
         let files = self.groups.iter().flat_map(|(group, version)| version.limits.iter().map(|name| group.join(name)));
-        // The word `max` stands for no limit.
+        // A file that contains `max` sets no limit. It fails to parse, and is skipped.
         files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
     }
 
-    /// The charge of the innermost group that has figures.
+    /// The unreclaimable memory of the innermost cgroup whose `memory.stat` reports it.
     fn group_charge(&self) -> Option<u64> {
         self.groups.iter().find_map(|(group, version)| {
             let figures = read(&group.join("memory.stat"))?;

@@ -54,7 +54,7 @@ pub struct Config {
     pub name: String,
     /// The data directory.
     pub data_dir: PathBuf,
-    /// Where the log is kept, if not in the data directory.
+    /// Where the WAL is kept, if not in the data directory.
     pub wal_dir: Option<PathBuf>,
     /// Time between a leader's heartbeats.
     pub heartbeat_interval: Duration,
@@ -73,7 +73,7 @@ pub struct Config {
     pub listen_metrics_urls: Vec<Url>,
     /// TLS of all listeners for clients, metrics and health.
     pub client_tls: Option<tls::Tls>,
-    /// Whether only passwords keep other machines out: authentication must be enabled then.
+    /// Whether other machines can connect without a certificate, so that password authentication must be enabled.
     pub requires_authentication: bool,
     /// TLS between members.
     pub peer_tls: Option<tls::Tls>,
@@ -86,7 +86,8 @@ pub struct Config {
     /// The client URLs that `MemberList` returns.
     pub advertise_client_urls: Vec<Url>,
 
-    /// Members of a new cluster and their peer URLs, or the flag's error, which fails only a first start.
+    /// The members of a new cluster with their peer URLs. An error in the flag is stored instead of reported, because
+    /// it matters only at the first start.
     pub initial_cluster: Result<BTreeMap<String, Vec<Url>>, String>,
     /// DNS discovery, which replaces `initial_cluster`.
     pub discovery: Option<Discovery>,
@@ -100,20 +101,20 @@ pub struct Config {
     pub drops_v2: bool,
     /// Whether a takeover may begin with this member's keys although no majority has confirmed them.
     pub trusts_data: bool,
-    /// Names and ids of members that count as stopped if they do not answer.
+    /// Names and ids of members that are assumed to be stopped if they do not respond (`--assume-lost`).
     pub assumed_lost: Vec<String>,
     /// Whether a member may only be removed while the others form a quorum.
     pub strict_changes: bool,
     /// How many learners the cluster may have.
     pub learners_max: u32,
-    /// Tells clusters of the same URLs apart.
+    /// Distinguishes clusters that use the same URLs.
     pub cluster_token: String,
 
     /// The bound on live bytes.
     pub quota: Quota,
-    /// Operations in one branch of a txn.
+    /// The maximum number of operations in one branch of a txn.
     pub max_txn_ops: usize,
-    /// Bytes of one request in its log form.
+    /// The maximum size of one request, as it is encoded in the raft log.
     pub max_request_bytes: usize,
     /// HTTP/2 streams per connection.
     pub max_concurrent_streams: u32,
@@ -155,7 +156,7 @@ pub struct Config {
     pub memory_limit: u64,
     /// How long a change may wait until it is in the database.
     pub store_flush_interval: Duration,
-    /// Bytes of log that trigger a snapshot; as many are kept in memory for members that lag.
+    /// Bytes of log that trigger a snapshot. The same amount of log is kept in memory for members that lag.
     pub snapshot_log_bytes: u64,
     /// The scrubber reads every file within this time.
     pub scrub_period: Duration,
@@ -190,7 +191,7 @@ pub struct Traces {
 pub struct Discovery {
     /// Their domain.
     pub domain: String,
-    /// The end of their service's name; may be empty.
+    /// The suffix of the records' service name; may be empty.
     pub suffix: String,
 }
 
@@ -266,7 +267,7 @@ pub struct Log {
     pub console: bool,
     /// Where lines go; never empty.
     pub outputs: Vec<LogOutput>,
-    /// When a log file is replaced by a new one; `None` if the member leaves that to others.
+    /// The settings of log rotation; `None` if the member does not rotate its log file itself.
     pub rotation: Option<LogRotation>,
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 /// One pending log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
-    /// Whether it warns; else it informs.
+    /// Whether the line is logged as a warning, rather than at the info level.
     pub warning: bool,
     /// The line's `msg`.
     pub message: String,

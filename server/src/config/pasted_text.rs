@@ -1,6 +1,6 @@
-//! Values as people paste them: stray characters, and passwords in URLs.
+//! Detects stray characters that copying and pasting leaves in a value, and hides the passwords in URLs.
 
-/// The reason to refuse `value`, if it has an invisible character, or a typographic quote at either end.
+/// The reason to refuse `value`, if it contains an invisible character, or a typographic quote at either end.
 ///
 /// Such a value comes from a word processor, a chat or a web page. The reason does not repeat the value.
 pub fn stray(value: &str) -> Option<String> {

@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 /// What the arguments ask for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invocation {
-    /// The help.
+    /// Print the help.
     Help,
-    /// The version.
+    /// Print the version.
     Version,
-    /// A member.
+    /// Run a member.
     Member(Box<Reading>),
 }
 
@@ -23,7 +23,7 @@ pub enum Invocation {
 pub struct Reading {
     /// The values, each with its source.
     pub flags: Flags,
-    /// What they mean; `None` if anything is wrong.
+    /// The validated configuration; `None` if there is any error.
     pub config: Option<Config>,
     /// Lines for the log, and errors.
     pub findings: Findings,

@@ -1,4 +1,4 @@
-//! The line with which a start begins: the effective settings, under etcd's names where etcd has them.
+//! The line that a member logs when it starts. It lists the effective settings, under etcd's names where etcd has them.
 
 use super::addresses::{join, join_cluster};
 use super::help::Build;
@@ -58,7 +58,7 @@ pub fn log(config: &Config) {
     );
 }
 
-/// The feature gates that differ from their default, as `--feature-gates` has them.
+/// The feature gates that differ from their default, in the syntax of `--feature-gates`.
 fn changed_gates(config: &Config) -> String {
     let mut changed = Vec::new();
     for (name, _, default) in GATES {

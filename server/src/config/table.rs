@@ -1,8 +1,8 @@
-//! Every flag that etcd knows, with its default, its kind, and whether it acts here.
+//! Every flag that etcd knows, with its default, its kind, and whether it has an effect in Mechi.
 //!
-//! One table serves the command line, the environment, the config file and `--help`, so that no flag can be known
-//! to one of them and unknown to another. Names and defaults are those of etcd 3.7.4; the `experimental-` spellings
-//! are those of etcd 3.6.
+//! One table serves the command line, the environment, the config file and `--help`, so that no flag can be known to
+//! one of them and unknown to another. Names and defaults are those of etcd 3.7.4; the `experimental-` spellings are
+//! those of etcd 3.6.
 
 use super::pasted_text;
 use super::value::Kind;
@@ -10,9 +10,9 @@ use super::value::Kind;
 /// One flag.
 #[derive(Debug)]
 pub struct Flag {
-    /// Without dashes, as etcd spells it.
+    /// The name as etcd spells it, without the leading dashes.
     pub name: &'static str,
-    /// As a user would type it.
+    /// The default value, as a user would write it.
     pub default: &'static str,
     /// What a value must look like.
     pub kind: Kind,
@@ -31,8 +31,8 @@ pub enum Effect {
     Acts,
     /// It has no effect here, which is harmless: one warning line names it.
     Inert,
-    /// Ignoring it would be unsafe or would change the cluster: a first start fails with this reason. With
-    /// data, etcd ignores it too, and it is inert.
+    /// Ignoring it would be unsafe or would change the cluster: a first start fails with this reason. Once the member
+    /// has data, etcd ignores the flag too, so it is treated as inert.
     Refused(&'static str),
     /// An older spelling of the named flag.
     Alias(&'static str),
@@ -63,11 +63,11 @@ pub enum Group {
     Features,
     /// What Mechi adds.
     Mechi,
-    /// What gives up safety.
+    /// Flags that give up a safety guarantee.
     Unsafe,
     /// Config file and version.
     Misc,
-    /// Older spellings and what etcd ignores: accepted, not shown.
+    /// Older spellings, and flags that etcd ignores. They are accepted, but `--help` does not list them.
     Hidden,
 }
 
@@ -309,7 +309,8 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
-/// Finds the flag whose name has the same letters and digits: what `data_dir` and `dataDir` were probably meant to be.
+/// Finds the flag whose name matches when case and punctuation are ignored, such as `data-dir` for `data_dir` or
+/// `dataDir`.
 pub fn find_similar(name: &str) -> Option<&'static Flag> {
     let letters = |name: &str| name.replace(|c: char| !c.is_ascii_alphanumeric(), "").to_ascii_lowercase();
     let wanted = letters(name);
@@ -317,7 +318,7 @@ pub fn find_similar(name: &str) -> Option<&'static Flag> {
 }
 
 impl Flag {
-    /// The flag that this one is an older spelling of, or itself.
+    /// If this flag is an alias, returns the flag that it stands for. Otherwise returns this flag.
     pub fn target(&'static self) -> &'static Flag {
         match self.effect {
             Effect::Alias(of) => find(of).expect("a test checks that every alias has its target in the table"),
@@ -330,7 +331,7 @@ impl Flag {
         self.name.contains("password") || matches!(self.name, "discovery" | "discovery-token" | "discovery-user")
     }
 
-    /// A value of this flag as logs, errors and other outputs may show it.
+    /// Returns `value` with its secrets hidden, for use in logs, errors and other output.
     pub fn shown(&self, value: &str) -> String {
         let is_secret_url = self.name == "backup-to" && super::backup::may_hold_secret(value);
         let is_secret = self.is_secret() || is_secret_url;

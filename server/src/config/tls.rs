@@ -34,7 +34,7 @@ pub struct Tls {
     pub pair: Pair,
     /// The certificate and key for outgoing connections; `None` if this side makes none.
     pub dialling: Option<Pair>,
-    /// How the member makes `pair` itself (`--auto-tls`).
+    /// Set if the member generates `pair` itself (`--auto-tls`).
     pub generated: Option<Generated>,
     /// The CAs that a certificate of the other end must come from; without them no certificate is asked for.
     pub authorities: Option<File>,
@@ -70,7 +70,7 @@ pub struct Protocol {
     pub tls12: bool,
     /// Whether TLS 1.3 is enabled.
     pub tls13: bool,
-    /// Cipher suites of TLS 1.2, of [`SUITES`]; all if empty.
+    /// The allowed cipher suites of TLS 1.2, a subset of [`SUITES`]. An empty list allows all of them.
     pub suites: Vec<&'static str>,
 }
 
@@ -151,7 +151,7 @@ const PEERS: SideFlags = SideFlags {
 ///
 /// # Errors
 ///
-/// The first flag that lacks another one or contradicts it.
+/// A flag requires another flag that is not set, or contradicts another flag. Only the first error is returned.
 pub fn clients(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>, Fault> {
     let Some(tls) = read(flags, &CLIENTS, data_dir, urls)? else { return Ok(None) };
     if is_on(flags, "client-cert-auth") && tls.authorities.is_none() {
@@ -166,7 +166,7 @@ pub fn clients(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tl
 ///
 /// # Errors
 ///
-/// The first flag that lacks another one or contradicts it.
+/// A flag requires another flag that is not set, or contradicts another flag. Only the first error is returned.
 pub fn peers(flags: &Flags, data_dir: &Path, urls: &[Url]) -> Result<Option<Tls>, Fault> {
     let ca_key = file(flags, "ca-key-file");
     if ca_key.is_some() && file(flags, PEERS.authorities).is_none() {
@@ -248,7 +248,7 @@ fn read(flags: &Flags, names: &SideFlags, data_dir: &Path, urls: &[Url]) -> Resu
     }))
 }
 
-/// Refuses the flags that have no effect on a side without a certificate, and so without TLS.
+/// For a side that has no certificate, and therefore no TLS, refuses any flag that only works with TLS.
 fn refuse_without_certificate(flags: &Flags, names: &SideFlags) -> Result<(), Fault> {
     for name in [names.authorities, names.requires, names.revoked, names.host_names] {
         if flags.is_changed(name) {
@@ -334,7 +334,8 @@ fn protocol(flags: &Flags) -> Result<Protocol, Fault> {
     Ok(Protocol { tls12: tls12 && !excludes_all_suites, tls13, suites })
 }
 
-/// The name of a suite that is offered; Go has two for some.
+/// Finds `name` among the offered suites. The suffix `_SHA256` may be omitted, because Go knows some suites under both
+/// names.
 fn offered(name: &str) -> Option<&'static str> {
     SUITES.into_iter().find(|suite| *suite == name || suite.strip_suffix("_SHA256") == Some(name))
 }

@@ -64,7 +64,8 @@ impl Url {
             }
         };
 
-        // A member's id is a hash of this text, and etcd's has the scheme in lower case.
+        // Convert the scheme to lower case, as etcd does. A member's id is a hash of this text, so the text must equal
+        // etcd's.
         let text = text[..text.len() - rest.len()].to_ascii_lowercase() + rest;
         Ok(Self { text, scheme, host: host.into(), port: port.into(), path: path.into() })
     }
@@ -101,7 +102,7 @@ impl Url {
     ///
     /// # Errors
     ///
-    /// The host is a DNS name, which may come to mean another machine's address. The message has etcd's words.
+    /// The host is a DNS name, which could later resolve to another machine's address. The message uses etcd's wording.
     pub fn bind_ip(&self) -> Result<Option<IpAddr>, String> {
         match self.scheme {
             Scheme::Unix | Scheme::Unixs => Ok(None),
@@ -119,7 +120,8 @@ impl Url {
         ip == other_ip && self.port() == other.port() && self.port() != 0
     }
 
-    /// Whether both name one address, perhaps in two spellings. It blocks for name lookups if only the hosts differ.
+    /// Whether both URLs refer to the same address, even if they spell it differently. If only their hosts differ, this
+    /// blocks on DNS lookups.
     fn names_same_address(&self, other: &Self) -> bool {
         if self == other {
             return true;
@@ -192,7 +194,7 @@ fn split_host_port(authority: &str) -> Option<(&str, &str)> {
     (!host.contains(':')).then_some((host, port))
 }
 
-/// Whether both lists name the same addresses. It blocks for name lookups, unless they are equal or their ports differ.
+/// Whether both lists name the same addresses. This may block on DNS lookups, for URLs that differ only in their host.
 pub fn name_same_addresses(one: &[Url], other: &[Url]) -> bool {
     let covers = |wanted: &[Url], list: &[Url]| {
         wanted.iter().all(|url| list.contains(url) || list.iter().any(|listed| url.names_same_address(listed)))
@@ -200,7 +202,8 @@ pub fn name_same_addresses(one: &[Url], other: &[Url]) -> bool {
     one.len() == other.len() && covers(one, other) && covers(other, one)
 }
 
-/// Reads a list separated by commas; sorted and without repeats, as etcd keeps it. Empty text is an empty list.
+/// Parses a comma-separated list of URLs. As in etcd, the result is sorted, and has no duplicates. Empty text is an
+/// empty list.
 pub fn parse_list(text: &str) -> Result<Vec<Url>, String> {
     let mut urls = mechi_text::list(text).map(Url::parse).collect::<Result<Vec<_>, _>>()?;
     if urls.is_empty() && !text.is_empty() {

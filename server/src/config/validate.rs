@@ -21,19 +21,19 @@ use std::time::Duration;
 /// The costs that bcrypt knows.
 const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
 
-/// etcd's default, which replaces any other cost.
-const BCRYPT_COST: u32 = 10;
+/// etcd's default cost. It is also used if the given cost is out of range.
+const DEFAULT_BCRYPT_COST: u32 = 10;
 
-/// The shortest time between progress notifications, etcd's; a shorter one is raised to it.
+/// The shortest time between progress notifications, as in etcd. A shorter interval is raised to it.
 const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The shortest time between the server's pings, gRPC's; a shorter one is raised to it.
+/// The shortest time between the server's pings, as in gRPC. A shorter interval is raised to it.
 const KEEPALIVE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Reads the configuration out of checked flags; `None` if anything is wrong with them.
 ///
-/// Errors go to `findings`. Each names its flag, and its line if a config file sets it. Where etcd refuses too, the
-/// error has etcd's words.
+/// Errors go to `findings`. Each names its flag, and its line if a config file sets it. If etcd has the same error, its
+/// wording is used.
 pub fn config(flags: &Flags, findings: &mut Findings, check_tls: tls::Check) -> Option<Config> {
     let config = read_all(&mut FlagReader::new(flags, findings), check_tls);
     if findings.is_clean() { Some(config) } else { None }
@@ -61,7 +61,8 @@ fn read_all(read: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
     let (heartbeat_interval, election_timeout) = read.take(&["election-timeout", "heartbeat-interval"], timing(flags));
     let features = read.take(&["feature-gates"], gates::features(flags));
 
-    // --initial-cluster may spell this member's addresses differently. That spelling counts, since the others have it.
+    // --initial-cluster may spell this member's URLs differently from --initial-advertise-peer-urls. Prefer the
+    // spelling in --initial-cluster, since that is the one that the other members see.
     let initial_cluster = addresses::initial_cluster(flags, &name, &own_peer_urls, security.peers.as_ref());
     let listed = initial_cluster.as_ref().ok().and_then(|members| members.get(&name).cloned());
     let advertise_peer_urls = listed.unwrap_or(own_peer_urls);
@@ -136,7 +137,7 @@ fn read_all(read: &mut FlagReader<'_>, check_tls: tls::Check) -> Config {
         backups: read.take(&backup::FLAGS, backup::backups(flags)),
         unsafe_no_fsync: read.boolean("unsafe-no-fsync"),
 
-        // The log's contents.
+        // Settings that affect what is logged.
         slow_request: slow_request(read),
         snapshot_catchup_entries: read.number("snapshot-catchup-entries"),
         features,
@@ -167,7 +168,7 @@ fn advertised_client_urls(read: &mut FlagReader<'_>) -> Vec<Url> {
 fn refuse_missing_urls(read: &mut FlagReader<'_>) {
     let flags = read.flags;
 
-    // In a config file, etcd's default stands in for URLs that are not advertised.
+    // As in etcd, this rule does not apply to a config file, where the advertised URLs fall back to their default.
     let lacks_advertised = flags.is_set("listen-client-urls") && !flags.is_set("advertise-client-urls");
     if lacks_advertised && flags.file().is_none() {
         let reason = "--advertise-client-urls is required when --listen-client-urls is set explicitly";
@@ -219,7 +220,7 @@ fn quota(read: &mut FlagReader<'_>) -> Quota {
 
 fn max_concurrent_streams(read: &mut FlagReader<'_>) -> u32 {
     match read.number("max-concurrent-streams") {
-        // etcd takes 0 for no limit.
+        // As in etcd, 0 means no limit.
         0 => u32::MAX,
         streams => streams,
     }
@@ -251,7 +252,7 @@ fn socket_options(read: &FlagReader<'_>) -> SocketOptions {
 
 fn watch_progress_interval(read: &mut FlagReader<'_>) -> Duration {
     match read.duration_or_zero("watch-progress-notify-interval") {
-        // etcd takes 0 for its default.
+        // As in etcd, 0 selects the default.
         Duration::ZERO => Duration::from_secs(600),
         interval if interval < PROGRESS_INTERVAL_MIN => {
             let notice = Notice::warn("adjusting watch progress notify interval to minimum period");
@@ -275,7 +276,7 @@ fn auth_token(read: &mut FlagReader<'_>) -> AuthToken {
 
 fn auth_token_ttl(read: &mut FlagReader<'_>) -> Duration {
     match read.number("auth-token-ttl") {
-        // etcd takes 0 for its default.
+        // As in etcd, 0 selects the default.
         0 => Duration::from_secs(300),
         seconds => Duration::from_secs(seconds),
     }
@@ -288,7 +289,7 @@ fn bcrypt_cost(read: &mut FlagReader<'_>) -> u32 {
         _ => {
             let notice = Notice::warn("use default bcrypt cost instead of the invalid given cost");
             read.note(notice.with("given-cost", given.to_string()));
-            BCRYPT_COST
+            DEFAULT_BCRYPT_COST
         }
     }
 }
@@ -317,7 +318,7 @@ fn traces(read: &mut FlagReader<'_>) -> Option<Traces> {
 
 fn slow_request(read: &mut FlagReader<'_>) -> Duration {
     match read.duration_or_zero("warning-unary-request-duration") {
-        // etcd takes 0 for its default.
+        // As in etcd, 0 selects the default.
         Duration::ZERO => Duration::from_millis(300),
         duration => duration,
     }
@@ -412,7 +413,8 @@ fn snapshot_log_bytes(flags: &Flags) -> Result<u64, String> {
     Ok(bytes)
 }
 
-/// A period below a second is refused: in a config file, a number without a unit means nanoseconds.
+/// Reads `--scrub-period`. A non-zero period below a second is refused, because its unit was probably forgotten: in a
+/// config file, a bare number means nanoseconds.
 fn scrub_period(flags: &Flags) -> Result<Duration, String> {
     match value::duration("scrub-period", flags.get("scrub-period"))? {
         period if period.is_zero() || period.as_secs() > 0 => Ok(period),

@@ -26,17 +26,17 @@ pub enum Kind {
     Urls,
     /// URLs separated by commas, or `*`.
     UrlsOrStar,
-    /// One of these.
+    /// One of the listed words.
     Choice(&'static [&'static str]),
-    /// One of these; the refusal repeats the value.
+    /// Like `Choice`, but the error message quotes the invalid value.
     QuotedChoice(&'static [&'static str]),
     /// A number of bytes: `1024`, `512MiB`, `2GiB`; empty means the default.
     Bytes,
 }
 
 impl Kind {
-    /// Checks a value's form; returns it as the rest of the program compares it: a choice in the letter case of its
-    /// list.
+    /// Checks a value's form, and returns the value. A choice is normalized to the letter case that it has in the list
+    /// of choices.
     ///
     /// # Errors
     ///
@@ -67,7 +67,7 @@ impl Kind {
         checked.map(|()| value.to_string())
     }
 
-    /// What a value must be, for messages.
+    /// Describes a valid value of this kind, for error messages.
     pub fn form(self) -> String {
         match self {
             Self::Bool => "true or false".into(),
@@ -85,8 +85,9 @@ impl Kind {
         }
     }
 
-    /// Like [`Kind::form`], for a flag or a variable, where a duration needs its unit.
-    pub fn typed_form(self) -> String {
+    /// Like [`Kind::form`], but for the command line and for variables. There a duration needs a unit, unlike in a
+    /// config file.
+    pub fn command_line_form(self) -> String {
         match self {
             Self::Duration => "a duration with its unit, such as 300ms, 5s or 168h".into(),
             _ => self.form(),
@@ -109,7 +110,8 @@ impl Kind {
         plain.unwrap_or_else(|| value.to_string())
     }
 
-    /// Tells whether two checked values mean the same, so that a default typed differently is still the default.
+    /// Tells whether two checked values mean the same, so that a default that is spelled differently is still the
+    /// default.
     pub fn same(self, a: &str, b: &str) -> bool {
         match self {
             Self::Bool => parse_bool(a) == parse_bool(b),
@@ -127,8 +129,8 @@ pub fn parse_bool(value: &str) -> Option<bool> {
     number::parse_bool(value).ok()
 }
 
-/// Reads a boolean as people and templates write it in variables and files: also `yes`, `no`, `on` and `off`, which
-/// YAML 1.1 has, and in any letter case.
+/// Parses a boolean in a variable or a config file. This ignores letter case, and also accepts YAML 1.1's `yes`, `no`,
+/// `on` and `off`.
 pub fn parse_any_bool(value: &str) -> Option<bool> {
     match value.to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => Some(true),
@@ -137,10 +139,10 @@ pub fn parse_any_bool(value: &str) -> Option<bool> {
     }
 }
 
-/// Reads a whole number as YAML 1.1 writes it, `2e9`, `1_000`, `0x10` or `010` (octal), into plain digits; `None` if it
-/// is none, or if rounding could have changed it.
+/// Converts an integer in YAML 1.1 syntax, such as `2e9`, `1_000`, `0x10` or `010` (octal), to decimal digits. Returns
+/// `None` if the value is not an integer, or if rounding could have changed it.
 pub fn yaml_number(value: &str) -> Option<String> {
-    /// Beyond it, neighbouring whole numbers are one and the same `f64`.
+    /// 2^53. Above this, an `f64` cannot represent every integer.
     const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
 
     let bare = value.replace('_', "");
@@ -151,7 +153,8 @@ pub fn yaml_number(value: &str) -> Option<String> {
         return Some(number.to_string());
     }
 
-    // Only an exponent or a fraction is left. Rust's parser would also take words such as `inf`.
+    // The value can now only be a number with an exponent or a fraction. Check its characters first, because Rust's
+    // float parser also accepts words such as `inf`.
     if !bare.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'+' | b'-' | b'.' | b'e' | b'E')) {
         return None;
     }

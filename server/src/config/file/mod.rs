@@ -1,8 +1,11 @@
 //! The config file: YAML or JSON whose keys are the flags' names, with etcd's few exceptions.
 //!
-//! When there is one, every other flag and variable is ignored. Unknown keys are tolerated, since etcd's own sample
-//! has dead ones; one warning names them. etcd reads the file as YAML 1.1 into Go's JSON: keys in any letter case,
-//! `on` and `yes`, numbers such as `2e9`; only the first of several documents, and the last of equal keys.
+//! If a config file is given, all other flags and variables are ignored. Unknown keys cause only a warning, since
+//! etcd's own sample file contains obsolete keys.
+//!
+//! etcd parses the file as YAML 1.1, and passes it through Go's JSON decoder. This module follows the resulting rules:
+//! keys are case-insensitive, `on` and `yes` are booleans, and `2e9` is an integer. Only the first document is read. If
+//! a key is repeated, the last value wins.
 
 use super::findings::Findings;
 use super::flags::{Flags, Source};
@@ -91,7 +94,7 @@ pub fn at(path: &str, line: usize, reason: &str) -> String {
 fn load(path: &str) -> Result<Vec<u8>, String> {
     let file = std::fs::File::open(path).map_err(|error| format!("open {path}: {}", as_go(&error)))?;
 
-    // One byte more than the limit shows that the file is too large.
+    // Read one byte more than the limit, to detect a file that is too large.
     let mut bytes = Vec::new();
     let read = file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes);
     read.map_err(|error| format!("read {path}: {}", as_go(&error)))?;
@@ -121,7 +124,7 @@ struct Setting<'a> {
     /// The key as it is written.
     written: &'a str,
     line: usize,
-    /// Whether the key comes from a YAML merge.
+    /// Whether the key comes from a YAML merge (`<<`).
     merged: bool,
     node: &'a Node,
 }
@@ -163,9 +166,9 @@ fn parse(bytes: &[u8], flags: &mut Flags, notices: &mut Vec<Notice>) -> Vec<Flaw
     flaws
 }
 
-/// Moves a syntax error to the nearest line that has a likely cause, if there is one.
+/// Moves a syntax error to the nearest line that contains a likely cause, such as a tab or a no-break space.
 ///
-/// The parser reports such an error a line earlier, or some lines later.
+/// The parser's own position for such an error can be one line before the cause, or several lines after it.
 fn explained(flaw: Flaw, text: &str) -> Flaw {
     let is_json = text.trim_start().starts_with('{');
 
@@ -194,7 +197,7 @@ fn likely_cause(line: &str, is_json: bool) -> Option<String> {
         return Some("it is indented with a tab".to_string());
     }
 
-    // A tab between words is as good as a blank.
+    // Tabs outside of the indentation are valid, so they must not be reported.
     pasted_text::stray(&content.replace('\t', " "))
 }
 
@@ -266,7 +269,7 @@ fn setting<'a>(flag: &'static Flag, key: String, entry: &'a Entry) -> Setting<'a
     Setting { flag, key, written: &entry.key, line: entry.line, merged: entry.merged, node: &entry.node }
 }
 
-/// An unknown key for the warning, with the known one that it resembles.
+/// Describes an unknown key for the warning, and suggests a known key with a similar name.
 fn unknown_key(key: &str, line: usize) -> String {
     match table::find_similar(key).filter(|flag| flag.name != key) {
         Some(flag) => format!("{key} (line {line}; meant is perhaps {})", flag.name),
@@ -274,10 +277,11 @@ fn unknown_key(key: &str, line: usize) -> String {
     }
 }
 
-/// Keeps one setting per flag. Among equal keys the last wins; among keys that differ in case the last in byte order
-/// wins, as in etcd; a newer spelling wins over an older one. Each overridden line is reported.
+/// Keeps one setting per flag. If a key is repeated, the last occurrence wins. If keys differ only in letter case, the
+/// last in byte order wins, as in etcd. A flag's current name wins over an older alias. Each overridden line is
+/// reported.
 fn last_of_each<'a>(mut settings: Vec<Setting<'a>>, notices: &mut Vec<Notice>) -> BTreeMap<&'static str, Setting<'a>> {
-    // The settings that win come last.
+    // Sort the winning settings to the end, so that they overwrite the others below.
     let is_alias = |setting: &Setting<'_>| matches!(setting.flag.effect, Effect::Alias(_));
     settings.sort_by_key(|setting| (!is_alias(setting), setting.written));
 
@@ -287,7 +291,7 @@ fn last_of_each<'a>(mut settings: Vec<Setting<'a>>, notices: &mut Vec<Notice>) -
         let line = setting.line;
         let Some(earlier) = last.insert(setting.flag.target().name, setting) else { continue };
 
-        // It is the purpose of a merge that its keys can be overridden.
+        // Overriding a key from a YAML merge is intentional, and needs no warning.
         if !earlier.merged {
             let notice = Notice::warn("the config file sets a key more than once");
             let notice = notice.with("key", key).with("used-line", line.to_string());
@@ -311,7 +315,7 @@ fn set(flags: &mut Flags, setting: &Setting<'_>) -> Result<(), String> {
     let kind = setting.flag.target().kind;
     let value = match &setting.node.value {
         _ if setting.node.is_null() => return Ok(()),
-        // An empty text means "not set", also where the flag's default is not empty.
+        // An empty text means "not set", even if the flag's default is not empty.
         Value::Scalar { text, .. } if text.is_empty() => return Ok(()),
         Value::Scalar { text, .. } => scalar_as_flag(text, kind),
         Value::List(items) if matches!(kind, Kind::Strings | Kind::Urls | Kind::UrlsOrStar) => {
@@ -327,7 +331,8 @@ fn set(flags: &mut Flags, setting: &Setting<'_>) -> Result<(), String> {
     })
 }
 
-/// Translates YAML's spelling of a value into that of a flag. A text that has no such spelling stays as it is.
+/// Converts a YAML scalar to the syntax of the command line, such as `yes` to `true`. Text that cannot be converted is
+/// returned unchanged.
 fn scalar_as_flag(text: &str, kind: Kind) -> String {
     let translated = match kind {
         Kind::Bool => parse_any_bool(text).map(|is_on| is_on.to_string()),
@@ -339,7 +344,7 @@ fn scalar_as_flag(text: &str, kind: Kind) -> String {
     translated.unwrap_or_else(|| text.to_owned())
 }
 
-/// Joins the items of a list with commas, as a flag has them.
+/// Joins the items of a list with commas, as on the command line.
 fn list_as_flag(items: &[Node], kind: Kind) -> Result<String, String> {
     let mut texts = Vec::new();
     for item in items {
