@@ -1,8 +1,10 @@
-//! Accounts requests to clients, connections and prefixes, in windows of time and in memory of fixed size.
+//! Measures the load by client, connection and key prefix, in consecutive time windows and with a fixed amount of
+//! memory.
 //!
-//! An operator asks who loads a member, and there may be any number of clients and prefixes. So each request is added
-//! to three [`Sketch`]es, which keep only the heaviest names. Requests go into the open window. Reports come from the
-//! last complete one, so that their figures cover a known time.
+//! Operators need to know where a member's load comes from, but there may be any number of clients and prefixes. So
+//! each request is added to three [`Sketch`]es, which keep only the clients, connections and prefixes with the most
+//! load. Requests go into the open window. Reports come from the last complete window, so that their figures cover a
+//! known time.
 //!
 //! The two functions that each request calls are never inlined, so that `benches/usage.py` finds them in a profile.
 
@@ -23,10 +25,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The other end of a connection, as the accounts name it.
+/// The remote end of a connection, in the form in which load reports name it.
 #[derive(Debug, Default)]
 pub struct Address {
-    /// The name in its certificate, which stands for calls without a user; it may be empty.
+    /// The name in the client's certificate, or an empty string. It is reported as the user of calls that have no user.
     certified: Arc<str>,
     host: String,
     /// The port with its colon; empty for a unix socket.
@@ -68,7 +70,8 @@ impl Address {
     }
 }
 
-/// The first two folders of a request's first key. It is a copy, so that it keeps no request in memory.
+/// The first two folders of a request's first key: `/a/` and `/a/b/` for the key `/a/b/c`. The bytes are copied, so
+/// that they do not keep the request in memory.
 #[derive(Debug, Default)]
 pub struct Folders {
     /// The key up to the end of its second folder, or of its first if it has only one.
@@ -82,7 +85,7 @@ impl Folders {
     #[inline(never)]
     pub fn of(request: &impl Accesses) -> Self {
         let mut folders = Self::default();
-        // The error only ends the search.
+        // The closure returns an error merely to stop after the first key, so the result is ignored.
         let _ = request.accesses(&mut |access| {
             let (Access::Read(keys) | Access::Write(keys)) = access else { return Ok(()) };
             let key = &keys.from[..keys.from.len().min(LOAD_NAME_BYTES_MAX)];
@@ -172,7 +175,8 @@ impl Traffic {
         }
     }
 
-    /// Ends one window after the other, until it is dropped; `revision` returns the store's.
+    /// Starts a new window every `LOAD_WINDOW`, until the future is dropped. `revision` returns the store's current
+    /// revision.
     pub async fn keep_time(&self, revision: impl Fn() -> i64) {
         let mut began = Instant::now();
         let mut revision_before = revision();
@@ -188,7 +192,7 @@ impl Traffic {
         }
     }
 
-    /// Makes the open window the last one. The former last one is emptied, and becomes the open one.
+    /// Publishes the open window as `last`. The window that it replaces is cleared, and reused as the open window.
     fn end_window(&self, length: Duration, revisions: Range<i64>) {
         let last = &mut *self.last.lock();
         last.clear();

@@ -1,8 +1,9 @@
-//! Finds the heaviest of any number of names in a table of fixed size.
+//! Finds the names (clients, prefixes or keys) with the most load, using a table of fixed size. A name's load is called
+//! its *weight*.
 //!
 //! A name's hash chooses a bucket of a few slots. In a full bucket, a new name's weight is taken off the lightest
 //! slot's score, and the name gets that slot when the score is used up. So a name that outweighs the rest of its bucket
-//! stays. An entry counts only what came since it got its slot: its figures are lower bounds.
+//! stays. An entry counts only the load since it got its slot, so its figures are lower bounds.
 
 use crate::limits::{LOAD_NAME_BYTES_MAX, LOAD_ROWS_MAX, SKETCH_SLOTS_MAX};
 use bytes::Bytes;
@@ -13,10 +14,11 @@ use std::collections::BTreeSet;
 /// The number of slots among which a name can be placed.
 const BUCKET_SLOTS: usize = 4;
 
-/// A client's prefix is reported if it leads all others together by this part (1/n) of the client's requests.
+/// A client's most used prefix is reported only if its lead in the [`Vote`] exceeds the client's request count divided
+/// by this number.
 const LEAD_DIVISOR: u64 = 10;
 
-/// What a client has caused.
+/// The load that one or more requests have caused.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cost {
     /// Requests.
@@ -82,12 +84,12 @@ struct Slot {
 pub(super) struct Entry {
     name: Vec<u8>,
     cost: Cost,
-    /// For the first and the second folder of its requests.
+    /// Majority votes for this client's most used key prefix, at depth 1 (`/a/`) and depth 2 (`/a/b/`).
     pub(super) votes: [Vote; 2],
 }
 
 impl Entry {
-    /// Gives the entry to the name with these `parts`, and keeps its memory.
+    /// Reuses the entry and its allocations for a new name, which is the concatenation of `parts`.
     fn reset(&mut self, parts: &[&[u8]], cost: Cost) {
         self.name.clear();
         for part in parts {
@@ -144,7 +146,8 @@ impl Sketch {
         self.add(hash(0, key), &[key], Cost { requests: 1, ..Cost::default() });
     }
 
-    /// Adds to the entry of the name with these `parts`; `None` if it gets no slot.
+    /// Adds `cost` to the entry of a name, which is the concatenation of `parts`. Returns `None` if the name gets no
+    /// slot.
     #[inline]
     pub(super) fn add(&mut self, hash: u64, parts: &[&[u8]], cost: Cost) -> Option<&mut Entry> {
         let first = hash as usize % (SKETCH_SLOTS_MAX / BUCKET_SLOTS) * BUCKET_SLOTS;
