@@ -1,8 +1,9 @@
 //! The allocator, and when it gives freed pages back to the system.
 //!
-//! A page that was given back costs a page fault when it is used again. Such faults would take most of the time of a
-//! start or a snapshot. But keeping freed pages can double a member's memory. So a member keeps them only for a moment,
-//! only while it is busy, and only if it has a large `--memory-limit`. The [`Governor`] decides when it is busy.
+//! A page that was given back costs a page fault when it is used again. If pages were always given back at once, these
+//! faults would take most of the time of a start or a snapshot. But keeping freed pages can double a member's memory.
+//! So a member keeps them only for a moment, only while it is busy, and only if it has a large `--memory-limit`. The
+//! [`Governor`] decides whether the member is busy.
 //!
 //! mimalloc also holds empty pages for each thread, and only that thread can free them. So the threads *tidy*: each
 //! frees its own pages when it is idle, or when the governor asks for that.
@@ -30,7 +31,7 @@ const BUSY_PURGE_DELAY_MS: c_long = 250;
 /// Whether the memory limit leaves room for kept pages.
 static MAY_KEEP_PAGES: AtomicBool = AtomicBool::new(false);
 
-/// How often the governor has asked all threads to tidy.
+/// The number of times that the governor has asked all threads to tidy.
 static TIDY_REQUESTS: AtomicU64 = AtomicU64::new(0);
 
 // SAFETY: these functions take no pointers, and mimalloc ignores an option that it does not know.
@@ -101,7 +102,8 @@ unsafe impl GlobalAlloc for Allocator {
                 return start;
             }
 
-            // The kernel drops the whole pages, which zeroes them without taking memory.
+            // Have the kernel drop every page that lies entirely within the allocation. A dropped page reads as zeros,
+            // and takes no memory.
             let head_bytes = start.addr().next_multiple_of(PAGE_BYTES) - start.addr();
             let whole_pages_bytes = (size - head_bytes) / PAGE_BYTES * PAGE_BYTES;
             let advised = madvise(start.add(head_bytes).cast(), whole_pages_bytes, Advice::LinuxDontNeed);
@@ -172,7 +174,8 @@ impl Governor {
         let load = sample.load_since(&self.last_sample);
         self.last_sample = sample;
 
-        // Kept pages must be given back before the delay becomes 0, because mimalloc no longer purges them after that.
+        // Give the kept pages back after every busy period. The delay may be about to become 0, and mimalloc would then
+        // never purge the pages that it has already kept.
         if self.last_load == Load::Busy {
             tidy();
         }

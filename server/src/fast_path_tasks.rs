@@ -24,7 +24,7 @@ thread_local! {
     static COLLECTED: RefCell<Option<Vec<Arc<Task>>>> = const { RefCell::new(None) };
 }
 
-/// Spawns such tasks on the caller's runtime.
+/// Spawns tasks on the caller's runtime, in a form that the fast path can also poll.
 #[derive(Clone, Copy)]
 pub struct Executor;
 
@@ -121,7 +121,8 @@ impl Woken {
         self.tasks.is_empty()
     }
 
-    /// Polls the tasks, and in further rounds those that they wake. Returns whether none is left to the runtime.
+    /// Polls the tasks, and then the tasks that they wake, for a bounded number of rounds. Returns true if no task is
+    /// left for the runtime to poll.
     pub(crate) fn run(mut self) -> bool {
         let mut has_woken_runtime = false;
         for _ in 0..EAGER_ROUNDS_MAX {

@@ -1,7 +1,8 @@
 //! Ends the process on a fatal error, and on a panic in an essential thread.
 //!
-//! A member that has lost its WAL, driver or apply thread answers nothing. It would still hold its ports and its lock,
-//! and its health checks would hang. A process that ends is restarted instead.
+//! A member that has lost its WAL, driver or apply thread cannot respond to any request. If its process kept running,
+//! it would hold its ports and its lock, and its health checks would hang. Ending the process lets a supervisor restart
+//! it.
 //!
 //! The panic hook ends the process before the stack is unwound. Unwinding would release the lock of a half-changed
 //! state, and let other threads read it.
@@ -27,7 +28,7 @@ const FATAL_EXIT_CODE: i32 = 70;
 thread_local! {
     /// Whether this thread runs within [`guarded`].
     static GUARDED: Cell<bool> = const { Cell::new(false) };
-    /// The essential thread whose work this thread does, within [`essential`].
+    /// During a call of [`essential`], the name of the essential thread for which this thread stands in.
     static STANDS_IN_FOR: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 

@@ -4,18 +4,19 @@ use std::time::Duration;
 
 // The process.
 
-/// How long the process may take to end after SIGTERM or SIGINT; then it ends at once, and its last log line says what
-/// did not end. With [`mechi_logging::limits::FLUSH_MAX`] for that line it stays below the 10 s that containers give.
+/// How long the process may take to stop after SIGTERM or SIGINT. It then exits at once, and logs which part did not
+/// stop. Even with [`mechi_logging::limits::FLUSH_MAX`] added for that log line, this is less than the 10 s that a
+/// container gets before it is killed.
 pub const STOP_TIME_MAX: Duration = Duration::from_secs(8);
 
-/// How long a leader that stops waits until another member leads, however long the election timeout is.
+/// How long a stopping leader waits for another member to become leader, regardless of the election timeout.
 pub const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 
 /// How long the service manager may take to receive a message; then the member goes on without it.
 pub const NOTIFY_MAX: Duration = Duration::from_secs(1);
 
-/// File descriptors that are withheld from clients, up to half of all: they are for connections of other members and to
-/// them, for metrics, data files and log files.
+/// File descriptors that clients cannot use, but at most half of the process's limit. They are reserved for connections
+/// between members, metrics, data files and log files.
 pub const RESERVED_FDS: u64 = 1_024;
 
 /// The least limit of file descriptors with which a member is known to work well; below it there is a warning.
@@ -23,7 +24,7 @@ pub const FDS_LEAST: u64 = 256;
 
 // Memory.
 
-/// The least bytes of memory for a record whose value is only in the database: index, log and a short key.
+/// The minimum memory that a record takes after its value is evicted: its index entry, its log entry and a short key.
 pub const INDEX_RECORD_BYTES: u64 = 150;
 
 /// The memory limit at and above which freed pages are kept for a moment; below it the system gets them back at once.
@@ -35,7 +36,8 @@ pub const KEEPS_PAGES_CPU_MIN: f64 = 0.75;
 /// The revisions per second at which a member counts as busy, whatever its CPU time is.
 pub const KEEPS_PAGES_WRITES_MIN: f64 = 2_000.0;
 
-/// A thread frees its empty pages after this time without work, and in this interval unless the member is busy.
+/// A thread frees its empty pages after being idle for this long. While the member is not busy, all threads are also
+/// asked to free them at this interval.
 pub const TIDY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The part (1/n) of `--memory-limit` for the key index and cached values; above it, values are evicted.
@@ -55,7 +57,7 @@ pub const TLS_FILE_BYTES_MAX: u64 = 8 << 20;
 /// Time between two polls of the TLS files. A changed file is loaded once two polls find the same contents.
 pub const TLS_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long certificates of a CA are accepted after it was taken out of its file; a restart ends it at once.
+/// How long a CA stays trusted after it is removed from the CA file. A restart ends this period at once.
 pub const FORMER_CA_TIME: Duration = Duration::from_secs(600);
 
 /// This long before a certificate expires, the member begins to warn, and replaces it if it was generated.
@@ -64,7 +66,7 @@ pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(30 * 86_400);
 /// Time between two warnings that a certificate expires.
 pub const CERTIFICATE_WARNING_PAUSE: Duration = Duration::from_secs(86_400);
 
-/// Host names of a member's certificate that are looked up; the rest does not count.
+/// Host names of a member's certificate that are looked up; further names are ignored.
 pub const CERTIFICATE_HOSTS_MAX: usize = 64;
 
 /// Host names of a certificate that are looked up at once; the others wait.
@@ -73,7 +75,7 @@ pub const CERTIFICATE_LOOKUPS_MAX: usize = 8;
 // Passwords and tokens.
 
 /// Places in the queue of passwords that wait to be hashed or checked. A further request gets `too many requests`,
-/// unless it is small and the only one of its connection.
+/// unless it is small and its connection has no other request in the queue.
 pub const PASSWORDS_WAITING_MAX: usize = 4_096;
 
 /// Places in the queue of passwords that one connection may have; a further request gets `too many requests`.
@@ -82,7 +84,7 @@ pub const PASSWORDS_CONNECTION_WAITING_MAX: usize = 1_024;
 /// A request with a password takes one more place in the queue for each multiple of this size.
 pub const PASSWORD_PLACE_BYTES: usize = 4 << 10;
 
-/// Bytes of a password; a longer one is refused, since bcrypt ignores what is beyond.
+/// Bytes of a password; a longer one is refused, since bcrypt ignores all further bytes.
 pub const PASSWORD_BYTES_MAX: usize = 72;
 
 /// Attempts to get a token while the user's password is being changed; then the login is refused.
@@ -91,16 +93,17 @@ pub const LOGIN_ATTEMPTS_MAX: usize = 4;
 /// Bytes of a token; a longer one is invalid.
 pub const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// Tokens that a member knows; beyond, those that were not used for longest are forgotten, and their clients log in
-/// again.
+/// Tokens that a member remembers. Above this number, the least recently used tokens are forgotten, and their clients
+/// must log in again.
 pub const TOKENS_MAX: usize = 65_536;
 
-// Fair queues.
+// Fair queues. A request holds one or more *seats* while it runs. An *identity* is a user or an anonymous client.
 
-/// Seats that one identity has for keep-alives, and as many for writes and for point reads; further requests wait.
+/// Seats that one identity may hold in each of three classes: keep-alives, writes and point reads. Further requests
+/// wait.
 pub const IDENTITY_SEATS_MAX: u32 = 512;
 
-/// Seats that all identities together have in each class but that of lists; further requests wait.
+/// Seats that all identities together may hold in each class except lists; further requests wait.
 pub const CLASS_SEATS_MAX: u32 = 8_192;
 
 /// A write takes one more seat for each multiple of this size.
@@ -109,7 +112,8 @@ pub const SEAT_BYTES: usize = 16 << 10;
 /// Seats that one identity may wait for in one class; a further request is refused with `too many requests`.
 pub const WAITING_SEATS_MAX: u32 = 16_384;
 
-/// Seats that all identities together may wait for in one class; beyond, an identity that already waits is refused.
+/// Seats that all identities together may wait for in one class. Above this number, a request is refused if its
+/// identity already has a request waiting.
 pub const CLASS_WAITING_SEATS_MAX: i64 = 32_768;
 
 /// How long a request may wait for its seats; then it is refused with `too many requests`.
@@ -129,16 +133,18 @@ pub const UNSENT_MEMORY_SHARE: u64 = 4;
 /// The largest size of the response budget.
 pub const UNSENT_BYTES_MAX: usize = 256 << 20;
 
-/// A response of up to this many bytes is not counted: the state of its call takes as much.
+/// A response of up to this many bytes is normally free of charge in the budget, since the state of its call takes as
+/// much memory anyway.
 pub const UNSENT_FREE_BYTES: usize = 4 << 10;
 
 /// A response of up to this many bytes does not wait behind the larger ones of its connection.
 pub const UNSENT_SMALL_BYTES: usize = 64 << 10;
 
-/// Bytes of small responses, and of large ones, that any connection may hold until the budget is used up.
+/// Bytes of small responses that a connection may always hold while the budget is not used up. It may hold the same
+/// amount of large responses.
 pub const UNSENT_CONNECTION_BYTES_MIN: usize = 256 << 10;
 
-/// A connection shows progress by taking a piece of this many bytes.
+/// Responses are sent in pieces of this size. Each piece that a connection sends counts as progress.
 pub const UNSENT_PIECE_BYTES: usize = 128 << 10;
 
 /// Bytes of one piece of a range that is sent without room in the budget.
@@ -171,7 +177,7 @@ pub const STALL_CRITICAL_TIME_MAX: Duration = Duration::from_millis(500);
 /// critical; beyond, connections are closed.
 pub const CALLS_MEMORY_SHARE: u64 = 8;
 
-/// The estimated bytes of an open call; a watch stream takes as many.
+/// The estimated memory of an open call or a watch stream.
 pub const CALL_BYTES: u64 = 12 << 10;
 
 /// The estimated bytes of a connection without calls.
@@ -183,7 +189,7 @@ pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two checks while memory is short, or the response budget is used up.
 pub const MEMORY_CHECK_TIGHT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// So many more connections, or more open calls on one, bring the next check forward.
+/// Memory is checked early when the number of connections, or of open calls on one connection, has grown by this much.
 pub const MEMORY_CHECK_GROWTH: usize = 32;
 
 /// The least time between two checks.
@@ -207,13 +213,14 @@ pub const COPY_BYTES_MAX: usize = 16 * 1024;
 /// Estimated bytes that one key costs while a sorted or filtered range is arranged.
 pub const ITEM_BYTES: u64 = 128;
 
-/// Pages of lists whose remaining count is cached; beyond, the oldest is dropped and its next page counts again.
+/// Pages of paginated lists for which the count of remaining keys is cached. Above this number the oldest count is
+/// dropped, and the next page of that list has to count its keys again.
 pub const PAGES_MAX: usize = 4_096;
 
 /// Revisions by which a watch hub without streams may lag; then its thread is woken.
 pub const IDLE_HUB_REVISIONS_MAX: i64 = 256;
 
-/// Reads that wait for the watch hub to prompt progress notifications; further ones prompt none.
+/// Reads that may be queued for the watch hub in order to trigger progress notifications. Further reads trigger none.
 pub const HUB_READS_MAX: usize = 1_024;
 
 // Exports.
@@ -228,15 +235,16 @@ pub const EXPORT_RESIDENT_BYTES_MAX: u64 = 64 << 20;
 /// Time between two lines of progress of `mechi export`.
 pub const EXPORT_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Bytes of records that an export turns into pages at once; the record that crosses it still belongs to the part.
+/// Bytes of records that an export turns into pages at once. A part includes the record that takes it over this size.
 pub const EXPORT_PART_BYTES: usize = 1 << 20;
 
 // The fast path.
 
-/// Bytes that one turn of the log or of apply handles on the fast path; more go to the stage's thread.
+/// Bytes that one turn of the WAL stage or of apply handles on the fast path; a larger turn runs on the stage's own
+/// thread.
 pub const FAST_PATH_BYTES_MAX: usize = 16 << 10;
 
-/// After a turn of the log that took longer than this, its own thread does the next fsync.
+/// If a turn of the WAL stage takes longer than this, the next fsync runs on the WAL's thread instead of the fast path.
 pub const FAST_PATH_DISK_TIME: Duration = Duration::from_millis(2);
 
 /// How often in a row the fast path polls woken connections to other members; the runtime does the rest.
@@ -244,7 +252,8 @@ pub const EAGER_ROUNDS_MAX: usize = 4;
 
 // The WAL and its disk.
 
-/// The pause in writes after which the next tick has the WAL record its commit index and how far it is durable.
+/// Once writes have paused for this long, the next tick makes the WAL record its commit index and how far it is
+/// durable.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 
 /// The shortest time between two fsyncs of the WAL's file `vouched`, which follow writes.
@@ -267,11 +276,12 @@ pub const DISK_HANG_TIME: Duration = Duration::from_secs(5);
 
 // The database.
 
-/// Chunks that are read from the database at once; more wait their turn. A hundred at once were found to hold ten
-/// times their bytes in the store's and the allocator's per-thread memory, and to be no faster.
+/// Chunks that are read from the database at once; more wait their turn. A hundred concurrent reads are no faster, and
+/// hold ten times their size in the per-thread memory of the store and the allocator.
 pub const STORE_READS_MAX: usize = 4;
 
-/// Bytes of a message in sled's log that is read by its offset: twice a block. For a longer one, sled is asked.
+/// The largest message that is read directly from sled's log file, by its offset. A larger message is read through
+/// sled.
 pub const SLED_MESSAGE_BYTES_MAX: u64 = 2 * mechi_core::limits::BLOCK_BYTES_MAX as u64;
 
 /// Threads that call sled; more calls wait for their turn.
@@ -287,14 +297,16 @@ pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Like [`STORE_TIMEOUT`], for opening, sealing or closing one generation.
 pub const STORE_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// While a call of sled is late, the disk is probed at this interval. A probe that takes as long shows that the disk
-/// hangs.
+/// While a call of sled is late, the disk is probed at this interval. A probe that takes a whole interval shows that
+/// the disk hangs.
 pub const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// If sled hangs within this time of a restart for a hang, the database is rebuilt: its content may be the cause.
+/// If sled hangs again within this time after a restart that a hang caused, the database is rebuilt, because its
+/// content may be the cause.
 pub const STORE_HANGS_AGAIN_TIME: Duration = Duration::from_secs(600);
 
-/// Records that are loaded from the database under one lock of its catalog; the keeper waits for these at most.
+/// Records that are loaded from the database under one lock of its catalog. This bounds how long the keeper waits for
+/// that lock.
 pub const STORE_LOAD_RECORDS: usize = 256;
 
 /// Bytes of changes that are not flushed; above this apply waits for the keeper.
@@ -315,14 +327,15 @@ pub const STORE_CACHE_TRIM_INTERVAL: Duration = Duration::from_secs(1);
 /// After this time without a read or a write, the caches are emptied altogether.
 pub const STORE_CACHE_IDLE_TIME: Duration = Duration::from_secs(8);
 
-/// Bytes of all caches above which the fullest is emptied at once, if it has [`STORE_CACHE_TRIM_BYTES_MIN`]. That
-/// happens during a merge or a snapshot, which read one generation after the other.
+/// When all caches together exceed this size, the fullest cache is emptied at once, provided that it holds at least
+/// [`STORE_CACHE_TRIM_BYTES_MIN`]. This happens during merges and snapshots, which read one generation after another.
 pub const STORE_CACHE_SCAN_BYTES_MAX: u64 = 12 << 20;
 
-/// Bytes of a cache that is worth emptying early. Random reads spread over all generations, and fill none that far.
+/// The smallest cache that is worth emptying early. Random reads are spread over all generations, so they do not fill
+/// any single cache to this size.
 pub const STORE_CACHE_TRIM_BYTES_MIN: u64 = 4 << 20;
 
-/// Bytes of all caches above which the fullest is emptied at once, however small it is.
+/// When all caches together exceed this size, the fullest cache is emptied at once, however small it is.
 pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
 
 /// This part (1/n) of the database replaces [`STORE_CACHE_BYTES_MAX`] if it is larger. The bound is at most an eighth
@@ -337,7 +350,7 @@ pub const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
 /// After its first pass, the scrubber reads this many times faster while the member is at rest.
 pub const SCRUB_REST_SPEEDUP: u32 = 8;
 
-/// A step of the scrubber counts as at least so many bytes, which bounds its reads of small files.
+/// A step of the scrubber counts as at least this many bytes, which bounds its reads of small files.
 pub const SCRUB_STEP_BYTES_MIN: u64 = 64 << 10;
 
 /// Bytes a second that the scrubber spends on a file that keeps growing; a larger one is read again less often.
@@ -354,19 +367,21 @@ pub const KEEPER_REQUESTS_MAX: usize = 64;
 /// Damaged files that the message of a failed start names; `mechi dump` shows all.
 pub const DAMAGED_FILES_NAMED_MAX: usize = 8;
 
-/// Unreadable blocks in a row after which a salvage takes a generation to have ended.
+/// After this many unreadable blocks in a row, a salvage assumes that it has reached the end of the generation.
 pub const SALVAGE_MISSES_MAX: u32 = 256;
 
-/// Free bytes that a start leaves on the disk while it rehearses its replay; with fewer it goes on in memory.
+/// Disk space that a starting member leaves free during its trial replay of the WAL. With less free space, the trial
+/// continues in memory.
 pub const REHEARSAL_SPARE_BYTES: u64 = 16 << 20;
 
 /// If a member differs from the majority again within this time, it stops instead of restoring its state once more.
 pub const DIVERGED_AGAIN_TIME: Duration = Duration::from_secs(3600);
 
-/// How long a damaged member looks for a healthy majority, beside two election timeouts; then it refuses to start.
+/// How long a damaged member looks for a healthy majority, in addition to two election timeouts; then it refuses to
+/// start.
 pub const REPAIR_MAJORITY_WAIT_MAX: Duration = Duration::from_secs(8);
 
-/// How long a damaged member waits for its donor to make a snapshot; then the attempt has failed.
+/// How long a damaged member waits for the peer that repairs it to make a snapshot; then the attempt has failed.
 pub const REPAIR_SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// A damaged member's attempts to get a snapshot, each with a new barrier; then it refuses to start.
@@ -374,22 +389,23 @@ pub const REPAIR_ATTEMPTS_MAX: usize = 5;
 
 // Founding, joining and replacing a cluster.
 
-/// How long a member without data repeats its question to a peer that listens but is loading its data or does not
-/// respond. Then the other peers decide.
+/// How long a member without data keeps querying a peer that accepts connections, but is still loading its data or does
+/// not respond. After that, the member relies on the responses of the other peers.
 pub const KNOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the only member of a new cluster listens for members of a running cluster that expect one at its address.
-/// It is longer than [`PEER_DIAL_PAUSE_MAX`].
+/// How long the only member of a new cluster waits for incoming peer connections, which would show that a running
+/// cluster expects a member at this address. It is longer than [`PEER_DIAL_PAUSE_MAX`], so that each peer dials at
+/// least once.
 pub const CALLERS_WAIT: Duration = Duration::from_millis(400);
 
-/// For how long after a recovery the members call the addresses of the replaced cluster. Later the addresses may have
-/// other users, and an old member is only stopped when it calls.
+/// For how long after a recovery the members call the addresses of the replaced cluster, to stop its members. Later the
+/// addresses may have been reassigned, so an old member is stopped only when it calls a new member.
 pub const FENCE_CALLS_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The longest pause between two calls to an address of a replaced cluster.
 pub const FENCE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Bytes of a peer's response to a question over HTTP; a longer one is an error.
+/// Bytes of a peer's response to an HTTP request; a longer one is an error.
 pub const KNOWN_ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes of an unexpected response that a message quotes; the rest is dropped.
@@ -427,10 +443,11 @@ pub const PEER_OVERHEAD_BYTES: usize = 64 << 10;
 /// The least time that an address of another member gets to accept a connection.
 pub const PEER_CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// The least time that a peer gets to respond to a question about its cluster. Then it is not known whether it runs.
+/// The minimum timeout for asking a peer about its cluster. After a timeout, it is unknown whether the peer is running.
 pub const PEER_RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// How long a connection between members may be silent, plus [`PEER_SILENCE_ELECTIONS`]; then it is made anew.
+/// A connection between members is reopened after it has been silent for this time plus [`PEER_SILENCE_ELECTIONS`]
+/// election timeouts.
 pub const PEER_SILENCE_MIN: Duration = Duration::from_secs(1);
 
 /// The election timeouts that are added to [`PEER_SILENCE_MIN`]. By default the sum is 5 s, as in etcd.
@@ -442,8 +459,8 @@ pub const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// The longest pause before a member is dialled again.
 pub const PEER_DIAL_PAUSE_MAX: Duration = Duration::from_millis(320);
 
-/// A connection that was up for this long is dialled again at once when it breaks; a shorter one after a pause, so that
-/// a member that breaks every connection is not dialled without end.
+/// A connection that was up for this long is dialled again at once when it breaks. A connection that breaks sooner is
+/// dialled after a pause, to avoid a busy loop against a member that breaks every connection.
 pub const PEER_STEADY: Duration = Duration::from_secs(1);
 
 /// The shortest time between two pings of a connection, however short the election timeout is.
@@ -468,10 +485,10 @@ pub const PEER_STREAMS_MAX: u32 = 1_024;
 
 // Snapshots between members.
 
-/// An offer of a snapshot is repeated whenever its receiver has asked for nothing for this time.
+/// The offer of a snapshot is repeated whenever this much time passes without a request from its receiver.
 pub const PEER_OFFER_REPEAT: Duration = Duration::from_millis(250);
 
-/// Offers of snapshots to one member that wait for the one before; beyond, they fail at once.
+/// Snapshot offers to one member that may wait for an earlier offer to end; further offers fail at once.
 pub const PEER_OFFERS_MAX: usize = 4;
 
 /// How long a member that was offered a snapshot may be silent; then the offer has failed, and its files may be
@@ -496,10 +513,10 @@ pub const PEER_PINS_MAX: usize = 4;
 /// Bytes of a snapshot's manifest; a larger one is not fetched.
 pub const PEER_MANIFEST_BYTES_MAX: u64 = 2 << 30;
 
-/// Attempts to fetch without any new byte; then the offer has failed.
+/// Attempts to fetch a snapshot that may end without receiving a new byte; then the offer has failed.
 pub const PEER_FETCH_ATTEMPTS_MAX: u32 = 5;
 
-/// The least time that the next part of a file may take; then the connection is made anew.
+/// The minimum timeout for receiving the next part of a file. After a timeout, the connection is reopened.
 pub const PEER_PART_TIMEOUT: Duration = Duration::from_secs(5);
 
 // Traces, and reports of load and quotas.
@@ -516,7 +533,8 @@ pub const TRACE_HEADER_BYTES_MAX: usize = 512;
 /// The time over which `Usage.Inspect` reports the load.
 pub const LOAD_WINDOW: Duration = Duration::from_secs(2);
 
-/// Names that one sketch of the load holds; lighter ones give way to heavier ones.
+/// Names, such as clients or prefixes, that one table of load statistics holds. Names with more load displace those
+/// with less.
 pub const SKETCH_SLOTS_MAX: usize = 1_024;
 
 /// Bytes of a user's name, a prefix or a key in a report of the load; the rest is cut off.
@@ -551,7 +569,8 @@ pub const LOCAL_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The longest delay before an exited member of a local cluster is restarted.
 pub const LOCAL_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Consecutive exits of a member before serving, after which a local cluster gives up, unless a majority is left.
+/// A local cluster gives up when a member has exited this many times in a row before serving, unless a majority of the
+/// members is left.
 pub const LOCAL_FAILURES_MAX: u32 = 5;
 
 /// How long the members of a local cluster may take to stop; then they are killed.

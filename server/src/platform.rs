@@ -5,7 +5,7 @@
 
 pub use system::*;
 
-/// What the kernel holds of the bytes that were written to a TCP socket.
+/// The state of the kernel's send queue for a TCP socket.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SendQueue {
     /// The bytes that are not sent or not acknowledged.
@@ -114,7 +114,7 @@ mod system {
         Some(SendQueue { bytes: unsent as usize + in_flight as usize, acknowledged_bytes })
     }
 
-    /// The kernel's bound on a process's open files, if the hard limit may exceed it.
+    /// The kernel's own bound on a process's open files, on systems where it can be lower than the hard resource limit.
     pub fn open_files_bound() -> Option<u64> {
         None
     }
@@ -157,7 +157,8 @@ mod system {
     }
 
     pub fn uptime_seconds() -> Option<u64> {
-        // The first number counts in `{ sec = 1700000000, usec = 5 } Tue Nov 14 22:13:20 2023`
+        // The boot time is the first number in output such as `{ sec = 1700000000, usec = 5 } Tue Nov 14 22:13:20
+        // 2023`.
         let booted = sysctl("kern.boottime")?.split([' ', ',']).find_map(|word| word.parse().ok())?;
         UNIX_EPOCH.elapsed().ok()?.as_secs().checked_sub(booted)
     }
@@ -170,7 +171,8 @@ mod system {
         None
     }
 
-    // macOS has no cgroup that is charged for sockets.
+    // The next three functions keep socket buffers from filling a cgroup's memory. macOS has no cgroups, so they do
+    // nothing.
     pub fn limit_unsent(_: &SockRef<'_>, _: u32) {}
 
     pub(crate) fn reset_at_close(_: RawFd) {}
