@@ -44,3 +44,24 @@ fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a word")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn a_trace_shows_one_revision_for_each_applied_index_across_restarts() {
+        // Without any weights, every fault is a kill.
+        let options = Options { fault_weights: Vec::new(), ..Options::new(0) };
+        let report = run_with_options(options, &Plan::default(), Keep::Nothing, true);
+        let trace = report.trace.expect("the run was traced");
+        assert!(trace.lives.len() as u64 > report.options.members, "no member has restarted");
+
+        let mut revisions = BTreeMap::new();
+        for applied in &trace.applied {
+            let first = *revisions.entry(applied.index).or_insert(applied.revision);
+            assert_eq!(applied.revision, first, "{applied:?}");
+        }
+    }
+}

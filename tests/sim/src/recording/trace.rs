@@ -2,6 +2,7 @@
 
 use crate::clients::operation::Operation;
 use crate::peer_message::{PeerMessage, peek};
+use crate::tested_core::apply::state::State;
 use crate::tested_core::effect::{Role, RoleKind};
 
 /// The data for the drawing of a run. All times are in microseconds.
@@ -95,10 +96,10 @@ pub(crate) struct Applied {
 }
 
 impl Trace {
-    pub(crate) fn process_started(&mut self, at: u64, member: u64, boot: u64, replayed: u64, revision: i64) {
+    pub(crate) fn process_started(&mut self, at: u64, member: u64, boot: u64, replayed: u64, state: &State) {
         self.lives.push(Life { member, from: at, to: None, boot, replayed, end: String::new() });
         self.roles.push(RoleChange { at, member, term: 0, role: "starting" });
-        self.applied.push(Applied { at, member, index: replayed, revision });
+        self.applied.push(Applied { at, member, index: state.applied_index, revision: state.mvcc.revision() });
     }
 
     pub(crate) fn process_ended(&mut self, at: u64, member: u64, end: String) {

@@ -76,7 +76,7 @@ impl World {
             format!("{member} is open: boot {boot}, replayed {replayed}, store rebuilt {rebuilt:?}")
         });
         if let Some(trace) = &mut self.trace {
-            trace.process_started(self.now, member, boot, replayed, process.state.mvcc.revision());
+            trace.process_started(self.now, member, boot, replayed, &process.state);
         }
 
         node.process = Some(process);
