@@ -44,7 +44,7 @@ impl Alarms {
     ///
     /// # Errors
     ///
-    /// [`Fatal::Bug`] for an unknown kind, since the checksum rules out corruption.
+    /// [`Fatal::Bug`] for an unknown kind. The data has passed its checksum, so corruption cannot be the cause.
     pub fn from_meta(meta: Vec<pb::AlarmMember>) -> Result<Self, Fatal> {
         let mut raised = BTreeSet::new();
         for alarm in meta {

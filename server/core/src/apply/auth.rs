@@ -1,7 +1,7 @@
 //! Applies changes of users and roles, and grants of tokens.
 //!
-//! [`Auth`] makes the changes themselves. This module adds the responses, and the events by which each member keeps its
-//! simple tokens, which are not part of the replicated state.
+//! [`Auth`] makes the actual changes. This module builds the responses, and emits token events. Simple tokens are not
+//! part of the replicated state, so each member updates its own table of tokens from these events.
 
 use super::state::State;
 use super::{Outcomes, header};

@@ -30,7 +30,7 @@ pub fn of_entries(mvcc: &Mvcc, entries: &[Entry], member: u64) -> Vec<Revision> 
     for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
         // Apply deals with an entry that is empty or malformed.
         let Ok(batch) = command::decode(&entry.data) else { continue };
-        search.is_answered = batch.member == member;
+        search.responds_to_client = batch.member == member;
 
         for command in &batch.commands {
             match &command.request {
@@ -53,8 +53,8 @@ pub fn of_txn(mvcc: &Mvcc, txn: &pb::TxnRequest) -> Vec<Revision> {
 
 struct Search<'a> {
     mvcc: &'a Mvcc,
-    /// Whether this member responds to the client. If not, it skips the reads that only the response needs.
-    is_answered: bool,
+    /// Whether this member responds to the client. If not, apply skips the reads that only the response needs.
+    responds_to_client: bool,
     /// The revisions of the cold values found so far, and the sum of their sizes.
     cold: Vec<Revision>,
     cold_bytes: u64,
@@ -63,25 +63,25 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn new(mvcc: &'a Mvcc) -> Self {
-        Self { mvcc, is_answered: true, cold: Vec::new(), cold_bytes: 0, keys_visited: 0 }
+        Self { mvcc, responds_to_client: true, cold: Vec::new(), cold_bytes: 0, keys_visited: 0 }
     }
 
     fn visit_put(&mut self, put: &pb::PutRequest) {
-        let returns_previous = put.prev_kv && self.is_answered;
+        let returns_previous = put.prev_kv && self.responds_to_client;
         if put.ignore_value || returns_previous {
             self.add_newest(&put.key, &Bytes::new());
         }
     }
 
     fn visit_delete(&mut self, delete: &pb::DeleteRangeRequest) {
-        if delete.prev_kv && self.is_answered {
+        if delete.prev_kv && self.responds_to_client {
             self.add_newest(&delete.key, &delete.range_end);
         }
     }
 
     fn visit_range(&mut self, range: &pb::RangeRequest) {
         let returns_values = !range.count_only && !range.keys_only;
-        if returns_values && self.is_answered {
+        if returns_values && self.responds_to_client {
             self.add(&range.key, &range.range_end, range.revision, range.limit);
         }
     }
@@ -113,8 +113,9 @@ impl<'a> Search<'a> {
 
     /// Whether `txn` is Kubernetes' guarded write, and its guard holds now.
     ///
-    /// Such a txn compares one key's mod revision, and reads that key if the compare fails. It can still fail only if
-    /// an earlier command writes the key, and that leaves the new value in memory. So its read needs no load.
+    /// Such a txn compares one key's mod revision, and reads that key if the compare fails. If the compare holds now,
+    /// it can fail in apply only because another command writes the key first. That write leaves the new value in
+    /// memory, so the read needs no load in either case.
     fn is_guarded_write_that_holds(&self, txn: &pb::TxnRequest) -> bool {
         let [guard] = &txn.compare[..] else { return false };
         let [pb::RequestOp { request: Some(Op::RequestRange(get)) }] = &txn.failure[..] else { return false };
@@ -133,11 +134,13 @@ impl<'a> Search<'a> {
 
     /// Adds the cold values of a whole range at the newest revision.
     fn add_newest(&mut self, key: &Bytes, range_end: &Bytes) {
-        self.add(key, range_end, 0, 0);
+        let newest_revision = 0;
+        let no_limit = 0;
+        self.add(key, range_end, newest_revision, no_limit);
     }
 
-    /// Adds the cold values among the first `limit` keys of a range at `revision`. As in a request, 0 means no limit,
-    /// and the newest revision.
+    /// Adds the cold values among the first `limit` keys of a range at `revision`. As in a request, a `limit` of 0
+    /// means no limit, and a `revision` of 0 means the newest revision.
     fn add(&mut self, key: &Bytes, range_end: &Bytes, revision: i64, limit: i64) {
         let Ok(at) = self.mvcc.readable(revision) else { return };
         if self.mvcc.cold_keys() == 0 && at == self.mvcc.revision() {

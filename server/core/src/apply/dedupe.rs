@@ -1,12 +1,13 @@
 //! Makes sure that a batch is applied only once.
 //!
-//! A member sends its batch to the leader again and again until it sees it committed. So the log may have a batch
-//! twice, and may have a member's batches out of order. Each batch is therefore identified by its member, that member's
-//! boot, and a number. The replicated state remembers the applied numbers of each member's newest boot.
+//! A member sends its batch to the leader again and again until it sees it committed. So the log may contain a batch
+//! twice, and may contain a member's batches out of order. Each batch is therefore identified by its member, that
+//! member's boot, and a number. The replicated state remembers the applied numbers of each member's newest boot.
 //!
-//! Numbers count up, so a *window* stores them in little space: one number up to which all are applied, and the set of
-//! applied numbers above it. A batch that is lost for good leaves a gap, behind which the set would grow for ever. So
-//! at a bound, the oldest gap is closed, and the batches in it can no longer be applied.
+//! Batch numbers are consecutive, so a *window* can store them compactly: a low watermark up to which all batches are
+//! applied, and the set of applied numbers above it. A batch that is lost for good leaves a gap that the watermark
+//! cannot pass, so the set would grow for ever. When the set exceeds its bound, the watermark therefore skips the
+//! oldest gap, and the batches in that gap can no longer be applied.
 
 use crate::limits::DEDUPE_WINDOW_MAX;
 use crate::outcome::Fatal;
@@ -27,7 +28,7 @@ struct Window {
     boot: u64,
     /// Every number up to this one is applied, or can no longer be applied.
     low: u64,
-    /// The applied numbers behind the first gap.
+    /// The applied numbers after the first gap.
     above: BTreeSet<u64>,
 }
 
@@ -36,8 +37,8 @@ impl Windows {
     pub fn admit(&mut self, member: u64, boot: u64, number: u64) -> bool {
         let window = self.by_member.entry(member).or_default();
 
-        // The window of an earlier boot is gone, so its batch may be a repetition. Its process has ended, and no client
-        // waits for it.
+        // We no longer have the window of an earlier boot, so we cannot tell whether this batch is a duplicate.
+        // Skipping it is safe: the process that proposed it has ended, so no client waits for it.
         if boot < window.boot {
             return false;
         }
@@ -69,7 +70,8 @@ impl Windows {
     ///
     /// # Errors
     ///
-    /// [`Fatal::Bug`] if a window is malformed or a member has two, since the checksum rules out corruption.
+    /// [`Fatal::Bug`] if a window is malformed or a member has two windows. The data has passed its checksum, so
+    /// corruption cannot be the cause.
     pub fn from_meta(meta: Vec<mechipb::Window>) -> Result<Self, Fatal> {
         let mut by_member = BTreeMap::new();
         for mechipb::Window { member, boot, low, above } in meta {
@@ -103,7 +105,7 @@ impl Window {
         is_new
     }
 
-    /// Moves the numbers that follow `low` without a gap out of `above`.
+    /// Advances `low` over the consecutive numbers that follow it, and removes them from `above`.
     fn raise_low(&mut self) {
         while self.above.first() == Some(&(self.low + 1)) {
             self.above.pop_first();
@@ -112,8 +114,8 @@ impl Window {
     }
 
     fn is_well_formed(&self) -> bool {
-        let begins_behind_gap = self.above.first().is_none_or(|&first| first > self.low.saturating_add(1));
-        begins_behind_gap && self.above.len() <= DEDUPE_WINDOW_MAX
+        let begins_after_gap = self.above.first().is_none_or(|&first| first > self.low.saturating_add(1));
+        begins_after_gap && self.above.len() <= DEDUPE_WINDOW_MAX
     }
 }
 

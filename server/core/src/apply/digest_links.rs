@@ -1,15 +1,16 @@
 //! The links that apply adds to the chain digest.
 //!
-//! Members compare their chain digests to find one whose state differs. The chain gets a link for each entry, and then
-//! one for each of its commands or for its configuration change. A link covers the input, the outcome, and a sum of the
-//! state afterwards. Digests are stored, and compared between versions, so nothing here may change its result.
+//! Members compare their chain digests to detect a member whose state differs. The chain gets a link for each entry,
+//! and then one for each of its commands or for its configuration change. A link covers the input, the outcome, and a
+//! checksum of the state afterwards. Digests are stored, and compared between versions, so the results of these
+//! functions must never change.
 
 use super::state::State;
 use crate::checksum::digest::Link;
 use crate::outcome::{Error, Response};
 use crate::types::entry::Entry;
 
-/// The [`status_code`] of success, and the status in the link of an entry itself.
+/// The [`status_code`] of success. The link for an entry as a whole always has this status.
 pub(super) const STATUS_OK: u32 = 0;
 
 /// The checksum of an entry's index, term and data.
@@ -19,7 +20,7 @@ pub(super) fn entry_crc(entry: &Entry) -> u32 {
     crc32c::crc32c_append(crc, &entry.data)
 }
 
-/// The link for an input with the checksum `command_crc`, which has had this `status` and left this `state`.
+/// Builds a link from the checksum of an input, the `status` of applying it, and the resulting `state`.
 pub(super) fn link(state: &State, command_crc: u32, status: u32) -> Link {
     let writes = state.mvcc.content_sum() ^ state.auth.sum();
     Link { command_crc, status, revision: state.mvcc.revision(), writes }

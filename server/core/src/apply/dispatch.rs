@@ -18,7 +18,7 @@ pub(super) struct Dispatcher<'a> {
     /// Whether this process has proposed the batch, and so responds to its clients.
     pub(super) is_awaited: bool,
     pub(super) values: &'a dyn Values,
-    /// What the quota rules have seen of the requests so far.
+    /// The events that the quota checks have emitted for this batch so far.
     pub(super) quota_events: Vec<Event>,
 }
 
@@ -30,7 +30,8 @@ impl Dispatcher<'_> {
         }
 
         let outcome = match request {
-            // Feature levels. A raise comes first, since it always needs more than the present level.
+            // Feature levels. A raise is matched before the `is_too_new` check, which would refuse it: a raise always
+            // needs a higher level than the current one.
             Request::FeatureLevel(raise) => levels::raise(state, raise.level, out)?,
             _ if levels::is_too_new(state, request) => Err(Error::NotCapable),
             Request::Downgrade(downgrade) => levels::lower(state, downgrade.level, self.entry.index, out),

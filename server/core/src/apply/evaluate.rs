@@ -1,4 +1,4 @@
-//! Evaluates a put or a txn against the state before it: its compares, and whether its steps can run.
+//! Evaluates the compares of a txn, and checks that a put or a txn can run, before anything is written.
 //!
 //! Nothing here writes. The rules, including their treatment of odd requests and the order of their errors, are those
 //! of etcd's `txn/txn.go`.
@@ -63,8 +63,8 @@ impl Before<'_> {
                 Step::Put(put) => {
                     self.check_put(put)?;
 
-                    // etcd checks only the state before the txn. If the txn itself deletes the key first, all etcd
-                    // members stop. Here the txn fails as if the key had not existed.
+                    // etcd checks only the state before the txn, so all its members crash if an earlier step of the txn
+                    // deletes the key. We fail the txn instead, as if the key had not existed.
                     if needs_existing_key(put) && is_deleted(&put.key, earlier) {
                         return Err(Error::KeyNotFound);
                     }
@@ -81,7 +81,8 @@ impl Before<'_> {
     }
 
     fn check_range(&self, request: &pb::RangeRequest) -> Result<(), Error> {
-        // A single range reads a negative revision as the newest. In a txn, etcd compares it with the compact revision.
+        // Outside a txn, a negative revision means the newest revision. Inside a txn, etcd first compares it with the
+        // compact revision, so we do that, too.
         if request.revision < 0 && request.revision < self.mvcc.compact_revision() {
             return Err(Error::Compacted);
         }
@@ -183,8 +184,8 @@ fn wanted_value(compare: &pb::Compare) -> &[u8] {
     }
 }
 
-/// Whether the compare holds if the actual operand has this `order` to the wanted one. An unknown operator always
-/// holds.
+/// Whether the compare holds, given how the key's actual value is ordered relative to the wanted value. A compare with
+/// an unknown operator always holds.
 fn satisfies(compare: &pb::Compare, order: Ordering) -> bool {
     match CompareResult::try_from(compare.result) {
         Ok(CompareResult::Equal) => order.is_eq(),

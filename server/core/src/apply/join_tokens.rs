@@ -1,8 +1,8 @@
 //! Join tokens, with which a new member adds itself to the cluster.
 //!
 //! A token adds one member. If that member then does not start in time, the token's expiry removes it again, so that a
-//! failed join leaves nothing behind. A token is thus first unused, and then used, with the id of its member. Each of
-//! the two phases has its own deadline.
+//! failed join leaves nothing behind. A token therefore has two phases, each with its own deadline: it is unused while
+//! its `member_id` is 0, and used once it records the id of the member that it added.
 //!
 //! Apply has no clock. The time of a join comes with its command, and an expiry is a command of its own.
 
@@ -48,7 +48,7 @@ pub(super) fn join(state: &mut State, join: &Join, out: &mut Outcomes) -> Result
     Ok(Response::Internal)
 }
 
-/// Drops an expired token, and removes its member if that has not started.
+/// Drops an expired token. If the token added a member that has not started, removes the member, too.
 pub(super) fn expire(state: &mut State, expire: &JoinExpire, out: &mut Outcomes) -> Result<Response, Error> {
     // The whole token must match. If it was used after the expiry had been proposed, it has a new deadline and stays.
     let position = state.join_tokens.iter().position(|token| Some(token) == expire.token.as_ref());

@@ -27,8 +27,8 @@ pub struct Selection {
     pub more: bool,
 }
 
-/// Returns the revision at which a request for `requested` reads. `now` is the newest revision that the reader sees,
-/// and a request for 0 or less reads there.
+/// Resolves the `requested` revision of a read. A value of 0 or less means `now`, the newest revision that the reader
+/// can see.
 ///
 /// # Errors
 ///
@@ -46,7 +46,7 @@ pub fn read_revision(mvcc: &Mvcc, requested: i64, now: i64) -> Result<i64, Error
 ///
 /// # Errors
 ///
-/// Those of [`read_revision`] for the client, and [`Fatal`] if a value cannot be loaded.
+/// The client gets the errors of [`read_revision`]. A value that cannot be loaded is [`Fatal`].
 pub fn range(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Values) -> Answered<pb::RangeResponse> {
     let Selection { records, count, more } = match select(mvcc, request, now, values)? {
         Ok(selection) => selection,
@@ -60,8 +60,8 @@ pub fn range(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Val
 /// Like [`range`], but returns the records in wire form.
 ///
 /// The steps and their order are those of `executeRange` in etcd's `txn/range.go`, since clients can see them. Filters
-/// and sorts usually apply to all keys of the range, and the limit comes last. But with the order `NONE`, the limit
-/// comes first, by key, and only the remaining keys are sorted by another target.
+/// and sorts usually apply to all keys of the range, and the limit comes last. But with the order `NONE`, the limit is
+/// applied first, in key order, and only the fetched keys are then sorted by the sort target.
 pub fn select(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Values) -> Answered<Selection> {
     let at = match read_revision(mvcc, request.revision, now) {
         Ok(at) => at,
@@ -105,7 +105,7 @@ fn count_keys(mvcc: &Mvcc, keys: &KeyRange, at: i64, now: i64) -> i64 {
         return totals.keys as i64;
     }
 
-    // Too much has changed since `at` to correct the index's totals.
+    // The index derives past totals from its current ones, but too much has changed since `at`. Count by scanning.
     let mut count = 0;
     mvcc.scan(keys, at, &mut |_| {
         count += 1;
@@ -129,7 +129,7 @@ pub fn passes_filters(request: &pb::RangeRequest, item: &Item) -> bool {
         && within(item.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Returns the record that the response has for `item`.
+/// Returns the record that represents `item` in the response.
 fn response_record(request: &pb::RangeRequest, item: &Item, values: &dyn Values) -> Result<Record, Fatal> {
     if !request.keys_only {
         return item.record(values);
@@ -172,7 +172,7 @@ impl Order {
         Self { limits_first: order == SortOrder::None || is_key_order, target, descending: order == SortOrder::Descend }
     }
 
-    /// Sorts items that are in key order. Equal ones stay in key order, also in a descending sort.
+    /// Sorts `items`, which must be in key order. Ties stay in key order, even in a descending sort.
     fn sort(&self, items: &mut [Item], values: &dyn Values) -> Result<(), Fatal> {
         match self.target {
             SortTarget::Key if self.descending => items.reverse(),
@@ -201,7 +201,7 @@ impl Order {
     }
 }
 
-/// The value of a resident item. A malformed record sorts as empty here, and fails later, when it is decoded.
+/// The value of an item that is in memory. A malformed record sorts as empty here, and fails later, when it is decoded.
 fn resident_value(item: &Item) -> &[u8] {
     item.head.fields().unwrap_or_default().value
 }
@@ -210,7 +210,8 @@ fn resident_value(item: &Item) -> &[u8] {
 ///
 /// # Errors
 ///
-/// [`Fatal::Bug`] if the record is malformed, since it was checked when it was read.
+/// [`Fatal::Bug`] if the record is malformed. Records are verified when they are loaded, so corruption cannot be the
+/// cause.
 pub(super) fn fields(record: &Record) -> Result<Fields<'_>, Fatal> {
     record.fields().ok_or_else(|| Fatal::Bug(format!("record of key {:?} is malformed", record.key())))
 }

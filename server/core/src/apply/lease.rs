@@ -8,7 +8,7 @@ use crate::outcome::{Error, Response};
 use crate::types::{Index, LeaseId, Term};
 use mechi_proto::{etcdserverpb as pb, mechipb};
 
-/// Grants a lease, with the id and the TTL that the server has chosen. `index` is that of the entry.
+/// Grants a lease, with the id and the TTL that the server has chosen. `index` is the entry's raft index.
 ///
 /// # Errors
 ///
@@ -48,7 +48,7 @@ pub(super) fn revoke(state: &mut State, id: LeaseId, out: &mut Outcomes) -> Resu
         debug_assert!(existed, "only live keys are attached to a lease");
     }
 
-    // etcd's metrics count each key as a delete, and several keys also as a txn.
+    // etcd's metrics count one delete for each key, plus one txn if the lease had several keys.
     let key_count = lease.keys().len() as u64;
     out.counts.deletes += key_count;
     if key_count > 1 {
@@ -58,7 +58,8 @@ pub(super) fn revoke(state: &mut State, id: LeaseId, out: &mut Outcomes) -> Resu
     Ok(Response::LeaseRevoke(pb::LeaseRevokeResponse { header: super::header(state.mvcc.revision()) }))
 }
 
-/// Ends a lease that the leader has found overdue. `term` is that of the entry. An outdated expiry does nothing.
+/// Ends a lease that the leader has found overdue. `term` is the term of the raft entry that contains the expiry. An
+/// outdated expiry does nothing.
 pub(super) fn expire(
     state: &mut State,
     expiry: &mechipb::LeaseExpire,
@@ -69,7 +70,8 @@ pub(super) fn expire(
 
     // The lease may have ended since, and its id may have been granted again.
     let is_same_grant = state.leases.get(id).is_some_and(|lease| lease.grant_index == expiry.grant_index);
-    // A former leader's expiry may reach the log in a later term, but that leader did not know of later renewals.
+    // A former leader's expiry may reach the log in a later term, when the new leader may already have renewed the
+    // lease.
     let is_same_term = expiry.term == term;
 
     if is_same_grant && is_same_term {

@@ -1,7 +1,7 @@
 //! Raises and lowers the cluster's feature level; see [`crate::feature_level`].
 //!
-//! A downgrade lowers the level while the members still run the newer version. It is refused if the state has anything
-//! that the older version would lose. The log may still have entries which that version cannot read, so
+//! A downgrade lowers the level while the members still run the newer version. It is refused if the state contains
+//! anything that the older version would lose. The log may still contain entries which that version cannot read, so
 //! [`State::downgraded_at`] notes the last of them, and a snapshot must cover it before the older version starts.
 
 use super::state::State;
@@ -32,7 +32,7 @@ pub(super) fn raise(state: &mut State, level: u32, out: &mut Outcomes) -> Answer
     Ok(Ok(Response::Internal))
 }
 
-/// Lowers the level, by the entry at `index`.
+/// Lowers the level. `index` is the raft index of the entry that requests the downgrade.
 ///
 /// # Errors
 ///
@@ -42,11 +42,12 @@ pub(super) fn lower(state: &mut State, level: u32, index: Index, out: &mut Outco
         return Err(Error::NotCapable);
     }
 
-    // The auth revision is part of the digest that members compare, and the older version has none.
+    // Reset the auth revision: it is part of the digest that members compare, and the older version does not have it.
     if level < feature_level::USERS {
         state.auth = Auth::default();
     }
-    // If the new level still has stamps, the next command sets its own.
+    // Stop stamping changes with an author and a time. If the new level supports stamps, the next command sets one
+    // again.
     state.mvcc.set_stamp(Stamp::default());
 
     state.feature_level = level;
@@ -75,7 +76,8 @@ pub fn obstacle(state: &State, level: u32) -> Option<&'static str> {
     }
 }
 
-/// Whether a request needs a level that a downgrade has ended. It was proposed before that downgrade was applied.
+/// Whether a request needs a higher level than the cluster has after a downgrade. This happens if the request was
+/// proposed before the downgrade was applied.
 pub(super) fn is_too_new(state: &State, request: &Request) -> bool {
     state.downgraded_at != 0 && feature_level::needed(request) > state.feature_level
 }

@@ -1,8 +1,8 @@
 //! Applies changes of the cluster's identity and of its members. The replicated state is their only source.
 //!
 //! The state describes the members twice. The *list* has their names and URLs, and is what clients see and change. The
-//! *configuration* has the voters and learners that raft counts. It follows the list: the leader proposes one safe step
-//! after the other (see [`crate::member`]), and `configure` applies each.
+//! *configuration* has the voters and learners that raft counts. The leader brings the configuration in line with the
+//! list by proposing one safe step at a time (see [`crate::member`]), and `configure` applies each.
 //!
 //! # Invariants
 //!
@@ -35,15 +35,15 @@ impl State {
     ///
     /// # Errors
     ///
-    /// [`Error::UnhealthyCluster`] if they are not, or if another voter is being removed.
+    /// [`Error::UnhealthyCluster`] if the remaining members would have no quorum, or if another voter is being removed.
     pub fn check_removal(&self, id: u64, running: &[u64]) -> Result<(), Error> {
         let is_listed_voter = self.conf.is_voter(MemberId(id)) && !self.members_removed.contains(&id);
         if !is_listed_voter {
             return Ok(());
         }
 
-        // The leader takes removals in any order. With two under way, the configuration between them might have no
-        // quorum.
+        // The leader may carry out pending removals in any order. With two of them pending, the intermediate
+        // configuration might have no quorum.
         if self.has_removal_under_way() {
             return Err(Error::UnhealthyCluster);
         }
@@ -57,13 +57,13 @@ impl State {
         Ok(())
     }
 
-    /// The [`State::founding`] of a cluster in which `entry` publishes the first member. It is never 0, which stands
-    /// for an unknown founding.
+    /// Computes [`State::founding`], the fingerprint that distinguishes clusters with equal ids, from the `entry` in
+    /// which the first member publishes its URLs. The result is never 0, which means unknown.
     pub fn founding_of(entry: &Entry) -> u32 {
         crc32c::crc32c(&entry.data).max(1)
     }
 
-    /// Whether a member with this cluster's id, and with that `founding`, is known to belong to another cluster.
+    /// Whether a peer's `founding` fingerprint proves that it belongs to another cluster, despite an equal cluster id.
     pub fn was_founded_apart(&self, founding: u32) -> bool {
         let both_are_known = founding != 0 && self.founding != 0;
         both_are_known && founding != self.founding
@@ -76,8 +76,8 @@ impl State {
 
     /// The ids of the clusters whose members must stop, since this one has taken their place.
     ///
-    /// There are none before its first quorum. A backup that is restored on one member by mistake must not stop the
-    /// other members.
+    /// The list is empty until this cluster has had a quorum. Otherwise, restoring a backup on one member by mistake
+    /// would stop all other members.
     pub fn fenced_clusters(&self) -> Vec<u64> {
         let is_other_cluster = |id: u64| id != 0 && id != self.cluster_id;
         let ids = self.predecessors.iter().map(|predecessor| predecessor.cluster_id);
@@ -163,8 +163,8 @@ pub(super) fn add(state: &mut State, request: &mechipb::MemberAdd, out: &mut Out
 
     // The bound on learners comes with the request, since the members' flags may differ. 0 means no bound.
     let learner_count = state.listed().filter(|member| member.is_learner).count();
-    let has_most_learners = request.learners_max > 0 && learner_count >= request.learners_max as usize;
-    if new.is_learner && has_most_learners {
+    let is_at_learner_limit = request.learners_max > 0 && learner_count >= request.learners_max as usize;
+    if new.is_learner && is_at_learner_limit {
         return Err(Error::TooManyLearners);
     }
     if state.listed().count() >= MEMBERS_MAX {
@@ -227,7 +227,7 @@ pub(super) fn promote(state: &mut State, id: u64, out: &mut Outcomes) -> Result<
     Ok(Response::Internal)
 }
 
-/// Begins a new cluster of one member, which continues with this state. `index` is that of the entry.
+/// Begins a new cluster of one member, which continues with this state. `index` is the entry's raft index.
 ///
 /// Only that member applies this command, at its start and before raft runs. All later members get a snapshot.
 pub(super) fn reset(
@@ -241,7 +241,8 @@ pub(super) fn reset(
     state.cluster_id = reset.cluster_id;
     state.begins_at = index;
 
-    // Clients may have seen revisions that this state lacks. A jump and a compaction make them read everything again.
+    // Clients may have seen revisions that this state lacks. Bumping the revision and compacting up to it forces them
+    // to read everything again.
     if reset.bump_revision > 0 {
         state.mvcc.bump_revision(reset.bump_revision);
         let revision = state.mvcc.revision();
@@ -280,7 +281,8 @@ fn keep_only_member(state: &mut State, id: u64) {
     state.join_tokens.clear();
 }
 
-/// Applies a configuration change, or refuses it. The configuration is part of the state, so all members decide alike.
+/// Applies a configuration change, or refuses it. The configuration is part of the state, so all members make the same
+/// decision.
 ///
 /// Returns the link of the chain digest. It covers the outcome, and the configuration that every member must now have.
 pub(super) fn configure(

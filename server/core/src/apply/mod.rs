@@ -8,8 +8,8 @@
 //! skipped ([`dedupe`]). Each command of a new batch is authorized, and then handed to the module for its kind. A
 //! command may be refused; it then has the same error on every member.
 //!
-//! Invariant: members of different versions decide alike. A change of what apply decides needs a new
-//! [`crate::feature_level`].
+//! Invariant: members of different versions get the same outcome from an entry. Any change to the outcomes of apply
+//! therefore needs a new [`crate::feature_level`].
 
 pub mod alarm;
 mod auth;
@@ -103,15 +103,15 @@ pub fn apply(
     state.applied_index = entry.index;
     state.applied_term = entry.term;
 
-    // Members compare digests of the same indexes, however many entries each applies at once.
+    // Record the digest at fixed indexes, so that members can compare digests however they group their entries.
     if entry.index.is_multiple_of(DIGEST_EVERY) {
         out.digests.push((entry.index, digest));
     }
     Ok(())
 }
 
-/// During a downgrade, remembers an entry that the older version could not read. A repeated batch counts, too, since it
-/// is in the log.
+/// During a downgrade, remembers an entry that the older version could not read. This includes a duplicate batch: apply
+/// skips it, but it is still in the log.
 fn note_too_new_entry(state: &mut State, entry: &Entry, batch: &Batch) {
     let mut requests = batch.commands.iter().filter_map(|command| command.request.as_ref());
     if requests.any(|request| levels::is_too_new(state, request)) {

@@ -32,13 +32,13 @@ pub struct Outcomes {
     pub conf_changes: Vec<AppliedChange>,
     /// The cluster's new feature level, if it changed.
     pub feature_level: Option<u32>,
-    /// Whether that change lowered it.
+    /// Whether the change of `feature_level` was a downgrade.
     pub is_downgrade: bool,
     /// The index and the chain digest at every [`crate::limits::DIGEST_EVERY`]th entry, for members to compare.
     pub digests: Vec<(Index, u64)>,
     /// Operations, for the metrics.
     pub counts: Counts,
-    /// What the quota rules have seen, in order.
+    /// The events that the quota checks have emitted, in order.
     pub quota_events: Vec<QuotaEvent>,
 }
 
@@ -58,7 +58,7 @@ impl Outcomes {
     }
 }
 
-/// What a quota rule has seen of one command.
+/// An event from checking one command against a quota rule, with the command's context.
 #[derive(Debug, PartialEq)]
 pub struct QuotaEvent {
     /// The event.

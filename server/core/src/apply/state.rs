@@ -52,8 +52,8 @@ pub struct State {
     /// The clusters whose data this one continues, oldest first.
     pub predecessors: Vec<mechipb::Predecessor>,
     /// Tells apart clusters that were founded with the same flags, and so have the same id. It is the CRC of the entry
-    /// in which the first member published its URLs; that entry contains the member's clock. It is 0 before that entry,
-    /// and if an older version has dropped it.
+    /// in which the first member published its URLs; that entry contains a timestamp. The field is 0 before that entry
+    /// is applied, or if an older version has stored the state without it.
     pub founding: u32,
 
     /// The index of the last applied entry.
@@ -127,7 +127,7 @@ impl State {
         self.members_removed.contains(&member.0) && !self.conf.contains(member)
     }
 
-    /// The voters and learners that the list of members asks for.
+    /// The voters and learners according to the member list. The leader moves the configuration towards this target.
     pub fn roster(&self) -> Roster {
         let mut roster = Roster::default();
         for member in self.listed() {

@@ -37,7 +37,7 @@ pub(super) enum Step<'a> {
 }
 
 impl<'a> Plan<'a> {
-    /// Chooses the branches. Every compare, also one of a nested txn, sees the state before the whole txn, as in
+    /// Chooses the branches. Every compare, even in a nested txn, sees the state before the whole txn, as in
     /// `compareToPath` of etcd's `txn/txn.go`.
     pub(super) fn new(txn: &'a pb::TxnRequest, before: Before<'_>) -> Result<Self, Fatal> {
         let succeeded = before.holds(&txn.compare)?;
@@ -59,8 +59,8 @@ impl<'a> Plan<'a> {
 
 /// Applies a txn. All its changes share one revision. Its ranges are read only if this member responds to the client.
 ///
-/// The headers are etcd's. The outer one has the revision after the txn. That of a range, put or delete has the
-/// revision which it saw or made, and that of a nested txn has 0.
+/// The response headers match etcd's. The outer header contains the revision after the txn. The header of a range, put
+/// or delete contains the revision that the operation saw or created, and the header of a nested txn contains 0.
 ///
 /// # Errors
 ///
@@ -85,7 +85,8 @@ pub(super) fn txn(
     Ok(Ok(response))
 }
 
-/// Serves a txn for which `command::is_read_only` holds, without the log. The caller has waited for the read point.
+/// Serves a txn for which `command::is_read_only` holds, without the log. For a linearizable read, the caller must
+/// first wait until the read index is applied.
 ///
 /// # Errors
 ///
@@ -145,7 +146,7 @@ impl Executor<'_> {
         Ok(Some(response))
     }
 
-    /// Reads a range, with the txn's earlier writes. A member that does not respond to the client reads nothing.
+    /// Reads a range, which sees the txn's earlier writes. A member that does not respond to the client reads nothing.
     fn run_range(&self, range: &pb::RangeRequest) -> Result<pb::RangeResponse, Fatal> {
         let revision = self.write.revision();
         if !self.awaited {

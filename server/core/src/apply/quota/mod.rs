@@ -1,11 +1,12 @@
 //! Checks puts and txns against the quota rules: in apply, and as a prediction before they are proposed.
 //!
-//! Apply does not enforce the meter's limits, so the prediction must not miss a put. But which branch of a txn runs,
-//! and whether a write is valid, can change until it is applied. The prediction therefore covers every put that may
-//! run.
+//! Some limits, such as write rates, are enforced only before a request is proposed, by the member's *meter*. Apply
+//! does not check them again, so the prediction must not miss a put. But which branch of a txn runs, and whether a
+//! write is valid, can change until it is applied. The prediction therefore covers every put that may run.
 //!
-//! A branch that will probably not run must not get its whole txn refused, or a conflict would look like an exceeded
-//! quota. Such a branch is emptied instead, and the client gets the refusal only if the txn chooses it after all.
+//! A txn must not be refused because of a branch that will probably not run. Otherwise, a client whose compare fails
+//! would see a quota error instead of the conflict. Such a branch is emptied instead, and the client gets the refusal
+//! only if the txn chooses it after all.
 
 use super::evaluate::Before;
 use super::state::State;
@@ -25,7 +26,8 @@ pub(super) fn check_put(state: &State, put: &pb::PutRequest, events: &mut Vec<Ev
     if state.quotas.is_empty() { Ok(()) } else { check(state, &[Change::Put(put)], events) }
 }
 
-/// Checks the chosen branches of a txn that is otherwise valid: a failed compare stays a conflict.
+/// Checks the chosen branches of a txn that is otherwise valid. The other branches are ignored, so a failed compare is
+/// still reported as a conflict, and not as a quota error.
 #[inline]
 pub(super) fn check_plan(state: &State, plan: &Plan<'_>, events: &mut Vec<Event>) -> Result<(), Error> {
     if state.quotas.is_empty() {
@@ -53,11 +55,13 @@ fn flatten<'a>(plan: &Plan<'a>, changes: &mut Vec<Change<'a>>) {
     }
 }
 
-/// The events by which the meter judges a request: those of applying it now, and those of every put that it has.
+/// Predicts the quota events of a request, for the meter. The result contains the events that applying the request now
+/// would emit, and the events of every put in any of its branches.
 pub fn predict(state: &State, request: &Request) -> Vec<Event> {
     let before = Before { mvcc: &state.mvcc, leases: &state.leases, values: &AllInMemory };
     let mut events = Vec::new();
-    // A refusal is among the events. Other errors, such as a value that is not in memory, are left to apply.
+    // The results of the checks can be ignored: a quota refusal is also recorded in `events`, and apply deals with all
+    // other errors, such as a value that is not in memory.
     match request {
         Request::Put(put) => {
             let _ = before.check_put(put).and_then(|()| check_put(state, put, &mut events));
@@ -89,7 +93,7 @@ fn foresee(state: &State, branch: &[pb::RequestOp], events: &mut Vec<Event>) {
     }
 }
 
-/// A branch that was removed from its txn before the log.
+/// A branch of a txn that was emptied before the txn was proposed.
 #[derive(Debug)]
 pub struct RemovedBranch {
     is_success: bool,
@@ -98,22 +102,22 @@ pub struct RemovedBranch {
 }
 
 impl RemovedBranch {
-    /// Whether the txn has chosen this branch. It has then had no effect, and its client must get the refusal.
+    /// Whether the txn has chosen this branch. If so, the txn has had no effect, and its client must get the refusal.
     pub fn was_chosen(&self, response: &Response) -> bool {
         matches!(response, Response::Txn(done) if done.succeeded == self.is_success)
     }
 }
 
-/// Empties the branch of a txn that is not expected to run, if `refusal` finds a rule against its puts.
+/// Empties the branch of a txn that is not expected to run, if the callback `refusal` refuses the events of its puts.
 ///
-/// If the expected branch is refused, the whole request is. [`predict`] covers that case.
+/// The branch that is expected to run is covered by [`predict`]: if it breaks a rule, the whole request is refused.
 pub fn remove_refused_branch(
     state: &State,
     request: &mut Request,
     mut refusal: impl FnMut(Vec<Event>) -> Option<Refusal>,
 ) -> Option<RemovedBranch> {
     let Request::Txn(txn) = request else { return None };
-    // `None` if a compared value is not in memory.
+    // Whether the compares hold now. This is `None` if a compared value is not in memory.
     let expected = Before { mvcc: &state.mvcc, leases: &state.leases, values: &AllInMemory }.holds(&txn.compare).ok();
 
     for (is_success, branch) in [(true, &mut txn.success), (false, &mut txn.failure)] {
