@@ -1,7 +1,8 @@
 //! Declares what each request accesses. Authorization checks these accesses, and nothing else.
 //!
 //! The server reads only messages that implement [`Accesses`]. A new RPC therefore does not compile until it has a
-//! declaration here. Most requests always need the same, and stand in one table. The others name their keys or leases.
+//! declaration here. Most request types need a fixed access, and are listed in the `declare!` table. The other types
+//! derive their accesses from their content, such as keys or leases, in `declare_by_content!`.
 
 use crate::outcome::Error;
 use crate::types::{KeyRange, LeaseId};
@@ -23,7 +24,8 @@ pub enum Access<'a> {
     Write(KeyRange),
     /// Reads the keys that are attached to a lease.
     ReadLease(LeaseId),
-    /// Writes the keys that are attached to a lease: they end with it.
+    /// Writes the keys that are attached to a lease. Controlling a lease is a write, since its keys are deleted with
+    /// it.
     WriteLease(LeaseId),
     /// Reads the keys that are attached to any lease.
     ReadLeases,
@@ -75,7 +77,7 @@ declare! {
     Never, None => HealthCheckRequest, pb::AuthStatusRequest, pb::AuthenticateRequest;
     // The watch hub checks each watch of the stream.
     WithData, None => pb::WatchRequest;
-    // The server turns these into reads and writes by the same caller, and those are checked.
+    // The server implements these requests with reads and writes on behalf of the caller, which are checked instead.
     WithData, None => lock::LockRequest, lock::UnlockRequest, election::CampaignRequest, election::ProclaimRequest,
         election::LeaderRequest, election::ResignRequest;
     // Only members propose these.
@@ -83,7 +85,7 @@ declare! {
         mechipb::FeatureLevel, mechipb::ClusterReset, mechipb::Join, mechipb::JoinExpire, pb::LeaseCheckpointRequest;
     OnArrival, Some(Access::User) => pb::StatusRequest, pb::MemberListRequest;
     WithData, Some(Access::User) => pb::LeaseGrantRequest;
-    // These work in slices, and each slice is also checked as a read of its keys.
+    // These requests scan the keys in slices, and each slice is also checked as a read of its keys.
     WithData, Some(Access::User) => SpaceRequest, QuotaListRequest;
     OnArrival, Some(Access::Admin) => pb::HashRequest, pb::HashKvRequest, pb::SnapshotRequest, pb::DefragmentRequest,
         pb::MoveLeaderRequest, pb::DowngradeRequest, pb::MemberAddRequest, pb::MemberRemoveRequest,
@@ -129,8 +131,8 @@ declare_by_content! {
     // A bare range stands for a new watch on these keys, or for a slice of keys whose space is measured.
     KeyRange: |keys, check| { check(Access::Read(keys.clone())) }
 
-    // A put may return the previous value, and may attach its key to a lease. Both count within a txn, too (etcd's
-    // CVE-2026-44283).
+    // A put may return the previous value, and may attach its key to a lease. Both need a permission, even inside a txn
+    // (etcd's CVE-2026-44283).
     pb::PutRequest: |put, check| {
         let key = KeyRange::single(&put.key);
         if put.prev_kv {
@@ -151,8 +153,8 @@ declare_by_content! {
         check(Access::Write(keys))
     }
 
-    // The response shows which branch has run, so a compare is a read. Both branches count, whichever one runs, and so
-    // do nested txns (etcd's CVE-2026-33343).
+    // The response shows which branch has run, so a compare is a read. Both branches are checked, whichever one runs,
+    // and so are nested txns (etcd's CVE-2026-33343).
     pb::TxnRequest: |txn, check| {
         for compare in &txn.compare {
             check(Access::Read(KeyRange::new(&compare.key, &compare.range_end)))?;

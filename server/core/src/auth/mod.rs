@@ -1,6 +1,6 @@
 //! The replicated part of authentication: users, roles, and the authorization of requests.
 //!
-//! If each handler checked permissions itself, one that forgot a check would be a hole. So no handler does. Every
+//! If each handler checked permissions itself, a single forgotten check would be a security hole. Instead, every
 //! request message declares its accesses ([`access`]), and one function, [`permit`], compares them with what the user's
 //! roles allow (`rights`). The users and roles are part of the replicated state ([`users`]).
 //!
@@ -34,16 +34,16 @@ pub enum Caller<N = Arc<str>> {
     User {
         /// The user's name.
         name: N,
-        /// The auth revision of the proof.
+        /// The auth revision (a counter of changes to users and roles) at which the client proved its identity.
         revision: u64,
     },
-    /// A user who connects from another machine to a member that only passwords protect. Disabling authentication
-    /// must not open that member to the network, so this caller then has no permission at all. In the log, it is a
-    /// [`Caller::User`].
+    /// A user who connects from another machine, to a member that relies on passwords alone to keep the network out.
+    /// Disabling authentication must not expose such a member, so this caller is refused while authentication is
+    /// disabled. The log records it as a [`Caller::User`].
     Remote {
         /// The user's name.
         name: N,
-        /// The auth revision of the proof.
+        /// The auth revision (a counter of changes to users and roles) at which the client proved its identity.
         revision: u64,
     },
     /// The member itself, which needs no permission.

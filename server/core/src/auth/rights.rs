@@ -1,11 +1,12 @@
-//! What a user may access, and the check of one access against that.
+//! Computes the keys that a user may access, and checks accesses against them.
 //!
-//! Every request is checked, so a check must not go through the user's roles and their permissions. They are merged
-//! into two sets of keys whenever a role changes, and a check is one search in a set.
+//! Every request is checked, so iterating over the user's roles and permissions would be too slow. Instead, they are
+//! merged into a set of readable keys and a set of writable keys whenever a role changes, and a check is one search in
+//! a set.
 //!
 //! A caller has proved its identity at some *auth revision*, and every change of users or roles raises that revision.
 //! As in etcd, a request for keys needs a proof at the current revision; after [`Error::AuthOldRevision`], clients log
-//! in again. For any other request, the proof must only be as new as the user's password.
+//! in again. For any other request, the proof only needs to be as recent as the user's password.
 
 use super::access::Access;
 use super::users::{Auth, Role, User};
@@ -103,7 +104,8 @@ impl Auth {
             Access::User => self.proven_user(proof).map(|_| ()),
             Access::BeUser(name) => match self.proven_user(proof) {
                 Ok(user) => require(user.rights.is_root || name == proof.name),
-                // As in etcd, a caller whose user does not exist may ask for it, and so learn that.
+                // The caller's user does not exist. As in etcd, the caller may still look up its own name, and then
+                // learns that there is no such user.
                 Err(Error::PermissionDenied) => require(name == proof.name),
                 Err(error) => Err(error),
             },
@@ -113,7 +115,7 @@ impl Auth {
             }
             Access::Admin => match self.proven_user(proof) {
                 Ok(user) => require(user.rights.is_root),
-                // Only here does etcd say that the caller's user does not exist.
+                // etcd reports a missing user as such only for admin requests.
                 Err(Error::PermissionDenied) => Err(Error::UserNotFound),
                 Err(error) => Err(error),
             },
@@ -156,7 +158,7 @@ impl Auth {
         self.check_attached_keys(proof, mode, |from| leases.get(id)?.key_from(from))
     }
 
-    /// Checks an access to keys that are attached to leases. `key_from` returns the first of them at or above its
+    /// Checks an access to keys that are attached to leases. `key_from` returns the first attached key at or above its
     /// argument.
     fn check_attached_keys<'a>(
         &'a self,
@@ -164,7 +166,7 @@ impl Auth {
         mode: Mode,
         key_from: impl Fn(&'a [u8]) -> Option<&'a Bytes>,
     ) -> Result<(), Error> {
-        // In these two cases, a proof of an older auth revision is enough.
+        // If no key is attached, or the user has the role root, the proof need not be at the current auth revision.
         let has_no_keys = key_from(b"").is_none();
         if has_no_keys || self.proven_user(proof).is_ok_and(|user| user.rights.is_root) {
             return Ok(());

@@ -77,7 +77,7 @@ impl Tally {
         Self::of_encoded(&record.encode_to_vec(), 0)
     }
 
-    /// Sums a record as the content sum does a version of a key, with `since` in the place of its revision.
+    /// Tallies one encoded record. It reuses the checksum function for versions of keys, with `since` as the revision.
     fn of_encoded(wire: &[u8], since: u64) -> Self {
         let revision = Revision::new(i64::try_from(since).unwrap_or(i64::MAX), 0);
         Self { bytes: wire.len(), sum: content(revision, crc32c::crc32c(wire)) }
@@ -119,7 +119,8 @@ impl Auth {
         self.revision
     }
 
-    /// The auth revision if permissions are enforced, and otherwise 0. While it stays the same, so do all permissions.
+    /// The auth revision if permissions are enforced, and otherwise 0. Permissions cannot change without this value
+    /// changing.
     #[inline]
     pub fn enforced(&self) -> u64 {
         if self.enabled { self.revision } else { 0 }
@@ -375,7 +376,8 @@ impl Auth {
     ///
     /// # Errors
     ///
-    /// [`Fatal::Bug`] if a name is not UTF-8, or appears twice, since the checksum rules out corruption.
+    /// [`Fatal::Bug`] if a name is not UTF-8, or appears twice. The data has passed its checksum, so corruption cannot
+    /// be the cause.
     pub fn from_meta(meta: Option<mechipb::AuthState>) -> Result<Self, Fatal> {
         let Some(mechipb::AuthState { enabled, revision, users, roles }) = meta else { return Ok(Self::default()) };
         let mut auth = Self { enabled, revision, ..Self::default() };
@@ -423,7 +425,7 @@ impl Auth {
         }
     }
 
-    /// The merged permissions of the `granted` roles. They are merged only if no other user has the same roles.
+    /// Returns the merged permissions of the `granted` roles, reusing those of another user with exactly these roles.
     fn rights_of_roles(&mut self, granted: &[String]) -> Arc<Rights> {
         if let Some(shared) = self.rights.get(granted) {
             return shared.clone();
@@ -439,7 +441,7 @@ impl Auth {
         let User { record, since, rights } = user;
         self.tally.exclude(Tally::of_user(&record, since));
 
-        // Without this user's reference, a count of 1 means that only the map holds them.
+        // Drop this user's reference first. If the count is then 1, only the map holds the merged permissions.
         drop(rights);
         if self.rights.get(&record.roles).is_some_and(|shared| Arc::strong_count(shared) == 1) {
             self.rights.remove(&record.roles);
@@ -454,12 +456,12 @@ impl Auth {
         }
     }
 
-    /// Stores a role with other permissions, which its users have from now on.
+    /// Stores a role whose permissions have changed, and updates the users that have the role.
     fn change_role(&mut self, name: &str, record: Role) {
         self.revision += 1;
         self.put_role(name, record);
 
-        // Drop the outdated merges. Storing the role's users again makes new ones.
+        // Drop all merged permissions that include this role. Storing the role's users again recomputes them.
         self.rights.retain(|granted, _| !granted.iter().any(|role| role == name));
         for (record, since) in self.users_with_role(name) {
             self.put_user(record, since);
