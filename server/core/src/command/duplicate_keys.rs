@@ -1,13 +1,14 @@
 //! The duplicate-key rule of a txn: which keys a branch may put and delete together.
 //!
-//! A branch must not put a key twice, and must not put a key that it also deletes. The writes of a nested txn count for
-//! the branch around it, but the nested txn's two branches may repeat each other's keys, since only one of them runs.
+//! A branch must not put a key twice, and must not put a key that it also deletes. The writes of a nested txn are
+//! treated as writes of the enclosing branch, but the nested txn's two branches may repeat each other's keys, since
+//! only one of them runs.
 //!
 //! Clients see which txns are refused, so the check follows `checkIntervals` in etcd's `v3rpc/key.go`, even where that
 //! misses a conflict:
 //!
 //! - A put in a nested txn is not checked against the deletes in later nested txns.
-//! - A delete "from this key on", whose `range_end` is `"\0"`, counts as empty.
+//! - A delete "from this key on", whose `range_end` is `"\0"`, is treated as an empty range.
 
 use crate::outcome::Error;
 use crate::types::KeyRange;

@@ -1,8 +1,9 @@
 //! The checks of a leader before it appends another member's batch.
 //!
-//! An entry that cannot be applied stops every member, and again after each restart. So every request must pass
-//! [`super::check`] before it reaches the log. A forwarded batch was checked by another process, perhaps of another
-//! version, and has crossed a network since. The leader therefore decodes it as apply will, and repeats the checks.
+//! An entry that cannot be applied stops every member, and stops it again after each restart. So every request must
+//! pass [`super::check`] before it reaches the log. A forwarded batch was checked by another process, perhaps of
+//! another version, and has crossed a network since. The leader therefore decodes it as apply will, and repeats the
+//! checks.
 
 use super::{BatchId, RequestLimits, check, decode, peek};
 use crate::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX, PEER_MESSAGE_BYTES_MAX, RAFT_NUMBER_MAX};
@@ -11,11 +12,12 @@ use crate::types::MemberId;
 use bytes::Bytes;
 use thiserror::Error as ThisError;
 
-/// The most bytes that a batch has beside its commands: the version byte, three varints and the time, each with a tag.
+/// The maximum size of a batch without its commands: the version byte, and four fields (member, boot, number, time) of
+/// up to 11 bytes each.
 const HEADER_BYTES: usize = 1 + 4 * 11;
 
-/// No bounds from flags. The author has checked its own, and the leader's flags may differ.
-const ANY_FLAGS: RequestLimits = RequestLimits { txn_ops_max: usize::MAX, request_bytes_max: usize::MAX };
+/// Disables the limits that flags set. The batch's author has enforced its own limits, and the leader's may differ.
+const NO_FLAG_LIMITS: RequestLimits = RequestLimits { txn_ops_max: usize::MAX, request_bytes_max: usize::MAX };
 
 /// The reason why a batch is refused.
 #[derive(Debug, ThisError)]
@@ -70,7 +72,7 @@ pub fn check_foreign(data: &Bytes, from: MemberId) -> Result<usize, Unfit> {
 
     for command in &batch.commands {
         let request = command.request.as_ref().ok_or(Unfit::UnknownCommand { id: command.id })?;
-        check(request, &ANY_FLAGS).map_err(|why| Unfit::Refused { id: command.id, why })?;
+        check(request, &NO_FLAG_LIMITS).map_err(|why| Unfit::Refused { id: command.id, why })?;
     }
     Ok(commands)
 }

@@ -23,10 +23,11 @@ use prost::Message;
 /// The first byte of a normal entry's data.
 pub const ENTRY_VERSION: u8 = 1;
 
-/// The first byte if a command in the entry needs a feature level above 0. Versions without levels stop at it.
+/// The first byte if a command in the entry needs a feature level above 0. A version of Mechi that predates feature
+/// levels stops at such an entry, instead of misreading it.
 pub const ENTRY_VERSION_LEVELS: u8 = 2;
 
-/// Bytes that a put counts against the quota beside its key and value (etcd `storage/quota.go`).
+/// Bytes that a put counts against the quota in addition to its key and value (etcd `storage/quota.go`).
 pub const PUT_OVERHEAD_BYTES: u64 = 256;
 
 /// Bytes that a lease counts against the quota (etcd `storage/quota.go`).
@@ -75,8 +76,8 @@ pub struct BatchId {
 
 /// Reads the id of an entry's batch from the first bytes, without decoding the rest; `None` if there is no batch.
 ///
-/// The id is in the batch's first three fields. They are always there, in this order: prost writes fields by their
-/// numbers, and leaves out only those that are 0, which these never are.
+/// The id is in the batch's first three fields. They are always there, in this order: prost writes fields in the order
+/// of their numbers, and omits a field only if it is 0. No part of an id is ever 0.
 pub fn peek(data: &[u8]) -> Option<BatchId> {
     let (&version, mut rest) = data.split_first()?;
     if version != ENTRY_VERSION && version != ENTRY_VERSION_LEVELS {
@@ -105,9 +106,9 @@ pub fn entry_bytes(command: &Command) -> usize {
 /// Bounds of a request that flags can change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimits {
-    /// Operations in one branch of a txn, shared with its nested txns.
+    /// The maximum number of operations in one branch of a txn. Nested txns use up the same allowance.
     pub txn_ops_max: usize,
-    /// Bytes of the command in its log form.
+    /// The maximum size of an encoded request.
     pub request_bytes_max: usize,
 }
 
@@ -121,8 +122,8 @@ impl Default for RequestLimits {
 ///
 /// # Errors
 ///
-/// First those for the kind of request, as from [`check_put`], [`check_delete`] and [`check_txn`]. Then
-/// [`Error::RequestTooLarge`], since etcd measures the encoded request last.
+/// The errors specific to the kind of request come first; see [`check_put`], [`check_delete`] and [`check_txn`].
+/// [`Error::RequestTooLarge`] comes last, as in etcd.
 pub fn check(request: &Request, limits: &RequestLimits) -> Result<(), Error> {
     match request {
         Request::Put(put) => check_put(put)?,
@@ -145,7 +146,7 @@ pub fn check(request: &Request, limits: &RequestLimits) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks a user's name, and that its password does not reach the log. Only the hash may.
+/// Checks a user's name, and that the plaintext password was cleared: only its hash may reach the log.
 fn check_user(name: &str, password: &str) -> Result<(), Error> {
     if !password.is_empty() {
         return Err(Error::InvalidAuthManagement);
@@ -161,7 +162,8 @@ fn check_rule(rule: &QuotaRule) -> Result<(), Error> {
     let has_limit = rule.keys > 0 || rule.bytes > 0 || rule.write_rate > 0;
     let is_within_bounds = rule.prefix.len() <= QUOTA_PREFIX_BYTES_MAX && rule.depth <= QUOTA_DEPTH_MAX;
 
-    // A rule for folders needs a folder as its prefix, or the root.
+    // A rule with a depth applies to each folder at that depth below its prefix, so the prefix must itself be a folder
+    // (ending in `/`) or empty.
     let has_valid_prefix =
         if rule.depth == 0 { !rule.prefix.is_empty() } else { rule.prefix.is_empty() || rule.prefix.ends_with(b"/") };
 
@@ -207,8 +209,8 @@ pub fn check_delete(delete: &pb::DeleteRangeRequest) -> Result<(), Error> {
 ///
 /// # Errors
 ///
-/// First [`Error::TooManyOps`]. Then those of the single requests, and [`Error::KeyNotFound`] for an operation without
-/// a request. Last [`Error::DuplicateKey`].
+/// In this order: [`Error::TooManyOps`]; the errors of the individual operations, with [`Error::KeyNotFound`] for an
+/// operation without a request; and [`Error::DuplicateKey`].
 pub fn check_txn(txn: &pb::TxnRequest, ops_max: usize) -> Result<(), Error> {
     check_txn_ops(txn, ops_max, TXN_DEPTH_MAX)?;
     duplicate_keys::check(&txn.success)?;
@@ -273,7 +275,7 @@ pub fn is_read_only(txn: &pb::TxnRequest) -> bool {
     ops_of_both_branches(txn).all(|op| matches!(op, Some(Op::RequestRange(_))))
 }
 
-/// Whether a read-only txn needs no read point: all its ranges are serializable, or it has none.
+/// Whether a read-only txn can be served without a read index: all its ranges are serializable, or it has none.
 pub fn is_serializable(txn: &pb::TxnRequest) -> bool {
     ops_of_both_branches(txn).all(|op| matches!(op, Some(Op::RequestRange(range)) if range.serializable))
 }
