@@ -1,11 +1,12 @@
 //! The ballast: a file that keeps other programs from taking the last space of the disk.
 //!
-//! Work that frees space first needs some. The keeper shrinks the ballast by as much as that work needs, and grows it
-//! again afterwards.
+//! Work that frees space needs temporary space first, for example for a new snapshot. The keeper shrinks the ballast by
+//! as much as that work needs, and grows it again afterwards.
 //!
-//! A program that is still writing would take the released space, and the database would then fail in the middle of a
-//! write. So on a full disk the keeper first releases a small *probe*, and more only if the probe stays free. It
-//! probes only for work that waits, since a program that writes slowly would otherwise get the ballast piece by piece.
+//! Another program that is still writing would take the released space, and the database would then fail in the middle
+//! of a write. So on a full disk the keeper first releases a small amount, the *probe*, and releases more only if that
+//! space stays free. It probes only while work is waiting for space, since a program that writes slowly would otherwise
+//! get the ballast piece by piece.
 
 use super::free_space::Pressure;
 use super::usage::Usage;
@@ -14,19 +15,19 @@ use crate::disk::Disk;
 use std::cell::Cell;
 use std::time::Duration;
 
-/// A probe has this part of a step of the ballast (1/n).
+/// The ballast is resized in increments of `Policy::ballast_step`. A probe is 1/n of one increment.
 const PROBE_FRACTION: u64 = 16;
 
-/// The state of the ballast between two steps. The host measures its size.
+/// The state of the ballast between two steps of the keeper. The host measures the file's size.
 #[derive(Default)]
 pub(super) struct Ballast {
-    /// Since when the disk has had half a probe free at every step.
+    /// The time since which every measurement has found at least half a probe's size free.
     untouched_since: Option<Duration>,
-    /// In the last step, work that the ballast has room for had to wait for a probe.
+    /// Set if work in the last step needed space from the ballast, and had to wait for a probe first.
     needs_probe: Cell<bool>,
-    /// The last probe, unless it has stayed free.
+    /// The last probe. It is cleared once the released space has stayed free for long enough.
     probe: Option<Probe>,
-    /// When the disk last refused ballast for which it claimed to have room, as under a quota of the file system.
+    /// When growing the ballast last failed although the disk reported free space, e.g. due to a file system quota.
     denied_at: Option<Duration>,
 }
 
@@ -36,7 +37,8 @@ struct Probe {
     at: Duration,
     /// The time until the next probe. It doubles, so that probes do not use up the ballast.
     pause: Duration,
-    /// The compact revision at that time. A later compaction resets the pause, since an operator may wait for it.
+    /// The compact revision at the time of the probe. A later compaction resets the pause, since an operator may be
+    /// waiting for that compaction to free space.
     compacted: i64,
 }
 
@@ -48,7 +50,7 @@ impl Ballast {
 }
 
 impl<D: Disk> Keeper<D> {
-    /// Whether `bytes` fit into the free space, and leave the database its spare bytes.
+    /// Whether the disk has room for `bytes`, plus the spare space that any write to the database needs.
     pub(super) fn fits(&self, host: &impl Host, bytes: u64) -> bool {
         self.missing_bytes(host.free_space(), bytes) == 0
     }
@@ -59,7 +61,8 @@ impl<D: Disk> Keeper<D> {
         self.missing_bytes(space, bytes) <= space.ballast
     }
 
-    /// Releases the ballast that `bytes` need, unless another program would take it. Returns whether they fit now.
+    /// Releases enough ballast to write `bytes`, unless another program might take the space. Returns whether `bytes`
+    /// fit now.
     pub(super) fn claim_space(&self, host: &impl Host, bytes: u64) -> bool {
         if self.fits(host, bytes) {
             return true;
@@ -74,7 +77,8 @@ impl<D: Disk> Keeper<D> {
         false
     }
 
-    /// Releases the database's spare bytes for a write that cannot wait, or all ballast if there is less.
+    /// Releases enough ballast to give the database its spare space, for a write that cannot wait for a probe. If the
+    /// ballast is too small for that, releases all of it.
     pub(super) fn release_spare(&self, host: &impl Host) {
         if self.fits_with_ballast(host, 0) {
             self.release_ballast(host, 0);
@@ -83,7 +87,8 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Releases the ballast that `bytes` need, or none if it is too small. Returns whether they fit now.
+    /// Releases enough ballast to write `bytes`, or nothing if the ballast is too small. Returns whether `bytes` fit
+    /// now.
     fn release_ballast(&self, host: &impl Host, bytes: u64) -> bool {
         let space = host.free_space();
         let missing = self.missing_bytes(space, bytes);
@@ -124,7 +129,8 @@ impl<D: Disk> Keeper<D> {
         }
         self.ballast.denied_at = None;
 
-        // Deletes leave the ballast too large. The excess stays until writes need it, or another program would take it.
+        // After deletes, the ballast is larger than the data requires. Keep the excess until our own writes need the
+        // space: if we released it earlier, another program could take it.
         let do_writes_need_space = usage.pressure >= Pressure::Tight && !self.is_short();
         if usage.space.ballast > wanted_bytes && do_writes_need_space {
             host.resize_ballast(wanted_bytes);
@@ -138,7 +144,7 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Grows the ballast towards `wanted_bytes`. One step of it stays free for the member's small files.
+    /// Grows the ballast towards `wanted_bytes`. One increment of disk space stays free for the member's small files.
     fn grow_ballast(&mut self, host: &impl Host, wanted_bytes: u64) {
         let space = host.free_space();
         let available_bytes = space.data.unwrap_or(0).saturating_add(space.ballast);
@@ -170,7 +176,7 @@ impl<D: Disk> Keeper<D> {
         self.ballast.untouched_since.is_some_and(|since| host.now() >= since + self.policy.settle_time())
     }
 
-    /// The free space that is missing for `bytes` and the database's spare bytes.
+    /// How many more bytes must be free to hold `bytes` plus the database's spare space.
     fn missing_bytes(&self, space: FreeSpace, bytes: u64) -> u64 {
         let needed_bytes = bytes.saturating_add(self.policy.store_spare_bytes);
         space.data.map_or(0, |free_bytes| needed_bytes.saturating_sub(free_bytes))

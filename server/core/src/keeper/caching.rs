@@ -3,11 +3,13 @@
 //! Each step does one slice of the first of these jobs that has work:
 //!
 //! 1. It evicts history: the versions that later changes have replaced.
-//! 2. Above the memory budget, it evicts the oldest values, and then the queued ones, down to the budget's target.
-//! 3. It ages the [queues](Queue), which evicts the large values that no client reads.
+//! 2. Above the memory budget, it evicts the oldest values, and then the values in the [queues](Queue), which track the
+//!    keys with large cached values. It stops at the budget's target.
+//! 3. It ages the queues, which evicts the large values that no client reads.
 //!
 //! Keys carry no timestamps, so a queue ages in *rounds*. A round counts the keys in the queue, waits for the queue's
-//! age, and then visits that many. Each of these keys has thus been queued for at least that long.
+//! minimum age, and then visits that many keys from the front. Each visited key has thus been queued for at least the
+//! minimum age.
 
 use super::pacing::{Pause, SliceSize};
 use super::usage::Usage;
@@ -29,8 +31,8 @@ pub(super) struct Caching {
     /// The revision up to which history is evicted.
     history_evicted: i64,
     rounds: [Round; 2],
-    /// The queued keys that this eviction has yet to visit; `None` until it turns to the queues. The count ends the
-    /// eviction although unflushed keys return to a queue.
+    /// For each queue, how many keys the current eviction has yet to visit; `None` until it reaches the queues. We
+    /// cannot simply run until the queues are empty, because unflushed keys are queued again.
     keys_to_drain: Option<[usize; 2]>,
     slice_size: SliceSize,
     pub(super) pause: Pause,
@@ -51,7 +53,8 @@ impl<D: Disk> Keeper<D> {
         self.policy.budget = budget;
     }
 
-    /// The memory budget in force. It is above the configured one if the index alone nearly fills that.
+    /// The memory budget in force. It is raised if the index, which cannot be evicted, nearly fills the configured
+    /// budget.
     pub fn budget(&self) -> MemoryBudget {
         self.policy.budget.above(self.caching.floor_bytes)
     }
@@ -156,11 +159,12 @@ impl Caching {
         }
 
         let key_count = keys_left[queue as usize].min(self.slice_size.keys());
-        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, i64::MAX, false));
+        let spares_read_values = false;
+        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, i64::MAX, spares_read_values));
         keys_left[queue as usize] -= key_count;
         self.keys_to_drain = Some(keys_left);
 
-        // The keys came from the front of the queue, where those of its round are.
+        // The drained keys came from the front of the queue, so the current round has fewer keys left to visit.
         let round = &mut self.rounds[queue as usize];
         round.keys_left = round.keys_left.saturating_sub(key_count);
         true
@@ -181,12 +185,14 @@ impl Caching {
         }
 
         let key_count = round.keys_left.min(self.slice_size.keys());
-        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, round.revision, true));
+        let spares_read_values = true;
+        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, round.revision, spares_read_values));
         self.rounds[queue as usize].keys_left -= key_count;
         true
     }
 
-    /// Runs `slice` under the state's write lock. Its time sets the size of the next slice, and the pause before it.
+    /// Runs `slice` under the state's write lock. Its duration determines the size of the next slice, and the pause
+    /// before it.
     fn run_slice<T>(&mut self, host: &impl Host, slice: impl FnOnce(&mut Mvcc) -> T) -> T {
         host.with_mvcc(|mvcc| {
             let began = host.now();

@@ -1,9 +1,9 @@
-//! Enforces the bounds on a member's files that docs/operate/sizing.md states: a fixed part plus a multiple of the peak
-//! of the live data, for all files and for the WAL alone.
+//! Enforces the two bounds on disk usage from docs/operate/sizing.md: one for all of a member's files, and one for the
+//! WAL alone. Each bound is a fixed amount plus a multiple of the peak size of the live data.
 //!
-//! The keeper reports how many bytes of entries still fit, below the bounds and into the disk's
-//! [free space](super::free_space). The member's throttle spends them ever more slowly. Near a bound the keeper frees
-//! all that it can, without pauses.
+//! The keeper reports how many bytes of entries still fit, below the bounds and into the disk's [free
+//! space](super::free_space). The member's throttle slows writes down as this room shrinks. Near a bound the keeper
+//! frees all that it can, without pauses.
 
 use super::usage::Usage;
 use super::{Event, Host, Keeper};
@@ -13,10 +13,10 @@ use crate::limits::{BALLAST_BYTES_USUAL, DISK_COPIES, DISK_LIVE_MULTIPLE, WAL_LI
 use crate::snapshot::manifest::Manifest;
 use std::time::Duration;
 
-/// The files are near their bound if less than this part of it (1/n) is left.
+/// The files are near a bound if less than 1/n of the bound is left.
 const NEAR_FRACTION: u64 = 10;
 
-/// If nothing can be freed, this part of a segment (1/n) stays writable: writes must not stop for good.
+/// If nothing can be freed, 1/n of a WAL segment stays writable, so that writes never stop for good.
 const STUCK_FRACTION: u64 = 8;
 
 /// The shortest time between two reports, unless the room has shrunk by a quarter.
@@ -26,7 +26,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The fixed part of the bounds is at least this multiple of `--snapshot-log-bytes`. That covers the WAL before the
-/// newest snapshot, and the WAL until a late next one.
+/// newest snapshot, and the WAL that accumulates after it if the next snapshot is late.
 const SNAPSHOT_LOG_MULTIPLE: u64 = 6;
 
 /// The state of the bounds between two steps.
@@ -52,7 +52,7 @@ pub(super) struct RoomBelowBounds {
 }
 
 impl DiskBound {
-    /// Takes the peak of an earlier process from its `snapshots`.
+    /// Recovers the peak from before the restart, using the sizes of the existing `snapshots`.
     pub(super) fn new(snapshots: &[Manifest]) -> Self {
         let peak_bytes = snapshots.iter().map(|manifest| manifest.tally.bytes).max().unwrap_or(0);
         Self { peak_bytes, last_report: None }
@@ -74,7 +74,7 @@ impl DiskBound {
 impl<D: Disk> Keeper<D> {
     /// Tells the member how much it may write. `is_reclaiming` says that work is under way which will free space.
     pub(super) fn report_room(&mut self, host: &impl Host, is_idle: bool, is_reclaiming: bool) {
-        // The step has changed the sizes since its beginning.
+        // Measure again, since the work of this step has changed the sizes.
         let usage = self.measure_sizes(host);
         let writable_min = if is_reclaiming { 0 } else { self.policy.segment_bytes / STUCK_FRACTION };
         let below_bounds = self.room_below_bounds(host, &usage).writable.max(writable_min);
@@ -89,7 +89,8 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Updates the peak, and compares the files with the bounds. The next flush, merge and snapshot count as written.
+    /// Updates the peak, and compares the files with the bounds. The next flush, merge and snapshot are treated as if
+    /// they were already on disk.
     pub(super) fn room_below_bounds(&mut self, host: &impl Host, usage: &Usage) -> RoomBelowBounds {
         // Revisions that an open view keeps from the sweep count as live: a slow reader must not stop writes.
         self.bound.peak_bytes = self.bound.peak_bytes.max(self.unsweepable_bytes(usage));
@@ -108,7 +109,7 @@ impl<D: Disk> Keeper<D> {
         let blocks = host.catalog().disk_bytes_max() + usage.unflushed_bytes;
         let database = blocks + blocks / 8;
 
-        // The spare bytes include a ballast of the usual size.
+        // `disk_spare_bytes` already covers a ballast of the usual size, so only the excess is added below.
         let wal = host.wal_bytes() + self.policy.disk_spare_bytes;
         let extra_ballast = self.policy.ballast_for(self.bound.peak_bytes).saturating_sub(BALLAST_BYTES_USUAL);
 

@@ -25,7 +25,7 @@ pub(super) struct Flushing {
     flush: Option<Flush>,
     /// When the keeper first saw the oldest unflushed change.
     dirty_since: Option<Duration>,
-    /// Since the start, a flush has begun or a sweep has ended.
+    /// Whether any flush has begun, or any sweep has ended, since the member started.
     pub(super) has_flushed_or_swept: bool,
 }
 
@@ -102,7 +102,8 @@ impl<D: Disk> Keeper<D> {
             return FlushKind::Plain;
         }
 
-        // A checkpoint frees space, so it deserves the ballast. Records that the sweep is about to remove do not.
+        // A checkpoint frees space, so its flush may use the ballast. But it must wait for the sweep first, or it would
+        // spend the ballast on records that are about to be removed.
         let is_swept = usage.unreclaimed_bytes == 0 || self.sweeping.is_held_back;
         if is_swept { FlushKind::CheckpointWithBallast } else { FlushKind::Checkpoint }
     }
@@ -166,7 +167,8 @@ impl<D: Disk> Keeper<D> {
     fn flush_slice(&mut self, host: &impl Host) -> Result<Option<Checkpoint>, Fatal> {
         let mut flush = self.flushing.flush.take().expect("a flush is in progress");
 
-        // If another program has taken the space, the flush cannot wait for more, since it blocks the sweep.
+        // If another program has taken the space, end the flush early. It cannot wait for space, because the sweep,
+        // which helps to free space, cannot run during a flush.
         let is_disk_full = host.free_space().data.is_some_and(|free| free < self.policy.store_spare_bytes / 2);
         if is_disk_full {
             flush.cut_short();

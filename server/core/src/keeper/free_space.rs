@@ -1,15 +1,16 @@
 //! Keeps a member from filling its own disk, and lets it free space on a disk that another program has filled.
 //!
-//! Everything that frees space first takes some: a snapshot before the WAL is trimmed, a merge and a checkpoint before
-//! generations are removed. So growth must leave four *reserves* free: for the next flush, for the next snapshot, for
-//! the [ballast](super::ballast), and the *upkeep*, which is some WAL for deletes.
+//! Everything that frees space needs temporary space first: a snapshot before the WAL is trimmed, a merge and a
+//! checkpoint before generations are removed. So *growth*, meaning writes that add data, must leave four *reserves*
+//! free: for the next flush, for the next snapshot, for the [ballast](super::ballast), and the *upkeep*, which is room
+//! in the WAL for deletes.
 //!
 //! A compaction can touch every chunk, so the snapshot's reserve is usually a whole snapshot. While the WAL is short, a
-//! snapshot would free little, and a smaller reserve suffices: half a snapshot, or the chunks that are already known to
-//! change if they are larger.
+//! snapshot would free little, and a smaller reserve suffices: the larger of half a snapshot and the chunks that are
+//! already known to need rewriting.
 //!
 //! When no room is left, writes wait for the keeper. If that does not help soon, the member is *short* of room: it
-//! refuses growth, and takes all other entries again.
+//! refuses growth, but lets all other entries, such as deletes, proceed again.
 
 use super::usage::Usage;
 use super::{Event, Host, Keeper, Policy};
@@ -20,10 +21,10 @@ use crate::store::generation::Generation;
 use crate::types::Revision;
 use std::time::Duration;
 
-/// On a tight disk, a snapshot is due once the WAL has this part of the live data (1/n).
+/// On a tight disk, a snapshot is due once the WAL reaches 1/n of the size of the live data.
 const TIGHT_LOG_FRACTION: u64 = 8;
 
-/// A snapshot of a peer is decoded into a database that is larger by this part (1/n).
+/// The database that is built from a peer's snapshot is larger than the snapshot by 1/n.
 const DATABASE_OVERHEAD_FRACTION: u64 = 8;
 
 /// The free space of a member's disks, in bytes.
@@ -37,14 +38,14 @@ pub struct FreeSpace {
     pub ballast: u64,
 }
 
-/// The free bytes that a member needs to install a peer's snapshot of `snapshot` bytes: for its `missing` chunks, and
-/// for the database that replaces one of `database` bytes.
+/// The free space needed to install a peer's snapshot: room for the chunks that are `missing` locally, and for
+/// rebuilding the current `database` from the `snapshot`. All arguments are sizes in bytes.
 pub fn bytes_to_install(snapshot: u64, missing: u64, database: u64) -> u64 {
     let rebuilt = snapshot.saturating_add(snapshot / DATABASE_OVERHEAD_FRACTION);
     missing.saturating_add(rebuilt.saturating_sub(database))
 }
 
-/// The free bytes with which a member that has `live` bytes of data, and no ballast or WAL yet, accepts growth.
+/// The free space that a member needs to accept growth, if it has `live` bytes of data and no ballast or WAL yet.
 pub fn bytes_to_grow(policy: &Policy, live: u64) -> u64 {
     let wal = policy.segment_bytes * WAL_STANDING_SEGMENTS;
     policy.ballast_for(live) + wal + policy.upkeep_bytes + 2 * policy.margin_bytes() + live
@@ -60,7 +61,7 @@ pub(super) fn database_bytes(bytes: u64) -> u64 {
 pub(super) struct Shortage {
     /// Whether growth is refused.
     is_short: bool,
-    /// Since when no room is left.
+    /// When the room for growth ran out; `None` while there is room.
     exhausted_since: Option<Duration>,
     /// Whether room has ever been left since the start. A member that starts on a full disk is short at once.
     has_had_room: bool,
@@ -69,7 +70,7 @@ pub(super) struct Shortage {
 }
 
 impl Shortage {
-    /// Takes a measurement of the bytes that growth may still use.
+    /// Updates the decision, given the number of bytes that growth may still use.
     fn update(&mut self, policy: &Policy, growth_bytes: u64, is_reclaiming: bool, now: Duration) {
         let margin = policy.margin_bytes();
         if growth_bytes >= margin {
@@ -82,7 +83,8 @@ impl Shortage {
             return;
         }
 
-        // Even a keeper without work waits briefly, since the host trims the WAL a moment after a snapshot.
+        // Wait briefly even if the keeper has nothing left to free, since the host trims the WAL a moment after a
+        // snapshot.
         let patience = if is_reclaiming { policy.patience } else { policy.settle_time() };
         let since = *self.exhausted_since.get_or_insert(now);
         if now >= since + patience || !self.has_had_room {
@@ -91,7 +93,7 @@ impl Shortage {
     }
 }
 
-/// How full the disk is. Each level includes the measures of those before it.
+/// How full the disk is. At each level, the keeper also takes the actions of all lower levels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pressure {
     /// The disk has enough room.
@@ -159,10 +161,11 @@ impl<D: Disk> Keeper<D> {
         let written_bytes = self.snapshotting.written_bytes();
         let room_beside = |reserve: u64| shared_bytes.saturating_sub(reserve.saturating_sub(written_bytes));
         let snapshot_bytes = whole_snapshot_bytes(host, usage);
-        let beside_whole = room_beside(snapshot_bytes);
+        let room_beside_snapshot = room_beside(snapshot_bytes);
 
-        // The smaller reserve applies only to the growth that leaves the WAL short.
-        let mut growth_bytes = beside_whole;
+        // While the WAL is short, a smaller snapshot reserve suffices. Allow additional growth on that basis, but only
+        // up to the amount at which the WAL stops being short.
+        let mut growth_bytes = room_beside_snapshot;
         let short_log_growth = (2 * self.tight_log_bytes(usage)).saturating_sub(usage.new_log_bytes) * DISK_COPIES;
         if growth_bytes < short_log_growth {
             let small_reserve = self.unshared_bytes(host, usage).max(snapshot_bytes / 2);
@@ -172,14 +175,15 @@ impl<D: Disk> Keeper<D> {
         let wal_disk_growth = self.wal_disk_growth_bytes(space);
         let growth_bytes = if self.ballast.is_denied() { 0 } else { growth_bytes.min(wal_disk_growth) };
         Headroom {
-            pressure: self.pressure(growth_bytes, beside_whole.min(wal_disk_growth), snapshot_bytes),
+            pressure: self.pressure(growth_bytes, room_beside_snapshot.min(wal_disk_growth), snapshot_bytes),
             growth_bytes,
             usable_bytes: available_bytes.saturating_sub(flush_bytes + self.policy.store_spare_bytes),
             snapshot_bytes,
         }
     }
 
-    /// Makes merges frugal on a pressed disk. On an exhausted one, deletes the files that only operators need.
+    /// From `Pressed` on, tells the catalog to be frugal, i.e. to merge even mostly live generations. At `Exhausted`,
+    /// deletes the files that only operators need.
     pub(super) fn adapt_to_pressure(&mut self, host: &impl Host, usage: &Usage) {
         let is_pressed = usage.pressure >= Pressure::Pressed;
         if host.catalog().is_frugal() != is_pressed {
@@ -199,7 +203,8 @@ impl<D: Disk> Keeper<D> {
         (usage.live_bytes / TIGHT_LOG_FRACTION).max(self.policy.segment_bytes).max(self.policy.margin_bytes())
     }
 
-    /// Estimates the bytes that a snapshot would write now, since it cannot share them with the newest one.
+    /// Estimates the bytes that a snapshot would write now, excluding the chunks that it can share with the newest
+    /// snapshot.
     pub(super) fn unshared_bytes(&self, host: &impl Host, usage: &Usage) -> u64 {
         let whole_bytes = whole_snapshot_bytes(host, usage);
         let Some(newest) = self.snapshots.last() else { return whole_bytes };
@@ -224,20 +229,22 @@ impl<D: Disk> Keeper<D> {
         bytes.min(whole_bytes)
     }
 
-    /// The growth that a separate disk of the WAL allows. Growth counts all copies of an entry, and that disk gets one.
+    /// The growth that the WAL's own disk allows, if it has one. Growth is measured over all on-disk copies of an
+    /// entry, but this disk stores only one copy, so its free space is scaled up.
     fn wal_disk_growth_bytes(&self, space: FreeSpace) -> u64 {
         let Some(free_bytes) = space.wal else { return u64::MAX };
         free_bytes.saturating_sub(self.policy.upkeep_bytes).saturating_mul(DISK_COPIES)
     }
 
-    /// Grades the room for growth. `beside_whole` is the part of it that leaves a whole snapshot's space free.
-    fn pressure(&self, growth_bytes: u64, beside_whole: u64, snapshot_bytes: u64) -> Pressure {
+    /// Derives the pressure from the room for growth. `room_beside_snapshot` is what remains after reserving space for
+    /// a whole snapshot.
+    fn pressure(&self, growth_bytes: u64, room_beside_snapshot: u64, snapshot_bytes: u64) -> Pressure {
         let margin = self.policy.margin_bytes();
         if growth_bytes < margin || self.is_short() {
             Pressure::Exhausted
-        } else if beside_whole < 2 * margin {
+        } else if room_beside_snapshot < 2 * margin {
             Pressure::Pressed
-        } else if beside_whole < self.policy.upkeep_bytes.max(snapshot_bytes / 2) {
+        } else if room_beside_snapshot < self.policy.upkeep_bytes.max(snapshot_bytes / 2) {
             Pressure::Tight
         } else {
             Pressure::None

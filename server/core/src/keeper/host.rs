@@ -14,7 +14,7 @@ use std::io;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-/// The member around a [`Keeper`](super::Keeper): the server with its locks and threads, or the simulator.
+/// The environment in which a [`Keeper`](super::Keeper) runs: the server with its locks and threads, or the simulator.
 pub trait Host {
     /// Monotonic time since any fixed moment.
     fn now(&self) -> Duration;
@@ -37,7 +37,7 @@ pub trait Host {
     /// The oldest revision that an open view still needs.
     fn oldest_view(&self) -> i64;
 
-    /// The revision up to which synced watchers have their events.
+    /// The revision up to which synced watchers have been sent their events.
     fn dispatched(&self) -> i64;
 
     /// Bytes of disk that the WAL's files take.
@@ -109,9 +109,9 @@ pub enum Event<'a> {
     },
     /// The host must trim the WAL below this index.
     Trim(Index),
-    /// A full disk has ended a snapshot; the keeper tries again.
+    /// A full disk has aborted a snapshot; the keeper tries again.
     DiskFull(&'a io::Error),
-    /// An error has ended the snapshot that was to repair files; the keeper tries again.
+    /// An error has aborted a snapshot that was meant to replace damaged files; the keeper tries again.
     RepairFailed(&'a Fatal),
     /// A file has failed a check.
     Damaged(&'a Damage),

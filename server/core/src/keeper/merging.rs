@@ -40,7 +40,8 @@ impl<D: Disk> Keeper<D> {
         self.merge_slice(host, usage)
     }
 
-    /// Whether a merge has waited long enough: until a snapshot is overdue, or until the next compaction.
+    /// Whether a merge should stop waiting for the sweep: a snapshot is overdue, or another compaction has extended the
+    /// sweep.
     fn may_merge_before_sweep(&self, host: &impl Host, usage: &Usage) -> bool {
         !self.is_flushing() && (usage.is_overdue || self.is_sweep_overtaken(host))
     }
@@ -55,7 +56,7 @@ impl<D: Disk> Keeper<D> {
         let may_copy = catalog.begin_merge(&self.repairs.generations, has_room);
         self.merging.lacks_room = !may_copy;
         if !may_copy {
-            // A merge that waited for space would keep smaller ones from freeing it.
+            // Do not wait for space: this merge would block smaller merges, which might fit and free some.
             catalog.abandon_merge();
             return Ok(false);
         }

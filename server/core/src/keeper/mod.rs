@@ -1,12 +1,12 @@
 //! The keeper does a member's background work on memory and disk.
 //!
-//! A write ends in the WAL and in memory, and both would grow without bound. So the keeper flushes changes to the
+//! A write ends up in the WAL and in memory, and both would grow without bound. So the keeper flushes changes to the
 //! database, evicts flushed values, sweeps compacted revisions, merges generations, and takes the snapshots that let
-//! the WAL be trimmed. If that does not keep up, or the disk fills, it has the member slow down or refuse writes.
+//! the WAL be trimmed. If that does not keep up, or the disk fills, it tells the member to slow down or refuse writes.
 //!
-//! Each [`Keeper::step`] measures the member, and then does one slice of every job that is due. Writes wait for the
-//! flush, so they cannot outrun the jobs that take turns with it. The server runs the steps on a thread, and the
-//! simulator as events. Both implement [`Host`].
+//! Each [`Keeper::step`] measures the member, and then does one slice of every job that is due. Writes stall if the
+//! flush falls behind, and the flush gets only one slice per step, so writes cannot outrun the other jobs either. The
+//! server runs the steps on a thread, and the simulator as events. Both implement [`Host`].
 //!
 //! # Invariants
 //!
@@ -73,7 +73,7 @@ pub struct Files<D> {
 pub struct Awaited {
     /// Whether any caller waits.
     pub is_any: bool,
-    /// The index that a snapshot must reach for them.
+    /// The callers wait for a snapshot that covers this index.
     pub snapshot: Index,
 }
 
@@ -165,7 +165,7 @@ impl<D: Disk> Keeper<D> {
         has_more |= sweep == SweepStatus::Running || usage.sweeps_first;
         has_more |= self.step_merge(host, &usage, is_swept)?;
 
-        // All jobs so far lead to free disk space. Eviction frees only memory.
+        // The jobs above all help to free disk space. Eviction frees only memory, so it does not count as reclaiming.
         let is_reclaiming = has_more || !is_swept || self.snapshotting.is_building();
         has_more |= self.step_cache(host, &usage)?;
 

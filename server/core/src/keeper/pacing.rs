@@ -20,7 +20,7 @@ impl Pause {
         self.until = None;
     }
 
-    /// Whether the pause goes on.
+    /// Whether the job is still paused at `now`.
     pub fn is_on(&self, now: Duration) -> bool {
         self.until.is_some_and(|until| now < until)
     }

@@ -3,10 +3,10 @@
 use crate::limits;
 use std::time::Duration;
 
-/// Neither the ballast nor the upkeep takes more than this part of a disk (1/n), so that tiny disks have room for data.
+/// The ballast and [`Policy::upkeep_bytes`] each take at most 1/n of the disk, so that tiny disks have room for data.
 const RESERVE_DISK_FRACTION: u64 = 8;
 
-/// The keeper's thresholds; [`Policy::default`] has those of production.
+/// The keeper's thresholds; [`Policy::default`] returns the production values.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
     /// The limit on the memory that values take.
@@ -17,17 +17,17 @@ pub struct Policy {
     pub flush_age: Duration,
     /// Unflushed bytes above which [`Policy::close_time`] applies.
     pub backlog_bytes: u64,
-    /// How long [`Keeper::close`](super::Keeper::close) flushes such a backlog.
+    /// How long [`Keeper::close`](super::Keeper::close) keeps flushing if more than `backlog_bytes` are unflushed.
     pub close_time: Duration,
-    /// How long a value stays in each [queue](crate::mvcc::Queue) of the cache at least.
+    /// The minimum time that a value stays in each [queue](crate::mvcc::Queue) of the cache.
     pub value_ages: [Duration; 2],
     /// The fewest and the most keys of a slice under the state's write lock.
     pub slice_keys: (usize, usize),
-    /// Removals by which a sweep may lag behind the writes.
+    /// How many removals a sweep may fall behind the writes before it speeds up.
     pub sweep_lag_max: u64,
     /// No snapshot is due before the WAL has this many bytes.
     pub snapshot_log_bytes: u64,
-    /// Bytes of snapshots and WAL up to which the older snapshot is always kept.
+    /// The second newest snapshot may be kept as long as snapshots and WAL together are smaller than this.
     pub snapshot_older_bytes: u64,
     /// A member that has applied nothing for this time is idle.
     pub idle_after: Duration,
@@ -37,11 +37,12 @@ pub struct Policy {
     pub segment_bytes: u64,
     /// The fixed part of the bound on the member's files.
     pub disk_fixed_bytes: u64,
-    /// The allowance in that bound for unmeasured files: the usual ballast, small files, and the WAL's next segment.
+    /// The allowance in the bound on the member's files for unmeasured files: the usual ballast, small files, and the
+    /// WAL's next segment.
     pub disk_spare_bytes: u64,
     /// Bytes of a full generation while the database is small; the host passes it to its catalog.
     pub generation_bytes: u64,
-    /// Free bytes that a write to the database needs beside its records.
+    /// Free bytes that a write to the database needs in addition to its records.
     pub store_spare_bytes: u64,
     /// Free bytes that growth leaves for the WAL's next segments, for entries under way, and for deletes.
     pub upkeep_bytes: u64,
@@ -78,7 +79,8 @@ impl Default for Policy {
     }
 }
 
-/// The usual [`Policy::upkeep_bytes`]. When the WAL begins a segment, it may also allocate its whole reserve anew.
+/// The usual [`Policy::upkeep_bytes`]. When the WAL begins a segment, it may also have to preallocate all its reserve
+/// segments again.
 fn upkeep_bytes(segment_bytes: u64) -> u64 {
     (limits::WAL_RESERVE_SEGMENTS as u64 + 1) * segment_bytes
         + limits::STORE_SPARE_BYTES
@@ -88,7 +90,8 @@ fn upkeep_bytes(segment_bytes: u64) -> u64 {
 impl Policy {
     /// The thresholds for a disk of `total` bytes, if it has a size, and a WAL with segments of `segment_bytes`.
     ///
-    /// On a small disk, flushes and generations are small enough for its ballast.
+    /// On a small disk, flushes and generations are made smaller, so that releasing the ballast makes enough room for
+    /// them.
     pub fn for_disk(total: Option<u64>, segment_bytes: u64) -> Self {
         let usual = Self::default();
         let (ballast_min, mut ballast_max) = usual.ballast_bytes;
@@ -111,7 +114,8 @@ impl Policy {
         }
     }
 
-    /// The ballast's size for `live_bytes` of data: enough to copy all of a small store, or one generation of a large.
+    /// The ballast's size for `live_bytes` of data: enough to copy all of a small store, or one generation of a large
+    /// store.
     pub(super) fn ballast_for(&self, live_bytes: u64) -> u64 {
         let (ballast_min, ballast_max) = self.ballast_bytes;
         let for_all_data = live_bytes.saturating_add(ballast_min);
@@ -126,7 +130,7 @@ impl Policy {
         bytes - bytes % self.ballast_step()
     }
 
-    /// Less room than this counts as none, since throttled writes never use up all of it.
+    /// Room below this margin is treated as no room. Writes slow down as the room shrinks, so it never reaches zero.
     pub(super) fn margin_bytes(&self) -> u64 {
         self.upkeep_bytes / 8
     }
@@ -177,7 +181,8 @@ impl MemoryBudget {
 
     /// The budget when `floor` bytes cannot leave memory, such as the index.
     ///
-    /// An eighth of the limit stays available above them. Otherwise a large index would cause a flush for every entry.
+    /// An eighth of the limit stays available on top of `floor`. Otherwise a large index would cause a flush for every
+    /// entry.
     pub fn above(&self, floor: u64) -> Self {
         Self { limit: self.limit.max(floor.saturating_add(self.limit / 8)) }
     }

@@ -4,7 +4,7 @@
 //! made from the database, every chunk of it is checked, and then all older snapshots and the log that it covers are
 //! removed. A merge replaces a damaged generation of the database.
 //!
-//! The host hears of each damaged file once, however often a check finds it before its repair.
+//! Each damaged file is reported to the host only once, however often checks find it before it is repaired.
 
 use super::usage::Usage;
 use super::{Event, Host, Keeper};
@@ -16,6 +16,9 @@ use crate::types::Index;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
+/// The index to pass to [`Keeper::replace_by_snapshot`] if any new snapshot repairs the damage.
+pub(super) const ANY_INDEX: Index = 0;
+
 /// The files that were reported and are not repaired yet.
 #[derive(Default)]
 pub(super) struct Repairs {
@@ -23,7 +26,8 @@ pub(super) struct Repairs {
     by_snapshot: BTreeSet<String>,
     /// The index that this snapshot must reach.
     index: Index,
-    /// The snapshot in progress repairs these files: it reaches that index, and began after the last one was found.
+    /// Whether the snapshot in progress repairs all files in `by_snapshot`. For that it must reach `index`, and must
+    /// have begun after the last of the files was found damaged.
     is_building: bool,
     /// Files whose repair has failed; the scrubber's next pass tries again.
     failed: BTreeSet<String>,
@@ -37,7 +41,7 @@ impl Repairs {
         !self.by_snapshot.is_empty()
     }
 
-    /// Whether a snapshot of the state at `applied` would repair those files.
+    /// Whether a snapshot of the state at `applied` would repair the files that wait for a snapshot.
     pub(super) fn is_due(&self, applied: Index) -> bool {
         self.needs_snapshot() && applied >= self.index
     }
@@ -77,11 +81,11 @@ impl<D: Disk> Keeper<D> {
         self.repairs.is_building = false;
     }
 
-    /// Reports a chunk that the snapshot in progress could not share, and has written again.
+    /// Reports a damaged chunk that the snapshot in progress tried to reuse, and has rewritten instead.
     pub(super) fn replaced_by_builder(&mut self, host: &impl Host, damage: Damage) {
-        // The snapshot counts as a repair, unless other files already wait for a later one.
+        // The snapshot counts as a repair, unless other files already wait for a later snapshot.
         let repairs_all = self.repairs.is_building || !self.repairs.needs_snapshot();
-        self.replace_by_snapshot(host, damage, 0);
+        self.replace_by_snapshot(host, damage, ANY_INDEX);
         self.repairs.is_building = repairs_all;
     }
 
@@ -139,7 +143,7 @@ impl<D: Disk> Keeper<D> {
 
         // A member that has applied no entry has no state to save, so it only removes the damaged files.
         let has_no_state = usage.applied == 0 && !self.snapshotting.is_building();
-        if has_no_state && self.repairs.is_due(0) {
+        if has_no_state && self.repairs.is_due(usage.applied) {
             self.restore_folder(&self.files.snapshots);
             self.collect_garbage(host)?;
             host.report(Event::Trim(1));
@@ -161,7 +165,7 @@ impl<D: Disk> Keeper<D> {
         self.repairs.generations.retain(|id| present.contains(id));
     }
 
-    /// Reports the damage, unless an earlier repair of the file has reported it and failed.
+    /// Reports the damage, unless it was already reported when an earlier repair of the file failed.
     fn begin_repair(&mut self, host: &impl Host, damage: &Damage) {
         let was_reported = self.repairs.failed.remove(&damage.path);
         if !was_reported {

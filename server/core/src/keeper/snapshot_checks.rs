@@ -3,6 +3,7 @@
 //! A failed check does not always prove damage: the process may lack a file descriptor, or the snapshot may have been
 //! removed on purpose. Such a file needs no repair, but it does not count as intact either.
 
+use super::repairs::ANY_INDEX;
 use super::{Host, Keeper};
 use crate::disk::{Disk, join};
 use crate::snapshot::chunk::Chunk;
@@ -20,7 +21,8 @@ impl<D: Disk> Keeper<D> {
         };
     }
 
-    /// Checks the newest manifest. A caller that asks for a snapshot gets this one if no entry was applied since.
+    /// Checks the newest manifest. If no entry was applied since that snapshot, a request for a new snapshot is
+    /// answered with it, so it must be intact.
     pub fn check_newest_manifest(&mut self, host: &impl Host) {
         if let Some(name) = self.snapshots.last().map(Manifest::name) {
             self.check_manifest(host, &name);
@@ -52,17 +54,19 @@ impl<D: Disk> Keeper<D> {
         self.check_manifest(host, &newest.name()) && newest.chunks.iter().all(|chunk| self.check_chunk(host, chunk))
     }
 
-    /// Plans a repair if the error proves damage, and `has_file` is true of a kept snapshot.
+    /// Handles a failed check. Plans a repair if the error proves damage and the file belongs to a kept snapshot, as
+    /// determined by `has_file`.
     fn check_failed(&mut self, host: &impl Host, damage: Damage, has_file: impl Fn(&Manifest) -> bool) {
         if host.may_have_deleted_snapshots() {
             self.forget_deleted_snapshots();
         }
         if host.is_evidence(&damage.error) && self.snapshots.iter().any(has_file) {
-            self.replace_by_snapshot(host, damage, 0);
+            self.replace_by_snapshot(host, damage, ANY_INDEX);
         }
     }
 
-    /// Forgets the older snapshots that another thread has deleted on a full disk. It deletes their manifests first.
+    /// Forgets the older snapshots that another thread has deleted on a full disk. That thread deletes manifests before
+    /// chunks, so checking the manifests is enough.
     fn forget_deleted_snapshots(&mut self) {
         let Some(newest) = self.snapshots.pop() else { return };
 

@@ -18,7 +18,7 @@ use crate::snapshot::manifest::Manifest;
 use crate::types::Index;
 
 impl<D: Disk> Keeper<D> {
-    /// Takes a new, durable snapshot. The one before it stays if the disk has room and no file is damaged.
+    /// Registers a new, durable snapshot. The previous snapshot is kept if the disk has room and no file is damaged.
     pub(super) fn snapshot_made(
         &mut self,
         host: &impl Host,
@@ -36,10 +36,11 @@ impl<D: Disk> Keeper<D> {
 
         // After a downgrade, the older version could not read a snapshot of a higher level.
         self.snapshots.retain(|older| older.meta.feature_level <= manifest.meta.feature_level);
-        // A repair may have written the newest manifest again.
+        // A repair may have rewritten the newest snapshot at the same index. Do not list it twice.
         self.snapshots.retain(|older| older.index() < manifest.index());
         self.snapshots.push(manifest);
-        self.keep_newest(host, if has_room && !is_repair { 2 } else { 1 })?;
+        let kept_count = if has_room && !is_repair { 2 } else { 1 };
+        self.keep_newest(host, kept_count)?;
 
         // A repair trims the snapshot's last entry too, since a damaged segment may end with it.
         let trim = self.snapshots[0].index() + Index::from(is_repair);
@@ -52,7 +53,8 @@ impl<D: Disk> Keeper<D> {
         Ok(())
     }
 
-    /// Removes the older snapshot if there is no room for a third, and the files that an interrupted one has left.
+    /// Removes the older snapshot if there is no room for three snapshots. Also removes the leftovers of interrupted
+    /// snapshots.
     pub(super) fn make_room_for_snapshot(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
         if let [older, newest] = &self.snapshots[..] {
             // The third snapshot will be about as large as the newest.
@@ -63,7 +65,8 @@ impl<D: Disk> Keeper<D> {
             }
         }
 
-        // The files of a damaged snapshot may have the only second copy of some records.
+        // Delete nothing while a repair is pending: the leftover files may contain the only redundant copy of some
+        // records.
         if self.repairs.needs_snapshot() {
             return Ok(());
         }
@@ -74,7 +77,8 @@ impl<D: Disk> Keeper<D> {
     ///
     /// This cannot wait for the next snapshot, which may never come while writes wait or are refused.
     pub(super) fn remove_older_if_scarce(&mut self, host: &impl Host, usage: &Usage) -> Result<(), Fatal> {
-        // An earlier process may have ended before its trim, or have installed a peer's snapshot.
+        // After a restart, the WAL may reach back before the only snapshot: the previous process may have stopped
+        // before trimming it, or may have installed a peer's snapshot.
         let may_have_older_log = !self.snapshots.is_empty() && self.snapshotting.older_log_bytes.is_none();
         let has_older_files = self.has_older_snapshot() || may_have_older_log;
         let are_files_needed = self.snapshotting.is_building() || self.repairs.needs_snapshot();
@@ -97,7 +101,7 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Deletes the manifests and chunks that no kept snapshot has, unless the host has pinned them.
+    /// Deletes the manifests and chunks that no kept snapshot uses, unless the host has pinned them.
     pub(super) fn collect_garbage(&self, host: &impl Host) -> Result<(), Fatal> {
         assert!(!self.snapshotting.is_building(), "the chunks of a snapshot in progress would count as garbage");
 

@@ -17,19 +17,20 @@ use crate::store::catalog::Catalog;
 use crate::store::generation::Generation;
 use crate::types::Index;
 
-/// A snapshot waits for merges until the WAL has this multiple of the size that triggers it.
+/// A snapshot lets merges go first until the WAL reaches this multiple of the size that triggers a snapshot.
 const MERGE_DELAY_MULTIPLE: u64 = 3;
 
-/// On a tight disk, a snapshot is due once this part of the live data (1/n) was deleted since the last one.
+/// On a tight disk, a snapshot is due once 1/n of the live data was deleted since the last snapshot.
 const TIGHT_DELETED_FRACTION: u64 = 8;
 
-/// Once a full disk has room again, the pause after the failure shrinks to this part (1/n).
+/// Once a full disk has room again, the pause after the failure shrinks to 1/n of its length.
 const FULL_RETRY_FRACTION: u32 = 10;
 
 impl<D: Disk> Keeper<D> {
     /// Plans a snapshot of all applied entries, for a peer.
     ///
-    /// The keeper retries until it has one: if writes wait for that peer, no other snapshot becomes due.
+    /// The keeper retries until it succeeds. It cannot rely on the next regular snapshot: if the quorum needs this
+    /// peer, writes stall, the WAL stops growing, and no regular snapshot becomes due.
     pub fn want_snapshot(&mut self, host: &impl Host) {
         self.snapshotting.needed_by_peer = host.state().applied_index;
         self.check_newest_manifest(host);
@@ -43,7 +44,8 @@ impl<D: Disk> Keeper<D> {
     /// Decides whether the next checkpoint becomes a snapshot. Callers wait for one that reaches the index `awaited`.
     pub(super) fn plan_snapshot(&mut self, host: &impl Host, usage: &Usage, awaited: Index) {
         if !self.is_snapshot_due(host, usage, awaited) {
-            // No retry will clear an earlier failure, which would make the keeper look stuck.
+            // No snapshot is due, so no retry will clear an earlier failure. Let the failure expire, or the keeper
+            // would look stuck for ever.
             self.snapshotting.failure.take_if(|failure| usage.measured_at >= failure.at + self.policy.retry_pause);
             return;
         }
@@ -86,8 +88,8 @@ impl<D: Disk> Keeper<D> {
 
     /// Whether the WAL has grown enough for a snapshot.
     ///
-    /// No merge runs during a snapshot, so due merges go first for a while. Near the bound, they go first as long as
-    /// they free more than the snapshot would.
+    /// No merge runs during a snapshot, so due merges go first for a while. When the files are near their size bound,
+    /// they go first as long as they free more than the snapshot would.
     fn is_log_long(&self, host: &impl Host, usage: &Usage) -> bool {
         let catalog = host.catalog();
         let trigger = self.policy.log_between(usage.live_bytes);
@@ -98,7 +100,7 @@ impl<D: Disk> Keeper<D> {
 
         let merges_first_below =
             if usage.is_near_bound { dead_bytes(&catalog) } else { trigger.saturating_mul(MERGE_DELAY_MULTIPLE) };
-        usage.new_log_bytes >= merges_first_below || !catalog.wants_merge(true, &self.repairs.generations)
+        usage.new_log_bytes >= merges_first_below || !self.is_merge_pending(&catalog)
     }
 
     /// Whether a snapshot would bring the WAL of an idle member back to its usual size.
@@ -109,7 +111,8 @@ impl<D: Disk> Keeper<D> {
         usage.is_idle && self.has_older_snapshot() && self.kept_log_bytes(host, usage) > usual_bytes
     }
 
-    /// Whether a snapshot would free much space on a nearly full disk: the WAL, or deleted records of the last one.
+    /// Whether a snapshot would free much space on a nearly full disk: the WAL, or deleted records that the last
+    /// snapshot still contains.
     fn frees_space(&self, host: &impl Host, usage: &Usage) -> bool {
         let log_bytes_min = match usage.pressure {
             Pressure::None => return false,
@@ -123,14 +126,20 @@ impl<D: Disk> Keeper<D> {
             return false;
         }
 
-        // The snapshot would copy the revisions that are not swept yet.
+        // Wait for the sweep, or the snapshot would copy compacted revisions.
         let awaits_sweep = usage.unreclaimed_bytes > tolerated_bytes && !self.sweeping.is_held_back;
 
-        // It would also delay a merge that frees more.
+        // Also wait for a merge that frees more than the snapshot would, since no merge can run during a snapshot.
         let catalog = host.catalog();
-        let can_merge = !self.merging.lacks_room && catalog.wants_merge(true, &self.repairs.generations);
+        let can_merge = !self.merging.lacks_room && self.is_merge_pending(&catalog);
         let awaits_merge = can_merge && dead_bytes(&catalog) > usage.new_log_bytes;
         !awaits_sweep && !awaits_merge
+    }
+
+    /// Whether a merge is in progress or due.
+    fn is_merge_pending(&self, catalog: &Catalog) -> bool {
+        let may_begin = true;
+        catalog.wants_merge(may_begin, &self.repairs.generations)
     }
 
     /// Whether the pause after a failed snapshot is over.

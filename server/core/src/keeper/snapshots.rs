@@ -1,10 +1,11 @@
 //! Writes a snapshot from a checkpoint of the database, slice by slice.
 //!
 //! The [schedule](super::snapshot_schedule) decides when a snapshot begins, and [retention](super::snapshot_retention)
-//! which files go after it. A snapshot that meets a full disk or a damaged new file is given up, and tried again later.
-//! That loses nothing, since the last snapshot and its WAL stay until the new one is durable.
+//! decides which files are removed afterwards. A snapshot that meets a full disk or a damaged new file is given up, and
+//! tried again later. That loses nothing, since the last snapshot and its WAL stay until the new one is durable.
 
 use super::free_space::database_bytes;
+use super::repairs::ANY_INDEX;
 use super::usage::Usage;
 use super::{Event, Files, Host, Keeper, Pause};
 use crate::disk::Disk;
@@ -20,7 +21,8 @@ use std::time::Duration;
 /// The pause after a slice, as a multiple of the slice's time. It leaves CPU time for requests on a small machine.
 const PAUSE_MULTIPLE: u32 = 1;
 
-/// The multiple on an idle member. Its WAL does not grow, and its reads should have the disk and the database's cache.
+/// Replaces `PAUSE_MULTIPLE` on a member without writes. Its WAL does not grow, so the snapshot can wait, and leave the
+/// disk and the database's cache to reads.
 const IDLE_PAUSE_MULTIPLE: u32 = 9;
 
 /// The state of snapshots between two steps.
@@ -34,7 +36,7 @@ pub(super) struct Snapshotting<D> {
     pub(super) expected_bytes: u64,
     /// Set if the last attempt has failed.
     pub(super) failure: Option<Failure>,
-    /// The WAL between the two kept snapshots; `None` if an earlier process took them.
+    /// The size of the WAL between the two kept snapshots; `None` if they were taken before the last restart.
     pub(super) older_log_bytes: Option<u64>,
     pub(super) pause: Pause,
 }
@@ -146,7 +148,7 @@ impl<D: Disk> Keeper<D> {
 
     /// Writes one slice, and returns whether more follow.
     ///
-    /// The database must never find the disk full, so this fails already if the next chunk would fill it.
+    /// The database must never find the disk full, so this fails early if the next chunk would fill the disk.
     fn snapshot_slice(&self, host: &impl Host, usage: &Usage, builder: &mut Builder<D>) -> Result<bool, Error> {
         let remaining_bytes = self.snapshotting.expected_bytes.saturating_sub(builder.written_bytes());
         let chunk_bytes = remaining_bytes.min((SNAPSHOT_CHUNK_BYTES + STORE_SLICE_BYTES) as u64);
@@ -197,17 +199,19 @@ impl<D: Disk> Keeper<D> {
         }
     }
 
-    /// Reports a new file that was damaged or deleted at once, or a failed repair. Returns any other error.
+    /// Reports and tolerates two kinds of errors: a file of the new snapshot is damaged or missing, or a repair has hit
+    /// an I/O error. Returns any other error.
     ///
-    /// In those cases memory and database are intact, and a member that stopped now might not start again.
+    /// In the tolerated cases, memory and database are intact, so the member can try again. If it stopped instead, it
+    /// might not be able to start from its files.
     fn tolerate_snapshot_error(&mut self, host: &impl Host, error: Fatal) -> Result<(), Fatal> {
         let folder = self.files.snapshots.clone();
         match &error {
             Fatal::Corrupt { file, .. } if file.starts_with(&folder) => {
-                self.replace_by_snapshot(host, Damage { path: file.clone(), error }, 0);
+                self.replace_by_snapshot(host, Damage { path: file.clone(), error }, ANY_INDEX);
             }
             Fatal::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
-                self.replace_by_snapshot(host, Damage { path: folder, error }, 0);
+                self.replace_by_snapshot(host, Damage { path: folder, error }, ANY_INDEX);
             }
             Fatal::Io { .. } if self.repairs.is_building() => host.report(Event::RepairFailed(&error)),
             _ => return Err(error),

@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - No revision is removed while an open view or a synced watcher needs it.
-//! - No revision is removed during a flush, or while the compaction's hash is computed.
+//! - No revision is removed during a flush, or while the compaction's hash (the checksum that `HashKV` returns) is
+//!   computed.
 
 use super::pacing::{Pause, SliceSize};
 use super::usage::Usage;
@@ -22,7 +23,8 @@ use std::time::Duration;
 /// single turn between two slices.
 const PAUSE_MULTIPLE: u32 = 2;
 
-/// Revisions that a sweep must remove for each one that is written meanwhile. Above 1, so that it catches up.
+/// Revisions that a sweep must remove for each revision that is written meanwhile. This is above 1, so that the sweep
+/// catches up.
 const REMOVALS_PER_WRITE: u64 = 2;
 
 /// Where the sweep stands after a step.
@@ -53,7 +55,7 @@ pub(super) struct Sweeping {
 
 /// The progress of an unfinished sweep since its first slice.
 struct Pace {
-    /// The number of revisions in the index after that slice.
+    /// The number of revisions in the index after the first slice.
     records: u64,
     /// The compact revision at that time.
     compacted: i64,

@@ -20,7 +20,7 @@ pub(super) struct Usage {
     pub(super) unflushed_bytes: u64,
     /// A revision waits for its flush.
     pub(super) is_dirty: bool,
-    /// The WAL since the newest snapshot.
+    /// The size of the WAL since the newest snapshot.
     pub(super) new_log_bytes: u64,
 
     // Only `Keeper::measure` sets the remaining fields.
@@ -33,7 +33,8 @@ pub(super) struct Usage {
     pub(super) is_near_bound: bool,
     /// The first flush after the start waits for the sweep.
     pub(super) sweeps_first: bool,
-    /// Sweeps and snapshots must not pause: a caller, a peer or the flush waits, or memory or disk space is scarce.
+    /// Sweeps and snapshots must not pause: either a caller, a peer or the flush is waiting for them, or memory or disk
+    /// space is scarce.
     pub(super) is_urgent: bool,
     /// The snapshot is late, so it and the merges before it neither pause nor yield the CPU.
     pub(super) is_overdue: bool,
