@@ -1,4 +1,4 @@
-//! The countdowns of leases on the leader, on this boot's monotonic clock.
+//! Tracks when each lease expires. Only the leader does this, using its own monotonic clock.
 //!
 //! The replicated state decides which leases exist. [`Deadlines::promote`] takes them over, and the events of applied
 //! entries keep them up to date. This module ends no lease itself: it only returns the expiries and checkpoints to
@@ -8,7 +8,7 @@
 //! # Invariants
 //!
 //! - A lease is in the queue of expiries, unless its expiry is proposed and has no outcome yet.
-//! - A lease is in the queue of checkpoints exactly if it has a `next_checkpoint`.
+//! - A lease is in the queue of checkpoints if and only if it has a `next_checkpoint`.
 //! - A lease whose expiry was proposed is never renewed or checkpointed again.
 
 use crate::lease::{LeaseEvent, Leases, Remaining};
@@ -51,7 +51,7 @@ struct Countdown {
     sequence: u64,
     /// The time of its next checkpoint; `None` if none is planned.
     next_checkpoint: Option<MonoMillis>,
-    /// Whether the log has a checkpoint of its remaining time, or soon may have.
+    /// Whether a checkpoint of its remaining time is in the log, or has been proposed.
     has_checkpoint: bool,
     /// Whether its expiry was proposed. It may then end at any moment, and must not be renewed.
     is_ending: bool,
@@ -98,8 +98,9 @@ impl CheckpointQueue {
 pub enum Renewal {
     /// The lease lives this many seconds more.
     Ok(i64),
-    /// The log has a checkpoint of the remaining time, from which the next leader would end the renewed lease too
-    /// early. The caller must propose this checkpoint, which clears the other one, and renew again once it is applied.
+    /// The log contains a checkpoint of the lease's remaining time. A new leader would resume from it, and so end the
+    /// renewed lease too early. The caller must propose the enclosed checkpoint, which clears the stored one, and renew
+    /// again once it is applied.
     NeedsClear(LeaseCheckpoint),
     /// There is no such lease, or its expiry was proposed. The response to the client has a TTL of 0.
     Gone,
@@ -117,7 +118,8 @@ impl Deadlines {
         }
     }
 
-    /// Begins to time the leases of the state. This member leads, and has applied an entry of its own term.
+    /// Begins to time the leases of the state. This member must be the leader, and must have applied an entry of its
+    /// own term.
     ///
     /// A lease starts with the time of its last checkpoint, or with its whole TTL if it has none. It gets `extend_ms`,
     /// an election timeout, on top: the old leader may have renewed it until the last moment.
@@ -146,8 +148,8 @@ impl Deadlines {
         self.term
     }
 
-    /// Follows an event of an applied entry. An event that the state already contained at the promotion changes
-    /// nothing.
+    /// Updates the countdowns for an event of an applied entry. If the state passed to [`Deadlines::promote`] already
+    /// reflected the event, nothing changes.
     pub fn applied(&mut self, event: &LeaseEvent, now: MonoMillis) {
         if self.term.is_none() {
             return;
@@ -174,8 +176,8 @@ impl Deadlines {
         }
     }
 
-    /// Renews a lease. The caller must hold a read point that was requested after the keep-alive arrived: only that
-    /// shows that this member still leads.
+    /// Renews a lease. The caller must have obtained a read index that was requested after the keep-alive arrived,
+    /// which proves that this member still leads.
     pub fn renew(&mut self, id: LeaseId, now: MonoMillis) -> Renewal {
         let Some(countdown) = self.countdowns.get_mut(&id) else { return Renewal::Gone };
         if countdown.is_ending {
@@ -183,7 +185,8 @@ impl Deadlines {
         }
 
         if countdown.has_checkpoint {
-            // A further checkpoint would follow the clearing one in the log, and would cut the renewed lease short.
+            // Cancel the next regular checkpoint. It could land after the clearing checkpoint in the log, and would
+            // then cut the renewed lease short.
             self.checkpoint_queue.cancel(id, countdown);
             return Renewal::NeedsClear(LeaseCheckpoint { id: id.0, remaining_ttl: 0 });
         }
@@ -204,8 +207,8 @@ impl Deadlines {
     /// Returns the expiries to propose for up to `max` overdue leases, the longest overdue first. Each is returned
     /// once. Its outcome is a [`LeaseEvent::Revoked`], or a call of [`Deadlines::expire_failed`].
     ///
-    /// The clock counts whole milliseconds, so a countdown may have started almost one too early. A lease is therefore
-    /// overdue only one millisecond after its deadline.
+    /// The clock counts whole milliseconds, so a countdown may have started almost a millisecond too early. A lease is
+    /// therefore overdue only one millisecond after its deadline.
     pub fn expired(&mut self, now: MonoMillis, max: usize) -> Vec<LeaseExpire> {
         let Some(term) = self.term else { return Vec::new() };
 

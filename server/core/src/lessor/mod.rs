@@ -3,16 +3,18 @@
 //! A lease must not end before its TTL has passed since its last acknowledged renewal. Renewals are too frequent for
 //! the log, so only the leader knows of them, and times the leases on its own clock ([`deadlines`]). But a member may
 //! believe that it leads when it no longer does, and a new leader knows none of the earlier renewals. Four rules deal
-//! with that. Three rest on a *read point*: a read index that a quorum has confirmed, and that this member has applied.
+//! with that. The first three rely on a *read point*: a read index that a quorum has confirmed, and that this member
+//! has applied.
 //!
 //! - **Promotion.** A new leader becomes active only at a read point of its own term. It then knows every grant and
 //!   checkpoint of earlier terms, and starts each lease's countdown anew.
 //! - **Renewal.** A keep-alive is acknowledged only at a read point that was requested after it arrived.
-//! - **Expiry.** An expiry is proposed only at a read point that was requested after the deadline. No other leader can
-//!   have renewed the lease before that, and the keep-alives that arrived earlier are served first.
-//! - **Checkpoints.** With frequent elections, a long lease would start anew for ever. So the leader logs its remaining
-//!   time now and then, and the next leader continues from there. A renewal must clear that checkpoint through the log
-//!   before it is acknowledged.
+//! - **Expiry.** An expiry is proposed only at a read point that was requested after the deadline. The read point
+//!   proves that this member still led at the deadline, so no other leader can have renewed the lease. Keep-alives that
+//!   arrived earlier are served first.
+//! - **Checkpoints.** With frequent elections, the countdown of a long lease would keep restarting, and never end. So
+//!   the leader logs the lease's remaining time now and then, and the next leader continues from there. A renewal must
+//!   clear that checkpoint through the log before it is acknowledged.
 //!
 //! The lessor itself only returns commands, each with an id. The member requests the read points, and proposes the
 //! commands.
@@ -38,7 +40,7 @@ use std::collections::BTreeMap;
 pub(crate) struct Lessor {
     /// Every lease of the applied state. A follower keeps them too, since it may lead next.
     leases: BTreeMap<LeaseId, mechipb::Lease>,
-    /// The countdowns. The lessor is active exactly while these have a term.
+    /// The countdowns. The lessor is active if and only if `deadlines.term()` is set.
     deadlines: Deadlines,
     /// The term in which this member leads, while it waits for the read point that makes it active.
     promoting: Option<Term>,
@@ -90,7 +92,7 @@ impl Lessor {
     ///
     /// [`Fatal`] if the leases are malformed.
     pub(crate) fn new(leases: Vec<mechipb::Lease>, extend_ms: u64, checkpoint_interval_ms: u64) -> Result<Self, Fatal> {
-        // A promotion decodes the leases in the same way, and must not fail then.
+        // Validate the leases now, so that decoding them again in `promote` cannot fail.
         Leases::from_meta(leases.clone())?;
 
         Ok(Self {
@@ -108,7 +110,7 @@ impl Lessor {
         })
     }
 
-    /// Follows the lease events of applied entries.
+    /// Updates the leases from the events of applied entries.
     pub(crate) fn applied(&mut self, events: &[LeaseEvent], now: MonoMillis) {
         for event in events {
             self.deadlines.applied(event, now);
@@ -135,7 +137,7 @@ impl Lessor {
         }
     }
 
-    /// Forgets a lease that has ended, and counts it as expired if this member had proposed that.
+    /// Forgets a lease that has ended, and counts it as expired if this member had proposed its expiry.
     fn remove_lease(&mut self, id: LeaseId, grant_index: Index) {
         if self.leases.get(&id).is_some_and(|lease| lease.grant_index == grant_index) {
             self.leases.remove(&id);
@@ -199,7 +201,7 @@ impl Lessor {
 
 /// Promotion.
 impl Lessor {
-    /// Follows a change of this member's role. Returns whether the caller must request a read point for
+    /// Handles a change of this member's role. Returns whether the caller must request a read point for
     /// [`Lessor::promote`].
     pub(crate) fn role_changed(&mut self, role: Role) -> bool {
         let leads = role.kind == RoleKind::Leader && role.settled;
@@ -298,8 +300,8 @@ impl Lessor {
         self.own_command(Request::LeaseCheckpoint(LeaseCheckpointRequest { checkpoints }))
     }
 
-    /// Lets a keep-alive wait until its lease's checkpoint is cleared. For the first one that waits, this returns the
-    /// command with `clear`.
+    /// Queues a keep-alive until its lease's checkpoint is cleared. For the first such keep-alive of a lease, returns
+    /// the command that logs the `clear` checkpoint.
     fn wait_for_clearing(&mut self, id: LeaseId, clear: LeaseCheckpoint, token: Token) -> Option<OwnCommand> {
         if let Some(clearing) = self.clearing.get_mut(&id) {
             if clearing.keep_alives.len() < PENDING_REQUESTS_MAX {
@@ -322,7 +324,8 @@ impl Lessor {
         let outcome = match self.deadlines.renew(id, now) {
             Renewal::Ok(ttl) => Ok(ttl),
             Renewal::Gone => Ok(0),
-            // No checkpoint is made while one is cleared, so this is not expected. After a timeout, the client retries.
+            // This is not expected, since a lease gets no new checkpoint while its old one is being cleared. Report a
+            // timeout, so that the client retries.
             Renewal::NeedsClear(_) => Err(Error::Timeout),
         };
         self.answer_waiting(clearing, &outcome);
@@ -375,8 +378,8 @@ impl Lessor {
         self.is_checking_expiry = false;
     }
 
-    /// Notes that the process has stood still until `now`, as after SIGSTOP or a suspend. Keep-alives have piled up in
-    /// the connections meanwhile, so expiry pauses until they can have been read.
+    /// Notes that the process was frozen until `now`, e.g. by SIGSTOP or a suspend. Keep-alives have piled up in the
+    /// connections meanwhile, so expiry pauses long enough to read them.
     pub(crate) fn paused(&mut self, now: MonoMillis) {
         self.paused_until = MonoMillis(now.0 + LEASE_PAUSE_GRACE_MS);
     }
