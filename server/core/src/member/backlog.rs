@@ -14,7 +14,7 @@ pub(super) struct Backlog {
     bytes: usize,
 }
 
-/// Entries that went to the apply thread together. They count until the last of them is applied.
+/// Entries that went to the apply thread together. They stay in the backlog until the last of them is applied.
 struct Handover {
     last_index: Index,
     bytes: usize,

@@ -4,7 +4,7 @@
 //! index, each member sends its chain digest to all others. The chain covers all earlier entries. A digest that differs
 //! once thus differs from then on, and it is enough to keep and compare the newest ones.
 //!
-//! Each member judges only itself, and takes the digest on which a quorum of voters agrees for the right one. Without
+//! Each member judges only itself, and assumes that a digest is correct if a quorum of voters agrees on it. Without
 //! such a quorum, it can only report that the members differ.
 
 use crate::limits::{DIGEST_EVERY, DIGESTS_KEPT_MAX};
@@ -35,7 +35,7 @@ pub(crate) struct Agreement {
     conf: Configuration,
     /// The digests by member, and then by index. Each member has at most [`DIGESTS_KEPT_MAX`].
     digests: BTreeMap<MemberId, BTreeMap<Index, u64>>,
-    /// The newest index with a verdict. Only later ones are compared, so that each verdict comes once.
+    /// The newest index with a verdict. Only later indexes are compared, so that no verdict is reported twice.
     last_verdict: Index,
     /// The first index at which voters have differed, if no majority has agreed since.
     differing_since: Option<Index>,
@@ -64,7 +64,7 @@ impl Agreement {
         self.judge(index)
     }
 
-    /// Takes another member's digest at `index`. That of an unknown member is ignored.
+    /// Records another member's digest at `index`. Digests from unknown members are ignored.
     pub(crate) fn add_peer_digest(&mut self, from: MemberId, index: Index, digest: u64) -> Option<Verdict> {
         if from == self.member || !self.conf.contains(from) {
             return None;
@@ -86,7 +86,8 @@ impl Agreement {
         self.digests.get(&member)?.get(&index).copied()
     }
 
-    /// Compares the digests at `index`. Returns `None` if this member is right, or if that is still open.
+    /// Compares the digests at `index`. Returns `None` if this member is right, or if there are too few digests to
+    /// tell.
     fn judge(&mut self, index: Index) -> Option<Verdict> {
         let own = self.digest(self.member, index)?;
         if index <= self.last_verdict {
@@ -108,7 +109,7 @@ impl Agreement {
             return None;
         }
 
-        // The voters whose digests are missing may still decide.
+        // The voters that have not reported yet may still give one of the digests a quorum.
         let is_open = candidates.iter().any(|&digest| self.may_get_quorum(index, digest));
         if is_open && self.keep_waiting(index) {
             return None;
@@ -129,7 +130,7 @@ impl Agreement {
 
     /// Notes that voters differ at `index`, and returns whether the verdict should still wait for the silent ones.
     ///
-    /// The wait is bounded. A silent voter may be down for days, and all that time another one has a wrong state.
+    /// The wait is bounded, because a silent voter may be down for days, while a running voter serves a wrong state.
     fn keep_waiting(&mut self, index: Index) -> bool {
         let since = *self.differing_since.get_or_insert(index);
         index < since + DIGESTS_KEPT_MAX as u64 * DIGEST_EVERY

@@ -1,7 +1,7 @@
 //! Raises the cluster's feature level as soon as every member supports a higher one.
 //!
-//! Each member announces the level that its version supports. The leader proposes the lowest of them, and until that is
-//! applied, every member refuses the commands that need it. See [`crate::feature_level`].
+//! Each member announces the level that its version supports. The leader proposes the lowest announced level. Until
+//! that proposal is applied, every member refuses the commands that need the new level. See [`crate::feature_level`].
 
 use crate::effect::{Role, RoleKind};
 use crate::feature_level;
@@ -10,16 +10,16 @@ use crate::types::MemberId;
 use mechi_proto::mechipb::{Command, command::Request};
 use std::collections::BTreeMap;
 
-/// The cluster's feature level, and those that its members support.
+/// The cluster's feature level, and the levels that its members support.
 pub(super) struct Levels {
     own: MemberId,
     /// The cluster's level as of the applied index.
     cluster_level: u32,
     /// The levels that other members have announced since this process began.
     supported: BTreeMap<MemberId, u32>,
-    /// The id of this leader's open command to raise the level.
+    /// The id of this leader's command to raise the level, while its outcome is pending.
     open_raise: Option<u64>,
-    /// Whether an operator has lowered the level. Only an operator raises it again then.
+    /// Whether an operator has lowered the level. If so, the leader does not raise it automatically.
     is_downgraded: bool,
 }
 

@@ -1,8 +1,8 @@
 //! Brings the configuration in line with the cluster's list of members, one step at a time.
 //!
-//! Clients change the list through the log; the leader then proposes the steps. Whatever the list says, a new member
-//! begins as a learner, and gets its vote once it keeps up with the leader. So a member that was never started, or that
-//! is still receiving the data, never counts towards a quorum.
+//! Clients change the list through the log; the leader then proposes the matching raft configuration changes. Whatever
+//! the list says, a new member begins as a learner, and gets its vote once it keeps up with the leader. So a member
+//! that was never started, or that is still receiving the data, never counts towards a quorum.
 
 use crate::membership::{Configuration, Roster, Step};
 use crate::types::{Index, MemberId, MonoMillis};
@@ -103,7 +103,8 @@ impl Changes {
         took_ms <= self.election_timeout_ms
     }
 
-    /// Hands over at most once in two election timeouts, because a leader takes no proposals during each attempt.
+    /// Asks to transfer leadership, at most once in two election timeouts: a leader accepts no proposals during a
+    /// transfer.
     fn hand_over(&mut self, now: MonoMillis) -> Option<Move> {
         if self.last_handover.is_some_and(|last| now.0 - last.0 < 2 * self.election_timeout_ms) {
             return None;

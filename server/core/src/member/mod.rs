@@ -6,8 +6,10 @@
 //!
 //! At the centre is the [`replica`], which replicates the log and confirms reads. The member adds the duties that use
 //! the log: timing leases, comparing digests, raising the feature level and changing the configuration. These duties
-//! propose commands and request reads of their own. Their ids lie above those of clients, so the member can tell their
-//! answers apart, and does not pass those on to the server.
+//! propose commands and request reads of their own. These internal requests use a higher range of ids than clients do,
+//! so the member can recognise their answers, and handle them itself.
+//!
+//! A *read point* is a commit index that a quorum has confirmed. A read is served once its read point is applied.
 
 mod pace;
 pub mod replica;
@@ -39,7 +41,7 @@ use membership_changes::{Changes, Move};
 use readers::{ConfirmedRead, Reader, Readers};
 use replica::Replica;
 
-/// The id of the configuration changes that this member proposes by itself; its commands have higher ones.
+/// The id of the configuration changes that this member proposes by itself; its own commands have higher ids.
 const OWN_CHANGE: u64 = OWN_COMMANDS;
 
 /// What a [`Member`] starts with.
@@ -93,7 +95,7 @@ pub struct Member {
 
     now: MonoMillis,
     last_tick: Option<MonoMillis>,
-    /// Until this time the member ticks as often as it may, because the cluster has changed. Ticks drive the reactions
+    /// Until this time the member ticks at its highest rate, because the cluster has changed. Ticks drive the reactions
     /// to that: elections, configuration changes and raises of the feature level.
     fast_ticks_until: MonoMillis,
 
@@ -159,7 +161,7 @@ impl Member {
             Input::Paused => self.lessor.paused(self.now),
             Input::Deadline => {}
 
-            // Writes. A forwarded batch may be dropped, since its author sends it again.
+            // Writes. It is safe to drop a forwarded batch, since its author sends it again.
             Input::Propose(command) => self.propose_for_client(command),
             Input::Forwarded { .. } if self.backlog.is_full() => {}
             Input::Forwarded { from, batch } => self.replica.forwarded(from, batch),
@@ -240,7 +242,7 @@ impl Member {
         self.replica.role()
     }
 
-    /// Whether another command would only wait for the current fsync.
+    /// Whether this leader is holding commands back to batch them; see [`Replica::gathers`].
     pub fn gathers(&self) -> bool {
         self.replica.gathers()
     }
@@ -274,7 +276,7 @@ impl Member {
         self.replica.deadline()
     }
 
-    /// Whether another read would only wait for the current round of reads.
+    /// Whether a read index round is in progress, so that a new read would have to wait for it to end.
     pub fn reads_wait(&self) -> bool {
         self.replica.reads_wait()
     }
@@ -299,7 +301,7 @@ impl Member {
     fn tick(&mut self, wall_ms: i64) {
         let now = self.now;
 
-        // A long gap between two ticks is a pause too, even without an input that says so.
+        // A long gap between two ticks means that the process was frozen, even if no `Input::Paused` has arrived.
         if self.last_tick.is_some_and(|last_tick| now.0 - last_tick.0 >= LEASE_PAUSE_MS) {
             self.lessor.paused(now);
         }
@@ -377,7 +379,7 @@ impl Member {
                 self.answer_renewed();
             }
 
-            // A read point is answered only once it is applied.
+            // The read is answered only once this member has applied its read point.
             Effect::Answered { token, answer: Ok(Answer::ReadAt(read_point)) } => {
                 self.readers.confirm(token, read_point);
                 self.serve_applied_reads();
@@ -454,8 +456,8 @@ impl Member {
         match reader {
             Reader::Client(token) => self.answer(token, Ok(Answer::ReadAt(read_point))),
 
-            // A new leader's lessor still waits for the read point that makes it active. The question waits for
-            // another round, which comes after that one.
+            // A new leader's lessor still waits for the read point that makes it active. Request a new read point for
+            // this reader, so that it is served after the promotion.
             Reader::KeepAlive { .. } | Reader::TimeToLive { .. } if !self.lessor.is_active() && self.leads() => {
                 self.read(reader);
             }
@@ -480,7 +482,7 @@ impl Member {
         }
     }
 
-    /// Whether questions about leases belong to this member, even if its lessor is not active yet.
+    /// Whether this member is responsible for questions about leases, even if its lessor is not active yet.
     fn leads(&self) -> bool {
         self.lessor.is_active_or_promoting() || self.replica.role().kind == RoleKind::Leader
     }
@@ -520,7 +522,8 @@ impl Member {
     fn act_on_verdict(&mut self, verdict: Verdict) {
         match verdict {
             Verdict::Diverged { index } => self.out.push(Effect::Diverged { index }),
-            // It is unknown which member is wrong. So the leader raises the alarm that makes all of them refuse writes,
+            // Only a leader that has committed an entry in its term is `settled`.
+            // It is unknown which member is wrong. So the leader raises the alarm that makes all members refuse writes,
             // as in etcd.
             Verdict::Split { .. } if self.replica.role().settled => self.raise_corrupt_alarm(),
             Verdict::Split { .. } => {}

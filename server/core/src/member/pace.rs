@@ -1,9 +1,9 @@
 //! Decides when a leader makes its next entry, and when it tells its followers of a commit.
 //!
-//! An entry costs every member an fsync and messages, which take as much CPU time as dozens of commands. A notice of
-//! its commit costs the messages again. Two short delays save much of that:
+//! An entry costs every member an fsync and messages, which take as much CPU time as dozens of commands. Telling the
+//! followers of its commit (a *commit notice*) costs another round of messages. Two short delays save much of that:
 //!
-//! - Waiting commands *linger* for others that the leader expects, so that one entry takes them all.
+//! - Waiting commands *linger* if the leader expects more commands, so that they all share one entry.
 //! - If another entry will probably follow, the leader sends no commit notice. That entry carries the commit index.
 //!
 //! Each delay ends after `linger_ms` at the latest. Neither affects safety.
@@ -31,11 +31,12 @@ pub(crate) struct Pace {
 
     /// When the commit index last rose.
     committed_at: Option<MonoMillis>,
-    /// Whether the newest entry closely followed a commit, so that another entry will probably follow its own commit.
+    /// Whether the newest entry was made shortly after a commit. If so, the next commit will probably be followed by a
+    /// new entry, too.
     is_streaming: bool,
     /// When the oldest commit happened that the followers have not been told of.
     untold_since: Option<MonoMillis>,
-    /// The uncommitted entries with commands from a follower, each with that follower, ascending.
+    /// The uncommitted entries that contain forwarded commands, as (index, forwarding follower), ordered by index.
     forwarded: VecDeque<(Index, MemberId)>,
 }
 
@@ -88,9 +89,9 @@ impl Pace {
 
     /// Whether the `waiting` commands should wait for more.
     ///
-    /// They first wait for the commit of the last entry, whose notice they can then carry. After that commit, its
-    /// clients send their next commands, and the leader waits until three quarters of them are back. A single client
-    /// therefore never lingers.
+    /// They first wait until the previous entry is committed, so that their entry can carry the new commit index. The
+    /// clients of the previous entry then get their responses and send new commands, and the leader waits until three
+    /// quarters of the active clients have done so. The commands of a single client therefore never linger.
     pub(crate) fn lingers(&self, waiting: usize) -> bool {
         if waiting == 0 {
             return false;

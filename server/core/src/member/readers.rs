@@ -7,7 +7,7 @@ use crate::input::Token;
 use crate::types::{Index, LeaseId, MonoMillis, Term};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Tokens of the member's own reads begin here; those of clients are below.
+/// The first token for the member's own reads. Clients' tokens are smaller.
 const OWN_READS: u64 = 1 << 63;
 
 /// The purpose of a read point.
@@ -17,7 +17,7 @@ pub(super) enum Reader {
     Client(Token),
     /// A keep-alive. The read point shows that this member still led after the keep-alive arrived.
     KeepAlive { id: LeaseId, token: Token },
-    /// A client's question how long a lease has left.
+    /// A client's query for a lease's remaining time.
     TimeToLive { id: LeaseId, token: Token },
     /// The lessor becomes active in this term once all entries of earlier terms are applied.
     Promotion { term: Term },
@@ -30,9 +30,10 @@ pub(super) enum Reader {
 pub(super) struct Readers {
     /// The number of tokens that were given out for the member's own reads.
     own_count: u64,
-    /// The readers without a read point. A [`Reader::Client`] is not stored, since its token says all about it.
+    /// The readers without a read point. A [`Reader::Client`] is not stored, since it consists only of its token.
     unconfirmed: BTreeMap<Token, Reader>,
-    /// The readers with a read point. These ascend, since rounds follow each other and a commit index never falls.
+    /// The readers with a read point, in ascending order of read points: raft confirms reads in order, and the commit
+    /// index never decreases.
     confirmed: VecDeque<ConfirmedRead>,
 }
 
@@ -60,7 +61,7 @@ impl Readers {
         token
     }
 
-    /// Gives the reader of `token` its read point. It then waits until that is applied.
+    /// Records the read point for `token`. The reader then waits until the read point is applied.
     pub(super) fn confirm(&mut self, token: Token, read_point: Index) {
         if let Some(reader) = self.take(token) {
             self.confirmed.push_back(ConfirmedRead { read_point, reader });

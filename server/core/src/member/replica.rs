@@ -4,9 +4,9 @@
 //! caller uses any number of its methods, and then calls [`Replica::settle`] until nothing is left. Each settle makes
 //! at most one batch of the waiting clients' commands, and at most one write.
 //!
-//! An entry costs every member an fsync and messages, so a leader holds commands back to put more of them into one. It
-//! *gathers* while its previous write is under way, and it *lingers* briefly for the commands of clients that it
-//! expects back (`pace.rs`). It also holds them back while the disks have no room for them.
+//! An entry costs every member an fsync and messages, so a leader holds commands back to put more of them into each
+//! entry. It *gathers* while its previous write is under way, and it *lingers* briefly if it expects more commands from
+//! active clients (`pace.rs`). It also holds commands back while the disks have no room for them.
 
 use super::pace::Pace;
 use crate::effect::{Effect, Reached, Role, RoleKind};
@@ -58,7 +58,8 @@ impl Replica {
         self.proposals.set_time(now);
     }
 
-    /// When the next tick is needed; it may lie in the past. A busy leader needs it at once, to end its gathering.
+    /// When the next tick is needed; it may lie in the past. A busy leader needs a tick as soon as possible, because
+    /// the tick limits how long it gathers commands.
     pub fn next_tick(&self) -> MonoMillis {
         if self.is_busy { MonoMillis::default() } else { self.node.next_tick() }
     }
@@ -150,7 +151,7 @@ impl Replica {
         self.node.connection_broke(member);
     }
 
-    /// Lets the voters campaign one after the other from `now` on, because no leader is to be expected.
+    /// Lets the voters campaign one after the other from `now` on, because the cluster is presumed to have no leader.
     pub fn leaderless(&mut self, now: MonoMillis) {
         self.node.leaderless(now);
     }
@@ -325,7 +326,7 @@ impl Replica {
         let is_next_entry_ready = waiting > 0 && !self.pace.lingers(waiting);
         let followers_with_clients = self.pace.committed(commit_after, !is_deferred);
 
-        // A follower whose clients wait for this commit must not wait for an entry that is not ready.
+        // If a follower's clients are waiting for this commit, tell it now, unless the next entry is about to be sent.
         if is_deferred && !is_next_entry_ready {
             for follower in followers_with_clients {
                 self.node.tell_commit_to(follower);
@@ -350,7 +351,7 @@ impl Replica {
         self.leads_others() && self.pace.lingers(self.proposals.waiting_commands()) && !self.has_large_batch()
     }
 
-    /// Whether so many bytes wait that they should not wait for more.
+    /// Whether the waiting commands are large enough to be appended without waiting for more.
     fn has_large_batch(&self) -> bool {
         self.proposals.waiting_bytes() >= GATHER_BYTES_MAX
     }
