@@ -1,8 +1,8 @@
 //! The outcome of a command: a response, or an error in etcd's words.
 //!
-//! [`Error`] is an answer for the client. Before the log it means that nothing changed; after the log it is part of the
-//! outcome, and equal on every member. After a timeout or a change of leadership the outcome is unknown. [`Fatal`]
-//! means that this member can no longer be trusted, and stops.
+//! [`Error`] is an answer for the client. If it occurs before the command is proposed, nothing has changed. If it
+//! occurs in apply, every member gets the same error. After a timeout or a change of leadership the outcome is unknown.
+//! [`Fatal`] means that this member can no longer be trusted, and stops.
 
 pub mod quota_excess;
 
@@ -90,7 +90,7 @@ pub enum Error {
     InvalidJoinToken,
     #[error("the cluster has {JOIN_TOKENS_MAX} join tokens already, which is the limit: wait until one expires")]
     TooManyJoinTokens,
-    /// A quota rule refuses the write. The text of `NoSpace` would mislead operators to compact and defragment.
+    /// A quota rule refuses the write. The text of `NoSpace` would mislead operators into compacting and defragmenting.
     #[error("{0}")]
     QuotaExceeded(Box<Excess>),
     #[error(
@@ -108,7 +108,7 @@ pub enum Error {
     LocalClientsOnly,
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStartedMembers,
-    /// A configuration change is open, or the leader is too new to know that none is.
+    /// A configuration change is in progress, or the leader was elected too recently to rule that out.
     #[error("etcdserver: unhealthy cluster")]
     UnhealthyCluster,
     #[error("etcdserver: not leader")]

@@ -25,7 +25,7 @@ pub struct Excess {
     pub kind: Limit,
     /// Its value in the rule.
     pub limit: u64,
-    /// The use before the write. For a rate, the bytes of the burst that are used.
+    /// The usage before the write. For a write rate, this is the used part of the burst allowance, in bytes.
     pub used: u64,
     /// The keys or bytes that the write would add.
     pub added: u64,
@@ -60,7 +60,7 @@ impl fmt::Display for Excess {
             }
             Limit::WriteRate => {
                 let burst = limit.saturating_mul(QUOTA_BURST_SECONDS);
-                // The time until the rate has paid for the bytes above the burst.
+                // The usage drains at `limit` bytes per second. Compute when it is back within the burst allowance.
                 let seconds = used.saturating_sub(burst) / limit.max(1) + 1;
                 write!(
                     f,
