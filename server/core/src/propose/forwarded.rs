@@ -1,7 +1,7 @@
 //! The batches that other members have forwarded to this leader, until they are committed.
 //!
-//! An author sends its batch again until it sees the commit. So the leader may drop any batch, and it should drop the
-//! copies of one that it already has.
+//! The member that made a batch (its *author*) resends it until it sees it committed. So the leader can safely drop any
+//! batch, and should drop duplicates of a batch that it already has.
 
 use crate::command::{self, BatchId};
 use crate::limits::FORWARDED_BYTES_MAX;
@@ -40,7 +40,7 @@ impl Forwarded {
         }
     }
 
-    /// Whether [`Forwarded::offer`] would keep a batch of so many `bytes`. An empty queue takes a batch of any size.
+    /// Whether [`Forwarded::offer`] would keep a batch of this many `bytes`. An empty queue takes a batch of any size.
     pub(super) fn accepts(&self, id: &BatchId, bytes: usize) -> bool {
         let fits = self.waiting.is_empty() || self.bytes + bytes <= FORWARDED_BYTES_MAX;
         self.leading_term.is_some() && fits && !self.known.contains(id)
@@ -74,7 +74,8 @@ impl Forwarded {
         self.bytes
     }
 
-    /// Takes out the oldest batches, up to and including the one that reaches `wanted_bytes`. They stay known.
+    /// Takes out the oldest batches, up to and including the one that reaches `wanted_bytes`. Their ids stay in
+    /// `known`, so duplicates are still dropped.
     pub(super) fn take(&mut self, wanted_bytes: usize) -> Vec<ForwardedBatch> {
         let mut taken_count = 0;
         let mut taken_bytes = 0;
@@ -92,7 +93,7 @@ impl Forwarded {
         self.waiting.drain(..taken_count).collect()
     }
 
-    /// Drops the waiting batches that need more disk space. Their authors send them again until they are overdue.
+    /// Drops the waiting batches that need more disk space. Their authors send them again until the batches time out.
     pub(super) fn drop_growth(&mut self) {
         for batch in self.waiting.extract_if(.., |batch| command::has_growth(&batch.data)) {
             self.known.remove(&batch.id);

@@ -7,7 +7,7 @@
 //!
 //! A batch may therefore reach the log more than once. Two rules make that safe:
 //!
-//! - A batch is sent again unchanged, under its own number. Apply takes each number once ([`crate::apply::dedupe`]).
+//! - A batch is sent again unchanged, under its own number. Apply executes each number once ([`crate::apply::dedupe`]).
 //! - A refusal promises that nothing has changed. So a command is refused only if its batch was never appended or sent.
 //!   Any other command that is given up has an unknown outcome.
 
@@ -75,7 +75,7 @@ pub(crate) struct ForLog {
     pub(crate) data: Vec<Bytes>,
     /// The numbers of this member's batches: first those that were open before, then the new ones.
     own_numbers: Vec<u64>,
-    /// How many of those were open before.
+    /// How many of `own_numbers` belong to batches that were open before.
     repeated_count: usize,
     /// The batches of other members.
     forwarded: Vec<BatchId>,
@@ -93,7 +93,8 @@ impl ForLog {
     }
 }
 
-/// Which commands a new batch takes. The two kinds never share a batch, since only one may go to a later leader.
+/// Which commands a new batch takes. The two kinds never share a batch, since only clients' commands may be sent to a
+/// later leader.
 #[derive(Clone, Copy)]
 enum Source {
     Clients,
@@ -119,7 +120,7 @@ impl Proposals {
         }
     }
 
-    /// Advances the time from which the next commands count as waiting.
+    /// Advances the clock that records when commands arrive.
     pub(crate) fn set_time(&mut self, now: MonoMillis) {
         self.now = self.now.max(now);
     }
@@ -155,14 +156,16 @@ impl Proposals {
         }
     }
 
-    /// Takes in a batch that another member asks this leader to append. Refuses one that could not be applied.
+    /// Takes in a batch that another member asks this leader to append. Refuses a batch that members would fail to
+    /// apply.
     pub(crate) fn forwarded(&mut self, from: MemberId, batch: Bytes) {
         let id = command::peek(&batch).unwrap_or_default();
         if !self.forwarded.accepts(&id, batch.len()) {
             return;
         }
 
-        // The batch is decoded only for this check. Apply decodes it after its commit, when it is too late to refuse.
+        // Decode the batch now, only to validate it. Apply decodes it again after the commit, but then it is too late
+        // to refuse it.
         match command::check_foreign(&batch, from) {
             Ok(command_count) => self.forwarded.offer(id, batch, command_count),
             Err(reason) => {
@@ -211,12 +214,13 @@ impl Proposals {
         self.client_commands.len() + self.forwarded.command_count()
     }
 
-    /// The bytes of those commands.
+    /// The size of the commands that [`Proposals::waiting_commands`] counts.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.client_commands.bytes() + self.forwarded.bytes()
     }
 
-    /// Keeps the commands that need more disk space out of the log. Only those that are in no batch yet are refused.
+    /// Keeps the commands that need more disk space out of the log. Commands that are not in a batch yet are refused. A
+    /// batch may already be in another leader's log, so it is only dropped or postponed.
     pub(crate) fn refuse_growth(&mut self, leader: Leader) {
         for id in self.client_commands.take_growth() {
             self.answers.push(Effect::Refuse { id, why: Error::NoSpace });

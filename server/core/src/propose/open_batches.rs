@@ -63,8 +63,9 @@ impl OpenBatch {
         is_new_leader || attempt.retry_at.is_some_and(|retry_at| now >= retry_at)
     }
 
-    /// Whether the batch may be on its way behind `older_bytes` of other batches. The oldest batch always may.
-    fn fits_behind(&self, older_bytes: usize) -> bool {
+    /// Whether the batch may be sent while `older_bytes` of earlier batches are in flight. The oldest batch may always
+    /// be sent.
+    fn fits_after(&self, older_bytes: usize) -> bool {
         older_bytes == 0 || older_bytes + self.data.len() <= FORWARD_BYTES_MAX
     }
 }
@@ -80,7 +81,8 @@ impl OpenBatches {
         self.last_number + 1
     }
 
-    /// Whether the next number is close enough to the oldest open one for another batch to be opened.
+    /// Whether another batch may be opened. The numbers of all open batches must lie within [`OPEN_BATCHES_MAX`] of
+    /// each other.
     pub(super) fn has_numbers_left(&self) -> bool {
         let Some((oldest, _)) = self.by_number.first_key_value() else { return true };
         self.next_number() - oldest < OPEN_BATCHES_MAX as u64
@@ -143,19 +145,19 @@ impl OpenBatches {
         let mut older_bytes = 0;
         for batch in self.by_number.values() {
             if batch.is_due(term, leader, now) {
-                return batch.fits_behind(older_bytes);
+                return batch.fits_after(older_bytes);
             }
             older_bytes += batch.data.len();
         }
         false
     }
 
-    /// Marks the due batches as sent to `leader`, as far as they fit under the bound, and returns them oldest first.
+    /// Marks the due batches as sent to `leader`, up to the bound on bytes in flight, and returns them oldest first.
     pub(super) fn send_due(&mut self, term: Term, leader: MemberId, now: MonoMillis) -> Vec<Bytes> {
         let mut older_bytes = 0;
         let mut sent = Vec::new();
         for batch in self.by_number.values_mut() {
-            if !batch.fits_behind(older_bytes) {
+            if !batch.fits_after(older_bytes) {
                 break;
             }
             older_bytes += batch.data.len();
