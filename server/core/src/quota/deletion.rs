@@ -1,7 +1,7 @@
-//! Recognises the puts by which Kubernetes deletes.
+//! Recognises the puts that Kubernetes makes while it deletes an object.
 //!
 //! kube-apiserver deletes an object that has finalizers by first adding a `deletionTimestamp` to it. If a quota refused
-//! that put, a full scope could not be emptied.
+//! that put, a prefix that has reached its quota could never be emptied.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
@@ -22,7 +22,8 @@ const METADATA_DELETION_TIMESTAMP: u32 = 9;
 /// The timestamp's name in JSON and CBOR.
 const TIMESTAMP_NAME: &[u8] = b"deletionTimestamp";
 
-/// Whether a value is an object that is being deleted, or is encrypted or compressed and so may be one.
+/// Whether a value may be an object that is being deleted. Encrypted and compressed values cannot be inspected, so they
+/// always qualify.
 pub(super) fn may_be_terminating(value: &[u8]) -> bool {
     if let Some(unknown) = value.strip_prefix(PROTOBUF_MAGIC) {
         return deletion_timestamp(unknown).is_some();

@@ -1,12 +1,13 @@
 //! Checks the net effect of a write against the limits on keys and bytes.
 //!
 //! A write is a put, or the puts and deletes that a txn runs. It is checked before it runs, against the totals of the
-//! index. Its puts are added up for each scope, and what its deletes free there is subtracted. A write that does not
-//! grow a scope always passes, so a scope above its limit can be emptied.
+//! index. Its puts are added up for each *scope* (the prefix or folder that a rule limits), and the keys and bytes that
+//! its deletes free in the scope are subtracted. A write that does not grow a scope always passes, so a scope above its
+//! limit can be emptied.
 //!
 //! Kubernetes must still be able to update and delete the objects of a full scope. So *small rewrites* of existing keys
-//! may *overdraw* the limit on bytes. The check reports them, and all puts under a write rate, as [`Event`]s to the
-//! member's meter ([`super::write_rate`]), which bounds both.
+//! may *overdraw* the limit on bytes. The check emits an [`Event`] for each overdraft, and for each put to a scope with
+//! a write rate. The member's *meter* ([`super::write_rate`]) uses these events to bound overdrafts and write rates.
 
 use super::deletion::may_be_terminating;
 use super::{Match, Rules};
@@ -21,7 +22,7 @@ use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechi::v1::QuotaRule;
 use std::sync::Arc;
 
-/// About the bytes that a record takes of the store's quota beside its key and value.
+/// The approximate overhead of a record in the store's quota, in addition to its key and value.
 const RECORD_BYTES: u64 = 32;
 
 /// One operation of a write.
@@ -40,7 +41,7 @@ pub enum Event {
     Written(Written),
     /// The write grows a scope above its limit on bytes, and is allowed to.
     Overdrawn(Overdrawn),
-    /// A rule has refused the write, or would have if it did not only report.
+    /// A rule has refused the write, or a report-only rule would have refused it.
     Exceeded(Arc<QuotaRule>, Excess),
 }
 
@@ -135,7 +136,8 @@ impl Rules {
                 continue;
             }
 
-            // After a delete of its key, a put creates the key anew. Before one, it leaves nothing behind.
+            // If the txn deletes the key before the put, the put creates the key anew. If the txn deletes it
+            // afterwards, the put adds nothing to the scope.
             let is_deleted_before = has_deletes && deletes_key(&changes[..position], &request.key);
             let is_deleted_after = has_deletes && deletes_key(&changes[position..], &request.key);
             let size =
@@ -154,9 +156,10 @@ impl Rules {
         puts
     }
 
-    /// Appends the events by which the meter must judge one put that may run, whatever else its write does.
+    /// Appends the events that a put could cause, so that the meter can check it before it is proposed.
     ///
-    /// The write's deletes and shrinking puts do not count: by the time of apply, they may free nothing.
+    /// The put is considered on its own. Deletes and shrinking puts of the same txn are ignored, since they may free
+    /// nothing by the time that the txn is applied.
     pub fn foresee(&self, (mvcc, leases): (&Mvcc, &Leases), request: &pb::PutRequest, events: &mut Vec<Event>) {
         let mut enforced = self.matching(&request.key).filter(|matched| !matched.rule.only_reports).peekable();
         if enforced.peek().is_none() {
@@ -311,7 +314,7 @@ impl ScopedPut<'_> {
 /// The result of checking a write against one rule in one scope.
 enum Verdict {
     Fits,
-    /// The write grows the scope above its limit on bytes, by small rewrites that are allowed to.
+    /// The write grows the scope above its limit on bytes, but is permitted because it only makes small rewrites.
     Overdraws(Overdrawn),
     Exceeds(Excess),
 }
@@ -347,15 +350,15 @@ fn check_scope(mvcc: &Mvcc, puts: &[ScopedPut<'_>], changes: &[Change<'_>]) -> V
     if may_overdraw(puts, &overdrawn) { Verdict::Overdraws(overdrawn) } else { Verdict::Exceeds(overdrawn.excess()) }
 }
 
-/// Whether `added` keys or bytes may join the `used` ones. A `limit` of 0 means that there is none.
+/// Whether `used` plus `added` keys or bytes are within `limit`, where 0 means unlimited. Adding nothing always fits.
 fn fits(used: u64, added: u64, limit: u64) -> bool {
     added == 0 || limit == 0 || used + added <= limit
 }
 
 /// Whether `puts` may grow their scope above its limit on bytes.
 ///
-/// Only small rewrites may, within an allowance for each key of the scope. Beyond that allowance, only the rewrites of
-/// objects that are being deleted may.
+/// Only small rewrites may do so, up to an allowance that is proportional to the number of keys in the scope. Beyond
+/// the allowance, they must also be rewrites of objects that are being deleted.
 fn may_overdraw(puts: &[ScopedPut<'_>], overdrawn: &Overdrawn) -> bool {
     let growing = || puts.iter().filter(|put| put.size.grows());
     if !growing().all(|put| put.size.is_small_rewrite()) {
@@ -394,7 +397,7 @@ fn freed_by_deletes(mvcc: &Mvcc, scope: &KeyRange, changes: &[Change<'_>]) -> To
     freed
 }
 
-/// The first key behind a range; `None` if the range is open.
+/// The first key after a range; `None` if the range is open.
 fn exclusive_end(range: &KeyRange) -> Option<Bytes> {
     match &range.to {
         Bound::Single => Some(Bytes::from([&range.from[..], b"\0"].concat())),

@@ -7,8 +7,8 @@
 //!   ([`growth`]).
 //! - A rate needs a clock, which apply lacks. So each member meters the writes that it applies, and refuses requests
 //!   before they reach the log ([`write_rate`]).
-//! - Kubernetes needs puts to delete an object (`deletion`). They may exceed a limit, but only within the budgets that
-//!   [`write_rate`] and `overdraft` keep.
+//! - Kubernetes needs puts to delete an object (`deletion`). Such puts may exceed a limit, but only within the budgets
+//!   that [`write_rate`] and `overdraft` keep.
 //! - [`usage`] reports how much of each limit is used.
 
 mod deletion;
@@ -46,8 +46,8 @@ struct Match<'a> {
 }
 
 impl Match<'_> {
-    /// Whether this rule takes the place of one with a shorter prefix. It does if both have the same scope, except that
-    /// a rule which only reports never replaces one that refuses.
+    /// Whether this rule overrides a rule with a `shorter` prefix. It does if both have the same scope, except that a
+    /// report-only rule never overrides an enforced rule.
     fn replaces(&self, shorter: &Match<'_>) -> bool {
         let is_weaker = self.rule.only_reports && !shorter.rule.only_reports;
         self.scope_end == shorter.scope_end && !is_weaker
@@ -82,7 +82,7 @@ impl Rules {
     ///
     /// [`Error::TooManyQuotaRules`] for a new rule if there are [`QUOTA_RULES_MAX`] already.
     pub fn set(&mut self, rule: &QuotaRule) -> Result<(), Error> {
-        // The prefix is copied, since it is a slice of an entry and would keep all of that alive.
+        // Copy the prefix: it is a slice of a raft entry, and would keep the whole entry in memory.
         let rule = Arc::new(QuotaRule { prefix: Bytes::copy_from_slice(&rule.prefix), ..*rule });
 
         match self.search(&rule.prefix, rule.depth) {
@@ -125,8 +125,10 @@ impl Rules {
         }
     }
 
-    /// The position of the last rule before `end` whose prefix is a prefix of `key`. No prefix before `end` may sort
-    /// after `key`; the wanted rule is then the one just before `end`, or an ancestor of it.
+    /// Among the rules before position `end`, finds the last whose prefix is a prefix of `key`.
+    ///
+    /// The prefixes of all these rules must sort at or before `key`. The result is then either the rule at `end - 1` or
+    /// one of its ancestors, so only that path is searched.
     fn last_prefix_of(&self, key: &[u8], end: usize) -> Option<usize> {
         self.path_to_root(end.checked_sub(1)).find(|&position| key.starts_with(&self.sorted[position].prefix))
     }
@@ -146,7 +148,8 @@ impl Rules {
         });
 
         candidates.clone().enumerate().filter_map(move |(longer_count, candidate)| {
-            // The scope of a rule of depth 0 is its prefix, which no rule with a longer prefix can have as its scope.
+            // A rule of depth 0 is never replaced: its scope is its prefix, and a rule with a longer prefix always has
+            // a longer scope.
             let mut longer_ones = candidates.clone().take(longer_count);
             let is_replaced = candidate.rule.depth > 0 && longer_ones.any(|longer| longer.replaces(&candidate));
             (!is_replaced).then_some(candidate)

@@ -1,9 +1,12 @@
-//! A ceiling for each scope that is above its limit on bytes.
+//! Bounds how far a scope (the prefix or folder that a quota rule limits) can grow above its limit on bytes.
 //!
-//! Apply lets small rewrites pass above the limit, so that Kubernetes can still update and delete. The writer's own
-//! bytes and keys decide whether a put is such a rewrite, so apply alone bounds nothing. Each member therefore sets a
-//! ceiling when it sees a scope cross its limit, and refuses growth at that ceiling before the log. The upper half of
-//! the room is a reserve with a share for each key, so that one flooded object does not block the deletion of others.
+//! Apply permits small rewrites of existing keys above the limit, so that Kubernetes can still update and delete
+//! objects. But a client controls what its puts look like, and could use this exemption to grow a scope without bound.
+//! Each member therefore sets a *ceiling* when it sees a scope cross its limit. Once the scope reaches the ceiling, the
+//! member refuses growth before proposing it.
+//!
+//! The upper half of the room between limit and ceiling is a *reserve*, of which each key may use only a fixed share. A
+//! flood of updates to one object thus cannot block the deletion of other objects.
 //!
 //! A ceiling never rises while its rule stays and its scope is above the limit. Like the write rates, ceilings are not
 //! replicated: after a restart, the member sets them anew from the present use.
@@ -22,12 +25,12 @@ use std::sync::Arc;
 /// The ceilings of all scopes.
 #[derive(Debug, Default)]
 pub(super) struct Overdrafts {
-    /// By the length of the rule's prefix, and by scope.
+    /// The ceilings, keyed by (length of the rule's prefix, scope). The length distinguishes rules with equal scopes.
     ceilings: BTreeMap<(usize, Bytes), Ceiling>,
-    /// The bytes that keys have taken of a reserve, by the id of its ceiling and the checksum of the key.
+    /// How many bytes of a reserve each key has used, keyed by (id of the ceiling, checksum of the key).
     taken: BTreeMap<(u64, u32), u64>,
     last_id: u64,
-    /// Some scope has grown into its reserve, so writes must be checked before the log.
+    /// Some scope has grown into its reserve, so writes must be checked before they are proposed.
     is_any_reserve_used: bool,
 }
 
@@ -54,7 +57,7 @@ impl Overdrafts {
         self.is_any_reserve_used || self.is_full()
     }
 
-    /// Takes a write that apply has let pass above a limit.
+    /// Records an applied write that has grown its scope above the limit.
     pub(super) fn applied(&mut self, write: &Overdrawn) {
         let crosses_limit = write.used.framed_bytes <= write.rule.bytes;
         let ceiling = match self.ceiling(write) {
@@ -66,7 +69,8 @@ impl Overdrafts {
         }
 
         self.is_any_reserve_used = true;
-        // Forgetting these bytes renews the keys' shares, but the ceilings still bound all growth.
+        // Bound the map's size. Clearing it gives every key a fresh share, but the ceilings still bound the total
+        // growth.
         if self.taken.len() >= QUOTA_TERMINATING_KEYS_MAX {
             self.taken.clear();
         }
@@ -107,7 +111,7 @@ impl Overdrafts {
         let ceiling =
             Ceiling { id: self.last_id, rule: write.rule.clone(), reserve_from: base + room / 2, bytes: base + room };
 
-        // The scope is copied, since it is a slice of an entry and would keep all of that alive.
+        // Copy the scope: it is a slice of a raft entry, and would keep the whole entry in memory.
         let name = (write.rule.prefix.len(), Bytes::copy_from_slice(&write.scope));
         if !self.is_full() || self.ceilings.contains_key(&name) {
             self.ceilings.insert(name, ceiling.clone());
@@ -115,7 +119,8 @@ impl Overdrafts {
         ceiling
     }
 
-    /// The ceiling of the write's scope. Setting the rule again voids it, so an operator can renew the budget.
+    /// The ceiling of the write's scope. Setting the rule again invalidates the ceiling, so an operator can renew the
+    /// budget.
     fn ceiling(&self, write: &Overdrawn) -> Option<&Ceiling> {
         let ceiling = self.ceilings.get(&(write.rule.prefix.len(), write.scope.clone()))?;
         Arc::ptr_eq(&ceiling.rule, &write.rule).then_some(ceiling)

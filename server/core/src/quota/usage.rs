@@ -1,8 +1,9 @@
 //! Measures how much of each rule's limits is used, without reading a value.
 //!
-//! A rule for folders can have very many scopes. So a [`Survey`] works in slices, between which the caller releases its
-//! lock on the state, and keeps only the fullest scopes. Each *seek* in the index finds the next folder that has a live
-//! key. The index gives that folder's totals, and the next seek begins behind the folder.
+//! A rule with a depth limits each folder at that depth separately, and there can be very many such *scopes*. So a
+//! [`Survey`] works in slices, between which the caller releases its lock on the state, and keeps only the fullest
+//! scopes. Each *seek* in the index finds the next folder that has a live key. The index gives that folder's totals,
+//! and the next seek begins after the folder.
 
 use super::write_rate::Meter;
 use super::{Rules, scope_end};
@@ -30,13 +31,13 @@ pub struct Sources<'a> {
     pub may_read: &'a dyn Fn(&KeyRange) -> bool,
 }
 
-/// Measures the rules that existed when it began, each scope at the revision of its slice.
+/// A measurement in progress of the rules that existed when it began. Each slice reads the newest revision at its time.
 pub struct Survey {
     /// The result so far, with one status for each rule.
     statuses: Vec<QuotaStatus>,
     /// The position of the rule that is being measured.
     position: usize,
-    /// The keys that are left of that rule; `None` before its first seek.
+    /// The key range of the current rule that remains to be searched; `None` before the rule's first seek.
     rest: Option<KeyRange>,
     seek_count: usize,
     scopes_max: usize,
@@ -76,7 +77,7 @@ impl Survey {
         self.statuses
     }
 
-    /// Makes one seek for the current rule, and goes on to the next rule if that was its last.
+    /// Makes one seek for the current rule, and goes on to the next rule if no scope is left.
     fn measure_next_scope(&mut self, sources: &Sources<'_>) {
         let status = &mut self.statuses[self.position];
         let rule = status.rule.clone().unwrap_or_default();
@@ -133,8 +134,8 @@ fn add_first_folder(
         add_scope(sources, rule, &scope, uses);
     }
 
-    let Bound::Before(behind_folder) = scope.to else { unreachable!("a folder ends with a slash") };
-    Some(behind_folder)
+    let Bound::Before(after_folder) = scope.to else { unreachable!("a folder ends with a slash") };
+    Some(after_folder)
 }
 
 /// Adds the use of one scope to `uses`, unless the caller may not read it.
@@ -166,7 +167,7 @@ fn burst_bytes(rule: &QuotaRule) -> u64 {
     rule.write_rate.saturating_mul(QUOTA_BURST_SECONDS)
 }
 
-/// The used part of a limit. A `limit` of 0 means that there is none.
+/// The used fraction of a limit. A `limit` of 0 means unlimited.
 fn ratio(used: u64, limit: u64) -> f64 {
     if limit == 0 { 0.0 } else { used as f64 / limit as f64 }
 }

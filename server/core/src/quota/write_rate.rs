@@ -1,12 +1,14 @@
-//! One member's view of the write rates: a leaky bucket for each scope, filled by the writes that the member applies.
+//! The *meter* enforces the write rates of quota rules on one member. It keeps a leaky bucket for each *scope* (the
+//! prefix or folder that a rule limits). Applied writes fill the bucket, and it drains at the rule's rate.
 //!
-//! A write passes while its bucket holds less than the burst. Above that, only the puts by which Kubernetes deletes
-//! pass. A value can claim to be such a put, so they borrow from a reserve: they fill the bucket like any write, and
-//! the rate pays for them before other writes pass again. Each key may borrow only a part of the reserve, so that one
-//! flooded object does not block the deletion of the others.
+//! A write is admitted while its bucket holds less than the *burst*, a fixed number of seconds at the rule's rate.
+//! Above the burst, only the puts that Kubernetes makes to delete an object are admitted. Any client can imitate such
+//! puts, so they are limited too: they *borrow* from a fixed reserve. They fill the bucket like any write, and it must
+//! drain below the burst before ordinary writes are admitted again. Each key may borrow only a part of the reserve, so
+//! that a flood of updates to one object cannot block the deletion of other objects.
 //!
-//! Whatever the values, a bucket holds at most the burst, the reserve, and the writes that were in flight when each ran
-//! out. The meter is not replicated, and a restart empties it. Times are milliseconds on any monotonic clock.
+//! Whatever clients write, a bucket holds at most the burst, the reserve, and the writes that were in flight when each
+//! ran out. The meter is not replicated, and a restart empties it. Times are milliseconds on any monotonic clock.
 
 use super::Rules;
 use super::deletion::may_be_terminating;
@@ -29,20 +31,22 @@ pub type Refusal = (Arc<QuotaRule>, Excess);
 /// The write rates of all scopes, and their ceilings on bytes.
 #[derive(Debug, Default)]
 pub struct Meter {
-    /// By the length of the rule's prefix, and by scope.
+    /// The buckets, keyed by the length of the rule's prefix and then by scope. The length distinguishes rules with
+    /// equal scopes.
     buckets: BTreeMap<usize, BTreeMap<Vec<u8>, Bucket>>,
     loans: BTreeMap<Borrower, Loan>,
-    /// Counts the writes that have passed within their burst. Each begins a new *round* of its bucket.
+    /// Counts the writes that found their bucket below the burst. Each such write begins a new *round* of its bucket,
+    /// in which every key may borrow its share again.
     rounds: u64,
     overdrafts: Overdrafts,
-    /// Until this time a rule may refuse writes, so they are checked before the log.
+    /// Until this time a rule may refuse writes, so they are checked before they are proposed.
     precheck_until: Option<i64>,
 }
 
 /// The recent writes of one scope.
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
-    /// In thousandths of a byte, so that a millisecond leaks a whole number.
+    /// The bucket's content, in thousandths of a byte, so that the leak per millisecond is an integer.
     level: u128,
     /// The part of `level` that deletions have borrowed; it leaks first.
     borrowed: u128,
@@ -50,7 +54,7 @@ struct Bucket {
     at: i64,
     /// The bytes that leak in a second.
     rate: u64,
-    /// [`Meter::rounds`] at the last write within the burst. The loans of earlier rounds are paid.
+    /// [`Meter::rounds`] at the last write within the burst. The loans of earlier rounds no longer count.
     round: u64,
 }
 
@@ -68,7 +72,7 @@ struct Loan {
     round: u64,
     /// Puts that have not shrunk the value: the deletion timestamp, and updates of the status.
     puts: u64,
-    /// Bytes of the puts that have shrunk it, such as the removal of a finalizer.
+    /// Bytes of the puts that have shrunk the value, such as the removal of a finalizer.
     shrinking_bytes: u64,
 }
 
@@ -131,7 +135,7 @@ impl Written {
 }
 
 impl Meter {
-    /// Whether a rule may refuse writes now, so that they must be checked before the log.
+    /// Whether a rule may refuse writes now, so that they must be checked before they are proposed.
     pub fn needs_precheck(&self, now: i64) -> bool {
         self.precheck_until >= Some(now) || self.overdrafts.may_refuse()
     }
@@ -165,7 +169,8 @@ impl Meter {
         Some((rule, excess))
     }
 
-    /// Forgets the ceilings that no longer apply. Call it every few seconds: no event tells of deletes.
+    /// Forgets the ceilings that no longer apply. Call it every few seconds: deletes emit no event, so the meter does
+    /// not otherwise notice that a scope has shrunk.
     pub fn review(&mut self, rules: &Rules, mvcc: &Mvcc) {
         self.overdrafts.review(rules, mvcc);
     }
@@ -194,7 +199,7 @@ impl Meter {
             self.rounds += 1;
             bucket.round = self.rounds;
         } else if may_be_terminating(&written.value) {
-            // The put borrows even if it is no small rewrite now, since it may have been one when it was checked.
+            // The put borrows even if it is not a small rewrite now, since it may have been one when it was checked.
             bucket.borrowed += amount;
             self.lend(&written, &bucket);
         }
@@ -236,7 +241,8 @@ impl Meter {
             loan.puts += 1;
         }
 
-        // Forgetting the loans renews the keys' shares, but the reserves still bound all borrowing.
+        // Bound the map's size. Clearing it gives every key a fresh share, but the reserves still bound the total
+        // borrowing.
         if self.loans.len() >= QUOTA_TERMINATING_KEYS_MAX {
             self.loans.clear();
         }
@@ -279,7 +285,7 @@ impl Meter {
         }
     }
 
-    /// Keeps the check before the log switched on for a while after `until`, unless the rule only reports.
+    /// Keeps [`Meter::needs_precheck`] true for a while after `until`, unless the rule is report-only.
     fn expect_refusals(&mut self, rule: &QuotaRule, until: i64) {
         if !rule.only_reports {
             self.precheck_until = self.precheck_until.max(Some(until.saturating_add(QUOTA_PRECHECK_MS)));
