@@ -17,7 +17,7 @@ pub(super) struct Members {
     /// The configuration that raft uses.
     pub(super) conf: Configuration,
     proposed: Option<ProposedChange>,
-    /// The tick since which this member leads without being a voter.
+    /// The tick at which this leader first noticed that it is no longer a voter.
     voteless_since_tick: Option<u64>,
 }
 
@@ -80,7 +80,7 @@ impl Node {
         Ok(ProposedChange { id, index, term: self.raw.raft.term, proposed_at: self.now })
     }
 
-    /// Whether this member leads and no other change is open.
+    /// Whether this member leads and no other change is in progress.
     pub(crate) fn may_configure(&self) -> bool {
         if !self.takes_proposals() {
             return false;
@@ -127,7 +127,8 @@ impl Node {
     ///
     /// # Panics
     ///
-    /// If raft computes another configuration, since its majorities would differ from those of the other members.
+    /// If raft computes a different configuration than the replicated state. This member would then count majorities
+    /// differently from the others.
     pub(super) fn apply_change(&mut self, applied: &AppliedChange) {
         // A removed leader steps down first: raft-rs expects a leader to be in its own configuration.
         let own = self.config.member;
@@ -154,8 +155,8 @@ impl Node {
         self.is_raft_leader() && !self.raw.raft.promotable()
     }
 
-    /// Lets a leader without a vote transfer leadership. After an election timeout, or if there is no other voter, it
-    /// steps down.
+    /// Makes a leader that is no longer a voter transfer its leadership. It steps down if the transfer has not
+    /// succeeded within an election timeout, or if there is no other voter.
     pub(super) fn tick_without_vote(&mut self) {
         if !self.leads_without_vote() {
             self.members.voteless_since_tick = None;

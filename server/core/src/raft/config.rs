@@ -29,7 +29,7 @@ pub struct ReplicaConfig {
     pub log_memory_bytes: usize,
     /// How long a leader may delay an entry or a commit notice; [`crate::limits::LINGER_MS`] in production.
     pub linger_ms: u64,
-    /// Whether this member campaigns last, and hands over when it has won.
+    /// Whether this member campaigns last, and transfers leadership away if it wins anyway.
     pub avoids_leadership: bool,
 }
 
@@ -60,8 +60,8 @@ impl ReplicaConfig {
         REQUEST_TIMEOUT_MS + 2 * self.election_timeout_ms()
     }
 
-    /// The ticks that this member adds to its election timeout. If it avoids leadership, its shortest timeout is
-    /// longer than the longest of the others.
+    /// The ticks that this member adds to its election timeout. If it avoids leadership, its shortest timeout is longer
+    /// than the longest timeout of the other members.
     pub(super) fn campaign_delay_ticks(&self) -> usize {
         if self.avoids_leadership { self.election_ticks } else { 0 }
     }

@@ -69,8 +69,8 @@ pub(super) fn configuration(state: &pb::ConfState) -> Configuration {
     }
 }
 
-/// Converts a configuration change to raft's form. raft takes one step at once, and several steps through a joint
-/// configuration that it leaves by itself. A change without steps ends a joint configuration.
+/// Converts a configuration change to raft's form. raft applies a single step directly. For several steps, it enters a
+/// joint configuration, and later leaves it automatically. A change without steps ends a joint configuration.
 pub(super) fn raft_change(steps: &[Step], context: Vec<u8>) -> pb::ConfChangeV2 {
     let mut change = pb::ConfChangeV2::default();
     change.set_changes(steps.iter().map(raft_step).collect());

@@ -1,15 +1,19 @@
-//! Free disk space across the cluster: the leader takes only the growth that a quorum has room for.
+//! Tracks free disk space across the cluster, so that the leader accepts only the writes that a quorum has room for.
+//!
+//! *Growth* means commands that add data, such as puts. A member is *short* if its disk has no room for growth.
 //!
 //! A log has no gaps, so a follower that cannot store a put cannot store the delete after it either. The leader must
 //! therefore stop before its followers do. Each follower reports its [`Room`] in its responses to heartbeats, and the
-//! leader appends no more than a quorum has reported. While no quorum without short members is left, it refuses growth,
-//! and its heartbeats tell the followers to refuse that of their own clients.
+//! leader appends no more than a quorum has reported. If every possible quorum includes a short member, the leader
+//! refuses growth, and its heartbeats tell the followers to refuse growth from their own clients, too.
 //!
-//! A short follower that the quorum does not need falls behind, and keeps its reserves. The deletes that would
-//! help it lie behind puts that it cannot store. So the leader *rescues* it with a snapshot once the data fits.
+//! If the quorum does not need a short follower, the follower stops accepting growth and falls behind, which preserves
+//! its reserved disk space. It cannot catch up from the log, because the deletes that would free space come after puts
+//! that it cannot store. So the leader *rescues* it with a snapshot, once the data has shrunk enough to fit.
 //!
-//! The reports use fields that raft ignores in these two messages. Older versions leave them 0, and count as having
-//! room. No report affects what is committed: a wrong or lost one only delays or refuses writes.
+//! The reports use the fields `reject_hint` and `index`, which raft ignores in heartbeats and their responses. Older
+//! versions leave them 0, and count as having room. No report affects what is committed: a wrong or lost one only
+//! delays or refuses writes.
 
 use super::Node;
 use crate::command;
@@ -21,7 +25,8 @@ use raft::ProgressState;
 use raft::eraftpb::{EntryType, Message, MessageType};
 use std::collections::BTreeMap;
 
-/// A follower that becomes short spends this part of its usable bytes (1/n) on growth that was already under way.
+/// A follower that becomes short still accepts growth of 1/n of its usable bytes, for entries that were already in
+/// flight.
 const GRACE_FRACTION: u64 = 16;
 
 /// Election timeouts between two attempts of a short leader to hand over.
@@ -30,7 +35,7 @@ const HAND_OVER_ELECTIONS: u64 = 3;
 /// Election timeouts for which a short follower must have stood still before it is offered a snapshot.
 const STALLED_ELECTIONS: u64 = 3;
 
-/// Election timeouts between two such offers.
+/// Election timeouts between two snapshot offers to the same short follower.
 const RESCUE_ELECTIONS: u64 = 10;
 
 /// The `reject_hint` of a follower whose disk sets no limit.
@@ -48,9 +53,9 @@ pub(super) struct Rooms {
     own: Room,
     /// Bytes of growth that this member still takes from its leader although it is short.
     grace: u64,
-    /// Since when it declines entries that its leader cannot commit without it.
+    /// Since when this short follower has been declining entries that the leader cannot commit without it.
     needed_since: Option<MonoMillis>,
-    /// The term whose leader refuses growth, by its last heartbeat.
+    /// The leader's term, if its last heartbeat said that it refuses growth.
     refusing_term: Option<Term>,
     leading: Option<Leading>,
 }
@@ -60,11 +65,11 @@ struct Leading {
     term: Term,
     since: MonoMillis,
     followers: BTreeMap<MemberId, Follower>,
-    /// Bytes of all entries that it has appended.
+    /// The total size of the entries that the leader has appended in this term.
     appended: u64,
     /// The value of `appended` up to which a quorum has room.
     limit: u64,
-    /// Every quorum of the members that respond has one that is short.
+    /// Whether every quorum of responding members includes a short member.
     is_quorum_short: bool,
     next_hand_over: MonoMillis,
 }
@@ -85,7 +90,8 @@ struct Follower {
 }
 
 impl Follower {
-    /// Whether it lacks the room for entries or for the last snapshot, but has room for a snapshot of this size.
+    /// Whether a new snapshot of this size would help: the follower is short or has declined the last snapshot, and the
+    /// new one fits its disk.
     fn would_gain_from(&self, snapshot_bytes: u64) -> bool {
         let lacks_room = self.limit.is_none() || self.rescue == Rescue::Declined;
         // A follower whose disk sets no limit reports 0 usable bytes, and so is never rescued.
@@ -97,7 +103,7 @@ impl Follower {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rescue {
     None,
-    /// It has not taken the last snapshot, which may be larger than the data is by now.
+    /// The follower has declined the last snapshot. A new snapshot may be smaller, if the data has shrunk since.
     Declined,
     /// A snapshot that reaches this index is requested.
     Building(Index),
@@ -135,7 +141,8 @@ impl Node {
     pub(crate) fn appendable_bytes(&self) -> u64 {
         match self.leading() {
             Some(leading) if !self.refuses_growth() => {
-                // The leader's own room never makes this 0: the throttle enforces it, and still allows a handover.
+                // Allow at least 1 byte even if the leader itself has no room. Its own room is enforced by the throttle
+                // instead, which also triggers a transfer of leadership.
                 leading.limit.saturating_sub(leading.appended).min(self.rooms.own.growth.max(1))
             }
             _ => u64::MAX,
@@ -151,7 +158,8 @@ impl Node {
         }
     }
 
-    /// Whether this follower has room for the entries of an `append`. A short follower books the room that they take.
+    /// Whether this follower has room for the entries of an `append`. A short follower deducts their size from its
+    /// room.
     pub(super) fn has_room_for(&mut self, append: &Message) -> bool {
         // raft stores nothing of an append that begins below the commit index. It only tells the leader where to go on,
         // which is how the leader learns that this member has installed a snapshot.
@@ -180,7 +188,7 @@ impl Node {
 
     /// Whether the leader has committed nothing beyond this follower's log for an election timeout.
     ///
-    /// The quorum then needs this follower, and the deletes that would free space wait behind the entries of `append`.
+    /// The quorum then needs this follower, and the deletes that would free space come after the entries of `append`.
     fn has_leader_waited(&mut self, append: &Message) -> bool {
         if append.commit > self.raw.raft.raft_log.last_index() {
             self.rooms.needed_since = None;
@@ -227,7 +235,7 @@ impl Node {
         let Some(leading) = &mut self.rooms.leading else { return };
         let Some(progress) = raft.prs().get(response.from) else { return };
 
-        // The follower may not have seen the uncommitted entries yet.
+        // The report may not account for the uncommitted entries yet, so count its room from before them.
         let seen = leading.appended.saturating_sub(raft.uncommitted_size() as u64);
         let limit = match response.reject_hint {
             UNLIMITED => Some(u64::MAX),
@@ -319,7 +327,7 @@ impl Node {
         let has_quorum = |limit: &u64| conf.has_quorum(|member| responds(member) && limit_of(member) >= Some(*limit));
         let limit = conf.all_voters().filter_map(limit_of).chain([u64::MAX]).filter(has_quorum).max();
 
-        // Without a quorum that responds, writes fail for that reason, and not for space.
+        // If no quorum responds at all, writes must fail for lack of a quorum, and not with an out-of-space error.
         let is_quorum_short = limit.is_none() && conf.has_quorum(responds);
         if let Some(leading) = &mut self.rooms.leading {
             leading.limit = limit.unwrap_or(u64::MAX);
@@ -353,7 +361,7 @@ impl Node {
         self.transfer(roomiest);
     }
 
-    /// Offers a new snapshot to each follower that stands still for lack of room, if that fits its disk.
+    /// Offers a new snapshot to each follower that stands still for lack of room, if the snapshot fits its disk.
     fn rescue_followers(&mut self) {
         let now = self.now;
         let election_ms = self.config.election_timeout_ms();
@@ -376,7 +384,8 @@ impl Node {
                     }
                 }
                 Rescue::Building(wanted) if index >= wanted => {
-                    // A second offer would replace raft's own, whose transfer may be under way.
+                    // If raft is already sending this follower a snapshot, do not interrupt that transfer with a second
+                    // offer.
                     let progress = self.raw.raft.prs().get(member.0);
                     if is_stalled && progress.is_some_and(|progress| progress.state != ProgressState::Snapshot) {
                         follower.rescue = Rescue::Offered;
@@ -392,7 +401,7 @@ impl Node {
     }
 }
 
-/// Bytes of those entries of an `append` that have a command which needs more space.
+/// The total size of the entries of `append` that contain growth.
 fn growth_bytes(append: &Message) -> u64 {
     let batches = append.entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal);
     batches.filter(|entry| command::has_growth(&entry.data)).map(|entry| entry.data.len() as u64).sum()

@@ -3,7 +3,8 @@
 //! A member campaigns when its election timeout ends ([`timeout`]), or earlier, when its turn comes after the leader's
 //! connections broke ([`super::failover`]). Two rules hold for both:
 //!
-//! - No campaign begins while a write is open, because raft-rs panics if it wins an election with unsaved entries.
+//! - No campaign begins while a WAL write is in progress, because raft-rs panics if it wins an election with unsaved
+//!   entries.
 //! - raft-rs draws each new election timeout from the thread's random numbers. To keep runs reproducible,
 //!   [`Node::redraw_timeout`] replaces that timeout after each tick, message and campaign.
 
@@ -12,7 +13,8 @@ use crate::types::{MemberId, MonoMillis};
 use raft::{INVALID_ID, StateRole};
 
 impl Node {
-    /// When the next tick is due. That is at once while a failover or the throttle waits for time to pass.
+    /// When the next tick is due. During a failover or while appends are throttled, that is immediately, since both
+    /// need finer timing than raft's ticks.
     pub(crate) fn next_tick(&self) -> MonoMillis {
         if self.failover.is_active() || self.is_throttled() { MonoMillis::default() } else { self.clock.next() }
     }
@@ -40,7 +42,8 @@ impl Node {
         }
     }
 
-    /// Hands over if this leader has been throttled for an election timeout, since another member may have room.
+    /// Transfers leadership if this leader's appends have been throttled for an election timeout, since another member
+    /// may have more disk space.
     fn tick_throttled(&mut self) {
         if !self.takes_proposals() || !self.is_throttled() {
             self.throttled_ticks = 0;

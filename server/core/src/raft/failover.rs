@@ -1,9 +1,9 @@
 //! Lets the voters campaign one at a time when the leader's connections break, long before the election timeout.
 //!
 //! If all voters campaigned at once, each would vote for itself and none would win. So a hash of term and member gives
-//! each remaining voter a *rank*, and the voter waits that many times [`FAILOVER_RANK_MS`]. If there is a leader by
-//! then, it stays a follower. A round without a winner is followed by another one with other ranks. A member that
-//! avoids leadership lets the others have two rounds before each of its turns.
+//! each remaining voter a *rank*, and the voter waits for its rank multiplied by [`FAILOVER_RANK_MS`]. If there is a
+//! leader by then, it stays a follower. A round without a winner is followed by a new round with new ranks. A member
+//! that avoids leadership lets the others have two rounds before each of its turns.
 
 use crate::checksum::digest::mix;
 use crate::limits::{FAILOVER_RANK_MS, FAILOVER_ROUNDS_MAX};
@@ -42,8 +42,8 @@ impl Turn {
         self.candidates.iter().filter(|&&candidate| sort_key(candidate) < own_key).count() as u64
     }
 
-    /// The turn in the next round, which begins once all candidates have had time for theirs. Returns `None` after the
-    /// last round.
+    /// The turn in the next round, which begins once all candidates have had time for their turns. Returns `None` after
+    /// the last round.
     fn next_round(mut self, term: Term, now: MonoMillis) -> Option<Self> {
         self.round += 1;
         if self.round >= FAILOVER_ROUNDS_MAX {
@@ -85,7 +85,8 @@ impl Failover {
 
     /// Whether it is this member's turn to campaign.
     ///
-    /// A new `term` shows that another member is campaigning. To give that one time, the turn moves to the next round.
+    /// A new `term` shows that another member is campaigning. To let that campaign finish, this member's turn moves to
+    /// the next round.
     pub(super) fn is_due(&mut self, term: Term, now: MonoMillis) -> bool {
         if let Some(overtaken) = self.turn.take_if(|turn| turn.term != term) {
             self.turn = overtaken.next_round(term, now);

@@ -1,7 +1,7 @@
 //! The log as raft reads it: the newest entries, in memory.
 //!
 //! It holds the entries that were handed to the write-ahead log, durable or not; raft itself tracks which are durable.
-//! Applied entries are dropped from the front to bound the memory. raft then takes them for compacted, and sends a
+//! Applied entries are dropped from the front to bound the memory. raft then treats them as compacted, and sends a
 //! snapshot to a member that needs them.
 
 use crate::types::{Index, Term};
@@ -23,7 +23,8 @@ pub(super) struct Log {
     initial_state: RaftState,
     /// The last entry of the newest durable snapshot. Its index is 0 if there is none.
     snapshot: EntryId,
-    /// Whether raft has asked for a snapshot in vain. It is a `Cell` because raft asks through `&self`.
+    /// Whether raft has asked for a snapshot when no suitable one existed. It is a `Cell` because raft asks through
+    /// `&self`.
     is_snapshot_needed: Cell<bool>,
 }
 
@@ -63,7 +64,7 @@ impl Log {
         (self.snapshot.index, self.snapshot.term)
     }
 
-    /// Whether raft has asked for a snapshot in vain since the last call.
+    /// Whether raft has asked for a snapshot since the last call, and no suitable one existed.
     pub(super) fn take_snapshot_needed(&self) -> bool {
         self.is_snapshot_needed.take()
     }
@@ -158,7 +159,7 @@ impl Storage for Log {
         let mut taken = Vec::new();
         for entry in self.entries.range(self.slot(low)..self.slot(high)) {
             bytes = bytes.saturating_add(memory_bytes(entry) as u64);
-            // The first entry is always taken, or one above the bound could never be sent.
+            // Always take the first entry. Otherwise, an entry larger than `max_size` could never be sent.
             if bytes > max_size && !taken.is_empty() {
                 break;
             }
@@ -190,7 +191,7 @@ impl Storage for Log {
     }
 
     /// Returns index and term of the newest snapshot, if the log continues after it. Data and configuration stay empty:
-    /// the receiver fetches the files, and its raft never sees this.
+    /// the receiver fetches the files, and its raft never sees this `Snapshot`.
     fn snapshot(&self, _request_index: Index, _to: u64) -> Result<Snapshot> {
         let EntryId { index, term } = self.snapshot;
         if index == 0 || index < self.before.index {

@@ -64,7 +64,7 @@ use successor::Successors;
 use throttle::Throttle;
 use timeout::Clock;
 
-/// One member's raft state machine, with its clock, its open writes and its reads.
+/// One member's raft state machine, with its clock, its pending WAL writes and its reads.
 pub(crate) struct Node {
     raw: RawNode<Log>,
     config: ReplicaConfig,
@@ -73,7 +73,8 @@ pub(crate) struct Node {
     now: MonoMillis,
     /// The number of raft ticks since the start.
     ticks: u64,
-    /// The number of this member's campaigns since the start. Each one gets another election timeout.
+    /// The number of this member's campaigns since the start. It is hashed into the election timeout, so that each
+    /// campaign gets a new one.
     campaigns: u64,
 
     writes: Writes,
@@ -81,7 +82,7 @@ pub(crate) struct Node {
     /// Effects that arose between two settles, such as refusals. [`Node::settle_reads`] passes them on.
     due: Vec<Effect>,
 
-    /// The highest number of a batch of this boot that was appended or sent to a leader.
+    /// The highest batch number that this process has appended or sent to a leader.
     last_number_sent: u64,
     /// Whether this member has stopped taking part, because it or its leader has lost acknowledged entries.
     is_outdated: bool,
@@ -211,7 +212,7 @@ impl Node {
     ///
     /// # Panics
     ///
-    /// Unless [`Node::takes_proposals`].
+    /// If [`Node::takes_proposals`] is false.
     pub(crate) fn propose(&mut self, batches: Vec<Bytes>) -> bool {
         assert!(self.takes_proposals(), "only a leader proposes");
         self.spend_room(batches.iter().map(Bytes::len).sum());
@@ -264,7 +265,8 @@ impl Node {
 
     /// Tells raft that all entries up to `index` are applied. `conf_changes` are the membership changes among them.
     pub(crate) fn applied(&mut self, index: Index, conf_changes: &[AppliedChange]) {
-        // The changes must come first; `conf_changes.rs` says why.
+        // raft must learn of the changes before its applied index passes them, or it may never leave a joint
+        // configuration.
         for change in conf_changes {
             self.apply_change(change);
         }
@@ -347,7 +349,7 @@ fn raft_settings(config: &ReplicaConfig, applied: Index) -> Config {
         max_inflight_msgs: RAFT_INFLIGHT_MAX,
         check_quorum: true,
         pre_vote: true,
-        // One entry per settle is batched enough; raft's own batching exceeds max_size_per_msg.
+        // We already batch commands into entries, and raft's own batching can exceed `max_size_per_msg`.
         batch_append: false,
         max_uncommitted_size: RAFT_UNCOMMITTED_BYTES_MAX,
         max_committed_size_per_ready: COMMITTED_BYTES_PER_READY_MAX,
@@ -373,7 +375,7 @@ fn check_tail(tail: &LogTail, applied: Index) -> Result<HardState, Fatal> {
     }
 
     // raft-rs panics at each start if the applied index is above the commit index. Applied entries were committed, so
-    // the commit index may be raised to them.
+    // the commit index may be raised to the applied index.
     let mut hard_state = tail.hard_state;
     hard_state.commit = hard_state.commit.max(applied).max(before_index);
     if applied < before_index || hard_state.commit > last_index {

@@ -1,11 +1,11 @@
-//! Detects a data directory that is older than what its member has acknowledged, as after a restored disk image.
+//! Detects a data directory that is older than what its member has acknowledged, e.g. a restored disk image.
 //!
-//! Such a member has lost votes and entries that others count on. When a message of another member reveals that, the
-//! member stops sending, and marks its log so that every later start is refused. A member also stops when it finds that
-//! its leader lacks committed entries.
+//! Such a member has lost votes and entries that the other members rely on. When a message of another member reveals
+//! that, the member stops sending, and marks its log so that every later start is refused. A member also stops when it
+//! finds that its leader lacks committed entries.
 //!
-//! Not every loss is found. A leader that was elected since does not know what the member had acknowledged before, and
-//! a single member gets no messages.
+//! Not every loss is detected. A leader that was elected after the loss does not know what the member had acknowledged,
+//! and the only member of a cluster receives no messages.
 
 use super::Node;
 use crate::command;
@@ -44,7 +44,8 @@ impl Node {
     fn own_lost_entry(&self, message: &Message) -> Option<Index> {
         let last_index = self.last_index();
         match message.get_msg_type() {
-            // A heartbeat has no higher commit index than its receiver has acknowledged.
+            // The leader caps a heartbeat's commit index at what the receiver has acknowledged. If it is beyond our
+            // log, we have lost acknowledged entries.
             MessageType::MsgHeartbeat if message.commit > last_index => Some(message.commit),
             MessageType::MsgAppend => {
                 let mut new_entries = message.entries.iter().filter(|entry| entry.index > last_index);
@@ -75,8 +76,9 @@ impl Node {
             return false;
         }
 
-        // The append names the entry before its own entries, too. All are compared, since the last committed one alone
-        // may match by chance: members with old data can elect a leader for a term that was used before.
+        // Compare all committed entries that the append mentions, including the entry that precedes its own. The last
+        // committed entry alone could match by chance, because members with old data can elect a leader for a term that
+        // was used before.
         let preceding = (message.index, message.log_term);
         let entries = message.entries.iter().map(|entry| (entry.index, entry.term));
         std::iter::once(preceding)
@@ -90,7 +92,8 @@ impl Node {
         let log = &self.raw.raft.raft_log;
         match log.term(index) {
             Ok(own_term) if own_term > 0 => term != own_term,
-            // raft gives term 0 for an entry that has left memory. Its term is at most that of the last committed one.
+            // raft returns term 0 for an entry that is no longer in memory. We then know only that its term cannot
+            // exceed the term of the last committed entry.
             _ => log.term(log.committed).is_ok_and(|committed_term| term > committed_term),
         }
     }

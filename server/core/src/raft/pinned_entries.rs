@@ -1,9 +1,9 @@
 //! Decides which applied entries stay in memory, and when to request a snapshot for a member that lags beyond them.
 //!
-//! raft reads entries only from memory, so a follower whose next entry has left needs a snapshot. Writes continue while
-//! that snapshot is sent. If the entries after it left memory meanwhile, the follower would need another snapshot at
-//! once, and under load again and again. So each offered snapshot *pins* the entries after it, until its receiver has
-//! caught up or [`SNAPSHOT_PIN_MS`] have passed.
+//! raft reads entries only from memory, so a follower whose next entry has been dropped needs a snapshot. Writes
+//! continue while that snapshot is sent. If the entries after it left memory meanwhile, the follower would need another
+//! snapshot at once, and under load this would repeat for ever. So each offered snapshot *pins* the entries after it,
+//! until its receiver has caught up or [`SNAPSHOT_PIN_MS`] have passed.
 
 use super::{Node, ready};
 use crate::effect::Effect;
@@ -31,8 +31,8 @@ impl Node {
             return;
         }
 
-        // The more an entry is needed, the larger the log may grow before it leaves. Entries that all members have go
-        // first, then those that a lagging member lacks, and pinned ones last.
+        // Shrink in three passes with increasing size limits, so that the most needed entries stay longest. First drop
+        // entries that all members have, then entries that a lagging member lacks, and finally pinned entries.
         let bytes_max = self.config.log_memory_bytes.min(LOG_MEMORY_BYTES_MAX);
         log.shrink(last_unpinned.min(replicated), bytes_max / LOG_REPLICATED_FRACTION);
         log.shrink(last_unpinned, bytes_max);
@@ -97,7 +97,7 @@ impl Pins {
         true
     }
 
-    /// Closes the request for a snapshot, so that the next one need not wait.
+    /// Marks the requested snapshot as made, so that a new request is not delayed.
     pub(super) fn snapshot_made(&mut self) {
         self.requested_at = None;
     }

@@ -7,8 +7,8 @@
 //! round begins only when the leader can answer, as far as this member knows. If term or leader change, or no answer
 //! comes in time, the round's reads join the next round. That is always safe, since a later read point covers them too.
 //!
-//! Invariant: every round has a context of its own. raft-rs ignores a repeated context, and a late answer must not
-//! confirm the reads of a later round.
+//! Invariant: every round has a unique *context*, the id that raft returns with its answer. raft-rs ignores a repeated
+//! context, and a late answer must not confirm the reads of a later round.
 
 use super::Node;
 use crate::effect::{Answer, Effect};
@@ -59,7 +59,8 @@ impl Node {
             return false;
         }
 
-        // A follower loses no time by waiting for the first commit of the term: no read point lies below that entry.
+        // Waiting for the term's first commit does not delay a follower's reads: their read point would be at or after
+        // that entry anyway.
         self.raw.raft.leader_id != INVALID_ID && self.raw.raft.commit_to_current_term()
     }
 
@@ -83,8 +84,8 @@ pub(super) struct Reads {
     timeout_ms: u64,
     /// The number of rounds that have begun.
     attempts: u64,
-    /// How long a round waits for its answer. The time doubles after each unanswered round, or over a slow link every
-    /// answer would come too late.
+    /// How long a round waits for its answer. The time doubles after each unanswered round. Otherwise, on a slow link,
+    /// every answer would come too late.
     round_timeout_ms: u64,
     /// The reads for the next round, in the order of their arrival.
     waiting: VecDeque<Read>,

@@ -3,15 +3,18 @@
 //! raft-rs hands out its work in a *ready*: entries and a hard state to write, messages to send, and entries to apply.
 //! Writes are asynchronous, so several can be *open*, that is, not yet durable.
 //!
-//! A ready's messages leave only when its own write and all earlier ones are durable, even if it has nothing to write.
-//! raft-rs may put an append into a ready whose term is not saved yet, and a member that forgets that term in a crash
-//! can win it twice. While no term or vote is unsaved, two exceptions keep the network busy during an fsync:
+//! A ready's messages are sent only once its own write, if any, and all earlier writes are durable. This is needed
+//! because raft-rs may put an append into a ready whose term is not saved yet, and a member that forgets that term in a
+//! crash can win it twice. Once the current term and vote are durable, two exceptions keep the network busy during an
+//! fsync:
 //!
-//! - A leader's messages leave at once. raft-rs 0.7 reports an entry as committed only once it is durable here.
+//! - A leader's messages leave at once. This is safe because raft-rs 0.7 reports an entry as committed only once it is
+//!   durable on this member.
 //! - Heartbeat responses and read requests leave at once, since they promise no entry.
 //!
 //! The commit of a membership change is treated like a vote: it is neither sent nor applied before it is durable. A
-//! removed member stops for good, and a member that forgot that commit in a crash would wait for its vote for ever.
+//! removed member stops for good, so if another member forgot the removal's commit in a crash, it could wait for ever
+//! for the removed member's vote.
 
 use super::convert;
 use super::log::Log;
@@ -49,13 +52,13 @@ struct Write {
     has_vote: bool,
     /// Messages that wait for this write.
     held_messages: Vec<Message>,
-    /// Committed entries that wait for this write: a membership change, or entries behind one.
+    /// Committed entries that wait for this write: a membership change, or the entries after one.
     held_entries: Vec<Entry>,
 }
 
 /// The results of one ready beside its effects.
 pub(super) struct Outcome {
-    /// The newly committed entries, without a gap. This settle or a later one has them applied.
+    /// The newly committed entries, without a gap. They are passed to apply in this settle or a later one.
     pub(super) committed: Vec<Entry>,
     /// The confirmed rounds of reads.
     pub(super) read_states: Vec<ReadState>,
@@ -140,7 +143,8 @@ impl Writes {
 
     /// Passes the `committed` entries to apply, unless they wait for the durable commit of a membership change.
     fn apply_or_hold(&mut self, committed: &[Entry], commits_change: bool, effects: &mut Vec<Effect>) {
-        // A change waits for the write that has its commit. Entries are applied in order, so later ones wait behind it.
+        // A membership change waits for the write that records its commit. Entries are applied in order, so all later
+        // entries must wait for that write, too.
         let awaited_write = if commits_change {
             self.open.back_mut()
         } else {
@@ -198,7 +202,7 @@ fn take_messages(ready: &mut Ready, raw: &RawNode<Log>) -> Vec<Message> {
     let mut messages = ready.take_messages();
     messages.extend(ready.take_persisted_messages());
 
-    // raft does not use the index of a heartbeat, so members of older releases ignore it.
+    // raft does not use a heartbeat's `index` field, so it is free for this purpose, and older releases ignore it.
     for message in &mut messages {
         if message.get_msg_type() == MessageType::MsgHeartbeat {
             message.index = replicated(raw);

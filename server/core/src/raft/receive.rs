@@ -66,18 +66,19 @@ impl Node {
     /// Whether a well-formed message must be kept from raft.
     fn ignores_message(&self, message: &Message) -> bool {
         match message.get_msg_type() {
-            // Members forward batches instead of proposals, operators ask the leader itself for a transfer, and a
-            // snapshot is installed by opening the member again.
+            // Mechi never sends these. Members forward batches instead of proposals, operators ask the leader directly
+            // for a transfer, and snapshots are installed outside of raft, by reopening the member.
             MessageType::MsgPropose | MessageType::MsgTransferLeader | MessageType::MsgSnapshot => true,
 
-            // It starts a campaign, and raft panics if it wins with unsaved entries.
+            // This message starts a campaign, and raft panics if it wins an election while entries are unsaved.
             MessageType::MsgTimeoutNow => self.writes.is_open(),
 
-            // raft indexes the first entry of a read request without a bounds check. And with a single voter, a leader
-            // confirms reads alone, even if that voter is another member.
+            // raft indexes the first entry of a read request without a bounds check. Also, a leader that is no longer a
+            // voter must not serve reads: if there is only one voter, raft confirms reads without asking it.
             MessageType::MsgReadIndex => message.entries.len() != 1 || self.leads_without_vote(),
 
-            // Sending the lost entries again would hide the loss. The next heartbeat reveals it to the follower.
+            // If the follower has lost acknowledged entries, raft must not resend them, since that would hide the loss.
+            // The follower detects it from the next heartbeat, and stops.
             MessageType::MsgAppendResponse => self.follower_lost_entries(message),
 
             _ => false,
@@ -92,9 +93,9 @@ impl Node {
         // An error says that raft ignored the message: it has a local type, or is a response from an unknown member.
         let _ = self.raw.step(message);
 
-        // The response to a commit notice only repeats the last acknowledgement, so it is not sent. If that
-        // acknowledgement was lost, the leader asks again after its next heartbeat, with an append that commits nothing
-        // new.
+        // Drop our response to a commit notice (an empty append that advances the commit index), since it only repeats
+        // our last acknowledgement. If that acknowledgement was lost, the leader sends another append after its next
+        // heartbeat. That append does not advance the commit index, so we do respond to it.
         if is_commit_notice && self.commit_index() > commit_before {
             self.raw.raft.msgs.pop_if(|last| last.get_msg_type() == MessageType::MsgAppendResponse && !last.reject);
         }
@@ -112,7 +113,8 @@ fn is_plausible(message: &Message) -> bool {
     message.get_msg_type() != MessageType::MsgAppend || has_consecutive_entries(message)
 }
 
-/// Whether the entries of an append follow each other without a gap, in terms that ascend to the sender's at most.
+/// Whether the entries of an append have consecutive indexes, and terms that neither decrease nor exceed the sender's
+/// term.
 fn has_consecutive_entries(append: &Message) -> bool {
     let mut previous_index = append.index;
     let mut previous_term = append.log_term;

@@ -1,9 +1,9 @@
-//! Lets a leader whose disk is slow or hangs hand over to a faster member.
+//! Transfers leadership to a faster member if the leader's disk is slow or hangs.
 //!
-//! The leader times one entry at a time, in a *probe*. It compares its own write of that entry with the time that a
-//! quorum of the other members needs for it. It hands over after several slow writes in a row, or when one write hangs
-//! for an election timeout. If all disks are slow, or every quorum needs this member, no other leader would be faster,
-//! and it stays.
+//! The leader times one entry at a time, in a *probe*. It compares how long its own write of the entry takes with how
+//! long a quorum of the other members takes to acknowledge the entry. It hands over after several slow writes in a row,
+//! or when one write hangs for an election timeout. If all disks are slow, or every quorum needs this member, no other
+//! leader would be faster, so this member remains the leader.
 
 use super::Node;
 use crate::effect::Effect;
@@ -16,7 +16,7 @@ pub(super) struct SlowDisk {
     probe: Option<Probe>,
     /// The number of slow writes since the last fast one.
     slow_count: u32,
-    /// The time that those writes took in all.
+    /// The total duration of the slow writes since the last fast one.
     slow_total_ms: u64,
 }
 
@@ -29,7 +29,7 @@ struct Probe {
     others: Option<Others>,
 }
 
-/// How a quorum of the other members did with the entry of a probe.
+/// How long a quorum of the other members took to acknowledge the probed entry.
 #[derive(Clone, Copy)]
 struct Others {
     took_ms: u64,
@@ -42,11 +42,12 @@ impl Probe {
         now.0 - self.began_at.0
     }
 
-    /// Whether the write has taken long by `now`, and much longer than that of the other members.
+    /// Whether this leader's write is slow as of `now`, both in absolute terms and compared with the other members.
     fn is_slow(&self, now: MonoMillis) -> bool {
         let Some(others) = self.others else { return false };
         let own_ms = self.elapsed_ms(now);
-        own_ms >= SLOW_WRITE_MS && own_ms >= others.took_ms * SLOW_WRITE_RATIO
+        let is_above_threshold = own_ms >= SLOW_WRITE_MS;
+        is_above_threshold && own_ms >= others.took_ms * SLOW_WRITE_RATIO
     }
 }
 
@@ -107,7 +108,9 @@ impl Node {
 
         self.slow_disk.slow_count += 1;
         self.slow_disk.slow_total_ms += probe.elapsed_ms(self.now);
-        if self.slow_disk.slow_count >= SLOW_WRITES_MAX && self.slow_disk.slow_total_ms >= SLOW_WRITES_MS {
+        let has_reached_count_limit = self.slow_disk.slow_count >= SLOW_WRITES_MAX;
+        let has_reached_total_time_limit = self.slow_disk.slow_total_ms >= SLOW_WRITES_MS;
+        if has_reached_count_limit && has_reached_total_time_limit {
             self.hand_over_to_faster(probe);
         }
     }

@@ -4,9 +4,10 @@
 //! campaign: when the leader fails, it may hold the only other copy of a committed entry, and then no other member can
 //! win. So it campaigns last, and if it wins, it hands over as soon as another voter has caught up.
 //!
-//! Such a member marks its messages with a negative priority, so that a leader knows which voters to prefer. Its
-//! requests for votes stay unmarked. raft-rs refuses the vote to a candidate of lower priority unless that has more
-//! entries, so a candidate whose log is newer but not longer could never win, and neither could any other.
+//! Such a member marks its messages with a negative priority, so that a leader knows which voters to prefer. Its vote
+//! requests must stay unmarked, because raft-rs votes for a candidate of lower priority only if the candidate has a
+//! longer log. If this member's log were newer but not longer, it could then never win, and neither could the members
+//! with older logs.
 //!
 //! Nothing here affects safety: raft's own rules decide every election and every transfer.
 
@@ -34,7 +35,7 @@ pub(super) struct Successors {
     caught_up_index: Index,
     /// The handovers that this member has begun since it was elected, because it avoids leadership.
     attempts: u32,
-    /// The first tick at which it may begin another one.
+    /// The first tick at which this member may begin another handover.
     next_attempt_tick: u64,
 }
 
@@ -56,10 +57,10 @@ impl Node {
         }
     }
 
-    /// The live voter with the longest log. One that avoids leadership, or is short of disk space, is chosen only if no
-    /// other has caught up.
+    /// The live voter with the longest log. A voter that avoids leadership, or is short of disk space, is chosen only
+    /// if no other has caught up.
     fn best_successor(&self) -> Option<MemberId> {
-        // Right after a check of the quorum, no member counts as active, and the logs alone decide.
+        // raft clears `recent_active` for all members at each quorum check. Right after one, the other criteria decide.
         let merit = |(voter, progress): &(MemberId, &Progress)| {
             (progress.recent_active, self.is_ready_to_lead(*voter, progress), progress.matched, *voter)
         };
@@ -73,7 +74,7 @@ impl Node {
     }
 
     fn is_ready_to_lead(&self, voter: MemberId, progress: &Progress) -> bool {
-        // A new leader counts 0 for each voter that has not answered it yet.
+        // On a new leader, `matched` is 0 for each voter that has not responded yet, so require at least 1.
         let has_caught_up = progress.matched >= self.successors.caught_up_index.max(1);
         has_caught_up && !self.avoids_leadership(voter) && !self.is_short_follower(voter)
     }
@@ -96,7 +97,8 @@ impl Node {
         }
     }
 
-    /// Learns from a message whether its sender avoids leadership. A restart with other flags changes that.
+    /// Learns from a message whether its sender avoids leadership. This can change whenever the sender restarts with
+    /// other flags.
     pub(super) fn note_avoidance(&mut self, message: &Message) {
         if is_vote_request(message) {
             return;
@@ -146,7 +148,7 @@ impl Node {
             return;
         }
 
-        // The attempts take the voters in turn, since one may answer its leader and still be unable to win.
+        // Try a different voter in each attempt, since a voter may respond to its leader and still be unable to win.
         ready.sort_unstable();
         let attempts = self.successors.attempts;
         self.transfer(ready[attempts as usize % ready.len()]);

@@ -9,7 +9,7 @@ use crate::disk::SECTOR_BYTES;
 use crate::limits::{THROTTLE_BURST_MS, THROTTLE_HORIZON_MS};
 use crate::types::MonoMillis;
 
-/// The bytes that an append takes in the WAL beside its data: the header and padding of its batch, and a mark.
+/// The overhead of an append in the WAL: the header and padding of its WAL batch, and the mark that follows it.
 const OVERHEAD_BYTES: u64 = 2 * SECTOR_BYTES as u64;
 
 const MICROS_PER_MS: u64 = 1_000;
@@ -17,7 +17,7 @@ const MICROS_PER_MS: u64 = 1_000;
 /// Limits the rate of one member's appends.
 #[derive(Debug)]
 pub(super) struct Throttle {
-    /// The keeper's last report, less the appends since.
+    /// The bytes that may still be written: the keeper's last report, minus the appends since then.
     writable_bytes: u64,
     /// The time at which the earlier appends would be done at the allowed rate.
     busy_until_micros: u64,
@@ -45,7 +45,8 @@ impl Throttle {
     pub(super) fn spend(&mut self, now: MonoMillis, data_bytes: usize) {
         let bytes = data_bytes as u64 + OVERHEAD_BYTES;
 
-        // The append takes the same share of the horizon as of the writable bytes, and at most all of it.
+        // The allowed rate is `writable_bytes` per horizon. Compute how long this append takes at that rate, capped at
+        // one horizon.
         let delay_micros = bytes * THROTTLE_HORIZON_MS * MICROS_PER_MS / self.writable_bytes.max(bytes);
         self.busy_until_micros = self.busy_until_micros.max(now.0 * MICROS_PER_MS) + delay_micros;
         self.writable_bytes = self.writable_bytes.saturating_sub(bytes);

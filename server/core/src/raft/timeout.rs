@@ -1,4 +1,4 @@
-//! Raft ticks from milliseconds, and election timeouts that a seed reproduces.
+//! Converts milliseconds to raft ticks, and derives reproducible election timeouts from a seed.
 
 use crate::checksum::digest::mix;
 use crate::types::{MemberId, MonoMillis, Term};
