@@ -1,20 +1,20 @@
 //! The order in which lagging watchers catch up.
 //!
-//! One slice of history serves only a few lagging watchers, and none may starve. So they take turns, on two levels.
-//! The hub's *ring* orders the streams, and each stream orders its own lagging watchers. A stream with thousands of
-//! watchers thus cannot crowd out a stream with one.
+//! One slice of history serves only a few lagging watchers, and none may starve. So they take turns, on two levels. The
+//! hub's *ring*, a round-robin queue, orders the streams, and each stream orders its own lagging watchers. A stream
+//! with thousands of watchers thus cannot crowd out a stream with one.
 //!
-//! A *turn* is a number from a counter, and both queues are maps by turn. A stream or watcher goes to the back by
-//! taking a new turn, and can leave from any place in O(log n).
+//! A *turn* is a number from a counter, and both queues are maps ordered by turn. A stream or watcher goes to the back
+//! by taking a new turn, and can leave from any place in O(log n).
 //!
-//! Invariant: a stream is in the ring exactly if it has room and a lagging watcher.
+//! Invariant: a stream is in the ring if and only if it has a lagging watcher, and room for more responses.
 
 use super::hub::WatchHub;
 use super::stream::StreamId;
 use super::watcher::Slot;
 
 impl WatchHub {
-    /// Lets a watcher catch up from `next_revision` on, behind the other lagging watchers of its stream.
+    /// Marks a watcher as lagging from `next_revision` on, and puts it at the back of its stream's queue.
     pub(super) fn lag(&mut self, slot: Slot, next_revision: i64) {
         self.stop_lagging(slot);
         self.last_turn += 1;
@@ -33,7 +33,8 @@ impl WatchHub {
         self.update_ring(stream_id);
     }
 
-    /// Lets every synced watcher catch up from above the cursor.
+    /// Marks every synced watcher as lagging. Each resumes after the cursor, the last revision that was sent to synced
+    /// watchers.
     pub(super) fn lag_all(&mut self) {
         let synced: Vec<Slot> = self.watchers.slots().filter(|&slot| !self.watchers.get(slot).is_lagging()).collect();
         for slot in synced {
@@ -52,7 +53,7 @@ impl WatchHub {
         self.index.insert(&watcher.filter, slot);
     }
 
-    /// Takes a watcher out of its stream's lagging ones, if it is among them. The caller updates the ring.
+    /// Removes a watcher from its stream's queue of lagging watchers, if it is there. The caller updates the ring.
     pub(super) fn stop_lagging(&mut self, slot: Slot) {
         let watcher = self.watchers.get_mut(slot);
         let Some(turn) = watcher.turn.take() else { return };
@@ -67,7 +68,8 @@ impl WatchHub {
     pub(super) fn update_ring(&mut self, stream_id: StreamId) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
 
-        // The change may have given the ring a watcher that waits for no load.
+        // Catching up stalls while all watchers in the ring wait for values from the database. This change may have
+        // added a watcher that can proceed, so try again.
         self.loads.is_history_stalled = false;
 
         let belongs_in_ring = stream.has_room() && !stream.lagging.is_empty();

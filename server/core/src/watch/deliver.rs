@@ -1,8 +1,9 @@
 //! Sends events: new changes to the synced watchers, and history to the lagging ones.
 //!
-//! Both paths read one [`Slice`], and hand each watcher its part of it. [`WatchHub::dispatch`] reads above the cursor,
-//! for the hub's index. [`WatchHub::catch_up`] reads up to the cursor, for a small group of lagging watchers. A watcher
-//! whose stream runs out of room lags from the first revision that it has missed.
+//! Both paths read one [`Slice`], and hand each watcher its part of it. [`WatchHub::dispatch`] serves all synced
+//! watchers, and reads above the *cursor*, the last revision that they have been sent. [`WatchHub::catch_up`] reads up
+//! to the cursor, for a small group of lagging watchers. A watcher whose stream runs out of room lags from the first
+//! revision that it has missed.
 
 use super::history_slice::{Match, MissingValues, Slice, SliceQuery};
 use super::hub::{Out, WatchHub};
@@ -39,8 +40,9 @@ impl WatchHub {
             return Ok(());
         }
 
-        // The sweep waits for the cursor, so only an installed snapshot removes changes that were not sent. The
-        // watchers that miss them lag now, and `catch_up` cancels them.
+        // Changes that were not sent yet are no longer in the history. The sweep never passes the cursor, so an
+        // installed snapshot must have removed them. Mark all watchers as lagging: `catch_up` then cancels those that
+        // need the removed changes.
         if self.cursor + 1 < mvcc.history_from() {
             self.lag_all();
             self.cursor = through;
@@ -79,7 +81,7 @@ impl WatchHub {
     /// Lets one group of lagging watchers catch up by one slice.
     ///
     /// The watchers whose values have just been loaded go first, so that the hub can drop those values. Otherwise the
-    /// ring decides, so that each watcher makes progress.
+    /// streams take turns in the order of the ring (see `catch_up_order`), so that each watcher makes progress.
     pub(super) fn catch_up(&mut self, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
         if let Some(load) = self.loads.take_completed_history() {
             return self.catch_up_after_load(load, mvcc, out);
@@ -100,7 +102,7 @@ impl WatchHub {
     fn catch_up_after_load(&mut self, load: HistoryLoad, mvcc: &Mvcc, out: &mut Out) -> Result<(), Fatal> {
         let HistoryLoad { mut slots, through, records } = load;
 
-        // During the load, a watcher may have been removed, or a compaction may have passed it.
+        // During the load, a watcher may have been removed, or a compaction may have removed its next revision.
         slots.retain(|&slot| {
             self.watchers.get_lagging(slot).is_some_and(|watcher| watcher.next_revision >= mvcc.compact_revision())
         });
@@ -115,7 +117,7 @@ impl WatchHub {
     /// Chooses the next group from the front of the ring.
     ///
     /// The first watcher decides where the slice begins. A watcher that is further behind cannot use that slice. It
-    /// keeps its place, and so comes to the front itself.
+    /// keeps its place, so it eventually reaches the front, and gets a slice of its own.
     fn next_group(&self, compact_revision: i64) -> Group {
         let is_ready = |&slot: &Slot| self.watchers.get(slot).awaited_round != Some(self.loads.round);
 
@@ -160,12 +162,13 @@ impl WatchHub {
             watchers.insert(&self.watchers.get(slot).filter, slot);
         }
 
-        // Clients must not notice how far the sweep is, so their history begins at the compact revision.
+        // Compacted revisions may still exist until they are swept. Clients must not see them, so start the history at
+        // the compact revision.
         let query = SliceQuery { from, through, history_from: mvcc.compact_revision(), watchers: &watchers, loaded };
         self.read_slice(&query, mvcc)
     }
 
-    /// Cancels watchers whose next revision is compacted. One whose stream has no room waits for a later turn.
+    /// Cancels watchers whose next revision is compacted. A watcher whose stream has no room waits for a later turn.
     fn cancel_compacted(&mut self, slots: &[Slot], mvcc: &Mvcc, out: &mut Out) {
         for &slot in slots {
             if self.has_room(self.watchers.get(slot).stream_id) {
@@ -204,7 +207,8 @@ impl WatchHub {
         }
     }
 
-    /// Lets those watchers of `slots` wait that need the values which were missing behind `slice_end`.
+    /// Requests the `missing` values, which the revisions after `slice_end` need. The watchers in `slots` that cannot
+    /// proceed without them wait for the load.
     ///
     /// Only one load for history runs at a time. If another one is running, these watchers wait for its end, and ask
     /// again in their next turn.
@@ -222,9 +226,9 @@ impl WatchHub {
 
     /// Sends a watcher its `matches` of `slice`. Returns the first revision that its stream had no room for.
     ///
-    /// Each response has `header_revision`, or without one the revision of its last event. The header of a response
-    /// with events promises nothing: a client resumes after the last event that it received. Only a progress
-    /// notification says that all events up to its revision were sent.
+    /// The header of each response contains `header_revision` or, if that is `None`, the revision of the response's
+    /// last event. The header of a response with events promises nothing: a client resumes after the last event that it
+    /// received. Only a progress notification says that all events up to its revision were sent.
     fn deliver(
         &mut self,
         slot: Slot,
@@ -281,7 +285,8 @@ impl WatchHub {
         watcher.is_quiet = false;
         let Watcher { stream_id, watch_id, fragment: accepts_fragments, gate, .. } = *watcher;
 
-        // `created` had the store's revision, which the hub may not have reached yet. No later header may be lower.
+        // The watch's `created` response reported the store's revision, which the hub may not have reached yet. Header
+        // revisions must not go backwards, so `gate` is their lower bound.
         let revision = revision.max(gate);
 
         let mut rest = events;

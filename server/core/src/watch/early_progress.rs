@@ -6,11 +6,13 @@
 //!
 //! - A linearizable read of a key *prompts* a notification to the watchers of the folder with that name.
 //! - With several endpoints, the read may go to another member than the watch. So a stream that requests notifications
-//!   in quick succession is *eager* for a while: its watchers are notified whenever the cursor moves. A single request
-//!   is no reason for that, since kube-apiserver delays only a request that closely follows another one.
+//!   in quick succession is *eager* for a while: its watchers are notified whenever the hub has dispatched new
+//!   revisions. A single request does not make a stream eager, since kube-apiserver delays only a request that closely
+//!   follows another one.
 //!
-//! An early notification must be news to its watcher. One that repeats the revision of an event is even harmful:
-//! clientv3 up to 3.5.7 resumes *at* the revision of a notification, and would deliver that event again.
+//! An early notification is sent only if its revision is higher than any that the watcher has seen. A notification that
+//! repeats the revision of an event is even harmful: clientv3 up to 3.5.7 resumes *at* the revision of a notification,
+//! and would deliver that event again.
 //!
 //! Both rules apply only to watchers with `progress_notify`, whose clients expect notifications at any time. Both are
 //! best effort: a client whose watcher is left out still requests a notification itself.
@@ -48,13 +50,13 @@ pub(super) struct EagerPeriod {
 }
 
 impl EagerPeriod {
-    /// The period that a request at `now` earns, after the `last` one of its stream.
+    /// Computes the period for a progress request at `now`, given the stream's `last` period.
     ///
-    /// It doubles while each request closely follows the last period. So a client gets early notifications for about as
-    /// long as it has already needed them.
+    /// The length doubles each time a request arrives shortly after the last period has ended. So a client gets early
+    /// notifications for about as long as it has already needed them.
     pub(super) fn after(last: Option<Self>, now: MonoMillis) -> Self {
         let length_ms = match last {
-            // The request has crossed an early notification.
+            // The stream is still eager: the client sent this request before an early notification reached it.
             Some(last) if now < last.end() => return last,
             Some(last) if now.0 < last.end().0 + WATCH_EAGER_MS_MIN => {
                 (2 * last.length_ms).clamp(WATCH_EAGER_MS_MIN, WATCH_EAGER_MS_MAX)
@@ -106,7 +108,7 @@ impl Prompts {
         }
     }
 
-    /// Makes a stream eager for the `period` that its request has earned.
+    /// Makes a stream eager until the end of `period`.
     pub(super) fn make_eager(&mut self, stream_id: StreamId, period: EagerPeriod) {
         if period.length_ms > 0 {
             self.eager_until.insert(stream_id, period.end());

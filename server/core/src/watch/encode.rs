@@ -31,8 +31,8 @@ impl WatchMessage {
         self.len() == 0
     }
 
-    /// Returns the bytes that the message counts for until its client takes it: its length and a fixed overhead.
-    /// [`super::Input::Credit`] returns the same number.
+    /// Returns the size that flow control charges for the message until its client takes it: its length plus a fixed
+    /// overhead. [`super::Input::Credit`] later refunds this amount.
     pub fn cost(&self) -> usize {
         self.len() + WATCH_MESSAGE_OVERHEAD_BYTES
     }
@@ -76,7 +76,7 @@ impl Prefixes {
     /// Bytes of one allocation of the buffer.
     const CHUNK_BYTES: usize = 16 * 1024;
 
-    /// Encodes `response`, which has no events; those are further pieces.
+    /// Encodes `response`, which must not contain events. The caller appends the events as separate pieces.
     pub(super) fn encode(&mut self, response: &pb::WatchResponse) -> Bytes {
         let len = response.encoded_len();
         if self.buffer.capacity() < len {

@@ -32,7 +32,7 @@ pub(super) struct Filter {
     pub(super) no_put: bool,
     /// Whether deletions are left out.
     pub(super) no_delete: bool,
-    /// Whether events carry the version before them.
+    /// Whether each event includes the previous version of its key.
     pub(super) prev_kv: bool,
 }
 
@@ -57,7 +57,8 @@ impl Filter {
         })
     }
 
-    /// Whether the watcher gets events of `change`'s kind. The index selects by key.
+    /// Whether the watcher wants this kind of change (put or delete). The key is not checked: the hub's index does
+    /// that.
     pub(super) fn wants(&self, change: &Change) -> bool {
         if change.tombstone { !self.no_delete } else { !self.no_put }
     }

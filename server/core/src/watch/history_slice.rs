@@ -1,11 +1,11 @@
 //! Reads one bounded piece of history, matches its changes with watchers, and encodes their events.
 //!
 //! An event has two forms, with and without the key's previous version. Each form is encoded once, for the first
-//! watcher that needs it and has room, and then shared.
+//! watcher that needs it and whose stream has room, and then shared.
 //!
-//! An event may need a value that is only in the database, and the hub never waits for that. The slice then ends before
-//! that revision. The reader still goes on to the slice's bounds, and notes all further values that are not in memory,
-//! so that one load fetches them together.
+//! An event may need a value that is only in the database, and the hub never waits for the database. The slice then
+//! ends before the event's revision. The reader keeps scanning until it reaches a size limit, and notes all further
+//! values that are not in memory, so that one load fetches them together.
 //!
 //! Invariant: a slice consists of whole revisions. The revision that crosses a bound is still read to its end.
 
@@ -27,7 +27,8 @@ pub(super) struct SliceQuery<'a> {
     pub(super) from: i64,
     /// The last revision, unless the slice is full before.
     pub(super) through: i64,
-    /// Only the events above this revision carry a previous version. That of an earlier event counts as compacted.
+    /// Only the events above this revision carry a previous version. For earlier events, the previous version is
+    /// treated as compacted.
     pub(super) history_from: i64,
     /// The watchers. Each matches only from its own next revision on.
     pub(super) watchers: &'a Index,
@@ -67,15 +68,15 @@ pub(super) struct Event {
 /// The state of one form of an event.
 #[derive(Debug, Default)]
 enum Form {
-    /// No watcher that had room has needed it.
+    /// This form was not encoded, since no watcher whose stream had room needed it.
     #[default]
     Unneeded,
-    /// It lies behind the end of the slice, since a value is missing.
+    /// This form was not encoded, since this event or an earlier one needs a value that is not in memory.
     Missing,
     Encoded(Bytes),
 }
 
-/// The values that the revisions behind a slice need from the database.
+/// The values that the revisions after a slice need from the database.
 #[derive(Debug, Default)]
 pub(super) struct MissingValues {
     pub(super) revisions: Vec<Revision>,
@@ -153,9 +154,9 @@ struct SliceReader<'a> {
     encoded_bytes: usize,
     /// No value is missing up to this revision.
     complete_through: i64,
-    /// The evicted values that the revisions behind `complete_through` need.
+    /// The evicted values that the revisions after `complete_through` need.
     evicted: EvictedValues,
-    /// The watchers of the current change's key. It is kept between changes only for its allocation.
+    /// The watchers of the current change's key. This is a field only so that its allocation is reused.
     candidates: Vec<Slot>,
 }
 
@@ -220,9 +221,10 @@ impl SliceReader<'_> {
     }
 }
 
-/// Finds the evicted values of events among the loaded ones, and notes each that was needed.
+/// Looks up evicted values among the values that were loaded for this slice, and records every lookup.
 ///
-/// A value that was found is noted too. If another value of its revision is missing, the next load must bring both.
+/// Successful lookups are recorded too. Loaded values are dropped after each slice, so if another value of the same
+/// revision is missing, the next load must fetch both.
 #[derive(Default)]
 struct EvictedValues {
     needed: MissingValues,

@@ -2,6 +2,9 @@
 //!
 //! [`WatchHub::feed`] only records an input, and needs no access to the state. [`WatchHub::settle`] reads the state,
 //! and so runs under a lock that apply also needs. Each call therefore does only a bounded piece of each kind of work.
+//!
+//! A *synced* watcher has been sent all its events up to the hub's *cursor*. A *lagging* watcher is catching up from
+//! the history.
 
 use super::early_progress::Prompts;
 use super::encode::{Header, Prefixes, WatchMessage};
@@ -33,11 +36,12 @@ pub struct Config {
     pub fragment_bytes: usize,
     /// Milliseconds between progress notifications to a watcher that asked for them and got no events.
     pub progress_interval_ms: u64,
-    /// Bytes sent to one stream that its client has not taken. Beyond them, its watchers lag.
+    /// The maximum bytes sent to one stream that its client has not read yet. Above this, the stream's watchers lag.
     pub stream_bytes_max: usize,
-    /// Such bytes of all streams together. Beyond them, streams and responses get only a small share of their bounds.
+    /// The maximum unread bytes of all streams together. Above this, the bounds for each stream and each response
+    /// shrink to a small fraction.
     pub total_bytes_max: usize,
-    /// Bytes of events that one response gathers from several revisions.
+    /// The size up to which the events of several revisions are combined into one response.
     pub response_bytes_target: usize,
     /// The number of changes that one slice reads.
     pub slice_changes_max: usize,
@@ -68,7 +72,8 @@ pub enum Input {
     Request(StreamId, pb::WatchRequest),
     /// Sets the user for a stream's later watches; until then the caller is anonymous.
     Caller(StreamId, Caller),
-    /// The server has refused a create request for this reason. The response keeps its place among the stream's others.
+    /// The server has refused a create request for this reason. The hub sends the refusal, so that the stream's
+    /// responses stay in request order.
     Refuse(StreamId, String),
     /// All changes up to this revision are applied and visible to the next `settle`. A lower revision than the hub's is
     /// ignored.
@@ -151,7 +156,7 @@ pub struct WatchHub {
     // Permissions.
     /// The auth revision ([`Auth::enforced`]) against which the watchers were checked, or are being checked.
     auth_revision: u64,
-    /// The first watcher that is not checked against it yet; `None` if all are.
+    /// The first watcher that is not checked against `auth_revision` yet; `None` if all are.
     first_unchecked: Option<Slot>,
 }
 
@@ -225,7 +230,8 @@ impl WatchHub {
             return Err(Fatal::Bug(message));
         }
 
-        // A user who has lost a permission must get no further event, so nothing is sent until all are checked.
+        // A user who has lost a permission must get no further event, so nothing is sent until all watchers are
+        // checked.
         let all_are_checked = self.check_permissions(auth, mvcc, out);
         if !all_are_checked {
             return Ok(true);
@@ -389,7 +395,7 @@ impl WatchHub {
         Ok(())
     }
 
-    /// Removes a watcher, and tells its client so. The reason is empty if the client has asked for it.
+    /// Removes a watcher, and tells its client so. The reason is empty if the client has requested the cancellation.
     fn cancel(&mut self, slot: Slot, cancel_reason: String, mvcc: &Mvcc, out: &mut Out) {
         let Watcher { stream_id, watch_id, .. } = self.remove_watcher(slot);
         let response = pb::WatchResponse { watch_id, canceled: true, cancel_reason, ..Default::default() };

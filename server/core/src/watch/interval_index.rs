@@ -1,8 +1,8 @@
 //! Finds the watchers of a key, at a cost that does not depend on the watchers of other keys.
 //!
 //! The watchers of single keys are in a map. The watchers of ranges are in an *interval tree*: a search tree ordered by
-//! the ranges' starts, in which each node also has the largest end in its subtree. A search skips every subtree whose
-//! ranges all end at or before the key. Watchers of the same range share a node.
+//! the ranges' starts, in which each node also stores the largest end in its subtree. A search skips every subtree
+//! whose ranges all end at or before the key. Watchers of the same range share a node.
 //!
 //! The tree is balanced as a *treap*: each node has a pseudo-random priority, and no child has a higher one than its
 //! parent. The priorities are hashes of a counter, so the tree has the same shape in every run.
@@ -139,7 +139,7 @@ fn insert(tree: &mut Tree, range: &KeyRange, slot: Slot, priority: u64) {
     *tree = merge(merge(below, Some(Box::new(node))), above);
 }
 
-/// Removes a watcher from the node of `range`, and that node with its last watcher.
+/// Removes a watcher from the node of `range`. If it was the last watcher, removes the node, too.
 fn remove(tree: &mut Tree, range: &KeyRange, slot: Slot) {
     let end = End::of(range);
     let Some(node) = find(tree, &range.from, &end) else { return };
@@ -218,7 +218,7 @@ fn visit_containing(tree: &Tree, key: &[u8], visit: &mut dyn FnMut(Slot)) {
     }
     visit_containing(&node.left, key, visit);
 
-    // This range begins behind the key, and so do all ranges to its right.
+    // This range begins after the key, and so do all ranges to its right.
     if node.from > key {
         return;
     }

@@ -3,8 +3,8 @@
 //! The hub works under a lock on the state, and serves all watchers. It must therefore never wait for the database. It
 //! asks for a [`Load`] instead, which the server runs and returns as [`super::Input::Loaded`].
 //!
-//! At most two loads are open: one for the dispatch of new changes, and one for history. A long catch-up thus never
-//! delays the synced watchers, and the loaded values take bounded memory.
+//! At most two loads are in progress: one for the dispatch of new changes, and one for history. A long catch-up thus
+//! never delays the synced watchers, and the loaded values take bounded memory.
 
 use super::hub::WatchHub;
 use super::watcher::Slot;
@@ -65,7 +65,7 @@ pub(super) struct Loads {
     /// The number of loads for history that have completed. A watcher that waits stores this number, so one increment
     /// wakes all such watchers.
     pub(super) round: u64,
-    /// Whether every watcher in the ring waits for a load, so that catching up has no work.
+    /// Whether every lagging watcher whose stream has room waits for a load, so that catching up has no work.
     pub(super) is_history_stalled: bool,
 }
 

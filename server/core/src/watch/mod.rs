@@ -1,8 +1,8 @@
 //! Watches: each watcher gets its events in order, and a slow client delays no other.
 //!
 //! A member may have a hundred thousand watchers, and their clients may stop reading at any time. A buffer for each
-//! watcher would grow without a bound. So watchers have no buffers. The store's history has every event anyway, and a
-//! watcher is only a position in it:
+//! watcher would grow without a bound. So watchers have no buffers. The store's history contains every event anyway,
+//! and a watcher is only a position in it:
 //!
 //! - A *synced* watcher has been sent all its events up to the hub's *cursor*. It is in the hub's index of key ranges.
 //!   When the cursor moves, the hub encodes each new event once, and shares it among the matching watchers.

@@ -1,7 +1,8 @@
 //! Progress notifications: responses without events, which promise that all events up to their revision were sent.
 //!
-//! A client resumes after the revision of a notification. If one overtook an event, that client would lose the event.
-//! So a notification always carries the hub's cursor, and goes only to synced watchers. There are three kinds:
+//! A client resumes after the revision of a notification. If a notification overtook an event, that client would lose
+//! the event. So a notification always carries the hub's cursor (the revision up to which synced watchers have been
+//! sent all events), and goes only to synced watchers. There are three kinds:
 //!
 //! - *Periodic*: to each watcher with `progress_notify` that has got no event for a whole interval.
 //! - *Requested*: one for a whole stream, as soon as all its watchers are synced.
@@ -86,8 +87,8 @@ impl WatchHub {
         [self.timers.next_due(), self.prompts.next_due(self.cursor)].into_iter().flatten().min()
     }
 
-    /// Takes a stream's progress request. `revision` is the store's: the client may have read at that revision, so the
-    /// response must not be below it.
+    /// Records a stream's progress request. `revision` is the store's current revision. The client may already have
+    /// read at that revision, so the notification must not report a lower one.
     pub(super) fn request_progress(&mut self, stream_id: StreamId, revision: i64) {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return };
         let lowest = stream.progress_requests.map_or(revision, |earlier| earlier.lowest);
@@ -152,7 +153,8 @@ impl WatchHub {
 }
 
 impl Stream {
-    /// Forgets the gates that the cursor has reached. It never goes back, so they can hold nothing up again.
+    /// Drops the gates that the cursor has reached. A watcher's *gate* is the lowest revision that a notification to it
+    /// may carry. The cursor never decreases, so these gates cannot delay a notification again.
     fn drop_passed_gates(&mut self, cursor: i64) {
         while self.gates.first().is_some_and(|&(gate, _)| gate <= cursor) {
             self.gates.pop_first();

@@ -124,14 +124,14 @@ fn write(world: &mut World, args: &[Argument]) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Takes a flag of the command `watch`.
+/// Applies a flag of the `watch` command to the request.
 fn set_flag(request: &mut pb::WatchCreateRequest, flag: &str) -> Result<(), Box<dyn Error>> {
     match flag {
         "prev" => request.prev_kv = true,
         "notify" => request.progress_notify = true,
         "fragment" => request.fragment = true,
-        "noput" => request.filters.push(0),
-        "nodelete" => request.filters.push(1),
+        "noput" => request.filters.push(pb::watch_create_request::FilterType::Noput as i32),
+        "nodelete" => request.filters.push(pb::watch_create_request::FilterType::Nodelete as i32),
         flag => return Err(format!("unknown flag {flag}").into()),
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Random writes, compactions, watches and slow clients. `mechi-checker` judges what each watch receives.
+//! Tests the hub with random writes, compactions, watches and slow clients. `mechi-checker` verifies what each watch
+//! receives.
 
 use super::testing::{World, create, small};
 use super::{Config, Input, StreamId};
@@ -16,9 +17,10 @@ const STREAMS: u64 = 3;
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// One transaction. Each change has the key's place in [`KEYS`], and the value's length or `None` for a deletion.
+    /// One transaction. Each change consists of the key's index in [`KEYS`], and the value's length or `None` for a
+    /// deletion.
     Write(Vec<(usize, Option<usize>)>),
-    /// Compacts so many revisions below the newest one.
+    /// Compacts this many revisions below the newest one.
     Compact(i64),
     Sweep,
     Evict,
@@ -39,13 +41,13 @@ enum Op {
 #[derive(Clone, Debug)]
 struct Watch {
     stream: u64,
-    /// A place in [`KEYS`].
+    /// An index into [`KEYS`].
     key: usize,
-    /// A place in [`KEYS`], or the one behind them for an open range.
+    /// The range's end, as an index into [`KEYS`]. `KEYS.len()` means an open range, and `None` a single key.
     end: Option<usize>,
     /// The start relative to the newest revision.
     start: Option<i64>,
-    /// The request's options, which [`Record::watch`] names.
+    /// The request's options: `prev_kv`, `no_put`, `no_delete`, `fragment` and `progress_notify`.
     flags: [bool; 5],
 }
 

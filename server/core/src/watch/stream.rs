@@ -39,19 +39,20 @@ pub(super) struct Stream {
     /// Whether `outstanding_bytes` has reached its bound, and has not yet fallen to half of it.
     is_blocked: bool,
 
-    /// Its lagging watchers, by their turns.
+    /// Its lagging watchers, in the order in which they get to catch up.
     pub(super) lagging: BTreeMap<u64, Slot>,
-    /// Its place in the hub's ring, if it has room and lagging watchers.
+    /// Its position in the hub's round-robin queue for catching up, if it has room and lagging watchers.
     pub(super) turn: Option<u64>,
 
-    /// The gates of its watchers that were above the hub's cursor at their creation. A progress notification for the
-    /// whole stream must wait for all of them.
+    /// The `Watcher::gate` of each watcher whose gate was above the hub's cursor when the watcher was created. A gate
+    /// is the lowest revision that may be reported to the watcher, so a progress notification for the whole stream must
+    /// wait until the cursor has reached all gates.
     pub(super) gates: BTreeSet<(i64, Slot)>,
     /// Its unanswered progress requests.
     pub(super) progress_requests: Option<ProgressRequests>,
     /// The revision of its last notification for all watchers.
     pub(super) notified_revision: i64,
-    /// What its last progress request has earned; `None` before the first.
+    /// The latest period in which it gets early progress notifications; `None` before its first progress request.
     pub(super) eager_period: Option<EagerPeriod>,
     /// When its next periodic notifications are due; `None` if no watcher has asked for them.
     pub(super) progress_due: Option<MonoMillis>,
@@ -91,7 +92,7 @@ impl WatchHub {
         self.outstanding_bytes > self.config.total_bytes_max
     }
 
-    /// The part of a configured bound that applies now.
+    /// Scales a configured bound down while unread responses take too much memory.
     pub(super) fn effective_bound(&self, configured_bytes: usize) -> usize {
         if self.room_bytes == 0 {
             // Every message exceeds this, so each stream gets one revision at a time.

@@ -13,7 +13,7 @@ pub(super) type Slot = u32;
 /// The watch id of a response that concerns no single watcher.
 pub(super) const NO_WATCH_ID: i64 = -1;
 
-/// One watch.
+/// One watch. It is either *synced*, and gets new events as they happen, or it *lags*, and catches up from the history.
 ///
 /// # Invariants
 ///
@@ -40,12 +40,13 @@ pub(super) struct Watcher {
     pub(super) gate: i64,
     /// Its place among its stream's lagging watchers; `None` while it is synced.
     pub(super) turn: Option<u64>,
-    /// The round of loads whose end it waits for, because its next event needs a value that is not in memory.
+    /// Set to `Loads::round` when its next event needs a value from the database. The watcher is skipped until a
+    /// completed load advances that counter.
     pub(super) awaited_round: Option<u64>,
 
     /// Whether it has got no event in the current progress interval.
     pub(super) is_quiet: bool,
-    /// The revision of its last event or of its last notification; at first, the one before its start.
+    /// The revision of the last event or notification that it was sent. Initially, this is its start revision minus 1.
     pub(super) heard_revision: i64,
 }
 
@@ -54,7 +55,7 @@ impl Watcher {
         self.turn.is_some()
     }
 
-    /// Whether it wants progress notifications, and one at the hub's `cursor` would overtake nothing.
+    /// Whether it wants progress notifications, and can safely be sent one at the hub's `cursor`.
     pub(super) fn takes_progress(&self, cursor: i64) -> bool {
         self.progress_notify && !self.is_lagging() && self.gate <= cursor
     }
@@ -114,7 +115,7 @@ impl Watchers {
         self.slots_within(0, self.table.len())
     }
 
-    /// Looks at `count` slots from `first` on.
+    /// Returns the slots that are in use among the `count` slots starting at `first`.
     pub(super) fn page(&self, first: Slot, count: usize) -> Page {
         let begin = (first as usize).min(self.table.len());
         let end = begin.saturating_add(count).min(self.table.len());
