@@ -1,8 +1,9 @@
-//! One run: a workload under one nemesis, which is one cell of the [matrix](crate::matrix).
+//! One run: a workload under one nemesis (a source of faults). Such a pair is one cell of the [matrix](crate::matrix).
 //!
-//! The clients work through three phases: a warm-up, the faults, and the recovery after healing. Each phase lasts for
-//! its planned time, and then until it has the evidence that a verdict needs, so a slow machine makes a run longer and
-//! not wrong. The runner then reads the final state, stops the members, merges their WALs, and judges the files.
+//! The clients work through three phases: a warm-up, the faults, and the recovery after healing. Each phase lasts at
+//! least its planned time, and continues until enough has happened for a verdict. A slow machine therefore makes a run
+//! longer, but does not make it fail. The runner then reads the final state, stops the members, merges their WALs, and
+//! judges the files.
 
 use crate::cluster::{self, Needs, Program};
 use crate::limits::CONVERGE_MAX;
@@ -24,7 +25,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
-/// One seed in so many is first judged without the members' WALs, since their reader may have bugs.
+/// A run whose seed is a multiple of this number is first judged without the members' WALs. The server's own code reads
+/// the WALs, so a bug in that code could otherwise hide a finding.
 const SEEDS_PER_RUN_WITHOUT_WALS: u64 = 10;
 
 /// What to run.
@@ -36,7 +38,7 @@ pub struct CellOptions {
     pub nemesis: Nemesis,
     /// The planned length of all three phases together.
     pub seconds: u64,
-    /// The server, as it was named.
+    /// The value of `--server`: `mechi`, `etcd`, or the path of a program.
     pub server: String,
     /// Number of members.
     pub members: usize,
@@ -116,7 +118,8 @@ pub fn commit() -> String {
 ///
 /// # Errors
 ///
-/// Fails if the run itself does, for example because a program does not start. Findings are no errors.
+/// Fails if the run cannot be carried out, for example because a program does not start. Findings are returned in the
+/// results, not as errors.
 pub async fn run(options: &CellOptions) -> Result<Results> {
     let program = Program::find(&options.server)?;
     if let Some(reason) = options.nemesis.why_impossible(program.kind) {
@@ -133,7 +136,7 @@ pub async fn run(options: &CellOptions) -> Result<Results> {
         bail!("{} was built without its failpoints", options.server);
     }
 
-    // The members' logs are most useful after a failure, so they are saved before that is returned.
+    // Save the members' logs before returning an error of the load, since they help to explain it.
     let load_result = run_load(options, &cluster, needs).await;
     tokio::task::block_in_place(|| cluster.stop_all())?;
     cluster.write_logs(&dir.join(LOGS))?;
@@ -160,7 +163,8 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
     nemesis::run(options.nemesis, cluster, &recorder, options.seed, schedule).await.context("inject faults")?;
 
     if let Err(error) = nemesis::heal(cluster, &recorder).await {
-        // The run continues, since each member that does not serve has a violation in its log.
+        // Continue the run. The harness has added a violation to the log of each member that does not serve, so the
+        // judge will report it.
         eprintln!("after healing: {error:#}");
     }
     recorder.healed();
@@ -181,7 +185,10 @@ async fn run_load(options: &CellOptions, cluster: &Cluster, needs: Needs) -> Res
     recorder.finish()
 }
 
-/// Starts the witnesses and the writer of ballast, if the faults need them. Returns the writer.
+/// Starts the extra clients that some faults need, and returns the ballast writer's task, if any.
+///
+/// Witnesses are watchers that record every change, in case snapshots replace the WALs. The ballast writer stores large
+/// values, so that the WALs grow quickly.
 fn start_helpers(cluster: &Cluster, needs: Needs, recorder: &Arc<Recorder>, seed: u64) -> Option<Task> {
     // etcd needs neither: its WALs are not read, and it takes a snapshot every hundred entries, whatever their size.
     if cluster.members[0].kind != Kind::Mechi {
@@ -210,7 +217,8 @@ async fn wait_for_recovery(workload: Workload, seconds: u64, recorder: &Recorder
     wait_for_evidence(seconds, has_recovered).await;
 }
 
-/// Lets the clients work for so many seconds, and then until there is evidence. If none comes, the judge reports that.
+/// Lets the clients work for `seconds`, and then until `has_evidence` is true or [`CONVERGE_MAX`] has passed. A timeout
+/// is not an error here, because the judge reports missing evidence.
 async fn wait_for_evidence(seconds: u64, has_evidence: impl Fn() -> bool) {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
 

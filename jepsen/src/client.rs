@@ -1,7 +1,8 @@
 //! A client that sends each request once, with a short timeout, and records it.
 //!
 //! It never retries. Jepsen's analysis of jetcd shows why: a client that repeats writes by itself causes lost updates
-//! and dirty reads. It calls an outcome unknown unless it is certain that the request had no effect.
+//! and dirty reads. This client records a failed request's outcome as unknown unless it is certain that the request had
+//! no effect.
 
 use crate::recorder::{Completion, Level, Recorder};
 use anyhow::{Context, Result};
@@ -26,7 +27,7 @@ pub const TIMEOUT: Duration = Duration::from_millis(200);
 /// After so many timeouts in a row, the client connects again. Over a cut link, a connection may never end by itself.
 const TIMEOUTS_BEFORE_RECONNECT: u32 = 5;
 
-/// The numbers of the clients in a history. Two clients that run at the same time need different ones.
+/// The thread numbers that identify clients in a history. Clients that run at the same time need different numbers.
 pub(crate) mod threads {
     use std::ops::Range;
 
@@ -82,7 +83,7 @@ impl Failure {
         }
     }
 
-    /// The same failure, for a request whose effect does not matter.
+    /// Converts the failure into a definite one, for a request whose effect does not matter, such as a read.
     pub(crate) fn into_definite(self) -> Self {
         let (Self::Definite(reason) | Self::Indefinite(reason)) = self;
         Self::Definite(reason)
@@ -119,7 +120,7 @@ pub struct Client {
     timeout: Duration,
     /// One connection for each member.
     connections: Vec<Connection>,
-    /// The member that gets all requests. Without one, each request goes to a random member.
+    /// The member that gets all requests. If this is `None`, each request goes to a random member.
     pinned_member: Option<usize>,
     /// The member that got the last request.
     last_member: usize,
@@ -152,7 +153,7 @@ impl Client {
         Self { timeout, ..self }
     }
 
-    /// Its random numbers.
+    /// The client's random number generator.
     pub fn rng(&mut self) -> &mut Rng {
         &mut self.rng
     }
@@ -162,7 +163,7 @@ impl Client {
         &self.recorder
     }
 
-    /// Its number in the histories.
+    /// The thread number that identifies this client in the histories.
     pub fn thread(&self) -> u64 {
         self.thread
     }

@@ -13,9 +13,9 @@ pub const ELECTION_MS: u64 = 1_000;
 /// The server under test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
-    /// What it is.
+    /// Whether the server is Mechi or etcd.
     pub kind: Kind,
-    /// Where it is.
+    /// The path of the executable.
     pub path: PathBuf,
 }
 
@@ -54,14 +54,14 @@ pub struct Needs {
     pub frequent_flushes: bool,
     /// A short log, so that there are snapshots.
     pub snapshots: bool,
-    /// Large values beside the workload's, so that the WAL grows quickly.
+    /// A client that writes large values in addition to the workload, so that the WAL grows quickly.
     pub ballast: bool,
-    /// The default flags, without those that make rare events frequent.
+    /// Whether to run with the server's defaults, and omit the flags that make rare events frequent.
     pub default_flags: bool,
 }
 
 impl Needs {
-    /// Everything that either of the two needs.
+    /// Combines the needs of two faults.
     pub fn union(self, other: Self) -> Self {
         Self {
             shim: self.shim || other.shim,

@@ -11,10 +11,10 @@ pub const MEMBERS_MAX: u64 = 7;
 /// Seconds of load of one cell.
 pub const SECONDS_MAX: u64 = 3_600;
 
-/// Bytes of a file that is damaged; a segment of the log has 64 MiB.
+/// The size of the largest file that a fault may damage. A WAL segment has 64 MiB.
 pub const DAMAGED_BYTES_MAX: u64 = 1 << 30;
 
-/// Cells that one commit runs.
+/// The number of cells of the matrix that continuous integration runs for each commit.
 pub const ROTATING_CELLS: usize = 2;
 
 /// Milliseconds between two operations of a client.
@@ -39,8 +39,8 @@ pub const SETTLE_MAX: Duration = Duration::from_secs(300);
 /// How long the store must be without a write before the state counts as final.
 pub const QUIET: Duration = Duration::from_secs(5);
 
-/// How long one request of a user may take, with the client's retries.
-pub const REQUEST_MAX: Duration = Duration::from_secs(20);
+/// The timeout of one request, including the client's retries.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause between two tries to watch the store again.
 pub const FOLLOW_RETRY: Duration = Duration::from_millis(100);
@@ -57,20 +57,20 @@ pub const DEPLOYMENTS_PER_USER_MAX: usize = 3;
 /// Pods of one Deployment.
 pub const REPLICAS_MAX: u64 = 40;
 
-/// Users that also have a Deployment of urgent pods.
+/// The number of users that also have a Deployment of urgent pods, each of which needs a whole node.
 pub const URGENT_USERS_MAX: usize = 2;
 
-/// One node of so many may be needed by one user's urgent pods, so that all other pods still fit.
+/// A user may have one urgent pod per this many nodes, so that all other pods still fit.
 pub const NODES_PER_URGENT: u64 = 20;
 
 /// Nodes that are cordoned at once.
 pub const CORDONED_MAX: usize = 6;
 
-/// One node of so many may be deleted in a run, so that all pods still fit.
+/// A run may delete one node per this many nodes, so that all pods still fit.
 pub const NODES_PER_DELETION: u64 = 20;
 
-/// A run needs one fault with an effect for each so many seconds.
+/// For a verdict, the faults must have had an effect once per this many seconds, on average.
 pub const SECONDS_PER_EFFECT: u64 = 15;
 
-/// A run needs so many revisions for each second.
+/// For a verdict, the store must have created this many revisions per second, on average.
 pub const REVISIONS_PER_SECOND_MIN: u64 = 5;

@@ -50,7 +50,7 @@ pub struct MatrixOptions {
     pub resume: bool,
     /// Seconds of each cell.
     pub seconds: u64,
-    /// The server, as it was named.
+    /// The value of `--server`: `mechi`, `etcd`, or the path of a program.
     pub server: String,
     /// Members of each cluster.
     pub members: usize,

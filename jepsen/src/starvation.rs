@@ -1,7 +1,7 @@
 //! Measures how long this process had to wait for a CPU.
 //!
-//! On an overloaded machine, the members had to wait as well, and what they did late is no finding. To detect that, a
-//! thread takes short sleeps, and adds up how late it wakes.
+//! On an overloaded machine, the members had to wait as well, so a missed deadline is not their fault. To detect
+//! overload, a thread takes short sleeps, and adds up how late it wakes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 const SLEEP: Duration = Duration::from_millis(20);
 
-/// A thread may wake so much too late on a healthy machine. Only the time beyond it counts.
+/// How late a thread may wake even on a healthy machine. Only the delay beyond this tolerance is counted.
 const TOLERANCE: Duration = Duration::from_millis(20);
 
 /// The measuring thread. It ends when this is dropped.

@@ -1,8 +1,8 @@
 //! Runs one watch over a connection of its own, and records every response.
 //!
-//! A watch ends when its [`Plan`] says so, when the server cancels it, or when its connection fails. Once the run
-//! drains its watchers, the plan no longer ends it. It then asks for progress until the run is over, so that the
-//! checker can demand every event from it.
+//! A watch ends when its [`Plan`] says so, when the server cancels it, or when its connection fails. At the end of a
+//! run, the watchers are *drained*: an open watch ignores its plan's deadline, and requests progress notifications
+//! until the run is over. The checker can then require that it has received every event.
 
 use crate::limits::SECONDS_MAX;
 use crate::recorder::Recorder;
@@ -26,7 +26,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before a watcher tries again after a failure.
 pub(crate) const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// While the run drains its watchers, those that had no interval for progress requests use this one.
+/// The interval of progress requests during draining, for watchers whose plan has no interval.
 const DRAINING_PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
 
 /// How long a watcher waits for the response to its cancel request.

@@ -242,7 +242,7 @@ fn seed_from_clock() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_secs())
 }
 
-/// Refuses to overwrite an earlier run, which has left the file `marker`.
+/// Fails if `dir` contains the file `marker`, which shows that an earlier run has used the folder.
 fn ensure_no_run_in(dir: &Path, marker: &str) -> Result<()> {
     if dir.join(marker).exists() {
         bail!("{} holds a run already: name another folder, or another seed", dir.display());

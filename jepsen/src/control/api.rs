@@ -1,6 +1,6 @@
 //! A client of the API servers. It sends each request once, to the servers in turn.
 
-use crate::limits::REQUEST_MAX;
+use crate::limits::REQUEST_TIMEOUT;
 use anyhow::{Context, Result};
 use mechi_controller::apiserver::https::Target;
 use mechi_controller::json::Json;
@@ -39,7 +39,7 @@ pub(super) struct RequestCounts {
 
 /// The client that all users share.
 pub(super) struct Api {
-    /// One for each server.
+    /// The kubeconfig of each API server.
     kubeconfigs: Vec<Value>,
     turn: AtomicUsize,
     counts: Mutex<RequestCounts>,
@@ -83,7 +83,7 @@ impl Api {
             url: &url,
             authority: cluster.text("certificate-authority-data"),
             token: kubeconfig["users"][0]["user"]["token"].as_str(),
-            timeout: REQUEST_MAX,
+            timeout: REQUEST_TIMEOUT,
         };
 
         match target.call(method, body).await {

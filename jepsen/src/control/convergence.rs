@@ -1,7 +1,8 @@
-//! Decides whether the control plane has reached the desired state after healing (L1 to L3).
+//! Decides whether the control plane has reached the desired state after healing (the liveness rules L1 to L3).
 //!
-//! It has if the recorder's cache shows no difference between what the objects ask for and what exists, and if the
-//! control plane has stopped writing. A controller that keeps rewriting a correct state has not converged.
+//! The control plane has converged if the recorder's copy of the store shows no difference between what the objects ask
+//! for and what exists, and if the control plane has stopped writing. A controller that keeps rewriting a correct state
+//! has not converged.
 
 use super::api::Api;
 use super::plane::COMPONENTS;
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits until the desired state is reached and has lasted for [`QUIET`]. Returns when it was reached.
+/// Waits until the desired state is reached and has lasted for [`QUIET`]. Returns the time at which it was reached.
 ///
 /// # Errors
 ///
@@ -31,7 +32,8 @@ pub(super) async fn wait(api: &Api, recorder: &Recorder) -> Result<Instant, Vec<
     let mut quiet_since = Instant::now();
 
     loop {
-        // A user's request of unknown outcome may still take effect, so this is repeated.
+        // Uncordon nodes and resume rollouts in every round, because a delayed request of a user may still cordon or
+        // pause one.
         users::remove_obstacles(api, recorder).await;
 
         let work = recorder.last_work();
@@ -98,12 +100,12 @@ fn check_node(node: &Stored<Node>, found: &mut Vec<String>) {
     }
 }
 
-/// How many of a Deployment's pods must be ready. Those of [`GIANT`] fit on no node.
+/// How many of a Deployment's pods must be ready. The pods of [`GIANT`] fit on no node.
 fn expected_ready(deployment: &Stored<Deployment>) -> i32 {
     if deployment.metadata.name == GIANT { 0 } else { deployment.desired_replicas() }
 }
 
-/// L1: a Deployment reports that it has what it asks for.
+/// L1: a Deployment's status reports the desired number of pods.
 fn check_deployment_status(deployment: &Stored<Deployment>, found: &mut Vec<String>) {
     let key = deployment.key();
     let status = &deployment.status;
@@ -126,7 +128,7 @@ fn check_deployment_status(deployment: &Stored<Deployment>, found: &mut Vec<Stri
     }
 }
 
-/// L1: a Deployment really has those pods, whatever its status says.
+/// L1: the desired pods of a Deployment really exist, whatever its status says.
 fn check_deployment_pods(cache: &Cache, deployment: &Stored<Deployment>, found: &mut Vec<String>) {
     let meta = &deployment.metadata;
     let set_uids: BTreeSet<&str> =

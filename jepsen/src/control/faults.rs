@@ -1,7 +1,8 @@
 //! Faults of the store's members, of the control plane's processes, and of the links between them.
 //!
 //! Two series of faults run side by side, as with the nemesis `all`. One kills and pauses processes. The other cuts
-//! links and acts as an operator. So no fault undoes another.
+//! links and performs an operator's actions: compactions and transfers of leadership. The series act on different
+//! things, so neither undoes a fault of the other.
 
 use super::plane::{API, COMPONENTS, Plane, Process};
 use super::recorder::Recorder;
@@ -45,7 +46,7 @@ pub(super) struct Targets<'a> {
 ///
 /// # Errors
 ///
-/// Fails if a process cannot be handled. A fault may then still be in place.
+/// Fails if a process cannot be signalled or started. A fault may then still be in place.
 pub(super) async fn run(targets: Targets<'_>, seed: u64, end: Instant) -> Result<()> {
     let series =
         |number: u64| Series { targets, rng: Rng::new(seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15)), end };
@@ -57,7 +58,7 @@ pub(super) async fn run(targets: Targets<'_>, seed: u64, end: Instant) -> Result
 ///
 /// # Errors
 ///
-/// Fails if a process cannot be handled, or if a member does not serve again.
+/// Fails if a process cannot be signalled or started, or if a member does not serve again.
 pub(super) async fn heal(cluster: &Cluster, plane: &Plane) -> Result<()> {
     cluster.heal();
     for member in 0..cluster.len() {
@@ -122,7 +123,8 @@ impl<'a> Series<'a> {
                 0 => self.stop_members(KILL_STORE, Stop::Kill, 100..3_000).await?,
                 1 => self.stop_control(KILL_CONTROL, Stop::Kill, 0..4_000).await?,
                 2 => self.stop_members(PAUSE_STORE, Stop::Pause, 200..5_000).await?,
-                // Most of these pauses outlast a leader's lease, so that it resumes and wrongly believes that it leads.
+                // Most of these pauses outlast a leader's lease, so the process resumes in the false belief that it is
+                // still the leader.
                 _ => self.stop_control(PAUSE_CONTROL, Stop::Pause, 500..8_000).await?,
             }
             self.sleep(300..2_000).await;
@@ -153,7 +155,7 @@ impl<'a> Series<'a> {
         tokio::time::sleep_until(until.min(self.end).into()).await;
     }
 
-    /// Mostly the store's leader, sometimes any member, and rarely all.
+    /// Chooses the members for a fault: mostly the store's leader, sometimes any member, and rarely all.
     async fn random_members(&mut self) -> Vec<usize> {
         let cluster = self.targets.cluster;
         let any = self.rng.below(cluster.len() as u64) as usize;
@@ -164,7 +166,8 @@ impl<'a> Series<'a> {
         }
     }
 
-    /// Mostly a leading replica, sometimes an API server or any replica, and rarely a whole component or the nodes.
+    /// Chooses the processes for a fault: mostly a leading replica, sometimes an API server or any replica, and rarely
+    /// a whole component or the nodes.
     fn random_processes(&mut self) -> Vec<&'a Process> {
         let Targets { plane, recorder, .. } = self.targets;
         let component = *self.rng.pick(&COMPONENTS);
@@ -205,7 +208,7 @@ impl<'a> Series<'a> {
             Stop::Pause => "is paused",
         };
         for victim in &victims {
-            // A process that has crashed must not pass for a killed one.
+            // Check for crashes first, or a crashed process would be mistaken for one that this fault has killed.
             if let Some(exit) = plane.unexpected_exit() {
                 trace.finding(exit);
             }

@@ -45,9 +45,11 @@ pub(super) fn check_journal(dir: &Path, running_by_store: &BTreeSet<String>, tra
     Ok(journals.lines())
 }
 
-/// Searches all logs for panics, for violations, and for what schedulers have found in their own queues (S11).
+/// Searches all logs for panics, for violations, and for inconsistencies that schedulers have found in their own queues
+/// (S11).
 ///
-/// If the machine was overloaded, the violations about lateness prove nothing. They are returned and not reported.
+/// If the machine was overloaded (`is_starved`), a missed deadline proves nothing. Such violations are then returned
+/// instead of being reported as findings.
 pub(super) fn check_logs(plane: &Plane, store_logs: &Path, is_starved: bool, trace: &Trace) -> Result<Vec<String>> {
     let mut verdict = Verdict::Valid;
     for entry in std::fs::read_dir(store_logs).with_context(|| format!("list {}", store_logs.display()))? {

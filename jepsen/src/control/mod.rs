@@ -29,7 +29,7 @@ mod report;
 pub use report::{Outcome, PAGE, RESULT, Verdict};
 
 use crate::cluster::{self, Needs, Program};
-use crate::limits::{CONVERGE_MAX, REQUEST_MAX, SETTLE_MAX};
+use crate::limits::{CONVERGE_MAX, REQUEST_TIMEOUT, SETTLE_MAX};
 use crate::run_files::LOGS;
 use crate::starvation::StarvationMeter;
 use anyhow::{Context, Result, bail, ensure};
@@ -58,13 +58,14 @@ const STORE_MEMBERS: usize = 3;
 /// The time before the first fault. A short run has less.
 const WARM_UP: Duration = Duration::from_secs(10);
 
-/// If this process waited for a CPU for this percentage of the time, what happened late is no finding.
+/// If this process waited for a CPU for at least this percentage of the time, the machine counts as overloaded, and
+/// missed deadlines are not findings.
 const STARVED_PERCENT: f64 = 10.0;
 
 /// What to run.
 #[derive(Clone, Debug)]
 pub struct ControlOptions {
-    /// The server, as it was named.
+    /// The value of `--server`: `mechi`, `etcd`, or the path of a program.
     pub server: String,
     /// How long users send requests.
     pub load: Duration,
@@ -97,7 +98,8 @@ impl ControlOptions {
 ///
 /// # Errors
 ///
-/// Fails if the run itself does: a program does not start, the disk is full, or the recorder has lost history.
+/// Fails if the run cannot be carried out: a program does not start, the disk is full, or the recorder has lost
+/// history.
 pub async fn run(options: &ControlOptions) -> Result<Outcome> {
     let program = Program::find(&options.server)?;
     let store_logs = options.dir.join(LOGS).join("stores");
@@ -109,7 +111,7 @@ pub async fn run(options: &ControlOptions) -> Result<Outcome> {
     let cluster = cluster::start(&program, STORE_MEMBERS, needs, options.seed).await.context("start the store")?;
     let mut run = Run::start(options, &cluster, trace).await?;
 
-    // The members' logs are most useful after a failure, so they are saved before that is returned.
+    // Save the members' logs before returning an error of the run, since they help to explain it.
     let result = run.run().await;
     tokio::task::block_in_place(|| cluster.stop_all())?;
     cluster.write_logs(&store_logs)?;
@@ -138,6 +140,7 @@ struct Run<'a> {
     lists: Arc<AtomicU64>,
     counters: Counters,
     facts: Facts,
+    /// The reasons why the run is inconclusive.
     gaps: Vec<String>,
     starvation: StarvationMeter,
     start: Instant,
@@ -201,6 +204,7 @@ impl<'a> Run<'a> {
             }
         }
 
+        // Wait only for the API servers. The convergence check covers the nodes.
         self.wait_until_ready(0).await?;
         self.check_convergence(&api, healed).await;
         self.facts.requests = api.counts();
@@ -232,12 +236,12 @@ impl<'a> Run<'a> {
         Ok(Watcher::new(name, store, self.recorder.clone(), self.trace.clone()))
     }
 
-    /// Waits until all API servers serve, and so many nodes are ready. Returns a client of the API.
-    async fn wait_until_ready(&mut self, wanted: usize) -> Result<Api> {
+    /// Waits until all API servers serve, and at least `nodes_wanted` nodes are ready. Returns a client of the API.
+    async fn wait_until_ready(&mut self, nodes_wanted: usize) -> Result<Api> {
         let deadline = Instant::now() + CONVERGE_MAX;
         loop {
             let ready = self.recorder.with_cache(|cache| cache.all::<Node>().filter(|node| node.is_ready()).count());
-            if ready >= wanted
+            if ready >= nodes_wanted
                 && let Some(kubeconfigs) = self.plane.kubeconfigs()
             {
                 return Api::new(&kubeconfigs);
@@ -247,12 +251,15 @@ impl<'a> Run<'a> {
                 bail!("{exit}; its log is in {}", self.options.dir.join(LOGS).display());
             }
             self.check_recording()?;
-            ensure!(Instant::now() < deadline, "the API does not serve, or only {ready} of {wanted} nodes are ready");
+            ensure!(
+                Instant::now() < deadline,
+                "the API does not serve, or only {ready} of {nodes_wanted} nodes are ready"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Lets the users and the tenant work until the faults are over and healed. Returns when they were healed.
+    /// Lets the users and the tenant work until the faults are over and healed. Returns the time of the healing.
     async fn run_load(&mut self, api: &Api, users: &mut [User<'_>]) -> Result<Instant> {
         let trace = self.trace.clone();
         let is_healed = AtomicBool::new(false);
@@ -307,7 +314,8 @@ impl<'a> Run<'a> {
 
     async fn heal(&self) {
         if let Err(error) = faults::heal(self.cluster, &self.plane).await {
-            // The run continues, since each member that does not serve has a violation in its log.
+            // Continue the run. The harness has added a violation to the log of each member that does not serve, so the
+            // final checks will report it.
             self.trace.log(&format!("after healing: {error:#}"));
         }
         self.trace.log("healed");
@@ -320,7 +328,7 @@ impl<'a> Run<'a> {
         reached.context("the recorder does not reach the store's revision")
     }
 
-    /// Returns the error of the recorder's task, if that has ended.
+    /// Returns the error of the recorder's task, if the task has ended.
     fn check_recording(&mut self) -> Result<()> {
         match self.recording.try_join_next() {
             Some(result) => result.context("the recorder")?,
@@ -350,7 +358,7 @@ impl<'a> Run<'a> {
     async fn check_members_agree(&self) -> Result<()> {
         for member in &self.cluster.members {
             let mut watcher = self.watcher(member.name.clone(), member.endpoint())?;
-            if timeout(REQUEST_MAX, watcher.list(&AtomicU64::default())).await.is_err() {
+            if timeout(REQUEST_TIMEOUT, watcher.list(&AtomicU64::default())).await.is_err() {
                 self.trace.finding(format!("{} does not answer a list after healing", member.name));
             }
         }

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// The components that elect a leader.
 pub(super) const COMPONENTS: [&str; 2] = ["scheduler", "controllers"];
 
-/// The name of the processes that serve the API. They also stand by for the controllers.
+/// The name of the processes that serve the API. They also run standby replicas of the controllers.
 pub(super) const API: &str = "api";
 
 /// The number of processes of each component, and of the API.
@@ -23,7 +23,7 @@ const REPLICAS: usize = 2;
 /// What an API server logs once it serves.
 const READY: &str = "ready; set KUBECONFIG";
 
-/// The lease is shorter than most faults, so that leaders change.
+/// Makes the leaders' leases shorter than most faults, so that the faults cause changes of leader.
 const LEASE_FLAG: &str = "--leader-elect-lease-duration=3s";
 
 /// How the simulated nodes run pods. Some pods fail after a while.
@@ -45,7 +45,7 @@ pub(super) struct Plane {
 }
 
 impl Plane {
-    /// Starts all processes. It must be called in a runtime, which their proxies need.
+    /// Starts all processes. Must be called within a tokio runtime, on which the proxies run.
     pub(super) fn start(cluster: &Cluster, options: &ControlOptions) -> Result<Self> {
         let mut plane = Self { processes: Vec::new() };
 
@@ -117,7 +117,7 @@ impl Plane {
         &self.processes
     }
 
-    /// All processes but that of the simulated nodes.
+    /// All processes except the one that simulates the nodes.
     pub(super) fn replicas(&self) -> &[Process] {
         &self.processes[..self.processes.len() - 1]
     }
@@ -132,7 +132,7 @@ impl Plane {
         self.processes.last().expect("a plane has processes")
     }
 
-    /// The process that has this identity in elections: its name, or its host and process id.
+    /// Finds a process by the identity that it uses in leader elections: either its name, or its host and process id.
     pub(super) fn with_identity(&self, identity: &str) -> Option<&Process> {
         let has_pid =
             |process: &Process| process.server.pid().is_some_and(|pid| identity.ends_with(&format!("-{pid}")));
@@ -240,7 +240,7 @@ impl Process {
         }
     }
 
-    /// How often its cut links have held something up so far.
+    /// How often the process's cut links have blocked traffic so far.
     pub(super) fn held_up(&self) -> u64 {
         self.proxies.iter().map(Proxy::held_up).sum()
     }
@@ -248,7 +248,7 @@ impl Process {
     fn unexpected_exit(&self) -> Option<String> {
         let status = self.server.wait_exit(Duration::ZERO).ok()?;
 
-        // An API server gives up if its start finds no store. This starts it again, as a supervisor would.
+        // An API server exits if it cannot reach the store during its start. Restart it, as a supervisor would.
         let gave_up = self.name().starts_with(API) && !self.has_logged_ready() && status.code() == Some(1);
         if gave_up {
             return self.server.spawn_only().err().map(|error| format!("{error:#}"));

@@ -29,10 +29,10 @@ const COUNTERS: [&str; 7] = [
     "mechi_control_stages_total",
 ];
 
-/// The totals of counters that start from 0 whenever their process does.
+/// The totals of the processes' counters. A counter is reset when its process restarts, so we add up its increases.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Counters {
-    /// The last value of each counter, by the position of its process and its name.
+    /// The last value of each counter, keyed by the index of the process and the name of the counter.
     last_values: BTreeMap<(usize, &'static str), f64>,
     totals: BTreeMap<&'static str, f64>,
 }

@@ -1,7 +1,8 @@
 //! Records the store's whole history from its first revision on.
 //!
 //! The recorder watches all keys, without a proxy. It passes each change to the auditor, which checks the control
-//! plane's safety rules, and keeps a digest of it, with which the events of other watchers are compared.
+//! plane's safety rules, and stores a digest of the change. The events that other watchers receive are compared with
+//! these digests.
 //!
 //! # Invariants
 //!
@@ -45,7 +46,7 @@ struct State {
 pub(super) struct Coverage {
     pub(super) revisions: u64,
     pub(super) object_changes: u64,
-    /// The pages and batches of watchers that were compared with the history.
+    /// The number of list pages and watch batches that were compared with the history.
     pub(super) compared_responses: u64,
     /// The number of leaders that each component has had.
     pub(super) leaders: BTreeMap<String, usize>,
@@ -105,7 +106,7 @@ impl Recorder {
         self.revision.send_replace(last_revision);
     }
 
-    /// S9: each event has the revision of the one before it, or the next.
+    /// S9: checks that the revision never falls, and rises by at most 1 from one event to the next.
     fn check_for_gaps(&self, events: &[WatchEvent], trace: &Trace) {
         let mut previous = self.revision();
         for revision in events.iter().map(WatchEvent::revision) {
@@ -127,7 +128,7 @@ impl Recorder {
         recorded.wait_for(|recorded| *recorded >= revision).await.expect("the recorder has the sender");
     }
 
-    /// The last recorded revision that an idle control plane would not have written.
+    /// The last recorded revision that changed anything other than a node's Lease.
     pub(super) fn last_work(&self) -> Revision {
         self.state().last_work
     }
@@ -166,14 +167,14 @@ impl Recorder {
         Coverage { revisions, object_changes, compared_responses: state.compared_responses, leaders: leaders.collect() }
     }
 
-    /// The number of the auditor's findings beyond those that it keeps.
+    /// The number of findings that the auditor has only counted, because its list was full.
     pub(super) fn omitted_findings(&self) -> usize {
         self.state().auditor.more()
     }
 }
 
 impl State {
-    /// Notes the last real work, and each new leader.
+    /// Records each new leader, and the last revision that changed anything other than a node's Lease.
     fn track_activity(&mut self, events: &[WatchEvent]) {
         for event in events {
             if !event.key().starts_with(NODE_LEASES.as_bytes()) {
@@ -185,7 +186,7 @@ impl State {
         }
     }
 
-    /// Keeps the digests of the control plane's keys, since the other watchers see only those.
+    /// Stores digests of the changes to the control plane's keys. The other watchers see no other keys.
     fn keep_digests(&mut self, events: &[WatchEvent], through: Revision) {
         let events = events.iter().filter(|event| event.key().starts_with(ROOT.as_bytes())).cloned().collect();
         self.history.see(&Batch { events, through });
@@ -216,7 +217,7 @@ fn describe(event: &WatchEvent) -> String {
     }
 }
 
-/// Which store a client talks to, and how far that is.
+/// A store's identity and current revision.
 pub(super) struct Position {
     pub(super) cluster_id: u64,
     pub(super) revision: Revision,

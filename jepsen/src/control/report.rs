@@ -18,7 +18,7 @@ pub const RESULT: &str = "result.json";
 /// The result as Markdown.
 pub const PAGE: &str = "result.md";
 
-/// From this length on, a run needs an effect of each kind of fault.
+/// If the faults lasted at least this long, a run is valid only if every kind of fault had an effect.
 const EVERY_KIND_FROM: Duration = Duration::from_secs(300);
 
 /// The verdict on a run.
@@ -39,7 +39,7 @@ pub struct Outcome {
     pub findings: Vec<String>,
     /// The number of findings beyond those that are listed.
     pub omitted_findings: usize,
-    /// Why the run proves too little.
+    /// The reasons why the run is inconclusive, such as too few faults or requests.
     pub gaps: Vec<String>,
     pub(super) facts: Facts,
 }
@@ -55,7 +55,7 @@ pub(super) struct Facts {
     pub(super) late_percent: f64,
 
     pub(super) requests: RequestCounts,
-    /// The namespaces that the tenant has filled.
+    /// The number of namespaces that the tenant, the user in `tenant.rs`, has filled with objects.
     pub(super) namespaces: u64,
 
     pub(super) coverage: Coverage,
@@ -96,7 +96,7 @@ impl Outcome {
         }
     }
 
-    /// Adds the reasons why the run proves too little.
+    /// Adds an entry to `gaps` for each kind of activity that happened too rarely for a verdict.
     pub(super) fn find_gaps(&mut self) {
         let facts = &self.facts;
         let mut require = |what: &str, actual: u64, minimum: u64| {

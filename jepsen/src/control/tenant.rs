@@ -1,4 +1,5 @@
-//! A user who fills a namespace and deletes it, over and over. Each new namespace of that name must be empty.
+//! The tenant: a user who fills a namespace and deletes it, over and over. Each new namespace of that name must be
+//! empty.
 //!
 //! The content is a Secret, a ConfigMap that the Secret owns, and a custom resource. A create without a response may
 //! take effect much later, even in the next namespace. So the tenant labels each object whose creation was
@@ -15,7 +16,7 @@ const SECRETS: &str = "/api/v1/namespaces/shop/secrets";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/shop/configmaps";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/shop/widgets";
 
-/// Between two rounds.
+/// The pause between two rounds.
 const PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) async fn define_custom_resource(api: &Api) -> Result<()> {
@@ -31,7 +32,7 @@ pub(super) async fn define_custom_resource(api: &Api) -> Result<()> {
     Ok(())
 }
 
-/// Runs until the future is dropped, and counts the namespaces that it has `filled`.
+/// Runs until the future is dropped. Increments `filled` for each namespace that it has filled.
 pub(super) async fn run(api: &Api, trace: &Trace, filled: &mut u64) {
     for round in 0_u64.. {
         if fill_namespace(api, trace, &format!("round-{round}")).await.is_some() {

@@ -29,7 +29,7 @@ struct Inner {
     file: File,
     faults: BTreeMap<&'static str, Tally>,
     findings: Vec<String>,
-    /// The number of findings beyond [`CONTROL_FINDINGS_MAX`]. Only the file has them.
+    /// The number of findings beyond [`CONTROL_FINDINGS_MAX`]. They are written to the file, but not kept in memory.
     omitted_findings: usize,
 }
 
@@ -52,7 +52,7 @@ impl Trace {
     }
 
     fn write(&self, inner: &mut Inner, text: &str) {
-        // If the folder cannot be written to, the run fails when it writes its result.
+        // Ignore the error: if the folder is not writable, the run fails later, when it writes its result.
         let _ = writeln!(inner.file, "{:9.3} {text}", self.seconds());
     }
 
@@ -91,12 +91,12 @@ impl Trace {
         self.lock().faults.clone()
     }
 
-    /// The first findings.
+    /// The findings, up to [`CONTROL_FINDINGS_MAX`].
     pub(super) fn findings(&self) -> Vec<String> {
         self.lock().findings.clone()
     }
 
-    /// The number of the other findings.
+    /// The number of findings beyond [`CONTROL_FINDINGS_MAX`].
     pub(super) fn omitted_findings(&self) -> usize {
         self.lock().omitted_findings
     }

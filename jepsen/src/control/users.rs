@@ -27,7 +27,8 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 /// The name of a Deployment whose pods fit on no node. They must stay pending, with a reason.
 pub(super) const GIANT: &str = "giant";
 
-/// A user keeps each Deployment in a slot. The first users have this one for urgent pods, after the ordinary ones.
+/// A user keeps each of its Deployments in a numbered slot. The first [`URGENT_USERS_MAX`] users have this extra slot,
+/// for a Deployment of urgent (high-priority) pods.
 const URGENT_SLOT: usize = DEPLOYMENTS_PER_USER_MAX;
 
 /// What each pod of a Deployment asks for.
@@ -38,7 +39,7 @@ struct PodSize {
 }
 
 const ORDINARY_POD: PodSize = PodSize { cpu: "100m", priority: 0 };
-/// It needs a whole node, and preempts the pods there.
+/// An urgent pod needs a whole node, so it preempts the pods on that node.
 const URGENT_POD: PodSize = PodSize { cpu: NODE_CPU, priority: 1_000 };
 const GIANT_POD: PodSize = PodSize { cpu: "1000", priority: 0 };
 
@@ -46,11 +47,11 @@ const GIANT_POD: PodSize = PodSize { cpu: "1000", priority: 0 };
 #[derive(Default)]
 struct Requested {
     name: String,
-    /// It is known once a response has shown it.
+    /// The Deployment's uid, or `None` until a response has confirmed the creation.
     uid: Option<String>,
     /// The annotations of the acknowledged changes.
     changes: Vec<String>,
-    /// Whether the user has requested its deletion. It repeats that until it is acknowledged.
+    /// Whether the user has asked to delete the Deployment. The user repeats the request until it is acknowledged.
     is_being_deleted: bool,
 }
 
@@ -66,7 +67,7 @@ pub(super) struct User<'a> {
     recorder: &'a Recorder,
     rng: Rng,
     node_count: u64,
-    /// Counts its actions, and so numbers its names and annotations.
+    /// The number of the user's current action, which makes names and annotations unique.
     serial: u64,
     by_slot: BTreeMap<usize, Requested>,
     /// The Deployments whose deletion was acknowledged.
@@ -138,6 +139,7 @@ impl<'a> User<'a> {
         // All pods must fit in the end, and an urgent one takes a whole node.
         let most_replicas = if slot == URGENT_SLOT { self.node_count / NODES_PER_URGENT } else { REPLICAS_MAX };
         let replicas = self.rng.below(most_replicas + 1);
+        // Chooses what happens to an existing Deployment: 12% of the rolls delete it, and the others change it.
         let roll = self.rng.below(100);
 
         let new_name = format!("u{}-{}", self.number, self.serial);
@@ -170,7 +172,8 @@ impl<'a> User<'a> {
         outcome.done()?["metadata"]["uid"].as_str().map(str::to_owned)
     }
 
-    /// Scales a Deployment, rolls out a new version, or pauses or resumes it, by a `roll` below 100.
+    /// Scales a Deployment, rolls out a new version, or pauses or resumes it. `roll`, a random number below 100,
+    /// selects the action.
     async fn change(&mut self, requested: &mut Requested, roll: u64, replicas: u64) {
         let change = format!("change-{}", self.serial);
         let spec = match roll {
@@ -233,7 +236,7 @@ pub(super) async fn remove_obstacles(api: &Api, recorder: &Recorder) {
 }
 
 fn deployment(name: &str, replicas: u64, size: PodSize, strategy: &str) -> Value {
-    // With the default of five minutes, no fault would last until an eviction.
+    // Pods tolerate a failed node for five minutes by default, and no fault lasts long enough to evict them then.
     let tolerations = [NOT_READY, UNREACHABLE]
         .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 30}));
     let resources = json!({"requests": {"cpu": size.cpu, "memory": "64Mi"}});

@@ -1,6 +1,7 @@
 //! Clients that list, watch, resume and list again, as the control plane's caches do.
 //!
-//! Each one uses one member. The recorder compares all that it receives with the history (S9).
+//! Each watcher uses a single member. The recorder compares every response that a watcher receives with the store's
+//! history (rule S9).
 
 use super::recorder::Recorder;
 use super::trace::Trace;
@@ -21,9 +22,9 @@ pub(super) struct Watcher {
     store: Etcd,
     recorder: Arc<Recorder>,
     trace: Arc<Trace>,
-    /// What the recorder's checks remember of its responses.
+    /// The state that the recorder needs to check this watcher's next response.
     state: WatcherState,
-    /// It has all changes up to this revision.
+    /// The watcher has received all changes up to this revision.
     position: Revision,
 }
 
@@ -32,7 +33,7 @@ impl Watcher {
         Self { name, store, recorder, trace, state: WatcherState::default(), position: 0 }
     }
 
-    /// Lists and watches, and counts its `lists`. It never returns.
+    /// Lists and watches forever. Increments `lists` for each attempt to list.
     pub(super) async fn run(mut self, lists: Arc<AtomicU64>) {
         loop {
             self.list(&lists).await;
@@ -51,7 +52,8 @@ impl Watcher {
         }
     }
 
-    /// Reads all pages at the revision of the first, and returns that. Returns `None` if it is compacted meanwhile.
+    /// Reads all pages at the revision of the first page. Returns that revision, or `None` if it is compacted
+    /// meanwhile.
     async fn try_list(&mut self) -> Option<Revision> {
         self.state.relists();
         let mut range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: LIST_PAGE, revision: 0 };

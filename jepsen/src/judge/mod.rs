@@ -2,7 +2,7 @@
 //!
 //! The checkers decide whether the histories break a rule. This module adds what only the runner knows:
 //!
-//! - On an overloaded machine, something that happened late is no finding.
+//! - On an overloaded machine, a missed deadline is not a finding.
 //! - The workload `lock` loses updates by design, so they are counted and not reported.
 //! - A run in which too little happened is `unknown`, and never `valid`.
 
@@ -48,7 +48,7 @@ pub fn judge(dir: &Path) -> Result<Results> {
     let mut history = run.history.clone();
     let settled = run.log.as_ref().map_or(0, |log| settle_unknown_outcomes(&mut history, log));
 
-    // If a run has only one history, that one holds its requests.
+    // A workload whose operations are single requests has no separate history of requests.
     let request_history = run.requests.as_ref().unwrap_or(&history);
     let requests = Checked { history: request_history, results: run_checkers(&evidence(&run, request_history))? };
     let operations = Checked {
@@ -73,7 +73,7 @@ pub fn judge(dir: &Path) -> Result<Results> {
     Ok(judgement.results)
 }
 
-/// All that the checkers get beside the history of requests.
+/// Collects the checkers' input: the history of requests, and everything else that the run has recorded.
 fn evidence<'a>(run: &'a StoredRun, requests: &'a History) -> Evidence<'a> {
     let as_ns = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
     Evidence {
@@ -139,7 +139,8 @@ impl<'a> Judgement<'a> {
         }
     }
 
-    /// Without a fence, the set behind a lock may lose elements. Its other findings count against the lock.
+    /// Adds the set checker's verdict for a lock without fencing. Such a lock cannot prevent lost updates, so lost and
+    /// stale elements are only counted. All other findings are reported under the checker `lock`.
     fn add_unfenced_set_verdict(&mut self, verdict: &Verdict) {
         let is_loss = |finding: &Finding| matches!(finding.rule.as_str(), "lost" | "stale");
         let (losses, others): (Vec<Finding>, Vec<Finding>) = verdict.findings().iter().cloned().partition(is_loss);
@@ -202,13 +203,13 @@ impl<'a> Judgement<'a> {
             ..defaults
         };
 
-        // Too little traffic is no fault of the servers.
+        // Too little traffic is not a bug of the servers, so all these findings only make the verdict unknown.
         let verdict = stats::check(requests, &facts, &wanted)?;
         self.results.add("stats", demote(verdict, |_| true));
         Ok(())
     }
 
-    /// The evidence that a run of this workload must have, and that this one lacks.
+    /// Describes the evidence that the workload requires, but that is missing from this run.
     fn gaps(&self) -> Vec<String> {
         let run = self.run;
         let healed_ns = run.healed_ns();
@@ -235,12 +236,14 @@ impl<'a> Judgement<'a> {
     }
 }
 
-/// Whether a finding says only that something happened too late.
+/// Whether a finding says only that something happened too late. L2 is a lease that ended late, and W13 is a watcher
+/// that did not catch up.
 fn is_about_lateness(finding: &Finding) -> bool {
     matches!(finding.rule.as_str(), "L2" | "W13") || finding.text.contains(LATE)
 }
 
-/// Removes the findings that prove nothing. If no others remain, they become the reasons of an unknown verdict.
+/// Removes the inconclusive findings from a verdict. If all findings are inconclusive, the verdict becomes unknown,
+/// with their texts as its reasons.
 fn demote(verdict: Verdict, is_inconclusive: impl Fn(&Finding) -> bool) -> Verdict {
     let Verdict::Invalid(findings) = verdict else { return verdict };
 

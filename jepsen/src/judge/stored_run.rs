@@ -28,9 +28,10 @@ pub(super) struct StoredRun {
     pub(super) streams: Vec<Stream>,
     pub(super) hashes: Option<Vec<hash::Answer>>,
 
-    /// The changes of each revision: from the members' WALs, or from the witnesses if those have a gap.
+    /// The changes of each revision. They come from the members' WALs or, if the WALs have a gap, from the witnesses,
+    /// which are watchers of all keys.
     pub(super) log: Option<Vec<Logged>>,
-    /// The gap in the members' WALs, if they were read and have one.
+    /// A description of the entries that are missing from all members' WALs, if there are any.
     pub(super) wal_gap: Option<String>,
     /// The places at which the members' WALs have different committed entries.
     pub(super) wal_conflicts: Vec<String>,
@@ -100,7 +101,7 @@ impl StoredRun {
         self.facts.get("healed").unsigned().unwrap_or(0)
     }
 
-    /// When the last write after healing was done, if the run got so far.
+    /// When the last write after healing was done, if the run got that far.
     pub(super) fn quiet_ns(&self) -> Option<u64> {
         self.facts.get("quiet").unsigned()
     }

@@ -31,11 +31,11 @@ pub(super) struct Entry {
     pub(super) commands: Vec<mechipb::command::Request>,
 }
 
-/// Identifies a batch of commands. A member proposes a batch until it is committed, so the log may have it twice.
+/// Identifies a batch of commands. A member proposes a batch until it is committed, so the log may contain it twice.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct BatchId {
     pub(super) member: String,
-    /// Counts the starts of that member.
+    /// The number of the member's start during which it proposed the batch.
     pub(super) boot: u64,
     pub(super) number: u64,
 }
@@ -60,7 +60,7 @@ pub(super) fn read(mechi: &Path, name: &str, data_dir: &Path) -> Result<MemberLo
         has_output = true;
     }
 
-    // A damaged WAL makes the exit code 1, but its intact part is still usable.
+    // Ignore the exit code if there is output: the dump of a damaged WAL exits with 1, but its intact part is usable.
     let output = child.wait_with_output()?;
     if !has_output {
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -93,6 +93,7 @@ impl Parser {
                 self.log.commit_index = recorded.max(at_clean_stop);
             }
             "segment" => {
+                // The dump adds a note to a segment that is not part of the log.
                 self.is_segment_discarded = line["note"].is_string();
                 self.is_batch_discarded = false;
             }

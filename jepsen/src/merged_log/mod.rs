@@ -1,10 +1,12 @@
 //! Reconstructs what each revision changed, which shows what the operations of unknown outcome really did.
 //!
 //! After a run, `dump.rs` reads the WAL of each stopped member. This file merges their committed entries, and
-//! `replay.rs` runs those in the model. etcd's robustness tests complete their histories in the same way. If snapshots
-//! have replaced a part of the WALs, `witnessed.rs` takes the changes from watchers instead.
+//! `replay.rs` runs the entries in the checker's model of the store. etcd's robustness tests complete their histories
+//! in the same way. If snapshots have replaced a part of the WALs, `witnessed.rs` takes the changes from watchers
+//! instead.
 //!
-//! The result relies on the server's own reader of its WAL. So one run in ten is first judged without it.
+//! The result relies on the server's own reader of its WAL, which may have bugs. One run in ten is therefore first
+//! judged without the merged log.
 
 mod dump;
 mod replay;
@@ -47,7 +49,7 @@ pub struct Merged {
 pub enum Replayed {
     /// The changes of every revision.
     Complete(Vec<Logged>),
-    /// No member has one of the entries. The text says which.
+    /// A committed entry is missing from all members' WALs. The text names the entry.
     Gap(String),
 }
 
@@ -55,7 +57,7 @@ pub enum Replayed {
 ///
 /// # Errors
 ///
-/// Fails if a WAL cannot be dumped, or if the file cannot be written. A gap in the WALs is no error.
+/// Fails if a WAL cannot be dumped, or if the file cannot be written. A gap in the WALs is not an error.
 pub fn merge(mechi: &Path, members: &[StoppedMember<'_>], dir: &Path) -> Result<()> {
     let mut logs = Vec::new();
     for StoppedMember { name, data_dir } in members {

@@ -1,4 +1,5 @@
-//! Runs committed entries in the model, and skips the same ones that a member's apply skips.
+//! Runs committed entries in the checker's model of the store. Like a member, it skips duplicate batches and outdated
+//! lease expiries.
 
 use super::dump::{BatchId, Entry};
 use anyhow::{Result, ensure};
@@ -21,7 +22,8 @@ pub(super) fn replay(entries: &BTreeMap<u64, &Entry>) -> Result<Vec<Logged>> {
         }
 
         for command in &entry.commands {
-            // An expiry counts only for the grant that it names, and in the term of the leader that proposed it.
+            // Skip an expiry if it refers to another grant of the lease, or if it was appended in a different term than
+            // it was proposed in.
             if let Command::LeaseExpire(expire) = command
                 && (grant_index_by_lease.get(&expire.id) != Some(&expire.grant_index) || expire.term != entry.term)
             {
@@ -58,7 +60,8 @@ struct Boot {
 }
 
 impl<'a> AppliedBatches<'a> {
-    /// Returns whether a batch counts. It does only once, and not after a batch from a later boot of its member.
+    /// Records a batch, and returns whether to apply it. A batch is skipped if it was applied before, or if it follows
+    /// a batch from a later boot of the same member.
     fn admit(&mut self, batch: &'a BatchId) -> bool {
         let boot = self.by_member.entry(&batch.member).or_default();
         if batch.boot > boot.number {

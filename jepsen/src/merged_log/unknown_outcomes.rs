@@ -1,7 +1,7 @@
-//! Settles the operations of unknown outcome that never took effect.
+//! Finds the operations of unknown outcome that never took effect, and marks them as failed.
 //!
 //! Every write to a register and every element of a set has a number of its own. If no revision stored that number, the
-//! operation has failed. The checkers can then be strict about it.
+//! operation has failed. The checkers then no longer have to allow for its effect.
 
 use crate::workload::{REGISTER_PREFIX, SET_KEYS};
 use mechi_checker::history::value::{RegisterCall, Set, Value};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Marks the operations of unknown outcome that left no trace in the log as failed, and returns their number.
 ///
-/// Those with a trace stay unknown, since the log does not tell when they took effect.
+/// Operations that appear in the log stay unknown, since the log does not tell when they took effect.
 pub fn settle_unknown_outcomes(history: &mut History, log: &[Logged]) -> u64 {
     let stored = StoredNumbers::new(log);
 

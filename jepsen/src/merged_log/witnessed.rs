@@ -1,4 +1,5 @@
-//! The changes of each revision as the witnesses saw them, for runs in which snapshots have replaced the WALs.
+//! Reconstructs the changes of each revision for runs in which snapshots have replaced the WALs. The source is the
+//! witnesses: watchers that follow all keys from the first revision.
 
 use crate::watcher::is_witness;
 use mechi_checker::history::value::Value;
@@ -8,9 +9,11 @@ use mechi_checker::revision::Logged;
 use mechi_checker::watch::{Event, Stream};
 use std::collections::BTreeMap;
 
-/// Returns the changes of all revisions, or `None` if one is missing up to the newest that any response names.
+/// Returns the changes of all revisions up to the newest that a client has seen, or `None` if the witnesses missed any
+/// of them.
 ///
-/// The first witness with a revision supplies its changes. The watch checker then compares all streams with them.
+/// The first witness that received a revision supplies its changes. The watch checker then compares all streams with
+/// them.
 pub fn from_witnesses(streams: &[Stream], requests: &History) -> Option<Vec<Logged>> {
     let mut events_by_revision: BTreeMap<i64, &[Event]> = BTreeMap::new();
     for stream in streams.iter().filter(|stream| is_witness(&stream.request)) {

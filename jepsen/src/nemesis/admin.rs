@@ -22,7 +22,7 @@ enum Action {
     Defragment,
 }
 
-/// The actions of one storm.
+/// The actions that make up a storm, which is a rapid series of actions.
 #[derive(Clone, Copy)]
 enum Storm {
     Compactions,
@@ -53,7 +53,8 @@ impl Storm {
 pub(super) async fn storm(ctx: &mut Context<'_>) -> Result<()> {
     let cluster = ctx.cluster;
     let storm = *ctx.rng.pick(&[Storm::Compactions, Storm::LeaderMoves, Storm::Mixed]);
-    // Later reads depend on the compactions, so these go through a client, which records them in the history.
+    // The checkers need the compactions to explain later reads, so send them through a client that records its
+    // requests.
     let mut client = Client::new(threads::ADMIN, &cluster.addresses(), None, ctx.recorder, ctx.rng.next_u64())?;
     ctx.record("admin", Edn::keyword(storm.name()));
 
@@ -93,7 +94,8 @@ async fn compact(client: &mut Client, newest_revision: i64, rng: &mut Rng) -> bo
     if revision <= 0 {
         return false;
     }
-    client.compact(revision, rng.chance(30)).await.is_ok()
+    let physical = rng.chance(30);
+    client.compact(revision, physical).await.is_ok()
 }
 
 /// Asks the leader to hand over to a random other member, and returns whether it did.

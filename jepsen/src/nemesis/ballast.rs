@@ -1,4 +1,5 @@
-//! Large values that make the WAL grow quickly, so that members take snapshots, and a member that was down needs one.
+//! Writes large values ("ballast") that make the WAL grow quickly. Members then take snapshots and trim their WALs, so
+//! a member that was down needs a snapshot to catch up.
 
 use crate::client::{Client, threads};
 use crate::recorder::Recorder;
@@ -14,7 +15,7 @@ const KEYS: u64 = 8;
 
 const VALUE_BYTES: u64 = 24 << 10;
 
-/// The time between two steady writes. They fill the shortest WAL that a member can be configured to keep in 5 s.
+/// The time between two steady writes. At this rate, it takes 5 s to fill a WAL of the smallest configurable size.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// A burst is several times as large as the WAL that members keep with `--snapshot-log-bytes=1MiB`.
@@ -43,11 +44,11 @@ async fn write_one(client: &mut Client) {
     // Random digits compress poorly, and are still readable in a history.
     let value: String = (0..VALUE_BYTES / 16).map(|_| format!("{:016x}", client.rng().next_u64())).collect();
 
-    // The key's version shows the oracle which earlier puts of unknown outcome took effect.
+    // Read the key as well: its version tells the checker which earlier puts of unknown outcome took effect.
     let read = TxnOp::RequestRange(pb::RangeRequest { key: key.clone().into(), keys_only: true, ..Default::default() });
     let write = TxnOp::RequestPut(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() });
     let steps = [read, write].map(|step| pb::RequestOp { request: Some(step) });
 
-    // The history has the outcome, and the checkers judge it.
+    // Ignore the outcome here. The client has recorded it for the checkers.
     let _ = client.txn(vec![], steps.into(), vec![]).await;
 }

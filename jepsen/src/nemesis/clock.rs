@@ -30,13 +30,15 @@ impl Skew {
         }
     }
 
-    /// Draws the error of one clock: in nanoseconds, or for a rate in millionths.
+    /// Draws the error of one clock. The unit depends on the kind of skew: see [`WrongClock::error`].
     fn random_error(self, rng: &mut Rng) -> i64 {
         let per_mille = rng.below(2_001) as i64 - 1_000;
         match self {
             Self::Step => HOUR_NS / 1_000 * per_mille,
             Self::Strobe => STROBE_NS,
+            // Down to -900,000 ppm, which is a tenth of the normal speed.
             Self::Rate if per_mille < 0 => 900 * per_mille,
+            // Up to +9,000,000 ppm, which is ten times the normal speed.
             Self::Rate => 9_000 * per_mille,
         }
     }
@@ -44,6 +46,7 @@ impl Skew {
 
 struct WrongClock {
     member: usize,
+    /// For a step or a strobe, the offset in nanoseconds. For a rate, the change of speed in parts per million (ppm).
     error: i64,
 }
 

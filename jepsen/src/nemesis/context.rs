@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// How long a majority without faults may take to serve again.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// If a run needs extra time for its effects, the fault with the last one still lasts so long.
+/// How long the faults continue after the last required effect, so that the fault which caused it is not cut short.
 const LAST_FAULT_LENGTH: Duration = Duration::from_secs(1);
 
 /// When the faults end.
@@ -21,7 +21,8 @@ const LAST_FAULT_LENGTH: Duration = Duration::from_secs(1);
 pub struct Schedule {
     /// The planned end.
     pub end: Instant,
-    /// The faults go on after it until they have had so many effects, for at most [`CONVERGE_MAX`].
+    /// The required number of effects, which are observed consequences of faults, such as a change of leader. Until it
+    /// is reached, the faults continue past `end`, for at most [`CONVERGE_MAX`].
     pub effects: u64,
 }
 
@@ -40,7 +41,7 @@ pub(super) struct Context<'a> {
 
 impl<'a> Context<'a> {
     pub(super) fn new(cluster: &'a Cluster, recorder: &'a Arc<Recorder>, seed: u64, schedule: Schedule) -> Self {
-        // The victims depend on the seed alone, so that two series of one run have the same ones.
+        // The victims depend on the seed alone, so that two series of one run choose the same victims.
         let mut rng = Rng::new(seed ^ 0x6e65_6d65_7369);
         let victims = sample(&mut rng, cluster.len(), minority_size(cluster.len()));
         Self { cluster, recorder, rng, schedule, has_concurrent_faults: false, victims }
@@ -70,7 +71,7 @@ impl<'a> Context<'a> {
         self.rng.below(self.cluster.len() as u64) as usize
     }
 
-    /// One member, the leader, a minority, or all members.
+    /// Chooses the targets of a fault: one member, the leader, a minority, or all members.
     pub(super) async fn random_targets(&mut self) -> Vec<usize> {
         let count = self.cluster.len();
         match self.rng.below(10) {
@@ -118,7 +119,7 @@ impl<'a> Context<'a> {
         self.recorder.effect(text.as_ref());
     }
 
-    /// Records an effect if another member leads now than before the fault.
+    /// Records an effect if the leader has changed since the start of the fault.
     pub(super) async fn record_leader_change(&self, leader_before: Option<usize>) {
         if let (Some(before), Some(now)) = (leader_before, self.cluster.leader_now().await)
             && now != before
@@ -129,7 +130,8 @@ impl<'a> Context<'a> {
 
     /// Checks that the members outside `faulty` serve, if they are a majority and have no other fault.
     ///
-    /// It checks only every second time, so that some faults still end before the failover does.
+    /// The check waits for the failover, and thus prolongs the fault. It is skipped half of the time, so that some
+    /// faults end before the failover does.
     pub(super) async fn check_majority_serves(&mut self, faulty: &[usize]) {
         let healthy: Vec<usize> = (0..self.cluster.len()).filter(|member| !faulty.contains(member)).collect();
         let must_serve = healthy.len() > self.cluster.len() / 2 && !self.has_concurrent_faults;
@@ -158,7 +160,7 @@ impl<'a> Context<'a> {
     }
 }
 
-/// The largest number of members that is no majority. A single member counts as a minority, so that it gets faults.
+/// The size of the largest minority, but at least 1, so that even the smallest clusters get faults.
 fn minority_size(members: usize) -> usize {
     (members.saturating_sub(1) / 2).max(1)
 }

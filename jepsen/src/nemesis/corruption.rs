@@ -18,11 +18,11 @@ use std::time::Duration;
 /// How long a member gets to serve or to refuse, if other faults may keep it from doing either.
 pub(super) const STARTS_WITHIN: Duration = Duration::from_secs(10);
 
-/// The end of a killed member's WAL that stays intact. Damage there would look like a torn write, which a member may
-/// cut off (docs/reference/formats.md).
+/// This many bytes at the end of a killed member's WAL are never damaged. Damage there would look like a torn write,
+/// which a member may cut off (docs/reference/formats.md).
 const TORN_TAIL_BYTES: u64 = 256 << 10;
 
-/// The start of the name of a working store's folder.
+/// The name prefix of the folders that hold a member's sled database, its "working store".
 const STORE_PREFIX: &str = "store-";
 
 /// The files that are damaged.
@@ -36,7 +36,7 @@ pub(super) enum Part {
 /// A file that can be damaged.
 struct Target {
     path: PathBuf,
-    /// Damage lies within the first so many bytes.
+    /// The number of bytes at the start of the file that may be damaged.
     bytes: u64,
 }
 
@@ -81,7 +81,8 @@ struct Harm {
     fault: &'static str,
     /// Whether any byte has changed.
     has_changed_files: bool,
-    /// Whether it concerns only the working store. A member must rebuild that by itself, and may not refuse.
+    /// Whether only the working store is affected. The member must then rebuild the store, and must not refuse to
+    /// start.
     is_only_store: bool,
 }
 
@@ -92,7 +93,8 @@ pub(super) async fn corrupt(ctx: &mut Context<'_>, part: Part) -> Result<()> {
     let data_dir = cluster.data_dir(member);
     let fault = part.fault_name();
 
-    // A member that is stopped every few seconds may never finish its first snapshot, so the fault waits for that.
+    // A member that is stopped every few seconds may never finish its first snapshot, so skip this fault until the
+    // member has a snapshot.
     if part == Part::Snapshot && !ctx.has_concurrent_faults && !has_snapshot(&data_dir) {
         ctx.sleep(100..200).await;
         return Ok(());
@@ -148,7 +150,7 @@ struct Damaged {
     has_changed_files: bool,
 }
 
-/// Applies one to three random damages.
+/// Damages the files in one to three random places.
 fn damage_some(targets: &[Target], data_dir: &Path, rng: &mut Rng) -> Result<Damaged> {
     let mut damaged = Damaged::default();
     if targets.is_empty() {

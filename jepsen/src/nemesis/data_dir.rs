@@ -14,7 +14,7 @@ pub(super) struct Backup<'a> {
 }
 
 impl<'a> Backup<'a> {
-    /// Copies the member's files. The copy replaces the member's last one.
+    /// Copies the member's files. The copy replaces the member's previous backup.
     pub(super) fn take(cluster: &'a Cluster, member: usize) -> Result<Self> {
         let folder = cluster.home().join(format!("{}.backup", cluster.name(member)));
         if folder.exists() {

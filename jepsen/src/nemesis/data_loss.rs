@@ -12,7 +12,8 @@ const JOINS_WITHIN: Duration = Duration::from_secs(60);
 
 /// Starts a member with an empty directory, and then gives it its files back.
 ///
-/// It must not serve meanwhile: it has forgotten its vote, so it could vote a second time in one term.
+/// The member must not serve while its files are missing: it has forgotten its vote, so it could vote a second time in
+/// one term.
 pub(super) async fn wipe(ctx: &mut Context<'_>) -> Result<()> {
     let cluster = ctx.cluster;
     let member = ctx.random_victim();
@@ -27,7 +28,7 @@ pub(super) async fn wipe(ctx: &mut Context<'_>) -> Result<()> {
     match cluster.serves_within(member, STARTS_WITHIN).await {
         Outcome::Serves => cluster.violation(member, "serves under its old identity with an empty data directory"),
         Outcome::Ended(_) => ctx.record_effect(format!("{} was refused without its data", cluster.name(member))),
-        // The member waits until a peer answers whether the cluster knows it.
+        // Not a violation: the member may still be waiting for a peer to say whether the cluster knows it.
         Outcome::Late => ctx.record_members("wipe-late", &[member], "late"),
     }
 

@@ -15,10 +15,10 @@ use std::time::Duration;
 /// The file that fills a disk.
 const FILLER: &str = "filler";
 
-/// How long a member may run on after a failed fsync. It writes several times a second.
+/// How long a member may keep running after a failed fsync. Under load, a member writes several times a second.
 const ENDS_WITHIN: Duration = Duration::from_secs(5);
 
-/// What a member logs when it discards its database: while it opens it, and later.
+/// The messages that a member logs when it discards its database: the first during its start, the second while it runs.
 const DISCARDED: [&str; 2] = ["the database is rebuilt", "the sled database is lost"];
 
 const DISARM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,7 +70,7 @@ fn write_until_full(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Starts a member again that has ended on its full disk.
+/// Restarts a member if it has exited while its disk was full.
 ///
 /// sled does not survive a full disk, so the member may end while it writes its database. Any other reason is a
 /// violation.
@@ -101,8 +101,8 @@ pub(super) fn free(cluster: &Cluster, member: usize) -> Result<()> {
 
 /// Disarms all alarms through one member.
 ///
-/// If that fails, the next fault or the end of the run tries again. An alarm that still stands after that refuses the
-/// final writes, which fails the run.
+/// If that fails, the next fault or the end of the run tries again. An alarm that is still active then blocks the final
+/// writes, which fails the run.
 pub(super) async fn disarm_alarms(cluster: &Cluster, member: usize) {
     let _ = tokio::time::timeout(DISARM_TIMEOUT, try_disarm_alarms(cluster, member)).await;
 }
@@ -188,7 +188,7 @@ pub(super) async fn fail_fsync(ctx: &mut Context<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Makes one fsync of a member fail. Returns false if the member made none before the end of the faults.
+/// Makes one fsync of a member fail. Returns false if the member did not call fsync before the end of the faults.
 async fn fail_next_fsync(ctx: &Context<'_>, member: usize) -> Result<bool> {
     let shim = ctx.cluster.shim(member)?;
     let failed_fsyncs = || shim.counts().map(|[_, failed, _]| failed);

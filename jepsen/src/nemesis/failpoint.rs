@@ -38,6 +38,7 @@ pub(super) async fn trigger(ctx: &mut Context<'_>) -> Result<()> {
 
     send(cluster, member, "DELETE", site, "");
     ctx.sleep(50..500).await;
+    // Notice the exit while it is still allowed, so that it is not reported as a violation.
     cluster.ended(member);
     cluster.spawn_only(member)?;
     ctx.record_healed("failpoint");
@@ -53,7 +54,8 @@ async fn wait_for_panic(ctx: &Context<'_>, member: usize, site: &str) {
     let cluster = ctx.cluster;
     let timeout = ctx.end().saturating_duration_since(Instant::now()).min(REACHED_WITHIN);
     if !cluster.ends_within(member, timeout).await {
-        // The load does not reach this failpoint, but a clean stop may. The stop then fails, as it should.
+        // The load did not reach this failpoint, but a clean stop may. The stop then fails with the intended panic, so
+        // ignore its result.
         let _ = tokio::task::block_in_place(|| cluster.stop(member));
     }
 

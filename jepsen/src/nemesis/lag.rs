@@ -1,4 +1,5 @@
-//! A follower that is down until the entries that it needs are gone, so that it has to fetch a snapshot.
+//! Keeps a follower down until the leader has discarded the entries that the follower needs, so that it has to fetch a
+//! snapshot.
 //!
 //! Two times out of three, the fault also disturbs the transfer: it kills the follower, or lets it fall behind again.
 
@@ -48,7 +49,8 @@ pub(super) async fn fall_behind(ctx: &mut Context<'_>) -> Result<()> {
 
     // There may be no transfer: the leader keeps its log for a member that has not caught up since its last snapshot.
     if wait_for_log_line(ctx, member, RECEIVING).await {
-        disturb_transfer(ctx, member, disturbance, !burst_seed).await?;
+        let second_burst_seed = !burst_seed;
+        disturb_transfer(ctx, member, disturbance, second_burst_seed).await?;
         cluster.heal();
         if wait_for_log_line(ctx, member, INSTALLED).await {
             ctx.record_effect(format!("{} installed a snapshot", cluster.name(member)));
@@ -57,7 +59,8 @@ pub(super) async fn fall_behind(ctx: &mut Context<'_>) -> Result<()> {
     cluster.heal();
     ctx.record_healed("lag");
 
-    // The follower has to catch up now, or the leader would still keep its log in the next round.
+    // Wait for the follower to catch up. Otherwise the leader would keep its log for the follower, and the next round
+    // would need no snapshot.
     if !ctx.has_concurrent_faults && cluster.serves_within(member, CONVERGE_MAX).await == Outcome::Late {
         cluster.violation(member, &format!("{LATE} did not catch up within {CONVERGE_MAX:?}"));
     }
@@ -83,7 +86,8 @@ async fn disturb_transfer(ctx: &Context<'_>, member: usize, disturbance: Disturb
     Ok(())
 }
 
-/// Waits until a member logs `text`, or until it serves without that. Returns whether it has logged it.
+/// Waits until a member logs `text`, and returns whether it did. Gives up when the member serves requests, or after
+/// [`TRANSFER_TIMEOUT`].
 async fn wait_for_log_line(ctx: &Context<'_>, member: usize, text: &str) -> bool {
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     while !ctx.has_logged(member, text) {

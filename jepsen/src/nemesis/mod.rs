@@ -4,8 +4,8 @@
 //! waits, heals the fault, and lets the cluster recover for a moment. It also records each *effect* that it can
 //! observe, such as a member that was down. A run whose faults had too few effects proves nothing.
 //!
-//! What a fault finds by itself, such as a member that does not start again, is a *violation*. The harness adds it to
-//! that member's log, where the judge finds it.
+//! Misbehaviour that such a function detects directly, such as a member that does not start again, is a *violation*.
+//! The harness adds it to that member's log, where the judge finds it.
 
 mod random;
 mod context;
@@ -66,10 +66,12 @@ pub enum Nemesis {
     All,
 }
 
-/// What a member logs when sled panics on a damaged store: the place in sled, and that the store is rebuilt.
+/// The texts in a member's log when sled panics on a damaged store: a part of sled's source path, and the reason for
+/// the rebuild.
 const SLED_PANICS: [&str; 2] = ["/sled-0", "the database is damaged: engine lost"];
 
-/// What a member logs after a failed fsync: the error, and why the database is discarded if sled has panicked on it.
+/// The texts in a member's log after a failed fsync: the I/O error and, if sled panicked, the reason for discarding the
+/// database.
 const FSYNC_FAILED: [&str; 2] = ["Input/output error", "sled panicked"];
 
 impl Nemesis {
@@ -157,7 +159,7 @@ impl Nemesis {
         match self {
             Self::Clock | Self::DiskSlow | Self::FsyncError => Needs { shim: kind == Kind::Mechi, ..none },
             Self::DiskFull => Needs { small_disks: true, ..none },
-            // The fault spares the end of a killed member's WAL, so the WAL has to be longer than that.
+            // This fault never damages the tail of a killed member's WAL, so the WAL must grow longer than that tail.
             Self::CorruptWal => Needs { ballast: true, ..none },
             Self::CorruptSnapshot | Self::Lag => Needs { snapshots: true, ballast: true, ..none },
             Self::CorruptStore | Self::EngineLost => Needs { frequent_flushes: true, ..none },
@@ -180,7 +182,7 @@ impl Nemesis {
         }
     }
 
-    /// Texts that it may cause in a member's log, although they are suspicious elsewhere.
+    /// The texts that this fault is expected to cause in a member's log. The judge ignores lines that contain them.
     pub fn expected_logs(self) -> &'static [&'static str] {
         match self {
             Self::FsyncError => &FSYNC_FAILED,
@@ -192,7 +194,7 @@ impl Nemesis {
         }
     }
 
-    /// How many effects a run with so many seconds of faults needs for a verdict.
+    /// How many effects a run needs for a verdict, if its faults last for `seconds`.
     pub fn effects_wanted(self, seconds: u64) -> u64 {
         let seconds_per_effect = match self {
             Self::None => return 0,
@@ -229,7 +231,7 @@ impl FromStr for Nemesis {
 ///
 /// # Errors
 ///
-/// Fails if a process or a file cannot be handled. A fault may then still be in place.
+/// Fails if an operation on a process or a file fails. A fault may then still be in place.
 pub async fn run(
     nemesis: Nemesis,
     cluster: &Cluster,
@@ -279,7 +281,7 @@ async fn inject(nemesis: Nemesis, ctx: &mut Context<'_>) -> Result<()> {
 ///
 /// # Errors
 ///
-/// Fails if a member does not serve again. The error has the end of its log.
+/// Fails if a member does not serve again. The error quotes the end of the member's log.
 pub async fn heal(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
     cluster.heal();
     for member in 0..cluster.len() {

@@ -29,7 +29,7 @@ pub(crate) struct Partition {
 }
 
 impl Partition {
-    /// Draws a partition of `count` members. Where a shape singles one member out, that is mostly the leader.
+    /// Draws a partition of `count` members. Shapes that target a single member prefer the leader.
     pub(crate) fn draw(rng: &mut Rng, count: usize, leader: Option<usize>) -> Self {
         let order = sample(rng, count, count);
         let target = match leader {
@@ -71,8 +71,9 @@ impl Partition {
         Self::split("halves", order.len(), minority)
     }
 
-    /// The members stand in a ring, and reach only their near neighbours. So each one reaches a majority, and no two
-    /// reach the same one. Three members are all neighbours, so their ring is opened in one place.
+    /// Arranges the members in a ring, in which they reach only their near neighbours. Each member then reaches a
+    /// majority, but a different majority than every other member. In a ring of three, all members would be neighbours,
+    /// so one pair is disconnected.
     fn ring(order: &[usize]) -> Self {
         let count = order.len();
         let reach = (count / 2).div_ceil(2);
@@ -93,7 +94,7 @@ impl Partition {
         Self::cutting("bridge", crossing.map(|(from, to)| (order[from], order[to])))
     }
 
-    /// One member receives and cannot send, or sends and cannot receive.
+    /// Cuts one direction of `target`'s links: it cannot send if `is_mute`, and cannot receive otherwise.
     fn one_way(count: usize, target: usize, is_mute: bool) -> Self {
         let partition = if is_mute {
             Self::cutting("mute", all_links(count).filter(|(from, _)| *from == target))

@@ -11,13 +11,13 @@ use std::time::Duration;
 /// The links that are slow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
-    /// Those between the clients and all members.
+    /// The links between the clients and all members.
     Clients,
-    /// Those between all members.
+    /// The links between all members.
     All,
-    /// Those from one member to the others.
+    /// The links from one member to the others.
     From,
-    /// Those to one member from the others.
+    /// The links to one member from the others.
     To,
 }
 
@@ -31,7 +31,7 @@ impl Scope {
         }
     }
 
-    /// Whether a link between members is in the scope, if `target` is its one member.
+    /// Whether a link between members is in the scope. `target` is the member that `From` and `To` refer to.
     fn contains(self, (from, to): Link, target: usize) -> bool {
         match self {
             Self::Clients => false,
@@ -115,7 +115,7 @@ pub(super) async fn inject(ctx: &mut Context<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Closes the connections of one of `links`. Without any, it closes those of the clients of one member.
+/// Closes the connections of a random link. If `links` is empty, closes a random member's client connections instead.
 fn reset_some_connections(ctx: &mut Context<'_>, links: &[Link]) {
     let cluster = ctx.cluster;
     if links.is_empty() {

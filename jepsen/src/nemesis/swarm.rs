@@ -1,7 +1,7 @@
 //! The nemesis `all`: a random half of all kinds of faults, two at a time.
 //!
-//! Two series of faults run side by side. One has the faults of processes and disks. These never overlap, since one of
-//! them could undo another. The other series has the faults of links, clocks and operators.
+//! Two series of faults run side by side. One injects the faults of processes and disks. These never overlap, since one
+//! of them could undo another. The other series injects the faults of links, clocks and operators.
 
 use super::context::{Context, Schedule};
 use super::{Nemesis, has_failpoints, inject};
@@ -26,7 +26,8 @@ pub(super) async fn run(cluster: &Cluster, recorder: &Arc<Recorder>, seed: u64, 
     let of_environment = random_half(&mut rng, &of_environment);
     recorder.nemesis("swarm", Edn::Vector(vec![names(&of_processes), names(&of_environment)]));
 
-    // Both series have the same victims, but their own random numbers.
+    // Create both contexts from one seed, so that they agree on the members whose files may be damaged. Then give each
+    // series its own random numbers.
     let context = |series: u64| {
         let mut ctx = Context::new(cluster, recorder, seed, schedule);
         ctx.has_concurrent_faults = true;

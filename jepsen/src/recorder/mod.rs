@@ -2,7 +2,7 @@
 //!
 //! In most workloads, an operation takes several requests: for example, a client reads a set and writes it back under a
 //! guard. So there are two histories, one of operations and one of requests. If a workload has only single requests,
-//! their history takes the place of the other at the end.
+//! the history of requests replaces the empty history of operations at the end.
 //!
 //! # Invariants
 //!
@@ -30,8 +30,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Threads have numbers below this. A thread's process number starts as its own number, and grows by this step, so two
-/// threads never share one.
+/// The exclusive upper bound of thread numbers. A thread's process number starts as its thread number, and grows by
+/// this amount after each unknown outcome, so two threads never share a process number.
 const CONCURRENCY: u64 = 32;
 
 /// One of the two histories.
@@ -72,7 +72,8 @@ impl Completion {
     }
 }
 
-/// Records clients, watchers and the nemesis. They all share it, so it also tells them how far the run is.
+/// Records clients, watchers and the nemesis. Since they all share the recorder, it also tells them which phase the run
+/// is in.
 pub struct Recorder {
     start: Instant,
     dir: PathBuf,
@@ -303,7 +304,7 @@ struct HistoryFile {
     processes: BTreeMap<u64, u64>,
     /// The invocation of each thread's open operation.
     open: BTreeMap<u64, Op>,
-    /// Clients cannot handle an error of the file, so it waits here for the end of the run.
+    /// The first write error. The clients that record lines cannot handle it, so it is reported at the end of the run.
     first_error: Option<io::Error>,
 }
 

@@ -89,7 +89,7 @@ impl Watchers {
         self.witnessed_revision.fetch_max(revision, Relaxed);
     }
 
-    /// Lowers the revision of a compaction, so that it removes no change before some witness has seen it.
+    /// Caps the revision of a compaction, so that only changes which a witness has already seen are compacted.
     pub(crate) fn limit_compaction(&self, revision: i64) -> i64 {
         match self.witnessed_revision.load(Relaxed) {
             0 => revision,

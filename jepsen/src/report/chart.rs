@@ -12,7 +12,7 @@ const TOP: u64 = 22;
 const HEIGHT: u64 = 150;
 const BOTTOM: u64 = TOP + HEIGHT;
 
-/// The latency axis is logarithmic, from 1 ms to so many powers of ten above it.
+/// The latency axis is logarithmic, starts at 1 ms, and spans this many powers of ten.
 const DECADES: u64 = 4;
 
 pub(super) fn svg(load: &Load) -> String {

@@ -88,7 +88,7 @@ impl Load {
         latencies_ns.get(latencies_ns.len() * per_mille / 1_000).copied()
     }
 
-    /// The successful requests per second that started within a period, unless the period is empty.
+    /// The rate per second of the successful requests that started within a period, or `None` if the period is empty.
     pub(super) fn throughput(&self, period_ns: Range<u64>) -> Option<u128> {
         let length_ns = u128::from(period_ns.end.saturating_sub(period_ns.start));
         let count = self.successes_started_in(period_ns).count() as u128;

@@ -27,7 +27,7 @@ of successful requests before the first fault and with faults. The timeout of a 
 <th>faults, 99 %</th><th>successes per second, no fault</th><th>with faults</th></tr>
 ";
 
-/// Stands in a table for a figure that does not exist.
+/// The placeholder for a missing figure in a table.
 const NO_FIGURE: &str = "–";
 
 pub(super) fn html(runs: &[Run]) -> String {
@@ -105,7 +105,7 @@ fn matrix(runs: &[Run]) -> String {
     html + "</table>\n"
 }
 
-/// One cell of the matrix. Its worst run gives it its colour and its link.
+/// One cell of the matrix. The run with the worst verdict determines the colour and the link.
 fn matrix_cell(runs: &[&Run]) -> String {
     let rank = |run: &&&Run| match run.status {
         Status::Invalid => 0,
@@ -120,7 +120,7 @@ fn matrix_cell(runs: &[&Run]) -> String {
     format!("<td class=\"{status}\"><a href=\"#{}\">{text}</a></td>", worst.anchor)
 }
 
-/// A table of each run's availability and latency, without faults and with them.
+/// Renders a table of each run's availability and latency, without faults and with them.
 fn service(runs: &[Run]) -> String {
     let rows: String = runs.iter().filter(|run| !run.load.is_empty()).map(service_row).collect();
     format!("{SERVICE_HEADING}{rows}</table>\n")

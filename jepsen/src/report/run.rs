@@ -17,7 +17,7 @@ pub(super) enum Status {
 }
 
 impl Status {
-    /// Reads the map of a whole run's verdict, or of one checker's.
+    /// Reads the status from the EDN map of a verdict, either a whole run's or one checker's.
     fn from_edn(verdict: &Edn) -> Self {
         match verdict.get("valid?") {
             Edn::Bool(true) => Self::Valid,

@@ -19,7 +19,7 @@ const COMPACT_INTERVAL: Duration = Duration::from_millis(200);
 const DEFRAGMENT_INTERVAL: Duration = Duration::from_secs(4);
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number from which the defragmenter derives its seed.
+/// The defragmenter's actor number, from which its seed is derived. No client or watcher uses this number.
 const DEFRAGMENTER: u64 = 2_000;
 
 pub(super) async fn run(clients: &Clients) -> Result<()> {
@@ -40,7 +40,7 @@ async fn run_defragmenter(clients: &Clients) {
             return;
         }
 
-        // A member with a fault may fail to defragment. What counts is that it loses no data.
+        // Ignore the result: a faulty member may fail to defragment. It must not lose data, which the checkers verify.
         let _ = tokio::time::timeout(DEFRAGMENT_TIMEOUT, defragment(rng.pick(&clients.members))).await;
     }
 }
@@ -70,6 +70,7 @@ impl Work for NearCompaction {
 
         match client.range(pb::RangeRequest { revision, serializable, ..keys }).await {
             Ok(_) => true,
+            // A compacted or future revision is an expected refusal, and no reason to back off.
             Err(failure) => failure.is_refusal_with("revision"),
         }
     }

@@ -37,7 +37,7 @@ impl Compactor {
             return;
         }
 
-        // The history has the outcome, and the checkers judge it.
+        // Ignore the outcome here. The client records it for the checkers.
         let physical = self.client.rng().chance(50);
         let _ = self.client.compact(revision, physical).await;
     }

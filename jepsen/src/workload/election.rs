@@ -29,7 +29,8 @@ impl Candidates {
 
         for _ in 0..client.rng().below(4) {
             ownership::maybe_outsleep_lease(client, 1_000).await;
-            // After a failure, the client does not resign: another one leads, or this one has a new process number.
+            // After a failure, return without resigning. Either another client leads now, or the outcome is unknown. In
+            // the second case, the history treats this client as a new process, which never was the leader.
             self.proclaim(client, &leadership).await?;
         }
 

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 /// How long watchers may take to catch up on a busy machine.
 pub(crate) const CATCH_UP: Duration = CONVERGE_MAX;
 
-/// There are no faults any more, so a request gets more time than one of the workload.
+/// Longer than the workload's timeout: all faults are healed, so a slow response is worth waiting for.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -134,7 +134,8 @@ async fn read_registers(client: &mut Client) -> Result<()> {
     Ok(())
 }
 
-/// Asks all members for their hashes until the answers can be compared. After [`CONVERGE_MAX`], the last ones count.
+/// Asks all members for their hashes until the answers can be compared. After [`CONVERGE_MAX`], returns the latest
+/// answers anyway.
 async fn collect_hashes(members: &[Address]) -> Vec<hash::Answer> {
     let start = Instant::now();
     loop {

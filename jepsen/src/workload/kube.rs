@@ -57,7 +57,7 @@ async fn create(client: &mut Client, key: String, value: String) -> Outcome<pb::
     client.txn(vec![is_absent(key.clone())], vec![op_put(put(key, value))], vec![]).await
 }
 
-/// Reads a pod, and changes it if it is still the same.
+/// Reads a pod, and then updates or deletes it, unless it was modified in between.
 async fn update_or_delete(client: &mut Client, key: String, value: String) -> Outcome<()> {
     let found = client.range(get(key.clone())).await?;
     let Some(pod) = found.kvs.first() else { return Ok(()) };
@@ -68,7 +68,7 @@ async fn update_or_delete(client: &mut Client, key: String, value: String) -> Ou
     Ok(())
 }
 
-/// Lists all pods in pages, and returns the list's revision. The first page fixes it for the others.
+/// Lists all pods in pages, and returns the list's revision. All pages are read at the revision of the first page.
 async fn list(client: &mut Client) -> Outcome<i64> {
     let mut request = pb::RangeRequest { limit: PODS_PER_PAGE, ..get_prefix(PREFIX) };
     loop {
@@ -89,7 +89,8 @@ fn key_after(key: &[u8]) -> Bytes {
     Bytes::from([key, &[0]].concat())
 }
 
-/// Lists, and watches from the list's revision. When the watch ends, it resumes it or lists again.
+/// Acts like a Kubernetes informer: lists, and watches from the list's revision. When the watch ends, the informer
+/// either resumes the watch or lists again.
 async fn run_informer(mut client: Client, member: Address) {
     let recorder = client.recorder().clone();
     let mut resume_revision: Option<i64> = None;
@@ -97,7 +98,7 @@ async fn run_informer(mut client: Client, member: Address) {
     while !recorder.watchers.is_draining() {
         let start_revision = match resume_revision.take() {
             Some(revision) => revision,
-            // Once the load is over, it lists no more, so that no request is open at the end of the run.
+            // Once the load is over, skip the list, so that no request is open at the end of the run.
             None if recorder.is_load_over() => recorder.watchers.newest_revision() + 1,
             None => {
                 let Ok(list_revision) = list(&mut client).await else {
@@ -117,7 +118,7 @@ async fn run_informer(mut client: Client, member: Address) {
         };
         let ended = watch(&recorder, &member, request, plan).await;
 
-        // After a compaction, it has to list again.
+        // A watch that was ended by a compaction cannot be resumed, so the informer lists again.
         if ended.compact_revision.is_none() && client.rng().chance(60) {
             resume_revision = Some(ended.position + 1);
         }

@@ -19,7 +19,7 @@ const LONGEST_TTL_SECONDS: u64 = 5;
 
 #[derive(Default)]
 pub(super) struct Leases {
-    /// The leases that each client still looks after, by its thread.
+    /// The ids of the leases that each client still uses, keyed by the client's thread number.
     by_thread: Mutex<BTreeMap<u64, Vec<i64>>>,
     numbers: Counter,
 }
@@ -49,7 +49,7 @@ impl Work for Leases {
                 client.revoke(id).await.is_ok()
             }
             81..85 => {
-                // The lease expires, and later reads show when its keys disappear.
+                // Abandon the lease, so that it expires. Later reads show when its keys disappear.
                 self.forget(client, id);
                 true
             }

@@ -1,7 +1,7 @@
 //! A lock with a lease, and a set that only its holder writes. Sometimes a holder sleeps for longer than its lease.
 //!
-//! Without a fence, such a holder overwrites the elements that others have added since, and the judge counts them. With
-//! a fence, its write fails once the lock's key is gone, so no element may be lost.
+//! A *fenced* write checks that the holder's lock key still exists, so no element may be lost. Without the fence, an
+//! expired holder can overwrite elements that other clients have added, and the judge counts these losses.
 
 use super::set::{self, Guard};
 use super::{Counter, Work, ownership};
@@ -13,7 +13,7 @@ pub(super) const NAME: &str = "lock";
 /// The key of the set that the lock protects.
 pub(super) const SET_KEY: &str = "protected";
 
-/// After so many elements, the clients only read. Each write contains the whole set.
+/// After this many elements, the clients only read. Each write contains the whole set, so the set must stay small.
 const ELEMENTS: i64 = 800;
 
 pub(super) struct LockedSet {
@@ -48,7 +48,8 @@ impl LockedSet {
         let guard = if self.is_fenced { Guard::Fence(lock.guard()) } else { Guard::None };
         let outcome = set::add(client, SET_KEY, self.elements.next(), guard).await;
 
-        // After an unknown outcome, the client has a new process number, which does not hold the lock. It expires.
+        // After an unknown outcome, the history treats the client as a new process, which does not hold the lock and so
+        // cannot release it. Let the lease expire instead.
         if !matches!(outcome, Err(Failure::Indefinite(_))) {
             ownership::release(client, &lock, Value::Lock(Lock::Release { name: NAME.into() })).await;
         }

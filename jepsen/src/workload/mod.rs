@@ -60,7 +60,7 @@ pub enum Workload {
     Lease,
     /// A lock with a lease around unguarded writes, which may lose some.
     Lock,
-    /// The same with writes guarded by the lock's key.
+    /// Like `Lock`, but each write checks that the holder's key still exists.
     LockFenced,
     /// Elections with observers.
     Election,
@@ -110,7 +110,7 @@ impl Workload {
         if self == Self::None { 1 } else { 100 }
     }
 
-    /// The checker without whose verdict a run of this workload proves nothing.
+    /// The workload's main checker. A run is inconclusive without a verdict from it.
     pub fn checker(self) -> &'static str {
         match self {
             Self::Register | Self::Txn => "revision",
@@ -122,7 +122,7 @@ impl Workload {
         }
     }
 
-    /// Whether an operation is the one that this workload is about. At least one of those must succeed in a run.
+    /// Whether an operation is of the kind that this workload tests. At least one such operation must succeed in a run.
     pub(crate) fn is_main_operation(self, value: &Value) -> bool {
         match self {
             Self::Set => matches!(value, Value::Set(Set::Add(_))),
@@ -157,7 +157,7 @@ pub struct WorkloadOptions {
     pub seed: u64,
     /// Planned length of the workload.
     pub seconds: u64,
-    /// Between two operations of a client.
+    /// The pause between two operations of a client.
     pub pause: Duration,
 }
 
@@ -175,7 +175,7 @@ impl WorkloadOptions {
 ///
 /// # Errors
 ///
-/// Fails if an address is invalid. Failed requests are no errors.
+/// Fails if an address is invalid. Failed requests are only recorded.
 pub async fn run(
     workload: Workload,
     members: Vec<Address>,

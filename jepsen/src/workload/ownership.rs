@@ -1,7 +1,7 @@
-//! The protocol behind locks and elections, after etcd's `client/v3/concurrency`.
+//! The protocol of locks and elections, modelled on etcd's `client/v3/concurrency`.
 //!
 //! Each candidate creates a key with a lease of its own, and the candidate with the oldest key is the owner. It gives
-//! ownership up by revoking the lease. etcd's candidates watch for their turn, and these poll.
+//! ownership up by revoking the lease. Unlike etcd's candidates, which use a watch, ours poll for their turn.
 
 use super::requests::{created_at, get, get_prefix, is_absent, op_get, op_put, put};
 use crate::client::{Client, Failure, Outcome};
@@ -43,7 +43,8 @@ pub(super) fn prefix(name: &str) -> String {
 
 /// Becomes the owner of `name`, and records that as one operation. It waits for at most the TTL of its lease.
 ///
-/// `operation` makes the value for the history from the fence and the earliest end of the lease, once they are known.
+/// `operation` builds the value to record in the history. Its arguments are the fencing token and the earliest end of
+/// the lease, which are `None` until the client is the owner.
 pub(super) async fn acquire(
     client: &mut Client,
     name: &str,
@@ -66,7 +67,8 @@ pub(super) async fn acquire(
 
 /// Creates the candidate's lease and key.
 async fn enqueue(client: &mut Client, name: &str, value: &str) -> Outcome<Ownership> {
-    // A lease without a key owns nothing, so the failure is definite even if the grant took effect.
+    // A lease alone does not make the client an owner, so the operation has definitely failed even if the grant took
+    // effect.
     let requested_ns = client.recorder().now_ns();
     let granted = client.grant(0, TTL_SECONDS as i64).await.map_err(Failure::into_definite)?;
     let lease = granted.id;
@@ -91,7 +93,8 @@ async fn wait_for_turn(client: &mut Client, name: &str, candidacy: Ownership) ->
             Ok(Some(owner)) if owner.key == candidacy.key && owner.create_revision == candidacy.fence => {
                 return Ok(candidacy);
             }
-            // If there is no key or only newer ones, the candidate's own is gone.
+            // If there is no key, or the oldest key is newer than the candidate's, then the candidate's key has
+            // expired.
             Ok(Some(owner)) if owner.create_revision > candidacy.fence => break,
             Ok(None) => break,
             Ok(Some(_)) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,

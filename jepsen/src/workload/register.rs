@@ -63,7 +63,7 @@ impl State {
         slot.register
     }
 
-    /// Chooses a call by a `roll` below 10. No value is written twice.
+    /// Chooses a call, given a random `roll` below 10. No value is written twice.
     fn choose_call(&mut self, register: i64, roll: u64) -> RegisterCall {
         self.last_value += 1;
         match (roll, self.seen_values.get(&register)) {
@@ -143,7 +143,7 @@ async fn compare_and_set(client: &mut Client, key: String, from: i64, to: i64) -
     }
 }
 
-/// A put that returns the previous version of its key, from which the new version follows.
+/// A put that returns the key's previous state, so that the client can compute the new version number.
 fn put_with_previous(key: String, value: i64) -> pb::PutRequest {
     pb::PutRequest { prev_kv: true, ..put(key, value.to_string()) }
 }

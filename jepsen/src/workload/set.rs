@@ -25,7 +25,8 @@ impl GrowingSet {
         Self { elements: Counter::default(), start: Instant::now(), planned_length: Duration::from_secs(seconds) }
     }
 
-    /// The next element, if it is due. The elements are spread evenly over the run, so that every fault meets some.
+    /// The next element, if it is due. The elements are spread evenly over the run, so that some are added during every
+    /// fault.
     fn due_element(&self) -> Option<i64> {
         let planned_ms = self.planned_length.as_millis().max(1);
         let head_start_ms = planned_ms / 50;

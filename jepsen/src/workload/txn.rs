@@ -33,7 +33,7 @@ impl Work for RandomRequests {
 }
 
 impl RandomRequests {
-    /// Draws a request. Returns `None` for one of a kind that a history cannot hold.
+    /// Draws a request. Returns `None` if it is of a kind that a history cannot record.
     fn generate(&self, client: &mut Client) -> Option<Request> {
         let known = Known {
             revision: client.recorder().watchers.newest_revision().max(1),

@@ -25,7 +25,7 @@ const COMPACT_INTERVAL: Duration = Duration::from_millis(700);
 /// A new watch starts at most so many revisions before or after the newest one.
 const START_DISTANCE: u64 = 100;
 
-/// The number from which the first watcher derives its seed.
+/// The first watcher's actor number, from which its seed is derived. The other watchers count up from it.
 const FIRST_WATCHER: u64 = 1_000;
 
 pub(super) async fn run(clients: &Clients) -> Result<()> {
@@ -112,12 +112,13 @@ struct Watcher {
     members: Vec<Address>,
     rng: Rng,
     prefix: &'static str,
-    /// The position in `members` of the member that it uses.
+    /// The index in `members` of the member that the watcher currently uses.
     member: usize,
 }
 
 impl Watcher {
-    /// Starts watches until the run drains its watchers. The last one stays open.
+    /// Starts one watch after another until the run is ending. The last watch stays open, to receive all remaining
+    /// events.
     async fn run(mut self) {
         let mut resume_revision = None;
         while !self.recorder.watchers.is_draining() {
@@ -167,7 +168,8 @@ impl Watcher {
         }
     }
 
-    /// Mostly resumes the last watch. Otherwise it starts from now, from the past, or from the future.
+    /// Chooses a start revision. Mostly, the watch resumes where the last one ended. Otherwise it starts from now
+    /// (revision 0), or from a past or future revision.
     fn random_start(&mut self, resume_revision: Option<i64>) -> i64 {
         if let Some(revision) = resume_revision
             && self.rng.chance(70)
