@@ -2,7 +2,7 @@
 //!
 //! After the last write, the runner asks each member for the hash of its keys. Hashes of the same revision and the same
 //! compact revision must be equal, and every member must answer. The post-mortem of etcd's data inconsistency in 3.5
-//! gives the reason for the second part: etcd's own check had skipped the members that did not answer.
+//! shows why an answer is required: etcd's own check had skipped the members that did not answer.
 
 use crate::edn::Edn;
 use crate::verdict::{Finding, Verdict};

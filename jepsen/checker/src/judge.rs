@@ -1,7 +1,8 @@
 //! Runs all checkers that apply to a run.
 //!
-//! The kinds of operations in the history decide which checkers apply. The revision oracle runs before the checkers of
-//! serializable reads, leases and watches, because they compare their evidence with its replay.
+//! The kinds of operations in the history decide which checkers apply. The revision oracle, which replays the history
+//! in a model of the store, runs before the checkers of serializable reads, leases and watches, because they compare
+//! their evidence with its replay.
 
 use crate::history::store::Request;
 use crate::history::value::Value;
@@ -84,7 +85,8 @@ fn judge_store(evidence: &Evidence<'_>, results: &mut Results) -> Result<(), Mal
     }
 
     if evidence.has_value(|value| matches!(value, Value::Request(Request::LeaseGrant(_)))) {
-        // A replay that is not valid may lack the writer of a revision, which would look like the end of a lease.
+        // Use the replay only if it is valid. Otherwise it may lack the writer of a revision, and the lease checker
+        // would mistake that revision for an expiry.
         let valid_replay = if replay.verdict.is_valid() { Some(&replay) } else { None };
         results.add("lease", lease::check(history, valid_replay, &evidence.leases)?);
     }

@@ -6,8 +6,8 @@ pub const EDN_DEPTH_MAX: usize = 64;
 /// Bytes in one EDN form. A longer form is an error.
 pub const EDN_FORM_BYTES_MAX: usize = 64 << 20;
 
-/// Guesses that the revision oracle makes at the writers of revisions before its verdict is `unknown`. With large
-/// values, that many take some minutes.
+/// How often the revision oracle may guess which operation wrote a revision, before it gives up with the verdict
+/// `unknown`. With large values, this many guesses take a few minutes.
 pub const ORACLE_CHOICES_MAX: usize = 30_000;
 
 /// Findings that one checker lists.

@@ -5,13 +5,13 @@
 //!
 //! | rule | what must hold |
 //! | --- | --- |
-//! | X3 | While its lease lives, an owner is alone. |
+//! | X3 | While its lease lives, an owner is the only owner. |
 //! | X4 | An ownership that was requested after another one had begun has a higher token. |
 //! | X5 | No client observes an older leader than a client had observed before. |
 //! | X6 | A leader cannot proclaim after a later leader was observed. |
 //!
 //! After its lease has expired, an owner may still believe that it has the lock. Jepsen's analysis of etcd 3.4.3 shows
-//! that a lock without a fence is unsafe by design. So such overlaps are no findings, and [`overlaps`] counts them.
+//! that a lock without a fence is unsafe by design. So such overlaps are not findings; [`overlaps`] only counts them.
 
 use crate::history::value::{Election, Lock, Value};
 use crate::history::{History, Malformed, Pair};
@@ -92,7 +92,7 @@ fn ownerships_by_name<'a>(pairs: &[Pair<'a>]) -> BTreeMap<&'a str, Vec<Ownership
     by_name
 }
 
-/// Whether a client that starts this operation no longer believes that it owns `owned`.
+/// Whether starting `operation` shows that a client has given up the lock or election named `owned`.
 fn ends_ownership(operation: &Value, owned: &str) -> bool {
     match operation {
         Value::Lock(Lock::Release { name } | Lock::Acquire { name, .. })
@@ -118,7 +118,7 @@ fn find_overlaps(ownerships: &[Ownership], end_ns: impl Fn(&Ownership) -> u64) -
     overlaps
 }
 
-/// X3: while its lease lives, an owner is alone.
+/// X3: while its lease lives, an owner is the only owner.
 fn check_exclusion(name: &str, ownerships: &[Ownership]) -> Vec<Finding> {
     let overlaps = find_overlaps(ownerships, |ownership| ownership.released_ns.min(ownership.lease_end_ns));
 

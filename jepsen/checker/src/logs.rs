@@ -7,10 +7,11 @@ use crate::limits::{LOG_LINE_BYTES_MAX, LOG_LINES_MAX};
 use crate::verdict::{Finding, Verdict};
 use std::io::{self, BufRead};
 
-/// The start of a line in which the harness has recorded a violation. No fault excuses it, whatever it quotes.
+/// The start of a line in which the harness has recorded a violation. Such a line is always a finding, even if it
+/// quotes an expected text.
 const HARNESS_VIOLATION: &str = "fatal: harness:";
 
-/// Searches one log. A line with one of the `expected` texts is the effect of a fault, and no finding.
+/// Searches one log. A line with one of the `expected` texts is the effect of a fault, and is ignored.
 pub fn check(name: &str, log: impl BufRead, expected: &[&str]) -> io::Result<Verdict> {
     let mut findings = Vec::new();
     for (line, number) in log.split(b'\n').zip(1..) {

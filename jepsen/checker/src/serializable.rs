@@ -4,8 +4,8 @@
 //! at the revision in its header, which the revision oracle's replay supplies. And the revisions in the responses of
 //! one member must never decrease.
 //!
-//! The verdict is unknown if the replay did not reach a read's revision, or if it guessed a writer up to there and the
-//! read contradicts the result.
+//! The verdict is unknown if the replay did not reach a read's revision, or if the read contradicts a part of the
+//! replay that depends on a guessed writer.
 
 use crate::history::store::{Request, Response, branch};
 use crate::history::{History, Malformed, Pair};
@@ -92,7 +92,8 @@ fn read_txn(txn: &pb::TxnRequest, actual: &pb::TxnResponse, model: &Model, revis
     pb::TxnResponse { header: actual.header, succeeded, responses }
 }
 
-/// A member must not respond with a lower revision than it had responded with when the request started.
+/// A member's response must not have a lower revision than any response that the member gave before the request
+/// started.
 fn check_members_never_go_back(pairs: &[Pair<'_>]) -> Vec<Finding> {
     struct Served {
         invoked_ns: u64,

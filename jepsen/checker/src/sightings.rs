@@ -1,7 +1,8 @@
 //! When the clients first learned that a revision exists.
 //!
-//! Revisions are consecutive, so a response that names one revision proves that all earlier ones exist, too. This gives
-//! a latest time for each write, even for one that got no response of its own.
+//! Revisions are consecutive, so a response that names one revision proves that all earlier ones exist, too. Such a
+//! response is a *sighting*. It gives an upper bound for the time of each write, even for a write that got no response
+//! of its own.
 
 use crate::history::Pair;
 use std::collections::BTreeMap;

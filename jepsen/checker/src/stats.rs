@@ -10,7 +10,7 @@ use crate::verdict::{Finding, Verdict};
 /// What a run needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
-    /// Successful operations before the first fault, for each of its first five seconds.
+    /// The required rate of successful operations before the first fault. It applies to at most [`WARM_UP_SECONDS`].
     pub ok_per_second: u64,
     /// Faults with an effect.
     pub effects: u64,
@@ -98,7 +98,8 @@ pub fn check(history: &History, run: &Run, wanted: &Wanted) -> Result<Verdict, M
 fn check_warm_up(successes_ns: &[u64], first_fault_ns: u64, wanted: &Wanted, findings: &mut Vec<Finding>) {
     let successes = successes_ns.partition_point(|time_ns| *time_ns < first_fault_ns) as u64;
 
-    // On a busy machine, the runner prolongs the warm-up until it has these successes. The extra time demands no more.
+    // On a busy machine, the runner extends the warm-up until enough operations have succeeded. Cap the time, so that
+    // the extension does not raise the requirement.
     let counted_ns = first_fault_ns.min(WARM_UP_SECONDS * SECOND_NS);
     if successes == 0 || successes * SECOND_NS < wanted.ok_per_second * counted_ns {
         findings.push(shortfall(format!(

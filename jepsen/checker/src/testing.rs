@@ -106,7 +106,7 @@ pub(crate) fn get(key: Bytes) -> Request {
     Request::Range(pb::RangeRequest { key, ..Default::default() })
 }
 
-/// The request of operation `number`, on one of so many `keys`. Each put has a value of its own.
+/// Draws the request of operation `number`. `keys` is the number of keys to choose from. Each put has a unique value.
 fn random_request(rng: &mut Rng, model: &Model, number: u64, keys: u64) -> Request {
     let key = key(rng.below(keys));
     let range = pb::RangeRequest {
@@ -139,7 +139,7 @@ fn random_request(rng: &mut Rng, model: &Model, number: u64, keys: u64) -> Reque
     }
 }
 
-/// A transaction that puts its key if that was last written at `mod_revision`, and then reads a range in any case.
+/// A transaction that runs `put` if the key was last written at `mod_revision`, and runs `read` in both branches.
 fn guarded_put(put: pb::PutRequest, mod_revision: i64, read: pb::RangeRequest) -> Request {
     let compare = pb::Compare {
         result: CompareResult::Equal.into(),

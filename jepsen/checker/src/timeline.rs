@@ -22,7 +22,7 @@ const LETTER_WIDTH: u64 = 7;
 /// The letters of a finding that fit into one line.
 const FINDING_LETTERS: usize = 190;
 
-/// Draws the operations in findings. Without any, it draws the first operations.
+/// Draws the operations in findings. If there are no findings, it draws the first operations.
 pub fn svg(history: &History, results: &Results) -> String {
     let shown = select_operations(history, results);
     let chart = Chart::new(&shown);
@@ -77,7 +77,7 @@ struct Chart {
 }
 
 impl Chart {
-    /// Makes room for these operations.
+    /// Creates a chart whose time span and rows fit these operations.
     fn new(pairs: &[Pair<'_>]) -> Self {
         let first_ns = pairs.iter().map(Pair::invoked_ns).min().unwrap_or(0);
         let last_ns = pairs.iter().map(|pair| pair.done.time_ns).max().unwrap_or(0).max(first_ns + 1);
@@ -127,7 +127,8 @@ impl Chart {
         )
     }
 
-    /// The bar of an operation. One of unknown outcome reaches the right edge, since it may take effect at any time.
+    /// The bar of an operation. If the outcome is unknown, the bar reaches the right edge, since the operation may take
+    /// effect at any time.
     fn bar(&self, pair: &Pair<'_>) -> String {
         let fill = match pair.done.kind {
             Kind::Ok | Kind::Invoke => "#bfe3bf",
@@ -250,7 +251,7 @@ fn milliseconds(ns: u64) -> String {
     format!("{}.{:03}", ns / 1_000_000, ns / 1_000 % 1_000)
 }
 
-/// Cuts a text to so many letters, of which the last is an ellipsis.
+/// Shortens a text to at most `letters` characters. A shortened text ends with an ellipsis.
 fn shorten(text: &str, letters: usize) -> String {
     if text.chars().count() <= letters {
         return text.to_owned();

@@ -158,8 +158,8 @@ impl Results {
         self.0.values().flat_map(Verdict::findings).flat_map(|finding| finding.ops.iter().copied()).collect()
     }
 
-    /// The content of `results.edn`, after Jepsen's file of that name:
-    /// `{:valid? true|false|:unknown, :checkers {...}}`.
+    /// The content of `results.edn`, modelled on Jepsen's file of that name: `{:valid? true|false|:unknown, :checkers
+    /// {...}}`.
     pub fn to_edn(&self) -> Edn {
         let validity = self.verdict().to_edn().get("valid?").clone();
         let checkers = Edn::map(self.iter().map(|(name, verdict)| (name, verdict.to_edn())));

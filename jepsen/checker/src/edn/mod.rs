@@ -19,7 +19,7 @@ pub enum Edn {
     /// Wide enough for an unsigned member id, which Clojure reads as a BigInt.
     Int(i128),
     Str(String),
-    /// Without its colon.
+    /// A keyword, stored without its leading colon.
     Keyword(String),
     /// Any other token.
     Symbol(String),

@@ -131,7 +131,7 @@ fn register_transaction(register: &Register) -> Edn {
     Edn::Vector(steps)
 }
 
-/// The value of an operation on a lock or an election: a map of the fields that it has.
+/// The value of an operation on a lock or an election: a map that omits the fields which are `None`.
 fn ownership_map(name: &str, fence: Option<i64>, until_ns: Option<u64>, value: Option<&str>) -> Edn {
     let fields = [
         ("name", Edn::text(name)),
@@ -144,8 +144,8 @@ fn ownership_map(name: &str, fence: Option<i64>, until_ns: Option<u64>, value: O
 
 /// Reads a file that [`write()`] wrote in the plain form, or one of Jepsen's.
 ///
-/// A line without `:index` or `:time` gets its position for them. A `read` without `:key` reads the set if the history
-/// has an `add`, and register 0 otherwise.
+/// A line without `:index` or `:time` uses its position in the file instead. A `read` without `:key` reads the set if
+/// the history has an `add`, and register 0 otherwise.
 ///
 /// # Errors
 ///

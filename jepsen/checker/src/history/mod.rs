@@ -107,7 +107,7 @@ impl<'a> Pair<'a> {
         self.invoke.time_ns
     }
 
-    /// When the operation ended. One of unknown outcome never ends, so its time is `u64::MAX`.
+    /// When the operation ended. An operation of unknown outcome never ends, so its time is `u64::MAX`.
     pub fn returned_ns(&self) -> u64 {
         if self.done.kind == Kind::Info { u64::MAX } else { self.done.time_ns }
     }
@@ -140,7 +140,7 @@ pub struct History {
     ops: Vec<Op>,
 }
 
-/// An invalid history, with the wrong line.
+/// The error for an invalid history. It names the offending line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("operation {index}: {what}")]
 pub struct Malformed {

@@ -118,7 +118,7 @@ pub(crate) fn both_branches(txn: &pb::TxnRequest) -> impl Iterator<Item = &pb::R
     txn.success.iter().chain(&txn.failure)
 }
 
-/// The operations that a transaction runs if its comparisons have `succeeded`, or if they have not.
+/// The `success` branch of a transaction if `succeeded`, and its `failure` branch otherwise.
 pub(crate) fn branch(txn: &pb::TxnRequest, succeeded: bool) -> &[pb::RequestOp] {
     if succeeded { &txn.success } else { &txn.failure }
 }

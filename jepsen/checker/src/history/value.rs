@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 pub enum Value {
     /// An operation on one of many independent registers.
     Register(Register),
-    /// An operation on the one set.
+    /// An operation on the set. A history has only one set.
     Set(Set),
     /// A request to the whole store.
     Request(Request),
@@ -56,7 +56,7 @@ pub struct Register {
     pub key: i64,
     /// The call.
     pub call: RegisterCall,
-    /// The register's state after the call. Only a response has it.
+    /// The register's state after the call. It is `None` except in a successful response.
     pub seen: Option<RegisterState>,
 }
 

@@ -1,6 +1,6 @@
 //! Decides whether each lease lived for at least its TTL, and ended soon after.
 //!
-//! The checker first sorts all evidence by lease (`types/record.rs`): grants, renewals, revokes, signs of life, and signs
+//! The checker first sorts all evidence by lease (`record.rs`): grants, renewals, revokes, signs of life, and signs
 //! that the lease is gone. It then applies these rules to each lease:
 //!
 //! | rule | what must hold |
@@ -38,7 +38,7 @@ pub struct Bounds {
     pub leaderless_ns: Vec<Range<u64>>,
 }
 
-/// Checks every lease of a history. A `replay` adds the expiries that deleted keys.
+/// Checks every lease of a history. If there is a `replay`, the expiries that it shows are used as further evidence.
 pub fn check(history: &History, replay: Option<&Replay>, bounds: &Bounds) -> Result<Verdict, Malformed> {
     let pairs = history.pairs()?;
     let mut leases = Leases::from_pairs(&pairs);
@@ -136,8 +136,8 @@ fn check_ends_in_time(lease: &Lease, bounds: &Bounds) -> Option<Finding> {
     None
 }
 
-/// L5: the remaining time grows only with a renewal, or once with each new leader, which starts from the last
-/// checkpoint. It never exceeds the TTL by more than an election timeout.
+/// L5: the remaining time grows only with a renewal, or once with each new leader, which restarts the lease from its
+/// last checkpointed TTL. The remaining time never exceeds the TTL by more than an election timeout.
 fn check_remaining_time(lease: &Lease) -> Option<Finding> {
     // The first reading since the last renewal, and how often the remaining time has grown since.
     let mut baseline = lease.readings.first()?;

@@ -1,4 +1,5 @@
-//! What a history shows about each lease: the operations that granted, renewed, used, revoked or missed it.
+//! What a history shows about each lease: the operations that granted, renewed, used, or revoked it, or found it
+//! missing.
 
 use crate::history::store::{Request, Response, branch};
 use crate::history::{Kind, Pair, SECOND_NS};
@@ -67,7 +68,8 @@ pub(super) struct Lease {
 
     /// The revokes that succeeded or may have.
     pub(super) revokes: Vec<Call>,
-    /// The responses which show that the lease did not exist. Those that show an expiry come last.
+    /// The responses which show that the lease did not exist. Absences inferred from the replay's expiries are appended
+    /// at the end, out of order.
     pub(super) absences: Vec<Call>,
 }
 
@@ -255,7 +257,8 @@ impl Leases {
         let invoked_ns_by_op: BTreeMap<u64, u64> = pairs.iter().map(|pair| (pair.id(), pair.invoked_ns())).collect();
 
         let mut latest_writer_start_ns = 0;
-        // After a guess, an expiry is only one explanation for a revision.
+        // Stop at `replay.certain`. After it, the replay has guessed writers, so a revision that looks like an expiry
+        // may have had another cause.
         for revision in 1..=replay.certain {
             if let Some(writer) = replay.writers.get(&revision) {
                 latest_writer_start_ns = latest_writer_start_ns.max(invoked_ns_by_op[writer]);

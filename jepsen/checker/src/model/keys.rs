@@ -71,7 +71,8 @@ impl Keys {
     /// What one revision changed, in the order in which it did.
     pub(super) fn changes(&self, revision: i64) -> impl Iterator<Item = Change> {
         self.writes.get(&revision).into_iter().flatten().map(move |KeyWrite { key, kv }| {
-            // A transaction can delete a key and create it again. The old version is then no predecessor of the new.
+            // A transaction can delete a key and create it again. The old version then does not count as the new
+            // version's predecessor.
             let creates_key = kv.as_ref().is_some_and(|kv| kv.version == 1);
             let before = if creates_key { None } else { self.get(key, revision - 1).cloned() };
             Change { revision, key: key.clone(), now: kv.clone(), before }

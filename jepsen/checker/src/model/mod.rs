@@ -4,8 +4,8 @@
 //! compaction, so that checkers can read any revision and undo a wrong guess. It shares only the messages with the
 //! server, so that the two do not share bugs.
 //!
-//! It has no clock and makes no choices. Callers pass the lease ids and TTLs that the server has chosen, and only
-//! requests that pass the server's checks before the log.
+//! It has no clock and makes no choices. Callers pass the lease ids and TTLs that the server has chosen, and must leave
+//! out requests that the server would reject before proposing them.
 //!
 //! # Invariants
 //!
@@ -162,7 +162,7 @@ impl Model {
     }
 }
 
-/// Changes that bypass the requests, for checkers that know a write only by its effect, or that guess.
+/// Direct changes, for checkers that know only the effect of a write, or that need to undo a guess.
 impl Model {
     /// Creates the next revision from its changes: each key with its new version, or `None` to delete it.
     pub fn change(&mut self, changes: impl IntoIterator<Item = (Bytes, Option<KeyValue>)>) {

@@ -1,7 +1,7 @@
 //! Quota rules on keys and bytes, judged by comparing all keys before and after a write.
 //!
 //! A rule limits *scopes*: its prefix, or each folder that lies `depth` levels below the prefix. A write is refused if
-//! it leaves a scope above a limit, and larger than it was.
+//! it leaves a scope both above a limit and larger than before.
 //!
 //! The model knows nothing of the server's exceptions for Kubernetes' objects, so tests must not store any.
 
@@ -11,8 +11,8 @@ use mechi_proto::mvccpb::KeyValue;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Small updates still work in a full scope. Each may add so many bytes to its key, until the scope exceeds its limit
-/// by so many bytes for each key.
+/// The allowance that keeps small updates working in a full scope. An update may grow its key by this many bytes, as
+/// long as the scope exceeds its limit by at most this many bytes per key.
 const ALLOWANCE_BYTES: i64 = 1_024;
 
 /// The newest version of each key that exists.

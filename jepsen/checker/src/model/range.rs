@@ -1,6 +1,6 @@
 //! Reads a range in the steps that etcd takes: fetch, filter, sort, truncate.
 //!
-//! The order of the steps shows in some responses, so the model keeps it.
+//! The order of the steps affects some responses, so the model keeps it.
 
 use super::keys::Keys;
 use crate::history::store::header;
@@ -10,7 +10,7 @@ use mechi_proto::mvccpb::KeyValue;
 use pb::range_request::{SortOrder, SortTarget};
 use std::cmp::Ordering;
 
-/// The revision that a request reads. Without a positive one, that is the newest.
+/// The revision that a request reads: the requested revision if it is positive, and the newest revision otherwise.
 pub(super) fn read_revision(request: &pb::RangeRequest, newest_revision: i64) -> i64 {
     if request.revision > 0 { request.revision } else { newest_revision }
 }
@@ -29,7 +29,7 @@ pub(super) fn read(keys: &Keys, request: &pb::RangeRequest, newest_revision: i64
 
     let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
     if is_limited_before_sorting(request) {
-        // One more key tells whether there are `more`.
+        // Keep one key beyond the limit, so that we can tell whether to set `more`.
         kvs.truncate(limit.saturating_add(1));
     }
 

@@ -1,7 +1,7 @@
 //! Transactions, in etcd's three phases.
 //!
-//! 1. **Plan.** All comparisons, also those of nested transactions, see the state before the transaction. They choose
-//!    the operations that will run.
+//! 1. **Plan.** All comparisons, including those of nested transactions, see the state before the transaction. They
+//!    choose the operations that will run.
 //! 2. **Validate.** If one of those operations would fail, the whole transaction is refused before it changes anything.
 //! 3. **Execute.** The operations run in order, and each one sees the changes of those before it.
 
@@ -118,7 +118,8 @@ impl Validator<'_> {
         if range.revision > self.model.revision {
             return Err(Error::FutureRevision);
         }
-        // Unlike outside a transaction, a negative revision is compared with the compact revision, too.
+        // Inside a transaction, a negative revision is also compared with the compact revision. A plain range would
+        // read the newest revision instead.
         if range.revision != 0 && range.revision < self.model.compact_revision {
             return Err(Error::Compacted);
         }

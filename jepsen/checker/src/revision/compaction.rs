@@ -1,7 +1,9 @@
-//! Decides whether exactly the compacted revisions are refused as compacted, and exactly the later ones as future (K6).
+//! Decides whether the store refuses the right revisions: a revision must be refused as compacted if and only if it is
+//! compacted, and as future if and only if it does not exist yet (K6).
 //!
 //! A compaction creates no revision, so the replay cannot tell where it belongs among the reads. This check uses real
-//! time instead: a compaction that had returned must count, and one that had started may count.
+//! time instead: a compaction that returned before a request must have taken effect, and a compaction that had only
+//! started may have taken effect.
 
 use super::operation::Operation;
 use crate::history::Kind;
@@ -36,7 +38,7 @@ impl<'a> Access<'a> {
     }
 }
 
-/// Compares every range and compaction with the compactions before and beside it.
+/// Compares every range and compaction with the earlier and concurrent compactions.
 pub(super) fn check(operations: &[Operation<'_>]) -> Vec<Finding> {
     let accesses: Vec<Access<'_>> = operations.iter().filter_map(Access::from_operation).collect();
     let compactions: Vec<Access<'_>> =
@@ -97,7 +99,7 @@ fn check_refused_as_compacted(access: &Access<'_>, compactions: &[Access<'_>]) -
     }
 
     let is_justified = if is_compaction && revision < 0 {
-        // The compact revision starts at -1, as in etcd.
+        // The compact revision starts at -1, as in etcd, so a compaction at a negative revision is always refused.
         true
     } else if !is_compaction && revision <= 0 {
         // This range reads the newest revision, which no compaction removes.
@@ -129,7 +131,8 @@ fn check_refused_as_future(access: &Access<'_>, newest: &NewestResponses<'_>) ->
     Some(Finding::new("K6", text, [earlier.id, op.id]))
 }
 
-/// The response with the newest revision, at each time. Among those of one revision, the one that started last counts.
+/// Finds the response with the highest revision before a given time. If several responses have that revision, the
+/// operation that started last is chosen.
 struct NewestResponses<'a> {
     /// Each response that was the newest when it arrived, in the order of time.
     records: Vec<&'a Operation<'a>>,

@@ -12,11 +12,11 @@ const MISMATCHES_SHOWN: usize = 3;
 /// How a response differs from the model's.
 pub(crate) struct Difference {
     pub(crate) text: String,
-    /// The revisions that wrote the versions in which they differ. A finding names their writers.
+    /// The mod revisions of the key versions that differ. A finding names the operations that wrote these revisions.
     pub(crate) revisions: BTreeSet<i64>,
 }
 
-/// Compares two responses. Of their headers, only the outermost revision counts.
+/// Compares two responses. Headers are ignored, except for the revision in the outermost header.
 pub(crate) fn difference(actual: &Response, expected: &Response) -> Option<Difference> {
     if are_equal(actual, expected) {
         return None;
@@ -38,7 +38,7 @@ fn are_equal(actual: &Response, expected: &Response) -> bool {
         return false;
     }
 
-    // The frequent responses are compared without a copy.
+    // Compare the common kinds directly, since `normalize` copies the whole response.
     match (actual, expected) {
         (Response::Range(actual), Response::Range(expected)) => {
             actual.kvs == expected.kvs && actual.more == expected.more && actual.count == expected.count

@@ -1,7 +1,8 @@
-//! The revisions that no response claims: which operations can have written them, and what clients saw of them.
+//! Lists the possible writers of each *hole*: a revision that no response claims to have written. The writer is an
+//! *unknown write* (a write whose outcome is unknown), a revoke, or the expiry of a lease.
 //!
-//! A later read or a watch event often shows a version that a hole wrote. Most puts of a workload have a value of their
-//! own, so that version usually identifies the writer. This keeps the search small.
+//! A later read or a watch event often shows a version that was written at a hole. Most puts of a workload have a
+//! unique value, so that version usually identifies the writer. This keeps the search small.
 //!
 //! Operations are named by their position in the oracle's list.
 
@@ -34,12 +35,13 @@ pub(super) struct Holes<'a> {
 
     /// What clients saw of each hole.
     evidence: Evidence<'a>,
-    /// The unknown writes that are the only source of a value in the evidence. Each belongs to the hole of that value.
+    /// The unknown writes that are the only possible source of a value which a client saw. Such a write must have
+    /// written that value's revision, so it is not tried for holes without evidence.
     pinned: BTreeSet<usize>,
 
-    /// A hole's writer started before the first sighting of its revision.
+    /// When clients first saw each revision. A hole's writer must have started before that time.
     sightings: Sightings,
-    /// For each revision that is no hole, when its writer started.
+    /// For each revision that is not a hole, when its writer started.
     known_starts_ns: BTreeMap<i64, u64>,
 }
 
@@ -90,7 +92,8 @@ impl<'a> Holes<'a> {
         let mut writes = self.writes_that_fit_evidence(revision);
         writes.retain(|position| !used.contains(position) && self.operations[*position].invoked_ns < deadline_ns);
 
-        // Most operations take effect soon after their start, so about when the writer of the revision before did.
+        // Most operations take effect soon after they start. The hole's writer therefore probably started at about the
+        // same time as the last known writer before the hole, so try the closest starts first.
         let around_ns = self.known_starts_ns.range(..revision).next_back().map_or(0, |(_, start_ns)| *start_ns);
         writes.sort_by_key(|position| self.operations[*position].invoked_ns.abs_diff(around_ns));
 
@@ -101,8 +104,11 @@ impl<'a> Holes<'a> {
             return as_writers(revokes.into_iter().chain(writes)).chain(self.expiries(model)).collect();
         }
 
-        // A revoke's response says that these keys have left their lease by this revision, so its writer changed them.
-        // An expiry of that lease has the same result as the revoke. Trying both would double the search at each one.
+        // A revoke responded with this revision, and its lease still has keys before the revision. The hole's writer
+        // must therefore have removed these keys from the lease, so keep only the writes that can change them.
+        //
+        // Leave out the expiries. An expiry of this lease has the same result as the revoke, and trying both would
+        // double the search at every revoke.
         writes.retain(|position| may_change(&self.operations[*position], &revoked_keys));
         as_writers(revokes.into_iter().chain(writes)).collect()
     }
@@ -142,7 +148,7 @@ impl<'a> Holes<'a> {
         let unknown = &self.unknown;
 
         if let Some(SeenVersion { kv, .. }) = self.evidence.versions_at(revision).first() {
-            // An empty value may come from a read of keys only, and then rules out no write.
+            // A keys-only read returns empty values, so an empty value does not rule out any write.
             let others = if kv.value.is_empty() { &unknown.all } else { &unknown.without_own_value };
             let mut writes = [unknown.that_put(&kv.key, &kv.value), others].concat();
             writes.sort_unstable();
@@ -189,9 +195,9 @@ fn may_change(op: &Operation<'_>, keys: &[Bytes]) -> bool {
 #[derive(Default)]
 struct UnknownWrites<'a> {
     all: Vec<usize>,
-    /// Those that put a value, by the key and then the value.
+    /// The writes that put a value, indexed by the key and then the value.
     by_put: BTreeMap<&'a [u8], BTreeMap<&'a [u8], Vec<usize>>>,
-    /// Those with a change that no value identifies: a delete, a revoke, or a put that keeps the old value.
+    /// The writes with a change that no value identifies: a delete, a revoke, or a put that keeps the old value.
     without_own_value: Vec<usize>,
 }
 
@@ -278,7 +284,7 @@ impl<'a> Evidence<'a> {
 }
 
 impl SeenVersion<'_> {
-    /// Whether this can be the model's version `kv`. A read of keys only shows neither the value nor the lease.
+    /// Whether this can be the model's version `kv`. A keys-only read shows neither the value nor the lease.
     fn matches(&self, kv: &KeyValue) -> bool {
         self.kv.mod_revision == kv.mod_revision
             && self.kv.create_revision == kv.create_revision

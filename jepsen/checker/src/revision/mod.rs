@@ -22,7 +22,7 @@
 //! A *hole* is a revision that no response claims to have written. Its writer is an operation of unknown outcome, a
 //! revoke, or the expiry of a lease. `holes.rs` lists the candidates. If the members' log is known, it shows what each
 //! hole changed, and `with_log.rs` matches the holes with their writers. Otherwise `search.rs` guesses, and backtracks
-//! at a contradiction. Both take their single steps from `oracle.rs`.
+//! at a contradiction. Both use the replay steps in `oracle.rs`.
 
 mod operation;
 mod compaction;
@@ -72,8 +72,9 @@ pub struct Replay {
     pub model: Model,
     /// The last replayed revision. If the history has later ones, the verdict gives the reason.
     pub through: i64,
-    /// The last revision before the first guess that had an alternative. Beyond it, another replay may also explain all
-    /// responses, so a contradiction with this one proves nothing.
+    /// The last revision up to which the replay is certain. After it, the oracle guessed a hole's writer and left other
+    /// candidates untried. Another replay may also explain all responses, so a contradiction after this revision proves
+    /// nothing.
     pub certain: i64,
     /// The id of the operation that wrote each revision. The expiry of a lease has no entry.
     pub writers: BTreeMap<i64, u64>,
@@ -141,7 +142,8 @@ fn check_real_time(operations: &[Operation<'_>]) -> Vec<Finding> {
     realtime::check("revision", placed.collect())
 }
 
-/// A read or a write of keys must have a revision at which the replay compares it. Otherwise any response would pass.
+/// Reports a read or a write whose revision is impossibly low. The replay never visits such a revision, so it would not
+/// check the response at all.
 fn check_revision_is_possible(op: &Operation<'_>) -> Option<Finding> {
     let Operation { id, revision, .. } = *op;
     let is_about_keys =

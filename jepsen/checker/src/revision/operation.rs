@@ -21,7 +21,8 @@ pub(super) struct Operation<'a> {
     pub(super) returned_ns: u64,
     /// The response's revision, or 0 without a response.
     pub(super) revision: i64,
-    /// Whether the response shows that the operation created that revision. The response to a revoke never does.
+    /// Whether the response shows that the operation created `revision`. This is always false for a revoke, whose
+    /// response does not say whether it deleted keys.
     pub(super) wrote_revision: bool,
 }
 
@@ -57,7 +58,8 @@ impl<'a> Operation<'a> {
 
     /// Whether the operation succeeded, with a revision that was the newest one at some time while it ran.
     ///
-    /// The other responses have the revision of the member that was asked, which may be behind.
+    /// This excludes serializable reads, keep-alives and time-to-live requests. They return the local revision of the
+    /// member that was asked, which may lag.
     pub(super) fn has_current_revision(&self) -> bool {
         let is_local = self.request.is_serializable()
             || matches!(self.request, Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_));

@@ -1,4 +1,6 @@
-//! The single steps of a replay: run a write in the model, compare the reads at a revision, and undo both.
+//! The single steps of a replay: run a write in the model, compare the reads at a revision, and undo both. A revision's
+//! *claimant* is the operation whose response says that it wrote the revision. A revision without a claimant is a
+//! *hole*.
 //!
 //! # Invariants
 //!
@@ -125,7 +127,8 @@ impl<'a> Oracle<'a> {
                 self.compare(&op, &Ok(expected))
             }
             Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_) => {
-                // By its response, it changed nothing. If it does in the model, the responses differ.
+                // The response says that the operation changed nothing, so undo its effects. If it did change the
+                // model, the comparison fails.
                 let expected = self.execute(&op);
                 self.model.rollback(op.revision);
                 self.compare(&op, &expected)
@@ -162,7 +165,7 @@ impl<'a> Oracle<'a> {
         match writer {
             Writer::Operation { position } => {
                 let op = self.operations[position];
-                // A refused request creates no revision, which is all that counts here.
+                // Ignore the result: a refused request creates no revision, which the check below detects.
                 let _ = self.execute(&op);
             }
             Writer::Expiry { lease } => self.model.delete_attached(lease),
@@ -289,7 +292,7 @@ impl<'a> Oracle<'a> {
     fn explains(&self, revision: i64, logged: Option<&Logged>) -> bool {
         match logged {
             Some(logged) => *logged == Logged::from_model(&self.model, revision),
-            // Without a version that a client saw, any write would agree.
+            // Require that a client saw a version from this revision, since any write agrees with empty evidence.
             None => self.holes.has_seen_version(revision) && self.holes.agrees_with_evidence(revision, &self.model),
         }
     }

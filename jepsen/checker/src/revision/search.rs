@@ -1,4 +1,6 @@
-//! Replays a history without the members' log, by a depth-first search for the writers of the holes.
+//! Replays a history without the members' log, by a depth-first search for the writers of the holes. The [`Oracle`]
+//! holds the model of the store and performs the single steps. A revision's *claimant* is the operation whose response
+//! says that it wrote the revision, and a *hole* is a revision without a claimant.
 //!
 //! At a hole, the search guesses the likeliest writer and continues. At a contradiction, it undoes the replay back to
 //! the last hole that has another candidate. The history is invalid only if every combination of guesses ends in a
@@ -14,7 +16,7 @@ use std::collections::VecDeque;
 pub(super) enum Outcome {
     /// The guesses explain all responses.
     Explained { first_open_guess: Option<i64> },
-    /// No guesses do. These are the findings of the replay that got furthest.
+    /// No combination of guesses explains all responses. These are the findings of the replay that got furthest.
     Contradicted(Vec<Finding>),
     /// The search reached its bound.
     GaveUp { reason: String, first_open_guess: i64 },
@@ -58,7 +60,8 @@ struct OutOfTries {
 
 impl Search<'_, '_> {
     fn run(&mut self) -> Result<Outcome, OutOfTries> {
-        // The attempt that gets furthest explains most. The findings of the others come from worse guesses.
+        // Report only the attempt that gets furthest. The findings of the other attempts probably result from wrong
+        // guesses.
         let mut furthest = DeadEnd { revision: 0, findings: Vec::new() };
         let mut findings = self.oracle.replay_reads();
 

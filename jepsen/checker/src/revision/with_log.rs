@@ -1,9 +1,9 @@
-//! Replays a history beside the members' log, which shows the changes of every revision.
+//! Replays a history with the help of the members' log, which shows the changes of every revision.
 //!
 //! The model always continues from the log's changes, so one wrong response causes no further findings, and nothing
-//! needs to be guessed. Only the writers of the holes remain open. Several unknown writes can fit one hole, and one
-//! write can fit several holes but has run at most once. That is a bipartite matching, which grows by one augmenting
-//! path for each hole.
+//! needs to be guessed. Only the writers of the holes, the revisions that no response claims, are still unknown.
+//! Several writes of unknown outcome can fit one hole, and one write can fit several holes but has run at most once.
+//! Assigning writes to holes is thus a bipartite matching, which we extend by one augmenting path for each hole.
 
 use super::Logged;
 use super::holes::Writer;
@@ -62,7 +62,7 @@ fn check_claimant(oracle: &mut Oracle<'_>, position: usize, logged: &Logged) -> 
     findings
 }
 
-/// Whether the model's newest revision is the logged one. The order of the keys does not count.
+/// Whether the model's newest revision made the same changes as `logged`, in any order.
 fn has_made_changes(model: &Model, logged: &Logged) -> bool {
     let sorted_by_key = |mut logged: Logged| {
         logged.changes.sort_by(|(left, _), (right, _)| left.cmp(right));
@@ -80,7 +80,7 @@ fn report_short_log(oracle: &Oracle<'_>) -> Finding {
     Finding::new("A1", text, beyond_log.map(|op| op.id).take(3))
 }
 
-/// The edges of the matching. The oracle has the pairs that are matched.
+/// The graph of holes and their possible writers. The pairs that are currently matched are in `Oracle::writers`.
 #[derive(Default)]
 struct Matching {
     /// For each hole so far, the writers that make exactly its changes.
@@ -102,8 +102,9 @@ impl Matching {
         self.augment(oracle, logged.revision, &mut BTreeSet::new())
     }
 
-    /// Gives the hole at `revision` one of its writers, and returns whether that was possible. If other holes have them
-    /// all, one of those holes gets another writer in the same way. `visited` has the operations that were tried.
+    /// Assigns a fitting writer to the hole at `revision`, and returns whether that was possible. If all fitting
+    /// writers are assigned to other holes, it recursively tries to find another writer for one of these holes.
+    /// `visited` contains the operations that were already tried.
     fn augment(&self, oracle: &mut Oracle<'_>, revision: i64, visited: &mut BTreeSet<usize>) -> bool {
         let fitting = &self.fitting[&revision];
 
@@ -125,9 +126,9 @@ impl Matching {
         false
     }
 
-    /// Moves the hole that has `writer` to another writer, and returns whether `writer` is free now.
+    /// Tries to free `writer` by assigning another writer to its current hole. Returns whether `writer` is free now.
     fn make_available(&self, oracle: &mut Oracle<'_>, writer: Writer, visited: &mut BTreeSet<usize>) -> bool {
-        // An id can be granted again, so its expiry can write any number of holes.
+        // An expiry is always available: a lease id can be granted again, so its expiry can write any number of holes.
         let Writer::Operation { position } = writer else { return true };
         if !visited.insert(position) {
             return false;

@@ -90,7 +90,7 @@ impl Truth {
 /// When streams must have caught up at the end of the run.
 #[derive(Clone, Copy, Debug)]
 pub struct Ending {
-    /// When clients had stopped writing after healing; `None` if they had not.
+    /// When the last write after healing was done, or `None` if the run did not get that far.
     pub healed_ns: Option<u64>,
     /// How long a stream may then take to catch up.
     pub catch_up_ns: u64,

@@ -12,7 +12,7 @@ use mechi_proto::mvccpb::{self, KeyValue};
 pub struct Stream {
     /// Its id in this run.
     pub id: u64,
-    /// Its member.
+    /// The name of the member that served the stream.
     pub node: String,
     /// The request.
     pub request: Request,

@@ -28,11 +28,12 @@ struct StreamChecker<'a> {
 
     is_created: bool,
     is_cancelled: bool,
-    /// The stream's position. That of a watch "from now" is unknown until it is created.
+    /// The stream's position. For a watch without a start revision, it is `None` until the server confirms the
+    /// creation.
     position: Option<i64>,
     newest_event_revision: i64,
     newest_header_revision: i64,
-    /// No event up to this revision may follow.
+    /// The highest revision of a progress notification. All later events must have a higher revision.
     newest_progress_revision: i64,
     /// The revision whose last fragment has not arrived yet.
     partial: Option<PartialRevision>,
@@ -142,7 +143,7 @@ impl<'a> StreamChecker<'a> {
         }
         joined.extend_from_slice(events);
 
-        // If this response ends within a revision, that revision waits for the next one.
+        // If this response ends within a revision, hold back that revision's events until the next response.
         if is_fragment {
             if !self.request.fragment {
                 self.report("W4", format!("revision {last_revision} came in parts, which was not asked for"));
@@ -223,7 +224,7 @@ impl<'a> StreamChecker<'a> {
         false
     }
 
-    /// Checks that `revision` is the next one after the position with events for this watch.
+    /// Checks that the stream may advance to `revision`: it lies after the position, and no selected change is skipped.
     fn check_step_to(&mut self, revision: i64) {
         let promised = self.newest_progress_revision;
         if revision <= promised {
@@ -349,7 +350,8 @@ impl<'a> StreamChecker<'a> {
         self.advance_to(revision);
     }
 
-    /// W9: a cancellation for a compaction needs that compaction, and a watch that is behind it.
+    /// W9: a watch may be cancelled for a compaction only if a client requested that compaction, and the watch still
+    /// needed a revision that it removed.
     fn check_cancelled(&mut self, at_ns: u64, compact_revision: i64) {
         if self.is_cancelled {
             self.report("W11", "it was cancelled twice".into());
@@ -394,7 +396,7 @@ impl<'a> StreamChecker<'a> {
         self.check_was_not_late(healed_ns, due_ns);
     }
 
-    /// W13: every change from before `healed_ns` has arrived. A change without a known time counts as one of those.
+    /// W13: every change from before `healed_ns` has arrived. A change without a known time must have arrived as well.
     fn check_caught_up(&mut self, healed_ns: u64, due_ns: u64) {
         let truth = self.truth;
         let position = self.position.unwrap_or(0);
@@ -411,7 +413,8 @@ impl<'a> StreamChecker<'a> {
         }
     }
 
-    /// W13: no change from before `healed_ns` arrived after `due_ns`. Events are in order, so the first late one tells.
+    /// W13: no change from before `healed_ns` arrived after `due_ns`. Events are in order, so it is enough to check the
+    /// first event after `due_ns`.
     fn check_was_not_late(&mut self, healed_ns: u64, due_ns: u64) {
         let stream = self.stream;
         let Some((at_ns, event)) = stream.events().find(|(at_ns, _)| *at_ns > due_ns) else { return };
