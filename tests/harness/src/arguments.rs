@@ -12,22 +12,19 @@ pub const ROUNDS_MAX: u64 = 10_000;
 ///
 /// # Panics
 ///
-/// The variable is not a number; with the default, the run could be smaller than intended.
-pub fn from_env(name: &str, usual: u64) -> u64 {
-    let Ok(text) = std::env::var(name) else { return usual };
+/// Panics if the variable is not a number. Falling back to the default could silently make the run smaller than
+/// intended.
+pub fn from_env(name: &str, default: u64) -> u64 {
+    let Ok(text) = std::env::var(name) else { return default };
     text.parse().unwrap_or_else(|_| panic!("{name}=N, not {text:?}"))
 }
 
-/// Reads a number of rounds.
+/// Returns a parser for a number of rounds.
 pub fn rounds() -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(1..=ROUNDS_MAX)
 }
 
-/// Reads a number within bounds, with or without a fraction.
-///
-/// # Errors
-///
-/// The text is no such number. The message names the bounds.
+/// Returns a parser for a number within `bounds`, with or without a fraction. The parser's error names the bounds.
 pub fn between(bounds: RangeInclusive<f64>) -> impl Fn(&str) -> Result<f64, String> + Clone + Send + Sync + 'static {
     move |text| {
         let number = text.parse().ok().filter(|number| bounds.contains(number));
@@ -35,7 +32,8 @@ pub fn between(bounds: RangeInclusive<f64>) -> impl Fn(&str) -> Result<f64, Stri
     }
 }
 
-/// Reads a time in units of `unit_seconds`; the bounds are in that unit.
+/// Returns a parser for a duration that is given as a number of units, each `unit_seconds` long. `bounds` uses the same
+/// unit.
 pub fn time(
     unit_seconds: f64,
     bounds: RangeInclusive<f64>,

@@ -1,4 +1,4 @@
-//! Certificates for tests, as kubeadm makes them: one CA, and certificates that are good for both ends.
+//! Certificates for tests, as kubeadm makes them: one CA, and certificates that are valid for both servers and clients.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DistinguishedName, DnType,
@@ -28,7 +28,7 @@ pub struct Wanted<'a> {
     pub name: &'a str,
     /// Its alternative names.
     pub hosts: &'a [&'a str],
-    /// The years on whose first day its validity begins and ends.
+    /// The validity: from January 1 of the first year to January 1 of the second.
     pub years: (i32, i32),
 }
 
@@ -59,7 +59,7 @@ impl Authority {
         Self::until(name, 3000)
     }
 
-    /// Makes a CA that expires in this year.
+    /// Makes a CA that expires on January 1 of `year`.
     pub fn until(name: &str, year: i32) -> Self {
         let mut params = params(Wanted { name, hosts: &[], years: (1980, year) });
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -62,7 +62,7 @@ impl Client {
         }
     }
 
-    /// Puts; returns the revision.
+    /// Puts a key, and returns the new revision.
     pub async fn put(
         &mut self,
         key: impl Into<bytes::Bytes>,
@@ -89,7 +89,7 @@ impl Client {
     ///
     /// # Panics
     ///
-    /// The read fails.
+    /// Panics if the read fails.
     pub async fn value(&mut self, key: impl Into<bytes::Bytes>) -> Option<String> {
         let found = self.get(key).await.expect("the server reads").kvs.pop();
         found.map(|found| String::from_utf8_lossy(&found.value).into_owned())

@@ -45,7 +45,7 @@ impl Ran {
 ///
 /// # Panics
 ///
-/// The program does not start.
+/// Panics if the program does not start.
 pub fn output(command: &mut Command) -> Ran {
     let ended = command.output().unwrap_or_else(|error| panic!("start {command:?}: {error}"));
 
@@ -70,7 +70,7 @@ pub fn ctl(program: impl AsRef<OsStr>, endpoints: &str, line: &str) -> Ran {
     run(program, ["--endpoints", endpoints].into_iter().chain(words(line)))
 }
 
-/// Only spaces divide a line, so that a word may have a line break.
+/// Splits a command line at spaces only, so that an argument may contain a line break.
 fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(' ').filter(|word| !word.is_empty())
 }

@@ -17,7 +17,8 @@ const WRITE_MAX: Duration = Duration::from_secs(5);
 /// The time between two writes, and before each connection.
 const PAUSE: Duration = Duration::from_millis(2);
 
-/// Puts `PREFIX/N` = N for N = 1, 2 and so on. It repeats a put at the next member until that is acknowledged.
+/// Puts `PREFIX/N` = N for N = 1, 2 and so on. A failed put is retried at one member after another, until it is
+/// acknowledged.
 pub struct Counter {
     shared: Arc<Shared>,
     task: JoinHandle<()>,
@@ -40,7 +41,7 @@ impl Counter {
         Self { task: tokio::spawn(write(shared.clone())), shared }
     }
 
-    /// Goes on with these members.
+    /// Replaces the members that the writer uses for its next connections.
     pub fn follow(&self, members: &[Server]) {
         *self.shared.endpoints.lock().expect("no panic while locked") = members.iter().map(Server::endpoint).collect();
     }
@@ -77,7 +78,7 @@ impl Shared {
         format!("{}{n:08}", self.prefix)
     }
 
-    /// The endpoint for this turn. The members take turns.
+    /// The endpoint for connection number `turn`, in round-robin order.
     fn endpoint(&self, turn: usize) -> String {
         let endpoints = self.endpoints.lock().expect("no panic while locked");
         endpoints[turn % endpoints.len()].clone()

@@ -6,7 +6,7 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Describes each file and folder below `root`, by its path from there.
+/// Calls `describe` on each file and folder below `root`, and returns the results by relative path.
 pub fn walk<T>(root: &Path, describe: impl Fn(&Path, &Metadata) -> T) -> BTreeMap<PathBuf, T> {
     let mut found = BTreeMap::new();
     let mut unvisited = named(root, "");
@@ -19,7 +19,7 @@ pub fn walk<T>(root: &Path, describe: impl Fn(&Path, &Metadata) -> T) -> BTreeMa
     found
 }
 
-/// The content of a file, for [`walk`]; that of a folder is empty.
+/// The content of a file, for [`walk`]; a folder has empty content.
 pub fn content(path: &Path, metadata: &Metadata) -> Vec<u8> {
     if metadata.is_dir() { Vec::new() } else { fs::read(path).expect("a test's file is readable") }
 }

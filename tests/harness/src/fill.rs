@@ -1,4 +1,4 @@
-//! Large data that no compression shortens, written by several clients at once.
+//! Fills a store with incompressible data, through several clients at once.
 
 use crate::client::Client;
 use crate::rng::Rng;
@@ -8,11 +8,11 @@ const WRITERS: u64 = 16;
 /// Bytes of a value of [`churn`].
 const CHURN_BYTES: usize = 128 << 10;
 
-/// Puts `count` random values of `bytes` bytes; `key` names the key of each.
+/// Puts `count` random values of `bytes` bytes; `key` maps the number of a value to its key.
 ///
 /// # Panics
 ///
-/// A put fails.
+/// Panics if a put fails.
 pub async fn fill(endpoint: &str, seed: u64, count: u64, bytes: usize, key: fn(u64) -> String) {
     let mut writers = Vec::new();
     for first in 0..WRITERS {
@@ -35,7 +35,7 @@ pub async fn fill(endpoint: &str, seed: u64, count: u64, bytes: usize, key: fn(u
 ///
 /// # Panics
 ///
-/// A put fails.
+/// Panics if a put fails.
 pub async fn churn(endpoint: &str, mib: u64, seed: u64) {
     let count = (mib << 20) / CHURN_BYTES as u64;
     fill(endpoint, seed, count, CHURN_BYTES, |n| format!("churn/{:02}", n % 64)).await;

@@ -1,5 +1,5 @@
-//! What tests share: clients of the client library, `on_both`, which runs a test on Mechi and on etcd, and
-//! [`each_seed`].
+//! Fixtures that tests share. The functions start servers and connect the client library to them, `on_both` runs a test
+//! on both Mechi and etcd, and [`each_seed`] runs a test for many seeds.
 
 use crate::cluster::Cluster;
 use crate::process::{Kind, Server};
@@ -61,7 +61,7 @@ pub async fn three(kind: Kind) -> (Cluster, Client) {
 ///
 /// # Panics
 ///
-/// The test fails, or `mechi` is not built.
+/// Panics if the test fails, or `mechi` is not built.
 pub fn doc_test(test: impl AsyncFnOnce(Client) -> anyhow::Result<()>) {
     // Rustdoc runs its tests from a temporary folder, so `oracle::mechi` cannot find the program beside them.
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
@@ -92,7 +92,7 @@ pub fn revision(header: &Option<mechi_client::pb::ResponseHeader>) -> i64 {
 ///
 /// # Panics
 ///
-/// A round panics.
+/// Panics if a round panics.
 pub async fn each_seed<F>(seeds: Range<u64>, at_once: usize, round: impl Fn(u64) -> F) -> Vec<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,

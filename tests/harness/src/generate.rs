@@ -1,6 +1,6 @@
 //! Random histories of KV, Txn, Lease and Compact requests, including unusual and invalid ones.
 //!
-//! The keys, range ends and values come from short lists, so that requests often meet each other's keys. A history is
+//! The keys, range ends and values come from short lists, so that requests often touch the same keys. A history is
 //! determined by its seed, so a change of the order of the draws changes every history.
 
 use crate::rng::Rng;
@@ -26,7 +26,7 @@ pub enum Op {
     HashKv(pb::HashKvRequest),
 }
 
-/// What the generator knows about the store; it chooses revisions near these.
+/// What the generator knows about the store; it chooses revisions near these two revisions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Known {
     /// The newest revision in a response.
@@ -175,8 +175,9 @@ fn txn(rng: &mut Rng, known: Known, depth: u32) -> pb::TxnRequest {
     pb::TxnRequest { compare, success, failure }
 }
 
-/// Whether `op` may crash a real etcd: it checks that a put's key exists before the transaction, and panics on every
-/// member if an earlier delete of the transaction has removed it (3.5.1 to 3.7.1).
+/// Whether `op` may crash a real etcd (3.5.1 to 3.7.1). A put that keeps the old value or lease needs an existing key,
+/// but etcd checks that only before the transaction. If an earlier step of the transaction deletes the key, every
+/// member panics.
 pub fn stops_etcd(op: &Op) -> bool {
     let Op::Txn(txn) = op else { return false };
     keeps_after_delete(&txn.success, &mut false) || keeps_after_delete(&txn.failure, &mut false)
@@ -214,7 +215,7 @@ pub fn op(rng: &mut Rng, known: Known) -> Op {
         550..=669 => Op::DeleteRange(delete(rng)),
         670..=899 => Op::Txn(txn(rng, known, 0)),
         900..=909 => Op::Compact(pb::CompactionRequest { revision: compaction(rng, known), physical: rng.chance(70) }),
-        // With the id 0, each server would choose another id.
+        // Avoid the id 0: each server would choose its own id, and their responses could not be compared.
         910..=940 => Op::Grant(pb::LeaseGrantRequest { id: lease.max(1), ttl: 100_000 + rng.below(9) as i64 }),
         941..=959 => Op::Revoke(pb::LeaseRevokeRequest { id: lease }),
         960..=979 => Op::TimeToLive(pb::LeaseTimeToLiveRequest { id: lease, keys: rng.chance(70) }),

@@ -1,4 +1,4 @@
-//! A memory cgroup for one server: the kernel kills a process that uses more.
+//! A memory cgroup for one server: the kernel kills a process that exceeds the group's limit.
 
 use anyhow::{Context, Result};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ impl MemoryGroup {
     ///
     /// # Errors
     ///
-    /// This machine or its user cannot create one; a test that needs it then prints the reason and ends.
+    /// Fails if this machine or user cannot create a cgroup. A test that needs one then prints the reason and ends.
     pub fn make(name: &str, bytes: u64) -> Result<Self> {
         let version = VERSIONS.iter().find(|version| Path::new(version.root).join("cgroup.procs").exists());
         let version = version.context("no cgroups are mounted")?;
@@ -47,7 +47,7 @@ impl MemoryGroup {
         Ok(group)
     }
 
-    /// The command that starts a program inside.
+    /// The command prefix that starts a program inside the group.
     pub fn enter(&self) -> Vec<String> {
         let script = "echo $$ > \"$0/cgroup.procs\" && exec \"$@\"";
         ["sh", "-c", script, &self.path.display().to_string()].map(str::to_owned).into()
@@ -72,7 +72,7 @@ impl MemoryGroup {
 
 impl Drop for MemoryGroup {
     fn drop(&mut self) {
-        // The kernel releases a process shortly after it was waited for.
+        // Retry, since the kernel removes a process from the group only shortly after it was reaped.
         let _ = crate::wait::blocking_within(Duration::from_secs(1), || std::fs::remove_dir(&self.path));
     }
 }

@@ -58,7 +58,8 @@ pub fn minio() -> PathBuf {
     need("minio-2025.01.20/minio")
 }
 
-/// The released version of Mechi at `commit`; `None`, after a [`skip`], if the repository's history is missing.
+/// The released version of Mechi at `commit`. If it was not built because the repository's history is missing, records
+/// a [`skip`] and returns `None`.
 pub fn released_mechi(commit: &str) -> Option<PathBuf> {
     let path = dir().join(format!("mechi-{commit}"));
     if !path.exists() {
@@ -72,7 +73,7 @@ pub fn released_mechi(commit: &str) -> Option<PathBuf> {
 ///
 /// # Panics
 ///
-/// That variable is not set, as in CI. The skip would otherwise look like a pass.
+/// Panics if `MECHI_SKIPS` is not set, which is the case in CI. The skip would otherwise look like a pass.
 pub fn skip(reason: &str) {
     let path = std::env::var_os("MECHI_SKIPS").unwrap_or_else(|| panic!("this test cannot run: {reason}"));
     let line = format!("{}: {reason}\n", test_name());
@@ -80,12 +81,14 @@ pub fn skip(reason: &str) {
     file.and_then(|mut file| file.write_all(line.as_bytes())).expect("MECHI_SKIPS is writable");
 }
 
-/// The running test's name: that of its thread, unless it runs on the main thread.
+/// The running test's name. This is the name of the current thread or, on the main thread, the name that nextest
+/// provides.
 pub fn test_name() -> String {
     let of_thread = std::thread::current().name().filter(|name| *name != "main").map(str::to_owned);
     of_thread.or_else(|| std::env::var("NEXTEST_TEST_NAME").ok()).unwrap_or_else(|| "a test".to_owned())
 }
 
+/// The path of a fetched program. Panics if it is missing.
 fn need(name: &str) -> PathBuf {
     let path = dir().join(name);
     assert!(path.exists(), "{} is missing: run tests/oracles.sh first", path.display());
@@ -107,13 +110,14 @@ pub fn mechi_control() -> PathBuf {
     own("mechi-control", "MECHI_CONTROL_BIN", "mechi-controller")
 }
 
+/// Finds a program of this build. The environment `variable` overrides the path.
 fn own(name: &str, variable: &str, package: &str) -> PathBuf {
     if let Some(path) = std::env::var_os(variable) {
         return path.into();
     }
 
     let exe = std::env::current_exe().expect("a program has a path");
-    // target/PROFILE/NAME or target/PROFILE/deps/NAME.
+    // The running program is in `target/PROFILE/` or, if it is a test, in `target/PROFILE/deps/`.
     let found = exe.ancestors().skip(1).take(2).map(|folder| folder.join(name)).find(|path| path.exists());
     found.unwrap_or_else(|| panic!("no {name} near {}: run `cargo build -p {package}` first", exe.display()))
 }

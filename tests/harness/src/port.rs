@@ -9,8 +9,10 @@ use std::net::SocketAddr;
 const ROWS_FROM: u16 = 12_000;
 const ROWS_TO: u16 = 32_000;
 
-/// A reserved port on loopback. A bound socket that does not listen holds it. Servers bind it with `SO_REUSEADDR`; no
-/// other test and no outgoing connection gets it, and connections are refused while no server listens.
+/// A reserved port on loopback.
+///
+/// We hold the port with a socket that is bound but does not listen. A server can still bind it with `SO_REUSEADDR`,
+/// but no other test and no outgoing connection gets it. While no server listens, connections are refused.
 #[derive(Debug)]
 pub struct Port {
     number: u16,
@@ -22,7 +24,7 @@ impl Port {
     ///
     /// # Panics
     ///
-    /// No port is free.
+    /// Panics if no port is free.
     pub fn keep() -> Self {
         Self::bind(0).expect("loopback has a free port")
     }
@@ -31,7 +33,7 @@ impl Port {
     ///
     /// # Panics
     ///
-    /// No such row is free.
+    /// Panics if no such row is free.
     pub fn row(count: u16) -> Vec<Self> {
         let row_count = (ROWS_TO - ROWS_FROM) / count;
         // Each process starts its search elsewhere, since others search at the same time.
@@ -55,7 +57,7 @@ impl Port {
     fn bind(number: u16) -> Result<Self> {
         let kept = Socket::new(Domain::IPV4, Type::STREAM, None).context("a socket")?;
         kept.bind(&SocketAddr::from(([127, 0, 0, 1], number)).into()).context("bind")?;
-        // The option is set only now, so that the bind fails if another process has reserved the port.
+        // Allow reuse only after the bind, so that the bind fails if another process has reserved the port.
         kept.set_reuse_address(true).context("share")?;
 
         let number = kept.local_addr()?.as_socket().context("an address of IP")?.port();

@@ -58,11 +58,11 @@ pub struct Server {
     _temp: Option<TempDir>,
     /// Extra flags, kept over restarts.
     pub flags: Vec<String>,
-    /// The complete command line, if no other flag is to be given.
+    /// If set, the complete list of arguments. It replaces both the generated flags and `flags`.
     pub command_line: Option<Vec<String>>,
     /// Extra environment, kept over restarts.
     pub env: Vec<(String, String)>,
-    /// The server's program, if it is not that of [`Kind`].
+    /// The server's executable, or `None` for the default of its [`Kind`].
     pub program: Option<PathBuf>,
     /// A program and its arguments that start the server's program (`nsenter …`); empty for none.
     pub wrapper: Vec<String>,
@@ -92,7 +92,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Describes a server in a temporary folder; [`Server::spawn`] starts it.
+    /// Configures a server in a temporary folder, without starting it. [`Server::spawn`] starts it.
     pub fn temporary(kind: Kind, flags: &[&str]) -> Result<Self> {
         let temp = tempfile::Builder::new().prefix("mechi-test-").tempdir()?;
         let mut server = Self::at(kind, temp.path(), flags);
@@ -100,7 +100,7 @@ impl Server {
         Ok(server)
     }
 
-    /// Describes a server whose data directory is `home/data`; [`Server::spawn`] starts it.
+    /// Configures a server whose data directory is `home/data`, without starting it. [`Server::spawn`] starts it.
     pub fn at(kind: Kind, home: &Path, flags: &[&str]) -> Self {
         Self {
             kind,
@@ -124,14 +124,15 @@ impl Server {
         }
     }
 
-    /// Describes a process of `mechi-control` (`program`) with these arguments; its logs are in `home/NAME`.
+    /// Configures a `mechi-control` process, without starting it. `program` is its executable, and its logs go to
+    /// `home/NAME`.
     pub fn control(program: PathBuf, home: &Path, name: &str, endpoints: &[String], args: &[&str]) -> Result<Self> {
         let home = home.join(name);
         std::fs::create_dir_all(&home).with_context(|| format!("create {}", home.display()))?;
 
         let mut command_line: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
         command_line.push(format!("--endpoints={}", endpoints.join(",")));
-        // With this flag, it stops when this process ends, in whatever way.
+        // This flag makes the child stop when the test's process ends, even by a crash.
         command_line.push("--with-parent".to_owned());
 
         let mut server = Self::at(Kind::Mechi, &home, &[]);
@@ -164,7 +165,7 @@ impl Server {
         format!("{scheme}://127.0.0.1:{}", self.peer_port)
     }
 
-    /// The flags that say which member it is, as a start, an import and a restore take them.
+    /// The flags that identify the member. A normal start, an import and a restore all accept them.
     pub fn identity_flags(&self) -> [String; 4] {
         [
             format!("--name={}", self.name),
@@ -191,7 +192,7 @@ impl Server {
     ///
     /// # Panics
     ///
-    /// The data directory exists, or the disk cannot be mounted.
+    /// Panics if the data directory exists, or the disk cannot be mounted.
     pub fn on_small_disk(&mut self, mib: u64) -> SmallDisk {
         let disk = SmallDisk::mount(&self.home.join("disk"), mib);
         std::os::unix::fs::symlink(self.home.join("disk"), self.data_dir()).expect("there is no data directory yet");
@@ -233,7 +234,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// It runs already, or the program cannot be started.
+    /// Fails if the server is already running, or the program cannot be started.
     pub fn spawn_only(&self) -> Result<()> {
         self.spawn_with(&[])
     }
@@ -250,7 +251,7 @@ impl Server {
             .command(&program)
             .envs(self.env.iter().cloned())
             .envs(env.iter().copied())
-            // Closed when this process ends: a program with `--with-parent` then stops.
+            // The pipe is closed when this process ends: a program with `--with-parent` then stops.
             .stdin(Stdio::piped())
             .stdout(log.try_clone()?)
             .stderr(log)
@@ -297,7 +298,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// The process ends, or does not serve in time. The message has its log.
+    /// Fails if the process ends, or does not serve in time. The message contains its log.
     pub fn wait_ready(&self) -> Result<()> {
         let mut exit_status = None;
         let waited = wait::blocking_within(SOON, || {
@@ -325,7 +326,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// There is no process, or it runs on after `max`.
+    /// Fails if there is no process, or it runs on after `max`.
     pub fn wait_exit(&self, max: Duration) -> Result<ExitStatus> {
         let waited = wait::blocking_within(max, || self.try_reap().transpose());
         waited.map_err(|_| anyhow!("the server did not end within {max:?}"))?
@@ -352,9 +353,9 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// There is no process, or it has ended by itself.
+    /// Fails if there is no process, or it has ended by itself.
     pub fn signal(&self, signal: i32) -> Result<()> {
-        // While the lock is held, no other thread reaps the process, so its id cannot pass to another one.
+        // While the lock is held, no other thread reaps the process, so its id cannot be reused by another process.
         let mut child = self.child();
         let running = child.as_mut().context("the server does not run")?;
         if let Some(status) = running.try_wait()? {
@@ -367,7 +368,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// There is no process.
+    /// Fails if there is no process.
     pub fn freeze(&self) -> Result<()> {
         self.signal(SIGSTOP)?;
 
@@ -380,7 +381,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// There is no process.
+    /// Fails if there is no process.
     pub fn thaw(&self) -> Result<()> {
         match self.signal(SIGCONT) {
             // A process that has ended is left for `wait_exit` to report.
@@ -389,7 +390,8 @@ impl Server {
         }
     }
 
-    /// Sends SIGKILL, and waits until the process is gone. Returns whether this ended it, and not an earlier crash.
+    /// Sends SIGKILL, and waits until the process is gone. Returns true if the signal ended the process, and false if
+    /// it had already ended.
     pub fn kill(&self) -> Result<bool> {
         let mut child = self.child();
         let Some(running) = child.as_mut() else { return Ok(false) };
@@ -404,7 +406,7 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// There is no process, it had ended by itself, or it does not stop in time.
+    /// Fails if there is no process, it had ended by itself, or it does not stop in time.
     pub fn stop(&self) -> Result<ExitStatus> {
         self.signal(SIGTERM)?;
         self.wait_exit(STOP_MAX)
@@ -427,12 +429,12 @@ impl Server {
         std::fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
-    /// Waits until the log contains `text`, and returns it. A member may serve before its log's thread has written the
-    /// lines of its start.
+    /// Waits until the log contains `text`, and returns the log. Waiting is necessary, since a member may serve before
+    /// its logging thread has written the startup lines.
     ///
     /// # Panics
     ///
-    /// The text does not come.
+    /// Panics if the text does not appear in time, or before the process ends.
     #[track_caller]
     pub fn log_with(&self, text: &str) -> String {
         let log = wait::blocking(text, || {

@@ -1,6 +1,6 @@
 //! A small seeded generator, so that a seed reproduces a history.
 
-/// splitmix64: a full period over 64 bits, equal on every machine.
+/// The splitmix64 generator. Its period is 2^64, and its output is the same on every machine.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -19,7 +19,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// So many random bytes.
+    /// Returns `count` random bytes.
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
         let mut bytes = vec![0; count];
         for chunk in bytes.chunks_mut(8) {

@@ -1,4 +1,4 @@
-//! Sends a generated request and removes from the response what differs between two servers.
+//! Sends a generated request, and normalizes the response so that the responses of two servers can be compared.
 
 use crate::client::Client;
 use crate::generate::{Known, Op};
@@ -24,7 +24,7 @@ pub enum Answer {
 }
 
 impl Answer {
-    /// Updates what the generator knows by this response to `op`: the newest revision, and that of a compaction.
+    /// Updates the generator's newest revision and compact revision in `known` from this response to `op`.
     pub fn teach(&self, op: &Op, known: &mut Known) {
         let header = match self {
             Self::Range(answer) => &answer.header,
@@ -82,7 +82,8 @@ fn normalize(answer: &mut Answer) {
         Answer::Revoke(response) => keep_only_revision(&mut response.header),
         Answer::TimeToLive(response) => {
             keep_only_revision(&mut response.header);
-            // The remaining seconds differ between two servers; whether any remain does not.
+            // Keep only the sign: two servers may report different remaining times, but must agree on whether the lease
+            // exists.
             response.ttl = response.ttl.signum();
             response.keys.sort();
         }

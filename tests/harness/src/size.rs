@@ -1,15 +1,16 @@
 //! How much a randomised test does, and with which seeds.
 //!
 //! A test runs its first few seeds in `./test` and `./test --full`, and more of them in `./test --long`.
-//! `MECHI_TEST_SEED` replaces them by one seed (`N`) or a range (`A..B`). The search sets that variable, and a person
-//! sets it to repeat a failure.
+//! `MECHI_TEST_SEED` replaces them by one seed (`N`) or a range (`A..B`). The seed search (`tests/search`) sets that
+//! variable, and a person sets it to repeat a failure.
 
 use std::ops::Range;
 
 /// The variable that chooses the seeds.
 pub const SEED_VARIABLE: &str = "MECHI_TEST_SEED";
 
-/// A test prints this when it takes the chosen seeds. Without it, the search could count seeds that never ran.
+/// A test prints this when it uses the seeds from [`SEED_VARIABLE`]. The seed search looks for the text, so that it
+/// does not count seeds which a test has ignored.
 pub const SEEDS_TAKEN: &str = "the chosen seeds are";
 
 /// The value of `--scale` in `./test --long`, and 0 in the other tiers.
@@ -20,22 +21,22 @@ fn scale() -> u64 {
     }
 }
 
-/// A number of rounds or seconds: `short`, or in the long tier `long` times its scale.
+/// Chooses a number of rounds or seconds: `long` times the scale in the long tier, and `short` otherwise.
 pub fn scaled(short: u64, long: u64) -> u64 {
     if scale() == 0 { short } else { long * scale() }
 }
 
-/// An amount that the scale does not multiply, such as a size of data: `short`, or in the long tier `long`.
+/// Chooses an amount that must not be scaled, such as a data size: `long` in the long tier, and `short` otherwise.
 pub fn fixed(short: u64, long: u64) -> u64 {
     if scale() == 0 { short } else { long }
 }
 
-/// The chosen seeds, or else the first [`scaled`] ones.
+/// The seeds in [`SEED_VARIABLE`] if it is set. Otherwise the seeds count up from 0, and [`scaled`] gives their number.
 pub fn seeds(short: u64, long: u64) -> Range<u64> {
     chosen_seeds().unwrap_or(0..scaled(short, long))
 }
 
-/// Whether the test runs its usual seeds. Only those are known to reach every kind of fault between them.
+/// Whether the test runs its usual seeds. Only the usual seeds are known to cover every kind of fault together.
 pub fn has_usual_seeds() -> bool {
     std::env::var_os(SEED_VARIABLE).is_none()
 }
@@ -50,7 +51,7 @@ pub fn chosen_seed() -> Option<u64> {
 ///
 /// # Panics
 ///
-/// If the variable names no seed.
+/// Panics if the variable names no seed.
 fn chosen_seeds() -> Option<Range<u64>> {
     let text = std::env::var(SEED_VARIABLE).ok()?;
     let Some(seeds) = parse_seeds(&text) else { panic!("{SEED_VARIABLE}=N or A..B with A below B, not {text:?}") };

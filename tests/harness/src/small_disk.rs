@@ -7,10 +7,10 @@ use std::process::{Child, Command, Stdio};
 /// The size in MiB: enough for a log, its reserve and some data.
 pub const DISK_MIB: u64 = 320;
 
-/// The file of another program.
+/// The name of the file that fills the disk, as another program's data would.
 const FILLER: &str = "filler";
 
-/// A process that keeps the mount namespace open.
+/// A mounted tmpfs. The `holder` process sleeps in its mount namespace, to keep the namespace alive.
 pub struct SmallDisk {
     holder: Child,
     mount: PathBuf,
@@ -19,7 +19,7 @@ pub struct SmallDisk {
 impl SmallDisk {
     /// Mounts an empty tmpfs at a folder, which is created. Only programs started by [`SmallDisk::enter`] see it there.
     ///
-    /// - Panics: this system does not let its users create namespaces.
+    /// Panics if this system does not let its users create namespaces.
     pub fn mount(at: &Path, mib: u64) -> Self {
         std::fs::create_dir_all(at).expect("a folder");
         let script = format!("{} && echo ready && exec sleep 3600", mount_command(at, mib));
@@ -35,7 +35,7 @@ impl SmallDisk {
         Self { holder, mount: at.to_owned() }
     }
 
-    /// Mounts another one in the same namespace.
+    /// Mounts another tmpfs in the same namespace.
     pub fn add(&self, at: &Path, mib: u64) {
         std::fs::create_dir_all(at).expect("a folder");
         let enter = self.enter();
@@ -43,13 +43,13 @@ impl SmallDisk {
             .ok();
     }
 
-    /// The command that starts a program inside.
+    /// The command prefix that starts a program inside the namespace.
     pub fn enter(&self) -> Vec<String> {
         let pid = self.holder.id().to_string();
         ["nsenter", "--preserve-credentials", "-U", "-m", "-t", &pid].map(str::to_owned).into()
     }
 
-    /// The disk's folder as seen from outside.
+    /// The path of the disk's folder from outside the namespace.
     pub fn path(&self) -> PathBuf {
         self.outside(&self.mount)
     }

@@ -16,21 +16,22 @@ use std::time::Duration;
 const ATTEMPT_MAX: Duration = Duration::from_secs(10);
 
 impl Server {
-    /// Describes a member of this build in a temporary folder.
+    /// Configures a Mechi member of this build in a temporary folder, without starting it.
     pub fn mechi(flags: &[&str]) -> Self {
         Self::temporary(Kind::Mechi, flags).expect("a temporary folder")
     }
 
-    /// Describes a member of this build or of etcd 3.7.4 in a temporary folder.
+    /// Configures a member of this build or of etcd 3.7.4 in a temporary folder, without starting it.
     pub fn newest(kind: Kind, flags: &[&str]) -> Self {
         let mut server = Self::temporary(kind, flags).expect("a temporary folder");
         server.program = Some(oracle::newest(kind));
         server
     }
 
-    /// Describes `count` servers, and makes them the initial members `m1`, `m2` and so on of one cluster.
-    pub fn group(count: usize, describe: impl FnMut(usize) -> Self) -> Vec<Self> {
-        let mut members: Vec<Self> = (0..count).map(describe).collect();
+    /// Creates `count` servers with `configure`, and makes them the initial members `m1`, `m2` and so on of one
+    /// cluster. Does not start them.
+    pub fn group(count: usize, configure: impl FnMut(usize) -> Self) -> Vec<Self> {
+        let mut members: Vec<Self> = (0..count).map(configure).collect();
         for (n, member) in members.iter_mut().enumerate() {
             member.name = member_name(n);
         }
@@ -42,8 +43,8 @@ impl Server {
         members
     }
 
-    /// Makes it serve clients with TLS and a new certificate for these hosts. With `--client-cert-auth` among its
-    /// flags, it trusts the clients of the same CA.
+    /// Configures the server to serve clients with TLS, using a new certificate for `hosts`. If its flags include
+    /// `--client-cert-auth`, it trusts client certificates from `authority`.
     pub fn certify(&mut self, authority: &Authority, hosts: &[&str]) {
         authority.issue("server", hosts).write(&self.home, "server");
         replace(&self.home.join("ca.crt"), &authority.pem());
@@ -56,13 +57,13 @@ impl Server {
         self.tls_port = Some(Port::keep());
     }
 
-    /// Starts it, and waits until it serves.
+    /// Starts the server, and waits until it serves.
     pub fn started(self) -> Self {
         self.spawn().expect("the server starts");
         self
     }
 
-    /// Starts it, and connects.
+    /// Starts the server, and connects a client to it.
     pub async fn connected(self) -> (Self, Client) {
         let server = self.started();
         let client = server.client().await;
@@ -111,7 +112,7 @@ impl Server {
         unread
     }
 
-    /// Sends SIGKILL to a process that must be running, so that a crash does not pass for the kill.
+    /// Sends SIGKILL, and asserts that the process was still running. Otherwise an earlier crash would go unnoticed.
     #[track_caller]
     pub fn must_kill(&self) {
         assert!(self.kill().expect("a child can be killed"), "{} had ended before it was killed", self.name);
@@ -124,14 +125,15 @@ impl Server {
         assert!(status.success() || self.kind == Kind::Etcd, "{} stopped with {status}", self.name);
     }
 
-    /// Kills it, starts it again, and waits until it serves.
+    /// Kills the server, starts it again, and waits until it serves.
     #[track_caller]
     pub fn restart(&self) {
         self.must_kill();
         self.spawn().expect("the server starts again");
     }
 
-    /// Kills it unless the test has ended it, and starts another program on its directory without waiting.
+    /// Kills the server if it is running, and starts `program` on the same data directory. Does not wait until it
+    /// serves.
     #[track_caller]
     pub fn swap(&mut self, program: &Path) {
         if self.pid().is_some() {
@@ -160,7 +162,7 @@ impl Server {
         log
     }
 
-    /// Starts it, and waits until it [fails with](Self::fails_with) `text`; returns the log.
+    /// Starts the server, and waits until it [fails with](Self::fails_with) `text`; returns the log.
     #[track_caller]
     pub fn refuses(&self, text: &str) -> String {
         self.spawn_only().expect("the program starts");

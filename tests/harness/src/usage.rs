@@ -11,7 +11,7 @@ const LINE_CHARS_MAX: usize = 130;
 ///
 /// # Panics
 ///
-/// The exit code is not 0, the first line does not describe the program, or text is missing.
+/// Panics if the exit code is not 0, the first line does not describe the program, or text is missing.
 pub fn helps(program: &Path, words: &[&str], promised: &[&str]) {
     for flag in ["--help", "-h"] {
         let Ran { code, out, err, .. } = run(program, [words, &[flag]].concat());
@@ -37,7 +37,7 @@ pub fn helps(program: &Path, words: &[&str], promised: &[&str]) {
 ///
 /// # Panics
 ///
-/// The exit code is not 2, as etcd's for an invalid flag, or the message differs.
+/// Panics if the exit code is not 2 (which etcd uses for an invalid flag), or if the message differs.
 pub fn refuses(program: &Path, table: &[(&str, &str)]) {
     for (line, sentence) in table {
         let Ran { code, out, err, .. } = run(program, line.split_whitespace());
@@ -51,11 +51,12 @@ pub fn refuses(program: &Path, table: &[(&str, &str)]) {
 ///
 /// # Panics
 ///
-/// The file cannot be read.
+/// Panics if the file cannot be read.
 pub fn words_in<'a>(program: &Path, words: &[&'a str]) -> BTreeSet<&'a str> {
     let bytes = std::fs::read(program).unwrap_or_else(|error| panic!("read {}: {error}", program.display()));
 
-    // A program has some hundred million bytes. The first bytes of the words exclude most positions.
+    // A program has hundreds of megabytes, so compare the words only at positions where one of their first bytes
+    // occurs.
     let mut begins_a_word = [false; 256];
     for first in words.iter().filter_map(|word| word.bytes().next()) {
         begins_a_word[usize::from(first)] = true;

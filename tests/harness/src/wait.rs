@@ -1,10 +1,10 @@
-//! Waiting for a condition. A test that fails here also prints the logs of its servers, as it drops them.
+//! Waiting for a condition. If a wait panics, the test's servers print their logs when they are dropped.
 
 use anyhow::{Result, anyhow};
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
-/// The time limit of everything that must happen; long, since it only ends a failing test.
+/// The timeout for anything that must eventually happen. It can be long, since only a failing test reaches it.
 pub const SOON: Duration = Duration::from_secs(180);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -42,11 +42,11 @@ impl<T, E: Debug> Observation for Result<T, E> {
     }
 }
 
-/// Polls until the condition `what` holds.
+/// Polls until the poll succeeds. `what` describes the condition in the failure message.
 ///
 /// # Panics
 ///
-/// It does not hold within [`SOON`], or a poll hangs for that long.
+/// Panics if the condition does not hold within [`SOON`], or a poll hangs for that long.
 pub async fn until<O: Observation>(what: &str, mut poll: impl AsyncFnMut() -> O) -> O::Value {
     let began = Instant::now();
     loop {

@@ -13,7 +13,7 @@ use tonic::{Status, Streaming};
 
 /// A watch stream: requests in, responses out.
 pub struct Watching {
-    /// Dropping it half-closes the stream.
+    /// The sender of requests. Dropping it half-closes the stream.
     pub requests: mpsc::Sender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
 }
@@ -27,7 +27,7 @@ impl Watching {
         Ok(Self { requests, responses })
     }
 
-    /// Opens a stream with its first watch, and waits until that is created.
+    /// Opens a stream with its first watch, and waits until the watch is created.
     pub async fn on(client: &mut Client, first: pb::WatchCreateRequest) -> Self {
         let mut watching = Self::open(client, first).await.expect("the stream opens");
         let created = watching.next().await;
@@ -59,7 +59,7 @@ impl Watching {
     ///
     /// # Panics
     ///
-    /// A response has no events, or there are more than `count`.
+    /// Panics if a response creates or cancels a watch, or if more than `count` events arrive.
     pub async fn events(&mut self, count: usize) -> Vec<mechi_proto::mvccpb::Event> {
         let mut events = Vec::new();
         while events.len() < count {
@@ -84,7 +84,7 @@ impl Watching {
     ///
     /// # Panics
     ///
-    /// The watch is canceled, or a revision comes in the wrong order, twice, or in two responses.
+    /// Panics if the watch is canceled, or a revision comes in the wrong order, twice, or in two responses.
     pub async fn until(&mut self, revision: i64) -> Vec<mechi_proto::mvccpb::Event> {
         let mut events = Vec::new();
         let mut seen = 0;
@@ -156,7 +156,8 @@ pub fn frame(message: &[u8], packed: bool) -> Bytes {
     frame.freeze()
 }
 
-/// Sends a gRPC call over a plain HTTP/2 connection, whose response only the caller reads; `body` is framed already.
+/// Sends a gRPC call over a plain HTTP/2 connection, and returns the unread response body, so that the caller controls
+/// when it is read. `body` must already be a gRPC frame.
 pub async fn call(
     io: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     path: &str,
@@ -175,7 +176,7 @@ pub async fn call(
     }
     let (response, mut stream) = send.send_request(request.body(())?, false)?;
 
-    // A refusal may end the stream before the message is sent, so it is reported before the error of sending.
+    // A refusal may end the stream and make the send fail. Check the response first, so that we report the refusal.
     let sent = stream.send_data(body, true);
     let response = response.await?;
     if let Some(status) = response.headers().get("grpc-status") {
@@ -196,7 +197,7 @@ pub async fn call(
 ///
 /// # Errors
 ///
-/// The response has no message, or its status is not 0.
+/// Fails if the response has no message, or its status is not 0.
 pub async fn finish(mut body: RecvStream) -> Result<Bytes> {
     let mut bytes = BytesMut::new();
     while let Some(data) = body.data().await {
@@ -213,11 +214,12 @@ pub async fn finish(mut body: RecvStream) -> Result<Bytes> {
     Ok(bytes.freeze())
 }
 
-/// Waits until a metric has this value; metrics are updated after clients are answered.
+/// Waits until a metric has the `wanted` value. Waiting is necessary, since the server may update a metric after it
+/// responds.
 ///
 /// # Panics
 ///
-/// It has another value after [`SOON`].
+/// Panics if the metric still has another value after [`SOON`].
 pub async fn counts(endpoint: &str, line: &str, wanted: f64) {
     let poll = async || match metric(endpoint, line) {
         Some(found) if found == wanted => Ok(()),

@@ -23,8 +23,8 @@ const KEYS: u64 = 100;
 pub struct Rate {
     /// Time between two writes of one writer.
     pub every: Duration,
-    /// The time limit of one write. Fewer than 512 writes should be sent in that time: etcd never answers requests that
-    /// came while it had no leader, and these must not block later ones.
+    /// The time limit of one write. It should be shorter than 512 times `every`, since a writer pauses at 512
+    /// unanswered writes, and etcd never answers requests that arrived while it had no leader.
     pub give_up: Duration,
 }
 
@@ -65,7 +65,7 @@ impl Writers {
     ///
     /// # Errors
     ///
-    /// No write ends before `deadline`.
+    /// Fails if no write ends before `deadline`.
     pub async fn next(&mut self, deadline: Instant) -> Result<Written> {
         let next = tokio::time::timeout_at(deadline.into(), self.ended.recv()).await;
         next.context("no write ended in time")?.context("the writers live")
@@ -113,8 +113,8 @@ async fn write(client: Client, rate: Rate, ended_tx: mpsc::UnboundedSender<Writt
     }
 }
 
-/// The longest time between two acknowledgements and when it ended, beginning with the last acknowledgement before
-/// `from`; `None` if there are fewer than two.
+/// Returns the length and the end of the longest gap between two acknowledgements, or `None` if there are fewer than
+/// two. The search starts at the last acknowledgement before `from`.
 pub fn longest_gap(all: &[Written], from: Instant) -> Option<(Duration, Instant)> {
     let mut acks: Vec<Instant> = all.iter().filter(|written| written.is_acked).map(|written| written.ended).collect();
     acks.sort_unstable();
@@ -123,7 +123,8 @@ pub fn longest_gap(all: &[Written], from: Instant) -> Option<(Duration, Instant)
     acks[first..].windows(2).map(|pair| (pair[1] - pair[0], pair[1])).max()
 }
 
-/// The 99th percentile of the latency of puts, until `done`. `MECHI_WRITERS` clients put, each with a pause of 1 ms.
+/// Sends puts until `done` completes, and returns the 99th percentile of their latency. `MECHI_WRITERS` sets the number
+/// of clients, each of which pauses for 1 ms between puts.
 pub async fn p99(endpoint: &str, done: impl Future<Output = ()>) -> Duration {
     p99_of(&mut all_latencies(endpoint, done).await)
 }
@@ -156,7 +157,7 @@ async fn latencies(endpoint: &str, done: impl Future<Output = ()>) -> Vec<Durati
     }
 }
 
-/// The p99 of puts on an idle server, over `rounds` times two seconds.
+/// The p99 of puts on an idle server, measured in rounds of two seconds: over all rounds, and in the best round.
 #[derive(Clone, Copy, Debug)]
 pub struct IdleP99 {
     all: Duration,

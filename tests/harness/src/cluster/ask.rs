@@ -1,4 +1,4 @@
-//! Questions to the members: which one leads, which ones serve, and whether all have the same data.
+//! Queries the members to find out which one leads, which ones serve, and whether all have the same data.
 
 use super::{Cluster, LATE};
 use crate::client::Client;
@@ -13,11 +13,11 @@ use tokio::time::timeout;
 /// How long an election, a restart or catching up may take on a busy machine.
 const CONVERGE_MAX: Duration = Duration::from_secs(120);
 
-/// The time limit of one question to a member that should answer.
-const ASK_MAX: Duration = Duration::from_secs(10);
+/// The timeout of a request to a member that is expected to respond.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time limit of one question while members may be paused or cut off.
-const GLANCE_MAX: Duration = Duration::from_millis(800);
+/// The short timeout of a request to a member that may be paused or cut off.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// What a member did after its start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum Outcome {
     Serves,
     /// It has ended by itself.
     Ended(ExitStatus),
-    /// Neither within the time limit.
+    /// It has neither served nor ended within the time limit.
     Late,
 }
 
@@ -44,12 +44,12 @@ struct Fingerprint {
 impl Cluster {
     /// A connection to member `n`, without a proxy.
     pub async fn connect(&self, n: usize) -> Result<Client> {
-        timeout(GLANCE_MAX, Client::connect(&self.members[n].endpoint())).await?
+        timeout(PROBE_TIMEOUT, Client::connect(&self.members[n].endpoint())).await?
     }
 
     /// The status of member `n`.
     pub async fn status(&self, n: usize) -> Result<pb::StatusResponse> {
-        self.status_within(n, ASK_MAX).await
+        self.status_within(n, REQUEST_TIMEOUT).await
     }
 
     async fn status_within(&self, n: usize, max: Duration) -> Result<pb::StatusResponse> {
@@ -60,7 +60,7 @@ impl Cluster {
 
     /// The leader: of the members that say they lead, the one with the highest term.
     pub async fn leader_now(&self) -> Option<usize> {
-        let requests = (0..self.len()).map(|n| self.status_within(n, GLANCE_MAX));
+        let requests = (0..self.len()).map(|n| self.status_within(n, PROBE_TIMEOUT));
         let statuses = futures_util::future::join_all(requests).await;
 
         let answered = statuses.iter().enumerate().filter_map(|(n, status)| Some((n, status.as_ref().ok()?)));
@@ -74,7 +74,8 @@ impl Cluster {
         leader.with_context(|| format!("no leader among {among:?}:\n{}", self.logs()))
     }
 
-    /// Finds the member that a majority of all members follow in its term. Only those in `among` are asked.
+    /// Finds a leader that a majority of the whole cluster follows in the leader's term. Only the members in `among`
+    /// are asked.
     async fn agreed_leader(&self, among: &[usize]) -> Option<usize> {
         let mut statuses = Vec::new();
         for &n in among {
@@ -94,7 +95,7 @@ impl Cluster {
         None
     }
 
-    /// Waits for a leader among all.
+    /// Waits until any member leads, and returns its number.
     pub async fn leader(&self) -> Result<usize> {
         self.wait_for_leader(&(0..self.len()).collect::<Vec<_>>()).await
     }
@@ -103,16 +104,17 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// There is no leader, or it did not hand over in time.
+    /// Fails if there is no leader, or it did not hand over in time.
     pub async fn move_leader(&self, to: usize) -> Result<()> {
         let from = self.leader_now().await.context("no member leads")?;
-        let target_id = own_id(&self.status_within(to, GLANCE_MAX).await?);
+        let target_id = own_id(&self.status_within(to, PROBE_TIMEOUT).await?);
         let mut client = self.connect(from).await?;
-        timeout(GLANCE_MAX * 2, client.maintenance.move_leader(pb::MoveLeaderRequest { target_id })).await??;
+        timeout(PROBE_TIMEOUT * 2, client.maintenance.move_leader(pb::MoveLeaderRequest { target_id })).await??;
         Ok(())
     }
 
-    /// Repeats the handover until member `to` leads: after a start it may have to catch up first.
+    /// Repeats the handover until member `to` leads. Early attempts may fail, since a member that has just started must
+    /// catch up first.
     pub async fn make_leader(&self, to: usize) -> Result<()> {
         let poll = || async move {
             let moved = self.move_leader(to).await;
@@ -124,7 +126,7 @@ impl Cluster {
     /// Whether member `n` answers a linearizable read.
     pub async fn serves(&self, n: usize) -> bool {
         let Ok(mut client) = self.connect(n).await else { return false };
-        matches!(timeout(GLANCE_MAX, client.get("serves")).await, Ok(Ok(_)))
+        matches!(timeout(PROBE_TIMEOUT, client.get("serves")).await, Ok(Ok(_)))
     }
 
     /// Waits until member `n` serves or has ended by itself.
@@ -147,7 +149,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Members have ended or do not serve in time, which is also a violation. The message has the ends of their logs.
+    /// Fails if a member has ended or does not serve in time, and also records a violation. The error quotes the end of
+    /// the member's log.
     pub async fn wait_until_all_serve(&self) -> Result<()> {
         let waits = (0..self.len()).map(|n| self.serves_within(n, CONVERGE_MAX));
         let outcomes = futures_util::future::join_all(waits).await;
@@ -187,7 +190,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// It does not answer, or applies entries meanwhile.
+    /// Fails if the member does not answer, or applies entries meanwhile.
     async fn fingerprint(&self, n: usize) -> Result<Fingerprint> {
         let before = self.status(n).await?;
 
@@ -198,7 +201,7 @@ impl Cluster {
             let state_hash = client.maintenance.hash(pb::HashRequest {}).await?.into_inner().hash;
             anyhow::Ok((kv_hash, state_hash))
         };
-        let (kv_hash, state_hash) = timeout(ASK_MAX, hashing).await??;
+        let (kv_hash, state_hash) = timeout(REQUEST_TIMEOUT, hashing).await??;
 
         let after = self.status(n).await?;
         ensure!(before.raft_applied_index == after.raft_applied_index, "it applied entries meanwhile");

@@ -1,14 +1,15 @@
 //! Finds out which member opened a connection.
 //!
-//! All members dial from 127.0.0.1, so the address does not tell. But the kernel's table of sockets gives the inode of
-//! the connection, and only the dialler's process has that inode open. The members need no change for this.
+//! All members dial from 127.0.0.1, so the address does not identify the member that dialled (the *dialler*). But the
+//! kernel's table of sockets gives the inode of the connection, and only the dialler's process has that inode open. The
+//! members need no change for this.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// The lookups of a connection before it is given up.
+/// How often a connection is looked up before we give up.
 const LOOKUPS_MAX: usize = 20;
 
 /// The time between two lookups.
@@ -17,8 +18,8 @@ const LOOKUP_PAUSE: Duration = Duration::from_millis(50);
 /// The process ids of the members; 0 for one that does not run.
 pub type Pids = Arc<[Arc<AtomicU32>]>;
 
-/// The last reading of the table. Waiting connections share it: with thousands of sockets on the machine, one reading
-/// for each would take longer than a member waits for a connection.
+/// The last copy of the kernel's socket table, which concurrent lookups share. With thousands of sockets on the
+/// machine, reading the table once per connection would exceed the members' connect timeout.
 static LAST_READING: Mutex<Option<Reading>> = Mutex::const_new(None);
 
 /// The table of TCP sockets at one time.
@@ -37,7 +38,8 @@ enum Dialler {
     Gone,
 }
 
-/// Finds the member that has connected from `port` to the port `to`; `None` if it has hung up, or is no member.
+/// Finds the member that has connected from `port` to the port `to`. Returns `None` if the connection is already
+/// closed, or does not belong to a member.
 pub async fn identify(port: u16, to: u16, pids: Pids) -> Option<usize> {
     for _ in 0..LOOKUPS_MAX {
         let table = fresh_table().await?;

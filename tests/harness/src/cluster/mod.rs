@@ -1,8 +1,8 @@
 //! A cluster of real processes on loopback, whose members can be killed, paused, and cut off.
 //!
-//! Each member advertises a proxy as its peer URL, and has a second one for clients, so that a fault can hold up any
-//! link without privileges. A member that ends although no fault asked for it is a *violation*: the cluster records it
-//! beside the member's logs.
+//! Each member advertises a proxy as its peer URL, and has a second proxy for clients, so that a fault can hold up any
+//! link without privileges. A member that ends without a fault that explains it is a *violation*: the cluster records
+//! it beside the member's logs.
 //!
 //! In reading order: [`Setup`] and [`Cluster`] here, `ask` (the leader, serving members, equality of data), [`proxy`]
 //! and [`dialler`] (the network between members), [`shim`] (slow and failing fsyncs, wrong clocks).
@@ -30,10 +30,10 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-/// For tests that an election would disturb: with the default timeout, a busy machine causes some.
+/// Flags for tests that an election would disturb. With the default timeout, a busy machine causes spurious elections.
 pub const NO_ELECTIONS: [&str; 2] = ["--heartbeat-interval=300", "--election-timeout=3000"];
 
-/// Begins the text of a violation that may only mean that the machine was too busy.
+/// The prefix of violations that report a missed deadline, which may only mean that the machine was too busy.
 pub const LATE: &str = "(late)";
 
 /// The file, beside a member's logs, with its violations.
@@ -44,13 +44,13 @@ const VIOLATIONS: &str = "violations";
 pub struct Setup {
     /// Which server.
     pub kind: Kind,
-    /// Its program, if it is not that of [`Kind`].
+    /// The server's executable, or `None` for the default of its [`Kind`].
     pub program: Option<PathBuf>,
     /// Number of members.
     pub members: usize,
     /// Flags of each member.
     pub flags: Vec<String>,
-    /// Puts the library of faults in front of each member's C library.
+    /// Whether each member preloads the shim, a library that injects faults into fsyncs and the wall clock.
     pub shim: bool,
     /// Gives each member's data directory a small disk of its own.
     pub small_disks: bool,
@@ -59,7 +59,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Describes a cluster with these flags, without the library of faults and without small disks.
+    /// Creates the setup of a cluster with these flags, without the shim and without small disks.
     pub fn new(kind: Kind, members: usize, flags: &[&str]) -> Self {
         let flags = flags.iter().map(|flag| flag.to_string()).collect();
         Self { kind, program: None, members, flags, shim: false, small_disks: false, seed: 1 }
@@ -77,11 +77,11 @@ pub struct Address {
 
 /// Member processes and the network around them. Dropping it kills the members, and deletes their folder.
 pub struct Cluster {
-    /// The members, also those that do not run.
+    /// The members, including those that are not running.
     pub members: Vec<Server>,
-    /// In front of each member's peer port; empty for a cluster without proxies.
+    /// The proxy in front of each member's peer port; empty for a cluster without proxies.
     peers: Vec<Proxy>,
-    /// In front of each member's client port; empty for a cluster without proxies.
+    /// The proxy in front of each member's client port; empty for a cluster without proxies.
     clients: Vec<Proxy>,
     shims: Vec<Shim>,
     disks: Vec<SmallDisk>,
@@ -89,7 +89,7 @@ pub struct Cluster {
     may_end: Vec<AtomicBool>,
     /// For each member, whether it has been replaced. If it starts without data, it then joins the existing cluster.
     joins: Vec<AtomicBool>,
-    /// The proxies run on it. It is `None` only while the cluster is dropped.
+    /// The runtime of the proxies. It is `None` only while the cluster is being dropped.
     runtime: Option<Runtime>,
     temp: TempDir,
 }
@@ -106,7 +106,7 @@ impl Cluster {
     }
 
     /// Starts `count` members that talk to each other without proxies, for measurements, and waits until all serve.
-    /// A `program` replaces that of [`Kind`].
+    /// `program` overrides the default executable of the [`Kind`].
     pub fn direct(kind: Kind, program: Option<&Path>, count: usize, flags: &[&str]) -> Result<Self> {
         let mut cluster = Self::prepare(&Setup::new(kind, count, flags))?;
 
@@ -158,7 +158,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Describes the next member, with the `library` of faults if there is one.
+    /// Configures the next member without starting it. `library` is the path of the compiled shim, if the setup uses
+    /// it.
     fn add_member(&mut self, setup: &Setup, library: Option<&Path>) -> Result<()> {
         let name = member_name(self.len());
         let home = self.temp.path().join(&name);
@@ -184,7 +185,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Puts a proxy in front of each member's two ports, and lets the member advertise the one for its peers.
+    /// Puts a proxy in front of each member's two ports, and makes the member advertise the peer proxy as its peer URL.
     fn start_proxies(&mut self, seed: u64) -> Result<()> {
         let _in_runtime = self.runtime.as_ref().expect("the cluster is not being dropped").enter();
         let pids: Pids = self.members.iter().map(|member| member.process_id.clone()).collect();
@@ -247,16 +248,16 @@ impl Cluster {
         self.disks.get(n).map_or_else(|| self.members[n].data_dir(), SmallDisk::path)
     }
 
-    /// Member `n`'s small disk, if it has one, as seen from outside.
+    /// The path of member `n`'s small disk, if it has one, from outside the disk's mount namespace.
     pub fn disk(&self, n: usize) -> Option<PathBuf> {
         self.disks.get(n).map(SmallDisk::path)
     }
 
-    /// The library of faults in front of member `n`'s C library.
+    /// The handle that controls the shim in member `n`.
     ///
     /// # Errors
     ///
-    /// The cluster was set up without the library.
+    /// Fails if the cluster was set up without the shim.
     pub fn shim(&self, n: usize) -> Result<&Shim> {
         self.shims.get(n).context("the cluster was started without the library of faults")
     }
@@ -286,9 +287,9 @@ impl Cluster {
         self.members[n].wait_ready()
     }
 
-    /// Sends SIGKILL, and waits until the process is gone. Returns whether there was one.
+    /// Sends SIGKILL, and waits until the process is gone. Returns whether the member was running.
     pub fn kill(&self, n: usize) -> Result<bool> {
-        // A member that has crashed must not pass for a killed one.
+        // Check for a crash first, or a crashed member would be mistaken for a killed one.
         self.ended(n);
 
         let killed = self.members[n].kill();
@@ -300,19 +301,19 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// There was no process, or it did not stop in time and was killed.
+    /// Fails if there was no process, or it did not stop in time and was killed.
     pub fn stop(&self, n: usize) -> Result<ExitStatus> {
         let status = self.members[n].stop();
         self.kill(n)?;
         status
     }
 
-    /// Stops all members at once, also paused ones; those that do not stop in time are killed.
+    /// Stops all members at once, including paused ones. Members that do not stop in time are killed.
     pub fn stop_all(&self) -> Result<()> {
         let running: Vec<usize> = (0..self.len()).filter(|n| self.is_running(*n)).collect();
         for &n in &running {
             let member = &self.members[n];
-            // A member that has ended since then needs no signal.
+            // Ignore errors: the member may have ended since the check above.
             let _ = member.thaw().and_then(|()| member.signal(SIGTERM));
         }
 
@@ -384,7 +385,7 @@ impl Cluster {
         self.clients[n].change(ANYBODY, |rule| rule.both(change));
     }
 
-    /// Lets nothing pass that `from` sends to `to`; the other direction stays.
+    /// Blocks everything that `from` sends to `to`. The other direction is not affected.
     pub fn cut(&self, from: usize, to: usize) {
         self.link(from, to, |link| link.is_cut = true);
     }
@@ -418,7 +419,7 @@ impl Cluster {
         self.clients[n].change(ANYBODY, |rule| rule.resets += 1);
     }
 
-    /// How often a rule of the network has held something up so far.
+    /// How often the proxies have blocked, delayed or closed traffic so far.
     pub fn held_up(&self) -> u64 {
         self.clients.iter().chain(&self.peers).map(Proxy::held_up).sum()
     }

@@ -1,8 +1,8 @@
 //! A TCP proxy in front of one port. Each direction of a link can be cut, delayed and made lossy, and connections can
 //! be closed.
 //!
-//! The proxy has a [`Rule`] for each *dialler*. In front of a peer port, each other member is a dialler of its own; in
-//! front of a client port, all connections count as one.
+//! The proxy has a [`Rule`] for each *dialler*, which is the side that opens a connection. In front of a peer port,
+//! each other member is a dialler of its own; in front of a client port, all connections count as one.
 //!
 //! Invariant: like TCP, an open connection neither loses nor reorders data. A cut or a lost packet only holds it up.
 
@@ -22,13 +22,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// How long a lost packet holds up the data behind it: TCP's shortest time before it retransmits.
+/// How long a lost packet delays the data that follows it. This is TCP's minimum retransmission timeout.
 const RETRANSMIT: Duration = Duration::from_millis(200);
 
-/// Bytes that are passed on at once.
+/// The maximum size of a piece: the data that the proxy reads and forwards at once.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Pieces under way in one direction of one connection; then its sender waits.
+/// The number of pieces that may be queued in one direction of a connection before the sender has to wait.
 const PIECES_MAX: usize = 64;
 
 /// The number of the only dialler of [`Diallers::Anybody`].
@@ -41,7 +41,7 @@ pub struct Link {
     pub is_cut: bool,
     /// Each piece arrives this much later.
     pub delay: Duration,
-    /// Percentage of pieces that are lost once: they and the data behind them arrive `RETRANSMIT` later.
+    /// Percentage of pieces that are lost once: they and the data after them arrive `RETRANSMIT` later.
     pub loss_percent: u64,
 }
 
@@ -52,7 +52,7 @@ pub struct Rule {
     pub to_server: Link,
     /// Data from the server to the dialler.
     pub to_dialler: Link,
-    /// Raised to close the open connections.
+    /// A counter. Incrementing it closes the dialler's open connections.
     pub resets: u64,
 }
 
@@ -73,7 +73,7 @@ impl Rule {
 pub enum Diallers {
     /// All connections count as dialler 0.
     Anybody,
-    /// Members, by their processes.
+    /// Each member is a dialler, and is recognized by the process that owns the socket.
     Members(Pids),
 }
 
@@ -144,7 +144,7 @@ impl Drop for Proxy {
 }
 
 impl Shared {
-    /// Follows the rule for a dialler.
+    /// Subscribes to the rule for a dialler.
     fn rule(&self, dialler: usize) -> watch::Receiver<Rule> {
         self.rules.lock().expect("no panic while locked").entry(dialler).or_default().subscribe()
     }
@@ -197,13 +197,13 @@ fn bind(port: u16) -> std::io::Result<TcpListener> {
     TcpListener::from_std(listener)
 }
 
-/// Serves each connection in a task of its own. Those tasks end with this one.
+/// Serves each connection in a task of its own. Dropping this future aborts all connections.
 async fn accept_connections(mut listener: Listener, shared: Arc<Shared>, seed: u64) {
     let mut connections = JoinSet::new();
     for number in 0_u64.. {
         let Some((dialled, address)) = listener.accept().await else { return };
 
-        // The set keeps ended tasks until they are joined.
+        // Remove finished tasks, which the set would otherwise keep.
         while connections.try_join_next().is_some() {}
         connections.spawn(serve(shared.clone(), dialled, address.port(), Rng::new(seed ^ (number << 8))));
     }

@@ -1,4 +1,4 @@
-//! Gives a member a new place in the cluster, as after the loss of its machine.
+//! Replaces a member with a new one at the same URL, as an operator would after the loss of its machine.
 
 use super::Cluster;
 use crate::wait;
@@ -12,14 +12,14 @@ use tokio::time::timeout;
 const CHANGE_MAX: Duration = Duration::from_secs(60);
 
 /// The time limit of one request.
-const ASK_MAX: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Cluster {
     /// Removes a stopped member whose directory is empty, and adds a new one at its URL; then it can be started.
     ///
     /// # Errors
     ///
-    /// The other members do not accept the changes in time.
+    /// Fails if the other members do not accept the changes in time.
     pub async fn replace(&self, n: usize) -> Result<()> {
         let url = &self.members[n].peer_url();
         self.joins[n].store(true, Ordering::Relaxed);
@@ -37,20 +37,20 @@ impl Cluster {
             let Ok(client) = self.connect(other).await else { continue };
             let mut cluster = client.cluster;
             let listing = cluster.member_list(pb::MemberListRequest { linearizable: true });
-            let Ok(Ok(listed)) = timeout(ASK_MAX, listing).await else { continue };
+            let Ok(Ok(listed)) = timeout(REQUEST_TIMEOUT, listing).await else { continue };
 
             let at_url = listed.into_inner().members.into_iter().find(|member| member.peer_ur_ls == [url]);
             return match at_url {
-                // A member has client URLs only once it has started.
+                // This is the new member: it has not started yet, and so has no client URLs.
                 Some(new) if new.client_ur_ls.is_empty() => Ok(true),
                 Some(old) => {
                     let removed = cluster.member_remove(pb::MemberRemoveRequest { id: old.id });
-                    timeout(ASK_MAX, removed).await??;
+                    timeout(REQUEST_TIMEOUT, removed).await??;
                     Ok(false)
                 }
                 None => {
                     let request = pb::MemberAddRequest { peer_ur_ls: vec![url.to_owned()], is_learner: false };
-                    timeout(ASK_MAX, cluster.member_add(request)).await??;
+                    timeout(REQUEST_TIMEOUT, cluster.member_add(request)).await??;
                     Ok(true)
                 }
             };

@@ -18,7 +18,7 @@
 struct control {
     /* Written by the test. */
     _Atomic int64_t fsync_delay_us;
-    _Atomic int64_t fsyncs_to_fail; /* count of the next ones */
+    _Atomic int64_t fsyncs_to_fail; /* how many of the next fsyncs fail */
     _Atomic int64_t clock_offset_ns;
     _Atomic int64_t clock_rate_ppm; /* added to a rate of 1 from clock_base_ns on */
     _Atomic int64_t clock_base_ns;
@@ -41,7 +41,7 @@ __attribute__((constructor)) static void begin(void) {
 }
 
 /* Delays an fsync if asked to; returns whether it is to fail. */
-static int disturb(void) {
+static int disturb_fsync(void) {
     int64_t delay = atomic_load(&control->fsync_delay_us);
     if (delay > 0) {
         struct timespec wait = {delay / 1000000, delay % 1000000 * 1000};
@@ -59,14 +59,15 @@ static int disturb(void) {
     return 0;
 }
 
-int fsync(int file) { return disturb() ? -1 : (int)syscall(SYS_fsync, file); }
+int fsync(int file) { return disturb_fsync() ? -1 : (int)syscall(SYS_fsync, file); }
 
-int fdatasync(int file) { return disturb() ? -1 : (int)syscall(SYS_fdatasync, file); }
+int fdatasync(int file) { return disturb_fsync() ? -1 : (int)syscall(SYS_fdatasync, file); }
 
 #define PAGE_BYTES 4096
 
 /* How many of `count` bytes at `offset` a read gets, or -1. As under Linux, it stops short before a bad page, and fails
- * with EIO within it. The variable has pairs of inode and offset; an offset of -1 stands for the file's position. */
+ * with EIO within it. MECHI_TEST_BAD_PAGES lists the bad pages as pairs of inode and offset. If the argument
+ * `offset` is -1, the read starts at the current position of the file. */
 static ssize_t readable(int file, off_t offset, size_t count) {
     char *rest = getenv("MECHI_TEST_BAD_PAGES");
     struct stat about;
@@ -97,7 +98,7 @@ ssize_t read(int file, void *to, size_t count) {
 }
 
 /* Changes a time of the wall clock as ordered. */
-static void change(struct timespec *time) {
+static void skew_wall_time(struct timespec *time) {
     int64_t offset = atomic_load(&control->clock_offset_ns), rate = atomic_load(&control->clock_rate_ppm);
     if (offset == 0 && rate == 0) return;
     int64_t now = (int64_t)time->tv_sec * 1000000000 + time->tv_nsec;
@@ -109,17 +110,17 @@ static void change(struct timespec *time) {
 
 int clock_gettime(clockid_t clock, struct timespec *result) {
     static _Atomic(int (*)(clockid_t, struct timespec *)) real;
-    static _Thread_local int looks;
+    static _Thread_local int is_resolving;
     int (*call)(clockid_t, struct timespec *) = atomic_load(&real);
-    if (!call && !looks) {
-        looks = 1; /* The search may ask for the time itself. */
+    if (!call && !is_resolving) {
+        is_resolving = 1; /* dlsym may call clock_gettime, so guard against recursion. */
         call = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
         atomic_store(&real, call);
-        looks = 0;
+        is_resolving = 0;
     }
-    int done = call ? call(clock, result) : (int)syscall(SYS_clock_gettime, clock, result);
-    if (done == 0 && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) change(result);
-    return done;
+    int status = call ? call(clock, result) : (int)syscall(SYS_clock_gettime, clock, result);
+    if (status == 0 && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) skew_wall_time(result);
+    return status;
 }
 
 time_t time(time_t *result) {

@@ -1,7 +1,9 @@
-//! A preloaded library between a member and its C library: slow or failing fsyncs, a wrong wall clock, and bad sectors.
+//! The shim: a preloaded library that intercepts a member's calls to the C library. It injects slow or failing fsyncs,
+//! a wrong wall clock, and bad sectors.
 //!
-//! It is one C file, compiled at the start of a run with the compiler that Rust links with. It reads its orders from a
-//! mapped file of numbers. It has no effect on programs that do not call the C library (etcd, like all Go programs).
+//! It is one C file, compiled at the start of a run with the compiler that Rust links with. It maps a *control file*,
+//! into which the test writes *orders*: the faults to inject. It has no effect on programs that do not call the C
+//! library (etcd, like all Go programs).
 
 use anyhow::{Context, Result, ensure};
 use std::fs::File;
@@ -12,10 +14,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const SOURCE: &str = include_str!("shim.c");
 
-/// The environment variable with the path of the file of numbers.
+/// The environment variable with the path of the control file.
 const VARIABLE: &str = "MECHI_TEST_SHIM";
 
-/// The numbers of 64 bits in the file, in the order of `struct control` in `shim.c`.
+/// The 64-bit fields of the control file, in the order of `struct control` in `shim.c`.
 #[derive(Clone, Copy)]
 enum Field {
     // The orders, which the test writes.
@@ -44,7 +46,7 @@ impl Field {
 ///
 /// # Errors
 ///
-/// There is no C compiler (`cc`), or it refuses the source.
+/// Fails if there is no C compiler (`cc`), or it refuses the source.
 pub fn build(folder: &Path) -> Result<PathBuf> {
     let source = folder.join("shim.c");
     let library = folder.join("shim.so");
@@ -64,14 +66,14 @@ pub fn build(folder: &Path) -> Result<PathBuf> {
 /// Pages of files that return EIO in the processes that get [`BadPages::env`].
 #[derive(Debug, Default)]
 pub struct BadPages {
-    /// Kept open, so that no new file gets the inode of one that was deleted.
+    /// The files are kept open, so that a deleted file's inode is not reused for a new file.
     files: Vec<File>,
     /// Inode and offset of each page.
     numbers: Vec<String>,
 }
 
 impl BadPages {
-    /// Adds the 4 KiB around `offset` of a file.
+    /// Marks the 4 KiB page that contains `offset` as unreadable.
     pub fn add(&mut self, path: &Path, offset: u64) -> Result<()> {
         let file = File::open(path)?;
         self.numbers.push(format!("{} {offset}", file.metadata()?.ino()));
@@ -115,12 +117,13 @@ impl Shim {
         self.write(Field::FsyncsToFail, count)
     }
 
-    /// Adds so many nanoseconds to the wall clock.
+    /// Sets the offset of the wall clock from the true time.
     pub fn shift_clock(&self, nanoseconds: i64) -> Result<()> {
         self.write(Field::ClockOffsetNs, nanoseconds)
     }
 
-    /// Makes the wall clock run faster, by so many millionths, from now on.
+    /// Makes the wall clock run faster from now on, by `millionths` of its normal speed. A negative value slows it
+    /// down.
     pub fn speed_clock(&self, millionths: i64) -> Result<()> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.write(Field::ClockBaseNs, now.as_nanos() as i64)?;
