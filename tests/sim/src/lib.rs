@@ -5,8 +5,8 @@
 //! faults end, and within time limits all members must agree, serve, and have all acknowledged data.
 //!
 //! A seed repeats its run byte for byte. Every random draw comes from a generator that derives from the seed, so a draw
-//! that is added, removed or reordered changes the runs, and with them the seeds that `tests/mutants` names. Times and
-//! delays without a unit in their name are microseconds of simulated time.
+//! that is added, removed or reordered changes the runs. The seeds that `tests/mutants` lists for its known bugs may
+//! then no longer find them. Times and delays without a unit in their name are microseconds of simulated time.
 //!
 //! Each module imports only those below it in this table:
 //!

@@ -101,7 +101,7 @@ fn parse_seeds(text: &str) -> Result<Seeds, String> {
 
 impl Arguments {
     fn threads(&self) -> usize {
-        // The events of two seeds would be mixed.
+        // Verbose output needs a single thread, or the events of different seeds would be interleaved.
         if self.verbose { 1 } else { self.threads.unwrap_or_else(cores) }
     }
 
@@ -139,7 +139,7 @@ fn parse_mutant(_: &str) -> Result<String, String> {
 
 fn main() -> ExitCode {
     let arguments = mechi_text::arguments::parse::<Arguments>();
-    // A failure is reported with its seed, which the panic's own message would lack.
+    // Silence panics. The runner catches them, and reports each one as a failure with its seed.
     std::panic::set_hook(Box::new(|_| {}));
 
     let has_passed = match arguments.seed {

@@ -49,7 +49,7 @@ impl Model {
     }
 }
 
-/// Removes from an outcome which quota a write exceeds, since the model does not report that.
+/// Removes the details of a `QuotaExceeded` error, since the model does not report which quota was exceeded.
 pub fn without_details(outcome: Result<Response, Error>) -> Result<Response, Error> {
     outcome.map_err(|error| match error {
         Error::QuotaExceeded(_) => Error::QuotaExceeded(Box::default()),

@@ -1,4 +1,4 @@
-//! The messages between members, and a look into raft's messages that needs no raft-rs.
+//! The messages between members, and a partial decoder of raft's messages that does not depend on raft-rs.
 
 use crate::tested_core::outcome::Error;
 use crate::tested_core::types::{Index, LeaseId};

@@ -68,7 +68,7 @@ pub struct Stats {
     pub ok: u64,
     /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Effective faults.
+    /// The number of effective faults: the faults that actually affected a member.
     pub faults: u64,
     /// Effective faults by kind, as text.
     pub faults_summary: String,
@@ -88,7 +88,7 @@ pub struct Stats {
     pub watch_events: u64,
     /// Leases that were granted.
     pub leases: u64,
-    /// Membership changes that were committed; a joint configuration's end counts too.
+    /// Membership changes that were committed; leaving a joint configuration counts as a change.
     pub membership_changes: u64,
     /// Microseconds from the end of all faults until all members agreed.
     pub healing_us: u64,

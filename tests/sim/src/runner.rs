@@ -14,7 +14,8 @@ pub fn run(seed: u64, keep: Keep) -> Report {
     run_with_plan(seed, &Plan::default(), keep, false)
 }
 
-/// Runs the part of a seed that `plan` leaves. A traced run can be drawn afterwards.
+/// Runs a seed without the faults and operations that `plan` omits. If `is_traced`, the report contains the data for a
+/// picture of the run.
 pub fn run_with_plan(seed: u64, plan: &Plan, keep: Keep, is_traced: bool) -> Report {
     run_with_options(Options::new(seed), plan, keep, is_traced)
 }

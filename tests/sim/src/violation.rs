@@ -5,7 +5,8 @@
 //! watches (W), hashes of the final state (H) and liveness (V).
 //!
 //! A fatal error of the core is a violation too, unless a fault of the member's disk explains it. The errors that a
-//! fault can cause therefore carry a prefix, which the world compares with the faults that it has injected.
+//! fault can cause therefore carry a prefix, which the event loop (`World`) compares with the faults that it has
+//! injected.
 
 use crate::tested_core::disk;
 use crate::tested_core::outcome::Fatal;

@@ -9,7 +9,7 @@ use mechi_proto::mechipb::command::Request;
 /// The client that probes the cluster after the faults have ended.
 pub(crate) const PROBE_CLIENT: u64 = u64::MAX;
 
-/// The client that changes the membership, and writes the barriers of repairs.
+/// The client that changes the membership, and sends the barrier write that a repair waits for.
 pub(crate) const OPERATOR_CLIENT: u64 = u64::MAX - 1;
 
 /// One request of a client. Operations are numbered from 1 on, and `op` always stands for such a number.
@@ -20,7 +20,8 @@ pub(crate) struct Operation {
     pub(crate) member: u64,
     pub(crate) request: ClientRequest,
     pub(crate) invoked_at: u64,
-    /// `None` without an answer, also after the client has given up: the request may still take effect at any time.
+    /// When the answer arrived. It stays `None` if the client gives up, since the request may still take effect at any
+    /// time.
     pub(crate) returned_at: Option<u64>,
     /// `None` while the client waits.
     pub(crate) outcome: Option<Outcome>,

@@ -20,7 +20,7 @@ pub(crate) struct Watcher {
     pub(crate) streams: Vec<Stream>,
     /// The revision up to which the watcher has received everything.
     pub(crate) seen_revision: i64,
-    /// The revision that events and compactions alone have reached, without progress notifications.
+    /// Like `seen_revision`, but advanced only by events and compactions, not by progress notifications.
     event_revision: i64,
     /// Whether the watcher has stopped reading.
     pub(crate) is_stalled: bool,
@@ -39,6 +39,7 @@ impl Watcher {
     /// Draws a watcher of all keys, of one key or of a range. It begins with revision 1.
     pub(crate) fn new(rng: &mut Rng, keys: u64, progress_notify: bool) -> Self {
         let (key, range_end) = match rng.below(3) {
+            // All keys begin with "k".
             0 => (Bytes::from_static(b"k"), Bytes::from_static(b"l")),
             1 => (numbered_key(rng.below(keys)), Bytes::new()),
             _ => {
@@ -91,6 +92,7 @@ impl Watcher {
             }
         }
 
+        // The simulator checks no deadlines of watches here, so every response gets the time 0.
         self.streams.last_mut().expect("a response follows a request").received.push((0, received));
         Ok(response.canceled)
     }

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 /// Clients use only this many of the newest leases, since older ones have probably expired.
 const RECENT_LEASES: usize = 6;
 
-/// The generator of requests, with the knowledge of all clients together.
+/// The generator of requests, shared by all clients. It learns from every client's answers.
 #[derive(Debug)]
 pub(crate) struct Workload {
     rng: Rng,

@@ -1,6 +1,6 @@
 //! The kinds of faults that the simulator injects.
 
-/// A kind of fault. The order of the variants enters the hash of a run.
+/// A kind of fault. The order of the variants affects the hash of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FaultKind {
     /// A process is killed and started again; its store reverts to an earlier state.
@@ -11,7 +11,7 @@ pub(crate) enum FaultKind {
     PowerCutAll,
     /// A process is killed, and its store is lost, emptied or damaged.
     StoreLost,
-    /// A process is stopped in order and started again.
+    /// A process is stopped cleanly and started again.
     Restart,
     /// A process is paused.
     Pause,
@@ -23,7 +23,7 @@ pub(crate) enum FaultKind {
     Holes,
     /// Links have high losses and delays.
     BadLinks,
-    /// Messages to a member come in order, and later than a read waits before it is repeated.
+    /// Messages to a member keep their order, but are delayed for longer than the retry interval of a read.
     Late,
     /// A member is cut off until it needs a snapshot.
     Lag,
@@ -41,7 +41,7 @@ pub(crate) enum FaultKind {
     Stall,
     /// An fsync fails once; what it should have written is lost, or only seems to be written.
     SyncError,
-    /// Another program takes nearly all that is free on a disk, and frees it at the end.
+    /// Another program takes nearly all free space on a disk, and frees it at the end.
     DiskFull,
     /// A bit in a file is flipped.
     BitFlip,

@@ -1,4 +1,5 @@
-//! The configuration of a run: the options that its seed draws, and the plan that leaves parts of it out.
+//! The configuration of a run: the options that are drawn from its seed, and a plan that can omit some of its faults
+//! and operations.
 
 pub(crate) mod fault_kind;
 pub(crate) mod options;

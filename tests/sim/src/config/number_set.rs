@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
-/// A set of numbers, as ascending disjoint ranges; written `1..5,9`, where `1..5` ends below 5.
+/// A set of numbers, as ascending disjoint ranges; written `1..5,9`, where `1..5` excludes 5.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NumberSet(Vec<Range<u64>>);
 
@@ -53,7 +53,7 @@ impl fmt::Display for NumberSet {
     }
 }
 
-/// The largest number in a list; far above those in a run.
+/// The largest number that the parser accepts. A run has far fewer faults and operations.
 const NUMBER_MAX: u64 = 1 << 32;
 
 impl FromStr for NumberSet {

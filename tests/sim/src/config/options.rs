@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Free bytes that a write to the database needs beside its records.
 pub(crate) const STORE_SPARE_BYTES: u64 = 4 << 10;
 
-/// The names of the faults that have no beginning and end of their own.
+/// The names of the faults that are active throughout a run, instead of being injected and healed.
 pub(crate) const BACKGROUND_FAULTS: [&str; 5] = ["Operator", "Loss", "Duplicates", "Reordering", "Skew"];
 
 // The choices for the limits that a member may draw again at each start.
@@ -54,7 +54,7 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Bytes of WAL below which no snapshot is due.
     pub snapshot_log_bytes: u64,
-    /// Bytes of applied entries that a member keeps in memory for others.
+    /// Bytes of applied entries that a member keeps in memory to send to followers that lag.
     pub log_memory_bytes: usize,
     /// Whether a member keeps its older snapshot whatever the size of its data.
     pub keeps_older_snapshot: bool,
@@ -62,15 +62,17 @@ pub struct Options {
     pub flush_bytes: u64,
     /// Bytes of records that a member may keep in memory.
     pub resident_bytes: u64,
-    /// Whether the CPU is so busy that clients write more between two steps of a keeper than one slice handles.
+    /// Whether to simulate a busy CPU, on which clients write more between two keeper steps than one slice of the
+    /// keeper's work can handle.
     pub is_cpu_busy: bool,
-    /// The election timeouts during which the keeper of member 1 gets no CPU at all.
+    /// The period during which the keeper of member 1 gets no CPU, in election timeouts since the start.
     pub starved_elections: Range<u64>,
     /// Whether a keeper finds its disk full for an election timeout whenever a peer asks for a snapshot.
     pub is_full_for_peers: bool,
     /// Bytes at which a generation of the database is full.
     pub generation_bytes: u64,
-    /// Each member's room for data, in multiples of the keeper's upkeep; empty if the disks have no size.
+    /// The space for data on each member's disk, in multiples of the keeper policy's `upkeep_bytes`. Empty if the disks
+    /// are unlimited.
     pub disk_rooms: Vec<u64>,
     /// How long a message takes.
     pub latency: DelayRange,
@@ -84,7 +86,7 @@ pub struct Options {
     pub fsync: DelayRange,
     /// How long committed entries wait until they are applied.
     pub apply: DelayRange,
-    /// How far a member's clock may run fast or slow, in millionths.
+    /// How far a member's clock may run fast or slow, in parts per million.
     pub skew_ppm: u64,
     /// Keys that the clients write.
     pub keys: u64,
@@ -131,7 +133,7 @@ impl Options {
         let enabled_faults_percent = *swarm_rng.pick(&[25, 50, 50, 75]);
         let varies_flags = seed % 6 == 1 && seed > 1;
 
-        // The fields are drawn in the order in which they stand here.
+        // The fields are drawn in this order, so reordering them changes every seed's run.
         Self {
             seed,
             members,
@@ -165,7 +167,7 @@ impl Options {
             value_bytes: *rng.pick(&[16, 200, 1_500]),
             clients: *rng.pick(&[4, 6, 10]),
             watchers: *rng.pick(&[2, 3, 5]),
-            // Long runs reach the entries at which members compare their checksums.
+            // Some runs are long enough to reach a log index at which members compare their checksums.
             operations: *rng.pick(&[1_250, 1_250, 1_250, 2_200]),
             faults: 26,
             lease_checkpoint_ms: *rng.pick(&LEASE_CHECKPOINT_MS),
@@ -181,7 +183,7 @@ impl Options {
 
         let mut rng = Rng::new(self.seed ^ member.rotate_right(8) ^ now.rotate_left(16));
         Self {
-            // The run's bound on disk space holds for segments up to its own size.
+            // Never exceed the run's segment size, from which the bound on disk space is computed.
             segment_bytes: self.segment_bytes.min(*rng.pick(&[4 << 10, 16 << 10, 64 << 10])),
             log_memory_bytes: *rng.pick(&LOG_MEMORY_BYTES),
             flush_bytes: *rng.pick(&FLUSH_BYTES),
@@ -196,7 +198,8 @@ impl Options {
         self.tick_ms * self.election_ticks * 1_000
     }
 
-    /// How far a fault may set a clock fast or slow, in millionths. It does so also in a run without skew.
+    /// How far a fault may set a clock fast or slow, in parts per million. It is positive even in a run without
+    /// background skew.
     pub(crate) fn skew_ppm_max(&self) -> u64 {
         self.skew_ppm.max(1_000)
     }
@@ -227,7 +230,7 @@ impl Options {
             disk_spare_bytes: spare,
             generation_bytes: self.generation_bytes,
             store_spare_bytes: STORE_SPARE_BYTES,
-            // A transaction has two values, and its batch two sectors.
+            // Allow one transaction per client, with two values and two sectors (1,024 bytes) for its WAL batch.
             upkeep_bytes: 2 * self.segment_bytes + self.clients * (2 * self.value_bytes + 1_024) + (16 << 10),
             ballast_bytes: (self.segment_bytes + 2 * STORE_SPARE_BYTES, self.segment_bytes + (64 << 10)),
             patience: election * 2,
@@ -270,7 +273,7 @@ impl Options {
     }
 }
 
-/// Every fifth run has small disks. In a third of these runs, all disks have one size.
+/// Every fifth run has small disks. In a third of these runs, all disks have the same size.
 fn draw_disk_rooms(seed: u64, members: u64) -> Vec<u64> {
     if seed % 5 != 4 {
         return Vec::new();
@@ -281,7 +284,7 @@ fn draw_disk_rooms(seed: u64, members: u64) -> Vec<u64> {
     (0..members).map(|_| *rng.pick(rooms)).collect()
 }
 
-/// Draws the election timeouts during which a keeper gets no CPU. Most runs have none.
+/// Draws the period, in election timeouts, during which a keeper gets no CPU. In most runs it is empty.
 fn draw_starvation(rng: &mut Rng, members: u64) -> Range<u64> {
     let start = 4 + rng.below(30);
     if members > 1 && rng.chance(30) { start..start + 16 } else { 0..0 }

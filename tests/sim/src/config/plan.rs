@@ -1,4 +1,4 @@
-//! A plan leaves out parts of a seed's run, so that the rest still shows a failure.
+//! A plan omits some faults and operations from a seed's run, to reproduce a failure with a smaller run.
 //!
 //! A plan does not change the seed's draws: a fault or an operation that is left out is still drawn, and keeps its
 //! number. The rest of the run may differ, since it reacts to what happens.
@@ -39,7 +39,7 @@ impl Plan {
     ///
     /// # Errors
     ///
-    /// There is no such class. The message lists all classes.
+    /// Fails if there is no such class. The message lists all classes.
     pub fn parse_class(name: &str) -> Result<&'static str, String> {
         let all = [Self::classes(), BACKGROUND_FAULTS.to_vec()].concat();
         let found = all.iter().copied().find(|known| known.eq_ignore_ascii_case(name));
@@ -62,7 +62,7 @@ impl Plan {
         }
     }
 
-    /// Whether a fault happens that would begin at `now` microseconds.
+    /// Whether the plan includes this fault, which would begin at `now` (in microseconds).
     pub(crate) fn has_fault(&self, number: u64, kind: FaultKind, now: u64) -> bool {
         !self.without.contains(kind.name())
             && self.from_ms.is_none_or(|from| now >= from * 1_000)
@@ -75,7 +75,7 @@ impl Plan {
         self.operations.as_ref().is_none_or(|operations| operations.contains(number))
     }
 
-    /// Whether nothing begins any more at `now` microseconds.
+    /// Whether `now` (in microseconds) is too late for new faults and operations.
     pub(crate) fn is_over(&self, now: u64) -> bool {
         self.until_ms.is_some_and(|until| now > until * 1_000)
     }

@@ -1,5 +1,5 @@
 //! Decides whether all members end in the right state: each has the keys, leases and configuration that follow from the
-//! log (H2), and all have one hash of their history and the same metadata (H1).
+//! log (H2), and all have the same hash of their history and the same metadata (H1).
 
 use super::replay::Replay;
 use crate::process::Process;

@@ -14,7 +14,7 @@ struct Promise {
 }
 
 pub(super) fn check(world: &World, replay: &Replay) -> Checked {
-    // The leader measures the time, and its clock may be fast.
+    // The leader measures the TTL, and its clock may be fast. This is a lower bound for the true length of its second.
     let fastest_second_us = 1_000_000 - 2 * world.options.skew_ppm_max();
 
     for (op, operation) in world.numbered_operations() {

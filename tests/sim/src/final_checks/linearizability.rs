@@ -1,7 +1,7 @@
 //! Decides whether the log is a linearization of the clients' operations.
 //!
-//! It holds every acknowledged write (A1) and no refused one (K1). An operation that began after another one had
-//! returned does not come before it (K3). The replay has already compared the answers themselves.
+//! The log must contain every acknowledged write (A1) and no refused one (K1). An operation that began after another
+//! one had returned must not precede it in the log (K3). The replay has already compared the answers themselves.
 
 use super::fail_on_first;
 use super::replay::Replay;

@@ -46,7 +46,8 @@ pub(super) enum LeaseEnd {
     Expired { committed_at: u64 },
 }
 
-/// The applied batches of a member's newest process. A member resends its batches, so the log may hold one twice.
+/// The applied batches of a member's newest process. A member resends its batches, so the log may contain a batch
+/// twice.
 #[derive(Default)]
 struct AppliedBatches {
     boot: u64,
@@ -124,7 +125,8 @@ impl Replay {
         Ok(())
     }
 
-    /// A membership change must be valid and requested, and its operator must have got that result or none.
+    /// Applies a membership change. It must be valid, a client must have requested it, and that client must have seen
+    /// either a success at this index or no result.
     fn apply_membership_change(&mut self, world: &World, index: Index, change: &ConfChange) -> Checked {
         let after = self.conf.after(&change.steps);
         self.conf = after.map_err(|error| format!("R10: {change:?} at {index} after {:?}: {error}", self.conf))?;
@@ -158,7 +160,8 @@ impl Replay {
     fn execute(&mut self, committed: &Committed, request: &Request) -> Result<Response, Error> {
         let Committed { ref entry, committed_at, applied_at, .. } = *committed;
 
-        // An expiry counts only for the grant that it names, and only in the term of the leader that decided it.
+        // Skip an expiry unless it names the lease's current grant, and was appended in the term in which the leader
+        // decided it.
         if let Request::LeaseExpire(expiry) = request {
             let is_current = self.lease_grants.get(&expiry.id) == Some(&expiry.grant_index)
                 && expiry.term == entry.term

@@ -9,7 +9,7 @@ pub(crate) const TRUE_RATE_PPM: u64 = 1_000_000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Clock {
-    /// Local microseconds in a million true ones.
+    /// The local microseconds that pass in one true second.
     rate_ppm: u64,
     /// The true time at the last change of the rate.
     base_true_us: u64,

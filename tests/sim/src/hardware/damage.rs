@@ -1,7 +1,7 @@
 //! Damages stored data: a sector of the WAL or of a snapshot no longer holds what was written and synced.
 //!
-//! A member must notice all damage that matters. So this module picks only sectors whose damage a correct member can
-//! tell from an interrupted write. It remembers the original content, which the end of the fault restores.
+//! The simulator expects a member to notice the damage, so this module picks only sectors whose damage a correct member
+//! can tell from an interrupted write. It remembers the original content, which the end of the fault restores.
 
 use super::{SNAP_DIR, WAL_DIR};
 use crate::tested_core::disk::sim::{Fate, SimDisk};
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 
-/// After this many unsuitable sectors, nothing is damaged.
+/// How many sectors to try before giving up without any damage.
 const ATTEMPTS_MAX: usize = 12;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,9 +84,10 @@ pub(crate) fn inflict(
     existing: &BTreeMap<u64, Damage>,
     rng: &mut Rng,
 ) -> Option<Damage> {
-    // A second damage in the WAL could hide that the first sector was durable.
+    // Damage the WAL in only one place. A second damage could destroy the header which proves that the first sector was
+    // durable.
     let spares_wal = existing.values().any(Damage::is_in_wal);
-    // Only durable data counts, since a crash may take the rest anyway.
+    // Choose from the data that would survive a power cut, since a crash may lose the rest anyway.
     let durable = disk.power_cut(|_| Fate::Lost);
 
     for _ in 0..ATTEMPTS_MAX {
@@ -125,7 +126,7 @@ fn pick_wal_sector(disk: &SimDisk, rng: &mut Rng) -> Option<Sector> {
     let start = Position { segment, offset };
     let end = Position { segment, offset: offset + SECTOR_BYTES as u64 };
 
-    // A header in the damaged sector itself proves nothing.
+    // Ignore a header in the chosen sector itself, since the damage will destroy it.
     let durable_by_headers = batches.iter().filter(|other| other.at != start).map(|other| other.durable).max()?;
     let durable_by_file = inspect::said(disk, WAL_DIR).ok()?;
     if end > durable_by_headers.max(durable_by_file) {

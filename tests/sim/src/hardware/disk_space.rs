@@ -9,9 +9,9 @@ use std::cell::Cell;
 /// The database and the ballast are not files of the [`SimDisk`], so their bytes are subtracted from its capacity.
 #[derive(Debug)]
 pub(crate) struct DiskSpace {
-    /// `None` for a disk that reports no size, and never fills by itself.
+    /// The size of the disk, or `None` if it is unlimited and only another program can fill it.
     size: Option<u64>,
-    /// The bytes that another program leaves to the member, while it has files there.
+    /// While another program fills the disk, the total bytes that the member can use.
     left_by_other: Cell<Option<u64>>,
     ballast: Cell<u64>,
     /// Bytes of the database at the last [`DiskSpace::recount`].
@@ -42,7 +42,7 @@ impl DiskSpace {
         self.apply_capacity(disk);
     }
 
-    /// Counts the database anew.
+    /// Updates the recorded size of the database, and with it the capacity that remains for files.
     pub(crate) fn recount(&self, disk: &SimDisk, store: Option<&MemStore>) {
         if self.capacity().is_some() {
             self.database.set(store.map_or(0, MemStore::bytes));

@@ -1,4 +1,5 @@
-//! The parts of a member that survive its process, the disk and the database, and the effects of a crash on them.
+//! A member's machine: the disk and the database, which outlive the process. This module also applies the effects of a
+//! crash to them.
 
 use super::damage::Damage;
 use super::disk_space::DiskSpace;
@@ -31,8 +32,8 @@ pub(crate) struct Machine {
     /// Whether a fault has damaged or replaced the database since the last start.
     pub(crate) is_store_tampered: bool,
     pub(crate) wal_model: WalModel,
-    /// Whether the next start may miss writes that were not synced: after a power cut or an error, but not after a
-    /// kill.
+    /// Whether unsynced writes may be missing at the next start. That is possible after a power cut or a disk error,
+    /// but not after a kill, which leaves the page cache intact.
     pub(crate) may_lose_unsynced: bool,
     /// The damaged sectors, by the number of their fault.
     pub(crate) damages: BTreeMap<u64, Damage>,
@@ -43,7 +44,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// A machine with an empty disk, which has no size unless `disk_bytes` gives one.
+    /// A machine with an empty disk of `disk_bytes`, or with an unlimited disk if that is `None`.
     pub(crate) fn new(disk_bytes: Option<u64>) -> Self {
         let disk = SimDisk::new();
         disk.keep_overwritten();
@@ -86,7 +87,7 @@ impl Machine {
         self.is_store_tampered |= loss != StoreLoss::Unsealed;
 
         self.store = match loss {
-            // The caller replaces a foreign store, since it knows the other members.
+            // For `Foreign`, the caller swaps in another member's database afterwards.
             StoreLoss::Unsealed | StoreLoss::Foreign => Some(Rc::new(store)),
             StoreLoss::Gone => None,
             StoreLoss::Empty => Some(Rc::default()),
@@ -101,7 +102,7 @@ impl Machine {
         };
     }
 
-    /// Applies an exit after an error of the disk, which leaves open whether the last writes happened.
+    /// Applies an exit after a disk error. The last writes may or may not have reached the disk.
     pub(crate) fn abort(&mut self, rng: &mut Rng) {
         self.kill(StoreLoss::Unsealed, rng);
         self.may_lose_unsynced = true;
@@ -111,10 +112,11 @@ impl Machine {
     pub(crate) fn power_cut(&mut self, loss: StoreLoss, rng: &mut Rng) {
         self.kill(loss, rng);
         self.may_lose_unsynced = true;
-        // The disk forgets a planned failure of its next fsync.
+        // A power cut cancels a pending fsync fault.
         self.sync_fault = None;
 
-        // Usually almost everything or almost nothing survives, since the kernel had or had not written it yet.
+        // Usually almost everything or almost nothing survives, depending on whether the kernel had already written its
+        // cache back.
         let (lost_percent, torn_percent) = *rng.pick(&[(95, 3), (50, 20), (10, 10), (100, 0), (0, 0)]);
         self.disk = self.disk.power_cut(|pending| {
             let roll = rng.below(100);

@@ -15,7 +15,7 @@ pub(crate) struct Network {
     reordered_per_mille: u64,
     cuts: BTreeMap<Link, BTreeSet<u64>>,
     degradations: BTreeMap<Link, BTreeMap<u64, Degradation>>,
-    /// The arrival of the last message that keeps its order.
+    /// For each link, the arrival time of the last in-order message. Later in-order messages must not arrive earlier.
     last_arrivals: BTreeMap<Link, u64>,
 }
 

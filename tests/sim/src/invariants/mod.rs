@@ -1,4 +1,5 @@
-//! The safety rules that are checked at every step of a run, from a view of all members that no member has.
+//! The safety rules that are checked at every step of a run. Unlike a member, the checkers see the state of the whole
+//! cluster.
 
 pub(crate) mod wal;
 pub(crate) mod raft;

@@ -11,7 +11,7 @@
 //! | R10 | The membership changes one step at a time, and the quorums of consecutive configurations intersect. |
 //! | R11 | A quorum of voters elects a leader. Learners do not count. |
 //! | A4, A5 | A member applies only committed entries, and these can be decoded. |
-//! | A6 | Members with one applied index have one digest and one configuration. |
+//! | A6 | Members with the same applied index have the same digest and configuration. |
 //!
 //! The checker remembers the first leader, vote, entry or digest that any member reports, and compares all later
 //! reports with it. It thereby collects the committed log, which the final checks replay.
@@ -39,7 +39,7 @@ pub(crate) struct RaftChecker {
     appended_changes: BTreeSet<(Index, Term)>,
     /// The committed log, from index 1 on.
     committed: Vec<Committed>,
-    /// The configurations that the committed log leads to, each with the index from which on it holds.
+    /// The configurations in the committed log, each with the index at which it takes effect.
     configurations: Vec<(Index, Configuration)>,
     /// The highest commit index that any member has asked its WAL to persist.
     persisted_commit: Index,
@@ -90,7 +90,7 @@ impl RaftChecker {
             Some(first) => return Err(format!("R1: {first} and {member} lead in term {term}")),
         }
 
-        // A leader that was elected late, or is about to lose its role, does not know the entries of later terms.
+        // Check only the entries that were committed before the leader's term. A stale leader need not have later ones.
         for committed in self.committed.iter().filter(|committed| committed.known_in_term < term) {
             let Entry { index, term: wanted, .. } = committed.entry;
             let found = log.term(index);
@@ -120,7 +120,8 @@ impl RaftChecker {
         Ok(())
     }
 
-    /// R6, R8: a message promises only what the `durable` log of its sender holds.
+    /// R6, R8: a vote, a term or an acknowledged entry must be in the sender's `durable` log before a message relies on
+    /// it.
     pub(crate) fn check_message(&mut self, from: u64, to: u64, message: Peek, durable: &LogImage) -> Checked {
         let term = message.term;
         let stored = durable.hard_state;
@@ -160,8 +161,8 @@ impl RaftChecker {
         Ok(())
     }
 
-    /// Lets a repaired member vote again in the terms after its snapshot. R11 then finds a leader that counts its
-    /// earlier vote.
+    /// Forgets a repaired member's votes in the terms after its snapshot, since the member has lost them and may vote
+    /// again. If a leader still relies on a forgotten vote, R11 reports it.
     pub(crate) fn forget_votes(&mut self, member: u64, snapshot_term: Term) {
         self.votes.retain(|(voter, term), _| *voter != member || *term <= snapshot_term);
     }
@@ -182,8 +183,8 @@ impl RaftChecker {
 
     /// R10: a log holds at most one membership change above its commit index.
     ///
-    /// A candidate has applied all changes that it knows to be committed. So it is at most one change behind, and the
-    /// quorums of consecutive configurations intersect.
+    /// A candidate has applied all changes that it knows to be committed. With this rule, it is therefore at most one
+    /// change behind. That is safe, because the quorums of consecutive configurations intersect.
     pub(crate) fn check_pending_changes(&self, member: u64, log: &LogImage, commit: Index) -> Checked {
         let above_commit = self.appended_changes.range((commit + 1, 0)..);
         let open: Vec<_> = above_commit.filter(|(index, term)| log.term(*index) == *term).collect();
@@ -196,7 +197,7 @@ impl RaftChecker {
     /// R6: a leader raises the commit index only to an entry that is durable on a quorum of its voters.
     ///
     /// `leader` is `None` if a follower reports the index. `confs` are the configurations that the leader has used
-    /// since it last reported one.
+    /// since it last reported a commit index.
     pub(crate) fn check_commit_index(
         &mut self,
         leader: Option<u64>,
@@ -217,7 +218,7 @@ impl RaftChecker {
         Ok(())
     }
 
-    /// R4: an entry that `member` takes for committed in its `term` agrees with the committed log, or extends it.
+    /// R4: an entry that `member` considers committed in its `term` agrees with the committed log, or extends it.
     pub(crate) fn check_committed(
         &mut self,
         member: u64,
@@ -256,7 +257,8 @@ impl RaftChecker {
 
     /// R6: the entry that extends the committed log is durable on a quorum.
     fn check_quorum_holds(&self, member: u64, index: Index, is_durable_on: impl Fn(u64) -> bool) -> Checked {
-        // The leader may not have applied the newest change when it counted.
+        // Accept a quorum of the previous configuration, too: the leader may not have applied the newest change when it
+        // counted the acknowledgements.
         let mut newest_two = self.configurations.iter().rev().take(2);
         if newest_two.any(|(_, conf)| conf.has_quorum(|voter| is_durable_on(voter.0))) {
             return Ok(());

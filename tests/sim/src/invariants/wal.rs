@@ -2,7 +2,8 @@
 //! appends that were not yet synced, each of them whole.
 //!
 //! A model follows the records that a member hands to its WAL, and is compared with the real WAL at each start. It
-//! keeps only terms, since index and term identify an entry (R2). The rules of raft ask it what is durable.
+//! keeps only terms, since index and term identify an entry (R2). The raft checker also uses the model to find out what
+//! is durable.
 
 use crate::tested_core::types::entry::{Entry, HardState};
 use crate::tested_core::types::{Index, Term};
@@ -15,7 +16,7 @@ use crate::violation::Checked;
 pub(crate) struct WalModel {
     /// The log with all records that the member has asked to persist, written or not.
     pub(crate) requested: LogImage,
-    /// The log that every crash must leave.
+    /// The part of the log that must survive every crash.
     pub(crate) durable: LogImage,
     /// The appends since the last fsync, oldest first.
     unsynced: Vec<Append>,
@@ -36,14 +37,16 @@ impl WalModel {
         }
     }
 
-    /// Begins the log anew, after a snapshot of entries with these terms.
+    /// Resets the model after a repair, which replaces the log with a snapshot. `terms` are the terms of the entries
+    /// that the snapshot covers.
     pub(crate) fn on_repair(&mut self, terms: &[Term]) {
         let hard_state = HardState { term: terms.last().copied().unwrap_or(0), vote: 0, commit: terms.len() as Index };
         self.durable = LogImage { terms: terms.to_vec(), hard_state };
         self.requested = self.durable.clone();
     }
 
-    /// Checks that an opened WAL holds a log that may have survived. That log counts as durable from now on.
+    /// Checks that an opened WAL holds one of the logs that the crash could have left. That log counts as durable from
+    /// now on.
     ///
     /// `snapshot_terms` are the terms of the committed entries up to the member's newest snapshot.
     pub(crate) fn check_recovered(
@@ -112,7 +115,7 @@ impl LogImage {
 
     fn add(&mut self, append: &Append) {
         for &(index, term) in &append.entries {
-            // Only a conflict truncates the log. An entry that is appended again keeps those after it.
+            // Only a conflict truncates the log. Appending an existing entry again keeps the entries after it.
             if self.term(index) != term {
                 self.terms.truncate(index as usize - 1);
                 self.terms.push(term);

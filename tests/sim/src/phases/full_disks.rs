@@ -1,8 +1,8 @@
 //! Decides whether a cluster recovers from full disks (V10).
 //!
-//! The cluster must refuse growth in time, still serve reads, and take a delete and a compaction. Every member must
-//! then take puts again without a further step. That holds also if another program has taken the rest of all disks, and
-//! after a kill.
+//! The cluster must refuse growth in time, still serve reads, and accept a delete and a compaction. Every member must
+//! then accept puts again, without further intervention. This must work even if another program has taken the remaining
+//! space on all disks, or if a member was killed.
 
 use crate::clients::operation::{ClientRequest, Outcome, PROBE_CLIENT};
 use crate::tested_core::outcome::Error;
@@ -16,7 +16,7 @@ use mechi_proto::mechipb::command::Request;
 /// Bytes of each value. They are random, so they do not compress.
 const VALUE_BYTES: usize = 1_500;
 
-/// Rounds of puts after which every disk would be full several times.
+/// The most rounds of puts to try. They are enough to fill every disk several times over.
 const ROUNDS_MAX: u64 = 2_000;
 
 /// Election timeouts within which a request must succeed.
@@ -80,7 +80,7 @@ fn delete_and_compact(world: &mut World) -> Checked {
     let delete_all = pb::DeleteRangeRequest { key: unbounded.clone(), range_end: unbounded, prev_kv: false };
     retry_until_ok(world, None, |_| ClientRequest::Write(Request::DeleteRange(delete_all.clone())))?;
 
-    // A read learns the newest revision, even if the delete was applied in an attempt without an answer.
+    // Read again to learn the newest revision, since the delete may have been applied by an attempt that got no answer.
     retry_until_ok(world, None, read)?;
     let revision = world.workload.revision;
     let compact = |_| ClientRequest::Write(Request::Compaction(pb::CompactionRequest { revision, physical: false }));
@@ -93,7 +93,7 @@ fn put(op: u64, value: Vec<u8>) -> ClientRequest {
     ClientRequest::Write(Request::Put(put))
 }
 
-/// Repeats a request until it succeeds at `member`, or without one at the leader.
+/// Repeats a request until it succeeds. It is sent to `member`, or to the current leader if `member` is `None`.
 fn retry_until_ok(world: &mut World, member: Option<u64>, request_for_op: impl Fn(u64) -> ClientRequest) -> Checked {
     let election = world.options.election_us();
     let deadline = world.now + DEADLINE_ELECTIONS * election;

@@ -1,7 +1,8 @@
 //! Decides whether a member that avoids leadership hands it over even after an election that only it could win (V9).
 //!
 //! Random faults rarely produce that case, so this phase stages it. The leader replicates a write to the avoiding
-//! member alone, and then falls silent. Of three voters, only the avoiding one then has a log that can win.
+//! member alone, and is then cut off. With three voters, only the avoiding member's log is then recent enough to win
+//! the election.
 
 use crate::hardware::network::Link;
 use crate::tested_core::types::MemberId;
@@ -9,7 +10,7 @@ use crate::violation::Checked;
 use crate::world::World;
 use crate::world::leader_avoidance::HANDOVER_ELECTIONS;
 
-/// The number under which this phase cuts links. No drawn fault has it.
+/// The fault number for the links that this phase cuts. No random fault has this number.
 const STAGED_FAULT: u64 = u64::MAX;
 
 /// Stages the case in a healed cluster, if it has enough voters, and restores the network at the end.

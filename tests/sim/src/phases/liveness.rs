@@ -30,7 +30,8 @@ const WRITES_PER_CHANGE: u64 = 8;
 /// `Ok` if a state is reached, and otherwise the reason why it is not.
 type Condition = Result<(), String>;
 
-/// V1. Members that the operator has removed are added again, since they cannot catch up otherwise.
+/// V1: all members follow one leader, and apply its whole log. Members that the operator has removed are added again,
+/// since they cannot catch up otherwise.
 pub(super) fn check_members_converge(world: &mut World) -> Checked {
     let election = world.options.election_us();
     let deadline = world.now + DEADLINE_ELECTIONS * election;
@@ -54,7 +55,7 @@ pub(super) fn wait_for_pending_requests(world: &mut World) -> Checked {
     world.run_for(REQUEST_ELECTIONS_MAX * world.options.election_us())
 }
 
-/// V2. A write that a quota rule refuses has gone through the log, and counts as served.
+/// V2: every member serves a write. A write that a quota rule refuses has gone through the log, and counts as served.
 pub(super) fn check_every_member_serves(world: &mut World) -> Checked {
     let mut puts = Vec::new();
     for member in world.member_ids() {
@@ -72,7 +73,7 @@ pub(super) fn check_every_member_serves(world: &mut World) -> Checked {
     Ok(())
 }
 
-/// V3, for several changes in a row.
+/// V3: several membership changes in a row succeed.
 pub(super) fn check_membership_changes(world: &mut World) -> Checked {
     for round in 0..MEMBERSHIP_CHANGES {
         let leader = world.leader().ok_or("V2: nobody leads after healing")?;
@@ -111,7 +112,8 @@ fn check_change_succeeds(world: &mut World, leader: u64, steps: Vec<Step>) -> Ch
     let interval = world.options.election_us() / 4;
     wait_until(world, interval, "V3: not settled after a membership change", members_agree)?;
 
-    // A throttled leader transfers leadership, also after healing.
+    // A change of leader excuses an unknown outcome. It can happen even without faults, because a throttled leader
+    // transfers its leadership.
     let change = world.operation(op);
     let is_interrupted = change.outcome == Some(Outcome::Unknown) && world.raft.leader_count() > leaders_before;
     if !change.is_ok() && !is_interrupted {
@@ -120,7 +122,8 @@ fn check_change_succeeds(world: &mut World, leader: u64, steps: Vec<Step>) -> Ch
     Ok(())
 }
 
-/// L2. The wait covers the longest lease on the slowest clock, the longest election timeout, and some slack.
+/// L2: without keep-alives, all leases expire. The wait covers the longest lease on the slowest clock, the longest
+/// election timeout, and some slack.
 pub(super) fn check_leases_expire(world: &mut World) -> Checked {
     const SLACK_US: u64 = 2_000_000;
 
@@ -136,7 +139,7 @@ pub(super) fn check_leases_expire(world: &mut World) -> Checked {
     Ok(())
 }
 
-/// W13.
+/// W13: every watcher reaches the newest revision.
 pub(super) fn check_watchers_catch_up(world: &mut World) -> Checked {
     let interval = world.options.election_us() / 2;
     wait_until(world, interval, "W13", |world| {
@@ -145,13 +148,14 @@ pub(super) fn check_watchers_catch_up(world: &mut World) -> Checked {
     })
 }
 
-/// V8.
+/// V8: every keeper finishes its work.
 pub(super) fn check_keepers_finish(world: &mut World) -> Checked {
     let interval = world.options.election_us() / 2;
     wait_until(world, interval, "V8", keepers_are_idle)
 }
 
-/// Runs until a condition holds, and tests it once in each `interval`. At the time limit, `rule` is violated.
+/// Runs until a condition holds, and tests it once in each `interval`. Reports a violation of `rule` if the time limit
+/// passes first.
 fn wait_until(world: &mut World, interval: u64, rule: &str, condition: impl Fn(&World) -> Condition) -> Checked {
     let deadline = world.now + DEADLINE_ELECTIONS * world.options.election_us();
     while let Err(reason) = condition(world) {
@@ -163,7 +167,7 @@ fn wait_until(world: &mut World, interval: u64, rule: &str, condition: impl Fn(&
     Ok(())
 }
 
-/// All members follow one leader, take writes, and have applied its whole log with one result.
+/// All members follow one leader, have space for writes, and have applied the leader's whole log with the same digest.
 fn members_agree(world: &World) -> Condition {
     let leaders: Vec<u64> = world.member_ids().filter(|id| world.nodes[id].is_settled_leader()).collect();
     let [leader] = leaders[..] else { return Err(format!("the leaders are {leaders:?}")) };

@@ -34,7 +34,7 @@ pub(crate) fn run(world: &mut World) -> Checked {
     liveness::check_every_member_serves(world)?;
     liveness::check_membership_changes(world)?;
 
-    // The next phase provokes refusals, which must not lower the rate of success.
+    // Measure the success rate now, since the next phase provokes refusals on purpose.
     let before_full_disks = Stats::collect(world);
     if !world.options.disk_rooms.is_empty() {
         full_disks::check_recovery(world)?;
@@ -48,7 +48,7 @@ pub(crate) fn run(world: &mut World) -> Checked {
     check_enough_happened(world, &before_full_disks)
 }
 
-/// Runs clients and faults until there were enough of both. V4: that takes a bounded time.
+/// Runs clients and faults until the run has had enough operations and faults. V4: this must finish by a deadline.
 fn run_load(world: &mut World) -> Checked {
     let election = world.options.election_us();
     let deadline = world.options.faults * election * ELECTIONS_PER_FAULT_MAX;
@@ -69,7 +69,8 @@ fn needs_more_load(world: &World) -> bool {
     lacks_operations || !world.faults.is_over() || (world.plan.is_whole() && downtime_cost_too_much(world))
 }
 
-/// Whether too few operations have succeeded only because members were down or short of space.
+/// Whether the success rate is too low, but would suffice without the requests that were refused by stopped members or
+/// for lack of space. More load can then still raise the rate.
 fn downtime_cost_too_much(world: &World) -> bool {
     let Stats { ok, operations, .. } = Stats::collect(world);
     let outcomes = world.operations.iter().filter_map(|operation| operation.outcome.as_ref());

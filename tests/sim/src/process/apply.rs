@@ -50,13 +50,13 @@ impl Process {
         }
 
         self.hub.feed(HubInput::Advance(self.state.mvcc.revision()));
-        // The core comes before the clients, since the client of a new lease may renew it at once.
+        // Inform the core before replying to clients, since a client may renew a new lease immediately.
         self.report_applied(now, for_core)?;
         outputs.extend(replies);
         Ok(())
     }
 
-    /// Tells the core what was applied. R10: from then on, it counts votes by the applied configuration.
+    /// Tells the core what was applied. R10: from then on, the core must count votes under the applied configuration.
     fn report_applied(&mut self, now: MonoMillis, outcomes: Outcomes) -> Checked {
         let Outcomes { feature_level, lease_events, digests, conf_changes, .. } = outcomes;
         if let Some(level) = feature_level {

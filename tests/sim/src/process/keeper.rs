@@ -20,7 +20,7 @@ use crate::violation::{Checked, context};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-/// Revisions that may be written while flushes and pauses hold a sweep up.
+/// How many revisions the index may grow by while flushes and pauses delay a sweep.
 const SWEEP_SLACK: u64 = 200;
 
 /// The facts that a process remembers between two calls of its keeper.
@@ -34,7 +34,8 @@ pub(super) struct KeeperHistory {
     full_until_ms: u64,
     /// The applied index at the last step.
     applied: Index,
-    /// The revisions in the index when nothing was left to sweep; 0 if the next step sets a new baseline.
+    /// The number of revisions in the index when the last sweep was complete. If it is 0, the next step sets a new
+    /// baseline.
     baseline_revisions: u64,
 }
 
@@ -46,7 +47,8 @@ impl Process {
         let has_new_writes = self.keeper_history.applied != self.state.applied_index;
         self.keeper_history.applied = self.state.applied_index;
 
-        // Writes during a time without any CPU say nothing about the pace of the sweep.
+        // If the keeper has had no CPU for a long time, the index has grown through no fault of the sweep. Reset the
+        // baseline.
         let starvation = Duration::from_micros(4 * self.options.election_us());
         if Duration::from_millis(now.0) > self.keeper_history.time + starvation {
             self.keeper_history.baseline_revisions = 0;
@@ -65,7 +67,7 @@ impl Process {
         Ok(step)
     }
 
-    /// Whether the WAL since the newest snapshot has twice the size that calls for the next one.
+    /// Whether the WAL since the newest snapshot is at least twice the size that should trigger the next snapshot.
     fn is_snapshot_overdue(&self) -> bool {
         let newest = self.keeper.snapshot_index();
         let trigger_bytes = self.options.snapshot_log_bytes.max(self.state.mvcc.live_bytes() / 2);
@@ -94,7 +96,8 @@ impl Process {
 
     /// Asks the keeper for a snapshot that a peer needs.
     pub(super) fn request_snapshot(&mut self, now: MonoMillis) -> Checked {
-        // A peer repeats its request, and only the first one fills the disk.
+        // Some runs make the disk appear full when a peer needs a snapshot. Peers repeat their requests, so do this
+        // only for the first request.
         if self.options.is_full_for_peers && !self.is_peer_waiting_for_snapshot() {
             self.keeper_history.full_until_ms = now.0 + self.options.election_us() / 1_000;
         }
@@ -106,7 +109,8 @@ impl Process {
         })
     }
 
-    /// The index of a snapshot that covers the `barrier` of a repair. If there is none, the keeper is asked for one.
+    /// Returns the index of a snapshot that includes the entry `barrier`, which the repair of another member needs. If
+    /// there is no such snapshot yet, asks the keeper for one and returns `None`.
     pub(crate) fn snapshot_for_repair(&mut self, barrier: Index) -> Checked<Option<Index>> {
         let index = repair::covering(self.keeper.snapshots(), barrier).map(Manifest::index);
         if index.is_none() {
@@ -121,7 +125,8 @@ impl Process {
         self.with_keeper(MonoMillis(0), |keeper, host| keeper.close(host))
     }
 
-    /// Calls the keeper, and passes its reports on. The keeper's clock advances to `now`, but never goes back.
+    /// Calls the keeper, and passes its reports on. The keeper's clock advances to `now`, but never goes back. A caller
+    /// without a current time passes 0.
     fn with_keeper<T>(
         &mut self,
         now: MonoMillis,

@@ -27,17 +27,20 @@ pub(super) struct KeeperHost<'a> {
     pub(super) space: &'a DiskSpace,
     pub(super) wal: &'a Wal<SimDisk>,
     pub(super) wal_queue: RefCell<&'a mut Vec<WalRequest>>,
-    /// The snapshot that the WAL has recorded last.
+    /// The index of the snapshot that the WAL has recorded last.
     pub(super) recorded_snapshot: Index,
+    /// The revision up to which the watch hub has sent its events.
     pub(super) dispatched: i64,
+    /// Whether a snapshot is arriving from another member. The keeper must not remove its files.
     pub(super) is_fetching: bool,
-    /// Another program has filled the disk for a moment.
+    /// Whether to report the disk as full, as if another program had filled it for a moment.
     pub(super) is_full: bool,
+    /// Whether the WAL is waiting for disk space.
     pub(super) is_wal_waiting: bool,
     pub(super) time: Cell<Duration>,
     /// The time that passes between two readings of the clock.
     pub(super) clock_step: Duration,
-    /// The room that the keeper has reported for the core.
+    /// The keeper's last report of how much data still fits. The process passes it to the core after the call.
     pub(super) room: Cell<Option<Room>>,
     /// An error that ends the process after the call.
     pub(super) failure: RefCell<Option<String>>,
@@ -69,6 +72,7 @@ impl Host for KeeperHost<'_> {
     }
 
     fn oldest_view(&self) -> i64 {
+        // A simulated read finishes within one step, so no view is ever open.
         i64::MAX
     }
 
@@ -116,7 +120,8 @@ impl Host for KeeperHost<'_> {
             }
             Event::Trim(index) => self.wal_queue.borrow_mut().push(WalRequest::Trim(index)),
             Event::Room(room) => self.room.set(Some(room)),
-            // The server would go on, but here only the end of a process clears a failed fsync.
+            // The real server would keep running. The simulator requires a process to exit after any failed fsync, so
+            // treat the error as fatal.
             Event::RepairFailed(error) => {
                 *self.failure.borrow_mut() = Some(format!("{DISK_ERROR_PREFIX}repair: {error}"))
             }

@@ -45,9 +45,9 @@ pub(crate) struct Process {
 
     pub(crate) core: Member,
     requests: requests::PendingRequests,
-    /// The configuration by which the core counted votes when it last began to settle.
+    /// The configuration that the core used for quorums at the start of its last settle.
     conf_at_last_settle: Configuration,
-    /// The configuration by which it counted votes one settle earlier.
+    /// The configuration that the core used for quorums one settle earlier.
     pub(crate) conf_at_previous_settle: Configuration,
 
     pub(crate) disk: SimDisk,

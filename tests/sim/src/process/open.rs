@@ -32,7 +32,7 @@ use crate::violation::{Checked, context, io_context};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// A few records fill a frame of the database.
+/// Frames of the database are tiny, so that a few records fill one.
 const FRAME_BYTES: usize = 256;
 
 /// The result of a start.
@@ -71,7 +71,7 @@ impl Process {
         let boot = base.recovered.boot;
 
         let mut database = open_database(machine, &base, &options)?;
-        // The founding configuration counts only for an empty state.
+        // Set the initial members. This has no effect unless the state is empty.
         database.state.found((1..=options.members).map(MemberId));
         raft.check_applied(id, now, &database.state)?;
 
@@ -170,7 +170,7 @@ fn reuse_database(store: Option<Rc<MemStore>>, base: &Base<SimDisk>, sizes: Size
     let (state, catalog) = restore::restore(&*store, checkpoint, sizes).map_err(damaged)?;
 
     // The server finds a damaged value only when it reads it, and then restarts without the database. Checking all
-    // frames now has that result without the restart.
+    // frames now gives the same result without the restart.
     for generation in catalog.generations() {
         for checked in (0..).map_while(|frame| generation.check(&*store, frame).expect("the store works")) {
             checked.map_err(damaged)?;
@@ -196,7 +196,8 @@ fn replay_committed(id: u64, database: &mut Database, tail: &LogTail, raft: &mut
     let Database { store, state, catalog, .. } = database;
     let commit = tail.hard_state.commit;
 
-    // The checker may not know these entries yet. The process that wrote the commit index knew that a quorum held them.
+    // The checker may not know yet that these entries are committed. Skip its quorum check (`|_| true`): the process
+    // that wrote the commit index knew that a quorum held them.
     for entry in tail.entries.iter().filter(|entry| state.applied_index < entry.index && entry.index <= commit) {
         raft.check_committed(id, tail.hard_state.term, now, entry, |_| true)?;
     }
@@ -225,7 +226,8 @@ fn start_core(
         heartbeat_ticks: 1,
         election_ticks: options.election_ticks as usize,
         log_memory_bytes: options.log_memory_bytes,
-        // Requests are rare here, so a leader must linger long to meet the next one.
+        // Simulated requests are far apart, so a leader must delay an entry for a long time to batch it with the next
+        // one.
         linger_ms: options.tick_ms * (options.seed % 4) / 2,
         avoids_leadership: options.avoider == Some(id),
     };

@@ -21,14 +21,15 @@ use std::collections::btree_map::{BTreeMap, Entry};
 pub(super) struct PendingRequests {
     reads: BTreeMap<u64, RangeRequest>,
     keep_alives: BTreeMap<u64, KeepAlive>,
-    /// Whether this process has applied a read index. Before that, a serializable read could go back in time.
+    /// Whether this process has caught up with a read index since its start. Until then, serializable reads are treated
+    /// as linearizable, since they could otherwise show older data than before the restart.
     has_caught_up: bool,
 }
 
 #[derive(Clone, Copy)]
 struct KeepAlive {
     lease: LeaseId,
-    /// `None` for the keep-alive of a client of this member.
+    /// The follower that forwarded the keep-alive, or `None` if a client sent it to this member.
     forwarded_by: Option<u64>,
 }
 
@@ -102,6 +103,7 @@ impl Process {
     }
 
     fn continue_keep_alive(&mut self, op: u64, keep_alive: KeepAlive, answer: Result<Answer, Error>) -> Output {
+        // The core answers a keep-alive only with `Renewed`. Any other answer becomes an impossible TTL.
         let answer = answer.map(|answer| if let Answer::Renewed(ttl) = answer { ttl } else { i64::MIN });
 
         // Only the leader renews leases. A keep-alive is forwarded at most once, so it cannot go in a circle.

@@ -1,7 +1,7 @@
 //! The WAL stage of a process: appends all waiting records at once, and makes them durable with one fsync.
 //!
 //! The append and the return of its fsync are separate steps, so that a crash can fall between them. On a full disk the
-//! stage waits for space. D7: only another program may cause that, never the member's own files.
+//! stage waits for space. D7: only another program may fill the disk, never the member's own files.
 
 use super::Process;
 use crate::config::options::STORE_SPARE_BYTES;
@@ -116,7 +116,7 @@ impl Process {
         self.disk.struck() != self.disk_errors_at_start
     }
 
-    /// Whether requests wait, and no fsync runs.
+    /// Whether there are requests to write, and no fsync is in progress.
     pub(crate) fn is_ready_to_append(&self) -> bool {
         self.wal_stage.syncing.is_none() && self.wal_stage.has_unwritten()
     }
@@ -166,7 +166,8 @@ impl Process {
             self.core.feed(now, Input::SnapshotMade { index, term });
         }
 
-        // A mark only helps recovery to tell damage from a torn tail, and the next append does that too.
+        // A mark lets recovery tell damage from a torn tail. The next append does that too, so write a mark only if no
+        // request is waiting, and skip it on a full disk.
         if self.wal_stage.queue.is_empty() {
             ignore_full_disk(self.wal.mark(), "mark")?;
         }
@@ -174,7 +175,7 @@ impl Process {
     }
 
     /// Shuts down cleanly: writes all waiting records, closes the database, and records that in the WAL. On a full disk
-    /// the process ends after the steps that fit.
+    /// it skips the steps for which there is no space.
     pub(crate) fn close(mut self, wal_model: &mut WalModel) -> Checked {
         if self.wal_stage.has_unwritten() {
             let Append::Written { records, .. } = self.append()? else { return Ok(()) };

@@ -13,14 +13,14 @@ pub(crate) const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 pub enum Keep {
     /// No text, only the hash.
     Nothing,
-    /// The text of this many last events.
+    /// The text of the most recent events, up to this many.
     Last(usize),
     /// Every event is printed on standard output as it happens.
     Print,
 }
 
-/// A result of an event that the log records, with the code under which it enters the hash. The codes below 30 belong
-/// to the events of the queue.
+/// Something that happened while an event was handled. The discriminant is the code that is added to the run's hash.
+/// The codes below 30 are reserved for the events themselves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Note {
     RoleChanged = 30,

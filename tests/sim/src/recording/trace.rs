@@ -78,7 +78,7 @@ pub(crate) struct Fsync {
     pub(crate) to: u64,
 }
 
-/// Damage to a disk, or an error of it.
+/// Damage to a disk, or a disk error.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskEvent {
     pub(crate) at: u64,
@@ -120,7 +120,7 @@ impl Trace {
         self.roles.push(RoleChange { at, member, term: role.term, role: name });
     }
 
-    /// Records a fault. One without `victims` is drawn at its `target`.
+    /// Records a fault. If it has no `victims`, the picture shows it at its `target`.
     pub(crate) fn fault_began(&mut self, at: u64, number: u64, kind: &'static str, victims: &[u64], target: u64) {
         let victims = if victims.is_empty() { vec![target] } else { victims.to_vec() };
         self.faults.push(FaultSpan { number, kind, victims, from: at, to: None });

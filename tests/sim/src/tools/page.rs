@@ -7,7 +7,7 @@ use crate::recording::trace::{Message, Trace};
 use crate::report::Report;
 use serde_json::{Value, json};
 
-/// The page, whose script draws the data that replaces the placeholder.
+/// The HTML page. Its placeholder is replaced with the run's data, which the page's script then draws.
 const TEMPLATE: &str = include_str!("page.html");
 const PLACEHOLDER: &str = "\"the run\"";
 
@@ -25,7 +25,7 @@ pub fn page(report: &Report, plan: &Plan, command: &str) -> Option<String> {
     let trace = report.trace.as_ref()?;
     let data = script_data(report, trace, plan, command).to_string();
 
-    // Text within a script must not contain its end tag.
+    // Escape `</`, so that text in the data cannot close the script element.
     Some(TEMPLATE.replace(PLACEHOLDER, &data.replace("</", "<\\/")))
 }
 
@@ -78,7 +78,7 @@ fn message_row(message: &Message) -> Value {
 
 fn operation_row(op: u64, operation: &Operation, is_mentioned: bool) -> Value {
     let Operation { client, member, request, invoked_at, returned_at, outcome } = operation;
-    // The operator and the probes share one lane.
+    // The client numbers of the operator and the probes do not fit into an `i64`. Both become -1, and share one row.
     let client = i64::try_from(*client).unwrap_or(-1);
     let class = match outcome {
         None | Some(Outcome::Unknown) => "unknown",

@@ -9,13 +9,13 @@ use crate::recording::event_log::Keep;
 use crate::report::Report;
 use crate::runner::run_with_plan;
 
-/// After this many runs the result is small enough.
+/// The default number of runs after which shrinking stops.
 pub const RUNS_MAX: u64 = 400;
 
-/// The smallest number of operations that are left out at once; single ones would need a run each.
+/// The smallest number of operations that are left out at once; removing them one by one would take too many runs.
 const OPERATIONS_CHUNK_MIN: usize = 4;
 
-/// A bisection of a time ends when it has narrowed the time down to one part in this many.
+/// A bisection stops when the remaining interval is about 1/`TIME_PRECISION` of its upper end.
 const TIME_PRECISION: u64 = 64;
 
 /// A shrunk run.
@@ -53,7 +53,7 @@ pub fn failure_kind(message: &str) -> String {
     let mut parts = message.split(": ").map(without_numbers);
     let prefix = parts.next().unwrap_or_default();
 
-    // The prefix of a panic or of a failed start says too little.
+    // All panics share one prefix, as do all failed starts, so include the next part of the message.
     if prefix == "panic" || prefix.contains("does not open") {
         return format!("{prefix}: {}", parts.next().unwrap_or_default());
     }
@@ -87,7 +87,7 @@ impl Shrinker<'_> {
         self.report_progress("classes");
     }
 
-    /// Lets the load end as early, and the faults begin as late, as possible.
+    /// Finds the earliest end of the load, and then the latest start of the faults, with which the run still fails.
     fn narrow_time(&mut self) {
         let failure_ms = self.best.report.failure.as_ref().map_or(0, |failure| failure.at_us / 1_000 + 1);
         let until_ms = self.best.plan.until_ms.unwrap_or(failure_ms).min(failure_ms);
@@ -114,7 +114,8 @@ impl Shrinker<'_> {
         self.report_progress("operations");
     }
 
-    /// Tries to leave out all numbers, then each half, each quarter and so on. `restrict` puts the rest into a plan.
+    /// Tries to leave out all numbers, then each half, each quarter and so on. `restrict` limits a plan to the
+    /// remaining numbers.
     fn remove_chunks(&mut self, mut kept: Vec<u64>, chunk_min: usize, restrict: impl Fn(&mut Plan, NumberSet)) {
         let mut fails_with =
             |numbers: &[u64]| self.try_change(|plan| restrict(plan, numbers.iter().copied().collect()));
@@ -142,7 +143,8 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Runs the best plan with a change, and keeps the change if the failure remains. Returns whether it does.
+    /// Runs the best plan with a change, and keeps the change if the failure remains. Returns whether the change was
+    /// kept.
     fn try_change(&mut self, change: impl FnOnce(&mut Plan)) -> bool {
         let mut plan = self.best.plan.clone();
         change(&mut plan);

@@ -31,7 +31,8 @@ impl World {
             return;
         }
 
-        // An operation that the plan leaves out keeps its number and takes its time, but reaches no member.
+        // An operation that the plan omits is never sent. It still uses up its number and some time, so that the rest
+        // of the run changes as little as possible.
         let outcome = Some(Outcome::Refused(Error::Stopped));
         let now = self.now;
         self.operations.push(Operation { client, member, request, invoked_at: now, returned_at: Some(now), outcome });
@@ -73,7 +74,7 @@ impl World {
             return Ok(());
         }
 
-        // A client that has given up has closed its connection.
+        // Drop the request if its client has given up, since a real client would have closed its connection.
         if self.operation(op).outcome.is_some() {
             return Ok(());
         }
@@ -86,7 +87,7 @@ impl World {
         self.step_process(member, |process, ctx| process.on_request(ctx.now, op, request, ctx.outputs))
     }
 
-    /// Records the outcome of an operation, unless it has one, and lets its client go on.
+    /// Records the outcome of an operation, unless it already has one, and schedules the client's next request.
     pub(super) fn complete(&mut self, op: u64, outcome: Outcome) {
         let backoff = self.backoff_after(&outcome);
         let operation = &mut self.operations[op as usize - 1];

@@ -1,4 +1,4 @@
-//! Times the appends and fsyncs of a WAL, and decides whether a process reacts correctly to the errors of its disk.
+//! Schedules the appends and fsyncs of a WAL, and decides whether a process reacts correctly to the errors of its disk.
 //!
 //! D5: a process exits after a failed fsync. Conversely, it may fail only with an error that a current fault explains.
 
@@ -58,8 +58,8 @@ impl World {
     }
 
     pub(super) fn on_synced(&mut self, member: u64) -> Checked {
-        // The model does not ask the WAL whether it has synced, so the next power cut exposes a skipped fsync. An fsync
-        // that is going to fail makes nothing durable.
+        // Mark the appends as durable in the model, whether or not the real WAL syncs. If the WAL skips its fsync, the
+        // next power cut then exposes the difference. The exception is an fsync that a fault is about to fail.
         let machine = &mut self.node_mut(member).machine;
         if machine.sync_fault.is_none() {
             machine.wal_model.on_sync();
@@ -73,7 +73,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// No fault explains the step's error, or the step has ignored a failed fsync.
+    /// Fails if no fault explains the step's error, or the step has ignored a failed fsync.
     pub(super) fn exit_on_disk_error<T>(&mut self, member: u64, result: Checked<T>) -> Checked<Option<T>> {
         match result {
             Ok(_) if self.nodes[&member].process.as_ref().is_some_and(Process::has_met_disk_error) => {
@@ -96,7 +96,7 @@ impl World {
     ///
     /// # Errors
     ///
-    /// There is no such fault, so the error is a violation.
+    /// Returns the error as a violation if no fault explains it.
     pub(super) fn attribute_to_faults(&mut self, member: u64, error: &str) -> Checked {
         let machine = &mut self.node_mut(member).machine;
         let causes: Vec<u64> = if error.starts_with(CORRUPTION_PREFIX) {

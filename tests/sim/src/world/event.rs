@@ -35,7 +35,7 @@ pub(crate) enum Event {
     Unreachable { member: u64, life: u64, to: u64 },
     /// A process fetches the next file of a snapshot.
     Fetch { member: u64, life: u64 },
-    /// A process learns whether the peer `to` has taken its snapshot.
+    /// A process learns whether the peer `to` has received the snapshot that it offered.
     Taken { member: u64, life: u64, to: u64, ok: bool },
 
     /// A member starts, unless it has done so since the event was scheduled.
@@ -72,7 +72,7 @@ pub(crate) enum Event {
 }
 
 impl Event {
-    /// The member and the life of the process without which the event has no effect.
+    /// The process that the event is meant for, as its member and life. The event is dropped if that process has ended.
     pub(super) fn required_process(&self) -> Option<(u64, u64)> {
         match *self {
             Self::Tick { member, life }
@@ -172,7 +172,7 @@ impl EventQueue {
         self.events.insert(Due { at, sequence: self.sequence }, Box::new(event));
     }
 
-    /// Takes the next event with its time, unless that is after `deadline`.
+    /// Takes the next event with its time, unless it is due after `deadline`.
     pub(super) fn pop_until(&mut self, deadline: u64) -> Option<(u64, Event)> {
         let next = self.events.first_entry().filter(|next| next.key().at <= deadline)?;
         let (due, event) = next.remove_entry();

@@ -34,13 +34,13 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// The event that tells the source whether `receiver` has taken its snapshot.
+    /// The event that tells the source whether `receiver` has received the snapshot.
     pub(super) fn taken(self, receiver: u64, ok: bool) -> Event {
         Event::Taken { member: self.member, life: self.life, to: receiver, ok }
     }
 }
 
-/// The state of a fetch or of a repair after a step. Its number enters the hash of the run.
+/// The state of a fetch or of a repair after a step. The discriminant is part of the hash of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Progress {
     Ongoing = 0,
@@ -66,7 +66,7 @@ impl Fetch {
     ///
     /// # Errors
     ///
-    /// A write to `target` has failed.
+    /// Fails if a write to `target` has failed.
     pub(super) fn copy_next_file(&mut self, source: &Process, target: &SimDisk) -> io::Result<Progress> {
         if self.manifest.is_none() {
             self.manifest = source.snapshot_at(self.index).cloned();
@@ -90,7 +90,8 @@ impl Fetch {
 }
 
 fn write_manifest(manifest: &Manifest, target: &SimDisk) -> io::Result<Progress> {
-    // Meanwhile, the keeper may have given up a snapshot of its own that had one of the chunks.
+    // Verify all chunks again. During the fetch, the receiver's keeper may have deleted one of its own snapshots,
+    // including a chunk that this snapshot shares.
     if snapshot::verify(target, SNAP_DIR, manifest).is_err() {
         return Ok(Progress::Failed);
     }

@@ -1,4 +1,4 @@
-//! Gives a member's keeper the CPU, and decides whether the member's files stay within their bound (D6).
+//! Schedules the steps of a member's keeper, and decides whether the member's files stay within their bound (D6).
 
 use super::World;
 use super::event::Event;
@@ -6,10 +6,10 @@ use crate::process::Process;
 use crate::tested_core::keeper::Step;
 use crate::violation::Checked;
 
-/// The files of a member may take a fixed part and this multiple of the peak of the live data.
+/// The bound on a member's files is a fixed amount plus this multiple of the peak size of the live data.
 const LIVE_MULTIPLE: u64 = 7;
 
-/// The member whose keeper some runs starve.
+/// The member whose keeper gets no CPU for a while in some runs.
 const STARVED_MEMBER: u64 = 1;
 
 impl World {
@@ -40,7 +40,7 @@ impl World {
     fn is_keeper_starved(&self, member: u64) -> bool {
         let elections = self.now / self.options.election_us();
         let is_starvation = self.is_under_load && self.options.starved_elections.contains(&elections);
-        // A process that has just started has the CPU.
+        // A new process always gets its first keeper step.
         is_starvation && member == STARVED_MEMBER && self.nodes[&member].has_keeper_stepped
     }
 
@@ -58,8 +58,8 @@ impl World {
         cpu_wait + step.pause.map_or(pause_max, |pause| pause_max.min(pause.as_micros() as u64))
     }
 
-    /// D6: files that were within their bound stay there. A transfer, damage or a full disk suspends the rule until
-    /// they are within it again.
+    /// D6: once a member's files are within their bound, they must stay within it. A snapshot transfer, damage or a
+    /// full disk suspends the rule until the files are back within the bound.
     fn check_disk_bound(&mut self, member: u64) -> Checked {
         let process = self.nodes[&member].expect_process();
         let used = process.file_bytes();

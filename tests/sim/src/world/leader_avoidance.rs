@@ -7,16 +7,16 @@ use crate::process::Process;
 use crate::tested_core::types::Index;
 use crate::violation::Checked;
 
-/// Another member leads within this many election timeouts.
+/// The avoiding member must hand over within this many election timeouts.
 pub(crate) const HANDOVER_ELECTIONS: u64 = 5;
 
 /// The state of the avoiding member at the last check.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Observation {
     at: u64,
-    /// The end of its log. A voter that has reached this index at the next check counts as a successor.
+    /// The avoiding member's last log index. A voter that has reached it by the next check is a possible successor.
     last_index: Index,
-    /// Since when it has led beside a successor at every check.
+    /// Since when the member has been leading although a successor was available at every check.
     needless_since: Option<u64>,
 }
 

@@ -41,7 +41,7 @@ impl World {
         self.schedule(delay, Event::Start { member, life });
     }
 
-    /// Schedules a start after the pause that a supervisor makes after a failure.
+    /// Schedules a restart after a failure, with a delay as a process supervisor would add.
     pub(super) fn schedule_start_after_failure(&mut self, member: u64) {
         let delay = DISK_FULL_RETRY_MS * 1_000 + self.network.draw_latency();
         self.schedule_start(delay, member);
@@ -61,7 +61,7 @@ impl World {
         }
     }
 
-    /// Installs a new process. R7: a member that has led remembers that term.
+    /// Installs a new process. R7: a former leader must not restart in a lower term than the one in which it led.
     fn on_started(&mut self, member: u64, opened: Opened) -> Checked {
         let node = self.nodes.get_mut(&member).expect("a member of this cluster");
         let durable_term = node.machine.wal_model.durable.hard_state.term;
@@ -133,7 +133,7 @@ impl World {
         Ok(())
     }
 
-    /// Leaves a member's machine as the exit of its process would.
+    /// Ends a process, and applies the effects of the exit to its machine.
     fn end_process(&mut self, member: u64, process: Process, exit: Exit) -> Checked {
         let machine = &mut self.nodes.get_mut(&member).expect("a member of this cluster").machine;
         let rng = &mut self.rngs.disk;
@@ -183,7 +183,8 @@ impl World {
         }
     }
 
-    /// Resumes a paused process. All waiting events come at once, and its ticks last.
+    /// Resumes a paused process. The events that were held during the pause are delivered at once, with the ticks at
+    /// the end.
     pub(super) fn resume(&mut self, member: u64) {
         let Some(events) = self.node_mut(member).paused_events.take() else { return };
         if let Some(trace) = &mut self.trace {

@@ -84,7 +84,7 @@ pub(crate) struct World {
     pub(crate) counters: Counters,
 }
 
-/// One generator for each topic, so that more draws for one of them do not shift those of the others.
+/// Separate random number generators, so that an extra draw for one topic does not change the draws for the others.
 struct Generators {
     disk: Rng,
     scheduler: Rng,
@@ -92,7 +92,7 @@ struct Generators {
     operator: Rng,
 }
 
-/// The figures of a report that the final state does not show.
+/// The counts for the report that cannot be derived from the final state.
 #[derive(Default)]
 pub(crate) struct Counters {
     /// Snapshots that were installed from another member.
@@ -155,7 +155,8 @@ impl World {
         world
     }
 
-    /// Gives the members time to elect a leader before the clients, the faults and the operator begin.
+    /// Schedules the first events. The clients, the faults and the operator begin late, so that the members can elect a
+    /// leader first.
     fn schedule_first_events(&mut self) {
         let election = self.options.election_us();
         for member in self.member_ids() {

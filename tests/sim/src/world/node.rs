@@ -15,7 +15,8 @@ pub(crate) struct Node {
     pub(super) clock: Clock,
     /// `None` while the member is down.
     pub(crate) process: Option<Process>,
-    /// Grows with each start and each end of a process, and so identifies the current process or downtime.
+    /// A counter that grows with each start and each end of a process. Events carry it, so that the events of an
+    /// earlier process can be ignored.
     pub(super) life: u64,
     pub(super) scheduled: ScheduledSteps,
     pub(super) has_keeper_stepped: bool,
@@ -33,11 +34,12 @@ pub(crate) struct Node {
     pub(crate) role: Role,
     /// The highest applied index that its reads have shown, across all its processes.
     pub(super) read_index_max: Index,
-    /// Whether its files were within their bound at the last check, and needed no excuse.
+    /// Whether the member's files were within their size bound at the last check, with no snapshot transfer or disk
+    /// fault in progress.
     pub(super) was_within_disk_bound: bool,
 }
 
-/// The steps of a process that are in the event queue. Each is there at most once.
+/// Which steps of a process are already in the event queue, so that none is scheduled twice.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ScheduledSteps {
     pub(super) settle: bool,

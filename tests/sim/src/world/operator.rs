@@ -35,7 +35,7 @@ impl World {
         self.issue(OPERATOR_CLIENT, member, ClientRequest::Configure(steps));
     }
 
-    /// Draws a change. Most changes are valid, and leave the vote to a majority of all members.
+    /// Draws a change. Most changes are valid, and keep a majority of all members as voters.
     fn draw_change(&mut self) -> Vec<Step> {
         let rng = &mut self.rngs.operator;
 
@@ -67,6 +67,7 @@ impl World {
 
             3..=5 if has_learners => promote(learner).collect(),
             6..=9 if has_learners => promote(two_learners).collect(),
+            // No voter can be spared, so swap a voter with a learner instead of losing one.
             _ if spare_voters == 0 && has_learners => promote(learner).chain(demote(voter)).collect(),
             10..=12 if spare_voters >= 2 => demote(two_voters).collect(),
             13..=14 if spare_voters >= 1 => remove(voter).collect(),

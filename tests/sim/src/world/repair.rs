@@ -1,8 +1,8 @@
-//! Repairs a member that damage keeps from starting.
+//! Repairs a member that cannot start because its files are damaged.
 //!
-//! Another member, the donor, commits a barrier. A snapshot that covers the barrier holds every entry that was
-//! committed with the damaged member's help, so that member may replace its whole disk with it. Any step may fail, and
-//! the member then tries to start again.
+//! Another member, the donor, commits a *barrier*: an entry that changes nothing. Every entry that the damaged member
+//! helped to commit precedes the barrier. The damaged member can therefore safely replace its whole disk with a
+//! snapshot that includes the barrier. Any step may fail, and the member then tries to start again.
 
 use super::World;
 use super::event::Event;
@@ -31,7 +31,8 @@ pub(super) struct Repair {
 }
 
 impl World {
-    /// Asks a random other member for a barrier. The only member of a cluster stays down until its fault ends.
+    /// Asks a random other member for a barrier. In a single-member cluster there is no donor, so the member stays down
+    /// until its fault ends.
     pub(super) fn begin_repair(&mut self, member: u64) -> Checked {
         let members = self.options.members;
         if members == 1 {
@@ -39,7 +40,8 @@ impl World {
         }
 
         let donor = (member + self.rngs.scheduler.below(members - 1)) % members + 1;
-        // The delete of an unused key changes nothing, like the server's barrier, and the model can replay it.
+        // Use the delete of an unused key as the barrier. Like the server's barrier, it changes nothing, and the model
+        // can replay it.
         let barrier = DeleteRangeRequest { key: Bytes::from_static(b"\0barrier"), ..Default::default() };
         let barrier_op = self.issue(OPERATOR_CLIENT, donor, ClientRequest::Write(Request::DeleteRange(barrier)));
 

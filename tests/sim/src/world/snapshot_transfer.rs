@@ -37,7 +37,8 @@ impl World {
         let Fetch { source, index, .. } = fetch;
         let result = self.fetch_next_file(member, &mut fetch);
 
-        // The fetch goes back first, so that an exit of the process reports its failure to the source.
+        // Put the fetch back before handling an error. If the process exits, `stop` then finds the fetch and reports
+        // its failure to the source.
         self.node_mut(member).fetch = Some(fetch);
         let Some(progress) = self.exit_on_disk_error(member, result)? else { return Ok(()) };
         let is_complete = progress == Progress::Complete;
@@ -80,7 +81,8 @@ impl World {
         }
     }
 
-    /// Reopens a member on the snapshot that it has fetched. A third of the time, it is killed before it can close.
+    /// Reopens a member on the snapshot that it has fetched. A third of the time, the old process is killed instead of
+    /// shutting down cleanly.
     fn install_snapshot(&mut self, member: u64) -> Checked {
         self.counters.installs += 1;
 

@@ -14,7 +14,7 @@ use crate::tested_core::types::MonoMillis;
 use crate::tested_core::watch::Input as HubInput;
 use crate::violation::Checked;
 
-/// How often in one of raft's ticks a member is asked whether it needs a tick.
+/// How often a process's timer fires per raft tick. The core gets a tick only when one is due.
 const TICKS_PER_RAFT_TICK: u64 = 2;
 
 /// The chance that the core settles right after an input, and not together with later ones.
@@ -24,7 +24,7 @@ const SETTLE_DELAY_US_MAX: u64 = 150;
 const HUB_DELAY_US_MAX: u64 = 300;
 const APPLY_ENTRIES_MAX: u64 = 8;
 
-/// The surroundings of one step of a process.
+/// The clock, the output buffer and the checker that one step of a process uses.
 pub(super) struct StepContext<'a> {
     /// The time on the process's clock.
     pub(super) now: MonoMillis,
@@ -48,7 +48,7 @@ impl World {
         let mut outputs = Vec::new();
         let mut result = step(process, StepContext { now, outputs: &mut outputs, raft: &mut self.raft });
 
-        // A scheduled settle handles all inputs that arrive before it.
+        // If a settle is already scheduled, it will handle this step's inputs, too.
         let mut needs_settle = !node.scheduled.settle;
         if result.is_ok() && needs_settle && self.rngs.scheduler.chance(SETTLE_AT_ONCE_PERCENT) {
             result = process.settle(now, &mut outputs);
@@ -89,7 +89,8 @@ impl World {
         })
     }
 
-    /// Runs an empty step, which settles the core or postpones that once more.
+    /// Handles a scheduled settle by running an empty step. `step_process` then either settles the core or schedules
+    /// the settle again.
     pub(super) fn on_settle(&mut self, member: u64) -> Checked {
         self.node_mut(member).scheduled.settle = false;
         self.step_process(member, |_, _| Ok(()))

@@ -1,6 +1,6 @@
 //! Runs the watchers. Now and then, a watcher moves to another member, stops reading, or asks for progress.
 //!
-//! Responses all take the shortest latency, so a stream keeps its order, as it does over TCP.
+//! All responses have the same latency, so a stream keeps its order, as it does over TCP.
 
 use super::World;
 use super::event::Event;

@@ -18,7 +18,7 @@ impl World {
         let leader = self.leader();
         let fault = self.faults.draw(&self.options, leader);
 
-        // A cluster without a quorum tests little, so only one fault in four may take it away.
+        // A cluster without a quorum tests little, so only one fault in four may break the quorum.
         let must_keep_quorum = self.options.members > 1 && !fault.seed.is_multiple_of(4);
         if must_keep_quorum && !self.has_quorum_without(fault.target) {
             self.schedule(self.options.election_us() / 2, Event::Fault);
@@ -33,7 +33,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether a quorum remains beside `target` and the victims of the active faults.
+    /// Whether a quorum remains without `target` and the victims of the active faults.
     fn has_quorum_without(&self, target: u64) -> bool {
         let is_victim = |member: u64| self.faults.active.values().any(|fault| fault.victims.contains(&member));
         self.raft.configuration().has_quorum(|member| member.0 != target && !is_victim(member.0))

@@ -1,8 +1,8 @@
 //! Faults of disks: slow and failing fsyncs, lack of space, and damage to stored data.
 //!
 //! A member must find damage, or be unaffected by it. It starts with everything that it promised, or it refuses to
-//! start and is repaired from another member. The end of the fault undoes remaining damage, as a mirror would, so no
-//! member has to recover data that only its own disk held.
+//! start and is repaired from another member. The end of the fault undoes remaining damage, as a mirrored disk would,
+//! so no member has to recover data that only its own disk held.
 
 use super::schedule::Injection;
 use crate::config::options::DelayRange;
@@ -26,7 +26,7 @@ impl World {
         let stall = (2 + Rng::new(fault.seed).below(3)) * election;
         self.node_mut(fault.target).fsync_delays.insert(fault.number, DelayRange { min: stall, max: stall });
 
-        // The fault lasts just long enough for one fsync to begin, which then takes its whole time.
+        // Keep the fault short. An fsync that begins during the fault takes the full stall anyway.
         fault.duration = election / 8 + fault.duration / 8;
     }
 
@@ -66,7 +66,8 @@ impl World {
             self.node_mut(target).machine.damages.insert(number, damage);
             self.faults.mark_effective(number);
 
-            // The member usually starts soon, and meets the damage. Otherwise it stays down until that is undone.
+            // Usually restart the member soon, so that it encounters the damage. Otherwise a stopped member stays down
+            // until the end of the fault undoes the damage.
             if rng.chance(80) {
                 self.schedule_start(rng.below(self.options.election_us() / 2), target);
             }
@@ -76,7 +77,8 @@ impl World {
         Ok(())
     }
 
-    /// The only member of a cluster cannot be repaired, and may serve no client while its disk is damaged.
+    /// Shortens a fault in a single-member cluster with a damaged disk. No peer can repair the member, so it may be
+    /// unable to serve until the fault ends.
     fn shorten_if_only_member_is_damaged(&self, fault: &mut Injection) {
         if self.options.members == 1 && !self.nodes[&fault.target].machine.damages.is_empty() {
             fault.duration /= 4;

@@ -1,10 +1,11 @@
 //! Injects faults: draws one after the other, applies it to the processes, the network or a disk, and ends it later.
 //!
-//! Faults overlap. Each has a number, under which the affected parts keep its effects, so that its end undoes only
-//! those. A fault is *effective* once a member has met it, and a run goes on until enough faults were.
+//! Faults overlap. Each fault has a number. Links, disks and clocks store a fault's effects under that number, so that
+//! ending one fault leaves the others in place. A fault is *effective* once it has affected a member, and a run
+//! continues until enough faults have been effective.
 //!
-//! A new kind needs a variant of `FaultKind` and an arm in `World::inject`, and must call `mark_effective` when a
-//! member meets it.
+//! A new kind needs a variant of `FaultKind` and an arm in `World::inject`, and must call `mark_effective` when it
+//! affects a member.
 
 mod schedule;
 mod process;

@@ -36,7 +36,7 @@ impl World {
         self.inject_isolation(fault);
     }
 
-    /// Splits the members into two sides, by one bit of the fault's seed each.
+    /// Splits the members into two sides. Bit `n` of the fault's seed chooses the side of member `n`.
     pub(super) fn inject_split(&mut self, fault: &mut Injection) {
         let side = |member: u64| (fault.seed >> member) & 1;
         for link in self.links() {
@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    /// Prepares an ambush, which waits until a leader expires a lease.
+    /// Prepares an ambush: a fault that waits until a leader expires a lease, and then isolates that leader.
     pub(super) fn inject_ambush(&mut self, fault: &mut Injection) {
         fault.duration += 4 * self.options.election_us();
         fault.victims.clear();

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A run with fewer effective faults fails.
 pub(crate) const EFFECTIVE_FAULTS_MIN: u64 = 20;
 
-/// A run with this many effective faults has enough of them.
+/// A run keeps drawing faults until this many have been effective, which means that they affected a member.
 const EFFECTIVE_FAULTS_WANTED: u64 = 22;
 
-/// The largest number of faults whose kind is random.
+/// The number of faults at the start of a run whose kind is random. See `draw_kind`.
 const RANDOM_KINDS_MAX: u64 = 100;
 
 /// After this many draws, [`EFFECTIVE_FAULTS_MIN`] is enough. Faults that were skipped to keep a quorum count as draws;
-/// with few voters, most faults are.
+/// with few voters, most faults are skipped.
 const MANY_DRAWS: u64 = 140;
 
 /// A fault that has begun.
@@ -41,7 +41,8 @@ pub(super) struct Injection {
     pub(super) duration: u64,
     /// The time from the beginning of this fault to that of the next one.
     pub(super) next_after: u64,
-    /// The source of all further choices, so that every kind takes equally many draws from the schedule.
+    /// The seed for the fault's own random choices. Every kind thus uses the same number of draws from the schedule's
+    /// generator.
     pub(super) seed: u64,
 }
 
@@ -50,9 +51,10 @@ pub(crate) struct FaultSchedule {
     rng: Rng,
     /// The enabled kinds, each as often as its weight says.
     weighted_kinds: Vec<FaultKind>,
-    /// False if the plan leaves something out, since the number of effective faults then says nothing.
+    /// Whether the run needs a minimum of effective faults. False if the plan omits anything, since the minimum may
+    /// then be unreachable.
     needs_effective_faults: bool,
-    /// The faults that must still be drawn, however many were effective.
+    /// The number of faults that must still be drawn, even if enough have been effective already.
     pub(super) remaining: u64,
     /// Whether the run has ended all faults for good.
     pub(super) is_healed: bool,
@@ -62,7 +64,7 @@ pub(crate) struct FaultSchedule {
     pub(crate) begun: Vec<Fault>,
     /// The faults that have begun and not ended, by number.
     pub(super) active: BTreeMap<u64, Injection>,
-    /// The ambush that waits for the expiry of a lease.
+    /// The number of the `Ambush` fault that is waiting for a leader to expire a lease.
     pub(super) ambush: Option<u64>,
 
     effective: BTreeSet<u64>,
@@ -94,7 +96,7 @@ impl FaultSchedule {
         }
     }
 
-    /// Draws the next fault. Half of all faults aim at the leader, on which most depends.
+    /// Draws the next fault. Half of all faults aim at the leader, since it matters most.
     pub(super) fn draw(&mut self, options: &Options, leader: Option<u64>) -> Injection {
         let election = options.election_us();
         let next_after = election + self.rng.below(2 * election);
@@ -113,8 +115,11 @@ impl FaultSchedule {
         Injection { number, kind, target, victims: vec![target], duration, next_after, seed: self.rng.next_u64() }
     }
 
-    /// Some runs enable kinds that cannot affect them, such as a full disk under frequent snapshots. Their late faults
-    /// take the most effective kind instead, so that the run reaches enough effects.
+    /// Draws the kind of the next fault.
+    ///
+    /// Some runs enable kinds that cannot affect them, such as a full disk under frequent snapshots. After
+    /// [`RANDOM_KINDS_MAX`] faults, we therefore choose the kind that was effective most often, so that the run still
+    /// gets enough effective faults.
     fn draw_kind(&mut self) -> FaultKind {
         let random = *self.rng.pick(&self.weighted_kinds);
         if self.next_number() <= RANDOM_KINDS_MAX {
@@ -129,7 +134,7 @@ impl FaultSchedule {
         self.drawn.len() as u64 + 1
     }
 
-    /// Records that a member has met a fault. Some faults never get here, such as the kill of a member that is down.
+    /// Records that a fault has affected a member. Some faults never do, such as the kill of a member that is down.
     pub(crate) fn mark_effective(&mut self, fault: u64) {
         let is_new = self.effective.insert(fault);
         if is_new && let Some(kind) = self.drawn.get(&fault) {
@@ -146,7 +151,7 @@ impl FaultSchedule {
         self.effective_counts.iter().map(|(kind, count)| (kind.name(), *count))
     }
 
-    /// Whether no further fault begins.
+    /// Whether the run has had enough faults, so that no further fault begins.
     pub(super) fn has_enough(&self) -> bool {
         let wanted = if self.next_number() > MANY_DRAWS { EFFECTIVE_FAULTS_MIN } else { EFFECTIVE_FAULTS_WANTED };
         let has_enough_effects = self.effective_count() >= wanted || !self.needs_effective_faults;
