@@ -20,7 +20,8 @@ impl Jitter {
         Self::new(std::collections::hash_map::RandomState::new().build_hasher().finish())
     }
 
-    /// Draws the length of the back-off after so many `failures` in a row. Each failure after the first doubles it.
+    /// Draws the length of the back-off after this many consecutive `failures`. Each failure after the first doubles
+    /// it.
     pub(crate) fn back_off(&mut self, failures: u32) -> Duration {
         // The cap keeps the shift from overflowing; `BACKOFF_MAX` is reached long before.
         let doublings = failures.saturating_sub(1).min(16);

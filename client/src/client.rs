@@ -33,11 +33,11 @@ pub struct Client {
     pub(crate) timeout: Option<Duration>,
 }
 
-/// What the clones of a client share.
+/// The state that all clones of a client share.
 pub(crate) struct Inner {
     pub(crate) pool: Pool,
     pub(crate) tokens: Arc<Tokens>,
-    /// The task of the watch stream, once a watch has needed it.
+    /// The handle of the task that serves the watch stream. The client's first watch starts the task.
     pub(crate) stream_handle: OnceLock<StreamHandle>,
 }
 
@@ -69,7 +69,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Checks the configuration, and leaves it to the first call to connect.
+    /// Checks the configuration without connecting. The client connects when it makes its first call.
     ///
     /// # Errors
     ///

@@ -24,14 +24,14 @@ use std::time::Duration;
 pub struct Config {
     /// The endpoints: `host:port`, `http://host:port`, `https://host:port`, `unix:///path` or `unixs:///path`.
     pub endpoints: Vec<String>,
-    /// The timeout for connecting to an address, and again for the handshakes. The lookup of a name may take as long
-    /// as a call, if that is longer.
+    /// The timeout for connecting to an address. The TLS and HTTP/2 handshakes together then get this much time again.
+    /// A DNS lookup is limited by this timeout or by `request_timeout`, whichever is longer.
     pub dial_timeout: Duration,
     /// The timeout of a call with all its retries; `None` for none.
     /// [`Client::with_timeout`](crate::Client::with_timeout) changes it for single calls.
     pub request_timeout: Option<Duration>,
-    /// Silence after which a connection in use is pinged; `None` for never. Values below 10 s count as 10 s, since etcd
-    /// closes connections that ping too often.
+    /// How long a connection in use may be silent before the client pings it; `None` disables pings. Values below 10 s
+    /// are raised to 10 s, since etcd closes connections that ping too often.
     pub keep_alive_time: Option<Duration>,
     /// The timeout for the response to a ping, after which the connection counts as broken.
     pub keep_alive_timeout: Duration,
@@ -47,15 +47,16 @@ pub struct Config {
     pub token: Option<FixedToken>,
     /// Lets servers without a leader refuse requests and end streams at once instead of waiting (etcd's `hasleader`).
     pub require_leader: bool,
-    /// The seed for the first endpoint and the jitter of back-offs; `None` for a random one. With a seed, the endpoints
-    /// are tried in the given order.
+    /// The seed for the jitter of back-offs. With a seed, the client also tries the endpoints in the given order. With
+    /// `None`, both the jitter and the first endpoint are random.
     pub seed: Option<u64>,
 }
 
 /// TLS settings. Certificates and keys are PEM, given as bytes or as files.
 ///
 /// The client reads files again for each new connection, so renewed certificates need no restart. While the new files
-/// are invalid, for example because only one of two was replaced so far, the previous certificates stay in use.
+/// are invalid, for example because the certificate has been replaced but its key has not, the previous certificates
+/// stay in use.
 ///
 /// For a server with a self-signed certificate, trust that certificate as a CA.
 ///
@@ -153,7 +154,7 @@ impl Config {
         self
     }
 
-    /// Sets after which silence connections are pinged, and the timeout for the response.
+    /// Sets how long a connection may be silent before it is pinged, and how long to wait for the ping's response.
     pub fn keep_alive(mut self, time: impl Into<Option<Duration>>, timeout: Duration) -> Self {
         self.keep_alive_time = time.into();
         self.keep_alive_timeout = timeout;

@@ -42,7 +42,7 @@ pub(crate) struct Connection {
     pub(crate) endpoint: Arc<Endpoint>,
     /// The endpoint's index in the pool.
     pub(crate) slot_index: usize,
-    /// This machine's end. A unix socket has none.
+    /// The local address of a TCP connection; `None` for a unix socket.
     pub(crate) local_address: Option<SocketAddr>,
     scheme: Scheme,
     authority: Authority,
@@ -85,7 +85,8 @@ impl Connection {
         let mut local_address = None;
         let session = match &endpoint.address {
             Address::Tcp(host, port) => {
-                // A call waits for a slow name server as long as for a slow member.
+                // Give the DNS lookup the whole request timeout, so that a slow name server is tolerated like a slow
+                // member.
                 let lookup_timeout = config.request_timeout.unwrap_or(LOOKUP_TIMEOUT).max(config.dial_timeout);
                 let connector = Connector { lookup_timeout, ..Connector::new(config.dial_timeout) };
                 let stream = connector.connect(host, *port).await;
@@ -155,7 +156,7 @@ where
     }
 }
 
-/// Runs the handshake of TLS if the endpoint uses it, and then that of HTTP/2.
+/// Runs the TLS handshake if the endpoint uses TLS, and then the HTTP/2 handshake.
 async fn handshakes<S>(
     stream: S,
     endpoint: &Endpoint,

@@ -27,7 +27,7 @@ impl Endpoint {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] with the text, but without a password in it.
+    /// [`Error::Config`] if the endpoint is invalid. The message quotes the endpoint with its password masked.
     pub(crate) fn parse(text: &str) -> Result<Self, Error> {
         Self::try_parse(text)
             .map_err(|problem| Error::Config(format!("endpoint {:?}: {problem}", without_password(text))))
@@ -46,7 +46,7 @@ impl Endpoint {
         Ok(Self { text: text.to_owned(), address, is_secure })
     }
 
-    /// The host's name in the server's certificate.
+    /// The host name that the server's certificate must contain.
     pub(crate) fn host(&self) -> &str {
         match &self.address {
             Address::Tcp(host, _) => host,
@@ -54,7 +54,7 @@ impl Endpoint {
         }
     }
 
-    /// The requests' authority.
+    /// The value of the HTTP/2 `:authority` header for requests to this endpoint.
     pub(crate) fn authority(&self) -> String {
         match &self.address {
             Address::Tcp(host, port) if host.contains(':') => format!("[{host}]:{port}"),
@@ -92,8 +92,8 @@ fn split_scheme(text: &str) -> Result<(Option<Scheme>, &str), Problem> {
     }
 }
 
-/// Cuts off a URL's path, which has no meaning, as in etcd's client. A path with an `@` stays, and is refused later:
-/// its slash may be part of a password.
+/// Removes the path from a URL, since etcd's client ignores it too. If an `@` follows the slash, the slash may be part
+/// of a password instead. Such a URL is returned unchanged, so that `parse_tcp` refuses it.
 fn without_path(url: &str) -> &str {
     match url.split_once('/') {
         Some((authority, path)) if !path.contains('@') => authority,

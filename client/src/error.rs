@@ -202,7 +202,8 @@ impl ServerError {
     /// Whether a write that was refused with this error certainly had no effect.
     ///
     /// Errors about timeouts, leaders or a server that stops may occur after the write has entered the log, and so may
-    /// errors with the code Unknown. A few definite refusals share their codes, and are recognised by their messages.
+    /// errors with the code Unknown. A few errors use one of these gRPC codes although the write certainly had no
+    /// effect, so we recognise them by their messages first.
     pub(crate) fn is_definite(&self) -> bool {
         if matches!(self.kind, Kind::TooManyRequests | Kind::NoLeader | Kind::UnhealthyCluster) {
             return true;

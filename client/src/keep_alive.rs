@@ -3,8 +3,8 @@
 //! A task renews the lease whenever a third of its TTL has passed. If no server responds, the lease expires without
 //! the holder being told, so the task also keeps its own deadline.
 //!
-//! Invariant: that deadline counts from the moment before a renewal was sent, while the server counts from its arrival.
-//! So the handle reports the loss no later than the server can let the lease expire.
+//! Invariant: the task measures the TTL from just before it sends a renewal, while the server measures it from the
+//! renewal's arrival, which is later. So the handle reports the loss no later than the server can let the lease expire.
 
 use crate::client::Client;
 use crate::error::{Error, LeaseEnd};
@@ -172,7 +172,8 @@ impl Renewal {
     }
 }
 
-/// Renews a lease again and again after its `last` renewal. Publishes each response, and finally the loss.
+/// Renews a lease periodically until it is lost. `last` is the most recent confirmed renewal. Publishes each response
+/// to `state`, and finally the reason for the loss.
 async fn renew_until_lost(client: Client, mut last: Renewal, state: watch::Sender<State>) {
     let id = last.response.id;
 

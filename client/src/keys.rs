@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-/// The [`Keys::end`] of a range that includes all keys from its first one on.
+/// The value of [`Keys::end`] for a range without an upper bound: a single zero byte, which is also the smallest valid
+/// key.
 pub const FROM_KEY: Bytes = Bytes::from_static(&[0]);
 
 /// A single key or a range of keys.

@@ -19,11 +19,12 @@ pub enum Kind {
     Other,
     /// The key is empty.
     EmptyKey,
-    /// `ignore_value`, `ignore_lease`, or an empty operation of a Txn, on a key that does not exist.
+    /// A put with `ignore_value` or `ignore_lease` names a key that does not exist, or a Txn contains an empty
+    /// operation.
     KeyNotFound,
-    /// A value beside `ignore_value`.
+    /// A put sets both a value and `ignore_value`.
     ValueProvided,
-    /// A lease beside `ignore_lease`.
+    /// A put sets both a lease and `ignore_lease`.
     LeaseProvided,
     /// More operations in one Txn than the server allows (by default 128).
     TooManyOps,
@@ -99,7 +100,7 @@ pub enum Kind {
     WriteRateExceeded,
 }
 
-/// etcd's messages after `etcdserver: `.
+/// etcd's error messages, without their prefix `etcdserver: `.
 const TEXTS: [(&str, Kind); 42] = [
     ("key is not provided", Kind::EmptyKey),
     ("key not found", Kind::KeyNotFound),

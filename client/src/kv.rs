@@ -141,8 +141,8 @@ impl Client {
         self.call(safety, txn.0, |link, message| async move { link.kv().txn(message).await }).await
     }
 
-    /// Lists keys in pages, all at the revision of the first. The limit of `get` is the size of a page, by default 500
-    /// keys.
+    /// Lists keys in pages, all at the revision of the first page. The limit of `get` is the size of a page, by default
+    /// 500 keys.
     ///
     /// # Examples
     ///

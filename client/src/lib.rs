@@ -46,8 +46,9 @@
 //!
 //! # Guarantees
 //!
-//! - **A write is sent once.** It is sent again only if no server can have received it, or if one refused it because of
-//!   its token or as a learner. Without a response the error is [`Error::OutcomeUnknown`].
+//! - **A write is sent once.** It is sent again only if no server can have received it, or if a server refused it
+//!   because the token was invalid or because that server is a learner. Without a response the error is
+//!   [`Error::OutcomeUnknown`].
 //! - **Reads are retried**, first on another endpoint, while servers are unavailable and until the timeout.
 //! - **Endpoints** are used one at a time. The next one takes over when an endpoint is unavailable, has no leader,
 //!   breaks its connection, or is silent during a whole call. The client then avoids it for 25 ms to 1 s, with jitter.

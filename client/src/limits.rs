@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// Endpoints of a client. Clusters have at most seven members, but a member may have several endpoints.
+/// The maximum number of endpoints of a client. Clusters have at most seven members, but a member may have several
+/// endpoints.
 pub const ENDPOINTS_MAX: usize = 64;
 
 /// The default timeout for establishing a connection (etcdctl: 2 s).
@@ -17,7 +18,7 @@ pub const REASON_TIMEOUT: Duration = Duration::from_millis(100);
 /// The default timeout of a call with all its retries (etcdctl: 5 s).
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The default silence after which a connection in use is pinged.
+/// How long, by default, a connection in use may be silent before the client pings it.
 pub const KEEP_ALIVE_TIME: Duration = Duration::from_secs(10);
 
 /// The shortest silence before a ping. etcd closes connections that ping more often than every 5 s, and clientv3 has
@@ -34,10 +35,11 @@ pub const SEND_BYTES_MAX: usize = 2 << 20;
 /// The default for the largest response: gRPC's limit, as in clientv3.
 pub const RECEIVE_BYTES_MAX: usize = i32::MAX as usize;
 
-/// The attempts of one call, including those that reach no server (clientv3: 100).
+/// The maximum number of attempts for one call, including attempts that reach no server (clientv3: 100).
 pub const ATTEMPTS_MAX: u32 = 100;
 
-/// New tokens within one call: one for an expired token, one for a concurrent change of users.
+/// How often one call may fetch a new token: once because its token has expired, and once more because users or roles
+/// changed concurrently.
 pub const TOKEN_RENEWALS_MAX: u32 = 2;
 
 /// An endpoint's back-off after the first failure; doubled by each further one.
@@ -46,7 +48,7 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(25);
 /// The longest back-off.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The jitter of a back-off, so that many clients do not return at once.
+/// The fraction by which a back-off is randomly lengthened or shortened, so that clients do not all retry at once.
 pub const BACKOFF_JITTER: f64 = 0.2;
 
 /// The flow-control window of a connection: enough for a large list over 1 Gbit/s with a latency of some milliseconds.
@@ -58,19 +60,21 @@ pub const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The default number of keys in a page (kube-apiserver: 500).
 pub const PAGE_KEYS: i64 = 500;
 
-/// Batches that wait for a watch's reader. A watch with more is paused, see [`Watch`](crate::Watch).
+/// The maximum number of batches queued for a watch's reader. Beyond it the watch is paused, see
+/// [`Watch`](crate::Watch).
 pub const WATCH_BATCHES_MAX: usize = 64;
 
-/// Bytes of events that wait for a watch's reader. A watch with more is paused; a single batch may be larger.
+/// The maximum size of the batches queued for a watch's reader. Beyond it the watch is paused. An empty queue accepts
+/// one batch of any size.
 pub const WATCH_BYTES_MAX: usize = 8 << 20;
 
-/// Requests (new watches, progress) that wait for the task of the watch stream.
+/// The maximum number of requests (for new watches or for progress) queued for the task of the watch stream.
 pub const WATCH_ASKS_MAX: usize = 256;
 
 /// The timeout for opening a watch stream, after which another endpoint is tried.
 pub const WATCH_OPEN_MAX: Duration = Duration::from_secs(10);
 
-/// Messages that wait to be sent on a stream.
+/// The maximum number of messages queued for sending on a stream.
 pub const STREAM_QUEUE: usize = 64;
 
 /// The timeout of a lease's renewal, after which another endpoint is tried.

@@ -11,8 +11,9 @@ use tonic::Streaming;
 
 /// A streamed list.
 ///
-/// Servers from etcd 3.7 on support it (RangeStream); from others the list is read in pages, with the same result. A
-/// broken stream ends in [`Error::Broken`] and cannot be continued, since only the last part has the revision.
+/// etcd 3.7 and later can stream a list (RangeStream). From other servers the list is read in pages, with the same
+/// result. A broken stream ends in [`Error::Broken`] and cannot be continued, since only the last part has the
+/// revision.
 ///
 /// # Examples
 ///
@@ -38,12 +39,12 @@ pub struct Listing {
 
 /// Where the parts of a list come from.
 enum Parts {
-    /// The server streams them. If the stream fails, the client's pool learns that of the connection.
+    /// The server streams the parts. `connection` and `client` are kept to report a failed stream to the client's pool.
     Stream { stream: Box<Streaming<pb::RangeStreamResponse>>, connection: Connection, client: Client },
-    /// The server has no streams, and the list has no limit.
+    /// The server does not support RangeStream, and the list has no limit.
     Pages(Box<Pages>),
-    /// The server has no streams, and the list has a limit. [`Pages`] would take that for the size of a page, so the
-    /// list is read in one call.
+    /// The server does not support RangeStream, and the list has a limit. [`Pages`] would treat the limit as the page
+    /// size, so the list is read in one call.
     Once(Box<Option<pb::RangeResponse>>),
 }
 

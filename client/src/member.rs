@@ -1,4 +1,4 @@
-//! What mechictl needs from a client beside its RPCs: the local addresses, and a member's metrics.
+//! Client methods for mechictl that are not RPCs: they return the local addresses and a member's metrics.
 
 use crate::client::Client;
 use crate::connection::connect_unix;
@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 impl Client {
-    /// This machine's ends of the present TCP connections.
+    /// The local addresses of the client's current TCP connections.
     #[doc(hidden)] // For mechictl alone.
     pub fn local_addresses(&self) -> Vec<SocketAddr> {
         self.inner.pool.local_addresses()

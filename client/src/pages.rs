@@ -10,8 +10,8 @@ use mechi_proto::{etcdserverpb as pb, mvccpb};
 
 /// The pages of a list.
 ///
-/// Every page is read at the revision of the first, so later writes are not included. If that revision is compacted
-/// before the last page, the list ends in [`Error::ListCompacted`].
+/// Every page is read at the revision of the first page, so later writes are not included. If that revision is
+/// compacted before the last page, the list ends in [`Error::ListCompacted`].
 ///
 /// # Examples
 ///
@@ -50,7 +50,8 @@ impl Pages {
             get.0.limit = PAGE_KEYS;
         }
 
-        // A server takes a negative revision for the newest one, like 0, so the first page must fix that one too.
+        // To a server, both 0 and a negative revision mean "the newest". Store both as 0, so that `next` pins the list
+        // to the revision of its first page.
         let revision = get.0.revision.max(0);
         Self { client, get, revision, is_done: false }
     }
@@ -76,13 +77,13 @@ impl Pages {
             Err(error) => return Err(error),
         };
 
-        // The first page fixes the revision of all others.
+        // Pin all later pages to the revision of the first page.
         if self.revision == 0 {
             self.revision = page.header.as_ref().map_or(0, |header| header.revision);
             self.get.0.revision = self.revision;
         }
 
-        // A single key has no second page, whatever the server says. Otherwise the list might never end.
+        // Ignore `more` in the response for a single key. If a server set it wrongly, the list might never end.
         let is_range = !self.get.0.range_end.is_empty();
         match page.kvs.last() {
             Some(last) if page.more && is_range => self.get.0.key = successor(&last.key),

@@ -1,8 +1,8 @@
 //! Chooses the endpoint for a client's calls, and avoids endpoints that have failed.
 //!
-//! One endpoint, the *current* one, serves all calls and streams until it fails; clientv3 instead sends each call to
-//! the next one. Since any member serves any request, one connection is enough, and the serializable reads of a client
-//! do not go back in time. The load is balanced over clients: each begins at a random endpoint.
+//! One endpoint, the *current* one, serves all calls and streams until it fails; clientv3 instead rotates through the
+//! endpoints call by call. Since any member serves any request, one connection is enough, and the serializable reads of
+//! a client do not go back in time. The load is balanced over clients: each begins at a random endpoint.
 //!
 //! An endpoint that fails gets a back-off, and the next one in the list becomes current. If all endpoints are in
 //! back-off, calls wait for the first back-off to end. A dial that is slow does not hold up a call: after
@@ -49,7 +49,7 @@ struct State {
 struct Slot {
     endpoint: Arc<Endpoint>,
     connection: Option<Connection>,
-    /// The dial that is under way. All calls wait for the same one.
+    /// The connection attempt that is under way, shared by all calls that need this endpoint.
     dial: Option<Dial>,
     /// The number of failures in a row.
     failures: u32,
@@ -100,7 +100,7 @@ impl Pool {
         self.state.lock().slots[0].endpoint.clone()
     }
 
-    /// This machine's ends of the pool's TCP connections.
+    /// The local addresses of the pool's TCP connections.
     pub(crate) fn local_addresses(&self) -> Vec<SocketAddr> {
         self.state.lock().slots.iter().filter_map(|slot| slot.connection.as_ref()?.local_address).collect()
     }
@@ -109,7 +109,7 @@ impl Pool {
     ///
     /// # Errors
     ///
-    /// The message of the last dial, after as many dials as there are endpoints have failed.
+    /// Gives up when the number of failed dials reaches the number of endpoints, and returns the last dial's message.
     pub(crate) async fn connection(&self) -> Result<Connection, String> {
         let step = self.next_step(&[]);
         match step {
@@ -160,7 +160,7 @@ impl Pool {
     }
 
     /// Makes the first endpoint without a back-off the current one, and dials it unless it is connected. Skips the
-    /// slots that the caller is already `dialling`, which must not be all.
+    /// slots that the caller is already `dialling`; at least one other slot must exist.
     fn next_step(&self, dialling: &[usize]) -> Step {
         let mut state = self.state.lock();
         let now = Instant::now();
@@ -206,7 +206,8 @@ impl Pool {
         }
     }
 
-    /// Makes a new connection the current one, unless another call has found one meanwhile. Returns the current one.
+    /// Makes the `new` connection current and returns it. If another call has made a usable connection current
+    /// meanwhile, returns that connection instead.
     fn make_current(&self, new: Connection) -> Connection {
         let mut state = self.state.lock();
         let current = &state.slots[state.current];

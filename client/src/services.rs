@@ -1,5 +1,5 @@
 //! The calls of etcd's Lease, Cluster, Maintenance, Auth, Lock and Election services, one method each. Not every server
-//! has the last two. Keeping a lease alive is in `keep_alive`.
+//! implements Lock and Election. Keeping a lease alive is in `keep_alive`.
 
 use crate::client::{Client, calls};
 use crate::error::Error;
@@ -67,7 +67,7 @@ calls! {
         cluster.member_promote(pb::MemberPromoteRequest { id }) -> pb::MemberPromoteResponse;
 }
 
-// Single members: see [`Client::at`].
+// Calls that concern a single member. Use [`Client::at`] to choose the member.
 calls! {
     /// Reads a member's status, also without a quorum.
     Read status() = maintenance.status(pb::StatusRequest {}) -> pb::StatusResponse;
@@ -95,17 +95,17 @@ calls! {
     Write downgrade(request: pb::DowngradeRequest) = maintenance.downgrade(request) -> pb::DowngradeResponse;
 }
 
-// Only Mechi has these.
+// Calls that Mechi serves but etcd does not.
 calls! {
     /// Reads the user and the time of each change of a key that no compaction has removed.
     Read history(key: Bytes) = audit.history(HistoryRequest { key }) -> HistoryResponse;
 
     /// Reads which revisions up to `revision` (0: the current one) changed these keys, by whom and when. The response
-    /// covers the newest of them, and says where to go on.
+    /// contains the newest of these revisions, and says where to continue for older ones.
     Read revisions(keys: crate::Keys, revision: i64) =
         audit.revisions(RevisionsRequest { key: keys.key, range_end: keys.end, revision }) -> RevisionsResponse;
 
-    /// Reads what fills the store, or who loads the answering member.
+    /// Reads statistics on the space used in the store, or on the load that clients put on the answering member.
     Read inspect(topic: Topic) = usage.inspect(InspectRequest { topic: Some(topic) }) -> InspectResponse;
 
     /// Creates a token with which `mechi join` adds one machine within `ttl` seconds.
@@ -119,7 +119,8 @@ calls! {
     Write quota_delete(prefix: Bytes, depth: u32) =
         quota.delete(QuotaDeleteRequest { prefix, depth }) -> QuotaChangeResponse;
 
-    /// Lists the quota rules, each with the use of its `limit` fullest folders.
+    /// Lists the quota rules. For each rule, reports the usage of up to `limit` of the fullest key prefixes that it
+    /// governs.
     Read quota_list(limit: u32) = quota.list(QuotaListRequest { limit }) -> QuotaListResponse;
 }
 
@@ -191,7 +192,7 @@ calls! {
 
 // Locks and elections.
 calls! {
-    /// Waits until it holds the lock `name` under `lease`, at most for the call's timeout. The response's key
+    /// Waits until the caller holds the lock `name` under `lease`, at most for the call's timeout. The response's key
     /// identifies the lock.
     ///
     /// # Errors
@@ -219,7 +220,7 @@ calls! {
     /// Releases a lock.
     Write unlock(key: Bytes) = lock.unlock(lock::UnlockRequest { key }) -> lock::UnlockResponse;
 
-    /// Waits until it wins the election `name`, at most for the call's timeout. Others can read `value`.
+    /// Waits until the caller wins the election `name`, at most for the call's timeout. Others can read `value`.
     Write campaign(name: Bytes, lease: i64, value: Bytes) =
         election.campaign(election::CampaignRequest { name, lease, value }) -> election::CampaignResponse;
 

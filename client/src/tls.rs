@@ -69,7 +69,8 @@ impl TlsContext {
         let has_files = self.settings.ca_file.is_some() || self.settings.identity_files.is_some();
         if has_files {
             let context = self.clone();
-            // Only the end of the runtime cancels this, which also ends the connection.
+            // Ignore the result: the task is canceled only when the runtime shuts down, and then the connection ends
+            // anyway.
             let _ = tokio::task::spawn_blocking(move || context.reload()).await;
         }
 
@@ -187,7 +188,7 @@ impl Check for Unchecked {
     }
 }
 
-/// Accepts every certificate, but checks that the server has its key.
+/// A verifier that accepts every server certificate, but still checks that the server holds the matching private key.
 #[derive(Debug)]
 pub struct AnyServer {
     signatures: Verifier,
@@ -242,10 +243,10 @@ impl ServerCertVerifier for AnyServer {
     }
 }
 
-/// What a user can do when the server refuses the client's certificate, or the lack of one.
+/// The advice shown when the server refuses a connection because the client's certificate is untrusted or missing.
 pub(crate) const CERTIFICATE_NEEDED: &str = "the server requires a client certificate of a CA that it trusts";
 
-/// What a user can do about a failure of TLS that `error` reports; `None` if its own text is enough.
+/// Returns advice for the user on a TLS error, or `None` if the error's own message is enough.
 pub(crate) fn advice(error: &io::Error) -> Option<&'static str> {
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
 

@@ -35,7 +35,7 @@ impl Tokens {
     ///
     /// # Errors
     ///
-    /// [`Error::Config`] if no header can carry the fixed token.
+    /// [`Error::Config`] if the fixed token is not a valid HTTP header value.
     pub(crate) fn new(config: &Config) -> Result<Self, Error> {
         let Some(FixedToken(token)) = &config.token else {
             return Ok(Self { credentials: config.credentials.clone(), current: Mutex::new(Token::Missing) });
@@ -66,8 +66,8 @@ impl Tokens {
         Ok(Link { token, ..link })
     }
 
-    /// Discards the token that a request has `sent`, if an error of this `kind` refuses it and the client can log in
-    /// again. Returns whether that is so, and a retry may therefore succeed.
+    /// Handles an error of this `kind` for a request that carried the token `sent`. If the server refused the token and
+    /// the client has credentials, discards the token and returns true: a retry will use a new token, and may succeed.
     pub(crate) fn discard_if_refused(&self, sent: Option<&HeaderValue>, kind: Kind) -> bool {
         if self.credentials.is_none() || !kind.is_about_token() {
             return false;

@@ -1,4 +1,4 @@
-//! Transactions: conditions, and the operations to execute if they hold or not.
+//! Transactions: conditions, the operations to execute if they all hold, and the operations to execute otherwise.
 
 use crate::keys::Keys;
 use crate::ops::{Delete, Get, Put};
@@ -122,7 +122,7 @@ pub struct Compare(pub(crate) pb::Compare);
 #[must_use = "compares with nothing yet"]
 pub struct Comparing<V> {
     compare: pb::Compare,
-    /// Puts the right side into the field of the message that belongs to the target.
+    /// Wraps the right side in the protobuf variant for the property being compared, such as the version or the value.
     wrap: fn(V) -> TargetUnion,
 }
 

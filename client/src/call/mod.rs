@@ -5,8 +5,8 @@
 //!
 //! - A **read** is retried while servers are unavailable, first on another endpoint, until the timeout.
 //! - A **write** is retried only if it certainly had no effect: no server received it, or a server refused it because
-//!   of its token or as a learner. Any other failure ends the call, with an unknown outcome unless the refusal is
-//!   definite.
+//!   the token was invalid or because that server is a learner. Any other failure ends the call. The outcome is then
+//!   unknown, unless the server's error proves that the write had no effect.
 //!
 //! Invariant: every attempt of a write except the last had no effect.
 
@@ -59,7 +59,8 @@ impl Client {
         .await
     }
 
-    /// Opens a stream of responses to `request`. The timeout covers only the opening, so the server does not learn it.
+    /// Opens a stream of responses to `request`. The timeout covers only the opening, so it is not sent to the server,
+    /// which would apply it to the whole stream.
     pub(crate) async fn open<Q, A, F>(&self, request: Q, send: impl Fn(Link, Request<Q>) -> F) -> Result<A, Error>
     where
         Q: Clone,
@@ -135,7 +136,8 @@ impl Client {
                 }
                 Some(Err(status)) => pool.report_failure(&status, &connection),
                 None => {
-                    // A server that has answered no other request either may be frozen or unreachable.
+                    // If the server has not answered any request during this attempt, it may be frozen or unreachable.
+                    // Disconnect, so that later calls try another endpoint.
                     if connection.response_count() == responses_before {
                         pool.disconnect(&connection);
                     }
@@ -169,7 +171,7 @@ impl Client {
             return retries.token_renewals <= TOKEN_RENEWALS_MAX;
         }
         if refusal.kind == Kind::LearnerUnsupported {
-            // Only another endpoint can lead to a voter.
+            // This endpoint is a learner, so a retry helps only if there is another endpoint to try.
             return self.inner.pool.config.endpoints.len() > 1;
         }
         is_read && refusal.code == Code::Unavailable
@@ -230,7 +232,8 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// Classifies a status. A status with a source is not the server's: tonic has made it from a local error.
+    /// Classifies a status. If the status has a source error, tonic created it from a local failure; otherwise the
+    /// server sent it.
     pub(crate) fn from_status(status: &Status, connection: &Connection) -> Self {
         let Some(source) = status.source() else {
             return Self::Server(ServerError::new(status, &connection.endpoint.text));

@@ -60,7 +60,7 @@ use tokio::sync::oneshot;
 pub struct Watch {
     key: WatchKey,
     queue: Queue,
-    /// Keeps the stream's task alive, which ends with its client.
+    /// Keeps the client alive, because the stream's task ends when the client is dropped.
     client: Client,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The task owns the [`Registry`], which decides what to send and what to deliver; this module does the I/O. A stream
 //! is open only while there are watches. When it fails, the task opens another one, and the registry creates its
-//! watches again. Only an error that every new stream would meet ends the watches.
+//! watches again. The watches themselves end only if the error would recur on every new stream.
 //!
 //! Callers reach the task in two ways. [`Request`]s go through a bounded channel, and wait for room in it. [`Signal`]s
 //! come from `drop` and `poll`, which cannot wait, so they go into a list.
@@ -111,7 +111,7 @@ struct StreamTask {
     registry: Registry,
     incoming: mpsc::Receiver<Request>,
     shared: Arc<Shared>,
-    /// The number of tokens that servers have refused since one last confirmed a watch.
+    /// The number of tokens that servers have refused since a watch was last confirmed.
     token_renewals: u32,
 }
 
@@ -227,7 +227,8 @@ impl StreamTask {
                     Ok(None) => Err(self.report_unavailable("the server ended the stream", &stream)),
                     Err(status) => Err(self.report_failure(&status, &stream)),
                 },
-                // An error means that the connection has ended. The branch above receives the reason.
+                // `reserve` fails if the connection has ended. We ignore that here, since `stream.next()` above returns
+                // the reason.
                 Ok(permit) = requests.reserve(), if self.registry.has_message() => {
                     permit.send(self.registry.take_message().expect("the branch's condition saw a message"));
                     Ok(())
@@ -270,7 +271,8 @@ impl StreamTask {
     /// Ends the stream with an error if a new token may help the refused watch. Otherwise ends only that watch.
     fn handle_refusal(&mut self, key: WatchKey, reason: String, stream: &Stream) -> Result<(), Error> {
         let mut kind = Kind::of_refusal(&reason);
-        // etcd 3.5.1 denies permission to a watch whose token has expired, so the first denial counts as that.
+        // etcd 3.5.1 reports an expired token as "permission denied", so treat a watch's first denial as an invalid
+        // token.
         if kind == Kind::PermissionDenied && self.registry.note_denial(key) {
             kind = Kind::InvalidAuthToken;
         }
@@ -282,8 +284,8 @@ impl StreamTask {
         Ok(())
     }
 
-    /// Discards the stream's token if an error of this `kind` refuses it. Returns whether to try a new stream with a
-    /// new token.
+    /// Discards the stream's token if an error of this `kind` means that the server refused the token. Returns whether
+    /// to try a new stream with a new token.
     fn prepare_new_token(&mut self, kind: Kind, stream: &Stream) -> bool {
         let Some(inner) = self.client.upgrade() else { return false };
         if !inner.tokens.discard_if_refused(stream.token.as_ref(), kind) {

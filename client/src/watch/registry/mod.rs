@@ -58,7 +58,8 @@ struct Entry {
     status: Status,
     /// Whether a server has denied permission for the watch before.
     was_denied: bool,
-    /// The events of a fragment's last revision, which the next fragment may continue.
+    /// A server may split a large response into fragments. These are the events of the last revision received so far,
+    /// held back because the next fragment may contain more events of that revision.
     incomplete_revision: Vec<mvccpb::Event>,
 }
 
@@ -68,7 +69,7 @@ enum Status {
     Pending,
     /// It is registered on the server under this id.
     Live(i64),
-    /// It is not on the server until its reader has caught up.
+    /// It was canceled on the server, and is created again when its reader has caught up.
     Paused,
 }
 
@@ -221,7 +222,8 @@ impl Registry {
 
         entry.status = Status::Live(response.watch_id);
         self.by_server_id.insert(response.watch_id, key);
-        // On a later stream, "from now on" would skip the changes between the two streams.
+        // Replace "from now on" with a fixed revision. Otherwise, recreating the watch on a later stream would skip the
+        // changes made between the two streams.
         if entry.next_revision <= 0 {
             entry.next_revision = store_revision(&response) + 1;
         }
@@ -319,11 +321,12 @@ impl Entry {
     fn deliver_progress(&mut self, response: pb::WatchResponse) {
         // The maximum keeps a watch that starts at a future revision from moving back.
         self.next_revision = self.next_revision.max(store_revision(&response) + 1);
-        // A full queue drops the notification. What it says remains true, so the watch advances all the same.
+        // If the queue is full, the notification is dropped. It was still right to advance `next_revision`, since all
+        // earlier events have been delivered.
         let _ = self.queue.push(Batch(response));
     }
 
-    /// Delivers the complete revisions in a response. A revision that arrives in fragments waits for the last one.
+    /// Delivers the complete revisions in a response. A revision that arrives in fragments waits for its last fragment.
     fn deliver_events(&mut self, mut response: pb::WatchResponse) -> Result<(), Full> {
         // The reader gets no event twice, even from a server that repeats some.
         let received = std::mem::take(&mut response.events);
