@@ -10,7 +10,7 @@ use mechi_proto::mvccpb::event::EventType;
 use mechi_text::quote::quote;
 use std::fmt::Display;
 
-/// Formats a reply; `None` if etcdctl does not support it.
+/// Formats a reply; `None` if etcdctl does not support this format for the reply.
 pub(super) fn print(reply: &Reply) -> Option<String> {
     let mut out = Fields::default();
     match reply {
@@ -215,6 +215,7 @@ impl Fields {
     fn snapshot(&mut self, status: &Status, is_etcdctl: bool) {
         self.field("Hash", status.hash);
         self.field("Revision", status.revision);
+        // etcdctl 3.5 counts all entries of the database file, while mechictl counts only the keys.
         self.field("Keys", if is_etcdctl { status.total_entries } else { status.total_keys });
         self.field("Size", status.total_bytes);
     }
@@ -235,7 +236,7 @@ impl Fields {
         self.header(&response.header);
         for permission in &response.perm {
             let kind = Type::try_from(permission.perm_type).unwrap_or_default().as_str_name();
-            // Two spaces, as in etcdctl's output.
+            // etcdctl prints two spaces after the colon of this field.
             self.field("PermType", format!(" {kind}"));
             self.quoted("Key", &permission.key);
             self.quoted("RangeEnd", &permission.range_end);

@@ -8,6 +8,7 @@ pub(crate) fn bytes(size: u64) -> String {
         return format!("{size} B");
     }
     let power = size.ilog10() / 3;
+    // Round to one decimal place, with halves rounded up.
     let value = (size as f64 / 1000f64.powi(power as i32) * 10.0 + 0.5).floor() / 10.0;
     let unit = UNITS[power as usize];
     if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{value:.0} {unit}") }

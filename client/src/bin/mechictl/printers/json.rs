@@ -1,4 +1,4 @@
-//! `-w json`: the same JSON as Go's for etcd's types.
+//! `-w json`: the JSON that etcdctl prints, which is Go's encoding of etcd's response types.
 
 use super::{Health, Reply};
 use crate::go::json::{Object, base64, list, list_or_null, string};
@@ -110,7 +110,8 @@ fn txn(response: &pb::TxnResponse) -> String {
     with_header(&response.header).flag("succeeded", response.succeeded).list("responses", &response.responses, op).end()
 }
 
-/// Go adds a level with the name of the interface's field.
+/// Formats one response of a transaction. Go stores a protobuf `oneof` in a field of its own, so the JSON has an extra
+/// level, `Response`.
 fn op(op: &pb::ResponseOp) -> String {
     let inner = match &op.response {
         Some(Response::ResponseRange(response)) => Object::new().raw("response_range", get(response)),
@@ -140,7 +141,8 @@ fn event(event: &Event) -> String {
         .end()
 }
 
-// etcd's client has its own types for leases, which contain the header's fields and print zeros.
+// etcd's client has its own response types for leases. Their JSON has the header's fields at the top level, and
+// includes the other fields even when they are zero.
 
 fn grant(response: &pb::LeaseGrantResponse) -> String {
     header_fields(&response.header)
@@ -187,7 +189,8 @@ fn finish_member(object: Object, member: &pb::Member) -> String {
 }
 
 /// The members with ids as hexadecimal strings, like etcdctl 3.7: programs that parse numbers as floating point would
-/// round them. etcdctl 3.5 also writes the term in hexadecimal without quotes, which is invalid JSON from term 10 on.
+/// round them. We do not imitate etcdctl 3.5 here: it writes the term in hexadecimal without quotes, which is invalid
+/// JSON from term 10 on.
 fn members_in_hex(response: &pb::MemberListResponse) -> String {
     let in_hex = |id: u64| format!("\"{id:x}\"");
 

@@ -25,7 +25,7 @@ pub(crate) enum Reply {
     Grant(pb::LeaseGrantResponse),
     Revoke(i64, pb::LeaseRevokeResponse),
     KeepAlive(pb::LeaseKeepAliveResponse),
-    /// With whether the keys were requested.
+    /// The response, and whether the lease's keys were requested.
     TimeToLive(pb::LeaseTimeToLiveResponse, bool),
     Leases(pb::LeaseLeasesResponse),
     MemberAdd(pb::MemberAddResponse),
@@ -36,9 +36,9 @@ pub(crate) enum Reply {
     EndpointHealth(Vec<Health>),
     EndpointStatus(Vec<(String, pb::StatusResponse)>),
     EndpointHashKv(Vec<(String, pb::HashKvResponse)>),
-    /// With whether to print it as etcdctl 3.5.
+    /// The status, and whether to print it as etcdctl 3.5 does.
     SnapshotStatus(Status, bool),
-    /// With the old and the new leader.
+    /// The ids of the old and the new leader, and the response.
     MoveLeader(u64, u64, pb::MoveLeaderResponse),
     Alarm(pb::AlarmResponse),
     AuthStatus(pb::AuthStatusResponse),
@@ -63,9 +63,9 @@ pub(crate) enum Reply {
 pub(crate) struct Health {
     pub(crate) endpoint: String,
     pub(crate) healthy: bool,
-    /// The latency, formatted like Go; empty if it was not reached.
+    /// The latency, formatted like a Go duration.
     pub(crate) took: String,
-    /// Empty if there was none.
+    /// Why the endpoint is unhealthy; empty if it is healthy.
     pub(crate) error: String,
 }
 
@@ -106,14 +106,14 @@ pub(crate) struct Printer {
     pub(crate) hex: bool,
     /// `--print-value-only`.
     pub(crate) value_only: bool,
-    /// Whether standard output is a terminal.
+    /// Whether to use the colours and layout for terminals.
     pub(crate) terminal: bool,
     /// Whether the output must equal etcdctl's byte for byte.
     pub(crate) is_etcdctl: bool,
 }
 
 impl Printer {
-    /// The printer of a format's name.
+    /// Creates a printer for the format with this name.
     pub(crate) fn new(format: &str, hex: bool, terminal: bool, is_etcdctl: bool) -> Result<Self, Exit> {
         let format = match format {
             "simple" => Format::Simple,
@@ -152,7 +152,7 @@ impl Printer {
     }
 }
 
-/// The header; one with zeros if the server sent none.
+/// Returns the response header, or an all-zero header if the server sent none.
 fn header(header: &Option<ResponseHeader>) -> ResponseHeader {
     header.unwrap_or_default()
 }

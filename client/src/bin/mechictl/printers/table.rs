@@ -5,7 +5,7 @@ use crate::limits::CELL_WIDTH_MAX;
 use mechi_etcd::snapshot::Status;
 use mechi_proto::etcdserverpb as pb;
 
-/// Formats a reply; `None` if it has no rows.
+/// Formats a reply; `None` if this kind of reply has no table form.
 pub(super) fn print(reply: &Reply, is_terminal: bool) -> Option<String> {
     let table = if is_terminal { Table::for_terminal(reply)? } else { Table::of(reply)? };
     let widths = table.widths();
@@ -55,7 +55,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// `None` if the reply has no rows.
+    /// Converts a reply into a table; `None` if this kind of reply has no table form.
     pub(super) fn of(reply: &Reply) -> Option<Self> {
         match reply {
             Reply::MemberList(response) => Some(Self::of_members(&response.members)),
@@ -67,7 +67,8 @@ impl Table {
         }
     }
 
-    /// Like [`Table::of`], with the use of the quota as in etcdctl 3.7. Scripts keep the columns of etcdctl 3.5.
+    /// Like [`Table::of`], but adds the columns "in use" and "quota" to an endpoint's status, as etcdctl 3.7 does. Only
+    /// terminals get them, since scripts expect the columns of etcdctl 3.5.
     pub(super) fn for_terminal(reply: &Reply) -> Option<Self> {
         let mut table = Self::of(reply)?;
         let Reply::EndpointStatus(statuses) = reply else { return Some(table) };
@@ -179,11 +180,11 @@ fn width(text: &str) -> usize {
     text.chars().count()
 }
 
-/// The best way to wrap the words from some word on.
+/// The best way to wrap the rest of a text, starting at a given word.
 #[derive(Clone, Copy)]
 struct Wrapping {
     cost: usize,
-    /// The word that begins the second line.
+    /// The index of the word that begins the second line.
     first_line_end: usize,
 }
 
@@ -194,7 +195,8 @@ fn wrap(text: &str) -> Vec<String> {
     let limit = width(text).min(CELL_WIDTH_MAX).max(longest_word);
     let length = |from: usize, to: usize| words[from..to].iter().map(|word| width(word) + 1).sum::<usize>() - 1;
 
-    // The best wrapping from each word on follows from those of the later words. The last line costs nothing.
+    // `best[from]` is the best wrapping of `words[from..]`. It depends on the later entries, so fill them in backwards.
+    // Unused space in the last line costs nothing.
     let mut best = vec![Wrapping { cost: 0, first_line_end: words.len() }; words.len() + 1];
     for from in (0..words.len()).rev() {
         if length(from, words.len()) <= limit {
