@@ -1,4 +1,5 @@
-// The views of members, space, clients, leases and quotas; the address chooses one. `keys.js` has that of keys.
+// The views of members, space, clients, leases and quotas. The URL's fragment selects the view. The view of keys is in
+// `keys.js`.
 
 import { chart, forgetPointer } from "./chart.js";
 import { browse } from "./keys.js";
@@ -18,7 +19,7 @@ let cluster = { members: [], error: "waiting for the members" };
 let samples = [];
 let [redraw, leaving] = [() => {}, new AbortController()];
 
-// After this time without a response, the header no longer vouches for the figures.
+// After this time without a response, the header warns that the figures are old.
 const OUTDATED_MS = 4000;
 let outdated;
 
@@ -60,7 +61,7 @@ function age(seconds) {
   return `${Math.round(seconds / size)} ${unit}`;
 }
 
-/** Only a leader makes backups, so the others cannot say that there is none. */
+/** The status of the backups. Only the leader writes them, so we report that there are none only if it answered. */
 function backup({ load, members, last_known_backup_age_seconds: seconds }) {
   const isCurrent = members.some((member) => member.role === "leader" && !member.error);
   if (isCurrent && !load.has_backups) return pill("No continuous backups");
@@ -98,7 +99,7 @@ function showMembers() {
   show("members", title("Members", backup(cluster)), table(cluster.members, columns, cluster.error));
 }
 
-/** Says so if the load is not that of all members. */
+/** A remark if only some of the members have reported their load; otherwise empty. */
 function partOfLoad() {
   const { load, members } = cluster;
   const reporting = members.filter((member) => !member.error).length;
@@ -113,7 +114,7 @@ const MEASURES = {
   time: ["ms/s", "ms_per_second", count],
 };
 
-/** The field of the response about the cluster for each window. */
+/** For each time window that the user can choose, the field of `cluster` that holds its load. */
 const WINDOWS = { minute: "minute", "two seconds": "load" };
 
 /** A ranking of the load, with the first `width` measures. */
@@ -179,7 +180,7 @@ function quotaTable(rules, length, member) {
   return table(rows, columns, "there is no rule for the keys that you may read");
 }
 
-/** Asks and draws again and again, unless the tab is hidden. A refusal keeps the last figures, with their time. */
+/** Fetches and draws every `ms` while the tab is visible. After a failure, shows the last figures and their time. */
 async function follow(path, query, ms, signal, draw) {
   for (let last; ; ) {
     const [fresh, hadLeader] = [await ask(path, query, signal), hasLeader()];

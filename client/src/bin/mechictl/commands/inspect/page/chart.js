@@ -2,14 +2,14 @@
 
 import { clock, count, h, show, title } from "./parts.js";
 
-/** Samples that are further apart have a gap between them, as after a hidden tab. */
+/** Samples that are further apart than this are not connected by a line. */
 const GAP_MS = 8000;
 const TONES = ["good", "warn"];
 
 /** The time under the pointer; all charts follow it. */
 let pointed;
 
-/** The top of an axis: the least round number that holds `peak`, and whose half is round too. */
+/** The top of an axis: the smallest round number that is at least `peak`, and whose half is round too. */
 function top(peak) {
   const power = 10 ** Math.floor(Math.log10(peak || 1));
   return power * [1, 2, 3, 4, 6, 8, 10].find((factor) => factor * power >= peak);
@@ -35,7 +35,7 @@ export function chart(id, samples, { text, fields, unit = "", remark, missing = 
   const x = (at) => 100 - (100 * (end - at)) / span;
   const lines = fields.flatMap((field, n) =>
     runs(samples, field).flatMap((run) => {
-      // Its round cap makes a dot of a single sample.
+      // Repeat the first sample, so that a run of one sample is a line of length zero, drawn as a dot.
       const points = [run[0], ...run].map((sample) => [x(sample.at), 100 - (100 * sample[field]) / peak]);
       const area = [[points[0][0], 100], ...points, [points.at(-1)[0], 100]];
       const shape = (tag, corners) => h(`${tag}.${TONES[n]}`, { points: corners.join(" ") });

@@ -2,7 +2,7 @@
 
 import { h } from "./parts.js";
 
-/** Longer lines are data and not structure, and would only slow the page. */
+/** Longer lines are not coloured: they are usually plain data, and matching them would slow the page. */
 const LINE_CHARS_MAX = 2000;
 /** The indentation with a list's dash, a field's name, its colon, and its value. */
 const FIELD = /^(\s*(?:- )?)("(?:[^"\\]|\\.)*"|[\w./-]+)(:(?: |$))(.*)$/;

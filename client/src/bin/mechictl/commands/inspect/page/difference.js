@@ -3,9 +3,9 @@
 import { coloured } from "./colour.js";
 import { h } from "./parts.js";
 
-/** Pairs of lines that are compared; beyond, all lines between the first and the last difference count as changed. */
+/** The most line pairs to compare. Above it, all lines between the first and the last difference count as changed. */
 const COMPARISONS_MAX = 4e6;
-/** Lines of a value that are shown. */
+/** The maximum number of lines shown for a value. */
 const LINES_MAX = 20000;
 /** Unchanged lines that stay in sight on each side of a change. */
 const CONTEXT_LINES = 3;
@@ -16,8 +16,8 @@ const MANAGED_FIELDS = /^  managedFields:(?:\n   .*)+/m;
 const FOLDED_FIELDS = "  managedFields: …";
 
 /**
- * The lines of `fresh`, with those marked that were removed and added since `old`.
- * With `unfold`, which a click on a fold calls, managedFields and the lines far from a change are folded.
+ * Renders the lines of `fresh`, and marks the lines that were removed or added since `old`.
+ * If `unfold` is given, folds managedFields and the lines far from a change. A click on a fold calls `unfold`.
  */
 export function difference(old, fresh, unfold) {
   const lines = (text) => (unfold ? text?.replace(MANAGED_FIELDS, FOLDED_FIELDS) : text)?.split("\n") ?? [];

@@ -10,7 +10,7 @@ const REFRESH_MS = 1000;
 const TYPING_MS = 150;
 const CHANGES_MAX = 50;
 
-/** The live changes; they outlast the choice of another key in the same folder. */
+/** The live changes; they are kept when the user selects another key in the same folder. */
 let feed = {};
 /** The key whose secret value the user has asked for, and the one whose lines are all shown. */
 let revealed, unfolded;
@@ -23,7 +23,8 @@ export async function browse(query, signal) {
   showFilter(query);
   const words = filter.toLowerCase().split(/\s+/);
   const matches = (change) => words.every((word) => change.name.toLowerCase().includes(word));
-  // A search passes over all keys, so only a new or deleted key repeats it.
+  // A filtered list is expensive, since it scans all keys. So reload it only if a key was deleted (version 0) or
+  // created (version 1).
   const altersList = (change) => !filter || change.version <= 1;
   for (let [isListStale, isKeyStale] = [true, true]; ; ) {
     const [level, isShown] = await Promise.all([
@@ -46,7 +47,7 @@ export async function browse(query, signal) {
   }
 }
 
-/** The field stays while the list below it changes. The address has its text, but gets no new entry in the history. */
+/** Shows the filter field, which survives list updates. Typing changes the URL without adding a history entry. */
 function showFilter({ from, ...query }) {
   const label = "Filter all keys below here";
   if (!document.getElementById("filter")) {

@@ -1,4 +1,4 @@
-// What the views are made of. Strings only ever become text nodes.
+// The building blocks of the views. Strings are inserted only as text, never as HTML.
 
 /** Makes an element; `tag` may be followed by classes, as in "span.pill.good". */
 export function h(tag, ...content) {
@@ -36,7 +36,7 @@ export function show(id, ...content) {
   }
 }
 
-/** Asks mechictl. A failure is returned as `refused`; only the end of the view throws. */
+/** Sends a request to mechictl. Returns a failure as `refused`, and throws only if `signal` was aborted. */
 export async function ask(path, query, signal) {
   try {
     const response = await fetch(`${path}?${new URLSearchParams(query)}`, { signal });
