@@ -17,11 +17,12 @@ pub(crate) struct Call {
     pub(crate) program: Arc<Program>,
     pub(crate) path: Path,
     pub(crate) flags: Flags,
-    /// All words, the program's name first: `watch` parses them itself.
+    /// The raw words of the command line, starting with the program's name. The `watch` command parses them itself.
     pub(crate) words: Vec<Vec<u8>>,
     /// The variables that begin with `ETCDCTL_`.
     pub(crate) variables: BTreeMap<String, Vec<u8>>,
-    /// The start of a command line that reaches the same cluster from the same shell. It has no password.
+    /// The program's name and connection flags, without any password. Commands that we suggest to the user start with
+    /// this text, so that they reach the same cluster.
     pub(crate) invocation: String,
     is_environment_read: bool,
 }
@@ -33,7 +34,7 @@ impl Call {
         Self { program, path, flags, words, variables, invocation, is_environment_read: false }
     }
 
-    /// The entries of `--endpoints`, without the empty one that a template's final comma leaves.
+    /// The entries of `--endpoints`. Skips empty entries, since a list generated from a template often ends in a comma.
     pub(crate) fn endpoints(&self) -> Vec<String> {
         let entries = self.flags.list("endpoints").iter().map(|entry| entry.trim());
         entries.filter(|entry| !entry.is_empty()).map(str::to_owned).collect()
@@ -90,8 +91,9 @@ impl Call {
 
     /// Whether a URL from the SRV records of `domain` may be used.
     ///
-    /// DNS is not authenticated. So a record must neither turn TLS off, nor name a host of another domain, for which a
-    /// public CA would vouch.
+    /// DNS is not authenticated, so a record may be forged. It must therefore not turn TLS off. Without `--cacert`, it
+    /// must not name a host outside `domain` either, because an attacker can get a publicly trusted certificate for a
+    /// host of their own.
     fn is_safe_srv_target(&self, url: &str, domain: &str) -> bool {
         let has_own_ca = !self.flags.bytes("cacert").is_empty();
 
@@ -130,7 +132,7 @@ fn invocation(program: &Program, flags: &Flags) -> String {
     for name in CONNECTION_FLAGS.into_iter().filter(|name| flags.changed(name)) {
         let value = match name {
             "endpoints" => Vec::from_iter(flags.list(name).iter().map(|url| without_password(url))).join(","),
-            // Without its password, the command asks for it.
+            // Omit the password from `user:password`. The suggested command will prompt for it.
             "user" => flags.text(name).split(':').next().unwrap_or_default().to_owned(),
             _ => flags.printed(name),
         };

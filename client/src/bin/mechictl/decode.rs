@@ -44,7 +44,7 @@ fn as_binary(value: &[u8], why: &str) -> String {
     format!("# {why}\n!!binary {}", BASE64_STANDARD.encode(value))
 }
 
-/// Writes JSON as YAML, without the line that begins a document.
+/// Writes JSON as YAML, without the leading `---` line.
 fn emit(json: Value) -> String {
     let mut text = String::new();
     let mut emitter = YamlEmitter::new(&mut text);
@@ -74,8 +74,8 @@ fn verbatim(text: String) -> Yaml<'static> {
     Yaml::Representation(text.into(), saphyr::ScalarStyle::Plain, None)
 }
 
-/// Whether a string needs quotes that the library omits: YAML 1.1, which kubectl reads, has more booleans, numbers and
-/// dates.
+/// Whether a string needs quotes that the YAML library would omit. kubectl reads YAML 1.1, which takes more unquoted
+/// strings for booleans, numbers or dates than YAML 1.2 does.
 fn is_ambiguous(text: &str) -> bool {
     matches!(text, "y" | "Y" | "n" | "N") || text.starts_with(|first: char| first.is_ascii_digit() || first == '+')
 }

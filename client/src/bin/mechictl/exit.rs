@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-/// Any other error.
+/// A failure that has no more specific exit code.
 pub(crate) const ERROR: u8 = 1;
 /// The server was not reached, or a lease's stream broke.
 pub(crate) const BAD_CONNECTION: u8 = 2;
@@ -12,12 +12,12 @@ pub(crate) const INVALID_INPUT: u8 = 3;
 pub(crate) const BAD_FEATURE: u8 = 4;
 /// The server ended a watch, or a snapshot or an undo was cut short.
 pub(crate) const INTERRUPTED: u8 = 5;
-/// An undo has finished, and has left some keys as they were.
+/// An undo ran to its end, but skipped some of the keys that it should have changed.
 pub(crate) const INCOMPLETE: u8 = 6;
 /// Wrong arguments.
 pub(crate) const BAD_ARGS: u8 = 128;
 
-/// The end of the program with a code other than 0.
+/// An error that ends the program with a nonzero exit code.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Exit {
     /// The process's exit code.

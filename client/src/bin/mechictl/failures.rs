@@ -1,8 +1,9 @@
-//! Remembers why the last call has failed, so that one diagnosis can follow any command.
+//! Remembers why the last call failed, so that mechictl can print a diagnosis after any failed command.
 //!
-//! Commands word their failures as etcdctl does, which turns most causes into "context deadline exceeded". All those
-//! messages come from `session::words`, which notes the error here. If the command then fails, the doctor
-//! explains the last note. A process runs one command, so the notes are global.
+//! Commands report failures with etcdctl's messages, which hide most causes behind "context deadline exceeded". These
+//! messages all come from `session::etcdctl_message`, which records the original error here. If the command then fails,
+//! the checks of the `doctor` command explain the last recorded error. A process runs only one command, so this state
+//! is global.
 
 use mechi_client::{Config, Error};
 use parking_lot::Mutex;
@@ -12,13 +13,13 @@ use tokio::sync::Notify;
 #[derive(Clone, Debug)]
 pub(crate) enum Failure {
     Call(Error),
-    /// The calls have worked, and have found an alarm.
+    /// The calls succeeded, but reported an active alarm.
     Alarm,
 }
 
 static LAST: Mutex<Option<Failure>> = Mutex::new(None);
 
-/// One for each cluster that the command uses: `make-mirror` has two.
+/// The client configuration of each cluster that the command uses. `make-mirror` uses two clusters.
 static CLUSTERS: Mutex<Vec<Config>> = Mutex::new(Vec::new());
 
 static SLOW_CALL: Notify = Notify::const_new();
@@ -39,7 +40,8 @@ pub(crate) fn clusters() -> Vec<Config> {
     CLUSTERS.lock().clone()
 }
 
-/// Notes that a call is still waiting for its response. Some commands have no timeout, and so never fail.
+/// Notes that a call is still waiting for its response. Some commands have no timeout, so a diagnosis that waited for
+/// their failure might never appear.
 pub(crate) fn note_slow_call() {
     SLOW_CALL.notify_one();
 }

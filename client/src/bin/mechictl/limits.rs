@@ -1,134 +1,146 @@
-//! Bounds on input from files, terminals and servers.
+//! mechictl's bounds on input from files, terminals and servers, and its timeouts.
 
 use std::time::Duration;
 
-/// Bytes of a value on standard input, far above servers' limits.
+/// The largest value that is read from standard input. It is far above the servers' own limits.
 pub(crate) const VALUE_BYTES_MAX: u64 = 64 << 20;
-/// Bytes of a line of a transaction or an interactive watch.
+/// The longest line of standard input, such as a line of a transaction or of an interactive watch.
 pub(crate) const LINE_BYTES_MAX: u64 = 64 << 20;
-/// Bytes of a server's metrics; they are some hundred kilobytes.
+/// The largest accepted response from `/metrics`. A usual one has a few hundred kilobytes.
 pub(crate) const METRICS_BYTES_MAX: usize = 16 << 20;
-/// Digits of a hexadecimal word that may be a member's name; a longer one is taken for its id, which has 15 or 16.
+/// The longest hexadecimal argument that is looked up as a member's name. A longer one is taken as a member's id, since
+/// ids usually have 15 or 16 digits.
 pub(crate) const HEX_NAME_CHARS_MAX: usize = 14;
-/// Bytes of keys and values in one transaction of `make-mirror`, unless one key has more; then the next one begins.
+/// The maximum size of the keys and values in one transaction of `make-mirror`. A larger pair gets a transaction of its
+/// own.
 pub(crate) const MIRROR_BATCH_BYTES_MAX: usize = 512 << 10;
-/// The largest `du --depth`, which is the server's.
+/// The largest `du --depth`, which equals the server's limit.
 pub(crate) const DU_DEPTH_MAX: u32 = 16;
-/// The largest `du --limit`, which is the server's.
+/// The largest `du --limit`, which equals the server's limit.
 pub(crate) const DU_ROWS_MAX: u32 = 10_000;
 /// The largest `top --limit`: a member reports no more.
 pub(crate) const TOP_ROWS_MAX: u32 = 50;
-/// Endpoints that `top` and `ui` ask; members behind further ones are shown as unreachable.
+/// The maximum number of endpoints that `top`, `ui` and `doctor` query. Members at further endpoints are shown as
+/// unreachable.
 pub(crate) const POLLED_ENDPOINTS_MAX: usize = 64;
-/// Connections to `ui`; further ones wait.
+/// The maximum number of open connections to `ui`, the command that serves a web page. Further connections wait.
 pub(crate) const UI_CONNECTIONS_MAX: usize = 128;
-/// Bytes of a request to `ui`; a longer one is refused.
+/// The largest HTTP request that `ui` accepts.
 pub(crate) const UI_HEAD_BYTES_MAX: usize = 256 << 10;
-/// The time in which a request to `ui` must arrive; then its connection is closed.
+/// How long `ui` waits for a request's headers before it closes the connection.
 pub(crate) const UI_HEAD_TIME_MAX: Duration = Duration::from_secs(10);
-/// Rows of one list in the page.
+/// The maximum number of rows in one list on the web page.
 pub(crate) const UI_ROWS_MAX: usize = 200;
-/// Keys that the page's filter searches in one request; the page offers to go on.
+/// How many keys the web page's filter searches per request. The page then offers to continue.
 pub(crate) const UI_SEARCHED_KEYS_MAX: usize = 200_000;
-/// Leases on one page.
+/// How many leases the web page lists at a time.
 pub(crate) const UI_LEASES_MAX: usize = 50;
-/// Leases that are read at once.
+/// How many leases `ui` reads concurrently.
 pub(crate) const UI_LEASE_READS_MAX: usize = 8;
-/// Keys that are named for each lease.
+/// How many keys the web page lists for each lease.
 pub(crate) const UI_LEASE_KEYS_MAX: usize = 3;
-/// The longest window of `top` and the page. They keep the members' reports for as long.
+/// The longest time over which `top` and the web page average the load. Members' load reports are kept this long.
 pub(crate) const LOAD_WINDOW_MAX: Duration = Duration::from_secs(60);
-/// Versions of a key that `ui` finds one by one, if the server cannot list them.
+/// How many versions of a key `ui` reads one by one, if the server cannot list them.
 pub(crate) const UI_PAST_READS_MAX: usize = 20;
-/// Revisions by which the page's live changes may lag; it skips older ones.
+/// By how many revisions the web page's list of live changes may lag. It skips older changes.
 pub(crate) const UI_CHANGES_BEHIND_MAX: usize = 5_000;
-/// Characters of a table's cell above which a text is wrapped.
+/// The width in characters at which the text in a table's cell is wrapped.
 pub(crate) const CELL_WIDTH_MAX: usize = 30;
 /// The edit distance up to which commands are suggested.
 pub(crate) const SUGGESTION_DISTANCE_MAX: usize = 2;
-/// Certificates and keys in a folder that `security status` checks; it reports that there are more.
+/// How many certificate and key files `security status` checks in a folder. It warns if there are more.
 pub(crate) const CHECKED_FILES_MAX: usize = 1_000;
-/// Members of a cluster that `migrate check` asks; it refuses more.
+/// The largest cluster that `migrate check` accepts, in members.
 pub(crate) const MIGRATED_MEMBERS_MAX: usize = 64;
-/// How long before its end a certificate should be renewed.
+/// How long before its expiry a certificate should be renewed.
 pub(crate) const CERTIFICATE_TIME_LEFT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Time between two lines about the progress of an undo.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// Revisions that `history --prefix` lists at once; a higher `--limit` is refused.
+/// The largest `history --limit`, in revisions.
 pub(crate) const HISTORY_ROWS_MAX: usize = 1_000_000;
 /// How long mechictl waits for the next events when it reads a server's history by a watch.
 pub(crate) const HISTORY_SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Bytes of a message of an undo; a larger page is requested again with fewer keys.
+/// The largest message that an undo sends or receives. A larger page of keys is requested again with a lower limit.
 pub(crate) const UNDO_RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// The bytes that an undo aims at for a page.
+/// The target size of a page of keys that an undo reads.
 pub(crate) const UNDO_PAGE_BYTES: i64 = 4 << 20;
-/// Keys of a page that an undo reads.
+/// The maximum number of keys in a page that an undo reads.
 pub(crate) const UNDO_PAGE_KEYS_MAX: i64 = 10_000;
-/// Memory for sorting the keys of a snapshot file; more keys take more passes over it.
+/// The memory for sorting the keys of a snapshot file. If they do not fit, the file is read in several passes.
 pub(crate) const UNDO_SORT_BYTES_MAX: usize = 64 << 20;
-/// Changes in a transaction: servers' default limit.
+/// The maximum number of changes in an undo's transaction. It equals the servers' default limit.
 pub(crate) const UNDO_TXN_OPS_MAX: usize = 128;
-/// Bytes of a transaction, unless it has one change.
+/// The maximum size of an undo's transaction. A larger change gets a transaction of its own.
 pub(crate) const UNDO_TXN_BYTES_MAX: usize = 1 << 20;
-/// Attempts of a request while the cluster is unavailable; then the undo ends, and can be repeated.
+/// How often an undo attempts a request while the cluster is unavailable. It then stops, and the user can run it again.
 pub(crate) const UNDO_ATTEMPTS_MAX: usize = 6;
 /// Time between two attempts of an undo's request.
 pub(crate) const UNDO_RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Leases whose existence is remembered; then they are forgotten, and read again.
+/// For how many leases an undo caches whether they exist. A full cache is cleared.
 pub(crate) const UNDO_LEASES_MAX: usize = 100_000;
-/// Objects of Kubernetes in an undo, and their references to owners; more are refused.
+/// The maximum number of Kubernetes objects that an undo brings back, and also of its owner references. A larger undo
+/// is refused.
 pub(crate) const UNDO_OWNERSHIPS_MAX: usize = 3_000_000;
-/// Levels of owners that are written one after the other; higher ones share the last step.
+/// How many levels of Kubernetes owners an undo writes in separate steps. All higher levels share one step.
 pub(crate) const UNDO_OWNER_DEPTH_MAX: u8 = 8;
-/// How long the same `--to` with an age, such as `10m`, repeats an unfinished undo; later it is refused.
+/// For how long an unfinished undo can be resumed by repeating a relative `--to`, such as `10m`. After that, the user
+/// must give the revision.
 pub(crate) const UNDO_AGE_REPEAT_MAX: Duration = Duration::from_secs(3600);
-/// Keys and deletions that the search for a deletion keeps track of; with more, it asks for `--to`.
+/// How many keys, and how many deletions, an undo tracks while it searches for the last deletion. Beyond that it asks
+/// for `--to`.
 pub(crate) const UNDO_SEARCHED_CHANGES_MAX: usize = 3_000_000;
-/// Time between two deletions of keys that still count as one.
+/// The longest pause between the removals of two keys that an undo still treats as parts of one deletion.
 pub(crate) const UNDO_DELETION_GAP_MAX: Duration = Duration::from_secs(120);
-/// Steps back from a state in which a deletion had begun, one for each backup that it spans; then the undo fails.
+/// How often an undo moves to an earlier state because its key or namespace was already terminating. Each backup that
+/// the deletion spans takes one step. At the limit, the undo fails.
 pub(crate) const UNDO_STEPS_BACK_MAX: usize = 32;
-/// Bytes of a snapshot file that are hashed at once.
+/// The size of the buffer for hashing a snapshot file.
 pub(crate) const HASH_PIECE_BYTES: usize = 1 << 20;
-/// By how much a change may be dated before an earlier one; beyond that, a time near them does not name a revision.
+/// By how much a change's timestamp may precede that of an earlier revision. Beyond that, a time near these changes is
+/// refused as ambiguous.
 pub(crate) const HISTORY_DISORDER_MAX: Duration = Duration::from_secs(1);
-/// By how much a change may be dated after mechictl's clock; beyond that, a time near it does not name a revision.
+/// By how much a change's timestamp may be ahead of mechictl's clock. Beyond that, a time near this change is refused
+/// as ambiguous.
 pub(crate) const HISTORY_FUTURE_MAX: Duration = Duration::from_secs(120);
-/// Revisions of other keys with which the date of a change is compared, on each side.
+/// How many neighbouring revisions, on each side, are used to check that a change's timestamp is plausible.
 pub(crate) const HISTORY_NEIGHBOURS_MAX: i64 = 64;
-/// Searches for a time that a compaction may interrupt; then the search fails.
+/// How often the search for a time's revision is attempted if compactions interrupt it.
 pub(crate) const HISTORY_SEARCHES_MAX: usize = 3;
-/// Comparisons of the members' hashes in `migrate check`; the last one counts.
+/// How often `migrate check` compares the members' data before it reports a difference.
 pub(crate) const MIGRATE_HASH_ATTEMPTS_MAX: usize = 3;
-/// Changes that `undo` shows before it asks for confirmation.
+/// How many changes `undo` shows before it asks for confirmation.
 pub(crate) const UNDO_SHOWN_CHANGES_MAX: u64 = 50;
-/// Bytes of a value that `undo` shows.
+/// How many bytes of a value `undo` shows.
 pub(crate) const UNDO_SHOWN_BYTES_MAX: usize = 48;
 
 /// How long a command without a timeout runs before it checks that an endpoint accepts connections.
 pub(crate) const PROBE_DELAY: Duration = Duration::from_secs(1);
 
-/// The fullest folders of each quota rule that `du` and the page show.
+/// How many of each quota rule's fullest folders `du` and the web page show.
 pub(crate) const DU_QUOTA_FOLDERS_MAX: u32 = 5;
 
-/// A member's bounds on the bytes of a quota rule's prefix, and on its levels of folders.
+/// The servers' limit on the length of a quota rule's prefix.
 pub(crate) const QUOTA_PREFIX_BYTES_MAX: usize = 256;
+/// The servers' limit on the number of `*/` levels in a quota rule.
 pub(crate) const QUOTA_DEPTH_MAX: u32 = 4;
 
-/// The pause before `undo` searches continuous backups again that have not caught up: `--backup-interval` by default.
+/// How long `undo` waits for lagging continuous backups before it searches them again. It equals the default of
+/// `--backup-interval`.
 pub(crate) const UNDO_BACKUP_LAG_PAUSE: Duration = Duration::from_secs(5);
 
-/// Pauses for continuous backups that have not caught up; then `undo` refuses.
+/// How often `undo` waits for lagging continuous backups before it gives up.
 pub(crate) const UNDO_BACKUP_LAG_PAUSES_MAX: u32 = 2;
 
 /// After this time, a call that still waits is diagnosed. It is above the default of `--command-timeout`.
 pub(crate) const SLOW_CALL_TIME: Duration = Duration::from_secs(6);
 
-/// The time for a login that tries one reading of a password; after it, the command goes on with that reading.
+/// The timeout of a trial login, which finds out which form of a typed password the server accepts. After a timeout,
+/// the command continues with the form that it was trying.
 pub(crate) const PASSWORD_TRIAL_MAX: Duration = Duration::from_secs(10);
 
-/// How far back the page's charts reach. `ui` keeps a sample of every two seconds for as long.
+/// How far back the web page's charts reach. `ui` takes a sample every two seconds, and keeps it this long.
 pub(crate) const UI_CHART_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// Readings of the kernel's table of sockets for one connection to `ui`; then it is refused.
+/// How often `ui` reads the kernel's socket table to find the owner of a connection, before it refuses the connection.
 pub(crate) const UI_OWNER_LOOKUPS_MAX: usize = 3;

@@ -1,4 +1,5 @@
-//! Messages on standard error: as etcdctl in its logger's JSON format, as mechictl as text.
+//! Log messages on standard error. When run as `etcdctl`, the program imitates etcdctl's JSON log lines. When run as
+//! `mechictl`, it writes plain text.
 
 use crate::go::json::{Object, string};
 use crate::output::complain;
@@ -6,10 +7,19 @@ use crate::program::Program;
 use crate::style;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Logs a message about an environment variable. It is fatal if the program ends because of it.
-pub(crate) fn about_environment(program: &Program, is_fatal: bool, message: &str, variable: &str) {
+/// The severity of a log message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Level {
+    Warning,
+    /// The caller ends the program after this message.
+    Fatal,
+}
+
+/// Logs a message about an environment variable.
+pub(crate) fn about_environment(program: &Program, level: Level, message: &str, variable: &str) {
+    let is_fatal = level == Level::Fatal;
     if !program.is_etcdctl() {
-        let label = style::label(if is_fatal { "Error:" } else { "Warning:" }, is_fatal);
+        let label = if is_fatal { style::error_label() } else { style::warning_label() };
         complain(&format!("{label} {message}: {variable}"));
         return;
     }
@@ -24,7 +34,7 @@ pub(crate) fn about_environment(program: &Program, is_fatal: bool, message: &str
     complain(&line.end());
 }
 
-/// Logs a failed call, which etcdctl does in addition to the error.
+/// Logs a failed call when run as `etcdctl`, because etcdctl logs such a line in addition to its error message.
 pub(crate) fn about_call(program: &Program, endpoint: &str, error: &str) {
     if !program.is_etcdctl() {
         return;
@@ -48,7 +58,8 @@ fn since_epoch() -> Duration {
 
 /// RFC 3339 with milliseconds, in UTC.
 pub(crate) fn timestamp(now: Duration) -> String {
-    // A certificate may end on the last day of 9999, which `jiff::Timestamp` does not reach.
+    // Use a civil time: this also formats the expiry of certificates, which may be the last day of 9999, beyond the
+    // range of `jiff::Timestamp`.
     let time = jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(now);
     format!("{time:.3}Z")
 }

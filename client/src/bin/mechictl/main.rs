@@ -1,4 +1,5 @@
-//! `mechictl`: etcdctl's commands for Mechi and etcd. Called `etcdctl`, it behaves exactly like etcdctl.
+//! `mechictl`: etcdctl's commands for Mechi and etcd. When run under the name `etcdctl`, the program behaves exactly
+//! like etcdctl.
 //!
 //! In reading order: `cli` (finds the command and parses its flags), `commands` (send the requests), `printers` (format
 //! the responses), `go` (formats of Go's standard library).
@@ -36,7 +37,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-/// Few requests run concurrently, except for `check`, whose speed depends on the server.
+/// Two threads suffice: only `check` sends many concurrent requests, and its speed is limited by the server.
 const WORKER_THREADS: usize = 2;
 
 fn main() -> ExitCode {
@@ -55,9 +56,10 @@ fn main() -> ExitCode {
 fn print_error(program: &Program, exit: &Exit) {
     let Some(message) = &exit.message else { return };
 
-    // The message may quote a server or a file, which must not control the terminal.
+    // The message may quote text from a server or a file. Escape it, so that it cannot send control sequences to the
+    // terminal.
     let message = if program.is_etcdctl() { message.clone() } else { quoting::escaped(message) };
-    complain(&format!("{} {message}", style::label("Error:", true)));
+    complain(&format!("{} {message}", style::error_label()));
 }
 
 /// Finds the command, parses its flags, and runs it or prints its help.
@@ -65,7 +67,7 @@ fn run(program: &Arc<Program>, mut words: Vec<Vec<u8>>) -> Result<(), Exit> {
     refuse_other_apis(program)?;
 
     if let Some(first_arg) = words.get_mut(1) {
-        // etcdctl has no such flag, only the command `version`.
+        // Treat `--version` as the command `version`, except when run as `etcdctl`, which has no such flag.
         if *first_arg == b"--version" && !program.is_etcdctl() {
             *first_arg = b"version".into();
         }
@@ -107,7 +109,7 @@ fn run_in_runtime(action: Action, mut call: Call) -> Result<(), Exit> {
     outcome
 }
 
-/// Runs a command. As mechictl, it also says why a call has failed or takes long.
+/// Runs a command. When run as `mechictl`, also prints a diagnosis if a call fails or takes long.
 async fn run_and_diagnose(action: Action, call: &mut Call) -> Result<(), Exit> {
     if call.program.is_etcdctl() || action == Action::Doctor {
         return commands::run(action, call).await;
@@ -123,7 +125,7 @@ async fn run_and_diagnose(action: Action, call: &mut Call) -> Result<(), Exit> {
     Err(Exit::silent(exit.code))
 }
 
-/// As etcdctl, refuses to run with `ETCDCTL_API` set to another version than 3.
+/// When run as `etcdctl`, fails if `ETCDCTL_API` is set to a version other than 3.
 fn refuse_other_apis(program: &Program) -> Result<(), Exit> {
     if !program.is_etcdctl() {
         return Ok(());

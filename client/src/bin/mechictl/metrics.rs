@@ -33,19 +33,20 @@ impl Metrics {
         u64::from_str_radix(self.info("etcd_server_id", "server_id")?, 16).ok()
     }
 
-    /// Mechi's version with its commit, or `etcd` and its version. A member's status always names an etcd.
+    /// The server's version: Mechi's version with its commit, or `etcd` and its version. The Status RPC cannot tell
+    /// this, because Mechi reports an etcd version there.
     pub(crate) fn version(&self) -> Option<String> {
         let go_version = self.info("etcd_server_go_version", "server_go_version")?;
         let version = match self.info("mechi_build_info", "version") {
             Some(version) => format!("{version}+{}", self.info("mechi_build_info", "commit")?),
-            // No other release lacks that metric.
+            // A server without a Go version is Mechi, and only its release 0.1.0 lacks `mechi_build_info`.
             None if go_version == "none" => "0.1.0".to_owned(),
             None => format!("etcd {}", self.info("etcd_server_version", "server_version")?),
         };
         Some(shown(version.as_bytes()))
     }
 
-    /// A label of a metric that says something by its labels, and has the value 1.
+    /// Reads a label of an info metric, which carries its information in the labels of a sample with the value 1.
     fn info<'a>(&'a self, name: &'a str, label: &str) -> Option<&'a str> {
         self.samples(name).find(|sample| sample.value == 1.0).map(|sample| sample.label(label))
     }
@@ -76,7 +77,7 @@ impl Sample {
     }
 }
 
-/// Reads a label's value up to its closing quote. Returns it with the text behind that quote.
+/// Reads a label's value up to its closing quote. Returns it with the text after that quote.
 fn unquote(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut letters = text.chars();

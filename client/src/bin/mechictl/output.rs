@@ -13,7 +13,7 @@ pub(crate) fn out(bytes: impl AsRef<[u8]>) {
     write_or_exit(std::io::stdout().lock(), bytes.as_ref());
 }
 
-/// Writes a line of JSON to standard output. It may hold other people's text, so unprintable characters are escaped.
+/// Writes a line of JSON to standard output. It may contain untrusted text, so unprintable characters are escaped.
 pub(crate) fn say_json(json: impl Display) {
     out(quoting::json(&json.to_string()) + "\n");
 }
@@ -29,7 +29,7 @@ fn write_or_exit(mut stream: impl Write, bytes: &[u8]) {
         exit(BROKEN_PIPE);
     }
 
-    // Standard error may be what has failed.
+    // Ignore a second failure: the stream that failed may be standard error itself.
     let _ = writeln!(std::io::stderr(), "Error: write the output: {error}");
     exit(1);
 }

@@ -7,20 +7,21 @@ use std::io::{BufRead, IsTerminal, Read};
 
 const BYTE_ORDER_MARK: &str = "\u{feff}";
 
-/// A line of standard input, without its end.
+/// A line of standard input, without its line ending.
 pub(crate) struct Line {
     text: String,
     has_byte_order_mark: bool,
 }
 
 impl Line {
-    /// The password in the line. As with etcdctl, spaces around it do not count.
+    /// The password in the line. As with etcdctl, surrounding spaces are removed.
     pub(crate) fn password(&self) -> &str {
         self.text.trim()
     }
 
-    /// What else a user's password may be if it was set from the same line: releases up to 0.3.0 kept the spaces, and
-    /// etcdctl and releases up to 0.2.0 kept the byte order mark.
+    /// Returns the passwords that older programs would have read from this line, in case one of them set the user's
+    /// password. mechictl up to 0.3.0 kept surrounding spaces. etcdctl, and mechictl up to 0.2.0, kept the byte order
+    /// mark.
     pub(crate) fn older_passwords(&self) -> Vec<String> {
         let mut passwords = vec![self.text.clone()];
         if self.has_byte_order_mark {
@@ -34,7 +35,7 @@ impl Line {
     }
 }
 
-/// Asks for a password at the terminal, or reads a line if standard input is not one.
+/// Asks for a password at the terminal, or reads a line if standard input is not a terminal.
 ///
 /// # Errors
 ///
@@ -91,7 +92,7 @@ fn read_line() -> Result<Line, String> {
     let mut input = std::io::stdin().lock().take(LINE_BYTES_MAX);
     input.read_until(b'\n', &mut bytes).map_err(|error| error.to_string())?;
 
-    // In little-endian UTF-16, a line feed has a second byte, before which the read has stopped.
+    // In little-endian UTF-16 a line feed is the bytes `0a 00`. The read stopped after `0a`, so add the zero.
     let is_utf16_le = bytes.starts_with(&[0xff, 0xfe]);
     if is_utf16_le && bytes.len() % 2 == 1 {
         bytes.push(0);

@@ -5,7 +5,7 @@ use crate::cli::table::{ETCDCTL, MECHICTL};
 use std::ffi::OsStr;
 use std::path::Path;
 
-/// The version of etcdctl that this program equals.
+/// The version of etcdctl that this program imitates.
 const ETCDCTL_VERSION: &str = "3.5.1";
 const API_VERSION: &str = "3.5";
 
@@ -19,7 +19,7 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Decides by the name in `argv[0]`.
+    /// Chooses between mechictl and etcdctl by the file name in `argv[0]`.
     pub(crate) fn called(argv0: Option<&OsStr>) -> Self {
         let name = argv0.and_then(|path| Path::new(path).file_stem());
         if name.is_some_and(|name| name == "etcdctl") {

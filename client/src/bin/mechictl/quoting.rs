@@ -1,8 +1,10 @@
-//! Makes other people's text safe for a terminal and for the page.
+//! Makes untrusted text, such as keys and user names, safe to display in a terminal and on the web page of `mechictl
+//! ui`.
 
 use mechi_text::quote::quote;
 
-/// A name for display: unchanged, or in quotes if a reader could mistake it.
+/// Formats a name for display. The name is quoted if it contains invisible characters or could be mistaken for
+/// something else.
 pub(crate) fn shown(name: &[u8]) -> String {
     match str::from_utf8(name) {
         Ok(text) if !needs_quotes(text) => text.to_owned(),
@@ -13,7 +15,7 @@ pub(crate) fn shown(name: &[u8]) -> String {
 fn needs_quotes(text: &str) -> bool {
     let has_invisible_parts = !text.chars().all(is_printable) || text.trim() != text;
     let looks_quoted = text.starts_with('"');
-    // Rows that sum up, such as `(others)`, are in parentheses.
+    // Our tables put the names of summary rows in parentheses, such as `(others)`.
     let looks_like_summary = text.starts_with('(') && text.ends_with(')');
 
     has_invisible_parts || looks_quoted || looks_like_summary
@@ -32,12 +34,13 @@ pub(crate) fn escaped(text: &str) -> String {
     safe
 }
 
-/// As [`escaped`], in one line.
+/// Like [`escaped`], but also replaces line breaks and tabs with spaces.
 pub(crate) fn one_line(text: &str) -> String {
     escaped(&text.replace(['\n', '\t'], " "))
 }
 
-/// JSON with an escape for each character that cannot be printed. Outside of strings, JSON has none but line ends.
+/// Replaces each unprintable character in JSON text with a `\u` escape. Line breaks are kept, since they are the only
+/// unprintable characters that our JSON contains outside of strings.
 pub(crate) fn json(text: &str) -> String {
     let mut safe = String::new();
     for letter in text.chars() {

@@ -2,8 +2,8 @@
 //!
 //! Both are a queue of keys under a common prefix, ordered by their create revisions. Each candidate puts one key, with
 //! a lease that it keeps alive. The candidate with the oldest key holds the lock, or is the leader. When it deletes its
-//! key, or its lease ends, the next one follows. A candidate watches only the key just before its own, so a deletion
-//! wakes only one of them.
+//! key, or its lease ends, the candidate with the next oldest key takes over. A candidate watches only the key just
+//! before its own, so a deletion wakes only one candidate.
 
 use bytes::Bytes;
 use mechi_client::pb::range_request::{SortOrder, SortTarget};
@@ -34,7 +34,7 @@ pub(crate) struct Place {
     /// The prefix, followed by the lease's id.
     pub(crate) key: Vec<u8>,
     create_revision: i64,
-    /// The revision at which the key became the oldest.
+    /// The revision at which [`Place::wait`] confirmed that this key is the oldest.
     pub(crate) held_at: i64,
 }
 

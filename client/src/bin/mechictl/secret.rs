@@ -1,12 +1,13 @@
-//! Which values are secret. `undo` and the page do not show these unasked.
+//! Guesses which values are secret. `undo` and the web page of `mechictl ui` hide such values by default.
 
 use crate::decode;
 
 /// Words that mark a key as secret, in upper or lower case.
 const KEY_WORDS: [&str; 5] = ["secret", "passw", "token", "credential", "private"];
-/// The ends of keys such as `tls.key` and `api_key`.
+/// Suffixes that mark a key as secret, as in `tls.key` and `api_key`.
 const KEY_ENDS: [&str; 4] = [".key", "-key", "_key", "apikey"];
-/// Private keys in PEM, in OpenPGP's armor, of age, and in a kubeconfig.
+/// Text that reveals a private key in a value. In order: PEM, OpenPGP's ASCII armor, the encryption tool `age`, and a
+/// kubeconfig.
 const VALUE_WORDS: [&str; 4] = ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----", "AGE-SECRET-KEY-", "client-key-data"];
 
 pub(crate) fn is_secret(key: &[u8], value: &[u8]) -> bool {
@@ -19,7 +20,8 @@ fn is_secret_key(key: &[u8]) -> bool {
 }
 
 fn is_secret_value(value: &[u8]) -> bool {
-    // Decoding reveals what Kubernetes has encoded, but hides the words of a binary value in base64. So both count.
+    // Search both forms. The decoded form reveals the contents of a Kubernetes object, but shows other binary values as
+    // base64, so their text can be found only in the raw form.
     let raw = String::from_utf8_lossy(value);
     let decoded = decode::text(value);
 

@@ -1,7 +1,7 @@
 //! Creates the client from the flags, and converts its errors to etcdctl's messages.
 //!
-//! A command opens a [`Session`], and passes each call through [`Session::ask`] or [`Session::done`]. These log a
-//! failure as etcdctl does, and note it for the diagnosis that mechictl adds ([`failures`]).
+//! A command opens a [`Session`], and passes each call through [`Session::ask`] or [`Session::ask_or_exit`].
+//! These log a failure as etcdctl does, and note it for the diagnosis that mechictl adds ([`failures`]).
 
 use crate::call::Call;
 use crate::cli::environment;
@@ -23,7 +23,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Once};
 
-/// A client and what commands need beside it.
+/// A client, together with the printer and the program's identity, which most commands also need.
 #[derive(Clone)]
 pub(crate) struct Session {
     pub(crate) client: Client,
@@ -42,7 +42,7 @@ impl Session {
         Self::connect(call, config, printer?).await
     }
 
-    /// A session with the destination of `make-mirror`, by the flags `--dest-*`.
+    /// A session with the destination of `make-mirror`, configured by the flags `--dest-*`.
     pub(crate) async fn destination(&self, call: &Call, endpoints: &[String]) -> Result<Self, Exit> {
         let config = config_of(call, Side::Destination, endpoints).await?;
         Self::connect(call, config, self.printer).await
@@ -55,7 +55,7 @@ impl Session {
 
         let lazy = Client::lazy(config.clone()).map_err(|error| match &error {
             // For etcdctl, an unusable TLS file is a bad argument.
-            Error::Config(why) if !why.starts_with("endpoint ") => bad_args(words(&error)),
+            Error::Config(why) if !why.starts_with("endpoint ") => bad_args(etcdctl_message(&error)),
             _ => bad_connection(&error),
         })?;
         if config.credentials.is_none() {
@@ -91,13 +91,14 @@ impl Session {
     }
 
     /// Clients with separate connections and no timeout.
-    pub(crate) fn others(&self, count: usize) -> Result<Vec<Client>, Exit> {
+    pub(crate) fn separate_clients(&self, count: usize) -> Result<Vec<Client>, Exit> {
         let config = self.client.config().clone().request_timeout(None);
         (0..count).map(|_| Client::lazy(config.clone()).map_err(|error| bad_connection(&error))).collect()
     }
 
-    /// The client without a timeout. It retries for more than a minute, so mechictl warns once if it cannot connect.
-    pub(crate) fn patient(&self) -> Client {
+    /// Returns the client without a timeout. Its calls retry silently for more than a minute, so mechictl also starts a
+    /// background check that warns once if no endpoint is reachable.
+    pub(crate) fn client_without_timeout(&self) -> Client {
         static PROBE: Once = Once::new();
         if !self.program.is_etcdctl() {
             PROBE.call_once(|| {
@@ -115,11 +116,11 @@ impl Session {
     /// Logs a failed call as etcdctl does, and returns etcdctl's message.
     pub(crate) fn report(&self, error: &Error) -> String {
         log::about_call(&self.program, &self.client.endpoints().join(","), &status(error));
-        self.words(error)
+        self.error_message(error)
     }
 
     /// Like [`Session::ask`], for commands that end with exit code 1 after a failure.
-    pub(crate) async fn done<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Exit> {
+    pub(crate) async fn ask_or_exit<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Exit> {
         self.ask(call).await.map_err(|why| Exit::new(ERROR, why))
     }
 
@@ -128,9 +129,10 @@ impl Session {
         self.printer.print(reply)
     }
 
-    /// etcdctl's message for an error. As mechictl it adds the outcome of a write.
-    pub(crate) fn words(&self, error: &Error) -> String {
-        let text = words(error);
+    /// Returns the user's message for an error. This is etcdctl's message, except that mechictl adds details, such as
+    /// whether a write may have been applied.
+    pub(crate) fn error_message(&self, error: &Error) -> String {
+        let text = etcdctl_message(error);
         if self.program.is_etcdctl() {
             return text;
         }
@@ -147,7 +149,7 @@ impl Session {
 }
 
 fn bad_connection(error: &Error) -> Exit {
-    Exit::new(BAD_CONNECTION, words(error))
+    Exit::new(BAD_CONNECTION, etcdctl_message(error))
 }
 
 /// Waits for a call, and has it diagnosed if it takes long.
@@ -180,7 +182,7 @@ pub(crate) async fn config(call: &Call) -> Result<Config, Exit> {
     }
 
     let mut config = config_of(call, Side::Main, &call.endpoints()).await?;
-    // Otherwise a watch on a member without a leader would be silent.
+    // Make a member without a leader end the watch. Otherwise the watch would stay open there without receiving events.
     config.require_leader = call.path.last().is_some_and(|command| matches!(command.name, "watch" | "make-mirror"));
     Ok(config)
 }
@@ -243,15 +245,16 @@ fn size_flag(call: &Call, name: &str, default: usize) -> Result<usize, Exit> {
     }
 }
 
-/// A user, and what its password may be.
+/// A user's name, with the passwords to try.
 struct Login {
     user: String,
     password: String,
-    /// Other readings of a line of standard input; see [`password::Line::older_passwords`].
+    /// The passwords that older programs would have read from the same input; see [`password::Line::older_passwords`].
     older_passwords: Vec<String>,
 }
 
-/// Adds the credentials, with an older reading of the password only if the server refuses the ones before it.
+/// Adds the credentials to `config`. Each time the server refuses a password, falls back to the next of
+/// `older_passwords`.
 async fn with_accepted_password(config: Config, login: Login) -> Config {
     let mut current = config.clone().credentials(&login.user, login.password);
 
@@ -265,7 +268,7 @@ async fn with_accepted_password(config: Config, login: Login) -> Config {
     current
 }
 
-/// With TLS settings, an address without a scheme counts as https.
+/// Adds `https://` to an endpoint without a scheme if TLS is configured.
 fn address(endpoint: &str, is_secure: bool) -> String {
     if is_secure && !endpoint.contains("://") { format!("https://{endpoint}") } else { endpoint.to_owned() }
 }
@@ -303,7 +306,7 @@ fn tls(call: &Call, side: Side) -> Result<Option<Tls>, Exit> {
         tls = tls.insecure_skip_verify();
         let risk = "--insecure-skip-tls-verify: any machine on the way to the server can read and change all requests, \
                     and take the password";
-        complain(&format!("{} {risk}", style::label("Warning:", false)));
+        complain(&format!("{} {risk}", style::warning_label()));
     }
     Ok(Some(tls))
 }
@@ -356,14 +359,15 @@ fn credentials(call: &Call, side: Side) -> Result<Option<Login>, Exit> {
     Ok(Some(Login { older_passwords: line.older_passwords(), ..login(user, line.password()) }))
 }
 
-/// The message of etcd's client for an error. If the command fails, the last error that was worded is diagnosed.
-pub(crate) fn words(error: &Error) -> String {
+/// Returns the message that etcdctl prints for an error. Also records the error, so that it can be diagnosed if the
+/// command fails.
+pub(crate) fn etcdctl_message(error: &Error) -> String {
     failures::note(Failure::Call(error.clone()));
 
     match error {
         Error::Server(refused) if refused.message.starts_with("etcdserver: ") => refused.message.clone(),
-        Error::OutcomeUnknown { cause } => words(cause),
-        // etcd's client retries until the timeout.
+        Error::OutcomeUnknown { cause } => etcdctl_message(cause),
+        // etcd's client retries an unreachable server until the timeout, so it reports both cases as a timeout.
         Error::Deadline { .. } | Error::Unavailable { .. } => "context deadline exceeded".into(),
         Error::Config(why) => why.clone(),
         other => status(other),

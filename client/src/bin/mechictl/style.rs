@@ -20,10 +20,20 @@ pub(crate) fn allowed(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && !is_refused && !is_dumb
 }
 
-/// A label before a message on standard error: red for errors, bold for others.
-pub(crate) fn label(text: &str, is_error: bool) -> String {
+/// The label before an error message on standard error.
+pub(crate) fn error_label() -> String {
+    label(RED, "Error:")
+}
+
+/// The label before a warning on standard error.
+pub(crate) fn warning_label() -> String {
+    label(BOLD, "Warning:")
+}
+
+/// Paints `text` in `style` if standard error allows colours.
+pub(crate) fn label(style: &str, text: &str) -> String {
     if !allowed(&std::io::stderr()) {
         return text.to_owned();
     }
-    paint(if is_error { RED } else { BOLD }, text)
+    paint(style, text)
 }

@@ -86,14 +86,16 @@ pub(crate) struct Command {
     pub(crate) name: &'static str,
     /// The name with its arguments.
     pub(crate) usage: &'static str,
+    /// The one-line summary in help texts.
     pub(crate) short: &'static str,
+    /// The full description in the command's own help; may be empty.
     pub(crate) long: &'static str,
     pub(crate) flags: &'static [Flag],
-    /// Flags that its subcommands have, too.
+    /// Flags of this command that its subcommands inherit.
     pub(crate) persistent: &'static [Flag],
     /// `None` for a group, which shows its help.
     pub(crate) action: Option<Action>,
-    /// The subcommands, in the order of suggestions.
+    /// The subcommands, in the order in which they are suggested after a typo.
     pub(crate) children: &'static [&'static Command],
 }
 

@@ -8,7 +8,8 @@ use crate::program::Program;
 /// The hidden command that the scripts call with the words of the line, the last of which is incomplete.
 pub(crate) const COMMAND: &str = "__complete";
 
-/// Prints the candidates with their descriptions, and cobra's directive "no files".
+/// Prints the candidates with their descriptions, in the format of cobra, etcdctl's command-line library. The final
+/// `:4` is cobra's directive not to complete file names.
 pub(crate) fn print(program: &Program, words: &[Vec<u8>]) {
     let mut text = String::new();
     for Candidate { name, help } in candidates(program, words) {

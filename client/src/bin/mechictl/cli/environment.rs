@@ -26,18 +26,20 @@ pub(crate) fn inherited(path: &Path) -> Vec<Flag> {
 
 /// Sets inherited flags that are not on the command line from `variables`. A value of the wrong type is ignored.
 ///
-/// For mechictl a flag overrides its variable, so that a printed command with `--endpoints` works in any shell.
+/// When run as `mechictl`, a flag overrides its variable, so that a suggested command with `--endpoints` works whatever
+/// variables the shell has set.
 ///
 /// # Errors
 ///
-/// A value must be UTF-8 and is not. As etcdctl, it is also an error if both a flag and its variable are set.
+/// Fails if a flag needs text and its variable is not valid UTF-8. When run as `etcdctl`, also fails if both a flag and
+/// its variable are set.
 pub(crate) fn apply(
     program: &Program,
     path: &Path,
     flags: &mut Flags,
     variables: &BTreeMap<String, Vec<u8>>,
 ) -> Result<(), Exit> {
-    // The variables whose flags are on the command line, and those that have an effect.
+    // A variable is shadowed if its flag is on the command line, and used if we read its value.
     let mut shadowed = Vec::new();
     let mut used = Vec::new();
 
@@ -63,19 +65,20 @@ pub(crate) fn apply(
     Ok(())
 }
 
-/// Warns of a variable that has no effect. As etcdctl, fails if a flag on the command line shadows it.
+/// Handles an unused variable: warns if it is unknown. When run as `etcdctl`, fails if a flag on the command line
+/// shadows it.
 fn report_unused(program: &Program, name: &str, is_shadowed: bool) -> Result<(), Exit> {
     if is_shadowed && program.is_etcdctl() {
         let message = "conflicting environment variable is shadowed by corresponding command-line flag \
                        (either unset environment variable or disable flag))";
-        log::about_environment(program, true, message, name);
+        log::about_environment(program, log::Level::Fatal, message, name);
         return Err(Exit::silent(ERROR));
     }
 
     let is_unknown = !is_shadowed && name.starts_with(PREFIX) && name != API;
     if is_unknown {
         // The value is not logged: it may be a password whose variable is misspelled.
-        log::about_environment(program, false, "unrecognized environment variable", name);
+        log::about_environment(program, log::Level::Warning, "unrecognized environment variable", name);
     }
     Ok(())
 }

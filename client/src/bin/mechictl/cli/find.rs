@@ -1,4 +1,5 @@
-//! Finds the command on a command line like cobra, with prefixes and suggestions.
+//! Finds the command on a command line. Like cobra, etcdctl's command-line library, it accepts unique abbreviations,
+//! and suggests similar commands after a typo.
 
 use super::command::Command;
 use super::flags::Flag;
@@ -34,7 +35,7 @@ pub(crate) fn find(root: &'static Command, program: &str, words: &[Vec<u8>]) -> 
     Ok((path, rest))
 }
 
-/// The subcommand that has this name, or else the only one that it abbreviates.
+/// Returns the subcommand called `name`, or else the only subcommand that `name` abbreviates.
 fn subcommand(parent: &'static Command, name: &[u8]) -> Option<&'static Command> {
     if let Some(child) = parent.children.iter().copied().find(|child| child.name.as_bytes() == name) {
         return Some(child);
@@ -45,7 +46,8 @@ fn subcommand(parent: &'static Command, name: &[u8]) -> Option<&'static Command>
     matches.next().is_none().then_some(first)
 }
 
-/// Whether `prefix` may stand for the command. A newer command leaves the older ones their abbreviations.
+/// Whether `prefix` may stand for the command. A newer command does not match the abbreviations of an older command,
+/// because they would become ambiguous and break scripts.
 fn abbreviates(prefix: &[u8], command: &Command) -> bool {
     let means_older_command = match command.name {
         // Scripts for etcdctl 3.5, which has no `completion`, abbreviate `compaction`.

@@ -1,4 +1,4 @@
-//! Flags, parsed by pflag's rules and with its messages.
+//! Parses flags with the rules and error messages of pflag, the Go library that etcdctl uses.
 
 use super::secret;
 use mechi_client::without_password;
@@ -13,7 +13,8 @@ pub(crate) enum Kind {
     Text(&'static str),
     /// A path or a key, which may be any bytes.
     Bytes(&'static str),
-    /// Like `Bytes`, but its value follows `=` or is empty: the next word stays an argument.
+    /// Like `Bytes`, but a value can be given only as `--flag=value`. A bare `--flag` has an empty value, and does not
+    /// consume the next word.
     Attached,
     Number(i64),
     /// Nanoseconds.
@@ -43,7 +44,7 @@ impl Flag {
         self
     }
 
-    /// For a flag that old scripts may pass, and that does nothing or is refused.
+    /// Hides the flag. This is for flags that old scripts may pass, but that do nothing or are refused.
     pub(crate) const fn hidden(mut self) -> Self {
         self.is_hidden = true;
         self
@@ -119,7 +120,7 @@ struct Setting {
 }
 
 impl Setting {
-    /// The value that the flag gets from `given`.
+    /// Parses `given` as this flag's type, and returns the flag's new value.
     fn parse(&self, given: &[u8]) -> Result<Value, Malformed> {
         let Flag { name, short, .. } = self.flag;
         let as_text = || str::from_utf8(given).map_err(|_| Malformed(format!("the value of --{name} is not UTF-8")));
@@ -209,13 +210,13 @@ impl Flags {
         while let Some((&letter, after)) = letters.split_first() {
             let letter = char::from(letter);
             let Some(flag) = self.find_short(letter) else {
-                // The rest of the word may be a password, as after `-p` of other programs.
+                // Do not print the rest of the word. It may be a password, since other programs accept `-pPASSWORD`.
                 let more = if after.is_empty() { "" } else { "..." };
                 return Err(Malformed(format!("unknown shorthand flag: '{letter}' in -{letter}{more}")));
             };
 
             match after {
-                // As in pflag, an `=` that nothing follows is not a separator.
+                // As in pflag, `=` is a separator only if a value follows it.
                 [b'=', value @ ..] if !value.is_empty() => return self.set(flag.name, value),
                 _ if flag.is_bool() => self.set(flag.name, b"true")?,
                 [] => {

@@ -1,4 +1,4 @@
-//! The commands that show what fills the store and who loads it.
+//! The commands that inspect a cluster: its use of space, its load, and its members' versions.
 
 use super::command::{Action, Command};
 use super::flags::{Flag, Kind, SECOND, number, switch, text};

@@ -1,4 +1,4 @@
-//! The command line: the table of commands and flags, cobra's way to find and to parse them, and the help texts.
+//! The command line: the table of commands and flags, a parser that behaves like etcdctl's, and the help texts.
 
 mod backup;
 pub(crate) mod command;

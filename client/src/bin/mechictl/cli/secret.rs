@@ -1,9 +1,9 @@
 //! Hides passwords in the values of flags.
 
-/// Replaces a password.
+/// The placeholder that is shown instead of a password.
 const HIDDEN: &str = "xxxxx";
 
-/// The value of the flag `name` without a password.
+/// Returns the value of the flag `name` for display, with any password or token masked.
 pub(crate) fn shown(name: &str, value: &str) -> String {
     match (name, value.split_once(':')) {
         (_, _) if value.is_empty() => String::new(),

@@ -8,7 +8,7 @@ use super::inspect::{DU, MEMBER_VERSIONS, TOP, UI};
 use super::mirror::MAKE_MIRROR;
 use super::quota::QUOTA;
 
-/// The flag of every command; the command's name is appended to its text.
+/// The `--help` flag, which every command has. The command's name is appended to the flag's description.
 pub(crate) const HELP_FLAG: Flag = Flag::new("help", Kind::Bool(false), "help for ").short('h');
 
 const GLOBAL: &[Flag] = &[
@@ -133,7 +133,7 @@ pub(crate) static GET: Command =
 
 static MECHICTL_GET: Command = Command { flags: GET_FLAGS, ..GET };
 
-/// etcdctl has all but the first.
+/// The flags of `get`. `--decode` must stay first: only mechictl has it, and [`GET`] slices it off.
 const GET_FLAGS: &[Flag] = &[
     switch("decode", "Print Kubernetes objects and JSON values as YAML"),
     text("consistency", "l", "Linearizable(l) or Serializable(s)"),

@@ -9,7 +9,7 @@ use crate::program::Program;
 use mechi_text::duration;
 use mechi_text::quote::quote;
 
-/// mechictl's commands by what a user wants to do. The rest follows under [`OTHER_TASKS`].
+/// mechictl's commands, grouped by task for the general help. Commands not named here are listed under [`OTHER_TASKS`].
 const TASKS: [(&str, &[&str]); 7] = [
     ("Find out what is wrong", &["doctor", "ui", "top", "du", "endpoint", "alarm", "security", "check"]),
     ("Read and write keys", &["get", "put", "del", "ls", "txn", "watch", "lease", "lock", "elect"]),
@@ -31,7 +31,7 @@ pub(crate) fn usage_without_help_flag(program: &Program) -> String {
     text(program, &vec![program.root], &[])
 }
 
-/// The help of the path's last command, section by section. `extra_flags` are listed among its own.
+/// The help of the path's last command, section by section. `extra_flags` are listed among the command's own flags.
 fn text(program: &Program, path: &Path, extra_flags: &[Flag]) -> String {
     let (command, ancestors) = path.split_last().expect("the root is there");
     let is_root = ancestors.is_empty();

@@ -13,7 +13,7 @@ pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("alarm list command accepts no arguments"));
     }
     let session = Session::open(call).await?;
-    let response = session.done(session.client.alarms()).await?;
+    let response = session.ask_or_exit(session.client.alarms()).await?;
     session.print(&Reply::Alarm(response))
 }
 
@@ -23,7 +23,7 @@ pub(super) async fn disarm(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("alarm disarm command accepts no arguments"));
     }
     let session = Session::open(call).await?;
-    let response = session.done(disarm_all(&session)).await?;
+    let response = session.ask_or_exit(disarm_all(&session)).await?;
     session.print(&Reply::Alarm(response))
 }
 

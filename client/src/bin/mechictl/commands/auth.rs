@@ -10,7 +10,8 @@ use mechi_client::Error;
 /// The server's error when authentication is enabled while the user root lacks the role root.
 const NO_ROOT_ROLE: &str = "etcdserver: root user does not have root role";
 
-/// Enables authentication. Like etcdctl, it gives the user root the role root if the server misses that.
+/// Enables authentication. If the server refuses because the user root lacks the role root, creates and grants that
+/// role and tries again, as etcdctl does.
 pub(super) async fn enable(call: &mut Call) -> Result<(), Exit> {
     let session = open(call, "enable").await?;
     let client = &session.client;
@@ -21,9 +22,9 @@ pub(super) async fn enable(call: &mut Call) -> Result<(), Exit> {
             return Err(Exit::new(ERROR, why));
         }
 
-        session.done(client.role_add("root".into())).await?;
-        session.done(client.user_grant_role("root".into(), "root".into())).await?;
-        session.done(client.auth_enable()).await?;
+        session.ask_or_exit(client.role_add("root".into())).await?;
+        session.ask_or_exit(client.user_grant_role("root".into(), "root".into())).await?;
+        session.ask_or_exit(client.auth_enable()).await?;
     }
 
     say!("Authentication Enabled");
@@ -36,14 +37,14 @@ fn lacks_root_role(error: &Error) -> bool {
 
 pub(super) async fn disable(call: &mut Call) -> Result<(), Exit> {
     let session = open(call, "disable").await?;
-    session.done(session.client.auth_disable()).await?;
+    session.ask_or_exit(session.client.auth_disable()).await?;
     say!("Authentication Disabled");
     Ok(())
 }
 
 pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     let session = open(call, "status").await?;
-    let response = session.done(session.client.auth_status()).await?;
+    let response = session.ask_or_exit(session.client.auth_status()).await?;
     session.print(&Reply::AuthStatus(response))
 }
 

@@ -11,7 +11,7 @@ const REFRESH: Duration = Duration::from_millis(200);
 /// Bars shorter than this are omitted.
 const WIDTH_MIN: usize = 3;
 
-/// Shows the progress of `work`, which `current` counts, until it ends.
+/// Runs `work`, and shows a progress bar until it ends. `current` returns how many of the `total` steps are done.
 pub(crate) async fn until<T>(total: u64, current: impl Fn() -> u64, work: impl Future<Output = T>) -> T {
     let bar = Bar { total, width: width(), begun: Instant::now() };
     let mut refresh = interval(REFRESH);
@@ -33,7 +33,7 @@ pub(crate) async fn until<T>(total: u64, current: impl Fn() -> u64, work: impl F
     }
 }
 
-/// The terminal's width; 0 without a terminal, when only numbers are printed.
+/// The terminal's width, or 0 without a terminal. At width 0 only the numbers are printed, without the bar.
 fn width() -> usize {
     let stdout = std::io::stdout();
     if !stdout.is_terminal() {
@@ -55,7 +55,7 @@ impl Bar {
         let share = current.min(self.total) as f64 / self.total as f64;
         let percent = format!(" {:6.2}%", share * 100.0);
 
-        // The bar gets the remaining columns, but for its two ends.
+        // The bar gets the remaining columns, minus two for its end markers, `B` and `!`.
         let room = self.width.saturating_sub(count.len() + percent.len() + time.len() + 2);
         let bar = if room < WIDTH_MIN {
             String::new()

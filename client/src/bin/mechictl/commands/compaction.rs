@@ -14,9 +14,9 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     if call.flags.on("physical") {
-        session.done(session.client.compact_physical(revision)).await?;
+        session.ask_or_exit(session.client.compact_physical(revision)).await?;
     } else {
-        session.done(session.client.compact(revision)).await?;
+        session.ask_or_exit(session.client.compact(revision)).await?;
     }
 
     say!("compacted revision {revision}");

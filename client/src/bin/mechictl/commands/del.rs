@@ -12,11 +12,11 @@ use mechi_client::pb::DeleteRangeRequest;
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let request = request(&call.flags)?;
     let session = Session::open(call).await?;
-    let response = session.done(session.client.delete_with(Delete::from(request))).await?;
+    let response = session.ask_or_exit(session.client.delete_with(Delete::from(request))).await?;
     session.print(&Reply::Del(response))
 }
 
-/// Builds the request, also for a line of a transaction.
+/// Builds the request from parsed flags and arguments. `txn` also uses this for its `del` lines.
 pub(super) fn request(flags: &Flags) -> Result<DeleteRangeRequest, Exit> {
     if !matches!(flags.args.len(), 1 | 2) {
         return Err(bad_args("del command needs one argument as key and an optional argument as range_end"));

@@ -31,12 +31,12 @@ pub(super) async fn run(call: &mut Call, action: DowngradeAction) -> Result<(), 
 }
 
 /// Asks every member, and fails unless all are ready. Scripts install the older program once this succeeds, so it also
-/// fails if no downgrade is enabled, as after a refused `enable`.
+/// fails if no downgrade is enabled, for example because `downgrade enable` was refused.
 pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
 
     let mut states = Vec::new();
-    for member in session.done(session.client.member_list(true)).await?.members {
+    for member in session.ask_or_exit(session.client.member_list(true)).await?.members {
         states.push(report_member(&session, &member).await?);
     }
 
@@ -54,7 +54,7 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
 #[derive(PartialEq, Eq)]
 enum Readiness {
     Ready,
-    /// The member is still writing its data for that version.
+    /// The member is still converting its data to the older version's format.
     Converting,
     NotEnabled,
     /// The member cannot be asked.

@@ -31,12 +31,15 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
 }
 
-/// Waits to become the leader. Then it leads while `command_line` runs, or without one until it is interrupted.
+/// Waits to become the leader, and stays the leader while `command_line` runs. If `command_line` is empty, stays the
+/// leader until a signal interrupts the program.
 async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command_line: &[Vec<u8>]) -> Result<(), Exit> {
     let interruption = interrupted()?;
     tokio::pin!(interruption);
 
-    let mut place = session.done(Place::take(session.patient(), name, SESSION_TTL, proposal.to_vec())).await?;
+    let mut place = session
+        .ask_or_exit(Place::take(session.client_without_timeout(), name, SESSION_TTL, proposal.to_vec()))
+        .await?;
     wait_for_turn(session, &mut place, &mut interruption, SESSION_EXPIRED).await?;
 
     if !command_line.is_empty() {
@@ -45,7 +48,7 @@ async fn campaign(session: &Session, name: &[u8], proposal: &[u8], command_line:
         return outcome;
     }
 
-    let own = session.done(place.read()).await?;
+    let own = session.ask_or_exit(place.read()).await?;
     session.print(&Reply::Get(own))?;
     hold(session, &mut place, interruption, SESSION_EXPIRED).await
 }
@@ -59,9 +62,9 @@ async fn observe(session: &Session, name: &[u8]) -> Result<(), Exit> {
     }
 }
 
-/// Prints each leader and its proclamations.
+/// Prints each successive leader's key, and every new value that the leader proclaims.
 async fn print_leaders(session: &Session, prefix: Vec<u8>) -> Result<std::convert::Infallible, Exit> {
-    let client = session.patient();
+    let client = session.client_without_timeout();
     loop {
         let oldest_key = Get::prefix(prefix.clone()).sort(SortTarget::Create, SortOrder::Ascend).limit(1);
         let mut leader = client.get_with(oldest_key).await.map_err(observer_lost)?;
@@ -95,7 +98,8 @@ async fn print_proclamations(session: &Session, client: &Client, mut leader: Ran
     Ok(())
 }
 
-/// Waits for the first candidate after the read `empty`, which found none. Returns its key as if it had been read.
+/// Waits for the first candidate to appear. `empty` is the response of the read that found no candidates. Returns the
+/// candidate's key in the form of a read's response.
 async fn wait_for_leader(client: &Client, prefix: &[u8], empty: &RangeResponse) -> Result<RangeResponse, Error> {
     let read_revision = empty.header.map_or(0, |header| header.revision);
     let mut watch = client.watch(WatchOptions::prefix(prefix.to_vec()).from_revision(read_revision)).await?;

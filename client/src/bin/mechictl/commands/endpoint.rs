@@ -5,7 +5,7 @@ use crate::exit::{ERROR, Exit};
 use crate::failures::{self, Failure};
 use crate::output::complain;
 use crate::printers::{Health, Reply};
-use crate::session::{Session, words};
+use crate::session::{Session, etcdctl_message};
 use mechi_client::pb::{AlarmMember, AlarmType};
 use mechi_client::{Get, Kind};
 use mechi_text::duration;
@@ -51,10 +51,10 @@ async fn check_health(member: &Session, endpoint: String) -> Health {
     let took = duration::text(begun.elapsed().as_nanos().try_into().unwrap_or(i64::MAX));
 
     let error = match read {
-        // A refused permission also proves that there is a quorum.
+        // As in etcdctl, "permission denied" counts as a successful read, since it also proves that there is a quorum.
         Err(error) if error.kind() != Kind::PermissionDenied => {
             member.report(&error);
-            words(&error)
+            etcdctl_message(&error)
         }
         _ => check_alarms(member).await.err().unwrap_or_default(),
     };

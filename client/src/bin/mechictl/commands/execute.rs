@@ -1,4 +1,4 @@
-//! Runs programs for `lock` and `watch`, and describes their end like Go.
+//! Runs programs for `lock`, `elect` and `watch`, and describes their failures with Go's messages.
 
 use mechi_text::quote::quote;
 use std::ffi::OsString;

@@ -19,9 +19,9 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let flags = &call.flags;
 
     let response = if flags.on("stream") && !request.count_only {
-        session.done(streamed(&session.client, request)).await?
+        session.ask_or_exit(streamed(&session.client, request)).await?
     } else {
-        session.done(session.client.get_with(request.into())).await?
+        session.ask_or_exit(session.client.get_with(request.into())).await?
     };
 
     let format = session.printer.format;
@@ -81,7 +81,7 @@ pub(super) fn is_serializable(flags: &Flags) -> Result<bool, Exit> {
     }
 }
 
-/// Builds the request, also for a line of a transaction.
+/// Builds the request from parsed flags and arguments. `txn` also uses this for its `get` lines.
 pub(super) fn request(flags: &Flags) -> Result<RangeRequest, Exit> {
     let Some(key) = flags.args.first() else {
         return Err(bad_args("get command needs one argument as key and an optional argument as range_end"));
@@ -96,7 +96,8 @@ pub(super) fn request(flags: &Flags) -> Result<RangeRequest, Exit> {
 
     let mut sort_order = sort_order(flags)?;
     let sort_target = sort_target(flags)?;
-    // Keys are always in ascending order. Requesting it would make the server read and sort the whole range.
+    // The server returns keys in ascending order anyway. Requesting that order explicitly would make it read and sort
+    // the whole range.
     if sort_target == SortTarget::Key && sort_order == SortOrder::Ascend {
         sort_order = SortOrder::None;
     }
@@ -198,7 +199,7 @@ impl<'a> Extent<'a> {
     pub(super) fn keys(self, key: &[u8]) -> Keys {
         let range = |key: &[u8], end: &[u8]| Keys { key: key.to_vec().into(), end: end.to_vec().into() };
         match self {
-            // The API has no empty key, so all keys begin at a zero byte.
+            // The API does not allow an empty key, so the range of all keys starts at the smallest key, a zero byte.
             Self::Prefix | Self::FromKey if key.is_empty() => range(b"\0", &FROM_KEY[..]),
             Self::FromKey => range(key, &FROM_KEY[..]),
             Self::Prefix => range(key, &prefix_end(key)),

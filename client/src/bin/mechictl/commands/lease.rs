@@ -35,14 +35,15 @@ pub(super) async fn time_to_live(call: &mut Call) -> Result<(), Exit> {
     let with_keys = call.flags.on("keys");
 
     let session = Session::open(call).await?;
-    let response = session.ask(session.patient().lease_time_to_live(id, with_keys)).await;
+    let response = session.ask(session.client_without_timeout().lease_time_to_live(id, with_keys)).await;
     let response = response.map_err(|why| Exit::new(BAD_CONNECTION, why))?;
     session.print(&Reply::TimeToLive(response, with_keys))
 }
 
 pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
-    let response = session.ask(session.patient().leases()).await.map_err(|why| Exit::new(BAD_CONNECTION, why))?;
+    let response =
+        session.ask(session.client_without_timeout().leases()).await.map_err(|why| Exit::new(BAD_CONNECTION, why))?;
     session.print(&Reply::Leases(response))
 }
 
@@ -56,7 +57,8 @@ pub(super) async fn keep_alive(call: &mut Call) -> Result<(), Exit> {
     }
     let end = renew_until_lost(&session, id).await?;
 
-    // etcdctl also says "expired or revoked" if it has only lost sight of the lease.
+    // etcdctl prints "expired or revoked" even if the renewals merely failed. mechictl reports an error in that case,
+    // since the lease may still exist.
     if !matches!(end, LeaseEnd::Gone { .. }) && !session.program.is_etcdctl() {
         failures::note(Failure::Call(Error::LeaseLost(end)));
         return Err(Exit::new(BAD_CONNECTION, end));
@@ -68,16 +70,20 @@ pub(super) async fn keep_alive(call: &mut Call) -> Result<(), Exit> {
 }
 
 async fn renew_once(session: &Session, id: i64) -> Result<(), Exit> {
-    let response = session.patient().lease_keep_alive_once(id).await.map_err(|error| stream_failed(session, &error))?;
+    let response = session
+        .client_without_timeout()
+        .lease_keep_alive_once(id)
+        .await
+        .map_err(|error| stream_failed(session, &error))?;
     if response.ttl <= 0 {
         return Err(Exit::new(BAD_CONNECTION, "etcdserver: requested lease not found"));
     }
     session.print(&Reply::KeepAlive(response))
 }
 
-/// Keeps a lease alive, and prints each renewal. Returns why that has ended.
+/// Keeps a lease alive, and prints each renewal. Returns why the lease was lost.
 async fn renew_until_lost(session: &Session, id: i64) -> Result<LeaseEnd, Exit> {
-    let mut lease = match session.patient().lease_keep_alive(id).await {
+    let mut lease = match session.client_without_timeout().lease_keep_alive(id).await {
         Ok(lease) => lease,
         Err(Error::LeaseLost(end)) => return Ok(end),
         Err(error) => return Err(stream_failed(session, &error)),
@@ -93,12 +99,13 @@ async fn renew_until_lost(session: &Session, id: i64) -> Result<LeaseEnd, Exit> 
     }
 }
 
-/// The exit after a stream has failed. Unlike a failed call, etcd's client does not log that.
+/// Converts the error of a keep-alive stream into an exit. It logs nothing, because etcdctl logs only failed unary
+/// calls.
 fn stream_failed(session: &Session, error: &Error) -> Exit {
-    Exit::new(BAD_CONNECTION, session.words(error))
+    Exit::new(BAD_CONNECTION, session.error_message(error))
 }
 
-/// Reads the only argument as a lease's id. `usage` is the message for another number of arguments.
+/// Parses the only argument as a lease's id. Fails with the message `usage` unless there is exactly one argument.
 fn id_argument(call: &Call, usage: &str) -> Result<i64, Exit> {
     if call.args().len() != 1 {
         return Err(bad_args(usage));
@@ -106,7 +113,8 @@ fn id_argument(call: &Call, usage: &str) -> Result<i64, Exit> {
     parse_id(&call.text(0)?).map_err(|why| bad_args(format!("bad lease ID arg ({why}), expecting ID in Hex")))
 }
 
-/// Reads a lease's id. A client may choose a negative one, which etcdctl prints with a sign, and mechictl as 64 bits.
+/// Parses a hexadecimal lease id. Ids can be negative. etcdctl prints such an id with a minus sign and mechictl prints
+/// it in two's complement, so both forms are accepted.
 pub(super) fn parse_id(text: &str) -> Result<i64, String> {
     parse_int(text, 16).or_else(|why| parse_uint(text, 16).map(u64::cast_signed).map_err(|_| why))
 }

@@ -27,7 +27,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let interruption = interrupted()?;
     tokio::pin!(interruption);
 
-    let mut place = session.done(Place::take(session.patient(), name, ttl, "")).await?;
+    let mut place = session.ask_or_exit(Place::take(session.client_without_timeout(), name, ttl, "")).await?;
     wait_for_turn(&session, &mut place, &mut interruption, "mutex: session is expired").await?;
 
     if !command_line.is_empty() {
@@ -36,7 +36,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         return outcome;
     }
 
-    let own = session.done(place.read()).await?;
+    let own = session.ask_or_exit(place.read()).await?;
     if own.kvs.is_empty() {
         return Err(Exit::new(ERROR, "lock lost on init"));
     }
@@ -44,7 +44,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     hold(&session, &mut place, interruption, "session expired").await
 }
 
-/// Waits until `place` is the first in its queue. At an interruption, it leaves the queue and fails.
+/// Waits until our key, `place`, is the first in the queue of candidates. If interrupted, leaves the queue and fails.
 pub(super) async fn wait_for_turn(
     session: &Session,
     place: &mut Place,
@@ -64,7 +64,7 @@ pub(super) async fn wait_for_turn(
     }
 }
 
-/// Keeps `place` until an interruption, and then leaves it. Fails if its lease is lost before that.
+/// Holds the lock or the leadership until interrupted, and then releases it. Fails if the lease is lost first.
 pub(super) async fn hold(
     session: &Session,
     place: &mut Place,
@@ -83,7 +83,7 @@ pub(super) async fn leave(session: &Session, place: &Place) -> Result<(), Exit> 
 }
 
 fn failed(session: &Session, error: &Error) -> Exit {
-    Exit::new(ERROR, session.words(error))
+    Exit::new(ERROR, session.error_message(error))
 }
 
 /// Completes at the first SIGINT or SIGTERM.
@@ -100,7 +100,8 @@ pub(super) fn interrupted() -> Result<impl Future<Output = ()>, Exit> {
     })
 }
 
-/// Runs a program, with the key and the fencing revision in `ETCD_<kind>_KEY` and `ETCD_<kind>_REV`.
+/// Runs a program with our key in `ETCD_<kind>_KEY`. `ETCD_<kind>_REV` gets the revision at which we acquired the lock
+/// or the leadership, which the program can use as a fencing token.
 pub(super) async fn execute(place: &Place, kind: &str, words: &[Vec<u8>]) -> Result<(), Exit> {
     let (program, args) = words.split_first().expect("the caller has a command");
     let mut command = command(program, args);

@@ -10,7 +10,8 @@ use bytes::Bytes;
 use mechi_client::pb::RangeRequest;
 use mechi_client::{Client, Error};
 
-/// Keys of one request. The next request skips the rest of the last folder, however large it is.
+/// The number of keys per request. If a page ends inside a subfolder, the next request skips the rest of that
+/// subfolder.
 const PAGE_KEYS: i64 = 500;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
@@ -23,7 +24,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     let mut level = Level::new(&folder, b"");
-    while let Some(names) = session.done(level.next_page(&session.client)).await? {
+    while let Some(names) = session.ask_or_exit(level.next_page(&session.client)).await? {
         for name in names {
             say!("{}", shown(&name));
         }
@@ -31,36 +32,36 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// The keys and folders of one level, at one revision.
+/// A paged listing of the keys and subfolders directly inside one folder, at one revision.
 pub(super) struct Level {
-    folder_bytes: usize,
+    folder_length: usize,
     /// The request for the next page.
     request: RangeRequest,
     is_done: bool,
 }
 
 impl Level {
-    /// Begins at the name `from`, or at the first one if that is later.
+    /// Lists `folder`, skipping the keys that sort before `from`.
     pub(super) fn new(folder: &[u8], from: &[u8]) -> Self {
         let keys = Extent::Prefix.keys(folder);
         let key = keys.key.max(Bytes::copy_from_slice(from));
         let request =
             RangeRequest { key, range_end: keys.end, limit: PAGE_KEYS, keys_only: true, ..Default::default() };
-        Self { folder_bytes: folder.len(), request, is_done: false }
+        Self { folder_length: folder.len(), request, is_done: false }
     }
 
-    /// Reads what the member has, which needs no quorum.
+    /// Chooses whether to read the member's local state, which needs no quorum.
     pub(super) fn serializable(mut self, is_serializable: bool) -> Self {
         self.request.serializable = is_serializable;
         self
     }
 
-    /// The revision of the first page; 0 before it.
+    /// The revision of the listing; 0 until the first page has been read.
     pub(super) fn revision(&self) -> i64 {
         self.request.revision
     }
 
-    /// The next whole names; `None` after the last.
+    /// Returns the next page of keys and subfolders, each with its full path; `None` after the last page.
     pub(super) async fn next_page(&mut self, client: &Client) -> Result<Option<Vec<Bytes>>, Error> {
         if self.is_done {
             return Ok(None);
@@ -79,9 +80,10 @@ impl Level {
                 continue;
             }
 
-            if let Some(offset) = key[self.folder_bytes..].iter().position(|byte| *byte == b'/') {
-                // The key is in a subfolder. All its keys are skipped, since `0` is the character after `/`.
-                let slash = self.folder_bytes + offset;
+            if let Some(offset) = key[self.folder_length..].iter().position(|byte| *byte == b'/') {
+                // The key is in a subfolder. Skip the rest of `subfolder/` by continuing at `subfolder0`, since `0` is
+                // the character after `/`.
+                let slash = self.folder_length + offset;
                 self.request.key = [&key[..slash], b"0"].concat().into();
                 names.push(key.slice(..=slash));
             } else {

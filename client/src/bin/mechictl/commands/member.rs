@@ -27,11 +27,11 @@ pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     check_urls(&urls)?;
-    let response = session.done(session.client.member_add(urls, call.flags.on("learner"))).await?;
+    let response = session.ask_or_exit(session.client.member_add(urls, call.flags.on("learner"))).await?;
     print_added(&session, &name, &given_urls, &response)
 }
 
-/// The error for further arguments of `member add`, which may be URLs that lack their flag.
+/// The error for extra arguments of `member add`. Suggests `--peer-urls` for each argument that looks like a URL.
 fn too_many_arguments(args: &[Vec<u8>]) -> Exit {
     let mut message = "too many arguments".to_owned();
     for arg in args {
@@ -75,7 +75,7 @@ pub(super) async fn remove(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     let id = resolve_id(&session, &wanted, bad_id).await?;
-    let response = session.done(session.client.member_remove(id)).await?;
+    let response = session.ask_or_exit(session.client.member_remove(id)).await?;
     session.print(&Reply::MemberRemove(id, response))
 }
 
@@ -87,21 +87,22 @@ pub(super) async fn replace(call: &mut Call) -> Result<(), Exit> {
     let wanted = call.text(0)?;
 
     let mut session = Session::open(call).await?;
-    let members = session.done(session.client.member_list(true)).await?.members;
+    let members = session.ask_or_exit(session.client.member_list(true)).await?.members;
     let old = find(&members, &wanted).map_err(|why| Exit::new(ERROR, why))?;
     let name = if old.name.is_empty() { &wanted } else { &old.name };
     let urls = old.peer_ur_ls.join(",");
 
-    let removed = session.done(session.client.member_remove(old.id)).await?;
+    let removed = session.ask_or_exit(session.client.member_remove(old.id)).await?;
     session.print(&Reply::MemberRemove(old.id, removed.clone()))?;
 
-    // The removed member stops. If it has answered, it may be the only endpoint.
+    // The removed member stops. If it answered this request itself, it may be our only endpoint, so switch to the
+    // remaining members.
     if removed.header.is_some_and(|header| header.member_id == old.id) {
         let remaining: Vec<String> = removed.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
         session = session.at_any(&remaining)?;
     }
 
-    match session.done(session.client.member_add(old.peer_ur_ls.clone(), old.is_learner)).await {
+    match session.ask_or_exit(session.client.member_add(old.peer_ur_ls.clone(), old.is_learner)).await {
         Ok(added) => print_added(&session, name, &urls, &added),
         Err(exit) => {
             complain(&format!(
@@ -129,7 +130,7 @@ pub(super) async fn shrink(call: &mut Call) -> Result<(), Exit> {
     }
 
     let session = Session::open(call).await?;
-    let mut members = session.done(session.client.member_list(true)).await?.members;
+    let mut members = session.ask_or_exit(session.client.member_list(true)).await?.members;
     members.retain(|member| leaving.iter().any(|peer| member.peer_ur_ls.contains(&peer.url)));
     remove_all(&session, members).await
 }
@@ -142,7 +143,7 @@ async fn remove_all(session: &Session, mut members: Vec<Member>) -> Result<(), E
         let mut last_refusal = None;
 
         for member in std::mem::take(&mut members) {
-            match session.done(session.client.member_remove(member.id)).await {
+            match session.ask_or_exit(session.client.member_remove(member.id)).await {
                 Ok(response) => session.print(&Reply::MemberRemove(member.id, response))?,
                 Err(refusal) => {
                     last_refusal = Some(refusal);
@@ -191,7 +192,7 @@ pub(super) async fn token(call: &mut Call) -> Result<(), Exit> {
     let ttl = i64::try_from(call.flags.duration("ttl").as_secs()).unwrap_or(i64::MAX);
 
     let session = Session::open(call).await?;
-    let join = session.done(session.client.join_token(ttl)).await?;
+    let join = session.ask_or_exit(session.client.join_token(ttl)).await?;
     if session.printer.format == Format::Json {
         say_json(Object::new().text("token", &join.token).text("peer_url", &join.peer_url).raw("ttl", ttl).end());
         return Ok(());
@@ -214,7 +215,7 @@ pub(super) async fn update(call: &mut Call) -> Result<(), Exit> {
     let session = Session::open(call).await?;
     check_urls(&urls)?;
     let id = resolve_id(&session, &wanted, bad_id).await?;
-    let response = session.done(session.client.member_update(id, urls)).await?;
+    let response = session.ask_or_exit(session.client.member_update(id, urls)).await?;
     session.print(&Reply::MemberUpdate(id, response))
 }
 
@@ -222,7 +223,7 @@ pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
     let is_linearizable = !is_serializable(&call.flags)?;
 
     let session = Session::open(call).await?;
-    let response = session.done(session.client.member_list(is_linearizable)).await?;
+    let response = session.ask_or_exit(session.client.member_list(is_linearizable)).await?;
     session.print(&Reply::MemberList(response))
 }
 
@@ -231,7 +232,7 @@ pub(super) async fn promote(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     let id = resolve_id(&session, &wanted, bad_id).await?;
-    let response = session.done(session.client.member_promote(id)).await?;
+    let response = session.ask_or_exit(session.client.member_promote(id)).await?;
     session.print(&Reply::MemberPromote(id, response))
 }
 
@@ -247,8 +248,13 @@ fn bad_id(why: String) -> String {
     format!("bad member ID arg ({why}), expecting ID in Hex")
 }
 
-/// The id of the member that `wanted` means, by its name or its id. `as_etcdctl` words etcdctl's error for a bad id.
-pub(super) async fn resolve_id(session: &Session, wanted: &str, as_etcdctl: fn(String) -> String) -> Result<u64, Exit> {
+/// Resolves `wanted`, a member's name or id, to an id. When run as `etcdctl`, `bad_id_message` turns the parse error
+/// for a malformed id into the command's message.
+pub(super) async fn resolve_id(
+    session: &Session,
+    wanted: &str,
+    bad_id_message: fn(String) -> String,
+) -> Result<u64, Exit> {
     // A name such as `db1` is a hexadecimal number, too. Only a long number is certainly an id.
     let number = parse_uint(wanted, 16);
     if let Ok(id) = number
@@ -257,12 +263,13 @@ pub(super) async fn resolve_id(session: &Session, wanted: &str, as_etcdctl: fn(S
         return Ok(id);
     }
 
-    let members = session.done(session.client.member_list(false)).await?.members;
+    let members = session.ask_or_exit(session.client.member_list(false)).await?.members;
     let why = match find(&members, wanted) {
         Ok(member) => return Ok(member.id),
         Err(why) => why,
     };
 
+    // If `find` failed although a member has this name, then several members matched.
     let is_ambiguous = members.iter().any(|member| has_name(member, wanted));
     if is_ambiguous {
         return Err(bad_args(why));
@@ -270,7 +277,7 @@ pub(super) async fn resolve_id(session: &Session, wanted: &str, as_etcdctl: fn(S
     match number {
         // The server will say that this id is unknown.
         Ok(id) => Ok(id),
-        Err(bad_number) if session.program.is_etcdctl() => Err(bad_args(as_etcdctl(bad_number))),
+        Err(bad_number) if session.program.is_etcdctl() => Err(bad_args(bad_id_message(bad_number))),
         Err(_) => Err(bad_args(why)),
     }
 }

@@ -21,7 +21,7 @@ use std::time::Duration;
 /// How often the number of copied keys and changes is printed, as by etcdctl.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Seconds to live of the lease that tells whether source and destination are one cluster.
+/// The TTL in seconds of the probe lease, with which we test whether source and destination are the same cluster.
 const PROBE_TTL: i64 = 60;
 
 /// Runs until it fails or is interrupted.
@@ -87,7 +87,7 @@ struct Mirror {
     /// Replaces `prefix` at the destination.
     new_prefix: Vec<u8>,
     ops_max: usize,
-    /// The number of keys and changes that the destination has taken.
+    /// The number of keys and changes written to the destination so far.
     copied: Arc<AtomicU64>,
 }
 
@@ -98,25 +98,27 @@ enum Stop {
 }
 
 impl Mirror {
-    /// Refuses to write into the range that it watches: each write would cause another, or overwrite a key.
+    /// Fails if source and destination are overlapping ranges of one cluster. Each mirrored write would then be
+    /// mirrored again, or would overwrite a source key.
     async fn refuse_loop(&self) -> Result<(), Exit> {
         let source = &self.source.client;
         let destination = &self.destination.client;
-        let at_source = |error| Exit::new(ERROR, self.at_source(&error));
-        let at_destination = |error| Exit::new(ERROR, self.at_destination(&error));
+        let source_error = |error| Exit::new(ERROR, self.source_error(&error));
+        let destination_error = |error| Exit::new(ERROR, self.destination_error(&error));
 
         let cluster_id = |header: Option<ResponseHeader>| header.map(|header| header.cluster_id);
-        let source_id = cluster_id(source.member_list(false).await.map_err(at_source)?.header);
-        let destination_id = cluster_id(destination.member_list(false).await.map_err(at_destination)?.header);
+        let source_id = cluster_id(source.member_list(false).await.map_err(source_error)?.header);
+        let destination_id = cluster_id(destination.member_list(false).await.map_err(destination_error)?.header);
         let prefixes_overlap = self.new_prefix.starts_with(&self.prefix) || self.prefix.starts_with(&self.new_prefix);
         if source_id != destination_id || !prefixes_overlap {
             return Ok(());
         }
 
-        // Two clusters that were started with the same flags may have the same id, but they share no lease.
-        let lease = destination.lease_grant(PROBE_TTL, 0).await.map_err(at_destination)?.id;
-        let is_one_cluster = source.lease_time_to_live(lease, false).await.map_err(at_source)?.ttl > 0;
-        destination.lease_revoke(lease).await.map_err(at_destination)?;
+        // Equal ids prove nothing, since two clusters started with the same flags may have the same id. So grant a
+        // lease at the destination, and check whether the source knows it.
+        let lease = destination.lease_grant(PROBE_TTL, 0).await.map_err(destination_error)?.id;
+        let is_one_cluster = source.lease_time_to_live(lease, false).await.map_err(source_error)?.ttl > 0;
+        destination.lease_revoke(lease).await.map_err(destination_error)?;
 
         if is_one_cluster {
             return Err(bad_args("source and destination are one cluster, so neither prefix may begin with the other"));
@@ -127,7 +129,7 @@ impl Mirror {
     /// Refuses a first revision that would skip changes which are yet to come.
     async fn refuse_future_revision(&self, first: i64) -> Result<(), Exit> {
         let response = self.source.client.get_with(Get::prefix(self.prefix.clone()).limit(1)).await;
-        let response = response.map_err(|error| Exit::new(ERROR, self.at_source(&error)))?;
+        let response = response.map_err(|error| Exit::new(ERROR, self.source_error(&error)))?;
 
         let current = response.header.unwrap_or_default().revision;
         if first > current + 1 {
@@ -136,7 +138,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Copies until something fails, and returns the message about that. It begins with the present keys, unless
+    /// Copies until something fails, and returns the error message. First copies the existing keys, unless
     /// `first_revision` is above 1.
     async fn copy(&self, first_revision: i64) -> String {
         let mut next = first_revision;
@@ -161,22 +163,23 @@ impl Mirror {
     /// Copies the present keys, and returns the revision at which they were read.
     async fn copy_keys(&self) -> Result<i64, String> {
         let mut pages = self.source.client.get_pages(Get::prefix(self.prefix.clone()));
-        while let Some(page) = pages.next().await.map_err(|error| self.at_source(&error))? {
+        while let Some(page) = pages.next().await.map_err(|error| self.source_error(&error))? {
             let puts: Vec<_> = page.kvs.into_iter().map(|kv| Event { kv: Some(kv), ..Event::default() }).collect();
             self.write(&puts).await?;
         }
         Ok(pages.revision())
     }
 
-    /// Copies the changes from revision `next` on, and advances it.
+    /// Copies the changes from revision `next` on, and advances `next` after each copied revision.
     async fn copy_changes(&self, next: &mut i64) -> Stop {
         let stop = |error: Error| match error {
             Error::WatchCompacted { .. } => Stop::Compacted,
-            error => Stop::Failed(self.at_source(&error)),
+            error => Stop::Failed(self.source_error(&error)),
         };
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
 
-        // Progress notifications keep a quiet watch ahead of the source's compactions, should it have to reconnect.
+        // Progress notifications advance the watch's revision while no key changes. Without them, a watch that
+        // reconnects might resume at a revision that the source has compacted.
         let options = WatchOptions::prefix(self.prefix.clone()).from_revision(*next).fragment().progress_notify();
         let mut watch = match self.source.client.watch(options).await {
             Ok(watch) => watch,
@@ -198,8 +201,8 @@ impl Mirror {
         }
     }
 
-    /// Applies events of different keys, in one transaction if they fit. It does not retry: a write whose outcome is
-    /// unknown could take effect after a later one.
+    /// Writes events to the destination, in one transaction if they fit. No two events may have the same key. It does
+    /// not retry: a write whose outcome is unknown could take effect after a later one.
     async fn write(&self, mut events: &[Event]) -> Result<(), String> {
         while !events.is_empty() {
             let written_count = self.write_first(events).await?;
@@ -231,7 +234,7 @@ impl Mirror {
             op_count += 1;
         }
 
-        self.destination.client.txn(txn).await.map_err(|error| self.at_destination(&error))?;
+        self.destination.client.txn(txn).await.map_err(|error| self.destination_error(&error))?;
         Ok(op_count)
     }
 
@@ -244,11 +247,11 @@ impl Mirror {
         Ok(new_key)
     }
 
-    fn at_source(&self, error: &Error) -> String {
-        format!("source: {}", self.source.words(error))
+    fn source_error(&self, error: &Error) -> String {
+        format!("source: {}", self.source.error_message(error))
     }
 
-    fn at_destination(&self, error: &Error) -> String {
-        format!("destination: {}", self.destination.words(error))
+    fn destination_error(&self, error: &Error) -> String {
+        format!("destination: {}", self.destination.error_message(error))
     }
 }

@@ -18,11 +18,11 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let endpoints = session.client.endpoints().to_vec();
     for endpoint in &endpoints {
         let member = session.at(endpoint)?;
-        let status = member.done(member.client.status()).await?;
+        let status = member.ask_or_exit(member.client.status()).await?;
 
         let is_leader = status.header.is_some_and(|header| header.member_id == status.leader);
         if is_leader {
-            let response = member.done(member.client.move_leader(target)).await?;
+            let response = member.ask_or_exit(member.client.move_leader(target)).await?;
             return session.print(&Reply::MoveLeader(status.leader, target, response));
         }
     }

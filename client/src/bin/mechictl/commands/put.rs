@@ -17,13 +17,13 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
 
     let session = Session::open(call).await?;
-    let response = session.done(session.client.put_with(Put::from(request))).await?;
+    let response = session.ask_or_exit(session.client.put_with(Put::from(request))).await?;
     session.print(&Reply::Put(response))
 }
 
 /// All of standard input, or `None` if it is empty or cannot be read.
 fn read_stdin() -> Option<Vec<u8>> {
-    // One byte more than allowed reveals a value that is too long.
+    // Read one byte more than allowed, so that the caller can detect a value that is too long.
     let mut input = std::io::stdin().lock().take(VALUE_BYTES_MAX + 1);
     let mut value = Vec::new();
     input.read_to_end(&mut value).ok()?;
@@ -42,8 +42,8 @@ pub(super) fn request(flags: &Flags, read: impl FnOnce() -> Option<Vec<u8>>) -> 
         return Err(bad_args("put command needs only 1 argument when 'ignore-value' is set"));
     }
     let value = match args.get(1) {
-        _ if ignore_value => Vec::new(),
         Some(value) => value.clone(),
+        None if ignore_value => Vec::new(),
         None => read().ok_or_else(missing)?,
     };
 

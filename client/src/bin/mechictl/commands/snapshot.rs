@@ -23,14 +23,15 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 const MIB: u64 = 1 << 20;
 
-/// The program that makes data directories: it is the one that will use them.
+/// The name of the server's program. Restores are delegated to it, since it knows the format of data directories.
 const SERVER: &str = "mechi";
 
-/// The flags with a text that `snapshot restore` passes on to the server's program.
+/// The string flags that `snapshot restore` passes on to the server's program.
 const RESTORE_FLAGS: [&str; 6] =
     ["data-dir", "wal-dir", "initial-cluster", "initial-cluster-token", "initial-advertise-peer-urls", "name"];
 
-/// Saves a member's snapshot. The file gets its name once it was read back and found whole.
+/// Saves a member's snapshot. The file is written as `NAME.part`, and renamed only after it has been read back and
+/// verified.
 pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     let [path] = call.args() else { return Err(bad_args("snapshot save expects one argument <filename>")) };
     let path = PathBuf::from(OsStr::from_bytes(path));
@@ -39,17 +40,18 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     if call.endpoints().len() > 1 {
         let endpoints = call.endpoints().join(" ");
         let why = format!("snapshot must be requested to one selected node, not multiple [{endpoints}]");
-        session = current_member(&session).await.ok_or_else(|| Exit::new(INTERRUPTED, why))?;
+        session = up_to_date_member(&session).await.ok_or_else(|| Exit::new(INTERRUPTED, why))?;
     }
     // As with etcdctl, there is no time limit unless it is given.
-    let client = if call.flags.changed("command-timeout") { session.client.clone() } else { session.patient() };
+    let client =
+        if call.flags.changed("command-timeout") { session.client.clone() } else { session.client_without_timeout() };
 
     let mut part = path.clone();
     part.as_mut_os_string().push(".part");
     let version = match download(&session, &client, &part, &path).await {
         Ok(version) => version,
         Err(why) => {
-            // Only the first error is reported.
+            // Ignore a failed cleanup, so that the download's error is reported.
             let _ = fs::remove_file(&part);
             return Err(Exit::new(INTERRUPTED, why));
         }
@@ -65,9 +67,9 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Chooses among several endpoints one that has all acknowledged writes. There is none without a quorum, or if the
-/// endpoints are of different clusters; then the user must choose, as always with etcdctl.
-async fn current_member(session: &Session) -> Option<Session> {
+/// Chooses an endpoint that has applied all acknowledged writes. Returns `None` if there is no quorum, if the endpoints
+/// belong to different clusters, or when run as `etcdctl`. The user must then choose one endpoint.
+async fn up_to_date_member(session: &Session) -> Option<Session> {
     if session.program.is_etcdctl() {
         return None;
     }
@@ -80,7 +82,9 @@ async fn current_member(session: &Session) -> Option<Session> {
     for (member, response) in members.into_iter().zip(responses) {
         match response {
             Ok(response) => current.push((response.header.unwrap_or_default().cluster_id, member)),
-            Err(error) => complain(&format!("{}: {}", member.client.endpoints()[0], one_line(&member.words(&error)))),
+            Err(error) => {
+                complain(&format!("{}: {}", member.client.endpoints()[0], one_line(&member.error_message(&error))))
+            }
         }
     }
 
@@ -113,7 +117,7 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
 
     let written_bytes = AtomicU64::new(0);
     let copy = async {
-        // The file is written in small steps, since the member may use the same disk and cores.
+        // The file is written in small steps, so as not to delay a member that shares this machine's disk and cores.
         let steps = mechi_bulk::Steps::default();
         let mut chunk = Some(first);
         while let Some(SnapshotResponse { blob, .. }) = chunk {
@@ -165,7 +169,7 @@ pub(super) fn status(call: &mut Call) -> Result<(), Exit> {
     printer.print(&Reply::SnapshotStatus(status, call.program.is_etcdctl()))
 }
 
-/// Makes a member's data directory from a snapshot: runs the server's program, which writes the form that it reads.
+/// Creates a member's data directory from a snapshot, by replacing this process with `mechi import`.
 pub(super) fn restore(call: &Call) -> Result<(), Exit> {
     let [path] = call.args() else { return Err(bad_args("snapshot restore requires exactly one argument")) };
     let flags = &call.flags;
@@ -194,8 +198,8 @@ pub(super) fn restore(call: &Call) -> Result<(), Exit> {
     Err(Exit::new(ERROR, format!("run {}: {why}", command.get_program().display())))
 }
 
-/// By how much the revision is raised. That takes both `--bump-revision` and `--mark-compacted`, so an explicit flag
-/// is refused if the other one cancels it.
+/// Returns by how much the restore raises the revision. Raising it requires both `--bump-revision` above 0 and
+/// `--mark-compacted`. Fails if the user explicitly enables one of the two and disables the other.
 fn revision_bump(call: &Call) -> Result<i64, Exit> {
     let flags = &call.flags;
     let bump = flags.number("bump-revision");
@@ -213,7 +217,8 @@ fn revision_bump(call: &Call) -> Result<i64, Exit> {
     Ok(if marks_compacted { bump } else { 0 })
 }
 
-/// The server's program beside this one, or else the one on the PATH.
+/// The path of the server's program: in mechictl's own directory if it exists there, or else a bare name to look up in
+/// PATH.
 pub(super) fn server() -> OsString {
     let beside = std::env::current_exe().ok().map(|own| own.with_file_name(SERVER));
     beside.filter(|program| program.exists()).map_or(SERVER.into(), PathBuf::into_os_string)

@@ -1,4 +1,5 @@
-//! `txn`: reads compares, operations if they hold, and operations otherwise; an empty line ends each part.
+//! `txn`: reads a transaction from standard input. It has three parts, each ended by an empty line: the compares, the
+//! operations to run if they all hold, and the operations to run otherwise.
 
 use super::{del, get, put};
 use crate::call::Call;
@@ -27,7 +28,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     let request = read_request(is_interactive)?;
-    let response = session.done(session.patient().txn(Txn::from(request))).await?;
+    let response = session.ask_or_exit(session.client_without_timeout().txn(Txn::from(request))).await?;
     session.print(&Reply::Txn(response))
 }
 
@@ -69,7 +70,7 @@ fn read_part<T>(input: &mut impl BufRead, parse: impl Fn(&[u8]) -> Result<T, Exi
     }
 }
 
-/// Trims a line; Unicode's spaces only if it is valid UTF-8.
+/// Trims whitespace from a line. If the line is valid UTF-8, also trims Unicode spaces and a byte order mark.
 fn trimmed(line: &[u8]) -> &[u8] {
     std::str::from_utf8(line).map_or(line.trim_ascii(), |text| text.trim_start_matches('\u{feff}').trim().as_bytes())
 }
@@ -83,7 +84,7 @@ fn parse_compare(line: &[u8]) -> Result<Compare, Exit> {
     let found = comparison(&line[open + 1..]);
     let target = String::from_utf8_lossy(&line[..open]);
     let operator = String::from_utf8_lossy(&found.operator);
-    if found.read != 3 {
+    if found.parsed_parts != 3 {
         let key = quote(&found.key);
         let value = quote(&found.value);
         return Err(malformed(format!("; got {target}({key}) {operator} {value}")));

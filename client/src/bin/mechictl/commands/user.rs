@@ -27,7 +27,7 @@ pub(super) async fn add(call: &mut Call) -> Result<(), Exit> {
     };
 
     let session = Session::open(call).await?;
-    let response = session.done(session.patient().user_add(name.clone(), password)).await?;
+    let response = session.ask_or_exit(session.client_without_timeout().user_add(name.clone(), password)).await?;
     session.print(&Reply::UserAdd(name, response))
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn delete(call: &mut Call) -> Result<(), Exit> {
     expect_one_argument(call, "user delete command requires user name as its argument")?;
     let session = Session::open(call).await?;
     let name = call.text(0)?;
-    let response = session.done(session.patient().user_delete(name.clone())).await?;
+    let response = session.ask_or_exit(session.client_without_timeout().user_delete(name.clone())).await?;
     session.print(&Reply::UserDelete(name, response))
 }
 
@@ -51,8 +51,8 @@ pub(super) async fn get(call: &mut Call) -> Result<(), Exit> {
     expect_one_argument(call, "user get command requires user name as its argument")?;
     let session = Session::open(call).await?;
     let name = call.text(0)?;
-    let client = session.patient();
-    let response = session.done(client.user_get(name.clone())).await?;
+    let client = session.client_without_timeout();
+    let response = session.ask_or_exit(client.user_get(name.clone())).await?;
     if !call.flags.on("detail") {
         return session.print(&Reply::UserGet(name, response));
     }
@@ -60,7 +60,7 @@ pub(super) async fn get(call: &mut Call) -> Result<(), Exit> {
     say!("User: {name}");
     for role in response.roles {
         say!("");
-        let response = session.done(client.role_get(role.clone())).await?;
+        let response = session.ask_or_exit(client.role_get(role.clone())).await?;
         session.print(&Reply::RoleGet(role, response))?;
     }
     Ok(())
@@ -71,7 +71,7 @@ pub(super) async fn list(call: &mut Call) -> Result<(), Exit> {
         return Err(bad_args("user list command requires no arguments"));
     }
     let session = Session::open(call).await?;
-    let response = session.done(session.patient().user_list()).await?;
+    let response = session.ask_or_exit(session.client_without_timeout().user_list()).await?;
     session.print(&Reply::UserList(response))
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn passwd(call: &mut Call) -> Result<(), Exit> {
     let name = call.text(0)?;
     let password = new_password(call, &name)?;
     let session = Session::open(call).await?;
-    let response = session.done(session.patient().user_change_password(name, password)).await?;
+    let response = session.ask_or_exit(session.client_without_timeout().user_change_password(name, password)).await?;
     session.print(&Reply::UserPasswd(response))
 }
 
@@ -92,7 +92,8 @@ pub(super) async fn grant_role(call: &mut Call) -> Result<(), Exit> {
     let user = call.text(0)?;
     let role = call.text(1)?;
 
-    let response = session.done(session.patient().user_grant_role(user.clone(), role.clone())).await?;
+    let response =
+        session.ask_or_exit(session.client_without_timeout().user_grant_role(user.clone(), role.clone())).await?;
     session.print(&Reply::UserGrantRole(user, role, response))
 }
 
@@ -104,7 +105,8 @@ pub(super) async fn revoke_role(call: &mut Call) -> Result<(), Exit> {
     let user = call.text(0)?;
     let role = call.text(1)?;
 
-    let response = session.done(session.patient().user_revoke_role(user.clone(), role.clone())).await?;
+    let response =
+        session.ask_or_exit(session.client_without_timeout().user_revoke_role(user.clone(), role.clone())).await?;
     session.print(&Reply::UserRevokeRole(user, role, response))
 }
 

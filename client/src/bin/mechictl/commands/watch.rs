@@ -64,13 +64,13 @@ async fn interactive(call: &mut Call, env: &FromEnvironment) -> Result<(), Exit>
                     Err(why) => complain(&format!("Invalid command {line} ({why})")),
                 }
             }
-            Some(b"progress") => session.done(session.client.watch_progress()).await?,
+            Some(b"progress") => session.ask_or_exit(session.client.watch_progress()).await?,
             Some(_) => complain(&format!("Invalid command {line} (only support watch)")),
         }
     }
 }
 
-/// Reads a line, without its end. The end of the input is an error.
+/// Reads a line, without its line feed. The end of the input is an error.
 async fn read_line(input: &mut BufReader<Stdin>) -> Result<Vec<u8>, Exit> {
     let failed = |why: &str| Exit::new(INVALID_INPUT, format!("error reading watch request line: {why}"));
 
@@ -85,7 +85,7 @@ async fn read_line(input: &mut BufReader<Stdin>) -> Result<Vec<u8>, Exit> {
 
 /// Opens a watch, and leaves its events to a task.
 async fn follow_in_background(session: Session, options: WatchOptions, command: Vec<Vec<u8>>) -> Result<(), Exit> {
-    // The watch must exist before the next line, which may request its progress.
+    // Open the watch before the next input line is read, since that line may request the watch's progress.
     let watch = open(&session, options).await?;
 
     tokio::spawn(async move {
@@ -122,13 +122,13 @@ fn options(args: &[Vec<u8>], flags: &Flags) -> Result<WatchOptions, String> {
 }
 
 async fn open(session: &Session, options: WatchOptions) -> Result<Watch, Exit> {
-    match session.patient().watch(options).await {
+    match session.client_without_timeout().watch(options).await {
         Ok(watch) => Ok(watch),
         Err(error @ (Error::WatchCompacted { .. } | Error::WatchCanceled { .. })) => {
-            canceled(session, &error).await?;
+            print_cancellation(session, &error).await?;
             Err(Exit::new(INTERRUPTED, CANCELED))
         }
-        Err(error) => Err(Exit::new(BAD_ARGS, session.words(&error))),
+        Err(error) => Err(Exit::new(BAD_ARGS, session.error_message(&error))),
     }
 }
 
@@ -137,7 +137,7 @@ async fn follow(session: &Session, mut watch: Watch, command: &[Vec<u8>]) -> Res
     while let Some(batch) = watch.next().await {
         match batch {
             Ok(batch) => print(session, &batch, command).await?,
-            Err(error) => return canceled(session, &error).await,
+            Err(error) => return print_cancellation(session, &error).await,
         }
     }
     Ok(())
@@ -158,19 +158,20 @@ async fn print(session: &Session, batch: &Batch, command: &[Vec<u8>]) -> Result<
 }
 
 /// Prints why the server ended the watch, and its last response.
-async fn canceled(session: &Session, error: &Error) -> Result<(), Exit> {
+async fn print_cancellation(session: &Session, error: &Error) -> Result<(), Exit> {
     let (reason, compact_revision) = match error {
         Error::WatchCompacted { compact_revision } => {
             ("etcdserver: mvcc: required revision has been compacted".to_owned(), *compact_revision)
         }
         Error::WatchCanceled { reason } => (reason.clone(), 0),
-        other => (session.words(other), 0),
+        other => (session.error_message(other), 0),
     };
     complain(&format!("watch was canceled ({reason})"));
 
     let mut last = WatchResponse { canceled: true, compact_revision, ..WatchResponse::default() };
     if session.printer.format != Format::Simple {
-        // The last response's header names the member, but has no revision.
+        // The library does not return the server's final response, so rebuild its header from the member's status. That
+        // header identifies the member, but has no revision.
         let header = session.client.status().await.ok().and_then(|status| status.header);
         last.header = header.map(|header| mechi_client::pb::ResponseHeader { revision: 0, ..header });
     }

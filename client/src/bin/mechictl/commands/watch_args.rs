@@ -3,9 +3,9 @@
 use crate::cli::flags::{Flags, Malformed};
 use crate::cli::table::{HELP_FLAG, WATCH};
 
-const NUMBER: &str = "bad number of arguments";
-const CONFLICT: &str = "bad number of arguments (found conflicting environment key)";
-const SEPARATOR: &str = "bad number of arguments (found separator --, but no commands)";
+const BAD_ARGUMENT_COUNT: &str = "bad number of arguments";
+const CONFLICTING_KEY: &str = "bad number of arguments (found conflicting environment key)";
+const MISSING_COMMAND: &str = "bad number of arguments (found separator --, but no commands)";
 
 /// `ETCDCTL_WATCH_KEY` and `ETCDCTL_WATCH_RANGE_END`; empty if they are not set.
 #[derive(Clone, Debug, Default)]
@@ -14,14 +14,14 @@ pub(super) struct FromEnvironment {
     pub(super) end: Vec<u8>,
 }
 
-/// The arguments for the keys and for the program.
+/// The arguments of a watch, split into the keys to watch and the command to run for each event.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Words {
     pub(super) keys: Vec<Vec<u8>>,
     pub(super) command: Vec<Vec<u8>>,
 }
 
-/// Parses the command line: `all` has all words, `args` those that are not flags.
+/// Parses the command line. `all` contains every word of it, and `args` only the words that are not flags.
 pub(super) fn of_command_line(all: &[Vec<u8>], args: &[Vec<u8>], env: &FromEnvironment) -> Result<Words, String> {
     let words = match all.iter().position(|word| word == b"watch") {
         Some(position) => &all[position + 1..],
@@ -30,12 +30,12 @@ pub(super) fn of_command_line(all: &[Vec<u8>], args: &[Vec<u8>], env: &FromEnvir
     let command = command_after_separator(words)?;
 
     if env.key.is_empty() && words.is_empty() {
-        return Err(NUMBER.into());
+        return Err(BAD_ARGUMENT_COUNT.into());
     }
-    // The arguments end with the command's words, so any more of them are keys.
+    // `args` ends with the words of the command to run, so any words before these are keys.
     let has_key_argument = args.len() > command.len();
     if !env.key.is_empty() && has_key_argument {
-        return Err(CONFLICT.into());
+        return Err(CONFLICTING_KEY.into());
     }
 
     Ok(split(args, command, env))
@@ -51,10 +51,10 @@ pub(super) fn of_line(line: &[Vec<u8>], env: &FromEnvironment) -> Result<(Words,
 
     if command.is_empty() {
         if env.key.is_empty() && flags.args.is_empty() {
-            return Err(NUMBER.into());
+            return Err(BAD_ARGUMENT_COUNT.into());
         }
         if !env.key.is_empty() && !flags.args.is_empty() {
-            return Err(CONFLICT.into());
+            return Err(CONFLICTING_KEY.into());
         }
     }
 
@@ -67,12 +67,13 @@ fn command_after_separator(words: &[Vec<u8>]) -> Result<&[Vec<u8>], String> {
 
     let command = &words[separator + 1..];
     if command.is_empty() {
-        return Err(SEPARATOR.into());
+        return Err(MISSING_COMMAND.into());
     }
     Ok(command)
 }
 
-/// Takes the keys from the environment, and from the arguments before the last mention of the program.
+/// Collects the keys from the environment and from `args`. Like etcdctl, it assumes that the command starts at the last
+/// word that equals the program's name, and drops everything from there on.
 fn split(args: &[Vec<u8>], command: &[Vec<u8>], env: &FromEnvironment) -> Words {
     let mut keys: Vec<Vec<u8>> = [&env.key, &env.end].into_iter().filter(|word| !word.is_empty()).cloned().collect();
     keys.extend_from_slice(args);
@@ -114,9 +115,9 @@ mod tests {
 
     #[test]
     fn invalid_watch_arguments_are_refused() {
-        assert_eq!(given("x watch", ""), Err(NUMBER.into()));
-        assert_eq!(given("x watch foo --", ""), Err(SEPARATOR.into()));
-        assert_eq!(given("x watch foo", "foo"), Err(CONFLICT.into()));
-        assert_eq!(given("x watch foo -- echo hi", "foo"), Err(CONFLICT.into()));
+        assert_eq!(given("x watch", ""), Err(BAD_ARGUMENT_COUNT.into()));
+        assert_eq!(given("x watch foo --", ""), Err(MISSING_COMMAND.into()));
+        assert_eq!(given("x watch foo", "foo"), Err(CONFLICTING_KEY.into()));
+        assert_eq!(given("x watch foo -- echo hi", "foo"), Err(CONFLICTING_KEY.into()));
     }
 }

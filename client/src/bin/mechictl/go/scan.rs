@@ -1,12 +1,13 @@
-//! Parses comparisons like `fmt.Sscanf("%q) %s %q")`, and splits lines into words.
+//! Parses the input of `txn` and of an interactive `watch` as etcdctl does: it reads comparisons like Go's
+//! `fmt.Sscanf("%q) %s %q")`, and splits lines into words.
 
 use mechi_text::quote::unquote;
 
-/// The parts of a comparison after its target; missing ones are empty.
+/// The key, operator and value of a comparison such as `mod("key") > "5"`. Parts that could not be parsed are empty.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Comparison {
     /// How many of the three parts were parsed.
-    pub(crate) read: usize,
+    pub(crate) parsed_parts: usize,
     pub(crate) key: Vec<u8>,
     pub(crate) operator: Vec<u8>,
     pub(crate) value: Vec<u8>,
@@ -23,7 +24,7 @@ pub(crate) fn comparison(text: &[u8]) -> Comparison {
 fn fill(text: &[u8], found: &mut Comparison) -> Option<()> {
     let (key, rest) = quoted(text)?;
     found.key = key;
-    found.read = 1;
+    found.parsed_parts = 1;
 
     let rest = without_spaces(rest.strip_prefix(b")")?);
     let end = rest.iter().position(|&byte| is_space(byte)).unwrap_or(rest.len());
@@ -32,15 +33,16 @@ fn fill(text: &[u8], found: &mut Comparison) -> Option<()> {
     }
     let (operator, rest) = rest.split_at(end);
     found.operator = operator.to_vec();
-    found.read = 2;
+    found.parsed_parts = 2;
 
     let (value, _) = quoted(rest)?;
     found.value = value;
-    found.read = 3;
+    found.parsed_parts = 3;
     Some(())
 }
 
-/// Parses a quoted string after spaces. Returns it with the rest. Within back quotes there are no escapes.
+/// Skips spaces and parses a quoted string. Returns the string and the text after it. There are no escapes within back
+/// quotes.
 fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let text = without_spaces(text);
     if let Some(raw) = text.strip_prefix(b"`") {
@@ -100,7 +102,7 @@ pub(crate) fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, String> {
 
 /// The end of the word at the start of `text`.
 ///
-/// The pattern is `"(?:[^"\\]|\\.)*"|'[^']*'|[^'"\s]\S*[^'"\s]?`.
+/// etcdctl uses the pattern `"(?:[^"\\]|\\.)*"|'[^']*'|[^'"\s]\S*[^'"\s]?`.
 fn word_end(text: &[u8]) -> Option<usize> {
     match text[0] {
         b'"' => closing_quote(text),
@@ -122,19 +124,19 @@ mod tests {
     fn a_comparison_is_parsed_up_to_the_first_mismatch() {
         let found = comparison(br#""a\x00b") > "7" and more"#);
         assert_eq!(
-            (found.read, &found.key[..], &found.operator[..], &found.value[..]),
+            (found.parsed_parts, &found.key[..], &found.operator[..], &found.value[..]),
             (3, &b"a\0b"[..], &b">"[..], &b"7"[..])
         );
-        assert_eq!(comparison(b"key) = \"1\"").read, 0);
-        assert_eq!(comparison(b"\"key\" = \"1\"").read, 1);
-        assert_eq!(comparison(b"\"key\") = 1").read, 2);
-        assert_eq!(comparison(b"`k`)=  \"1\"").read, 3);
+        assert_eq!(comparison(b"key) = \"1\"").parsed_parts, 0);
+        assert_eq!(comparison(b"\"key\" = \"1\"").parsed_parts, 1);
+        assert_eq!(comparison(b"\"key\") = 1").parsed_parts, 2);
+        assert_eq!(comparison(b"`k`)=  \"1\"").parsed_parts, 3);
     }
 
     #[test]
     fn bytes_that_are_not_utf8_are_kept() {
         let found = comparison(b"\"gr\xf6\") = `\xdfe`");
-        assert_eq!((found.read, &found.key[..], &found.value[..]), (3, &b"gr\xf6"[..], &b"\xdfe"[..]));
+        assert_eq!((found.parsed_parts, &found.key[..], &found.value[..]), (3, &b"gr\xf6"[..], &b"\xdfe"[..]));
         let read = words(b"put gr\xf6 'a \xdf' \"\xff\"").expect("words");
         assert_eq!(read, [&b"put"[..], b"gr\xf6", b"a \xdf", b"\xff"]);
     }

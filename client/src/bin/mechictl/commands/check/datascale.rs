@@ -10,8 +10,9 @@ use mechi_text::quote::quote;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes of a key's random part, and of a value.
-const HALF_BYTES: usize = 512;
+/// The length of each key, not counting the prefix.
+const KEY_BYTES: usize = 512;
+const VALUE_BYTES: usize = 512;
 
 struct Model {
     key_count: u64,
@@ -32,7 +33,7 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
     let prefix = call.flags.bytes("prefix").to_vec();
 
     let session = Session::open(call).await?;
-    let writers = session.others(client_count)?;
+    let writers = session.separate_clients(client_count)?;
     if has_keys(&session, &prefix).await? {
         let plain = String::from_utf8_lossy(&prefix);
         let why = format!("prefix {} has keys. Delete with etcdctl del --prefix {plain} first", quote(&prefix));
@@ -40,7 +41,7 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
 
     let bytes_before = resident(call, "before").await?;
-    let pair_bytes = 2 * HALF_BYTES;
+    let pair_bytes = KEY_BYTES + VALUE_BYTES;
     say!(
         "Start data scale check for work load [{key_count} key-value pairs, {pair_bytes} bytes per key-value, \
          {client_count} concurrent clients]."
@@ -48,8 +49,8 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
 
     let load = Load {
         prefix: prefix.clone(),
-        key_bytes: HALF_BYTES,
-        value_bytes: HALF_BYTES,
+        key_bytes: KEY_BYTES,
+        value_bytes: VALUE_BYTES,
         requests_max: key_count,
         end: None,
         pace: None,
@@ -59,7 +60,7 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
     let stats = bar::until(key_count, || done.load(Ordering::Relaxed), writing).await;
     let bytes_after = resident(call, "after").await?;
 
-    let revision = session.done(delete(&session.client, &prefix)).await?;
+    let revision = session.ask_or_exit(delete(&session.client, &prefix)).await?;
     if call.flags.on("auto-compact") {
         compact(&session, revision).await?;
     }
@@ -72,7 +73,7 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// The memory of the first endpoint. `when` says in an error whether that was before or after the load.
+/// Reads the first endpoint's resident memory in bytes. `when` is "before" or "after", for the error message.
 async fn resident(call: &Call, when: &str) -> Result<f64, Exit> {
     let endpoint = call.flags.list("endpoints").first().map_or("", |word| word.trim());
     memory::resident(endpoint).await.map_err(|why| {

@@ -1,6 +1,6 @@
 //! Writes at a constant rate with many clients, and measures latencies.
 
-use crate::session::words;
+use crate::session::etcdctl_message;
 use mechi_client::Client;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// Limits requests to `per_second`. Missed ones are not caught up.
+/// Spaces requests evenly at a fixed rate. After a delay it does not send a burst to catch up.
 pub(super) struct Pace {
     gap: Duration,
     last: Mutex<Instant>,
@@ -120,13 +120,13 @@ async fn write(
         let begun = Instant::now();
         match client.put(key(&load, hasher.finish()), value.clone()).await {
             Ok(_) => stats.latencies.push(begun.elapsed().as_secs_f64()),
-            Err(error) => *stats.errors.entry(words(&error)).or_default() += 1,
+            Err(error) => *stats.errors.entry(etcdctl_message(&error)).or_default() += 1,
         }
         done.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// The prefix, a random number in base 128, and zeros.
+/// Builds a key: the prefix, then `number` as a varint, padded with zeros to `key_bytes`.
 fn key(load: &Load, mut number: u64) -> Vec<u8> {
     let mut key = load.prefix.clone();
     key.resize(load.prefix.len() + load.key_bytes, 0);

@@ -40,9 +40,10 @@ impl Size {
     }
 }
 
-/// Whether a prefix has keys. A check must not use such a prefix, since it deletes all of it at its end.
+/// Whether a prefix has keys. A check must not use such a prefix, since its cleanup deletes every key with the prefix.
 async fn has_keys(session: &Session, prefix: &[u8]) -> Result<bool, Exit> {
-    let response = session.done(session.patient().get_with(Get::prefix(prefix.to_vec()).limit(1))).await?;
+    let response =
+        session.ask_or_exit(session.client_without_timeout().get_with(Get::prefix(prefix.to_vec()).limit(1))).await?;
     Ok(!response.kvs.is_empty())
 }
 
@@ -55,7 +56,7 @@ async fn delete(client: &Client, prefix: &[u8]) -> Result<i64, mechi_client::Err
 
 async fn compact(session: &Session, revision: i64) -> Result<(), Exit> {
     say!("Compacting with revision {revision}");
-    session.done(session.client.with_timeout(CLEANUP_TIMEOUT).compact_physical(revision)).await?;
+    session.ask_or_exit(session.client.with_timeout(CLEANUP_TIMEOUT).compact_physical(revision)).await?;
     say!("Compacted with revision {revision}");
     Ok(())
 }
@@ -65,7 +66,7 @@ async fn defragment(session: &Session) -> Result<(), Exit> {
         let name = quote(endpoint.as_bytes());
         say!("Defragmenting {name}");
         let member = session.at(endpoint)?;
-        member.done(member.client.with_timeout(CLEANUP_TIMEOUT).defragment()).await?;
+        member.ask_or_exit(member.client.with_timeout(CLEANUP_TIMEOUT).defragment()).await?;
         say!("Defragmented {name}");
     }
     Ok(())

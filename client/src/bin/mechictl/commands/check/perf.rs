@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const SECONDS: u64 = 60;
-/// The share of the rate that a cluster must reach.
+/// The fraction of the requested write rate that a cluster must exceed to pass.
 const RATE_MIN: f64 = 0.9;
 const SLOWEST_SECONDS_MAX: f64 = 0.5;
 const DEVIATION_SECONDS_MAX: f64 = 0.1;
@@ -38,7 +38,7 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
     let prefix = call.flags.bytes("prefix").to_vec();
 
     let session = Session::open(call).await?;
-    let clients = session.others(client_count)?;
+    let clients = session.separate_clients(client_count)?;
     if has_keys(&session, &prefix).await? {
         let plain = String::from_utf8_lossy(&prefix);
         let why = format!("prefix {} has keys. Delete with 'etcdctl del --prefix {plain}' first", quote(&prefix));
@@ -104,12 +104,13 @@ fn judge(stats: &Stats, puts_per_second: u32) -> Result<(), Exit> {
     }
 }
 
-/// Deletes the written keys, and returns whether that has succeeded. The results are worth printing in either case.
+/// Deletes the written keys, and compacts if `compacts` is set. A failed deletion returns `Ok(false)` instead of an
+/// error, so that the caller still prints the measurements.
 async fn clean_up(session: &Session, prefix: &[u8], compacts: bool) -> Result<bool, Exit> {
     let revision = match delete(&session.client, prefix).await {
         Ok(revision) => revision,
         Err(error) => {
-            say!("FAIL: Cleanup failed during key deletion: ERROR({})", session.words(&error));
+            say!("FAIL: Cleanup failed during key deletion: ERROR({})", session.error_message(&error));
             return Ok(false);
         }
     };

@@ -1,7 +1,7 @@
 //! Says on standard error why a call of another command has failed, or takes long.
 //!
-//! A refused login names its cause. For a timeout or an alarm, the doctor's checks run once more, and the findings
-//! that can lead to that failure are printed. Any other error of a server speaks for itself.
+//! A refused login is explained from its error alone. After a timeout or an alarm, we run the doctor's checks and print
+//! the findings that could have caused the failure. Other server errors need no explanation.
 
 use super::checks::{self, access};
 use super::finding::{Cause, Finding, Severity};
@@ -15,13 +15,14 @@ use crate::style;
 use futures_util::future::join_all;
 use mechi_client::{Code, Error, Kind, LeaseEnd};
 
-/// Explains the last failure of this process, if there was one. `ctl` begins the command that it suggests.
+/// Explains the last failure of this process, if there was one. `ctl` is the program's name with its connection flags,
+/// for the commands that we suggest.
 pub(crate) async fn last_failure(ctl: &str) {
     let Some(failure) = failures::last() else { return };
 
     let findings = match &failure {
         Failure::Call(error) if is_about_login(error) && error.kind() != Kind::UserNotFound => {
-            // With two clusters, it is unknown whose login has failed.
+            // Explain the error only if the command uses one cluster. With two, we cannot tell which login failed.
             if let [config] = &failures::clusters()[..] {
                 let finding = access::refused_login(config, error);
                 print_line("Cause:", &format!("{}. {}.", finding.text, finding.steps[0].text));
@@ -60,7 +61,7 @@ async fn diagnose(ctl: &str, is_relevant: impl Fn(&Finding) -> bool) -> Vec<Find
     findings
 }
 
-/// Whether a call has ended without a member's verdict on it.
+/// Whether a call failed because no member could serve it, rather than because a member rejected the request.
 fn is_unanswered(error: &Error) -> bool {
     match error {
         Error::OutcomeUnknown { cause } => is_unanswered(cause),
@@ -71,12 +72,14 @@ fn is_unanswered(error: &Error) -> bool {
     }
 }
 
-/// An alarm cannot be ended without a quorum, so that belongs to its explanation.
+/// Whether a finding helps to explain an alarm. A lost quorum is included, since no alarm can be disarmed without a
+/// quorum.
 fn is_alarm(finding: &Finding) -> bool {
     matches!(finding.cause, Cause::NoSpace | Cause::DiskFull | Cause::Corrupt | Cause::NoQuorum)
 }
 
-/// Whether a trouble can keep a call from being answered. A certificate that has not expired yet cannot.
+/// Whether the problem in a finding can keep a call from being answered. For certificates this holds only once they
+/// have expired, which makes the finding critical.
 fn delays_calls(finding: &Finding) -> bool {
     use Cause::*;
     match finding.cause {
@@ -95,5 +98,5 @@ fn print(findings: &[Finding], label: &str, ctl: &str) {
 }
 
 fn print_line(label: &str, text: &str) {
-    complain(&format!("{} {}", style::label(label, false), one_line(text)));
+    complain(&format!("{} {}", style::label(style::BOLD, label), one_line(text)));
 }

@@ -1,4 +1,5 @@
-//! The summary below the findings: a row for each member, and a line for each subject. It says what is unknown, too.
+//! The summary below the findings: a row for each member, and a line for each subject, such as space or backups. If a
+//! fact could not be determined, its line says why.
 
 use super::checks::{backups, certificates, space};
 use super::finding::{age, date, listed};
@@ -6,7 +7,7 @@ use super::survey::Survey;
 use super::visit::{Visit, now_seconds};
 use mechi_client::{Error, Kind};
 
-/// A member, with what it has said.
+/// A row of the member table. `visit` holds the member's responses, or is `None` if the member was not reached.
 pub(super) struct Row<'a> {
     pub(super) id: u64,
     pub(super) name: String,
@@ -34,7 +35,7 @@ pub(super) fn members(survey: &Survey) -> Vec<Row<'_>> {
     ids.into_iter().map(row).collect()
 }
 
-/// Each subject with a sentence; none if no member has answered.
+/// Returns each subject's name with a sentence about it. The list is empty if no member has answered.
 pub(super) fn subjects(survey: &Survey) -> Vec<(&'static str, String)> {
     if survey.answering().is_empty() {
         return Vec::new();
@@ -45,11 +46,11 @@ pub(super) fn subjects(survey: &Survey) -> Vec<(&'static str, String)> {
         ("backups", last_backup(survey)),
         ("disks", disks(survey)),
         ("clocks", clocks(survey)),
-        ("certificates", first_certificate(survey)),
+        ("certificates", first_certificate_to_expire(survey)),
     ]
 }
 
-/// Why a detail is missing.
+/// Returns the text that explains why a detail of the survey is missing.
 fn unknown<T>(detail: Option<&Result<T, Error>>) -> String {
     match detail {
         Some(Err(error)) if error.kind() == Kind::Unimplemented => "unknown: this server does not tell".to_owned(),
@@ -72,6 +73,9 @@ fn reach_of_undo(survey: &Survey) -> String {
     let Some(compacted) = survey.visits.iter().filter_map(Visit::compact_revision).max() else {
         return "unknown: no member's /metrics were read".to_owned();
     };
+    if compacted <= 1 {
+        return "reaches back to the first revision: the history was never compacted".to_owned();
+    }
     let revision = survey.visits.iter().map(Visit::revision).max().unwrap_or(0);
 
     let compacted_seconds = match &survey.history {
@@ -79,7 +83,6 @@ fn reach_of_undo(survey: &Survey) -> String {
         _ => None,
     };
     match compacted_seconds {
-        _ if compacted <= 1 => "reaches back to the first revision: the history was never compacted".to_owned(),
         Some(seconds) => format!(
             "reaches back {}, to the last compaction: revision {compacted} of {revision}",
             age(now_seconds() - seconds as f64)
@@ -105,11 +108,12 @@ fn last_backup(survey: &Survey) -> String {
     text
 }
 
-/// What has happened to the disks since the members' starts. A disk without writes cannot be seen to be slow.
+/// Summarizes the disk problems since the members started. If a member has had slow fsyncs but wrote nothing while we
+/// observed it, adds that the present speed is unknown.
 fn disks(survey: &Survey) -> String {
     const FSYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
     let mut clauses = Vec::new();
-    let mut has_idle_suspect = false;
+    let mut is_present_speed_unknown = false;
 
     for visit in survey.answering() {
         let name = survey.name_at(visit);
@@ -121,7 +125,7 @@ fn disks(survey: &Survey) -> String {
             None => clauses.push(format!("unknown for {name}")),
         }
         if visit.later_metrics.as_ref().is_some_and(|later| later.value(FSYNCS) == visit.metric(FSYNCS)) {
-            has_idle_suspect = true;
+            is_present_speed_unknown = true;
         }
         if total("mechi_slow_disk_handovers_total") > 0.0 {
             clauses.push(format!("{name} gave up leadership because of its disk"));
@@ -132,23 +136,23 @@ fn disks(survey: &Survey) -> String {
     }
 
     let events = if clauses.is_empty() { "no fsync took over 128 ms".to_owned() } else { clauses.join("; ") };
-    let doubt = if has_idle_suspect { ". Without writes, the present speed is unknown" } else { "" };
+    let doubt = if is_present_speed_unknown { ". Without writes, the present speed is unknown" } else { "" };
     format!("since the members' starts, {events}{doubt}")
 }
 
 fn clocks(survey: &Survey) -> String {
     let answering = survey.answering();
-    let untold = answering.iter().filter(|visit| visit.clock_offset_seconds().is_none());
-    let untold = Vec::from_iter(untold.map(|visit| survey.name_at(visit)));
-    if !untold.is_empty() {
-        return format!("unknown for {}: only Mechi after 0.3.0 tells its time", listed(&untold));
+    let without_clock = answering.iter().filter(|visit| visit.clock_offset_seconds().is_none());
+    let without_clock = Vec::from_iter(without_clock.map(|visit| survey.name_at(visit)));
+    if !without_clock.is_empty() {
+        return format!("unknown for {}: only Mechi after 0.3.0 tells its time", listed(&without_clock));
     }
 
     let offsets = answering.iter().filter_map(|visit| visit.clock_offset_seconds());
     format!("they differ from this machine's by up to {:.1} s", offsets.map(f64::abs).fold(0.0, f64::max))
 }
 
-fn first_certificate(survey: &Survey) -> String {
+fn first_certificate_to_expire(survey: &Survey) -> String {
     let known = certificates::known(survey);
     match known.iter().min_by_key(|one| one.end) {
         Some(first) => {

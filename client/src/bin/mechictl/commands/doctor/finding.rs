@@ -1,6 +1,7 @@
-//! A trouble with its cause, and the steps that end it.
+//! A finding of the doctor: a problem, its cause, and the steps that fix it.
 
-/// What is wrong. Findings of equal severity are sorted by this, so a cause stands before what it can lead to.
+/// What is wrong. Findings of equal severity are sorted in the order of these variants, so each cause is listed before
+/// the problems that it can lead to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Cause {
     OwnCertificate,
@@ -101,7 +102,8 @@ pub(super) struct Finding {
 pub(super) struct Step {
     /// A sentence without its final full stop or colon.
     pub(super) text: String,
-    /// The members on whose machines the command runs; none for the shell that the doctor runs in.
+    /// The members on whose machines the user should run the command. If empty, the command is for the user's current
+    /// shell.
     pub(super) machines: Vec<String>,
     pub(super) command: Option<String>,
 }
@@ -125,19 +127,19 @@ impl Finding {
         self
     }
 
-    /// Adds a command for the present shell.
+    /// Adds a step that tells the user to run `command` in their current shell.
     pub(super) fn run(self, text: impl Into<String>, command: impl Into<String>) -> Self {
         self.run_on(&[], text, command)
     }
 
-    /// Adds a command for the machines of some members.
+    /// Adds a step that tells the user to run `command` on the machines of these members.
     pub(super) fn run_on(mut self, machines: &[String], text: impl Into<String>, command: impl Into<String>) -> Self {
         self.steps.push(Step { text: text.into(), machines: machines.to_vec(), command: Some(command.into()) });
         self
     }
 }
 
-/// Names as in a sentence: "m1, m2 and m3".
+/// Joins names for use in a sentence: "m1, m2 and m3".
 pub(super) fn listed(names: &[String]) -> String {
     match names {
         [others @ .., last] if !others.is_empty() => format!("{} and {last}", others.join(", ")),

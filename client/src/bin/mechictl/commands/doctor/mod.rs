@@ -6,12 +6,13 @@
 //! quorum. The checks do no I/O on the network.
 //!
 //! - The doctor only reads.
-//! - A cause comes before its symptoms, in the order of `finding::Cause`.
-//! - A step loses no data unless its text says so.
-//! - What could not be checked is a finding, too, so the exit code 0 means that the cluster is known to be healthy.
+//! - Findings are ordered so that a cause comes before its symptoms; see `finding::Cause`.
+//! - A suggested step loses no data unless its text says so.
+//! - A check that could not be made is reported as a finding, so the exit code 0 means that the cluster is known to be
+//!   healthy.
 //!
-//! In reading order: `obstacle` (why an endpoint does not answer), `visit` (what one endpoint says), `survey` (all of
-//! them), `finding`, `checks`, `facts` (the summary), `report`, [`explain`].
+//! In reading order: `obstacle` (why an endpoint does not answer), `visit` (what one endpoint says), `survey` (what all
+//! endpoints say), `finding`, `checks`, `facts` (the summary), `report`, [`explain`].
 
 mod checks;
 pub(crate) mod explain;
@@ -27,7 +28,7 @@ use crate::call::Call;
 use crate::exit::{BAD_CONNECTION, BAD_FEATURE, ERROR, Exit, bad_args};
 use crate::output::{out, say_json};
 use crate::printers::Format;
-use crate::session::{self, words};
+use crate::session::{self, etcdctl_message};
 use survey::Survey;
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
@@ -48,7 +49,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let config = session::config(call).await?;
     let metrics_urls: Vec<&str> = mechi_text::list(call.flags.text("metrics-urls")).collect();
     let survey = Survey::take(config, &metrics_urls, time_max).await;
-    let mut survey = survey.map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
+    let mut survey = survey.map_err(|error| Exit::new(BAD_CONNECTION, etcdctl_message(&error)))?;
     survey.add_details().await;
 
     let findings = checks::all(&survey, &call.invocation);

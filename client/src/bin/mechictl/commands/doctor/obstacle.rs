@@ -1,6 +1,6 @@
 //! Why an endpoint does not answer: its name, the connection, the handshake, or either side's certificate.
 
-use crate::commands::security::endpoint::place;
+use crate::commands::security::endpoint::address_and_host;
 use crate::commands::security::probe;
 use std::error::Error;
 use std::fmt;
@@ -11,13 +11,13 @@ use tokio_rustls::rustls::{self, CertificateError};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
-    /// The host's name has no address, for this reason.
+    /// The host name does not resolve. Holds the reason.
     Name(String),
-    /// The machine answers that nothing listens.
+    /// The connection was refused, so nothing listens there.
     Refused,
-    /// No connection comes about, for this reason.
+    /// The connection could not be established. Holds the reason.
     Unreachable(String),
-    /// The connection is accepted, and nothing follows.
+    /// The server accepts the connection, but does not respond.
     Silent,
     NeedsTls,
     HasNoTls,
@@ -49,7 +49,7 @@ impl Obstacle {
                 _ => {}
             }
             match io_error.kind() {
-                // The second is the path of a unix socket.
+                // `NotFound` means that the path of a unix socket does not exist.
                 ErrorKind::ConnectionRefused | ErrorKind::NotFound => return Self::Refused,
                 ErrorKind::TimedOut
                 | ErrorKind::HostUnreachable
@@ -76,7 +76,8 @@ impl Obstacle {
         }
     }
 
-    /// Finds a TLS alert about the client's certificate in an error's text. HTTP/2 keeps no more of it than that.
+    /// Finds a TLS alert about the client's certificate in an error's text. We must search the text, because the HTTP/2
+    /// library discards the typed error.
     pub(super) fn of_alert(text: &str) -> Option<Self> {
         let (_, rest) = text.split_once("received fatal alert: ")?;
         let alert: String = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
@@ -85,28 +86,30 @@ impl Obstacle {
         is_about_certificate.then_some(Self::ClientCertificate(alert))
     }
 
-    /// Looks the endpoint's host up; `None` if it has an address.
-    pub(super) async fn of_name(endpoint: &str, patience: Duration) -> Option<Self> {
-        let (_, host) = place(endpoint);
+    /// Resolves the endpoint's host name, and returns an obstacle if that fails.
+    pub(super) async fn of_name(endpoint: &str, time_limit: Duration) -> Option<Self> {
+        let (_, host) = address_and_host(endpoint);
         if endpoint.starts_with("unix") || host.is_empty() || host.contains('/') {
             return None;
         }
 
-        match timeout(patience, mechi_net::lookup(&host, 0)).await {
+        match timeout(time_limit, mechi_net::lookup(&host, 0)).await {
             Ok(Ok(_)) => None,
             Ok(Err(why)) => Some(Self::Name(why.to_string())),
             Err(_) => Some(Self::Name("the name server does not answer in time".to_owned())),
         }
     }
 
-    /// Tries the other scheme: many servers just close a connection that begins with the wrong one.
-    pub(super) async fn of_scheme(endpoint: &str, patience: Duration) -> Option<Self> {
+    /// Detects an endpoint with the wrong scheme by connecting both with and without TLS. The original error often does
+    /// not reveal this, since many servers just close such a connection.
+    pub(super) async fn of_scheme(endpoint: &str, time_limit: Duration) -> Option<Self> {
         if endpoint.starts_with("unix") {
             return None;
         }
-        let (address, host) = place(endpoint);
+        let (address, host) = address_and_host(endpoint);
 
-        let (plain, secure) = tokio::join!(probe::plain(&address, patience), probe::secure(&address, &host, patience));
+        let (plain, secure) =
+            tokio::join!(probe::plain(&address, time_limit), probe::secure(&address, &host, time_limit));
         let is_plain = plain.is_ok_and(|(is_plain, _)| is_plain);
         match (is_secure(endpoint), is_plain, secure.is_ok()) {
             (true, true, false) => Some(Self::HasNoTls),
@@ -115,7 +118,8 @@ impl Obstacle {
         }
     }
 
-    /// Whether gRPC cannot get further than HTTP did. A port may serve only gRPC, so other errors prove nothing.
+    /// Whether this obstacle, found by an HTTP request, must also block gRPC calls. Silence or an unclassified error
+    /// need not, since the port may serve only gRPC.
     pub(super) fn stops_calls(&self) -> bool {
         !matches!(self, Self::Silent | Self::Other(_))
     }
@@ -130,7 +134,7 @@ pub(super) fn is_secure(endpoint: &str) -> bool {
     endpoint.to_ascii_lowercase().starts_with("https://")
 }
 
-/// A clause that follows the endpoint.
+/// Formats the obstacle as the rest of a sentence whose subject is the endpoint.
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

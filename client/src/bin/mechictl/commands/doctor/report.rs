@@ -1,4 +1,5 @@
-//! The doctor's output: the findings first, then the summary. Names and errors come from servers, so all is escaped.
+//! The doctor's output: the findings first, then the summary. Names and errors come from servers, so all text is
+//! escaped.
 
 use super::facts::{self, Row};
 use super::finding::{Finding, Severity, Step, age, listed};
@@ -56,7 +57,7 @@ fn sentence(step: &Step) -> String {
     }
 }
 
-/// Aligned lines, the titles first.
+/// Formats the member table as aligned lines. The first line contains the column titles.
 fn member_table(survey: &Survey, members: &[Row<'_>]) -> Vec<String> {
     let mut rows = vec![["MEMBER", "ROLE", "VERSION", "UP", "BEHIND", "USED", "QUOTA"].map(str::to_owned)];
     for member in members {

@@ -1,11 +1,12 @@
 //! The evidence about a whole cluster, collected within a fixed time.
 //!
-//! The first round visits the configured endpoints, and the second the members that those have named. Each takes at
-//! most 45 % of the time. The details get the rest; no finding is missed without them, but its advice is vaguer.
+//! A *visit* queries one endpoint. A first round visits the configured endpoints, and a second round visits any further
+//! members in the member lists that came back. Each round takes at most 45 % of the time. [`Survey::add_details`] uses
+//! the remaining time for slower queries, which make the advice more specific.
 
 use super::limits::{FSYNC_WINDOW, SPACE_ROWS_MAX};
 use super::visit::{Read, Scrape, Visit};
-use crate::commands::inspect::cluster::{clients_of, is_of};
+use crate::commands::inspect::cluster::{clients_of, is_client_of};
 use crate::limits::POLLED_ENDPOINTS_MAX;
 use crate::quoting::shown;
 use futures_util::future::join_all;
@@ -21,27 +22,31 @@ use tokio::time::Instant;
 pub(super) struct Survey {
     pub(super) config: Config,
     pub(super) visits: Vec<Visit>,
-    /// By name. It is empty if no member has listed them, as when the login fails.
+    /// The members, sorted by name. Empty if no endpoint returned the member list, for example because the login
+    /// failed.
     pub(super) members: Vec<Member>,
     /// The certificate in `--cert`.
     pub(super) own_certificate: Option<Certificate>,
     /// The certificate in `--cacert` that expires last.
     pub(super) trusted_ca: Option<Certificate>,
-    /// The largest folders. This and the next are `None` if no member could be asked.
+    /// The largest folders; `None` if no member could be asked.
     pub(super) space: Option<Result<SpaceResponse, Error>>,
-    /// The last compaction with its time.
+    /// The revision and time of the last compaction; `None` if no member could be asked.
     pub(super) history: Option<Result<RevisionsResponse, Error>>,
     deadline: Instant,
 }
 
 impl Survey {
-    /// - Errors: an endpoint or a file of the configuration is invalid.
+    /// Visits all members within `time_max`. Fails if the configuration has an invalid endpoint or TLS file.
     pub(super) async fn take(mut config: Config, metrics_urls: &[&str], time_max: Duration) -> Result<Self, Error> {
+        // Keep 5 % of the time in reserve. A visit may exceed its time limit by a quarter, so a limit of 36 % bounds
+        // each round at 45 %.
         let deadline = Instant::now() + time_max.mul_f64(0.95);
-        let patience = time_max.mul_f64(0.36);
+        let visit_time_limit = time_max.mul_f64(0.36);
 
-        // Shorter than a visit, so that a connection that does not come about differs from a silent server.
-        config.dial_timeout = patience.mul_f64(0.9);
+        // Let a dial time out before its visit does, so that we can tell an unreachable server from one that accepts
+        // the connection and stays silent.
+        config.dial_timeout = visit_time_limit.mul_f64(0.9);
         config.require_leader = false;
         let client = Client::lazy(config.clone())?;
         let metrics_clients = metrics_urls.iter().take(POLLED_ENDPOINTS_MAX).map(|url| client.at(url));
@@ -60,11 +65,12 @@ impl Survey {
             deadline,
         };
 
+        // The second round visits the members that the first round has discovered.
         let rounds = async {
-            survey.visit_new_endpoints(&client, patience).await;
-            survey.visit_new_endpoints(&client, patience).await;
+            survey.visit_new_endpoints(&client, visit_time_limit).await;
+            survey.visit_new_endpoints(&client, visit_time_limit).await;
         };
-        let scrapes = join_all(metrics_clients.iter().map(|client| Scrape::take(client, patience)));
+        let scrapes = join_all(metrics_clients.iter().map(|client| Scrape::take(client, visit_time_limit)));
         let ((), scrapes) = tokio::join!(rounds, scrapes);
 
         for scrape in scrapes.into_iter().flatten() {
@@ -76,13 +82,13 @@ impl Survey {
         Ok(survey)
     }
 
-    async fn visit_new_endpoints(&mut self, client: &Client, patience: Duration) {
+    async fn visit_new_endpoints(&mut self, client: &Client, visit_time_limit: Duration) {
         let mut unseen = self.members.clone();
         unseen.retain(|member| self.visit_of(member.id).is_none());
 
         let mut clients = clients_of(client, &unseen, &[]);
         clients.retain(|client| self.visits.iter().all(|visit| visit.client.endpoints() != client.endpoints()));
-        self.visits.extend(join_all(clients.into_iter().map(|client| Visit::make(client, patience))).await);
+        self.visits.extend(join_all(clients.into_iter().map(|client| Visit::make(client, visit_time_limit))).await);
 
         let listing = self.visits.iter().filter(|visit| !visit.answers.members.is_empty());
         if let Some(newest) = listing.max_by_key(|visit| visit.applied_index()) {
@@ -91,7 +97,8 @@ impl Survey {
         }
     }
 
-    /// Asks for what takes longer: the largest prefixes, the history, and the present speed of suspect disks.
+    /// Makes the slower queries: for the largest prefixes, the last compaction, and the present speed of disks that
+    /// have had slow fsyncs.
     pub(super) async fn add_details(&mut self) {
         let left = self.deadline.saturating_duration_since(Instant::now());
         let serving = self.visits.iter().find(|visit| matches!(visit.answers.read, Read::Confirmed));
@@ -118,18 +125,19 @@ impl Survey {
         self.history = history;
     }
 
-    /// The visit that has reached a member. Only the id in a response tells where an endpoint has led.
+    /// Returns the most complete visit that reached the member `id`. It matches by the id in the responses, since a URL
+    /// may lead to another member than expected.
     pub(super) fn visit_of(&self, id: u64) -> Option<&Visit> {
         let reached = self.visits.iter().filter(|visit| visit.id() == Some(id));
         reached.min_by_key(|visit| (visit.answers.status.is_none(), visit.scrape.is_err()))
     }
 
-    /// The visit at a member's own client URL that has reached no member.
+    /// Returns a visit to one of the member's client URLs at which no member answered.
     pub(super) fn failed_visit_of(&self, member: &Member) -> Option<&Visit> {
-        self.visits.iter().find(|visit| visit.obstacle().is_some() && is_of(&visit.client, member))
+        self.visits.iter().find(|visit| visit.obstacle().is_some() && is_client_of(&visit.client, member))
     }
 
-    /// One visit for each member that has answered, by name.
+    /// One visit for each member that has answered, sorted by the member's name.
     pub(super) fn answering(&self) -> Vec<&Visit> {
         let mut ids: Vec<u64> = self.visits.iter().filter_map(Visit::id).collect();
         ids.sort_by_key(|id| (self.name(*id), *id));
@@ -141,7 +149,8 @@ impl Survey {
         self.answering().into_iter().filter(|visit| visit.is_leader()).max_by_key(|visit| visit.applied_index())
     }
 
-    /// Whether a read has proven the quorum. A client that may not read can only ask for the leader.
+    /// Whether a linearizable read has proven that there is a quorum. If a member refused our read, we settle for that
+    /// member knowing a leader.
     pub(super) fn has_quorum(&self) -> bool {
         self.visits.iter().any(|visit| match visit.answers.read {
             Read::Confirmed => true,
@@ -150,18 +159,18 @@ impl Survey {
         })
     }
 
-    /// Whether any answering member has a connection to this one.
+    /// Whether any answering member has a connection to the member `id`.
     pub(super) fn is_connected(&self, id: u64) -> bool {
         self.visits.iter().any(|visit| visit.is_connected_to(id) == Some(true))
     }
 
-    /// The entries that a member has applied less than the most advanced one.
+    /// By how many applied entries the visited member lags behind the most advanced member.
     pub(super) fn lag_of(&self, visit: &Visit) -> u64 {
         let newest = self.visits.iter().map(Visit::applied_index).max().unwrap_or(0);
         newest.saturating_sub(visit.applied_index())
     }
 
-    /// A member's name; without one its endpoint, or else its id.
+    /// A member's name for display. Falls back to its endpoint, and then to its id.
     pub(super) fn name(&self, id: u64) -> String {
         match self.members.iter().find(|member| member.id == id && !member.name.is_empty()) {
             Some(member) => shown(member.name.as_bytes()),
@@ -169,19 +178,20 @@ impl Survey {
         }
     }
 
-    /// The name of the member at an endpoint, whether or not it has answered; else the endpoint.
+    /// The name of the member at an endpoint, whether or not it has answered. Falls back to the endpoint's URL.
     pub(super) fn name_at(&self, visit: &Visit) -> String {
-        let listed = self.members.iter().find(|member| is_of(&visit.client, member)).map(|member| member.id);
+        let listed = self.members.iter().find(|member| is_client_of(&visit.client, member)).map(|member| member.id);
         visit.id().or(listed).map_or_else(|| visit.url().to_owned(), |id| self.name(id))
     }
 
-    /// The name of the systemd unit, as the packages of Mechi and etcd have it.
+    /// The name of the members' systemd unit, assuming that they were installed from Mechi's or etcd's packages.
     pub(super) fn unit(&self) -> &'static str {
         if self.visits.iter().any(Visit::is_etcd) { "etcd" } else { "mechi" }
     }
 }
 
-/// The certificates in a file that the client has read before.
+/// Reads the certificates in a file. Errors are ignored, since creating the client has already checked the files that
+/// it uses.
 fn certificates(path: Option<&Path>) -> Vec<Certificate> {
     let bytes = path.and_then(|path| std::fs::read(path).ok()).unwrap_or_default();
     mechi_pki::file::certificates(&bytes).unwrap_or_default()

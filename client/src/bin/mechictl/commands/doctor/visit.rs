@@ -4,7 +4,7 @@
 //! each figure from the source that has it.
 
 use super::obstacle::{Obstacle, is_secure};
-use crate::commands::security::endpoint::place;
+use crate::commands::security::endpoint::address_and_host;
 use crate::commands::security::probe;
 use crate::limits::METRICS_BYTES_MAX;
 use crate::metrics::{Metrics, Sample};
@@ -21,9 +21,9 @@ pub(super) struct Visit {
     pub(super) client: Client,
     pub(super) answers: Answers,
     pub(super) scrape: Result<Scrape, Obstacle>,
-    /// When the port's certificate expires, for servers whose metrics do not tell.
+    /// The Unix time at which the certificate presented on this port expires. Set only if the metrics do not report it.
     pub(super) certificate_end: Option<i64>,
-    /// A later scrape, if the member's fsyncs were observed.
+    /// A second reading of the metrics, taken to measure the present duration of fsyncs.
     pub(super) later_metrics: Option<Metrics>,
 }
 
@@ -39,10 +39,11 @@ pub(super) enum Read {
     Confirmed,
     /// The member refuses this client or all reads, which says nothing about the quorum.
     Refused(Error),
-    /// The read was late, or there is no leader. It has the error if a call was made.
+    /// The read timed out or failed, or the member has no leader. Holds the error if a call was made.
     Failed(Option<Error>),
 }
 
+/// One reading of a member's `/metrics`.
 pub(super) struct Scrape {
     pub(super) metrics: Metrics,
     /// This machine's Unix time before the request and after the response.
@@ -55,17 +56,20 @@ pub(super) fn now_seconds() -> f64 {
 }
 
 impl Visit {
-    /// Asks the client's one endpoint. It takes at most a quarter more than `patience`.
-    pub(super) async fn make(client: Client, patience: Duration) -> Self {
+    /// Queries the client's only endpoint. Takes at most 1.25 times `time_limit`.
+    pub(super) async fn make(client: Client, time_limit: Duration) -> Self {
         let began = Instant::now();
 
+        // Query HTTP and gRPC concurrently. If HTTP finds an obstacle that also blocks gRPC, do not wait for gRPC's
+        // retries.
         let (mut scrape, answers) =
-            match select(pin!(Scrape::take(&client, patience)), pin!(ask(&client, patience))).await {
+            match select(pin!(Scrape::take(&client, time_limit)), pin!(ask(&client, time_limit))).await {
                 Either::Left((Err(obstacle), _)) if obstacle.stops_calls() => (Err(obstacle), Answers::failed(None)),
                 Either::Left((scrape, asking)) => (scrape, asking.await),
                 Either::Right((answers, scraping)) => (scraping.await, answers),
             };
 
+        // If the HTTP error is unclassified, the gRPC error may still contain a TLS alert that explains it.
         if let (Err(Obstacle::Other(_)), Read::Failed(Some(error))) = (&scrape, &answers.read)
             && let Some(alert) = Obstacle::of_alert(&error.to_string())
         {
@@ -75,7 +79,7 @@ impl Visit {
         let mut visit = Self { client, answers, scrape, certificate_end: None, later_metrics: None };
         let lacks_expiry = visit.samples("mechi_certificate_expiration_timestamp_seconds").next().is_none();
         if visit.id().is_some() && is_secure(visit.url()) && lacks_expiry {
-            let left = patience.saturating_sub(began.elapsed());
+            let left = time_limit.saturating_sub(began.elapsed());
             visit.certificate_end = timeout(left, certificate_end(visit.url(), left)).await.ok().flatten();
         }
         visit
@@ -169,7 +173,7 @@ impl Visit {
         self.version().is_some_and(|version| version.starts_with("etcd "))
     }
 
-    /// The members that have the alarm `NOSPACE` or `CORRUPT`, as this member sees it.
+    /// The ids of the members for which the alarm `kind` (`NOSPACE` or `CORRUPT`) is raised, according to this member.
     pub(super) fn alarmed(&self, kind: &str) -> Vec<u64> {
         let Some(status) = &self.answers.status else {
             let alarms = self.samples("etcd_debugging_server_alarms");
@@ -177,7 +181,8 @@ impl Visit {
             return raised.map(|alarm| u64::from_str_radix(alarm.label("server_id"), 16).unwrap_or(0)).collect();
         };
 
-        // Each is "memberID:7 alarm:NOSPACE", without the first part for the member 0.
+        // An alarm appears among the errors as "memberID:7 alarm:NOSPACE". The `memberID` part is omitted if the id is
+        // 0.
         let member = |error: &str| error.strip_prefix("memberID:")?.split(' ').next()?.parse().ok();
         let raised = status.errors.iter().filter(|error| error.contains(&format!("alarm:{kind}")));
         raised.map(|error| member(error).unwrap_or(0)).collect()
@@ -196,7 +201,8 @@ impl Visit {
         Some(peers.any(|peer| peer.label("Remote") == remote && peer.value > 0.0))
     }
 
-    /// By how much the member's clock is at least ahead of this machine's, or behind it if negative.
+    /// How far the member's clock is ahead of this machine's; negative if it is behind. The member read its clock at
+    /// some point during our request, so this returns the smallest offset that is consistent with that.
     pub(super) fn clock_offset_seconds(&self) -> Option<f64> {
         let (before, after) = self.scrape.as_ref().ok()?.span;
         let clock = self.metric("mechi_clock_seconds")?;
@@ -212,7 +218,7 @@ impl Visit {
         Some(self.clock_seconds() - self.metric("process_start_time_seconds")?)
     }
 
-    /// The fsyncs of the WAL since the member's start: those above 128 ms, and all.
+    /// Counts the WAL's fsyncs since the member started. Returns the number that took over 128 ms, and the total.
     pub(super) fn fsync_counts(&self) -> Option<(u64, u64)> {
         let all = self.metric("etcd_disk_wal_fsync_duration_seconds_count")?;
         let mut buckets = self.samples("etcd_disk_wal_fsync_duration_seconds_bucket");
@@ -242,22 +248,23 @@ pub(super) fn is_about_login(error: &Error) -> bool {
     )
 }
 
-async fn ask(client: &Client, patience: Duration) -> Answers {
+async fn ask(client: &Client, time_limit: Duration) -> Answers {
     let began = Instant::now();
 
-    // Alone, so that the client logs in only once.
-    let status = match client.with_timeout(patience).status().await {
+    // Make the first call on its own. Concurrent first calls would each log in.
+    let status = match client.with_timeout(time_limit).status().await {
         Ok(status) => status,
         Err(error) => return Answers::failed(Some(error)),
     };
 
-    let client = client.with_timeout(patience.saturating_sub(began.elapsed()).max(patience / 4));
+    let client = client.with_timeout(time_limit.saturating_sub(began.elapsed()).max(time_limit / 4));
     let read = async {
         if status.leader == 0 {
             return Read::Failed(None);
         }
         match client.get_with(Get::key("health")).await {
-            // A member checks permissions only after the quorum has confirmed the read.
+            // "Permission denied" also proves a quorum, since a member checks permissions only after the quorum has
+            // confirmed the read.
             Err(error) if error.kind() != Kind::PermissionDenied => Read::of_error(error),
             _ => Read::Confirmed,
         }
@@ -267,14 +274,15 @@ async fn ask(client: &Client, patience: Duration) -> Answers {
 }
 
 impl Scrape {
-    /// Reads the metrics in one attempt, whose error tells more than that of a call with its retries.
-    pub(super) async fn take(client: &Client, patience: Duration) -> Result<Self, Obstacle> {
+    /// Reads the metrics in a single attempt. Its error identifies the obstacle better than the error of a gRPC call,
+    /// which retries until it times out.
+    pub(super) async fn take(client: &Client, time_limit: Duration) -> Result<Self, Obstacle> {
         let endpoint = &client.endpoints()[0];
         let began = Instant::now();
         let before = now_seconds();
 
-        let read = async { (timeout(patience, client.metrics(METRICS_BYTES_MAX)).await, now_seconds()) };
-        let ((text, after), name_obstacle) = tokio::join!(read, Obstacle::of_name(endpoint, patience));
+        let read = async { (timeout(time_limit, client.metrics(METRICS_BYTES_MAX)).await, now_seconds()) };
+        let ((text, after), name_obstacle) = tokio::join!(read, Obstacle::of_name(endpoint, time_limit));
 
         let obstacle = match text {
             Ok(Ok(text)) => {
@@ -291,14 +299,14 @@ impl Scrape {
             return Err(obstacle);
         }
 
-        let left = patience.saturating_sub(began.elapsed());
+        let left = time_limit.saturating_sub(began.elapsed());
         let scheme_obstacle = timeout(left, Obstacle::of_scheme(endpoint, left / 2)).await;
         Err(scheme_obstacle.ok().flatten().unwrap_or(obstacle))
     }
 }
 
-async fn certificate_end(endpoint: &str, patience: Duration) -> Option<i64> {
-    let (address, host) = place(endpoint);
-    let secure = probe::secure(&address, &host, patience).await.ok()?;
+async fn certificate_end(endpoint: &str, time_limit: Duration) -> Option<i64> {
+    let (address, host) = address_and_host(endpoint);
+    let secure = probe::secure(&address, &host, time_limit).await.ok()?;
     Some(Certificate::parse(&secure.certificate).ok()?.not_after)
 }

@@ -20,22 +20,22 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
 
-/// The changes of a snapshot that are read before the task yields, so that a signal can end the command.
+/// How many changes are read from a snapshot before the task yields, so that a signal can end the command.
 pub(crate) const CHANGES_PER_TURN: u64 = 4096;
 
 /// One change of one key.
 pub(crate) struct Event {
     pub(crate) revision: i64,
-    /// 0 if it is unknown.
+    /// The Unix time of the change in milliseconds; 0 if unknown.
     pub(crate) wall_ms: i64,
-    /// Empty if it is unknown; only continuous backups give it.
+    /// The user who made the change; empty if unknown. Only continuous backups provide it here.
     pub(crate) author: String,
     pub(crate) key: Bytes,
     /// `None` for a deletion.
     pub(crate) value: Option<Bytes>,
 }
 
-/// Takes each event; its error ends the reading.
+/// A callback that receives each event. If it returns an error, the reading stops.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(Event) -> Result<(), String>;
 
 /// Whether the reader needs the values of puts. If not, they may be empty.
@@ -45,17 +45,17 @@ pub(crate) enum Values {
     Omitted,
 }
 
-/// The part of a history that was read at once.
+/// The range of revisions that one call of [`Past::read`] has covered.
 pub(crate) struct Span {
-    /// It has all changes after this revision.
+    /// The span starts just after this revision.
     pub(crate) after: i64,
-    /// It has none after this one.
+    /// The last revision of the span.
     pub(crate) until: i64,
-    /// Whether there is a span with changes up to `after`.
+    /// Whether an older span can be read, with changes up to `after`.
     pub(crate) has_older: bool,
 }
 
-/// A place that has old revisions.
+/// A source of past revisions.
 pub(crate) enum Past<'a> {
     Cluster(&'a Session),
     /// `cluster_id` selects one of several clusters in continuous backups.
@@ -67,7 +67,8 @@ pub(crate) enum Past<'a> {
 }
 
 impl Past<'_> {
-    /// Reads the newest span up to `until`. Each continuous backup is one; a cluster and a snapshot have no other.
+    /// Passes the events of the newest span up to revision `until` to `sink`. Continuous backups have one span for each
+    /// backup; a cluster or a snapshot has a single span.
     pub(crate) async fn read(
         &self,
         keys: &Keys,
@@ -91,13 +92,14 @@ impl Past<'_> {
     }
 }
 
-/// What a watch on a cluster's history must cover.
+/// The plan for replaying a cluster's history through a watch.
 struct Replay {
     /// The keys to watch, which may be more than the wanted ones.
     watched: Keys,
     /// The history begins after this revision.
     after: i64,
-    /// The revision of the last event. Only an event shows how far a watch has got, so it must be known beforehand.
+    /// The revision of the last event. A watch does not signal the end of the history, so we must know in advance at
+    /// which event to stop.
     last: i64,
     /// The time of each revision, as far as the server knows it.
     times: BTreeMap<i64, i64>,
@@ -107,13 +109,14 @@ impl Replay {
     async fn plan(session: &Session, keys: &Keys, until: Option<i64>) -> Result<Self, String> {
         match Self::from_revisions(session, keys, until).await {
             Ok(replay) => Ok(replay),
-            // etcd cannot tell the last change of some keys, but every revision has a change of some key.
+            // etcd cannot tell us the last revision that changed these keys. So watch all keys: every revision changes
+            // some key, which guarantees an event at the last revision.
             Err(error) if error.kind() == Kind::Unimplemented => {
                 let get = Get::key(keys.key.clone()).count_only().revision(until.unwrap_or(0));
                 let newest = session.ask(session.client.get_with(get)).await?.header.unwrap_or_default().revision;
                 Ok(Self { watched: Keys::all(), after: 1, last: until.unwrap_or(newest), times: BTreeMap::new() })
             }
-            Err(error) => Err(format!("read the history: {}", session.words(&error))),
+            Err(error) => Err(format!("read the history: {}", session.error_message(&error))),
         }
     }
 
@@ -135,7 +138,8 @@ impl Replay {
     }
 }
 
-/// Reads the history of a cluster by a watch. If a compaction ends the watch, a new one goes on behind that.
+/// Reads the history of a cluster by a watch. If a compaction ends the watch, a new watch continues after the compacted
+/// revision.
 async fn watch(session: &Session, keys: &Keys, until: Option<i64>, sink: Sink<'_>) -> Result<Span, String> {
     let Replay { watched, mut after, last, times } = Replay::plan(session, keys, until).await?;
     let action = if watched == *keys { "watch the keys" } else { "watch all keys, as this server needs" };
@@ -153,7 +157,7 @@ async fn watch(session: &Session, keys: &Keys, until: Option<i64>, sink: Sink<'_
                     next = after + 1;
                     break;
                 }
-                Ok(Some(Err(error))) => return Err(session.words(&error)),
+                Ok(Some(Err(error))) => return Err(session.error_message(&error)),
                 Ok(None) | Err(_) => return Err(format!("the server does not send revision {next}")),
             };
 
@@ -171,7 +175,7 @@ async fn watch(session: &Session, keys: &Keys, until: Option<i64>, sink: Sink<'_
     Ok(Span { after, until: until.unwrap_or(i64::MAX), has_older: false })
 }
 
-/// The revisions whose states a snapshot has.
+/// The range of revisions at which a snapshot can be read: from its last compaction to its newest change.
 pub(crate) fn snapshot_revisions(database: &Database) -> Result<RangeInclusive<i64>, Box<dyn std::error::Error>> {
     let (Some(changes), Some(facts)) = (database.bucket(schema::KEY)?, database.bucket(schema::META)?) else {
         return Err("it is no snapshot of etcd".into());
@@ -228,7 +232,8 @@ fn backup_words(keys: &Keys, until: Option<i64>, values: Values) -> Vec<OsString
     words.into_iter().map(OsString::from).collect()
 }
 
-/// Takes a line of `mechi backup changes`: the first is the span, and each other an event.
+/// Handles one output line of `mechi backup changes`. The first line describes the span, and each later line is an
+/// event.
 fn take_backup_line(line: &str, until: Option<i64>, span: &mut Option<Span>, sink: Sink<'_>) -> Result<(), String> {
     let malformed = || "the output of mechi backup is malformed: mechi must have the version of mechictl".to_owned();
     let line: Value = serde_json::from_str(line).map_err(|_| malformed())?;
@@ -252,7 +257,8 @@ fn take_backup_line(line: &str, until: Option<i64>, span: &mut Option<Span>, sin
     let last = number("until")?;
     let newest = number("newest")?;
 
-    // The callers go back span by span, which must end.
+    // Callers walk backwards through the spans. Refuse a span that does not start before `until`, or they would loop
+    // forever.
     if until.is_some_and(|until| after >= until) {
         return Err(malformed());
     }

@@ -1,7 +1,7 @@
 //! `history`: the user and the time of each change of a key, or of each revision that changed a prefix.
 //!
-//! `undo` shares its modules: `origin` (the backup that `--from` names), `events` (the changes in a cluster or in a
-//! backup) and `times` (the revision of a time).
+//! `undo` also uses the submodules: `origin` (the backup that `--from` names), `events` (the changes in a cluster or in
+//! a backup) and `times` (the revision of a time).
 
 pub(super) mod events;
 pub(super) mod origin;
@@ -21,7 +21,8 @@ use mechi_text::moment;
 use origin::Origin;
 use std::collections::VecDeque;
 
-/// Stands for the author or the time of a change from before the cluster kept these, and for a client without a user.
+/// Shown if the author or the time of a change is missing: the change predates the recording of both, or its client was
+/// not logged in.
 const UNKNOWN: &str = "unknown";
 
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
@@ -46,7 +47,8 @@ async fn print_changes_of_key(call: &mut Call) -> Result<(), Exit> {
         Err(error) => return Err(Exit::new(ERROR, session.report(&error))),
     };
 
-    // The changes of a key do not show a compaction, and older members have no other call that does.
+    // The response above does not say whether older changes were compacted, so ask separately. Ignore a failure, since
+    // older members do not support this call.
     if let Ok(page) = session.client.revisions(Keys::one(key), 0).await {
         note_compaction(page.compact_revision);
     }
@@ -59,7 +61,7 @@ async fn print_changes_of_key(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// The keys that the argument and `--prefix` name; `None` without both.
+/// The keys that the argument and `--prefix` name; `None` if neither is given.
 pub(super) fn keys(call: &Call) -> Result<Option<Keys>, Exit> {
     let prefix_flag = call.flags.changed("prefix").then(|| call.flags.bytes("prefix"));
     match (call.args(), prefix_flag) {
@@ -80,7 +82,7 @@ async fn print_revisions(call: &mut Call) -> Result<(), Exit> {
     let limit = limit.ok_or_else(|| bad_args(format!("--limit must be between 1 and {HISTORY_ROWS_MAX}")))?;
     let until = Some(call.flags.number("rev")).filter(|revision| *revision > 0);
 
-    // One more than the limit shows whether there are older ones.
+    // Fetch one more row than the limit, to find out whether there are older revisions.
     let mut rows = match Origin::of(call) {
         Some(origin) => {
             backup_rows(call, &origin, &keys, until, limit + 1).await.map_err(|why| Exit::new(ERROR, why))?
@@ -105,7 +107,8 @@ async fn print_revisions(call: &mut Call) -> Result<(), Exit> {
 /// Revisions that changed some keys, ascending.
 type Rows = VecDeque<RevisionSummary>;
 
-/// At least the newest `count` revisions up to `until` that the cluster has.
+/// Reads the newest revisions up to `until` that changed `keys` in the cluster. Stops once it has at least `count`
+/// rows, or at the start of the history.
 async fn cluster_rows(session: &Session, keys: &Keys, until: Option<i64>, count: usize) -> Result<Rows, Exit> {
     let mut rows = Rows::new();
     let mut next = until.unwrap_or(0);
@@ -120,7 +123,7 @@ async fn cluster_rows(session: &Session, keys: &Keys, until: Option<i64>, count:
                 }
                 return Ok(rows);
             }
-            // A compaction has passed meanwhile.
+            // A compaction has removed the older revisions since we read the previous page.
             Err(error) if error.kind() == Kind::Compacted && next != until.unwrap_or(0) => {
                 note_compaction(next + 1);
                 break;
@@ -143,7 +146,7 @@ async fn cluster_rows(session: &Session, keys: &Keys, until: Option<i64>, count:
     Ok(rows)
 }
 
-/// The newest `count` revisions up to `until` that a snapshot or continuous backups have.
+/// Reads the newest `count` revisions up to `until` that changed `keys`, from a snapshot or from continuous backups.
 async fn backup_rows(
     call: &Call,
     origin: &Origin,
@@ -172,7 +175,8 @@ async fn backup_rows(
     }
 }
 
-/// Sums up the events of the newest `count` revisions in one span.
+/// Reads one span, that is, the history in the cluster or in a single backup. Returns a summary row for each of its
+/// newest `count` revisions.
 async fn summarize(
     past: &Past<'_>,
     keys: &Keys,
@@ -185,7 +189,7 @@ async fn summarize(
             if rows.len() == count {
                 rows.pop_front();
             }
-            // A copy, since the key may keep a large response alive.
+            // Copy the key, since it may share its buffer with a large response and keep that in memory.
             let key = key.to_vec().into();
             rows.push_back(RevisionSummary { revision, wall_ms, author, key, ..RevisionSummary::default() });
         }
@@ -202,7 +206,7 @@ async fn summarize(
     Ok((rows, span))
 }
 
-/// Says that a list is not the whole history.
+/// Warns that the changes before `revision` are compacted, and therefore not listed.
 fn note_compaction(revision: i64) {
     if revision > 1 {
         complain(&format!("changes before revision {revision} are compacted; --from lists those in a backup"));

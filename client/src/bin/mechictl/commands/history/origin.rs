@@ -17,10 +17,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-/// The flags that `mechi backup` gets as they are.
+/// The flags that are passed on to `mechi backup` unchanged.
 const PASSED_FLAGS: [&str; 3] = ["key-file", "cluster", "backup"];
 
-/// The variables that decide which bucket a URL names.
+/// The environment variables that select the S3 server, and so determine which bucket an `s3://` URL refers to.
 const ENDPOINT_VARIABLES: [&str; 3] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"];
 
 /// A snapshot file, or the directory or URL of continuous backups.
@@ -31,7 +31,8 @@ pub(crate) struct Origin {
     pub(crate) is_continuous: bool,
 }
 
-/// Refuses an empty `--from`, and flags about a backup without one; `own_flags` are those that only this command has.
+/// Refuses an empty `--from`, and flags that need `--from` if it is missing. `own_flags` lists further such flags that
+/// only the calling command has.
 pub(crate) fn check_flags(call: &Call, own_flags: &[&str]) -> Result<(), Exit> {
     let flags = &call.flags;
     if flags.changed("from") {
@@ -45,7 +46,7 @@ pub(crate) fn check_flags(call: &Call, own_flags: &[&str]) -> Result<(), Exit> {
 }
 
 impl Origin {
-    /// `None` without `--from`.
+    /// Reads `--from`; `None` if the flag is not given.
     pub(crate) fn of(call: &Call) -> Option<Self> {
         if !call.flags.changed("from") {
             return None;
@@ -61,7 +62,8 @@ impl Origin {
         self.open_file(call, &self.path)
     }
 
-    /// Opens and checks a snapshot file that stands for this origin, such as one that was restored from it.
+    /// Opens and checks the snapshot file at `path`, which may have been restored from this origin. Errors name the
+    /// origin instead of `path`.
     pub(crate) fn open_file(&self, call: &Call, path: &Path) -> Result<Database, String> {
         let shown = &self.shown;
         let (database, has_sum) = snapshot::open(path).map_err(|why| format!("{shown}: {why}"))?;
@@ -71,8 +73,8 @@ impl Origin {
         Ok(database)
     }
 
-    /// A hash that tells this backup from another one of the same name. It covers the content of a file, and the place
-    /// of continuous backups, whose content grows.
+    /// A hash that distinguishes this backup from another with the same path or URL. For a snapshot file it covers the
+    /// content. Continuous backups keep growing, so for them it covers only the location.
     pub(crate) fn fingerprint(&self, call: &Call) -> Result<Vec<u8>, String> {
         let mut hash = Context::new(&SHA256);
         let hashed = if self.is_continuous { self.hash_place(call, &mut hash) } else { self.hash_content(&mut hash) };

@@ -1,7 +1,8 @@
-//! The revision that a time means in a cluster's history.
+//! Finds the revision that corresponds to a point in time in a cluster's history.
 //!
-//! A change is dated by the member that received it, whose clock may be wrong, and may be committed after later ones.
-//! So the search reads the whole history, and refuses a time that the dates contradict.
+//! A change gets its timestamp from the member that received it. That member's clock may be wrong, and the change may
+//! be committed after changes with later timestamps. So timestamps need not increase with revisions. The search
+//! therefore reads the whole history, and fails if out-of-order timestamps make the requested time ambiguous.
 
 use super::time;
 use crate::limits::{HISTORY_DISORDER_MAX, HISTORY_FUTURE_MAX, HISTORY_NEIGHBOURS_MAX, HISTORY_SEARCHES_MAX};
@@ -11,7 +12,8 @@ use mechi_client::proto::mechi::v1::{RevisionSummary, RevisionsResponse};
 use mechi_client::{Keys, Kind};
 use std::ops::RangeInclusive;
 
-/// A revision at which `keys` were as at the time `wall_ms`: the last one before the first change that came later.
+/// Returns a revision at which `keys` had the state that they had at the time `wall_ms`. This is their last change
+/// before the first change that is dated after `wall_ms`.
 pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) -> Result<i64, String> {
     let (search, oldest_page) = search(session, keys, wall_ms).await?;
     let newest = oldest_page.header.unwrap_or_default().revision;
@@ -36,8 +38,11 @@ pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) ->
 
     let compacted = || format!("the history of {} is compacted: take it from a backup, with --from", time(wall_ms));
     let oldest = oldest_page.compact_revision.max(1);
+    if oldest > 1 && oldest_page.compact_wall_ms > wall_ms {
+        return Err(compacted());
+    }
+
     match search.before {
-        _ if oldest > 1 && oldest_page.compact_wall_ms > wall_ms => Err(compacted()),
         Some(Stamp { revision, wall_ms: 1.. }) => Ok(revision),
         Some(Stamp { revision, .. }) => Err(format!(
             "the time of revision {revision} is unknown, and all later changes of these keys are after {}: give --to a \
@@ -56,7 +61,7 @@ fn disorder(first: Stamp, second: Stamp) -> String {
     format!("revision {} is dated {second_time}, but follows {} of {first_time}", second.revision, first.revision)
 }
 
-/// The refusal of a time that may mean any of `revisions`.
+/// The error message for an ambiguous time, which may correspond to any of `revisions`.
 fn unclear(why: &str, revisions: RangeInclusive<i64>) -> String {
     let (earliest, latest) = revisions.into_inner();
     format!(
@@ -83,7 +88,7 @@ async fn search(session: &Session, keys: &Keys, wall_ms: i64) -> Result<(Search,
             Err(error) if error.kind() == Kind::Unimplemented => {
                 return Err("this server does not know the times of its revisions: give --to a revision".into());
             }
-            Err(error) => return Err(session.words(&error)),
+            Err(error) => return Err(session.error_message(&error)),
         };
 
         for row in page.revisions.iter().rev() {
@@ -96,8 +101,8 @@ async fn search(session: &Session, keys: &Keys, wall_ms: i64) -> Result<(Search,
     }
 }
 
-/// Compares the two changes around the wanted time with the changes of other keys next to them. A range with few
-/// changes has no other dates that could expose a wrong one.
+/// Compares the changes just before and just after the wanted time with nearby changes of other keys. If the requested
+/// keys rarely change, their own timestamps are too far apart to expose a wrong clock.
 async fn contradiction_by_other_keys(
     session: &Session,
     search: &Search,
@@ -121,12 +126,12 @@ async fn contradiction_by_other_keys(
     Ok(None)
 }
 
-/// The stamps of some revisions; none for a user who may not read all keys.
+/// The timestamps of these revisions. The list is empty if the user may not read all keys.
 async fn stamps(session: &Session, revisions: RangeInclusive<i64>) -> Result<Vec<Stamp>, String> {
     match session.client.revisions(Keys::all(), *revisions.end()).await {
         Ok(page) => Ok(page.revisions.iter().filter(|row| revisions.contains(&row.revision)).map(Stamp::of).collect()),
         Err(error) if error.kind() == Kind::PermissionDenied => Ok(Vec::new()),
-        Err(error) => Err(session.words(&error)),
+        Err(error) => Err(session.error_message(&error)),
     }
 }
 
@@ -142,13 +147,14 @@ impl Stamp {
         Self { revision: row.revision, wall_ms: row.wall_ms }
     }
 
-    /// Whether it is dated before `other` by more than requests overtake each other.
+    /// Whether this change is dated earlier than `other` by more than the normal reordering of requests can explain.
     fn predates(self, other: Self) -> bool {
         self.wall_ms > 0 && other.wall_ms - self.wall_ms > HISTORY_DISORDER_MAX.as_millis() as i64
     }
 }
 
-/// Two changes of which the second predates the first, and the revisions that the time may mean because of them.
+/// Two changes whose timestamps are out of order: `second` has the later revision but the earlier time. The wanted time
+/// may then correspond to any of `revisions`.
 struct Contradiction {
     first: Stamp,
     second: Stamp,
@@ -167,7 +173,7 @@ struct Search {
     first_later: Option<Stamp>,
     /// Of the changes after `first_later`, the one with the earliest time.
     earliest_after: Option<Stamp>,
-    /// A change that is not due, and a due one that follows and predates it.
+    /// A change that is not due, and a due change with a later revision but a clearly earlier time.
     crossing: Option<(Stamp, Stamp)>,
     /// The change before `first_later`, or else the newest. It is the result of the search.
     before: Option<Stamp>,
@@ -180,7 +186,7 @@ impl Search {
         Self { wanted_ms, ..Self::default() }
     }
 
-    /// Takes the change before all that were added so far.
+    /// Adds a change that has an older revision than all changes added so far.
     fn add_older(&mut self, stamp: Stamp) {
         if stamp.wall_ms > self.wanted_ms {
             self.first_later = Some(stamp);
@@ -206,17 +212,17 @@ impl Search {
     }
 
     fn contradiction(&self) -> Option<Contradiction> {
-        // The dates pass the wanted time twice.
+        // In revision order, the timestamps pass the wanted time and then jump back before it.
         if let (Some((first, second)), Some(later), Some(last)) = (self.crossing, self.first_later, self.last_due) {
             return Some(Contradiction { first, second, revisions: later.revision - 1..=last });
         }
-        // A clock that is ahead may have dated a change that is due.
+        // `first_later` may really be due, and only seem later because its member's clock was ahead.
         if let Some((first, second)) = self.first_later.zip(self.earliest_after)
             && second.predates(first)
         {
             return Some(Contradiction { first, second, revisions: first.revision - 1..=second.revision - 1 });
         }
-        // A clock that is behind may have dated a change that is not.
+        // `before` may really not be due, and only seem earlier because its member's clock was behind.
         let (first, second) = self.latest_before.zip(self.before)?;
         second.predates(first).then_some(Contradiction { first, second, revisions: first.revision..=second.revision })
     }

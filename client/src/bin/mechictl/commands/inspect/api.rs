@@ -1,4 +1,5 @@
-//! Answers the page's requests, which only read. Keys travel in hexadecimal, beside a printable form.
+//! Answers the requests of the web page that `mechictl ui` serves. All requests are reads. Keys may be binary, so they
+//! are sent in hexadecimal; responses also include a printable form.
 
 use super::cluster::{Cluster, Reader};
 use super::samples::Samples;
@@ -17,13 +18,13 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a request for changes waits for the first one.
+/// How long a request for changes waits for the first change.
 const FIRST_CHANGE_WAIT: Duration = Duration::from_secs(2);
 
-/// How long it then waits for further changes, or for the watch's progress.
+/// How long such a request then waits for further changes, or for a progress notification.
 const FURTHER_CHANGES_WAIT: Duration = Duration::from_millis(200);
 
-/// Keys of one request of a search.
+/// The number of keys that a search reads per request.
 const SEARCH_PAGE_KEYS: i64 = 10_000;
 
 pub(super) async fn answer(cluster: &Cluster, samples: &Samples, path: &str, query: &str) -> Result<Value, String> {
@@ -39,7 +40,8 @@ pub(super) async fn answer(cluster: &Cluster, samples: &Samples, path: &str, que
     let mut readers = cluster.reader();
     loop {
         let reader = readers.borrow_and_update().clone().ok_or("unknown, since no member answers")?;
-        // A request does not wait for a member that is gone, or for a quorum that is lost. It starts again instead.
+        // The reader is the member that serves our reads. If it is replaced or loses its quorum, restart the request
+        // instead of waiting for a timeout.
         tokio::select! {
             answer = read(&reader, path, Query(query)) => return answer,
             _ = readers.changed() => {}
@@ -107,7 +109,8 @@ async fn read(reader: &Reader, path: &str, query: Query<'_>) -> Result<Value, St
     }
 }
 
-/// Two levels below a prefix. The content of one large folder must not crowd out that folder's neighbours.
+/// Measures the space used two levels below a prefix. If the row limit has cut off top-level folders, measures the top
+/// level separately, so that the subfolders of one large folder do not crowd out the others.
 async fn space(client: &Client, prefix: &Bytes) -> Result<du::Measured, String> {
     let request = |depth: u32| SpaceRequest { prefix: prefix.clone(), depth, limit: UI_ROWS_MAX as u32 };
     let mut deep = du::measure(client, request(2)).await?;
@@ -125,7 +128,7 @@ async fn space(client: &Client, prefix: &Bytes) -> Result<du::Measured, String> 
 }
 
 impl Reader {
-    /// Without a quorum, it reads what the member has.
+    /// Builds a read of `keys`. Without a quorum the read is serializable, so that it returns the member's local state.
     fn get(&self, keys: Keys) -> Get {
         if self.has_quorum { Get::keys(keys) } else { Get::keys(keys).serializable() }
     }
@@ -135,7 +138,7 @@ impl Reader {
     }
 }
 
-/// Words that must all be in a name, in any case.
+/// A filter that matches the names that contain all of its words, ignoring case.
 struct Filter {
     words: Vec<String>,
 }
@@ -177,18 +180,19 @@ struct Entry {
     is_key: bool,
 }
 
-/// Entries by name. There may be more than a page holds.
+/// Entries sorted by name. There may be more entries than fit on one page.
 #[derive(Default)]
 struct Listing {
     entries: Vec<Entry>,
-    /// Where a search that has reached its bound goes on.
+    /// The key at which to continue, if a search has stopped at its limit.
     unsearched: Option<Bytes>,
     revision: i64,
     /// Tells the user why entries may be missing.
     note: Option<String>,
 }
 
-/// One page of names, beginning at `from`: of one level, or with a filter of the matching keys of all levels.
+/// Lists one page of names, beginning at `from`. Without a filter, lists the level directly below `prefix`. With a
+/// filter, lists the matching keys at all levels.
 async fn keys(reader: &Reader, prefix: &Bytes, from: &Bytes, filter: &Filter) -> Result<Value, Error> {
     let listing =
         if filter.is_empty() { level(reader, prefix, from).await } else { search(reader, prefix, from, filter).await };
@@ -263,8 +267,8 @@ async fn search(reader: &Reader, prefix: &Bytes, from: &Bytes, filter: &Filter) 
     Ok(listing)
 }
 
-/// Lists a prefix for a user who may read only parts of it. A range needs the permission for all its keys, but the
-/// space of a prefix is that of the readable ones.
+/// Lists a prefix for a user who may read only parts of it. A range read would need permission for all keys, so this
+/// uses the space report of `du`, which just omits unreadable keys.
 async fn readable_entries(client: &Client, prefix: &Bytes, from: &Bytes, filter: &Filter) -> Result<Listing, String> {
     let depth = if filter.is_empty() { 1 } else { DU_DEPTH_MAX };
     let request = SpaceRequest { prefix: prefix.clone(), depth, limit: DU_ROWS_MAX };
@@ -306,7 +310,8 @@ async fn history(reader: &Reader, key: Bytes) -> Result<Value, Error> {
     Ok(json!({ "name": shown(&key), "changes": changes.collect::<Value>() }))
 }
 
-/// Finds the versions of a key one by one, each by a read just before the next. `note` says why they have no authors.
+/// Finds the versions of a key from newest to oldest, by reading the key at the revision before each version. `note`
+/// tells the user why authors and times are missing.
 async fn history_by_reads(reader: &Reader, key: Bytes, note: &str) -> Result<Value, Error> {
     let mut changes = Vec::new();
     let mut revision = 0;
@@ -325,10 +330,10 @@ async fn history_by_reads(reader: &Reader, key: Bytes, note: &str) -> Result<Val
     Ok(json!({ "name": shown(&key), "changes": changes, "note": note }))
 }
 
-/// A key's value at `revision`, as text. A secret one does not reach the browser unless it is revealed.
+/// A key's value at `revision`, as text. A secret value is sent to the browser only if the user has asked to reveal it.
 ///
-/// A compaction may remove that revision, but keep the value. The value is then read at `until`, the last revision that
-/// has it; 0 is the newest.
+/// If `revision` is compacted, the value may still be readable at a later revision. So we then try `until`, the last
+/// revision at which the key had this value; 0 means the current revision.
 async fn value(reader: &Reader, key: Bytes, revision: i64, until: i64, is_revealed: bool) -> Result<Value, Error> {
     let kv = match reader.key(&key, revision).await {
         Ok(Some(kv)) => kv,
@@ -356,8 +361,8 @@ struct Change {
     version: i64,
 }
 
-/// The changes from the revision `next` on (0: from now), and the revision to ask for then. Each request has a watch of
-/// its own, so it does not matter which member serves the next.
+/// Returns the changes from revision `next` on (0 means from now), and the revision at which the following request
+/// should start. Each request opens its own watch, so successive requests may go to different members.
 async fn changes(client: &Client, prefix: Bytes, mut next: i64) -> Result<Value, Error> {
     let mut watch = client.watch(WatchOptions::prefix(prefix).from_revision(next)).await?;
     let mut changes: Vec<Change> = Vec::new();
@@ -382,7 +387,8 @@ async fn changes(client: &Client, prefix: Bytes, mut next: i64) -> Result<Value,
                 let oldest_wanted = batch.revision() - UI_CHANGES_BEHIND_MAX as i64;
                 next = next.max(seen_until + 1).max(oldest_wanted);
             }
-            // Without its progress, the next watch of a quiet prefix would search the same history again.
+            // No change has arrived, so request a progress notification to advance `next`. Otherwise the following
+            // watch would scan the same history again.
             Err(_) if is_first_wait => {
                 let _ = timeout_at(deadline + FURTHER_CHANGES_WAIT, client.watch_progress()).await;
             }

@@ -2,7 +2,7 @@
 //!
 //! These views matter most when members are down. So a poll asks every endpoint at once, and does not wait long for the
 //! others once one has answered. The members are remembered, so the view goes on if the configured endpoint is lost.
-//! Each poll also chooses the member that serves the page's reads.
+//! Each poll also chooses the member that serves the reads of `ui`'s web page.
 
 use super::load::{self, Reports};
 use super::versions::{self, Running};
@@ -25,7 +25,8 @@ use tokio::sync::watch;
 /// How long a poll waits for the other members once one has answered, so that a member that is down stalls no view.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(1_500);
 
-/// How long a member's version is cached. A new connection ends that sooner, but a proxy may hide a restart.
+/// How long a member's version is cached. A new connection invalidates the cache, since the member may have restarted.
+/// The time limit covers restarts that a proxy hides from us.
 const VERSION_LIFE: Duration = Duration::from_secs(60);
 
 /// How long a failure to read the version is cached.
@@ -48,16 +49,17 @@ pub(super) struct Reader {
     pub(super) has_quorum: bool,
 }
 
+/// The state that is kept from one poll to the next.
 #[derive(Default)]
 struct Known {
     members: Vec<pb::Member>,
-    /// One for each endpoint of the last poll.
+    /// A client for each endpoint of the last poll.
     clients: Vec<Client>,
-    /// By endpoint.
+    /// The cached version of each endpoint.
     versions: BTreeMap<Vec<String>, Version>,
-    /// By member.
+    /// The recent load reports of each member, by its id.
     reports: BTreeMap<u64, Reports>,
-    /// The members whose load the last poll has got.
+    /// The ids of the members that reported their load in the last poll.
     reporting: Vec<u64>,
     /// The time of the newest proven backup. It is kept since only a leader reports it, and the leader may be gone.
     backup_proven_seconds: i64,
@@ -117,7 +119,7 @@ impl Poll {
         self.answers.iter().filter_map(|answers| answers.status.as_ref().ok())
     }
 
-    /// The members by name, as the endpoint lists them that has applied the most.
+    /// The member list of the endpoint with the highest applied index, sorted by name.
     fn members(&self) -> Option<Vec<pb::Member>> {
         let with_list = self.answers.iter().filter(|answers| !answers.members.is_empty());
         let mut members = with_list.max_by_key(|answers| answers.applied_index())?.members.clone();
@@ -125,7 +127,8 @@ impl Poll {
         Some(members)
     }
 
-    /// Why no load is known. The reason of a member that has answered comes first.
+    /// Explains why the load is unknown. Prefers the error of a member that answered to that of an unreachable
+    /// endpoint.
     fn why_no_load(&self, members: &[pb::Member]) -> &str {
         let mut candidates = members.iter().filter_map(|member| self.of(member)).chain(&self.answers);
         candidates.find_map(|answers| answers.load.as_ref().err()).map_or("no member answers", String::as_str)
@@ -159,7 +162,7 @@ impl Poll {
         });
 
         let Some(Answers { status: Ok(status), took, load, .. }) = self.of(member) else {
-            let mut tried = self.answers.iter().filter(|answers| is_of(&answers.client, member));
+            let mut tried = self.answers.iter().filter(|answers| is_client_of(&answers.client, member));
             let why = tried.find_map(|answers| answers.status.as_ref().err());
             json["error"] = why.map_or(NO_URL, String::as_str).into();
             return json;
@@ -192,7 +195,8 @@ impl Cluster {
         self.reader.subscribe()
     }
 
-    /// The load of the members that have answered the last poll, as far back as `window` and the earlier polls reach.
+    /// The total load of the members that answered the last poll, averaged over `window`, or over a shorter time if we
+    /// have not polled for that long.
     pub(super) fn load(&self, window: Duration) -> Value {
         let known = self.known.lock();
         let loads = Vec::from_iter(known.reporting.iter().filter_map(|id| known.reports.get(id)?.over(window)));
@@ -201,7 +205,8 @@ impl Cluster {
 
     /// The members, and their load over `window` or the reason why it is unknown.
     pub(super) async fn poll(&self, window: Duration) -> Value {
-        // A poll may replace connections, and the members' last windows still have the old ones.
+        // We recognise our own connections in the load reports by their addresses. Collect these before and after the
+        // poll, since the poll may replace a connection that the reports still mention.
         let mut own_addresses = self.local_addresses();
         let poll = self.ask_all().await;
         own_addresses.extend(self.local_addresses());
@@ -222,7 +227,7 @@ impl Cluster {
         })
     }
 
-    /// Asks all known endpoints, and in a second round those of further members that they name.
+    /// Asks all known endpoints. A second round asks the members that the first round has discovered.
     async fn ask_all(&self) -> Poll {
         let answered = watch::Sender::new(false);
         let mut poll = Poll::default();
@@ -240,7 +245,8 @@ impl Cluster {
         poll
     }
 
-    /// Stays with a member while it has a leader. Without a quorum, it takes the one that has applied the most.
+    /// Chooses the member that serves reads. Keeps the current choice while that member has a quorum. Otherwise prefers
+    /// a member with a quorum, and then the highest applied index.
     fn choose_reader(&self, members: &[pb::Member], poll: &Poll) {
         self.reader.send_if_modified(|current| {
             let candidates = members.iter().filter_map(|member| {
@@ -305,7 +311,7 @@ impl Cluster {
         Answers { client, status, took, members, load, running }
     }
 
-    /// What runs at an endpoint, from the cache if that is current.
+    /// The member and the version that run at an endpoint. Uses the cached result if it is still valid.
     async fn version(&self, client: &Client, answered: &watch::Sender<bool>) -> Result<Running, String> {
         let endpoints = client.endpoints().to_vec();
         let connections = client.local_addresses();
@@ -338,10 +344,11 @@ impl Known {
     }
 }
 
-/// Clients of the configured endpoints, which may be tunnels, and of the members' URLs. It reuses the `old` ones.
+/// Returns a client for each configured endpoint and each member's client URL, reusing clients from `old`. The
+/// configured endpoints are included since they may be tunnels to otherwise unreachable members.
 pub(crate) fn clients_of(client: &Client, members: &[pb::Member], old: &[Client]) -> Vec<Client> {
     let is_tls = |url: &String| url.to_ascii_lowercase().starts_with("https://");
-    // A member's URL must not take the password out of TLS.
+    // If the user connects with TLS, skip members' URLs without TLS, so that the password is never sent in the clear.
     let needs_tls = client.endpoints().iter().any(is_tls);
     let urls = members.iter().flat_map(|member| &member.client_ur_ls).filter(|url| !needs_tls || is_tls(url));
 
@@ -360,7 +367,7 @@ pub(crate) fn clients_of(client: &Client, members: &[pb::Member], old: &[Client]
     clients
 }
 
-/// Waits for a call, but only for [`STRAGGLER_WAIT`] once any endpoint has `answered`.
+/// Waits for a call. Once any endpoint has `answered`, gives up after a further [`STRAGGLER_WAIT`].
 async fn unless_late<T>(
     call: impl Future<Output = Result<T, Error>>,
     answered: &watch::Sender<bool>,
@@ -380,7 +387,7 @@ fn is_at(client: &Client, url: &str) -> bool {
     client.endpoints().iter().any(|own| own.trim_start_matches("http://") == url.trim_start_matches("http://"))
 }
 
-/// Whether a client is at one of the member's URLs.
-pub(crate) fn is_of(client: &Client, member: &pb::Member) -> bool {
+/// Whether a client's endpoint is one of the member's client URLs.
+pub(crate) fn is_client_of(client: &Client, member: &pb::Member) -> bool {
     member.client_ur_ls.iter().any(|url| is_at(client, url))
 }

@@ -13,7 +13,7 @@ use mechi_client::Client;
 use mechi_client::proto::mechi::v1::{Space, SpaceRequest, inspect_request::Topic};
 use serde_json::{Value, json};
 
-/// A folder or key with its largest content.
+/// A key, or a folder with its largest subfolders and keys.
 pub(super) struct Tree {
     pub(super) space: Space,
     pub(super) children: Vec<Tree>,
@@ -23,6 +23,7 @@ pub(super) struct Tree {
 pub(super) struct Measured {
     pub(super) tree: Tree,
     pub(super) revision: i64,
+    /// Whether keys that the user may not read were left out.
     pub(super) is_partial: bool,
 }
 
@@ -94,7 +95,8 @@ impl Tree {
         }
     }
 
-    /// The space of this folder beyond its listed children. `None` if it has no children, or they take all its bytes.
+    /// The part of this folder's space that its listed children do not account for. `None` if no children are listed,
+    /// or if they account for all bytes.
     pub(super) fn others(&self) -> Option<Space> {
         if self.children.is_empty() {
             return None;

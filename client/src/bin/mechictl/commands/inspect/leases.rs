@@ -1,4 +1,4 @@
-//! Leases for the page, with their time left and their keys.
+//! Lists leases for the web page of `mechictl ui`, with their remaining time and their keys.
 
 use super::hex;
 use crate::limits::{UI_LEASE_KEYS_MAX, UI_LEASE_READS_MAX, UI_LEASES_MAX};
@@ -7,7 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use mechi_client::{Client, Error, Kind};
 use serde_json::{Value, json};
 
-/// One page by id, beginning at `from`.
+/// Returns one page of leases in the order of their ids, beginning at the id `from`.
 pub(super) async fn page(client: &Client, from: u64) -> Result<Value, Error> {
     let mut ids: Vec<_> = client.leases().await?.leases.iter().map(|lease| lease.id as u64).collect();
     ids.sort_unstable();
@@ -22,9 +22,9 @@ pub(super) async fn page(client: &Client, from: u64) -> Result<Value, Error> {
     Ok(json!({ "count": count, "leases": leases.into_iter().flatten().collect::<Value>(), "next": next }))
 }
 
-/// A lease's entry in the page; `None` if it has ended meanwhile. It has no keys if the user may not read them.
+/// Describes one lease; `None` if it has ended meanwhile. The keys are omitted if the user may not read them.
 async fn describe(client: &Client, id: i64) -> Result<Option<Value>, Error> {
-    let (mut lease, has_keys) = match client.lease_time_to_live(id, true).await {
+    let (mut lease, may_read_keys) = match client.lease_time_to_live(id, true).await {
         Err(error) if error.kind() == Kind::PermissionDenied => (client.lease_time_to_live(id, false).await?, false),
         lease => (lease?, true),
     };
@@ -38,7 +38,7 @@ async fn describe(client: &Client, id: i64) -> Result<Option<Value>, Error> {
         "id": format!("{id:016x}"),
         "seconds_left": lease.ttl,
         "seconds_granted": lease.granted_ttl,
-        "key_count": has_keys.then_some(lease.keys.len()),
+        "key_count": may_read_keys.then_some(lease.keys.len()),
         "keys": keys.collect::<Value>(),
     })))
 }

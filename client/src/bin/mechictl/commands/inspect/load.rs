@@ -1,7 +1,8 @@
 //! Adds up the load of several members and windows, as rates in JSON.
 //!
 //! A member reports only its last window of two seconds. For a longer view, [`Reports`] keeps each member's reports and
-//! joins them. The polls themselves are requests too, so they are taken out first. [`sum`] then adds up the members.
+//! joins them. Our own polling requests appear in the reports too, so they are subtracted first. [`sum`] then adds up
+//! the members.
 
 use super::hex;
 use crate::limits::{LOAD_WINDOW_MAX, TOP_ROWS_MAX};
@@ -13,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// The window of which a member reports.
+/// The length of time that one load report of a member covers.
 pub(super) const WINDOW: Duration = Duration::from_secs(2);
 
-/// A figure of each row, per second.
+/// A quantity that each row reports as a rate per second.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Measure {
     Requests,
@@ -45,11 +46,13 @@ pub(super) struct Reports {
 }
 
 impl Reports {
-    /// Keeps a report without the requests from the `own` addresses. It replaces an earlier one of the same window.
+    /// Stores a report, after subtracting the requests from our `own` addresses. It replaces the previous report if
+    /// both cover the same window.
     pub(super) fn add(&mut self, mut report: LoadResponse, own: &[SocketAddr], now: Instant) {
         leave_out(&mut report, own);
 
-        // Windows have no number, but two in a row hardly have the same microseconds and total.
+        // Windows have no id. Identify them by their exact length and their totals, which are very unlikely to be equal
+        // for two successive windows.
         let is_same = |last: &LoadResponse| last.window_micros == report.window_micros && last.total == report.total;
         if self.kept.back().is_some_and(|(_, last)| is_same(last)) {
             self.kept.pop_back();
@@ -76,7 +79,7 @@ impl Reports {
     }
 }
 
-/// Extends a report by the window of another.
+/// Adds the figures and the duration of `report` to `joined`.
 fn append(joined: &mut LoadResponse, report: &LoadResponse) {
     joined.window_micros += report.window_micros;
     combine(joined.total.get_or_insert_default(), &report.total.clone().unwrap_or_default(), u64::saturating_add);
@@ -92,7 +95,7 @@ fn append(joined: &mut LoadResponse, report: &LoadResponse) {
     joined.keys.extend_from_slice(&report.keys);
 }
 
-/// Removes the connections from these addresses, and takes their figures off the other lists.
+/// Removes the connections from our `own` addresses, and subtracts their figures from the rest of the report.
 fn leave_out(report: &mut LoadResponse, own: &[SocketAddr]) {
     // A connection's name is `user@host:port`, and its client's name lacks the port.
     let names = Vec::from_iter(own.iter().map(|own| SocketAddr::new(own.ip().to_canonical(), own.port()).to_string()));
@@ -113,7 +116,7 @@ fn leave_out(report: &mut LoadResponse, own: &[SocketAddr]) {
         remove_latencies(&mut report.latencies, &connection);
     }
 
-    // The prefixes of the removed requests are not known, but no prefix has more than the remaining total.
+    // We do not know which prefixes the removed requests used. So just cap each prefix at the remaining total.
     for prefix in &mut report.prefixes {
         combine(prefix, total, u64::min);
     }
@@ -122,10 +125,10 @@ fn leave_out(report: &mut LoadResponse, own: &[SocketAddr]) {
     }
 }
 
-/// Takes a connection's requests out of the histogram. Only the mean of their durations is known, so they leave the
-/// buckets nearest to it.
+/// Subtracts a connection's requests from the latency histogram. Only their mean duration is known, so they are removed
+/// from the buckets nearest to that mean.
 fn remove_latencies(latencies: &mut [u64], connection: &Load) {
-    // There are two buckets for each power of two.
+    // There are two buckets for each power of two, so the bucket's index is 2 * log2(mean) = log2(mean * mean).
     let mean_micros = connection.micros / connection.requests.max(1);
     let mean_bucket = mean_micros.saturating_pow(2).max(1).ilog2() as usize;
 
@@ -156,7 +159,8 @@ pub(super) fn sum(loads: &[LoadResponse]) -> Value {
         json!({ "connection": connection, "key": shown(&watcher.key), "revisions": watcher.revisions })
     });
 
-    // Each member applies all writes, so only one report of the written keys counts.
+    // Every member applies all writes, so adding up their lists of written keys would count each write several times.
+    // Use only the report with the most writes.
     let writes = loads.iter().max_by_key(|load| load.keys.iter().map(|key| key.requests).sum::<u64>());
     let proven = loads.iter().map(|load| load.backup_proven_seconds).max().filter(|seconds| *seconds > 0);
     json!({
@@ -176,16 +180,16 @@ pub(super) fn sum(loads: &[LoadResponse]) -> Value {
     })
 }
 
-/// The seconds since a time in seconds since 1970.
+/// The number of seconds that have passed since the Unix time `seconds`.
 pub(super) fn age(seconds: i64) -> i64 {
     (jiff::Timestamp::now().as_second() - seconds).max(0)
 }
 
-/// The entries of one name, of all members.
+/// The sum of all members' entries for one client, connection, prefix or key.
 struct Row<'a> {
-    /// By [`Measure`].
+    /// The rates per second, indexed by [`Measure`].
     rates: [f64; 3],
-    /// The entry with the most requests. It names the prefix.
+    /// The entry with the most requests. The row shows this entry's most used prefix.
     heaviest: &'a Load,
 }
 
@@ -214,7 +218,8 @@ impl<'a> Row<'a> {
     }
 }
 
-/// Joins one list of the members' reports by name. Returns the heaviest rows by any measure, the most requests first.
+/// Merges one `list` of all members' reports by name. Keeps the rows that are among the heaviest by at least one
+/// measure, sorted by descending requests.
 fn rows(loads: &[LoadResponse], list: fn(&LoadResponse) -> &[Load]) -> Vec<Value> {
     let mut by_name: BTreeMap<&[u8], Row<'_>> = BTreeMap::new();
     for load in loads {
@@ -225,7 +230,7 @@ fn rows(loads: &[LoadResponse], list: fn(&LoadResponse) -> &[Load]) -> Vec<Value
         }
     }
 
-    // The last sort, by requests, is the order of the result.
+    // Go through the measures in reverse, so that the rows end up sorted by requests.
     let mut rows: Vec<Row<'_>> = by_name.into_values().collect();
     let mut kept_names = BTreeSet::new();
     for measure in Measure::ALL.into_iter().rev() {

@@ -1,4 +1,4 @@
-//! What fills the store and who loads it: `du`, `quota`, `top` and `ui`.
+//! The commands that show what uses the store's space and which clients cause its load: `du`, `quota`, `top` and `ui`.
 //!
 //! In reading order: `du`, `quota`; `cluster` (asks all members), `load` (adds up their responses), `versions`, `top`;
 //! `ui` (serves the files in `page/`), `owner` (who may open them), `api`, `leases` and `samples` (answer the page's
@@ -19,7 +19,7 @@ pub(super) mod versions;
 use crate::call::Call;
 use crate::exit::{BAD_FEATURE, Exit, bad_args};
 use crate::printers::Format;
-use crate::session::words;
+use crate::session::etcdctl_message;
 use mechi_client::{Error, Kind};
 
 fn hex(bytes: &[u8]) -> String {
@@ -29,15 +29,16 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Explains why a server has not answered a question about `what`.
 fn why_not(what: &str, error: &Error) -> String {
-    // This also notes the error for the diagnosis, whichever message is used.
-    let etcdctl_words = words(error);
+    // Call this even if its message is not used: it also records the error for the diagnosis after a failed command.
+    let default_message = etcdctl_message(error);
+    if error.kind() == Kind::Unimplemented {
+        return format!("this server does not know {what}: it is etcd, or an older Mechi, or this is no client URL");
+    }
+
     match error {
-        _ if error.kind() == Kind::Unimplemented => {
-            format!("this server does not know {what}: it is etcd, or an older Mechi, or this is no client URL")
-        }
         Error::Deadline { last: None } => "no response in time: it is down, or has no quorum".to_owned(),
         Error::Deadline { .. } | Error::Unavailable { .. } => error.to_string(),
-        _ => etcdctl_words,
+        _ => default_message,
     }
 }
 

@@ -1,22 +1,24 @@
 //! Finds the local user at the other end of a connection on loopback.
 //!
-//! Every user of a machine can connect to 127.0.0.1, and can read a link from a browser's command line before the
-//! browser has opened it. Linux lists each socket with its owner in `/proc/net/tcp`, so `ui` can refuse them.
+//! Every local user can connect to 127.0.0.1, and can steal `ui`'s secret link from a browser's command line before the
+//! browser has opened it. Linux lists each socket with its owner in `/proc/net/tcp`, which lets `ui` refuse the
+//! connections of other users.
 
 use crate::limits::UI_OWNER_LOOKUPS_MAX;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// A program may reach 127.0.0.1 through a socket of either family.
+/// The kernel's socket tables. We need both, since an IPv6 socket can also connect to 127.0.0.1.
 const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 
-/// The state of an open connection. The kernel lists a closed one as root's.
+/// The state of an open connection. Rows in other states are ignored, since the kernel lists a closed socket as owned
+/// by root.
 const ESTABLISHED: &str = "01";
 
 /// The user whose socket at `from` is connected to `to`; `None` if the kernel does not tell.
 pub(super) fn of_socket(from: SocketAddr, to: SocketAddr) -> Option<u32> {
-    // A reading may skip a row while other sockets come and go.
+    // Retry, since a read of the table may skip a row while other sockets are opened or closed.
     for _ in 0..UI_OWNER_LOOKUPS_MAX {
         for table in TABLES.into_iter().filter_map(|path| File::open(path).ok()) {
             let mut rows = BufReader::new(table).lines().map_while(Result::ok);

@@ -1,4 +1,5 @@
-//! The points of the page's charts. `ui` collects them from its start, so that a page that opens later has the past.
+//! The data points for the charts on `ui`'s web page. `ui` collects them from the moment it starts, so that a page that
+//! is opened later can show the past.
 
 use super::cluster::Cluster;
 use super::load::WINDOW;
@@ -12,7 +13,7 @@ use tokio::time::MissedTickBehavior;
 pub(super) struct Samples(Mutex<VecDeque<Value>>);
 
 impl Samples {
-    /// Polls the members once in each window, for ever.
+    /// Polls the members every [`WINDOW`], and records a sample. Never returns.
     pub(super) async fn collect(&self, cluster: &Cluster) {
         let capacity = UI_CHART_TIME_MAX.div_duration_f64(WINDOW) as usize;
         let mut ticks = tokio::time::interval(WINDOW);
@@ -37,12 +38,13 @@ impl Samples {
     }
 }
 
-/// The point for one poll. The rate of revisions is that since the `last` point.
+/// Builds the sample for one poll. The rate of revisions is measured since the `last` sample.
 fn sample(view: &Value, last: Option<&Value>, now_ms: i64) -> Value {
     let members = view["members"].as_array().map_or(&[][..], Vec::as_slice);
     let slowest = members.iter().filter_map(|member| member["round_trip_ms"].as_f64()).reduce(f64::max);
 
-    // Members without a leader do not know whether others go on.
+    // Treat the revision as unknown if no answering member has a leader: unreachable members may still be committing
+    // writes.
     let has_leader = members.iter().any(|member| member["role"] != "unreachable" && member["role"] != "no leader");
     let revision = view["revision"].as_i64().filter(|_| has_leader);
     let revisions_per_second = last.and_then(|last| {

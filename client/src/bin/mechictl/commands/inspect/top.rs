@@ -1,4 +1,4 @@
-//! `top`: the heaviest clients, prefixes and keys of all members, again and again.
+//! `top`: the heaviest clients, prefixes and keys of all members, refreshed every two seconds.
 
 use super::cluster::Cluster;
 use super::load::{Measure, WINDOW};
@@ -16,15 +16,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
-/// A terminal with fewer columns gets only the figure that is sorted by.
+/// On a terminal narrower than this, the lists show only the measure by which they are sorted.
 const WIDE_COLUMNS: u16 = 64;
 
-/// The lists in a view's load.
+/// The names of the lists under `load` in a *view*, the JSON result of one poll of the cluster.
 const LISTS: [&str; 5] = ["clients", "connections", "prefixes", "keys", "watchers"];
 
 struct Options {
     sort: Measure,
-    /// The rows of each list.
+    /// The maximum number of rows in each list.
     limit: usize,
     window: Duration,
     is_once: bool,
@@ -113,7 +113,7 @@ fn show(mut view: Value, options: &Options, is_json: bool) {
 }
 
 /// Replaces the screen, with as many rows of each list as fit. Long lines are clipped. It leaves the terminal in its
-/// usual mode, so that a signal needs no handler.
+/// usual mode, so no signal handler is needed to restore it.
 fn draw(view: &mut Value, columns: &[Measure], height: usize) {
     const CURSOR_HOME: &str = "\x1b[H";
     const WRAP_OFF: &str = "\x1b[?7l";
@@ -233,7 +233,7 @@ fn watchers_section(list: &Value) -> Section {
     Section { title: "  BEHIND  WATCHER".to_owned(), lines: rows(list).iter().map(line).collect() }
 }
 
-/// Each version with its members.
+/// A line that lists each version with the members that run it.
 fn versions(members: &[Value]) -> String {
     let mut names = BTreeMap::<&str, Vec<&str>>::new();
     for member in members {
@@ -243,7 +243,7 @@ fn versions(members: &[Value]) -> String {
     format!("version {}", parts.join("; "))
 }
 
-/// With one decimal, or two for a rate that a long window has made small.
+/// Formats a rate with one decimal place, or with two if it is below 0.1, which happens with long windows.
 fn decimal(rate: f64) -> String {
     if rate > 0.0 && rate < 0.1 { format!("{rate:.2}") } else { format!("{rate:.1}") }
 }

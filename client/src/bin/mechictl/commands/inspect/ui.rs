@@ -1,8 +1,9 @@
 //! `ui`: serves a read-only page on loopback, to the browser that has opened the printed link.
 //!
 //! A link may end up on a browser's command line, where all users of the machine can read it. So it works once, and
-//! redirects to a path with a second token that is printed nowhere. A cookie would go to all ports of the host.
-//! Another user could still open the link first, so on Linux the connections of other users get nothing.
+//! redirects to a path with a second token that is printed nowhere. We do not use a cookie, since the browser would
+//! also send it to servers on the host's other ports. Another user could still open the link first, so on Linux the
+//! connections of other users are refused.
 
 use super::cluster::Cluster;
 use super::samples::Samples;
@@ -28,7 +29,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-/// Path, type and content.
+/// The page's static files, each with its path, MIME type and content.
 const FILES: [(&str, &str, &str); 9] = [
     ("", "text/html; charset=utf-8", include_str!("page/index.html")),
     ("style.css", "text/css; charset=utf-8", include_str!("page/style.css")),
@@ -56,7 +57,7 @@ const HEADERS: [(&str, &str); 6] = [
     ("cross-origin-opener-policy", "same-origin"),
 ];
 
-/// The pause after a connection could not be accepted, as without free file descriptors.
+/// The pause after a failed `accept`, for example when the process is out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 struct Site {
@@ -67,7 +68,7 @@ struct Site {
     allowed_uids: Vec<u32>,
     /// The token of the link that has not been used yet.
     link: Mutex<String>,
-    /// The token of the page and its requests.
+    /// The token in the path of the page's files and requests.
     page: String,
 }
 
@@ -116,7 +117,8 @@ async fn accept_for_ever(listener: TcpListener, site: Arc<Site>) -> Result<(), E
     }
 }
 
-/// This program's user, the one who has started it with sudo, `--allow-uid`, and root, who can read everything anyway.
+/// The users who may connect: this program's user, the user who started it with sudo, the user in `--allow-uid`, and
+/// root, who can read everything anyway.
 fn allowed_uids(call: &Call) -> Result<Vec<u32>, Exit> {
     let sudo_uid = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let flag_uid = number(call, "allow-uid", 0, u32::MAX)?;
@@ -130,7 +132,7 @@ impl Site {
 
         let mut server = http1::Builder::new();
         server.timer(TokioTimer::new()).header_read_timeout(UI_HEAD_TIME_MAX).max_buf_size(UI_HEAD_BYTES_MAX);
-        // Browsers drop connections all the time.
+        // Ignore errors, since browsers routinely drop connections.
         let _ = server.serve_connection(TokioIo::new(stream), service).await;
     }
 
@@ -174,7 +176,7 @@ impl Site {
         Ok(response)
     }
 
-    /// Whether `given` is the token of the link, which is replaced then.
+    /// Checks whether `given` is the token of the current link. If so, invalidates that link and prints a new one.
     fn redeem(&self, given: &str) -> bool {
         let mut link = self.link.lock();
         if !equals(given, &link) {
@@ -183,7 +185,8 @@ impl Site {
 
         *link = token();
         let line = format!("http://{}/{link}", self.address);
-        // The write may block, since the reader of the first link may have stopped reading.
+        // Print on another thread. The write may block if standard output is a pipe whose reader stopped after the
+        // first link.
         tokio::task::spawn_blocking(move || writeln!(std::io::stdout(), "{line}"));
         true
     }
@@ -203,14 +206,15 @@ impl Site {
 fn is_own(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
 
-    // After a DNS rebinding, the host has another name. Any port is fine, since it may be that of a tunnel.
+    // Require a loopback name, since a DNS rebinding attack would send the attacker's host name. Accept any port, since
+    // the user may connect through a tunnel.
     let host = text(HOST.as_str()).unwrap_or_default();
     let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
     let names_loopback = matches!(name, "127.0.0.1" | "localhost" | "[::1]");
 
     let has_own_origin = text(ORIGIN.as_str()).is_none_or(|origin| origin.strip_prefix("http://") == Some(host));
     let is_same_site = matches!(text("sec-fetch-site"), None | Some("none" | "same-origin"));
-    // A terminal in a browser opens the link from another site.
+    // Allow navigations from other sites, since the user may click the link in a web-based terminal.
     let is_navigation = text("sec-fetch-dest") == Some("document");
 
     names_loopback && has_own_origin && (is_same_site || is_navigation)
@@ -222,7 +226,7 @@ fn token() -> String {
     hex(&bytes)
 }
 
-/// Compares digests, so that the time tells nothing about the token.
+/// Compares two tokens by their digests, so that the comparison's duration reveals nothing about the secret.
 fn equals(given: &str, token: &str) -> bool {
     digest(&SHA256, given.as_bytes()).as_ref() == digest(&SHA256, token.as_bytes()).as_ref()
 }

@@ -1,4 +1,5 @@
-//! `member versions`. A member's status names the etcd that it replaces, so its own version comes from its metrics.
+//! `member versions`: prints each member's version. The version comes from the metrics, because the Status RPC reports
+//! the version of etcd that Mechi is compatible with.
 
 use super::cluster::clients_of;
 use super::wants_json;
@@ -13,7 +14,7 @@ use futures_util::future::join_all;
 use mechi_client::{Client, pb};
 use serde_json::{Value, json};
 
-/// What runs at an endpoint.
+/// The id and the version of the member at an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Running {
     id: u64,
@@ -27,7 +28,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
 
     let session = Session::open(call).await?;
     let is_json = wants_json(call)?;
-    let mut members = session.done(session.client.member_list(false)).await?.members;
+    let mut members = session.ask_or_exit(session.client.member_list(false)).await?.members;
     members.sort_by(|one, other| one.name.cmp(&other.name));
 
     let clients = clients_of(&session.client, &members, &[]);
@@ -76,7 +77,7 @@ impl Row<'_> {
     }
 }
 
-/// Asks the client's one endpoint.
+/// Reads the member's id and version from the metrics of the client's only endpoint.
 pub(super) async fn read(client: &Client) -> Result<Running, String> {
     let metrics = match client.config().request_timeout {
         Some(limit) => tokio::time::timeout(limit, client.metrics(METRICS_BYTES_MAX)).await.map_err(|_| LATE)?,
@@ -93,7 +94,8 @@ pub(super) async fn read(client: &Client) -> Result<Running, String> {
 
 pub(super) const LATE: &str = "read /metrics: no response in time";
 
-/// A member's version among the results of all endpoints. Only the id in a result proves which member gave it.
+/// Finds a member's version among the results of all endpoints. It matches by the id in each result, since a URL may
+/// lead to another member than expected.
 pub(super) fn of<'a>(
     member: &pb::Member,
     found: impl Iterator<Item = (&'a Client, &'a Result<Running, String>)>,
@@ -102,7 +104,7 @@ pub(super) fn of<'a>(
     for (client, running) in found {
         match running {
             Ok(running) if running.id == member.id => return Ok(running.version.clone()),
-            Err(error) if super::cluster::is_of(client, member) => why = error,
+            Err(error) if super::cluster::is_client_of(client, member) => why = error,
             _ => {}
         }
     }

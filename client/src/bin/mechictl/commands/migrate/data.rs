@@ -1,4 +1,4 @@
-//! Compares the members' keys by HashKV, at one revision that all of them must have.
+//! Checks that all voters store the same keys, by comparing their HashKV at a common revision.
 
 use super::{Finding, Voter};
 use crate::limits::MIGRATE_HASH_ATTEMPTS_MAX;
@@ -15,11 +15,12 @@ struct Compared {
     groups: BTreeMap<Option<u32>, Vec<String>>,
 }
 
-/// Judges two or more voters that run etcd.
+/// Compares the keys of two or more voters that run etcd.
 pub(super) async fn check(voters: &[Voter<'_>]) -> Finding {
     let mut compared = compare(voters).await;
     for _ in 1..MIGRATE_HASH_ATTEMPTS_MAX {
-        // A write or a compaction may have come between two members' responses.
+        // Retry unless the hashes agree, since a write or a compaction may have happened between two members'
+        // responses.
         if compared.as_ref().is_ok_and(|compared| compared.groups.len() == 1) {
             break;
         }
@@ -79,12 +80,13 @@ async fn compare(voters: &[Voter<'_>]) -> Result<Compared, String> {
 
 /// A member's hash at a revision; `None` if the member lacks that revision.
 async fn hash_at(voter: &Voter<'_>, revision: i64) -> Result<Option<HashKvResponse>, String> {
-    // For the revision of its last compaction, etcd sends an error, or a hash that it keeps only until it restarts.
-    // But that revision can be asked for as the newest one, which is 0.
+    // If `revision` is also the revision of its last compaction, etcd returns either an error or a cached hash that it
+    // loses on restart. Asking for revision 0, the newest, avoids this. So try that first if `revision` is the member's
+    // newest.
     let is_newest = voter.catch_up().await? == revision;
-    let client = voter.session.patient();
+    let client = voter.session.client_without_timeout();
     if is_newest {
-        let hashed = client.hash_kv(0).await.map_err(|error| voter.words(&error))?;
+        let hashed = client.hash_kv(0).await.map_err(|error| voter.error_message(&error))?;
         if hashed.header.unwrap_or_default().revision == revision {
             return Ok(Some(hashed));
         }
@@ -93,6 +95,6 @@ async fn hash_at(voter: &Voter<'_>, revision: i64) -> Result<Option<HashKvRespon
     match client.hash_kv(revision).await {
         Ok(hashed) => Ok(Some(hashed)),
         Err(error) if error.kind() == Kind::FutureRevision => Ok(None),
-        Err(error) => Err(voter.words(&error)),
+        Err(error) => Err(voter.error_message(&error)),
     }
 }

@@ -1,7 +1,7 @@
 //! Compares what the voters store beside keys: users, roles, leases and alarms.
 //!
-//! These have no revision at which all members could be asked, so a client's change may look like a difference. An
-//! item therefore counts as different only if it differs in every attempt.
+//! These items cannot be read at a fixed revision, so a concurrent change by a client may look like a difference
+//! between members. An item is therefore reported only if it differs in every attempt.
 
 use super::{Finding, Voter};
 use crate::limits::MIGRATE_HASH_ATTEMPTS_MAX;
@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const CHECK: &str = "users, leases";
 
-/// The items of one member by their names, each with the parts of its value.
+/// One member's items. Maps each item's name to its contents, such as a user's roles or a role's permissions.
 type Items = BTreeMap<String, BTreeSet<String>>;
 
-/// Judges two or more voters that run etcd.
+/// Compares the items of two or more voters that run etcd.
 pub(super) async fn check(voters: &[Voter<'_>]) -> Finding {
     match difference(voters).await {
         Ok(None) => Finding::pass("cluster", CHECK, "the voters have the same users, roles, leases and alarms"),
@@ -29,7 +29,8 @@ pub(super) async fn check(voters: &[Voter<'_>]) -> Finding {
     }
 }
 
-/// Describes one of the items that differ in all attempts.
+/// Describes one example of the items that differ in all attempts. The text gives the number of such items, and groups
+/// the voters by their value for the example.
 async fn difference(voters: &[Voter<'_>]) -> Result<Option<String>, String> {
     let mut members = read_all(voters).await?;
     let mut differing: BTreeSet<String> = members.iter().flat_map(BTreeMap::keys).cloned().collect();
@@ -54,7 +55,7 @@ async fn read_all(voters: &[Voter<'_>]) -> Result<Vec<Items>, String> {
     let mut members = Vec::new();
     for voter in voters {
         voter.catch_up().await?;
-        members.push(read(voter).await.map_err(|error| voter.words(&error))?);
+        members.push(read(voter).await.map_err(|error| voter.error_message(&error))?);
     }
     Ok(members)
 }
@@ -75,7 +76,7 @@ async fn read(voter: &Voter<'_>) -> Result<Items, Error> {
             let value = format!("{} {}", status.enabled, status.auth_revision);
             items.insert("the auth revision".into(), BTreeSet::from([value]));
         }
-        // etcd 3.4 does not tell.
+        // etcd 3.4 does not implement this call.
         Err(error) if error.kind() == Kind::Unimplemented => {}
         Err(error) => return Err(error),
     }

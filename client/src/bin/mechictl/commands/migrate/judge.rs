@@ -7,18 +7,18 @@ use mechi_client::pb::{AlarmType, Member};
 /// The minor versions of etcd 3 whose files Mechi reads.
 const MINORS: std::ops::RangeInclusive<u32> = 4..=7;
 
-/// The pause of writes on a small cluster.
+/// How long a takeover pauses writes on a cluster with little data.
 const PAUSE_SECONDS: u64 = 2;
 
-/// The bytes of data that add a second to the pause.
+/// Every this many bytes of data make the pause one second longer.
 const BYTES_PER_SECOND: u64 = 50_000_000;
 
 /// The most members that a cluster of Mechi can have.
-const CLUSTER_MEMBERS: usize = 7;
+const CLUSTER_MEMBERS_MAX: usize = 7;
 
 const CLUSTER: &str = "cluster";
 
-/// An endpoint that gives no answer.
+/// The finding for an endpoint that does not answer.
 pub(super) fn silent(target: &str, why: &str) -> Finding {
     let fix = "see that it runs and has a quorum, and that --endpoints, --cacert, --cert, --key and --user=root fit. \
                A Mechi that waits for the others answers no client. An etcd has no quorum once the others serve as \
@@ -26,7 +26,7 @@ pub(super) fn silent(target: &str, why: &str) -> Finding {
     Finding::fail(target, "health", format!("it does not serve: {why}"), fix)
 }
 
-/// A member of the list that gives no answer.
+/// The finding for a listed member that does not answer.
 pub(super) fn missing(member: &Member, why: &str) -> Finding {
     if !member.name.is_empty() {
         return silent(&name(member), why);
@@ -71,7 +71,7 @@ fn health(target: &str, answer: &Answer) -> Finding {
     }
 }
 
-/// Judges the cluster as a whole; says nothing if no member has answered.
+/// Judges the cluster as a whole; returns no findings if no member has answered.
 pub(super) fn cluster(answers: &[Answer]) -> Vec<Finding> {
     if answers.is_empty() {
         return Vec::new();
@@ -130,8 +130,8 @@ fn members(first: &Answer, answers: &[Answer]) -> Finding {
 
     let voters = first.members.iter().filter(|member| !member.is_learner).count();
     let counted = format!("voters: {voters}, learners: {}", first.members.len() - voters);
-    if first.members.len() > CLUSTER_MEMBERS {
-        let reason = format!("{counted}; a cluster of Mechi has at most {CLUSTER_MEMBERS} members");
+    if first.members.len() > CLUSTER_MEMBERS_MAX {
+        let reason = format!("{counted}; a cluster of Mechi has at most {CLUSTER_MEMBERS_MAX} members");
         return Finding::fail(CLUSTER, CHECK, reason, "remove some under etcd");
     }
     if voters % 2 == 0 && !first.is_mechi {

@@ -1,7 +1,8 @@
-//! `migrate check`: whether Mechi can take over a running etcd cluster, and in which order. It only reads.
+//! `migrate check`: whether Mechi can take over a running etcd cluster, and in which order to replace its members. It
+//! only reads.
 //!
-//! In reading order: the questions to the members here, `judge` (their answers), `data` (their keys), `items` (their
-//! users and leases), `ports` (URLs and certificates), `steps`.
+//! This file queries the members. Then, in reading order: `judge` checks their answers, `data` compares their keys,
+//! `items` compares their users and leases, `ports` checks their URLs and certificates, and `steps` lists what to do.
 
 mod data;
 mod items;
@@ -34,7 +35,7 @@ struct Answer {
     is_mechi: bool,
 }
 
-/// A voter that runs etcd, with a session that calls only it.
+/// A voter that runs etcd, with a session that connects only to this voter.
 struct Voter<'a> {
     name: String,
     answer: &'a Answer,
@@ -42,14 +43,16 @@ struct Voter<'a> {
 }
 
 impl Voter<'_> {
-    /// Returns its revision after a linearizable read, which gives it all writes that were acknowledged before.
+    /// Makes a linearizable read, which waits until the voter has applied all acknowledged writes. Returns the voter's
+    /// revision.
     async fn catch_up(&self) -> Result<i64, String> {
-        let read = self.session.client.get_with(Get::key("health")).await.map_err(|error| self.words(&error))?;
+        let read =
+            self.session.client.get_with(Get::key("health")).await.map_err(|error| self.error_message(&error))?;
         Ok(read.header.unwrap_or_default().revision)
     }
 
-    fn words(&self, error: &Error) -> String {
-        format!("{}: {}", self.name, self.session.words(error))
+    fn error_message(&self, error: &Error) -> String {
+        format!("{}: {}", self.name, self.session.error_message(error))
     }
 }
 
@@ -149,7 +152,7 @@ impl Survey<'_> {
 
 /// Asks a member at the first of its client URLs that leads to it. Fails with the last URL's reason.
 async fn ask_member(session: &Session, member: &Member) -> Result<Answer, String> {
-    // A password that was meant for a connection with TLS must not go to a URL without.
+    // If the user connects with TLS, skip URLs without TLS, so that the password is never sent in the clear.
     let config = session.client.config();
     let needs_tls = config.tls.is_some() || config.endpoints.iter().any(|url| url.starts_with("https://"));
 
@@ -183,38 +186,39 @@ fn voters<'a>(session: &Session, members: &[Member], answers: &'a [Answer]) -> R
 /// The member does not respond, or has no quorum.
 async fn ask(session: &Session, endpoint: &str) -> Result<Answer, String> {
     let client = session.at(endpoint).map_err(|exit| exit.message.unwrap_or_default())?.client;
-    let words = |error| session.words(&error);
+    let describe = |error| session.error_message(&error);
 
-    let status = client.status().await.map_err(words)?;
+    let status = client.status().await.map_err(describe)?;
     let header = status.header.unwrap_or_default();
     let id = header.member_id;
     let cluster = header.cluster_id;
-    // A learner serves nothing else.
+    // A learner would refuse the remaining calls.
     if status.is_learner {
         return Ok(Answer { id, cluster, status, ..Answer::default() });
     }
 
-    // After a linearizable read, the member has applied all changes of the members. A refusal also needs the quorum.
+    // Make a linearizable read first, so that the member has applied all membership changes. "Permission denied" is as
+    // good as a success, since it also requires a quorum.
     if let Err(error) = client.get_with(Get::key("health")).await
         && error.kind() != Kind::PermissionDenied
     {
-        return Err(words(error));
+        return Err(describe(error));
     }
-    let mut members = client.member_list(false).await.map_err(words)?.members;
+    let mut members = client.member_list(false).await.map_err(describe)?.members;
     members.sort_by_key(|member| member.id);
-    let alarms = client.alarms().await.map_err(words)?.alarms;
+    let alarms = client.alarms().await.map_err(describe)?.alarms;
 
-    // Only Mechi knows this call, even if it refuses it to this user.
+    // Only Mechi implements this call, so even "permission denied" proves that the member runs Mechi.
     let is_mechi = match client.history("health".into()).await {
         Ok(_) => true,
         Err(error) if error.kind() == Kind::PermissionDenied => true,
         Err(error) if error.kind() == Kind::Unimplemented => false,
-        Err(error) => return Err(words(error)),
+        Err(error) => return Err(describe(error)),
     };
     Ok(Answer { endpoint: endpoint.to_owned(), id, cluster, status, members, alarms, is_mechi })
 }
 
-/// How findings and steps name a member; one that has never started has no name.
+/// The member's name for findings and steps. A member that has never started has no name, so its id is used.
 fn name(member: &Member) -> String {
     match member.name.as_str() {
         "" => format!("{:x}", member.id),

@@ -1,7 +1,7 @@
 //! Finds the URLs and certificates of a member that etcd accepts and Mechi does not. It makes handshakes, and sends no
 //! request.
 
-use super::super::security::endpoint::{is_open, place};
+use super::super::security::endpoint::{address_and_host, is_remote_without_tls};
 use super::super::security::probe::{self, Secure};
 use super::{Finding, name};
 use mechi_client::pb::Member;
@@ -37,19 +37,19 @@ impl Side {
     }
 }
 
-/// What the checks of all ports need.
+/// The settings for checking the members' ports.
 pub(super) struct Ports {
     /// The certificates of `--cacert`.
     roots: Roots,
-    patience: Duration,
+    dial_timeout: Duration,
 }
 
 impl Ports {
     pub(super) fn new(config: &Config) -> Self {
-        // The client has read the file already, and has reported its errors.
+        // Ignore errors: the client has already read this file, and would have reported them.
         let pem = config.tls.as_ref().and_then(|tls| std::fs::read(tls.ca_file.as_ref()?).ok());
         let roots = Roots(pem.and_then(|pem| file::certificates(&pem).ok()).unwrap_or_default());
-        Self { roots, patience: config.dial_timeout }
+        Self { roots, dial_timeout: config.dial_timeout }
     }
 
     /// Checks the URLs that a member announces.
@@ -67,21 +67,21 @@ impl Ports {
 
     async fn url(&self, target: &str, side: Side, url: &str) -> Finding {
         let Some(authority) = url.strip_prefix("https://") else {
-            if is_open(url) {
+            if is_remote_without_tls(url) {
                 return unprotected(target, side, "it has no TLS");
             }
             return Finding::pass(target, side.check(), "it is local");
         };
 
-        let (address, host) = place(url);
-        let is_remote = is_open(&format!("http://{authority}"));
-        match probe::secure(&address, &host, self.patience).await {
+        let (address, host) = address_and_host(url);
+        let is_remote = is_remote_without_tls(&format!("http://{authority}"));
+        match probe::secure(&address, &host, self.dial_timeout).await {
             Ok(secure) => self.judge_handshake(target, side, &secure, &host, is_remote),
             Err(error) => no_handshake(target, side, &error),
         }
     }
 
-    /// Judges the certificate that a port has shown, and whether it asks for one.
+    /// Judges the certificate that a port has presented, and whether the port asks for a client certificate.
     fn judge_handshake(&self, target: &str, side: Side, secure: &Secure, host: &str, is_remote: bool) -> Finding {
         let check = side.check();
         let leaf = match Certificate::parse(&secure.certificate) {
@@ -92,8 +92,9 @@ impl Ports {
             return Finding::fail(target, check, format!("Mechi refuses it: {why}"), NEW_CERTIFICATE);
         }
 
-        // Where peers ask for certificates, the member may present this one as a client, too.
-        if side == Side::Peer && secure.asks {
+        // If the peer port asks for client certificates, the member may also present its server certificate when it
+        // connects to its peers. So check it for that use too.
+        if side == Side::Peer && secure.asks_for_certificate {
             if !leaf.is_for(host) {
                 return Finding::fail(target, check, format!("{leaf} is not for {host}"), NEW_CERTIFICATE);
             }
@@ -102,7 +103,7 @@ impl Ports {
             }
         }
 
-        if secure.asks || !is_remote {
+        if secure.asks_for_certificate || !is_remote {
             return Finding::pass(target, check, format!("Mechi accepts {leaf}"));
         }
         match side {
@@ -115,7 +116,8 @@ impl Ports {
         }
     }
 
-    /// Verifies a certificate with `--cacert`, or by itself if another CA has signed it.
+    /// Verifies a certificate against `--cacert`. If another CA has signed it, treats the certificate as its own root,
+    /// so that its other properties are still checked.
     fn verify(&self, leaf: &Certificate, usage: Usage) -> Result<(), Refusal> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let verify = |roots: &Roots| roots.verify(leaf, &[], usage, now.try_into().unwrap_or(i64::MAX));
@@ -126,7 +128,7 @@ impl Ports {
     }
 }
 
-/// The warning for a URL that Mechi serves only with its flag for insecure ones.
+/// The warning for a URL that Mechi serves only with `--insecure-listen` or `--insecure-peers`.
 fn unprotected(target: &str, side: Side, flaw: &str) -> Finding {
     let flag = side.insecure_flag();
     let fix = format!("set up TLS with certificates at both ends first, or add {flag} to Mechi's flags");

@@ -3,7 +3,7 @@
 use super::{Answer, name};
 use mechi_client::pb::Member;
 
-/// The steps for a cluster all of whose members have answered.
+/// Returns the instructions for the takeover. All members must have answered.
 pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
     if answers.iter().any(|answer| answer.is_mechi) {
         let step = "The cluster runs Mechi. If it replaced etcd, etcd's files are in `etcd-backup` in each data \
@@ -12,7 +12,7 @@ pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
         return vec![step.to_owned()];
     }
 
-    // With the leader last among the voters, etcd needs no election.
+    // Replace the leader as the last voter, so that etcd needs no election while it still serves.
     let leader = answers.first().map(|answer| answer.status.leader);
     let mut order: Vec<&Member> = members.iter().collect();
     order.sort_by_key(|member| (member.is_learner, Some(member.id) == leader, &member.name));
@@ -37,7 +37,7 @@ pub(super) fn steps(members: &[Member], answers: &[Answer]) -> Vec<String> {
     steps
 }
 
-/// What the cluster does once so many members are replaced.
+/// Describes the cluster's state after `replaced_count` members have been replaced.
 fn effect(replaced_count: usize, voter_count: usize) -> &'static str {
     let quorum = voter_count / 2 + 1;
 

@@ -4,7 +4,7 @@ use super::probe::{self, Secure};
 use super::report::Finding;
 use crate::limits::CERTIFICATE_TIME_LEFT;
 use crate::log;
-use crate::session::words;
+use crate::session::etcdctl_message;
 use mechi_client::pb::Member;
 use mechi_client::{Client, Config, Error, Kind, without_password};
 use mechi_pki::Certificate;
@@ -14,10 +14,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// A part of the client's error for a certificate that it does not trust.
 const UNTRUSTED: &str = "invalid peer certificate";
 
-/// A name that gRPC's health service knows only at a member with `--insecure-peers`.
+/// A service name that gRPC's health service reports only if the member runs with `--insecure-peers`.
 const INSECURE_PEERS: &str = "mechi.v1.InsecurePeers";
 
-/// The words of a warning that a check could not be made, after "it is" or "they are".
+/// Text in a finding's reason that marks a check that could not be made. [`is_unknown`] looks for it.
 const UNKNOWN: &str = "not known:";
 
 const ENCRYPTION: &str = "encryption";
@@ -46,7 +46,7 @@ struct Server {
     /// Why its certificate is not trusted.
     distrust: Option<String>,
     /// Whether authentication is enabled, or why that is not known.
-    has_users: Result<bool, String>,
+    is_auth_enabled: Result<bool, String>,
     /// The members, or why they are not known.
     members: Result<Vec<Member>, String>,
     /// Whether it says that it runs with `--insecure-peers`.
@@ -54,9 +54,9 @@ struct Server {
 }
 
 impl Server {
-    /// A server that could not be asked anything.
+    /// The result for a server that could not be queried.
     fn unasked(why: String) -> Self {
-        Self { distrust: None, has_users: Err(why), members: Ok(Vec::new()), insecure_peers: false }
+        Self { distrust: None, is_auth_enabled: Err(why), members: Ok(Vec::new()), insecure_peers: false }
     }
 }
 
@@ -77,12 +77,12 @@ async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Seen, 
         return Ok(Seen { is_local: true, is_plain: true, secure, accepts_old_tls: false, server });
     }
 
-    let (address, host) = place(endpoint);
-    let patience = config.dial_timeout;
+    let (address, host) = address_and_host(endpoint);
+    let dial_timeout = config.dial_timeout;
     let (plain, secure, accepts_old_tls) = tokio::join!(
-        probe::plain(&address, patience),
-        probe::secure(&address, &host, patience),
-        probe::accepts_old_tls(&address, patience),
+        probe::plain(&address, dial_timeout),
+        probe::secure(&address, &host, dial_timeout),
+        probe::accepts_old_tls(&address, dial_timeout),
     );
     let (is_plain, is_local) = match plain {
         Ok(plain) => plain,
@@ -101,7 +101,7 @@ async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Seen, 
         Err(_) if is_plain => {
             let mut config = config.clone();
             if endpoint.starts_with("https://") {
-                // The password was meant for a connection with TLS.
+                // The user asked for TLS and the port has none, so do not send the password or the token.
                 remove_secrets(&mut config);
             }
             ask(config, format!("http://{address}")).await
@@ -127,8 +127,8 @@ pub(super) fn is_unknown(finding: &Finding) -> bool {
     [AUTHENTICATION, URLS].contains(&finding.check) && finding.reason.contains(UNKNOWN)
 }
 
-/// The address to connect to, and the host in it.
-pub(crate) fn place(endpoint: &str) -> (String, String) {
+/// Returns an endpoint's `host:port`, with the scheme's default port if it has none, and the host alone.
+pub(crate) fn address_and_host(endpoint: &str) -> (String, String) {
     let (scheme, rest) = endpoint.split_once("://").unwrap_or(("", endpoint));
     let authority = rest.trim_end_matches('/');
     let (host, address) = match authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')) {
@@ -139,13 +139,14 @@ pub(crate) fn place(endpoint: &str) -> (String, String) {
 }
 
 /// Whether a URL has no TLS and is not on loopback.
-pub(crate) fn is_open(url: &str) -> bool {
-    let (_, host) = place(url);
+pub(crate) fn is_remote_without_tls(url: &str) -> bool {
+    let (_, host) = address_and_host(url);
     let is_loopback = host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
     url.starts_with("http://") && !is_loopback
 }
 
-/// Asks the server about users and members. If its certificate is not trusted, it gets no password.
+/// Asks the server about users and members. If its certificate is not trusted, we connect anyway, but send no password
+/// or token.
 async fn ask(mut config: Config, url: String) -> Server {
     config.endpoints = vec![url];
 
@@ -159,19 +160,19 @@ async fn ask(mut config: Config, url: String) -> Server {
     }
     let client = match Client::lazy(config) {
         Ok(client) => client,
-        Err(error) => return Server { distrust, ..Server::unasked(words(&error)) },
+        Err(error) => return Server { distrust, ..Server::unasked(etcdctl_message(&error)) },
     };
 
-    let has_users = match client.auth_status().await {
+    let is_auth_enabled = match client.auth_status().await {
         Ok(status) => Ok(status.enabled),
         Err(error) if proves_authentication(&error) => Ok(true),
-        Err(error) => Err(words(&error)),
+        Err(error) => Err(etcdctl_message(&error)),
     };
-    let members = client.member_list(false).await.map(|list| list.members).map_err(|error| words(&error));
+    let members = client.member_list(false).await.map(|list| list.members).map_err(|error| etcdctl_message(&error));
 
-    let responds = members.is_ok() || has_users.is_ok();
+    let responds = members.is_ok() || is_auth_enabled.is_ok();
     let insecure_peers = responds && client.health_check(INSECURE_PEERS.to_owned()).await.is_ok();
-    Server { distrust, has_users, members, insecure_peers }
+    Server { distrust, is_auth_enabled, members, insecure_peers }
 }
 
 /// Whether an error is a refusal by the server's authentication.
@@ -184,7 +185,7 @@ fn proves_authentication(error: &Error) -> bool {
 
 impl Seen {
     fn requires_client_certificate(&self) -> bool {
-        self.secure.as_ref().is_ok_and(|secure| secure.asks && !secure.serves_anyone)
+        self.secure.as_ref().is_ok_and(|secure| secure.asks_for_certificate && !secure.serves_anyone)
     }
 }
 
@@ -227,18 +228,19 @@ fn tls_versions(target: &str, seen: &Seen) -> Finding {
 fn client_certificates(target: &str, seen: &Seen) -> Finding {
     if seen.requires_client_certificate() {
         Finding::pass(target, CLIENT_CERTIFICATES, "they are required")
-    } else if seen.server.has_users == Ok(true) {
+    } else if seen.server.is_auth_enabled == Ok(true) {
         Finding::warn(target, CLIENT_CERTIFICATES, "they are not required: a password is enough", ASK_CLIENTS)
     } else {
         Finding::fail(target, CLIENT_CERTIFICATES, "they are not required", ASK_CLIENTS)
     }
 }
 
-/// Without authentication, the verdict depends on what else keeps clients out.
+/// Checks whether authentication is enabled. If it is off, this only warns as long as client certificates or a local
+/// address keep strangers out.
 fn authentication(target: &str, seen: &Seen) -> Finding {
     let open_to = |clients: &str| format!("it is off: {clients} can read and change all keys");
 
-    match &seen.server.has_users {
+    match &seen.server.is_auth_enabled {
         Ok(true) => Finding::pass(target, AUTHENTICATION, "it is enabled"),
         Ok(false) if seen.requires_client_certificate() => {
             Finding::warn(target, AUTHENTICATION, open_to("every client with a certificate"), ENABLE_USERS)
@@ -306,15 +308,15 @@ pub(super) fn expiry(target: &str, check: &'static str, der: &[u8]) -> Finding {
     }
 }
 
-/// Checks the URLs that a member announces. Each endpoint lists all members.
+/// Checks that the URLs that a member advertises use TLS or loopback.
 fn urls(member: &Member) -> Vec<Finding> {
     let target = format!("member {}", member.name);
     let mut findings = Vec::new();
-    for url in member.client_ur_ls.iter().filter(|url| is_open(url)) {
+    for url in member.client_ur_ls.iter().filter(|url| is_remote_without_tls(url)) {
         let reason = format!("clients are sent to {}, without TLS", without_password(url));
         findings.push(Finding::fail(&target, URLS, reason, "--advertise-client-urls with https://"));
     }
-    for url in member.peer_ur_ls.iter().filter(|url| is_open(url)) {
+    for url in member.peer_ur_ls.iter().filter(|url| is_remote_without_tls(url)) {
         let reason = format!("other members connect to {}, without TLS", without_password(url));
         let fix = "https:// in all peer URLs, --peer-cert-file, --peer-key-file, --peer-trusted-ca-file and \
                    --peer-client-cert-auth";
@@ -338,22 +340,22 @@ mod tests {
         verdicts.join(", ")
     }
 
-    fn server(has_users: bool) -> Server {
-        Server { distrust: None, has_users: Ok(has_users), members: Ok(Vec::new()), insecure_peers: false }
+    fn server(is_auth_enabled: bool) -> Server {
+        Server { distrust: None, is_auth_enabled: Ok(is_auth_enabled), members: Ok(Vec::new()), insecure_peers: false }
     }
 
     fn secure(serves_anyone: bool) -> Result<Secure, String> {
-        Ok(Secure { version: "TLS 1.3", certificate: Vec::new(), asks: !serves_anyone, serves_anyone })
+        Ok(Secure { version: "TLS 1.3", certificate: Vec::new(), asks_for_certificate: !serves_anyone, serves_anyone })
     }
 
     #[test]
     fn a_port_that_gives_everyone_all_keys_fails() {
-        let plain = |is_local, has_users| Seen {
+        let plain = |is_local, is_auth_enabled| Seen {
             is_local,
             is_plain: true,
             secure: Err(String::new()),
             accepts_old_tls: false,
-            server: server(has_users),
+            server: server(is_auth_enabled),
         };
         assert_eq!(verdicts(&plain(false, false)), "encryption Fail, authentication Fail");
         assert_eq!(verdicts(&plain(false, true)), "encryption Fail, authentication Pass");
@@ -362,12 +364,12 @@ mod tests {
 
     #[test]
     fn with_tls_either_certificates_or_users_are_needed() {
-        let tls = |serves_anyone, has_users, accepts_old_tls| Seen {
+        let tls = |serves_anyone, is_auth_enabled, accepts_old_tls| Seen {
             is_local: true,
             is_plain: false,
             secure: secure(serves_anyone),
             accepts_old_tls,
-            server: server(has_users),
+            server: server(is_auth_enabled),
         };
         let rows = [
             (tls(false, true, false), "Pass", "Pass", "Pass"),
@@ -411,7 +413,7 @@ mod tests {
             ("http://[::1]:2379", "[::1]:2379", "::1"),
             ("http://[::1]", "[::1]:80", "::1"),
         ] {
-            assert_eq!(place(endpoint), (address.to_owned(), host.to_owned()), "{endpoint}");
+            assert_eq!(address_and_host(endpoint), (address.to_owned(), host.to_owned()), "{endpoint}");
         }
     }
 }

@@ -16,7 +16,8 @@ pub(super) fn data_dir(path: &Path) -> Vec<Finding> {
     let target = path.display().to_string();
     let member_dir = path.join("member");
     let is_protected = match (fs::metadata(path), fs::metadata(&member_dir)) {
-        // Mechi protects the folder within, so that the directory itself may be a mounted volume.
+        // It is enough if either directory is private. Mechi restricts only `member/`, since the data directory itself
+        // may be a mounted volume.
         (Ok(outer), Ok(inner)) => is_private(&outer) || is_private(&inner),
         (Err(why), _) => return vec![unreadable(&target, &why)],
         (_, Err(why)) => return vec![unreadable(&member_dir.display().to_string(), &why)],
@@ -63,7 +64,7 @@ fn list(path: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
     for entry in entries {
         let path = entry.path();
         let is_pem = path.extension().is_some_and(|kind| ["key", "crt", "pem"].iter().any(|known| kind == *known));
-        // Links to folders are left out, since they may lead back.
+        // `file_type` does not follow symbolic links, so links to folders are skipped. They could form a cycle.
         if entry.file_type()?.is_dir() {
             list(&path, files)?;
         } else if is_pem && files.len() < CHECKED_FILES_MAX {

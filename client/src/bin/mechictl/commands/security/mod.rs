@@ -10,7 +10,7 @@ pub(super) mod report;
 use crate::call::Call;
 use crate::exit::{BAD_CONNECTION, BAD_FEATURE, ERROR, Exit};
 use crate::output::out;
-use crate::session::{self, words};
+use crate::session::{self, etcdctl_message};
 use crate::style;
 use mechi_client::{Client, Config};
 use report::{Finding, Verdict};
@@ -31,9 +31,9 @@ pub(super) async fn status(call: &mut Call) -> Result<(), Exit> {
 
     let config = session::config(call).await?;
     // Creating a client checks the endpoints and reads the certificates.
-    Client::lazy(config.clone()).map_err(|error| Exit::new(BAD_CONNECTION, words(&error)))?;
+    Client::lazy(config.clone()).map_err(|error| Exit::new(BAD_CONNECTION, etcdctl_message(&error)))?;
 
-    // A check of files alone does not connect to the default endpoint.
+    // If the user names files but no endpoints, check only the files.
     let has_files = path_flag(call, "data-dir").is_some() || path_flag(call, "certs-dir").is_some();
     let checks_endpoints = !has_files || call.flags.changed("endpoints");
     let mut findings = if checks_endpoints { check_endpoints(&config).await } else { Vec::new() };

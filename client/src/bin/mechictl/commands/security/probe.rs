@@ -27,7 +27,7 @@ const HANDSHAKE: u8 = 22;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_HELLO: u8 = 2;
 
-// Versions of TLS as they are sent.
+// TLS versions in their wire format.
 const TLS_1_0: [u8; 2] = [3, 1];
 const TLS_1_1: [u8; 2] = [3, 2];
 
@@ -38,20 +38,20 @@ pub(crate) struct Secure {
     /// The server's own certificate, as DER.
     pub(crate) certificate: Vec<u8>,
     /// Whether the server asks for a client certificate.
-    pub(crate) asks: bool,
-    /// Whether it serves clients without one.
+    pub(crate) asks_for_certificate: bool,
+    /// Whether it serves clients without a certificate.
     pub(crate) serves_anyone: bool,
 }
 
-/// Whether the port at `address` speaks HTTP/2 without TLS, and whether this machine's loopback leads there.
+/// Whether the port at `address` speaks HTTP/2 without TLS, and whether it is at a loopback address.
 ///
 /// # Errors
 ///
 /// The port takes no connection.
-pub(crate) async fn plain(address: &str, patience: Duration) -> io::Result<(bool, bool)> {
-    let mut stream = connect(address, patience).await?;
+pub(crate) async fn plain(address: &str, time_limit: Duration) -> io::Result<(bool, bool)> {
+    let mut stream = connect(address, time_limit).await?;
     let is_loopback = stream.peer_addr().is_ok_and(|address| address.ip().is_loopback());
-    Ok((greets(&mut stream, patience).await, is_loopback))
+    Ok((speaks_http2(&mut stream, time_limit).await, is_loopback))
 }
 
 /// Makes a TLS connection without checking the certificate, and without a client certificate.
@@ -59,8 +59,8 @@ pub(crate) async fn plain(address: &str, patience: Duration) -> io::Result<(bool
 /// # Errors
 ///
 /// The port takes no connection, or does not speak TLS.
-pub(crate) async fn secure(address: &str, host: &str, patience: Duration) -> io::Result<Secure> {
-    let stream = connect(address, patience).await?;
+pub(crate) async fn secure(address: &str, host: &str, time_limit: Duration) -> io::Result<Secure> {
+    let stream = connect(address, time_limit).await?;
 
     let provider = Arc::new(ring::default_provider());
     let verifier = Arc::new(AnyServer::new(provider.clone()));
@@ -74,8 +74,8 @@ pub(crate) async fn secure(address: &str, host: &str, patience: Duration) -> io:
     config.alpn_protocols = vec![b"h2".to_vec()];
 
     let name = mechi_pki::server_name(host).map_err(io::Error::other)?;
-    let connected = timeout(patience, TlsConnector::from(Arc::new(config)).connect(name, stream)).await?;
-    let asks = resolver.was_asked.load(Ordering::Relaxed);
+    let connected = timeout(time_limit, TlsConnector::from(Arc::new(config)).connect(name, stream)).await?;
+    let asks_for_certificate = resolver.was_asked.load(Ordering::Relaxed);
 
     let (version, serves_anyone) = match connected {
         Ok(mut stream) => {
@@ -84,14 +84,19 @@ pub(crate) async fn secure(address: &str, host: &str, patience: Duration) -> io:
                 _ => "TLS 1.2",
             };
             // With TLS 1.3 a server refuses a missing certificate after the handshake.
-            (version, greets(&mut stream, patience).await)
+            (version, speaks_http2(&mut stream, time_limit).await)
         }
         // With TLS 1.2 it does so within the handshake.
-        Err(_) if asks => ("TLS 1.2", false),
+        Err(_) if asks_for_certificate => ("TLS 1.2", false),
         Err(why) => return Err(why),
     };
 
-    Ok(Secure { version, certificate: verifier.certificate().unwrap_or_default().to_vec(), asks, serves_anyone })
+    Ok(Secure {
+        version,
+        certificate: verifier.certificate().unwrap_or_default().to_vec(),
+        asks_for_certificate,
+        serves_anyone,
+    })
 }
 
 /// Whether the port accepts TLS 1.1 or 1.0. rustls does not speak them, so the first message is written by hand.
@@ -99,19 +104,20 @@ pub(crate) async fn secure(address: &str, host: &str, patience: Duration) -> io:
 /// # Errors
 ///
 /// The port takes no connection.
-pub(crate) async fn accepts_old_tls(address: &str, patience: Duration) -> io::Result<bool> {
-    let mut stream = connect(address, patience).await?;
+pub(crate) async fn accepts_old_tls(address: &str, time_limit: Duration) -> io::Result<bool> {
+    let mut stream = connect(address, time_limit).await?;
     stream.write_all(&old_hello()).await?;
 
-    // The header of a record, type and length of its message, and the version that the server chooses.
+    // The first 11 bytes are the record's header (5), the message's type and length (4), and the version that the
+    // server has chosen (2).
     let mut answer = [0; 11];
-    let is_answered = matches!(timeout(patience, stream.read_exact(&mut answer)).await, Ok(Ok(_)));
+    let is_answered = matches!(timeout(time_limit, stream.read_exact(&mut answer)).await, Ok(Ok(_)));
     Ok(is_answered && is_old_hello(&answer))
 }
 
-/// A ClientHello for TLS 1.1 and the cipher suites that servers with it have.
+/// A ClientHello that offers TLS 1.1, with the cipher suites that are common for that version.
 fn old_hello() -> Vec<u8> {
-    // The client's random number has no secret to protect here.
+    // A fixed "random" number is fine, since this handshake is never completed.
     const RANDOM: [u8; 32] = [7; 32];
     const NO_SESSION: [u8; 1] = [0];
     const SUITES: [u8; 12] = [0xc0, 0x13, 0xc0, 0x14, 0xc0, 0x09, 0xc0, 0x0a, 0x00, 0x2f, 0x00, 0x35];
@@ -126,7 +132,7 @@ fn old_hello() -> Vec<u8> {
     [&[HANDSHAKE][..], &TLS_1_0, &with_length(&message)].concat()
 }
 
-/// Bytes after their length in two bytes.
+/// Prefixes `bytes` with their length, as a big-endian 16-bit number.
 fn with_length(bytes: &[u8]) -> Vec<u8> {
     let length = u16::try_from(bytes.len()).expect("the parts are short");
     [&length.to_be_bytes()[..], bytes].concat()
@@ -139,12 +145,13 @@ fn is_old_hello(answer: &[u8; 11]) -> bool {
     is_server_hello && major == TLS_1_1[0] && minor <= TLS_1_1[1]
 }
 
-async fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
-    mechi_net::Connector::new(patience).connect_to(address).await
+async fn connect(address: &str, time_limit: Duration) -> io::Result<TcpStream> {
+    mechi_net::Connector::new(time_limit).connect_to(address).await
 }
 
-/// Whether the server answers HTTP/2's greeting and keeps the connection: one that requires TLS may send GOAWAY.
-async fn greets(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), patience: Duration) -> bool {
+/// Whether the server answers the HTTP/2 preface and keeps the connection open. A server that requires TLS may answer
+/// too, but then sends GOAWAY.
+async fn speaks_http2(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), time_limit: Duration) -> bool {
     let exchange = async {
         stream.write_all(HELLO).await?;
         stream.flush().await?;
@@ -161,7 +168,7 @@ async fn greets(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), patience: Du
         stream.read_exact(&mut header).await?;
         io::Result::Ok(header[3] != GOAWAY)
     };
-    matches!(timeout(patience, exchange).await, Ok(Ok(true)))
+    matches!(timeout(time_limit, exchange).await, Ok(Ok(true)))
 }
 
 /// Offers no client certificate, and notes whether the server asks for one.

@@ -7,7 +7,7 @@ use crate::style::{BOLD, GREEN, RED, paint};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Pass,
-    /// It is safe only under a condition that this program cannot check, or not for long.
+    /// The setup is safe only under a condition that this program cannot check, or will soon become unsafe.
     Warn,
     Fail,
 }
@@ -20,7 +20,7 @@ pub(crate) struct Finding {
     pub(crate) check: &'static str,
     pub(crate) verdict: Verdict,
     pub(crate) reason: String,
-    /// The flag or command that improves it; empty if there is nothing to do.
+    /// The flag or command that fixes the problem; empty if there is nothing to do.
     pub(crate) fix: String,
 }
 

@@ -1,12 +1,15 @@
 //! Finds the revision at which the last deletion of some keys began.
 //!
 //! Kubernetes deletes in two steps: it gives an object a `deletionTimestamp`, and removes its key later. In between,
-//! controllers delete what it holds. So the deletion of a key begins with that timestamp, or else with its removal.
+//! controllers delete the objects that it contains or owns. So the deletion of a key begins with that timestamp, or
+//! else with its removal.
 //!
-//! For a prefix, a deletion is a run of revisions that began to delete keys. Going back from the last, the run ends:
-//! - at the last write of a key that it has deleted, since an earlier state would lack that write;
-//! - at a long pause;
-//! - at a revision that deleted one key, if the next one deleted several, which a loop over keys does not do.
+//! For a prefix, one deletion may consist of many revisions that each began to delete some keys. To find its start, we
+//! walk backwards from the last such revision, and stop:
+//! - at the last write to any of the keys deleted so far, since restoring an earlier state would lose that write;
+//! - at a long pause between two of these revisions;
+//! - at a revision that deleted one key, if the next revision deleted several. A loop that deletes keys one by one
+//!   would not do that, so these are separate actions.
 
 use super::objects::{self, hash};
 use super::plan::Scope;
@@ -20,11 +23,12 @@ use std::collections::HashMap;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Deletion {
     pub(super) revision: i64,
-    /// 0 if it is unknown.
+    /// The Unix time of `revision` in milliseconds; 0 if unknown.
     pub(super) wall_ms: i64,
-    /// The last revision before it that began to delete other keys of a prefix.
+    /// For a prefix: the newest earlier revision that also began to delete keys, but is not part of this deletion.
     pub(super) earlier: Option<i64>,
-    /// For a prefix: the history has no changes up to this revision, and nothing rules out that it began there.
+    /// For a prefix: set if the deletion may have begun before the history that we searched. Holds the last revision
+    /// that we have not seen.
     pub(super) unseen_until: Option<i64>,
     /// The search has seen every change from the deletion up to this revision.
     pub(super) seen_until: i64,
@@ -33,13 +37,14 @@ pub(super) struct Deletion {
 /// What the cluster's history shows of the deletions after a revision.
 pub(super) enum Since {
     NoDeletion,
-    /// The last one was at this revision.
+    /// The last deletion was at this revision.
     Deletion(i64),
-    /// The changes up to this later revision are compacted.
+    /// The changes up to this revision are compacted, and may have included a deletion.
     Unknown(i64),
 }
 
-/// Finds the last deletion up to `until`: that of the scope's subject, or of any of its keys if it has none.
+/// Finds the last deletion up to revision `until`. If the scope has a *subject*, that is, names a namespace or a single
+/// key, this is the deletion of that subject. Otherwise it is the deletion of any of the scope's keys.
 ///
 /// # Errors
 ///
@@ -48,7 +53,7 @@ pub(super) async fn find(past: &Past<'_>, scope: &Scope, until: Option<i64>) -> 
     let (mut search, mut span) = Search::read(past, scope, until).await?;
     let seen_until = span.until;
 
-    // Go back to the newest span with a deletion.
+    // The history is read in spans, one for each backup. Go back to the newest span that contains a deletion.
     while search.last_ending().is_none() {
         if !span.has_older {
             return Ok(None);
@@ -98,7 +103,7 @@ pub(super) async fn since(session: &Session, scope: &Scope, revision: i64) -> Re
 /// What is known of a key.
 #[derive(Clone, Copy)]
 enum Life {
-    /// This revision has last written it.
+    /// The key was last written at this revision.
     Written(i64),
     /// Its deletion has begun or is over.
     Ended,
@@ -123,7 +128,7 @@ struct Step {
     revision: i64,
     wall_ms: i64,
     keys: u64,
-    /// The last revision that had written one of them; 0 if that is not in the history.
+    /// The last revision that had written any of these keys; 0 if that is not in the history.
     written: i64,
 }
 
@@ -131,7 +136,7 @@ struct Step {
 struct Search<'a> {
     scope: &'a Scope,
     subject: Option<Bytes>,
-    /// By the hash of the key.
+    /// The state of each key seen so far, by the key's hash.
     lives: HashMap<u64, Life>,
     endings: Vec<Ending>,
 }
@@ -141,7 +146,7 @@ impl<'a> Search<'a> {
         Self { scope, subject: scope.subject(), lives: HashMap::new(), endings: Vec::new() }
     }
 
-    /// Takes the newest span up to `until`.
+    /// Reads the newest span of the history up to `until`, and collects its endings.
     async fn read(past: &Past<'_>, scope: &'a Scope, until: Option<i64>) -> Result<(Self, Span), String> {
         let mut search = Self::new(scope);
         let span = past.read(&scope.keys, until, Values::Wanted, &mut |event| search.add(event)).await?;
@@ -151,7 +156,7 @@ impl<'a> Search<'a> {
     fn add(&mut self, Event { revision, wall_ms, key, value, .. }: Event) -> Result<(), String> {
         let is_subject = self.subject.as_ref() == Some(&key);
         let is_inside = self.scope.namespace.as_ref().is_none_or(|name| objects::folder(&key) == name.as_bytes());
-        // Events expire all the time.
+        // Ignore Kubernetes' Event objects. They expire all the time, and would hide the deletion that the user means.
         let is_relevant = is_subject || is_inside && !objects::is_event(&key, &[]);
         if !is_relevant {
             return Ok(());
@@ -200,7 +205,8 @@ impl<'a> Search<'a> {
         self.endings.iter().rfind(|ending| ending.is_subject || self.subject.is_none())
     }
 
-    /// The last deletion in spans that have the changes `after` a revision, up to `seen_until`.
+    /// Determines the last deletion from the collected endings. The search has covered the revisions after `after`, up
+    /// to `seen_until`.
     fn finish(&self, after: i64, seen_until: i64) -> Option<Deletion> {
         let last = self.last_ending()?;
         if last.is_subject && last.is_mark {
@@ -208,7 +214,8 @@ impl<'a> Search<'a> {
             return Some(Deletion { revision, wall_ms, earlier: None, unseen_until: None, seen_until });
         }
 
-        // The keys of a namespace may have been removed directly, and its own last.
+        // Walk back to the start of the deletion. This also applies to a namespace without a `deletionTimestamp`: a
+        // client may have removed its objects' keys directly, and the namespace's own key last.
         let steps = self.steps(last.revision);
         let mut first = steps.len() - 1;
         let mut written = steps[first].written;
@@ -238,8 +245,8 @@ impl<'a> Search<'a> {
 }
 
 impl Step {
-    /// Whether this step belongs to the deletion that goes on with `next`. The revision `written` has last written one
-    /// of that deletion's keys.
+    /// Whether this step belongs to the same deletion as the `next` step. `written` is the last revision that wrote any
+    /// key that this deletion removes from `next` on.
     fn leads_to(&self, next: &Self, written: i64) -> bool {
         let is_long_ago = self.wall_ms > 0 && next.wall_ms - self.wall_ms > UNDO_DELETION_GAP_MAX.as_millis() as i64;
         let is_another_kind = self.keys == 1 && next.keys > 1;

@@ -1,4 +1,5 @@
-//! The old state from a snapshot file, or from a continuous backup that `mechi` restores into one.
+//! Reads an undo's old state from a snapshot file. A continuous backup is first restored into a temporary snapshot file
+//! by `mechi`.
 
 use super::report::Progress;
 use crate::call::Call;
@@ -20,11 +21,11 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::ffi::OsString;
 
-/// The memory of a key in [`Snapshot::sorted`], beside its bytes.
-const SORTED_KEY_BYTES: usize = 96;
+/// The estimated memory overhead of each key in [`Snapshot::sorted`].
+const KEY_OVERHEAD_BYTES: usize = 96;
 
-/// A range of a snapshot's keys at one revision. The file is in revision order, so each pass over it sorts as many of
-/// the next keys as memory may hold.
+/// Reads a range of a snapshot's keys at one revision, in key order. The file is in revision order, so the keys must be
+/// sorted. Each pass over the file sorts as many of the lowest remaining keys as fit into memory.
 pub(super) struct Snapshot {
     pub(super) revision: i64,
     database: Database,
@@ -36,7 +37,7 @@ pub(super) struct Snapshot {
     sorted_bytes_max: usize,
 }
 
-/// Opens the backup of `--from`, and checks that it is of the cluster that sent `header`.
+/// Opens the backup of `--from`, and checks that it belongs to the cluster that sent `header`.
 pub(super) async fn open(
     call: &Call,
     session: &Session,
@@ -47,7 +48,7 @@ pub(super) async fn open(
 ) -> Result<Snapshot, String> {
     let shown = &origin.shown;
 
-    // A continuous backup is restored at the wanted moment, so its newest state is the right one.
+    // A continuous backup is restored up to the wanted moment, so we read the newest revision of the restored file.
     let (database, revision) = match to {
         _ if origin.is_continuous => (restore(call, origin, header, to).await?, None),
         Some(Moment::Time(_)) => return Err(format!("{shown} has no times: give --to a revision, or leave it out")),
@@ -61,7 +62,8 @@ pub(super) async fn open(
     }
 
     let is_own = is_same_cluster(session, header.cluster_id, &members).await?;
-    // The backup may have been written since `header`, so the cluster's revision is read again.
+    // The backup may have advanced since we received `header`, so read the cluster's revision again before comparing
+    // the two.
     let present = session.ask(session.client.get_with(Get::keys(keys.clone()).count_only())).await?;
     let newest = present.header.unwrap_or_default().revision;
 
@@ -82,23 +84,24 @@ pub(super) async fn open(
     Ok(snapshot)
 }
 
-/// Whether a snapshot with these `members` is of the session's cluster.
+/// Whether a snapshot with these `members` belongs to the session's cluster.
 async fn is_same_cluster(session: &Session, cluster_id: u64, members: &[Value]) -> Result<bool, String> {
     if let Some(stored_id) = members.iter().find_map(|member| member["mechiClusterID"].as_u64()) {
         return Ok(stored_id == cluster_id);
     }
 
-    // etcd's snapshots lack the cluster's id, so one common member counts.
+    // etcd's snapshots do not contain the cluster's id. Accept one if it has any member in common with the cluster.
     let present = session.ask(session.client.member_list(false)).await?.members;
     Ok(present.iter().any(|present| members.iter().any(|member| member["id"] == present.id)))
 }
 
-/// The cluster whose continuous backups are read, unless the flags allow any.
+/// The id of the cluster whose continuous backups to read; `None` if `--other-cluster` allows any cluster.
 pub(super) fn cluster_id(call: &Call, header: &ResponseHeader) -> Option<u64> {
     (!call.flags.on("other-cluster")).then_some(header.cluster_id)
 }
 
-/// Restores a continuous backup into a temporary file, which has no name once it is open.
+/// Restores a continuous backup into a temporary snapshot file and opens it. The file is unlinked on return, and lasts
+/// as long as it stays open.
 async fn restore(
     call: &Call,
     origin: &Origin,
@@ -200,17 +203,17 @@ impl Snapshot {
 
             // This change replaces the key's earlier one.
             if self.sorted.remove(&key).is_some() {
-                sorted_bytes -= key.len() + SORTED_KEY_BYTES;
+                sorted_bytes -= key.len() + KEY_OVERHEAD_BYTES;
             }
             if !revision.tombstone {
-                sorted_bytes += key.len() + SORTED_KEY_BYTES;
+                sorted_bytes += key.len() + KEY_OVERHEAD_BYTES;
                 self.sorted.insert(key, revision);
             }
 
             // If memory runs out, the highest keys wait for a later pass.
             while sorted_bytes > self.sorted_bytes_max && self.sorted.len() > 1 {
                 let (highest, _) = self.sorted.pop_last().expect("it has several");
-                sorted_bytes -= highest.len() + SORTED_KEY_BYTES;
+                sorted_bytes -= highest.len() + KEY_OVERHEAD_BYTES;
                 self.rest = Some(Keys::range(highest, keys.end.clone()));
             }
         }

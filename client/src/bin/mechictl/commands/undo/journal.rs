@@ -1,11 +1,11 @@
-//! The file of an undo that has begun to write.
+//! The journal: a file from which an interrupted undo can be resumed.
 //!
-//! An undo may be interrupted, and a compaction may remove the old state before it is repeated. So the plan is saved
-//! with its old values before the first write, and a repetition finishes it from there.
+//! An undo may be interrupted, and a compaction may remove the old state before the user runs the command again. So the
+//! plan is saved with its old values before the first write, and the next run finishes the saved plan.
 //!
-//! The file has records: a [`Head`], the plan's changes, and a [`Settled`] for each transaction since. It gets its name
-//! only once the plan is whole and synced. Only the last `Settled` may be torn. A lock on the file keeps a second
-//! process from running the same undo.
+//! The file is a sequence of records: a [`Head`], the plan's changes, and a [`Settled`] for each transaction so far. It
+//! is renamed to its final name only once the plan is complete and synced, so only the last `Settled` can be torn. A
+//! lock on the file keeps a second process from running the same undo.
 
 use super::plan::{Plan, read_record, write_record};
 use super::report::Report;
@@ -24,7 +24,7 @@ use std::io::{self, BufReader, ErrorKind, Seek};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// What the plan was made for.
+/// The journal's first record, which describes the undo.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Head {
     /// `--to` as it was given.
@@ -40,13 +40,13 @@ pub(super) struct Head {
     pub(super) began_ms: i64,
     #[prost(uint64, tag = "5")]
     changes: u64,
-    /// The number of keys that the plan has left.
+    /// The number of keys that the plan leaves alone although they differ from the old state.
     #[prost(uint64, tag = "6")]
     left: u64,
     /// See [`Identity::input`].
     #[prost(bytes = "vec", tag = "7")]
     input: Vec<u8>,
-    /// Whether the old state is the one before a deletion that the command has found.
+    /// Whether the command chose the old state itself, by searching for the last deletion.
     #[prost(bool, tag = "8")]
     pub(super) is_searched: bool,
 }
@@ -54,10 +54,10 @@ pub(super) struct Head {
 /// The progress of the writes.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Settled {
-    /// So many changes are written or left, in the order of their writes.
+    /// How many changes have been written or given up, counted in the order in which they are written.
     #[prost(uint64, tag = "1")]
     pub(super) changes: u64,
-    /// The keys of the objects of Kubernetes that were left since the last record.
+    /// The keys of the Kubernetes objects that were given up since the previous record.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub(super) left: Vec<Bytes>,
 }
@@ -67,15 +67,16 @@ pub(super) struct Journal {
     pub(super) path: PathBuf,
     pub(super) head: Head,
     file: File,
-    /// The progress of earlier processes, if this one has not begun the undo.
+    /// The progress of earlier runs, if this process resumes the undo.
     pub(super) earlier: Option<Settled>,
 }
 
-/// What tells one undo from another.
+/// Identifies an undo, so that a repeated command finds its journal.
 pub(super) struct Identity {
     /// A hash of the cluster, the keys and the options. The name of the journal begins with it.
     name: String,
-    /// Stands for what the plan is made from, beyond that: the same path may lead to another backup later.
+    /// A fingerprint of the plan's other inputs: the backup and `--terminating`. The backup's path is not enough, since
+    /// it may later refer to a different backup.
     input: Vec<u8>,
 }
 
@@ -89,7 +90,7 @@ impl Identity {
         let flags = &call.flags;
         let keys = &wanted.scope.keys;
 
-        // The journals of earlier releases are found only while this text stays the same.
+        // Do not change the hashed text, or the journals of earlier releases will no longer be found.
         let option_names = ["namespace", "only-deleted", "without-leases", "live-leases", "backup"];
         let options = option_names.map(|name| flags.printed(name));
         let text = format!("{:?}", (header.cluster_id, &keys.key[..], &keys.end[..], flags.bytes("from"), options));
@@ -111,7 +112,8 @@ impl Identity {
     }
 }
 
-/// The folders of journals: the user's, and one for a user without a writable home.
+/// The folders for journals, in order of preference: the user's state directory, and a temporary one for users without
+/// a writable home.
 fn folders() -> impl Iterator<Item = PathBuf> {
     let variable = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let state = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
@@ -132,7 +134,8 @@ fn is_own(folder: &Path) -> bool {
 fn lock(file: File) -> io::Result<File> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Err(rustix::io::Errno::WOULDBLOCK) => Err(io::Error::new(ErrorKind::WouldBlock, "the same undo is running")),
-        // Some file systems have no locks; the guards of the writes hold without one.
+        // Ignore other errors, since some file systems do not support locks. This is safe, because each write checks
+        // that its key has not changed.
         _ => Ok(file),
     }
 }
@@ -147,7 +150,7 @@ fn create(folder: &Path, part: &Path, path: &Path, head: &Head, plan: &mut Plan)
     let mut file = lock(File::options().append(true).create(true).mode(0o600).open(part)?)?;
     let written = write_plan(&mut file, head, plan).and_then(|()| fs::rename(part, path));
     if let Err(error) = written {
-        // Only the first error is reported.
+        // Ignore a failed cleanup, so that the original error is reported.
         let _ = fs::remove_file(part);
         return Err(error);
     }
@@ -178,9 +181,10 @@ fn read_progress(reader: &mut BufReader<File>, file: &File) -> io::Result<Settle
 }
 
 impl Journal {
-    /// Saves a plan before its first write, in the first folder that takes it.
+    /// Saves a plan before its first write, in the first folder in which that succeeds.
     ///
-    /// The plan goes back to `revision`, was made at the cluster's revision `planned_at`, and leaves `left` keys.
+    /// The plan goes back to `revision`, was made at the cluster's revision `planned_at`, and leaves `left` differing
+    /// keys alone.
     pub(super) fn begin(
         call: &Call,
         identity: Identity,
@@ -246,7 +250,7 @@ impl Journal {
         Ok(None)
     }
 
-    /// Opens a journal, or returns `None` if it is of another undo. `to_text` is `--to` as it was given.
+    /// Opens a journal, or returns `None` if it belongs to another undo. `to_text` is `--to` as it was given.
     fn open(
         path: &Path,
         to_text: &str,
@@ -261,7 +265,8 @@ impl Journal {
 
         let names_its_revision = to == To::Moment(Moment::Revision(head.revision));
         let has_same_goal = names_its_revision || head.to == to_text;
-        // A cluster that was founded again has the same id, but may be behind the plan.
+        // A cluster that was recreated with the same flags has the same id. If its revision is lower than when the plan
+        // was made, the plan belongs to the earlier cluster.
         let is_of_earlier_cluster = head.planned_at > header.revision;
         if !has_same_goal || is_of_earlier_cluster {
             return Ok(None);
@@ -271,7 +276,8 @@ impl Journal {
             return Ok(None);
         }
 
-        // A `--to` such as `10m` means another state as time passes. An absolute one is the same at any present time.
+        // A relative `--to` such as `10m` means a different state as time passes, so it resumes only a recent undo.
+        // `--to` is absolute if parsing it with another current time (0) gives the same result.
         let is_absolute = names_its_revision || moment::parse(to_text, 0).is_ok_and(|moment| To::Moment(moment) == to);
         let age_ms = jiff::Timestamp::now().as_millisecond() - head.began_ms;
         if !is_absolute && age_ms > UNDO_AGE_REPEAT_MAX.as_millis() as i64 {
@@ -286,7 +292,8 @@ impl Journal {
         Ok(Some((Self { path: path.to_owned(), head, file, earlier: Some(earlier) }, plan)))
     }
 
-    /// Records progress, without an fsync: a repetition recognises later writes by their values.
+    /// Records progress. No fsync is needed: if the record is lost, the next run sees that the keys already have their
+    /// old values.
     pub(super) fn note(&mut self, settled: &Settled) -> Result<(), String> {
         write_record(&mut self.file, settled).map_err(|error| format!("write {}: {error}", self.path.display()))
     }

@@ -1,12 +1,13 @@
-//! `undo`: gives keys their state of an earlier revision, by ordinary writes.
+//! `undo`: restores keys to their state at an earlier revision, using ordinary writes.
 //!
 //! An undo compares the old state with the present keys, shows the difference as a plan, and writes that once the user
-//! agrees. Other clients go on writing meanwhile, so each write is guarded by the revision that the comparison saw. The
-//! plan is saved before the first write, so that the same command can finish an undo that was interrupted.
+//! agrees. Other clients go on writing meanwhile, so each write has a *guard*: it succeeds only if the key has not
+//! changed since the comparison. The plan is saved before the first write, so that the same command can finish an undo
+//! that was interrupted.
 //!
 //! In reading order: `source` and `file` (the old and the present keys), `old` and `deletion` (which old state), `plan`
-//! (the difference), `quotas` and `room` (whether it fits), `report` (the output), `journal` (what a repetition needs),
-//! `write` (guarded transactions), `objects` and `order` (what Kubernetes needs).
+//! (the difference), `quotas` and `room` (whether it fits), `report` (the output), `journal` (resuming an interrupted
+//! undo), `write` (guarded transactions), `objects` and `order` (what Kubernetes needs).
 
 mod deletion;
 mod file;
@@ -28,7 +29,7 @@ use crate::exit::{ERROR, Exit, INCOMPLETE, INTERRUPTED, bad_args};
 use crate::limits::{LINE_BYTES_MAX, UNDO_RESPONSE_BYTES_MAX};
 use crate::output::complain;
 use crate::printers::Format;
-use crate::session::{Session, words};
+use crate::session::{Session, etcdctl_message};
 use deletion::Since;
 use journal::{Identity, Journal};
 use mechi_client::pb::RangeResponse;
@@ -50,9 +51,9 @@ struct Wanted {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum To {
     Moment(Moment),
-    /// The newest one in the backup.
+    /// The newest state in the backup.
     Newest,
-    /// The one before the last deletion began.
+    /// The state just before the last deletion began.
     Deletion,
 }
 
@@ -69,11 +70,12 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     };
     let is_dry_run = call.flags.on("dry-run");
 
-    // The server decides how large a request may be.
+    // Raise the client's limits on message sizes, so that only the server's limit restricts the values that we can
+    // restore.
     let mut config = session.client.config().clone();
     config.send_bytes_max = UNDO_RESPONSE_BYTES_MAX;
     config.receive_bytes_max = UNDO_RESPONSE_BYTES_MAX;
-    session.client = Client::lazy(config).map_err(|error| Exit::new(ERROR, words(&error)))?;
+    session.client = Client::lazy(config).map_err(|error| Exit::new(ERROR, etcdctl_message(&error)))?;
 
     let mut report = Report::new(is_json, is_dry_run);
     let prepared = until_signal(prepare(call, &session, &wanted, &mut report))
@@ -86,7 +88,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     if report.has_left_keys() && !is_dry_run { Err(Exit::silent(INCOMPLETE)) } else { Ok(()) }
 }
 
-/// Writes a plan. The journal stays unless the undo finishes.
+/// Writes the plan's changes to the cluster. Removes the journal only if the undo finishes.
 async fn execute(
     call: &Call,
     session: &Session,
@@ -177,7 +179,8 @@ fn wanted_state(call: &Call) -> Result<To, Exit> {
     Ok(to)
 }
 
-/// Makes the plan or finds an unfinished one, shows it, and asks. Returns it if there is something to write.
+/// Makes a plan or loads an unfinished one, shows it, and asks for confirmation. Returns the plan with its journal, or
+/// `None` if nothing is to be written.
 async fn prepare(
     call: &Call,
     session: &Session,
@@ -185,12 +188,12 @@ async fn prepare(
     report: &mut Report,
 ) -> Result<Option<(Journal, Plan)>, String> {
     let present = session.client.get_with(Get::keys(wanted.scope.keys.clone()).count_only()).await;
-    let present = present.map_err(|error| format!("read the keys: {}", session.words(&error)))?;
+    let present = present.map_err(|error| format!("read the keys: {}", session.error_message(&error)))?;
     let header = present.header.unwrap_or_default();
     let origin = Origin::of(call);
     let identity = Identity::new(call, wanted, &header, origin.as_ref())?;
 
-    // Part of an unfinished plan is written already, so it is not checked again whether it fits.
+    // Skip the checks for space and quotas when resuming: they would count the changes that are already written twice.
     if let Some((journal, plan)) = Journal::find(call, &identity, wanted, &header, report)? {
         check_still_last(session, wanted, &journal).await?;
         announce_repetition(&journal);
@@ -228,13 +231,14 @@ async fn approve(call: &Call, session: &Session, keys: &Keys, report: &Report) -
         return Ok(false);
     }
 
-    // A server checks the permissions of both branches. Without a compare, the second one never runs.
+    // Test the write permission without writing. The server checks the permissions of both branches of a transaction,
+    // but never runs the second branch if there is no compare.
     let probe = session.client.txn(Txn::new().or_else(Delete::keys(keys.clone()))).await;
-    // Any other error will meet the first write again.
+    // Ignore other errors here. If they persist, the first write reports them.
     if let Err(error) = probe
         && error.kind() == Kind::PermissionDenied
     {
-        return Err(format!("{}: undo needs the permission to write all keys that it reads", words(&error)));
+        return Err(format!("{}: undo needs the permission to write all keys that it reads", etcdctl_message(&error)));
     }
 
     if !call.flags.on("yes") {
@@ -243,7 +247,8 @@ async fn approve(call: &Call, session: &Session, keys: &Keys, report: &Report) -
     Ok(true)
 }
 
-/// Refuses to take an unfinished plan for the undo of the last deletion, if there may be a later one.
+/// Checks that an unfinished plan to undo "the last deletion" still refers to the last one. Fails if keys may have been
+/// deleted since the plan was made.
 async fn check_still_last(session: &Session, wanted: &Wanted, journal: &Journal) -> Result<(), String> {
     if !journal.head.is_searched || matches!(wanted.to, To::Moment(_)) {
         return Ok(());
@@ -262,7 +267,8 @@ async fn check_still_last(session: &Session, wanted: &Wanted, journal: &Journal)
     ))
 }
 
-/// Makes the plan and shows it. Also returns the revision of the old state. `present` has counted the present keys.
+/// Makes the plan and shows it. Also returns the revision of the old state. `present` is the response to a count of the
+/// present keys.
 async fn compare(
     call: &Call,
     session: &Session,
@@ -295,7 +301,7 @@ async fn compare(
     Ok((plan, old_revision))
 }
 
-/// Names the likely mistake behind a plan without changes.
+/// If a plan has no changes, tells the user what their mistake probably is.
 fn explain_empty_plan(wanted: &Wanted, plan: &Plan, present_count: i64, report: &Report) {
     let scope = &wanted.scope;
     if wanted.to == To::Newest && !scope.is_everything() {
@@ -339,7 +345,8 @@ async fn confirm(changes: u64) -> Result<(), String> {
     }
 }
 
-/// Ends `work` at SIGINT or SIGTERM, so that it removes its files and the command can say how to go on.
+/// Cancels `work` on SIGINT or SIGTERM. Unlike the signals' default action, this removes temporary files, and lets the
+/// command say how to resume.
 async fn until_signal<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     let listen = |kind| signal(kind).map_err(|error| format!("listen for signals: {error}"));
     let mut interrupt = listen(SignalKind::interrupt())?;

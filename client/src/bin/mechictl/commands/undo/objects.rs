@@ -30,7 +30,7 @@ pub(super) struct Object {
 }
 
 impl Object {
-    /// `None` if the value is no object, or cannot be read.
+    /// Parses a stored value; `None` if it is not a Kubernetes object or cannot be decoded.
     pub(super) fn read(value: &[u8]) -> Option<Self> {
         let value = stored::unwrap(value).ok()?;
         match value.strip_prefix(MAGIC) {
@@ -39,7 +39,8 @@ impl Object {
         }
     }
 
-    /// Whether a key has this object, in whatever state, unless its deletion has begun since.
+    /// Whether `record` holds any version of this object, judged by its uid. Returns false if the stored object has
+    /// begun terminating since this version.
     pub(super) fn is_stored_in(&self, record: Option<&KeyValue>) -> bool {
         let Some(stored) = record.and_then(|record| Self::read(&record.value)) else { return false };
 
@@ -105,7 +106,8 @@ pub(super) fn folder(key: &[u8]) -> &[u8] {
     key.rsplit(|byte| *byte == b'/').nth(1).unwrap_or_default()
 }
 
-/// Whether this is an event, whose lease only limits its age.
+/// Whether this is a Kubernetes Event. An Event's lease only makes it expire, and does not mean that a client holds the
+/// key.
 pub(super) fn is_event(key: &[u8], value: &[u8]) -> bool {
     match Object::read(value) {
         Some(object) => object.kind == "Event",
@@ -113,7 +115,7 @@ pub(super) fn is_event(key: &[u8], value: &[u8]) -> bool {
     }
 }
 
-/// Whether a key is that of a namespace, or of an object in it.
+/// Whether a key stores the given namespace itself, or an object in that namespace.
 pub(super) fn is_in(namespace: &str, key: &[u8], value: &[u8]) -> bool {
     let namespace = namespace.as_bytes();
     let mut parts = key.rsplit(|byte| *byte == b'/');
@@ -124,14 +126,15 @@ pub(super) fn is_in(namespace: &str, key: &[u8], value: &[u8]) -> bool {
         return object.namespace == namespace || (object.is_namespace() && has_its_name);
     }
 
-    // Only the key can tell. kube-apiserver may have another prefix, so any binary value counts as its object.
+    // The value cannot be decoded, so decide by the key. kube-apiserver may use a prefix other than `/registry/`, so
+    // assume that any binary value is one of its objects.
     let is_of_kubernetes = is_opaque(key, value) || str::from_utf8(value).is_err();
     let is_namespace_itself = folder == Some(b"namespaces") && has_its_name;
     is_of_kubernetes && (is_namespace_itself || folder == Some(namespace))
 }
 
-/// Gives the object `value` the owners of the object `model`, or none. All its other fields stay. The result is plain
-/// protobuf or JSON, which every kube-apiserver reads.
+/// Replaces the owner references of the object `value` with those of the object `model`, or removes them if `model` is
+/// `None`. All other fields are kept. The result is plain protobuf or JSON, which every kube-apiserver reads.
 pub(super) fn with_owners(value: &[u8], model: Option<&[u8]>) -> Option<Bytes> {
     let value = stored::unwrap(value).ok()?;
     let model = model.map(stored::unwrap).transpose().ok()?;
@@ -170,9 +173,9 @@ fn protobuf_with_owners(envelope: &[u8], model: Option<&[u8]>) -> Option<Bytes> 
 /// A field of a message in protobuf.
 struct Field<'a> {
     number: u32,
-    /// With its tag.
+    /// The field's complete encoding, including its tag.
     whole: &'a [u8],
-    /// Empty unless it is a string or a message.
+    /// The contents of a length-delimited field, such as a string or a message; empty for other fields.
     payload: &'a [u8],
 }
 
@@ -193,7 +196,7 @@ fn fields(mut rest: &[u8]) -> Option<Vec<Field<'_>>> {
     Some(fields)
 }
 
-/// The payload of a field. As in protobuf, the last one of its number counts.
+/// The payload of the field with this number. If it occurs more than once, the last occurrence wins, as in protobuf.
 fn field(message: &[u8], number: u32) -> Option<&[u8]> {
     Some(fields(message)?.into_iter().rfind(|field| field.number == number)?.payload)
 }
@@ -207,7 +210,8 @@ fn owner_references(metadata: &[u8]) -> Option<Vec<&[u8]>> {
     Some(owners.map(|field| field.payload).collect())
 }
 
-/// Replaces all fields of a number. The fields ascend afterwards if they did before, as Kubernetes writes them.
+/// Replaces all occurrences of the field `number` with `payloads`. Keeps the fields in ascending order, in which
+/// Kubernetes writes them.
 fn replace<'a>(message: &[u8], number: u32, payloads: impl IntoIterator<Item = &'a [u8]>) -> Option<Vec<u8>> {
     let fields = fields(message)?;
 
@@ -226,7 +230,7 @@ fn replace<'a>(message: &[u8], number: u32, payloads: impl IntoIterator<Item = &
     Some(out)
 }
 
-/// Stands for a uid or a key.
+/// Hashes a uid or a key. We keep such hashes instead of the full bytes to save memory.
 pub(super) fn hash(bytes: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     bytes.hash(&mut hasher);

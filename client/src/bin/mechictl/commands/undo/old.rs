@@ -1,4 +1,4 @@
-//! Chooses the old state: the one that `--to` names, or the last one before a deletion began.
+//! Chooses the old state that an undo restores: the state that `--to` names, or the last state before a deletion began.
 //!
 //! The *subject* of an undo is its namespace or its only key. A state in which the subject is terminating is never the
 //! one that the user wants, since Kubernetes would finish the deletion. So the undo goes further back, and says so.
@@ -21,7 +21,7 @@ use mechi_client::pb::ResponseHeader;
 use mechi_client::proto::mvccpb::KeyValue;
 use mechi_text::moment::{self, Moment};
 
-/// What the choice depends on.
+/// The inputs for choosing the old state.
 pub(super) struct Chooser<'a> {
     pub(super) call: &'a Call,
     pub(super) session: &'a Session,
@@ -33,7 +33,8 @@ pub(super) struct Chooser<'a> {
 }
 
 impl Chooser<'_> {
-    /// Opens the old state at the beginning of the scope's keys, and says what is to be taken from it.
+    /// Opens the old state, positioned at the scope's first key. The returned [`Goal`] says which of its keys to
+    /// restore.
     pub(super) async fn choose(&self, to: To) -> Result<(Source, Goal), String> {
         let (mut old, mut deletion) = match to {
             To::Moment(moment) => (self.open(Some(moment)).await?, None),
@@ -78,14 +79,16 @@ impl Chooser<'_> {
         Ok((old, goal))
     }
 
-    /// The newest state of a backup, unless the loss has reached that too; then the state before the loss.
+    /// Opens the newest state of a backup. If the lost keys are missing there too, opens the state before their
+    /// deletion instead, and also returns that deletion.
     async fn newest_with_the_keys(&self) -> Result<(Source, Option<Deletion>), String> {
         let mut newest = self.open(None).await?;
 
         let is_lost = if self.names_namespace() {
             self.subject_now().await?.is_none_or(is_terminating) && self.subject_in(&mut newest).await?.is_none()
         } else {
-            // A snapshot stands for one state, but continuous backups follow the cluster.
+            // Search further back only in continuous backups, which copy a deletion within seconds. By naming a
+            // snapshot, the user has chosen one particular state.
             self.origin.is_some_and(|origin| origin.is_continuous)
                 && !self.has_any_key(&mut newest).await?
                 && !self.has_any_key(&mut self.present()).await?
@@ -105,7 +108,8 @@ impl Chooser<'_> {
         }
     }
 
-    /// Refuses a namespace whose deletion the search cannot have judged, or that is not lost.
+    /// Checks the result of the search for a namespace's deletion. Fails if the namespace's object cannot be decoded,
+    /// since the search then could not see its `deletionTimestamp`. Also fails if the namespace is already back.
     async fn check_namespace(&self, old: &mut Source) -> Result<(), String> {
         if !self.names_namespace() {
             return Ok(());
@@ -153,7 +157,8 @@ impl Chooser<'_> {
         format!("no deletion of {} is in {}. {other_ways}", self.what(), self.reach())
     }
 
-    /// What was searched, with the way to older changes.
+    /// Describes the history that was searched, for error messages. For the cluster's history, adds how to search a
+    /// backup.
     fn reach(&self) -> String {
         match self.origin {
             Some(origin) => format!("the history in {}", origin.shown),
@@ -195,12 +200,14 @@ impl Chooser<'_> {
     }
 
     fn present(&self) -> Source {
-        Source::Server(Pages::new(self.session, &self.scope.keys, 0))
+        Source::Server(Pages::present(self.session, &self.scope.keys))
     }
 
-    /// Finds the last deletion. A backup ends before the present, so the cluster's history must show no later one.
+    /// Finds the last deletion. A backup ends before the present, so after searching one we also check the cluster's
+    /// history for a later deletion.
     async fn find_last(&self) -> Result<Option<Deletion>, String> {
-        // The revisions of another cluster say nothing about this one.
+        // Skip that check without a backup, or if the backup may be from another cluster, whose revisions are unrelated
+        // to ours.
         let Some(origin) = self.origin.filter(|_| !self.call.flags.on("other-cluster")) else {
             return self.find(None).await;
         };
@@ -216,7 +223,8 @@ impl Chooser<'_> {
             };
             let doubt = format!("{} ends at revision {end}, and {doubt}", origin.shown);
 
-            // With a snapshot, the user has chosen the moment. Continuous backups lag by a few seconds.
+            // A snapshot will not change, and the user has chosen it, so only warn. Continuous backups lag by a few
+            // seconds, so wait for them to catch up.
             if !origin.is_continuous {
                 complain(&format!("{doubt}: this is the last deletion in the file"));
                 return Ok(Some(deletion));

@@ -1,15 +1,18 @@
-//! The order of the writes, so that the controllers of Kubernetes neither delete nor replace what comes back.
+//! Orders an undo's writes so that Kubernetes' controllers neither delete nor replace the restored objects.
 //!
-//! The garbage collector deletes a dependent that comes before its owner, and remembers that the owner is absent. An
-//! owner that comes first makes new dependents. One transaction for both does not help: each kind has its own watch.
+//! If a dependent, such as a pod, is restored before its owner, the garbage collector deletes it and remembers that the
+//! owner is absent. If the owner is restored first, its controller creates new dependents. Writing both in one
+//! transaction does not help, since controllers see each kind through a separate watch.
 //!
-//! In a namespace that exists, dependents come first, but without their references, and get them back once all owners
-//! are there. An owner adopts them meanwhile.
+//! So in a namespace that exists, we write the dependents first, as *orphans*, that is, without their owner references.
+//! We restore the references once all owners are back. Until then, an owner adopts the orphans instead of creating new
+//! dependents.
 //!
-//! A namespace that is missing is *closed*: admission lets no controller create or change an object in it. So there
-//! owners come first, then their dependents as they were, and the namespace last. Orphans would do harm: a controller
-//! takes each refused adoption for a pod that is gone, and replaces those if the namespace returns before it is done.
-//! A terminating namespace is closed by removing its key, which also keeps its controller from starting another pass.
+//! We call a missing namespace *closed*, since the API server lets no controller create or change an object in it.
+//! There we write the owners first, then their unmodified dependents, and the namespace last. Orphans would do harm
+//! here: a controller treats each pod that it fails to adopt as gone, and replaces these pods if the namespace returns
+//! during its pass. We close a terminating namespace by removing its key, which also keeps the namespace controller
+//! from starting another pass.
 
 use super::journal::Journal;
 use super::objects::{self, Object, with_owners};
@@ -28,12 +31,13 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// When a change is written.
+/// The step in which a change is written. Steps run in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     /// Definitions of custom resources, and namespaces that exist.
     First,
-    /// Keys by the longest chain of their returning dependents.
+    /// Ordinary keys and objects, dependents first. An object's *height* is the length of its longest chain of
+    /// dependents.
     Height(u8),
     /// Objects that cannot be read, which may have owners.
     Opaque,
@@ -71,7 +75,7 @@ struct Run<'a> {
     pause: Duration,
 }
 
-/// Writes the whole plan. Controllers get `pause` to see one step before the next.
+/// Writes the whole plan. Waits for `pause` between steps, so that controllers see each step before the next.
 pub(super) async fn write(
     session: &Session,
     plan: &mut Plan,
@@ -107,7 +111,7 @@ impl Run<'_> {
                 sleep(self.pause).await;
             }
             if step == Step::Last {
-                self.settle(&steps).await?;
+                self.rewrite_until_stable(&steps).await?;
             }
             self.write_step(step).await?;
         }
@@ -115,7 +119,7 @@ impl Run<'_> {
         if has_orphans {
             sleep(self.pause).await;
         }
-        self.give_owners().await?;
+        self.restore_owner_references().await?;
         sleep(self.pause).await;
         self.check().await
     }
@@ -131,7 +135,7 @@ impl Run<'_> {
                     continue;
                 };
 
-                match Pages::new(self.session, &Keys::one(change.key.clone()), 0).next().await? {
+                match Pages::present(self.session, &Keys::one(change.key.clone())).next().await? {
                     Some(now) if objects::is_terminating(&now.value) => {
                         complain(&format!("{} is terminating: it is removed, and comes back last", shown(&now.key)));
                         self.writer.push(Change { key: now.key, seen: now.mod_revision, ..Change::default() }).await?;
@@ -164,15 +168,17 @@ impl Run<'_> {
         }
 
         self.writer.report.written += changes.count() as u64;
-        self.enforce(step).await?;
+        self.write_missing(step).await?;
         Ok(())
     }
 
-    /// Writes the objects of a step in closed namespaces that are not in place. Returns whether there were any.
+    /// Writes those of a step's objects that are not stored yet, or no longer. This is for closed namespaces and their
+    /// contents. Returns whether it tried to write any.
     ///
-    /// The deletion of a namespace may have gone on since the plan was made, so the plan's guards do not decide here.
-    async fn enforce(&mut self, step: Step) -> Result<bool, String> {
-        let mut present = Pages::new(self.session, self.keys, 0);
+    /// Kubernetes may have continued to delete the namespace since the plan was made. So each write is guarded by the
+    /// key's current revision, not by the revision in the plan.
+    async fn write_missing(&mut self, step: Step) -> Result<bool, String> {
+        let mut present = Pages::present(self.session, self.keys);
         let mut has_written = false;
         self.writer.is_amending = true;
 
@@ -198,13 +204,13 @@ impl Run<'_> {
         Ok(has_written)
     }
 
-    /// Writes again what was deleted in closed namespaces, until all of it has stayed for a pause. A pass of the
-    /// namespace controller or the garbage collector that began before the undo may still have been at work.
-    async fn settle(&mut self, steps: &BTreeSet<Step>) -> Result<(), String> {
+    /// Rewrites the objects in closed namespaces that were deleted again, until all of them survive one pause. Such
+    /// deletions come from a pass of the namespace controller or the garbage collector that began before the undo.
+    async fn rewrite_until_stable(&mut self, steps: &BTreeSet<Step>) -> Result<(), String> {
         for _ in 0..UNDO_ATTEMPTS_MAX {
             let mut is_settled = true;
             for &step in steps.iter().filter(|step| matches!(step, Step::Enclosed(_))) {
-                if self.enforce(step).await? {
+                if self.write_missing(step).await? {
                     complain("controllers have deleted some objects again, so these are written once more");
                     is_settled = false;
                     sleep(self.pause).await;
@@ -215,15 +221,17 @@ impl Run<'_> {
             }
         }
 
-        // The last check reports the objects that do not stay, such as those whose owner is gone for good.
+        // Give up without an error. `check` later reports the objects that keep being deleted, such as those whose
+        // owner is gone for good.
         Ok(())
     }
 
-    /// Gives the references back. What controllers have changed in the dependents meanwhile stays.
-    async fn give_owners(&mut self) -> Result<(), String> {
+    /// Restores the owner references of the orphans. Keeps any other changes that controllers have made to them
+    /// meanwhile.
+    async fn restore_owner_references(&mut self) -> Result<(), String> {
         self.writer.is_amending = true;
         for _ in 0..UNDO_ATTEMPTS_MAX {
-            let mut present = Pages::new(self.session, self.keys, 0);
+            let mut present = Pages::present(self.session, self.keys);
             let mut has_orphans = false;
 
             for change in self.plan.read()? {
@@ -253,14 +261,15 @@ impl Run<'_> {
         Err("some objects change too often to get their owners back".to_owned())
     }
 
-    /// Reports the objects that controllers have not let stay, such as those whose owner is gone and was not undone.
+    /// Reports the restored objects that controllers have deleted or replaced again, for example because their owner
+    /// was not restored.
     async fn check(&mut self) -> Result<(), String> {
-        let mut present = Pages::new(self.session, self.keys, 0);
+        let mut present = Pages::present(self.session, self.keys);
         for change in self.plan.read()? {
             let change = change?;
-            // An object with a lease may have expired.
-            let is_written = change.lease == 0 && !self.writer.has_left(&change.key);
-            let Some(old) = change.object().filter(|_| is_written) else { continue };
+            // Skip objects with a lease, since they may simply have expired.
+            let should_exist = change.lease == 0 && !self.writer.has_left(&change.key);
+            let Some(old) = change.object().filter(|_| should_exist) else { continue };
             if !old.is_stored_in(present.find(&change.key).await?.as_ref()) {
                 self.writer.take_back(&change, Left::DeletedAgain);
             }
@@ -269,19 +278,22 @@ impl Run<'_> {
     }
 }
 
-/// What a key in a closed namespace has, in place of a planned object.
+/// What is currently stored at the key of a planned object in a closed namespace.
 enum Place {
-    /// That object.
+    /// The planned object itself, so there is nothing to write.
     Held,
-    /// Nothing, a terminating object, or what the plan replaces.
+    /// Nothing, a terminating object, or the version that the plan expects to replace. We may write the key.
     Free,
     /// Something that another client has written since.
     Taken,
 }
 
 fn place(change: &Change, now: Option<&KeyValue>) -> Place {
+    if change.is_done(now) {
+        return Place::Held;
+    }
+
     match now {
-        _ if change.is_done(now) => Place::Held,
         None => Place::Free,
         Some(record) if record.mod_revision == change.seen => Place::Free,
         Some(_) if change.object().is_some_and(|object| object.is_stored_in(now)) => Place::Held,
@@ -297,7 +309,8 @@ impl Returning {
         let mut ownerships = std::mem::take(&mut plan.ownerships);
         ownerships.retain(|ownership| uids.contains(&ownership.owner));
 
-        // Each round raises every owner above its dependents. A cycle of owners ends at the bound.
+        // Each round raises every owner above its dependents. The bound on rounds and heights ensures that this ends
+        // even if owners form a cycle.
         let mut heights = HashMap::<u64, u8>::new();
         for _ in 0..UNDO_OWNER_DEPTH_MAX {
             for Ownership { dependent, owner } in &ownerships {
@@ -338,14 +351,15 @@ impl Returning {
     fn is_orphaned(&self, change: &Change) -> bool {
         let Some(object) = change.object() else { return false };
         if self.step(change).is_closed() {
-            // In a closed namespace, owners come first. Only a namespace that is an owner comes later.
+            // In a closed namespace, owners are written first. The exception is an owner that is itself a closed
+            // namespace, since these are written last.
             object.owners.iter().any(|owner| self.closed_uids.contains(owner))
         } else {
             self.is_dependent(&object)
         }
     }
 
-    /// The change without its references, if an owner has yet to come.
+    /// Removes the owner references from a change if one of its owners is written later.
     fn orphaned(&self, change: Change) -> Change {
         if !self.is_orphaned(&change) {
             return change;

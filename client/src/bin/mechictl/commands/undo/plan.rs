@@ -1,7 +1,7 @@
-//! The difference between the old and the present keys.
+//! An undo's plan: the writes that turn the present keys back into their old state.
 //!
-//! It waits in a temporary file without a name, with the old values. So its size is not bounded by memory, and exactly
-//! what was shown is written.
+//! The plan is stored in an unnamed temporary file, including the old values. So it need not fit into memory, and the
+//! undo writes exactly what it has shown to the user.
 
 use super::objects::{self, Object};
 use super::report::{Left, Progress, Report};
@@ -28,20 +28,20 @@ pub(super) struct Scope {
     /// Only the keys of this namespace of Kubernetes.
     pub(super) namespace: Option<String>,
     pub(super) only_deleted: bool,
-    /// Whether a key whose lease is gone is written without one.
+    /// Whether to restore a key whose lease no longer exists, as a key without a lease.
     pub(super) without_leases: bool,
-    /// Whether the keys of live leases are changed.
+    /// Whether to change keys that belong to a live lease, such as locks.
     pub(super) live_leases: bool,
-    /// Whether objects are written whose deletion had begun.
+    /// Whether to restore objects that were already terminating in the old state.
     pub(super) terminating: bool,
 }
 
-/// What is taken from the old state.
+/// Which keys of the old state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Goal {
     /// All keys, since the user has named that state.
     State,
-    /// A namespace before its deletion. The objects that were already terminating then are no part of the loss.
+    /// A namespace before its deletion. The objects that were already terminating then are not restored.
     Namespace,
     /// Only the keys that are gone or terminating now, since the user has asked only for what was lost.
     LostKeys,
@@ -60,10 +60,12 @@ pub(super) struct Change {
     pub(super) value: Option<Bytes>,
     #[prost(int64, tag = "4")]
     pub(super) lease: i64,
-    /// The value is an object of Kubernetes whose uid the key did not have when it was compared.
+    /// Whether this write brings back a Kubernetes object, as opposed to reverting one that still exists with the same
+    /// uid.
     #[prost(bool, tag = "5")]
     pub(super) is_returning: bool,
-    /// The key had this value already, in a terminating namespace. It is written only if that deletion takes it.
+    /// Whether the key already had this value, but is in a terminating namespace. Such a key is written only if
+    /// Kubernetes deletes it during the undo.
     #[prost(bool, tag = "6")]
     pub(super) is_kept: bool,
 }
@@ -72,15 +74,15 @@ pub(super) struct Change {
 pub(super) struct Plan {
     pub(super) changes: u64,
     file: File,
-    /// Whether it undoes a deletion that the command has found.
+    /// Whether the command chose the old state itself, by searching for a deletion.
     pub(super) is_searched: bool,
-    /// Whether a value is an object of Kubernetes.
+    /// Whether any of the plan's values is a Kubernetes object.
     pub(super) has_objects: bool,
-    /// The number of values of Kubernetes that cannot be read.
+    /// The number of values that come from Kubernetes but cannot be decoded, such as encrypted ones.
     pub(super) opaque: u64,
     /// Whether any old or present key has the namespace's name as one of its parts.
     pub(super) has_namespace: bool,
-    /// The objects that do not exist now.
+    /// The hashed uids of the objects that the plan brings back.
     pub(super) returning: HashSet<u64>,
     pub(super) ownerships: Vec<Ownership>,
 }
@@ -143,8 +145,8 @@ impl Plan {
         let mut progress = Progress::new();
         let mut compared_count = 0_u64;
 
-        // Both states ascend by their keys, so they are merged.
-        let mut present = Pages::new(session, &scope.keys, 0);
+        // Both states are sorted by key, so walk through them side by side.
+        let mut present = Pages::present(session, &scope.keys);
         let mut next_old = old.next().await?;
         let mut next_present = present.next().await?;
         while let Some(key) = next_old.iter().chain(&next_present).map(|record| record.key.clone()).min() {
@@ -196,7 +198,7 @@ impl Plan {
     }
 }
 
-/// Decides for each key whether it is changed, left with a reason, or passed over.
+/// Decides for each key whether to change it, to leave it alone and report why, or to skip it silently.
 struct Planner<'a> {
     session: &'a Session,
     scope: &'a Scope,
@@ -226,7 +228,7 @@ impl<'a> Planner<'a> {
         plan.is_searched = goal != Goal::State;
 
         let namespace = match scope.namespace_key() {
-            Some(key) => Pages::new(session, &Keys::one(key), 0).next().await?,
+            Some(key) => Pages::present(session, &Keys::one(key)).next().await?,
             None => None,
         };
 
@@ -266,10 +268,12 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
 
-        // Kubernetes would finish the deletion of an object that was terminating.
+        // Do not restore an object that was already terminating, since Kubernetes would just finish deleting it.
         if !self.scope.terminating && is_terminating(then) {
+            if is_done {
+                return Ok(());
+            }
             match self.goal {
-                _ if is_done => {}
                 Goal::Namespace => self.skipped_count += 1,
                 Goal::State | Goal::LostKeys => self.report.left(&change.key, Left::Terminating),
             }
@@ -296,13 +300,15 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the change as the key's old and present leases allow it, or `None` if nothing is to be written.
+    /// Applies the rules for keys with leases. Returns the change, without its lease if that is gone, or `None` if the
+    /// key is not to be written.
     async fn respect_leases(&mut self, mut change: Change, now: Option<&KeyValue>) -> Result<Option<Change>, String> {
         let lease = change.lease;
         let is_lease_gone = lease != 0 && !lease_exists(self.session, &mut self.leases, lease).await?;
         let is_lease_live = lease != 0 && !is_lease_gone;
 
-        // The name of a lock's key ends with its lease. Restored after its release, the key would block all others.
+        // A lock's key ends with the id of its lease. If we restored it after the lock's release, it would block all
+        // other clients for as long as the lease lives.
         let is_released = is_lease_live && change.key.ends_with(format!("/{lease:x}").as_bytes());
         let is_held = now.is_some_and(|now| now.lease != 0 && !objects::is_event(&now.key, &now.value));
         if (is_held || is_released) && !self.scope.live_leases {
@@ -346,7 +352,8 @@ impl Change {
         now.map(|now| (&now.value, now.lease)) == self.value.as_ref().map(|value| (value, self.lease))
     }
 
-    /// Whether the key has the object that this change writes, in whatever state, unless its deletion has begun since.
+    /// Whether `now` holds any version of the object that this change writes, and that object has not begun terminating
+    /// since.
     pub(super) fn is_same_object(&self, now: Option<&KeyValue>) -> bool {
         self.object().is_some_and(|object| object.is_stored_in(now))
     }
@@ -367,14 +374,15 @@ impl Scope {
         let name = self.namespace.as_ref()?;
         let is_default = self.keys == Keys::all() || self.keys.key.starts_with(KUBERNETES_PREFIX.as_bytes());
         let is_above_default = KUBERNETES_PREFIX.as_bytes().starts_with(&self.keys.key);
-        // Any other prefix is taken for the --etcd-prefix of kube-apiserver.
+        // Assume that any other prefix is kube-apiserver's `--etcd-prefix`.
         let prefix = if is_default || is_above_default { KUBERNETES_PREFIX.as_bytes() } else { &self.keys.key };
 
         let key = [prefix.strip_suffix(b"/").unwrap_or(prefix), b"/namespaces/", name.as_bytes()].concat();
         contains(&self.keys, &key).then(|| key.into())
     }
 
-    /// Whether it has all keys of Kubernetes. Among so many, the last deletion is hardly the one that is meant.
+    /// Whether the scope includes all keys of Kubernetes. Some of these are deleted all the time, so the last deletion
+    /// is unlikely to be the one that the user means.
     pub(super) fn is_everything(&self) -> bool {
         let is_above_kubernetes = !self.keys.end.is_empty() && KUBERNETES_PREFIX.as_bytes().starts_with(&self.keys.key);
         self.namespace.is_none() && (self.keys == Keys::all() || is_above_kubernetes)
@@ -397,13 +405,14 @@ impl Scope {
     }
 }
 
-/// Finds a terminating namespace in an undo that does not name it. Only an undo with `--namespace` keeps track of all
-/// its objects; after any other, Kubernetes would go on deleting them.
+/// Detects that an undo without `--namespace` would restore objects into a terminating namespace, where Kubernetes
+/// would delete them again. Only an undo with `--namespace` can handle that, since it tracks all objects of the
+/// namespace.
 #[derive(Default)]
 struct Namespaces {
-    /// The names of those that were terminating in the old state, or are now.
+    /// The names of the namespaces that were terminating in the old state, or are now.
     terminating: Vec<Vec<u8>>,
-    /// The hashed names of those that come back, or that an object comes back to.
+    /// The hashed names of the namespaces that the plan restores, or into which it restores an object.
     affected: HashSet<u64>,
 }
 
@@ -441,7 +450,8 @@ fn is_terminating(record: Option<&KeyValue>) -> bool {
     record.is_some_and(|record| objects::is_terminating(&record.value))
 }
 
-/// Whether a key of the old state is gone or terminating `now`. Reports one that something else has replaced.
+/// Whether a key of the old state is gone or terminating `now`. If the key was created again with other contents,
+/// reports that it is left alone.
 fn is_lost(change: &Change, now: Option<&KeyValue>, old_revision: i64, report: &mut Report) -> bool {
     let Some(present) = now.filter(|_| !is_terminating(now)) else { return change.value.is_some() };
 
@@ -458,7 +468,7 @@ async fn lease_exists(session: &Session, known: &mut HashMap<i64, bool>, id: i64
     }
 
     let lease = retried(session, async || session.client.lease_time_to_live(id, false).await).await;
-    let exists = lease.map_err(|error| format!("read lease {id:016x}: {}", session.words(&error)))?.ttl >= 0;
+    let exists = lease.map_err(|error| format!("read lease {id:016x}: {}", session.error_message(&error)))?.ttl >= 0;
 
     if known.len() == UNDO_LEASES_MAX {
         known.clear();
@@ -467,7 +477,7 @@ async fn lease_exists(session: &Session, known: &mut HashMap<i64, bool>, id: i64
     Ok(exists)
 }
 
-/// Writes a message after its length.
+/// Writes a protobuf message, prefixed with its length.
 pub(super) fn write_record(out: &mut impl Write, record: &impl Message) -> io::Result<()> {
     out.write_all(&[&(record.encoded_len() as u64).to_le_bytes()[..], &record.encode_to_vec()].concat())
 }

@@ -1,7 +1,7 @@
-//! Refuses a plan whose new keys do not fit into a quota rule, before its first write.
+//! Checks, before an undo's first write, that its plan does not exceed a quota rule.
 //!
-//! The plan does not know the size of what it replaces. So the server may still refuse a later write, and the undo then
-//! stops as at any other error.
+//! The plan does not record the sizes of the values that it replaces, so this checks only a lower bound. The server may
+//! still refuse a write, and the undo then stops as it does after any other error.
 
 use super::plan::{Change, Plan};
 use crate::commands::inspect::quota::{below, command, pattern};
@@ -11,7 +11,7 @@ use mechi_client::proto::mechi::v1::{QuotaRule, QuotaStatus};
 use mechi_text::quote::quote;
 use std::collections::BTreeMap;
 
-/// The least effect of the plan on one scope of a rule.
+/// A lower bound on how much the plan adds to one *scope*, that is, to a folder to which a rule's limits apply.
 #[derive(Default)]
 struct Growth {
     /// The position of the scope's rule among the rules.
@@ -49,7 +49,8 @@ pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), Stri
         check_scope(rules[growth.rule_index], &statuses[growth.rule_index], scope, growth)
     };
 
-    // The plan's keys ascend. So a scope is complete at the first key outside of it, and only a few are open at a time.
+    // The plan is sorted by key, so a scope's total is final at the first key outside of it. We then check and forget
+    // the scope, and so track only a few scopes at a time.
     let mut open = BTreeMap::<Vec<u8>, Growth>::new();
     for change in plan.read()? {
         let change = change?;
@@ -101,7 +102,8 @@ fn check_scope(rule: &QuotaRule, status: &QuotaStatus, scope: &[u8], growth: &Gr
 fn scopes<'a>(rules: &[&QuotaRule], key: &'a [u8]) -> BTreeMap<&'a [u8], usize> {
     let mut scopes = BTreeMap::new();
     for (rule_index, rule) in rules.iter().enumerate() {
-        // The rules ascend. Of those with the same scope, the last has the longest prefix, and counts.
+        // If several rules have the same scope, the rule with the longest prefix applies. The rules are sorted by
+        // prefix, so that rule comes last and overwrites the others.
         if let Some(scope) = scope(rule, key) {
             scopes.insert(scope, rule_index);
         }
@@ -109,7 +111,8 @@ fn scopes<'a>(rules: &[&QuotaRule], key: &'a [u8]) -> BTreeMap<&'a [u8], usize> 
     scopes
 }
 
-/// The folder of `key` that is the rule's depth below its prefix, if there is one.
+/// The scope of `rule` that contains `key`: the rule's prefix, followed by the key's next `rule.depth` folder names.
+/// `None` if the rule does not apply to the key.
 fn scope<'a>(rule: &QuotaRule, key: &'a [u8]) -> Option<&'a [u8]> {
     if !key.starts_with(&rule.prefix) {
         return None;

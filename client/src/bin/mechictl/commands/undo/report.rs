@@ -11,7 +11,7 @@ use mechi_client::proto::mvccpb::KeyValue;
 use mechi_text::quote::quote;
 use std::time::Instant;
 
-/// Why a key does not have its old state.
+/// Why a key is *left*, that is, not restored to its old state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Left {
     Changed,
@@ -70,13 +70,13 @@ pub(super) struct Report {
     planned: Planned,
     /// The planned changes that were not shown.
     hidden: u64,
-    /// Keys that have got their old state.
+    /// The number of keys that have been restored.
     pub(super) written: u64,
     pub(super) left: u64,
     has_lost_leases: bool,
     has_live_leases: bool,
     has_terminating: bool,
-    /// Whether the plan has only the keys that are gone.
+    /// Whether the plan restores only deleted keys, and ignores changed ones.
     pub(super) is_about_lost_keys: bool,
     /// The revision of the last write.
     pub(super) revision: i64,
@@ -174,7 +174,7 @@ impl Report {
         }
     }
 
-    /// Ends the list of changes with their numbers. The plan goes back from the revision `current` to `to`.
+    /// Prints the totals after the list of changes. The plan goes back from revision `current` to revision `to`.
     pub(super) fn plan(&self, to: i64, current: i64) {
         let Planned { restore, revert, delete } = self.planned;
         let left = self.left;
@@ -234,7 +234,8 @@ impl Report {
     }
 }
 
-/// A value as one short line. Secrets and the objects of Kubernetes, which may hold some, show only their size.
+/// Formats a value as one short line. Hides the contents of secrets, and of Kubernetes objects, which may contain
+/// secrets.
 fn state(key: &[u8], value: &[u8], lease: i64) -> String {
     let text = match Object::read(value) {
         Some(object) => format!("({}, {} bytes)", shown(object.kind.as_bytes()), value.len()),
@@ -245,7 +246,7 @@ fn state(key: &[u8], value: &[u8], lease: i64) -> String {
     if lease == 0 { text } else { format!("{text} with lease {lease:016x}") }
 }
 
-/// Prints a line on standard error now and then, while long work lasts.
+/// Prints a progress line on standard error at intervals during long work.
 pub(super) struct Progress {
     last_shown: Instant,
 }

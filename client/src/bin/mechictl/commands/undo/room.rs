@@ -1,4 +1,4 @@
-//! Refuses a plan that does not fit into the store, before its first write.
+//! Checks, before an undo's first write, that its plan fits into the store's quota.
 //!
 //! An undo that reached the quota would stop halfway, and raise the alarm NOSPACE, which stops all other writers too.
 
@@ -10,13 +10,14 @@ use crate::session::Session;
 use mechi_client::Kind;
 use mechi_client::pb::AlarmType;
 
-/// The bytes of a stored revision beside its key and value.
+/// The storage overhead of one version of a key, in addition to the key and the value.
 const RECORD_BYTES: u64 = 32;
 
 /// The bytes that a server reserves for each put of a request while it checks its quota.
 const RESERVED_BYTES: u64 = 256;
 
-/// A compaction is the usual remedy, and it would discard the old state.
+/// The advice for a full store. It asks for a snapshot because the usual remedy, a compaction, would discard the old
+/// state that the undo needs.
 const ADVICE: &str = "Raise --quota-backend-bytes or free space. Before you compact, save a snapshot for --from";
 
 pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), String> {
@@ -29,12 +30,12 @@ pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), Stri
     let read = retried(session, async || Ok((client.status().await?, client.alarms().await?.alarms))).await;
     let (status, alarms) = match read {
         Ok(read) => read,
-        // The permission to write the keys is all that an undo demands.
+        // Skip the check instead of failing: an undo should need no permissions beyond those for its keys.
         Err(error) if error.kind() == Kind::PermissionDenied => {
             complain("this user may not read the cluster's status, so it is not known whether the keys fit");
             return Ok(());
         }
-        Err(error) => return Err(format!("read the cluster's free space: {}", session.words(&error))),
+        Err(error) => return Err(format!("read the cluster's free space: {}", session.error_message(&error))),
     };
 
     if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
@@ -50,7 +51,7 @@ pub(super) async fn check(session: &Session, plan: &mut Plan) -> Result<(), Stri
     Ok(())
 }
 
-/// The space that a plan takes. What it replaces or deletes frees nothing, since that stays in the history.
+/// The space that the plan's writes need. Replaced and deleted values free no space, since they stay in the history.
 fn needed_bytes(plan: &mut Plan) -> Result<u64, String> {
     let mut bytes = 0;
     let mut puts = 0;
@@ -58,7 +59,7 @@ fn needed_bytes(plan: &mut Plan) -> Result<u64, String> {
         let change = change?;
         let Some(value) = change.value.as_ref().filter(|_| !change.is_kept) else { continue };
 
-        // A dependent may be written without its owners first.
+        // A Kubernetes object with owners may be written twice: first without its owner references, and then with them.
         let writes = if change.object().is_some_and(|object| !object.owners.is_empty()) { 2 } else { 1 };
         bytes += writes * ((change.key.len() + value.len()) as u64 + RECORD_BYTES);
         puts += 1;

@@ -1,4 +1,4 @@
-//! Keys in ascending order, in bounded memory: from a server, or from a file.
+//! Reads keys in ascending order and in bounded memory, from a server or from a snapshot file.
 
 use super::file::Snapshot;
 use crate::limits::{UNDO_ATTEMPTS_MAX, UNDO_PAGE_BYTES, UNDO_PAGE_KEYS_MAX, UNDO_RETRY_PAUSE};
@@ -11,10 +11,11 @@ use prost::Message;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-/// By this factor, the number of keys in a page grows at most, and shrinks after a response that was too large.
+/// The number of keys grows by at most this factor from one page to the next. It shrinks by this factor after a
+/// response that was too large.
 const PAGE_FACTOR: i64 = 8;
 
-/// A state of the keys, which is read in their order.
+/// A reader that returns the keys of one state in ascending order.
 pub(super) enum Source {
     Server(Pages),
     File(Box<Snapshot>),
@@ -45,7 +46,7 @@ impl Source {
     }
 }
 
-/// A range of a server's keys. The size of a page follows that of the values.
+/// Reads a range of a server's keys in pages. The number of keys per page adapts to the size of the values.
 pub(super) struct Pages {
     session: Session,
     revision: i64,
@@ -55,7 +56,12 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    /// With `revision` 0 each page has the newest state, so that no compaction can end the list.
+    /// Reads the present `keys`. Each page is read at the newest revision, so no compaction can make the listing fail.
+    pub(super) fn present(session: &Session, keys: &Keys) -> Self {
+        Self::new(session, keys, 0)
+    }
+
+    /// Reads `keys` at `revision`; 0 means the newest revision.
     pub(super) fn new(session: &Session, keys: &Keys, revision: i64) -> Self {
         let Keys { key, end: range_end } = keys.clone();
         let request = RangeRequest { key, range_end, revision, limit: 1, ..RangeRequest::default() };
@@ -67,7 +73,7 @@ impl Pages {
         Ok(self.page.pop_front())
     }
 
-    /// Skips the keys before `key`, and takes that one if it exists.
+    /// Skips the keys before `key`, and returns the record of `key` if it exists.
     pub(super) async fn find(&mut self, key: &[u8]) -> Result<Option<KeyValue>, String> {
         loop {
             let Some(next) = self.peek().await? else { return Ok(None) };
@@ -104,7 +110,7 @@ impl Pages {
                 self.request = Some(RangeRequest { limit: (request.limit / PAGE_FACTOR).max(1), ..request });
                 return Ok(());
             }
-            Err(error) => return Err(format!("read the keys: {}", self.session.words(&error))),
+            Err(error) => return Err(format!("read the keys: {}", self.session.error_message(&error))),
         };
 
         let has_more = page.more && !request.range_end.is_empty();
@@ -124,7 +130,7 @@ impl Pages {
 pub(super) async fn retried<T>(session: &Session, call: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
     for _ in 1..UNDO_ATTEMPTS_MAX {
         match call().await {
-            Err(error) if is_transient(&error) => complain(&format!("trying again: {}", session.words(&error))),
+            Err(error) if is_transient(&error) => complain(&format!("trying again: {}", session.error_message(&error))),
             ended => return ended,
         }
         tokio::time::sleep(UNDO_RETRY_PAUSE).await;

@@ -1,6 +1,8 @@
 //! Writes changes in transactions that succeed only if no key has changed since it was compared.
 //!
-//! The guards make it safe to send one again. A transaction that fails is halved until the key that causes it is alone.
+//! These conditions, the *guards*, make it safe to resend a transaction. A transaction that fails is split in half
+//! repeatedly, until the key that causes the failure is isolated. That key is then *left*: reported to the user instead
+//! of restored. A change is *settled* once it is written or left.
 
 use super::journal::{Journal, Settled};
 use super::objects::hash;
@@ -21,17 +23,19 @@ pub(super) struct Writer<'a> {
     session: &'a Session,
     pub(super) report: &'a mut Report,
     journal: &'a mut Journal,
-    /// The number of changes that an earlier process has settled, in the order of their writes.
+    /// The number of changes that an earlier, interrupted run has settled, counted in the order in which they are
+    /// written.
     earlier_settled_count: u64,
     /// The hashed keys of the objects that an earlier process has left.
     earlier_left: HashSet<u64>,
-    /// The number of changes so far, in the order of their writes.
+    /// The number of changes that [`Writer::write_all`] has processed so far.
     position: u64,
     /// The position of each pending change, for the journal.
     positions: VecDeque<u64>,
-    /// The objects that were left since the journal's last record.
-    unnoted: Vec<Bytes>,
-    /// Whether the caller counts the changes, and reads their keys again: a guard that fails is then no verdict.
+    /// The keys of the objects that were left since the journal's last record.
+    unjournaled_left: Vec<Bytes>,
+    /// Set while the caller makes follow-up writes, which it counts and verifies itself. A failed guard is then not
+    /// reported, since the caller reads the key again, and nothing is journaled.
     pub(super) is_amending: bool,
     /// The hashed keys of the objects of Kubernetes that were not written.
     left: HashSet<u64>,
@@ -64,7 +68,7 @@ impl<'a> Writer<'a> {
             earlier_left: left.iter().map(|key| hash(key)).collect(),
             position: 0,
             positions: VecDeque::new(),
-            unnoted: Vec::new(),
+            unjournaled_left: Vec::new(),
             is_amending: false,
             left: HashSet::new(),
             pending: Vec::new(),
@@ -76,13 +80,14 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Writes changes that ascend by their keys, except those that an earlier process has written and that still hold.
+    /// Writes changes, which must be sorted by key. Skips a change that an earlier run has written if it is still in
+    /// effect.
     pub(super) async fn write_all(
         &mut self,
         keys: &Keys,
         changes: impl Iterator<Item = Result<Change, String>>,
     ) -> Result<(), String> {
-        let mut present = Pages::new(self.session, keys, 0);
+        let mut present = Pages::present(self.session, keys);
         for change in changes {
             let change = change?;
             self.position += 1;
@@ -90,7 +95,7 @@ impl<'a> Writer<'a> {
             let was_written = self.position <= self.earlier_settled_count && !self.was_left_earlier(&change.key);
             if was_written {
                 let now = present.find(&change.key).await?;
-                // Controllers go on changing an object, so its uid is enough.
+                // Controllers may have modified a restored object since, so accept any version with the same uid.
                 if change.is_done(now.as_ref()) || change.is_same_object(now.as_ref()) {
                     self.report.written += 1;
                     continue;
@@ -134,7 +139,7 @@ impl<'a> Writer<'a> {
         // A stack, with the next part on top.
         let mut parts = vec![&pending[..]];
         while let Some(part) = parts.pop() {
-            let outcome = self.write(part).await.map_err(|error| self.session.words(&error))?;
+            let outcome = self.write(part).await.map_err(|error| self.session.error_message(&error))?;
             match outcome {
                 Outcome::Written => self.settle(part, None)?,
                 Outcome::Left(why) => self.settle(part, Some(why))?,
@@ -150,10 +155,12 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Reports and journals changes that are written, or the one change that is `left`.
+    /// Records the outcome of `changes` in the report and the journal. If `left` is set, there is exactly one change,
+    /// and it was not written.
     fn settle(&mut self, changes: &[Change], left: Option<Left>) -> Result<(), String> {
         if self.is_amending {
-            // The caller has counted the change as written, and reads a changed key again.
+            // The caller has already counted the change as written, so correct that if it failed. A key that has merely
+            // changed is not reported, since the caller reads it again.
             if let Some(why) = left.filter(|why| *why != Left::Changed) {
                 self.take_back(&changes[0], why);
             }
@@ -166,20 +173,20 @@ impl<'a> Writer<'a> {
         }
 
         let settled_count = self.positions.drain(..changes.len()).next_back().unwrap_or(0);
-        self.journal.note(&Settled { changes: settled_count, left: std::mem::take(&mut self.unnoted) })
+        self.journal.note(&Settled { changes: settled_count, left: std::mem::take(&mut self.unjournaled_left) })
     }
 
     fn leave(&mut self, change: &Change, why: Left) {
         self.report.left(&change.key, why);
         if change.object().is_some() {
             self.left.insert(hash(&change.key));
-            self.unnoted.push(change.key.clone());
+            self.unjournaled_left.push(change.key.clone());
         }
     }
 
-    /// Reports a key as left that was counted as written.
+    /// Reports a key as left after it was already counted as written, and corrects the count.
     pub(super) fn take_back(&mut self, change: &Change, why: Left) {
-        // A kept key was never counted.
+        // A kept key already had its old value when the plan was made, so it was never counted as written.
         if !change.is_kept {
             self.report.written = self.report.written.saturating_sub(1);
         }
@@ -237,11 +244,12 @@ impl<'a> Writer<'a> {
         let session = self.session;
         let response = loop {
             match retried(session, async || session.client.txn(txn.clone()).await).await {
-                // The refusal ends by itself, and a signal ends the wait.
+                // Retry without a limit: the quota rule allows the write again after a while, and the user can
+                // interrupt us.
                 Err(error) if error.kind() == Kind::WriteRateExceeded => {
                     if !self.is_throttled {
                         self.is_throttled = true;
-                        complain(&format!("going on at the rate of a quota rule: {}", session.words(&error)));
+                        complain(&format!("going on at the rate of a quota rule: {}", session.error_message(&error)));
                     }
                     tokio::time::sleep(UNDO_RETRY_PAUSE).await;
                 }
@@ -255,8 +263,8 @@ impl<'a> Writer<'a> {
         Ok(response.succeeded)
     }
 
-    /// Writes a change that is too large with its guard, but may fit into a request by itself. The history then shows
-    /// whether it has overwritten another client's write, which is put back.
+    /// Writes a change that is too large for a guarded transaction, but may fit into a plain request. Afterwards it
+    /// checks in the history whether this has overwritten another client's write, and if so restores that write.
     async fn unguarded(&mut self, change: &Change) -> Result<Outcome, Error> {
         let mod_revision = |record: &Option<KeyValue>| record.as_ref().map_or(0, |record| record.mod_revision);
 
@@ -289,7 +297,8 @@ impl<'a> Writer<'a> {
         Ok(Outcome::Left(Left::Changed))
     }
 
-    /// Writes a change without a guard, and so never sends it twice. Returns the revision of the write.
+    /// Writes a change without a guard. It does not retry, which would be unsafe without one. Returns the revision of
+    /// the write.
     async fn plain(&mut self, Change { key, value, lease, .. }: &Change) -> Result<i64, Error> {
         let client = &self.session.client;
         let header = match value {
@@ -312,17 +321,19 @@ impl<'a> Writer<'a> {
 /// Judges a change whose key has changed since it was compared. The cause may be an earlier attempt of this very
 /// change, whose outcome was unknown.
 fn after_failed_guard(change: &Change, now: Option<&KeyValue>) -> Outcome {
-    // Only an undo brings a uid back. Controllers may have changed the rest of the object since.
+    // Kubernetes never reuses a uid, so if the object is back, an undo has written it. Controllers may have changed its
+    // other fields since.
     let has_returned = change.is_returning && change.is_same_object(now);
     if has_returned || change.is_done(now) { Outcome::Written } else { Outcome::Left(Left::Changed) }
 }
 
-/// About the bytes of a change in a transaction.
+/// The approximate size of a change in a transaction. The key is counted twice, since the guard repeats it.
 fn bytes(change: &Change) -> usize {
     change.encoded_len() + change.key.len()
 }
 
-/// Whether the server has refused a request for its size. Far above its limit, it does so in the words of gRPC.
+/// Whether the server has refused a request for its size. A request far above the limit gets gRPC's error instead of
+/// etcd's.
 fn is_too_large(error: &Error) -> bool {
     let exceeds_grpc_limit = error.code() == Some(Code::ResourceExhausted)
         && error.server().is_some_and(|refused| refused.message.contains("larger than max"));

@@ -1,18 +1,18 @@
-//! Whether this client gets to the members: endpoints, TLS and the login.
+//! Checks whether this client can reach the members: its endpoints, TLS settings and login.
 
 use super::super::finding::{Cause, Finding, listed};
 use super::super::obstacle::Obstacle;
 use super::super::survey::Survey;
 use super::super::visit::{Read, Visit, is_about_login, now_seconds};
 use super::show_log;
-use crate::commands::security::endpoint::place;
+use crate::commands::security::endpoint::address_and_host;
 use mechi_client::{Config, Error, Kind};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
     let mut findings = Vec::new();
 
-    // One wrong flag shows at every endpoint, and is one finding.
+    // A wrong flag causes the same obstacle at every endpoint, so group the endpoints and report each obstacle once.
     let mut urls_by_obstacle: Vec<(&Obstacle, Vec<String>)> = Vec::new();
     for visit in survey.visits.iter().filter(|visit| !is_peer_url(survey, visit)) {
         let Some(obstacle) = visit.obstacle().filter(|obstacle| !obstacle.is_absence()) else { continue };
@@ -57,7 +57,8 @@ fn clusters_by_id(survey: &Survey) -> Option<Vec<String>> {
     Some(clusters).filter(|clusters| clusters.len() > 1)
 }
 
-/// The same where a login fails. The metrics name no cluster, but two clusters have no member in common.
+/// Like [`clusters_by_id`], but uses only metrics, so it works when the login fails. The metrics contain no cluster id,
+/// so endpoints count as different clusters if they know no member in common.
 fn clusters_by_members(survey: &Survey) -> Option<Vec<String>> {
     let mut groups: Vec<(BTreeSet<u64>, Vec<String>)> = Vec::new();
     for visit in &survey.visits {
@@ -79,9 +80,9 @@ fn clusters_by_members(survey: &Survey) -> Option<Vec<String>> {
 
 /// Whether an endpoint has reached no member because it is a member's peer URL.
 fn is_peer_url(survey: &Survey, visit: &Visit) -> bool {
-    let (address, _) = place(visit.url());
+    let (address, _) = address_and_host(visit.url());
     let mut peer_urls = survey.members.iter().flat_map(|member| &member.peer_ur_ls);
-    visit.obstacle().is_some() && peer_urls.any(|url| place(url).0 == address)
+    visit.obstacle().is_some() && peer_urls.any(|url| address_and_host(url).0 == address)
 }
 
 fn peer_urls(survey: &Survey, ctl: &str) -> Option<Finding> {
@@ -96,7 +97,8 @@ fn peer_urls(survey: &Survey, ctl: &str) -> Option<Finding> {
     Some(Finding::warning(Cause::Endpoint, text).run(advice, format!("{ctl} member list -w table")))
 }
 
-/// `None` for expired certificates, which `certificates` reports.
+/// The finding for a failed handshake. Returns `None` for an expired certificate, which the module `certificates`
+/// reports.
 fn refused_handshake(survey: &Survey, obstacle: &Obstacle, urls: &str) -> Option<Finding> {
     Some(match obstacle {
         Obstacle::NeedsTls => {
@@ -156,7 +158,8 @@ fn refused_certificate(survey: &Survey, alert: &str, urls: &str) -> Option<Findi
     Some(Finding::critical(Cause::RefusedCertificate, text).advise(advice))
 }
 
-/// Endpoints at which nothing answers, unless `members` can name the member that is missing.
+/// Reports the endpoints at which nothing answers. If a known member is missing, the module `members` reports that
+/// instead.
 fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
     let is_absent = |visit: &&Visit| visit.obstacle().is_some_and(Obstacle::is_absence) && !is_peer_url(survey, visit);
     let absent: Vec<&Visit> = survey.visits.iter().filter(is_absent).collect();
@@ -165,7 +168,7 @@ fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
         return None;
     }
 
-    // The finding about the quorum names these endpoints.
+    // If no answering member has a leader, the finding about the lost quorum already names these endpoints.
     let answering = survey.answering();
     if survey.members.is_empty() && !answering.is_empty() && answering.iter().all(|visit| !visit.has_leader()) {
         return None;
@@ -198,7 +201,7 @@ fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
 }
 
 fn login(survey: &Survey) -> Option<Finding> {
-    // Without a quorum no login works, whatever the password.
+    // Without a quorum every login fails, so do not blame the credentials.
     if !survey.has_quorum() && survey.visits.iter().any(|visit| visit.metrics().is_some()) {
         return None;
     }
@@ -209,7 +212,7 @@ fn login(survey: &Survey) -> Option<Finding> {
     })
 }
 
-/// The finding for an error that [`is_about_login`].
+/// The finding for a refused login, that is, an error for which [`is_about_login`] holds.
 pub(in super::super) fn refused_login(config: &Config, error: &Error) -> Finding {
     let user = config.credentials.as_ref().map(|credentials| format!("{:?}", credentials.user));
     let name_user = "Pass --user=NAME, or a client certificate whose common name is a user";

@@ -1,21 +1,22 @@
-//! Continuous backups. Only the leader writes them, so each figure is the highest of all members.
+//! Checks continuous backups. Only the leader writes backups and updates their metrics, so we take the highest or
+//! newest value that any member reports.
 
 use super::super::finding::{Cause, Finding, age};
 use super::super::limits::{BACKUP_LAG_SECONDS_MAX, FAILING_BACKUP_LAG_SECONDS_MAX, PROOF_AGE_SECONDS_MAX};
 use super::super::survey::Survey;
 use super::show_log;
 
-/// A metric `mechi_backup_*`; `None` if no member has it.
+/// The highest value of `mechi_backup_<metric>` among the members; `None` if no member reports it.
 pub(in super::super) fn highest(survey: &Survey, metric: &str) -> Option<f64> {
     let name = format!("mechi_backup_{metric}");
     survey.visits.iter().filter_map(|visit| visit.metric(&name)).reduce(f64::max)
 }
 
-/// The age of a time in such a metric; `None` if there is none yet.
+/// The age of the newest timestamp in `mechi_backup_<metric>` among the members; `None` if no member has set it yet.
 pub(in super::super) fn age_seconds(survey: &Survey, metric: &str) -> Option<f64> {
     let name = format!("mechi_backup_{metric}");
 
-    // Each time is compared with the clock that has made it.
+    // Compare each timestamp with the clock of the member that reported it, since clocks may differ.
     let ages = survey.visits.iter().filter_map(|visit| {
         let time = visit.metric(&name).filter(|time| *time > 0.0)?;
         Some(visit.clock_seconds() - time)
@@ -24,7 +25,8 @@ pub(in super::super) fn age_seconds(survey: &Survey, metric: &str) -> Option<f64
 }
 
 pub(super) fn check(survey: &Survey) -> Option<Finding> {
-    // Without a leader the backups rest, which is no trouble of their own.
+    // Skip the check if backups are off or there is no leader. Backups pause without a leader, but another check
+    // reports that cause.
     let leader = survey.leader().filter(|_| survey.has_quorum() && highest(survey, "enabled") > Some(0.0))?;
     let machine = [survey.name_at(leader)];
 

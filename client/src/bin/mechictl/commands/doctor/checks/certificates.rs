@@ -11,16 +11,16 @@ use std::collections::BTreeMap;
 /// A certificate that the survey has learnt of.
 pub(in super::super) struct Known {
     holder: Holder,
-    /// Unix time.
+    /// The Unix time at which the certificate expires.
     pub(in super::super) end: i64,
-    /// How long before its end it is reported.
+    /// How long before its expiry the doctor reports the certificate.
     notice_seconds: i64,
 }
 
 enum Holder {
-    /// This client's file, by its flag.
+    /// This client. Holds the flag that names the certificate's file.
     Own(&'static str),
-    /// A member's name, and the flag of its file.
+    /// A member. Holds its name, and the flag that names the certificate's file.
     Member(String, String),
     /// Another client's common name.
     Client(String),
@@ -36,7 +36,8 @@ impl Known {
     }
 }
 
-/// Tools renew a short-lived certificate by themselves before its last fifth.
+/// How long before its expiry to report a certificate. A short-lived one is reported only in the last fifth of its
+/// lifetime, since automatic tools normally renew it before then.
 fn notice_seconds(lifetime_seconds: i64) -> i64 {
     CERTIFICATE_NOTICE_SECONDS.min(lifetime_seconds / 5)
 }
@@ -63,7 +64,7 @@ pub(in super::super) fn known(survey: &Survey) -> Vec<Known> {
     all
 }
 
-/// The flags of a member's files, each with the end of its first certificate.
+/// For each of a member's certificate files, returns the flag that names the file and the earliest expiry in it.
 fn files_of(visit: &Visit) -> Vec<(&str, i64)> {
     let port_end = match visit.obstacle() {
         Some(Obstacle::ServerExpired(end)) => Some(*end),

@@ -18,7 +18,7 @@ pub(super) fn check(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// How a member's disk is known to be slow.
+/// Describes the evidence that a member's disk is slow; `None` if there is no such evidence.
 fn slowness(visit: &Visit) -> Option<String> {
     if let Some(mean) = mean_fsync_seconds(visit).filter(|mean| *mean >= SLOW_FSYNC_SECONDS) {
         return Some(format!("its fsyncs take {:.0} ms", mean * 1000.0));
@@ -49,7 +49,7 @@ pub(super) fn slow_disk(survey: &Survey, visit: &Visit) -> Option<Finding> {
     Some(finding)
 }
 
-/// The mean between the two scrapes, if there were fsyncs.
+/// The mean duration of the fsyncs between our two readings of the member's metrics; `None` if there were no fsyncs.
 fn mean_fsync_seconds(visit: &Visit) -> Option<f64> {
     let growth = |name: &str| Some(visit.later_metrics.as_ref()?.value(name)? - visit.metric(name)?);
     let count = growth("etcd_disk_wal_fsync_duration_seconds_count").filter(|count| *count > 0.0)?;
@@ -95,7 +95,7 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
             offsets.push((survey.name_at(visit), offset));
         }
     }
-    let usual = usual_offset(offsets.iter().map(|(_, offset)| *offset));
+    let usual = median_offset(offsets.iter().map(|(_, offset)| *offset));
     let difference = |offset: f64| {
         let direction = if offset > usual { "ahead of" } else { "behind" };
         ((offset - usual).abs() > CLOCK_OFFSET_SECONDS_MAX)
@@ -120,8 +120,9 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
     findings
 }
 
-/// The median of the members' clocks and this machine's, whose offset is 0. In a tie, this machine decides.
-fn usual_offset(of_members: impl Iterator<Item = f64>) -> f64 {
+/// The median clock offset of the members and of this machine, whose offset is 0. Of two middle values, it takes the
+/// one closer to this machine's clock.
+fn median_offset(of_members: impl Iterator<Item = f64>) -> f64 {
     let mut offsets: Vec<f64> = of_members.chain([0.0]).collect();
     offsets.sort_by(f64::total_cmp);
 
@@ -136,7 +137,7 @@ mod tests {
 
     #[test]
     fn the_majority_of_the_clocks_is_taken_for_right() {
-        let usual = |offsets: &[f64]| usual_offset(offsets.iter().copied());
+        let usual = |offsets: &[f64]| median_offset(offsets.iter().copied());
         assert_eq!(usual(&[0.0, -90.0, 0.0]), 0.0);
         assert_eq!(usual(&[60.0, 60.0, 60.0]), 60.0);
         assert_eq!(usual(&[60.0]), 0.0);

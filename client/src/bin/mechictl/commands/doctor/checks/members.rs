@@ -31,10 +31,11 @@ pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
     findings
 }
 
-/// `None` if a majority runs and has a leader, so that reads are only slow.
+/// The finding for a cluster in which no read succeeded. Returns `None` if a majority is running and has a leader,
+/// since the reads were then only slow.
 fn no_quorum(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
     if survey.members.is_empty() {
-        return no_quorum_among_unknown(survey, answering);
+        return no_quorum_without_member_list(survey, answering);
     }
 
     let voters: Vec<&Member> = survey.members.iter().filter(|member| !member.is_learner).collect();
@@ -60,7 +61,7 @@ fn no_quorum(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
     Some(with_steps_for_quorum(survey, Finding::critical(Cause::NoQuorum, text), &names, is_hung))
 }
 
-/// A majority runs, and has no leader.
+/// The finding for a cluster in which a majority is running, but has not elected a leader.
 fn no_election(survey: &Survey, answering: &[&Visit], running: usize, voters: usize) -> Finding {
     let names = Vec::from_iter(answering.iter().map(|visit| survey.name_at(visit)));
     let text = format!(
@@ -78,13 +79,15 @@ fn no_election(survey: &Survey, answering: &[&Visit], running: usize, voters: us
         .advise(format!("Repair the network, the firewall or the peer certificates for {peer_urls}"))
 }
 
-/// Without a quorum no login works, and a member that has just started lists no members. Its metrics have their ids.
-fn no_quorum_among_unknown(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
+/// Like [`no_quorum`], for when we have no member list: without a quorum no login works, and a member that has just
+/// started lists no members. The members' ids are taken from the metrics instead.
+fn no_quorum_without_member_list(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
     if answering.iter().any(|visit| visit.has_leader()) {
         return None;
     }
 
-    // A member that has not answered may be a learner. Counting it as a voter only makes a majority less likely.
+    // Count every member that has not answered as a voter. It may be a learner, but that error can never make us claim
+    // a majority that does not exist.
     let known_ids = answering[0].known_ids();
     let running = answering.iter().filter(|visit| !visit.is_learner()).count();
     let voters = known_ids.len().saturating_sub(answering.len()) + running;
@@ -138,17 +141,21 @@ fn obstacle_of<'a>(survey: &'a Survey, member: &Member) -> Option<&'a Obstacle> 
     survey.failed_visit_of(member)?.obstacle()
 }
 
-/// Whether nothing shows that a member runs. Its peers keep their connections to a frozen one for a while.
+/// Whether there is no evidence that a member is running. A connection from a peer is such evidence, unless the member
+/// is silent: peers keep their connections to a frozen member for a while.
 fn is_absent(survey: &Survey, member: &Member) -> bool {
+    if survey.visit_of(member.id).is_some() {
+        return false;
+    }
+
     match obstacle_of(survey, member) {
-        _ if survey.visit_of(member.id).is_some() => false,
         Some(Obstacle::Silent) => true,
         Some(obstacle) if !obstacle.is_absence() => false,
         _ => !survey.is_connected(member.id),
     }
 }
 
-/// A sentence on how a member is known to be absent.
+/// A sentence that gives the evidence that a member is absent.
 fn absence(survey: &Survey, member: &Member) -> String {
     let name = survey.name(member.id);
     match survey.failed_visit_of(member).and_then(|visit| Some((visit.url(), visit.obstacle()?))) {
@@ -161,7 +168,8 @@ fn absence(survey: &Survey, member: &Member) -> String {
     }
 }
 
-/// A member that has not answered, while the others have a quorum. `access` reports refused handshakes.
+/// The finding for a member that has not answered while the others have a quorum. Returns `None` for a failed
+/// handshake, which the module `access` reports.
 fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
     let id = member.id;
     let machine = [survey.name(id)];
@@ -203,7 +211,7 @@ fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
     Some(finding)
 }
 
-/// A member that answers, and serves no linearizable read.
+/// The finding for a member that answers, but cannot serve a linearizable read.
 fn not_serving(survey: &Survey, visit: &Visit, ctl: &str) -> Option<Finding> {
     let machine = [survey.name_at(visit)];
     let name = &machine[0];
@@ -235,16 +243,17 @@ fn not_serving(survey: &Survey, visit: &Visit, ctl: &str) -> Option<Finding> {
     Some(finding)
 }
 
-/// Members that both follow the leader, and cannot reach each other. They could not elect the next one.
+/// Reports members that have a leader but no connection to each other. If the leader failed, they might be unable to
+/// elect a new one.
 fn broken_links(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
-    let led: Vec<&Visit> = answering.iter().copied().filter(|visit| visit.has_leader()).collect();
+    let with_leader: Vec<&Visit> = answering.iter().copied().filter(|visit| visit.has_leader()).collect();
 
     let mut clauses = Vec::new();
     let mut machines = Vec::new();
-    for from in &led {
+    for from in &with_leader {
         let is_lost =
             |to: &&&Visit| to.id() != from.id() && to.id().and_then(|id| from.is_connected_to(id)) == Some(false);
-        let lost = Vec::from_iter(led.iter().filter(is_lost).map(|to| survey.name_at(to)));
+        let lost = Vec::from_iter(with_leader.iter().filter(is_lost).map(|to| survey.name_at(to)));
         if !lost.is_empty() {
             clauses.push(format!("{} has no connection to {}", survey.name_at(from), listed(&lost)));
             machines.push(survey.name_at(from));

@@ -1,4 +1,5 @@
-//! Turns a survey into findings. Each file judges one subject, and stays silent about the symptoms of another's.
+//! Turns a survey, the evidence collected from all members, into findings. Each submodule checks one subject, and does
+//! not report symptoms whose cause another submodule reports.
 
 pub(super) mod access;
 pub(super) mod backups;
@@ -10,9 +11,10 @@ pub(super) mod space;
 use super::finding::Finding;
 use super::survey::Survey;
 
-/// All findings, the most urgent first. `ctl` begins each command of mechictl in their steps.
+/// All findings, the most urgent first. `ctl` is the program's name with its connection flags, for the commands that
+/// the findings suggest.
 pub(super) fn all(survey: &Survey, ctl: &str) -> Vec<Finding> {
-    // The other checks would mix the two clusters' figures.
+    // If the endpoints belong to different clusters, stop here: the other checks would mix up their figures.
     if let Some(finding) = access::two_clusters(survey) {
         return vec![finding];
     }

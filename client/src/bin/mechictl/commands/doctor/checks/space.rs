@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
     let answering = survey.answering();
 
-    // `alarm disarm` would also end this alarm, so there is no advice on space beside it.
+    // Report a CORRUPT alarm alone. The advice on space includes `alarm disarm`, which would also clear this alarm.
     let corrupt: BTreeSet<u64> = answering.iter().flat_map(|visit| visit.alarmed("CORRUPT")).collect();
     if !corrupt.is_empty() {
         return vec![corruption(survey, &corrupt)];
@@ -35,13 +35,14 @@ fn corruption(survey: &Survey, ids: &BTreeSet<u64>) -> Finding {
         .advise("Follow the page to restore a backup from before the alarm. That loses the writes after that backup")
 }
 
-/// A member with a full disk shows NOSPACE, too, but only in its own status.
+/// Whether the visited member's disk is full.
 pub(super) fn is_disk_full(survey: &Survey, visit: &Visit) -> bool {
     if let Some(is_full) = visit.metric("mechi_disk_full") {
         return is_full > 0.0;
     }
 
-    // Releases up to 0.3.0 lack that metric.
+    // Releases up to 0.3.0 lack that metric. A full disk shows as NOSPACE only in the member's own status, whereas the
+    // quota's alarm is replicated. So the disk is full if an up-to-date member does not see the alarm.
     let has_alarm = |seen_by: &Visit| visit.id().is_some_and(|id| seen_by.alarmed("NOSPACE").contains(&id));
     let is_current = |other: &&Visit| other.applied_index() >= visit.applied_index();
     !visit.is_etcd() && has_alarm(visit) && !survey.answering().into_iter().filter(is_current).all(has_alarm)
@@ -61,7 +62,8 @@ fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
         .advise("The member accepts puts again as soon as there is room. There is no alarm to disarm")
 }
 
-/// Judges the member that is nearest to its quota, since that one stops growth on all.
+/// Checks the member that is closest to its quota, since the whole cluster refuses puts once any member reaches its
+/// quota.
 fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     let is_replicated = |seen_by: &Visit, id: u64| seen_by.id() != Some(id) || !is_disk_full(survey, seen_by);
     let has_alarm =
@@ -90,7 +92,7 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
         Finding::warning(Cause::Quota, format!("the quota is nearly used up: {usage}"))
     } else if history_ratio > Some(HISTORY_RATIO_MAX) {
         let finding = Finding::warning(Cause::Compaction, format!("history fills half of the quota: {usage}"));
-        return Some(with_lasting_compaction(with_compaction(finding, fullest, ctl)));
+        return Some(with_auto_compaction(with_compaction(finding, fullest, ctl)));
     } else if sees_only_part(survey) && ratio(fullest) > HISTORY_RATIO_MAX {
         let text = format!("the need for a compaction is not checked, since this user may not read all keys: {usage}");
         return Some(Finding::warning(Cause::Unchecked, text).advise("Run the doctor as root"));
@@ -98,7 +100,8 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
         return None;
     };
 
-    // A compaction cannot be undone. It is not advised while another run could tell whether it helps.
+    // A compaction cannot be undone. So if running the doctor again could show whether it would help, advise that
+    // first.
     if sees_only_part(survey) {
         return Some(
             finding.advise("Run the doctor as root: this user can neither see what takes the space nor free it"),
@@ -110,12 +113,14 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
         );
     }
 
-    // Without the size of the history, a compaction is worth a try unless nothing has changed since the last one.
+    // If the size of the history is unknown, assume that a compaction helps, unless nothing has changed since the last
+    // compaction.
     let is_compacted = fullest.compact_revision() >= Some(fullest.revision());
     let does_compaction_help = match history_ratio {
         Some(history_ratio) => ratio(fullest) - history_ratio < NEARLY_FULL_RATIO,
         None => !is_compacted,
     };
+    // If over 20 % of etcd's file is unused, a defragmentation helps.
     let has_free_pages = fullest.live_bytes() < fullest.used_bytes() / 10 * 8;
 
     if is_nearly_full && !does_compaction_help && !has_free_pages {
@@ -138,7 +143,7 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
         let advice = if is_nearly_full { "End the alarm" } else { "There is room again, so end the alarm" };
         finding = finding.run(advice, format!("{ctl} alarm disarm"));
     }
-    Some(if is_nearly_full && does_compaction_help { with_lasting_compaction(finding) } else { finding })
+    Some(if is_nearly_full && does_compaction_help { with_auto_compaction(finding) } else { finding })
 }
 
 fn with_compaction(finding: Finding, visit: &Visit, ctl: &str) -> Finding {
@@ -146,11 +151,12 @@ fn with_compaction(finding: Finding, visit: &Visit, ctl: &str) -> Finding {
     finding.run(advice, format!("{ctl} compaction --physical {}", visit.revision()))
 }
 
-fn with_lasting_compaction(finding: Finding) -> Finding {
+fn with_auto_compaction(finding: Finding) -> Finding {
     finding.advise("Unless a kube-apiserver compacts this cluster, give the members --auto-compaction-retention=1h")
 }
 
-/// Which keys can go is the user's decision, so there is no command for that.
+/// Adds the advice to delete keys. It suggests no ready-made `del` command, since only the user knows which keys can
+/// go.
 fn with_deletion(mut finding: Finding, visit: &Visit, ctl: &str) -> Finding {
     if !visit.is_etcd() {
         finding = finding.run("A compaction would not free enough. See what takes the space", format!("{ctl} du"));
@@ -169,18 +175,19 @@ fn sees_only_part(survey: &Survey) -> bool {
     matches!(&survey.space, Some(Ok(space)) if space.is_partial)
 }
 
-/// What a compaction would free. It is unknown to a user who may not read all keys.
+/// The bytes that a compaction would free. `None` if unknown, for example because the user may not read all keys.
 fn history_bytes(survey: &Survey) -> Option<u64> {
     let space = survey.space.as_ref()?.as_ref().ok().filter(|space| !space.is_partial)?;
     Some(space.total.as_ref()?.history_bytes)
 }
 
-/// The largest folder of the first level, or the largest one within it if that has a good part of it.
+/// The largest top-level folder. If its largest subfolder takes at least a quarter of its size, returns that subfolder
+/// instead.
 pub(in super::super) fn largest_prefix(survey: &Survey) -> Option<&Space> {
     let rows = &survey.space.as_ref()?.as_ref().ok()?.rows;
     let size = |row: &Space| row.live_bytes.saturating_add(row.history_bytes);
 
-    // Among equals the shorter name wins, which is the outer folder.
+    // If a folder and its subfolder have the same size, choose the outer folder, which has the shorter name.
     let outer = rows.iter().max_by_key(|row| (size(row), std::cmp::Reverse(row.name.len())))?;
     let within = rows.iter().filter(|row| !row.is_key && row.name != outer.name && row.name.starts_with(&outer.name));
     let inner = within.max_by_key(|row| size(row)).filter(|inner| size(inner) >= size(outer) / 4);

@@ -1,4 +1,4 @@
-//! `quota set`, `delete` and `list`; `du` and the page show the same list.
+//! `quota set`, `quota delete` and `quota list`. `du` and `ui` also use this module to list the rules.
 
 pub(crate) mod propose;
 
@@ -42,7 +42,8 @@ fn rule_from_flags(call: &Call) -> Result<QuotaRule, Exit> {
     Ok(QuotaRule { keys, bytes, write_rate, only_reports: flags.on("report-only"), ..without_limits })
 }
 
-/// Points out a new rule that may be a mistake. The rule is set, whether or not its use can be read.
+/// Warns if a new rule is already at its limit or matches no key, since either may be a mistake. Ignores a failure to
+/// read the usage, since the rule has already been set.
 async fn warn_if_full_or_empty(client: &Client, rule: &QuotaRule) {
     let Ok(list) = client.quota_list(1).await else { return };
     let Some(status) = list.rules.iter().find(|status| status.rule.as_ref() == Some(rule)) else { return };
@@ -59,7 +60,8 @@ async fn warn_if_full_or_empty(client: &Client, rule: &QuotaRule) {
 pub(crate) async fn delete(call: &mut Call) -> Result<(), Exit> {
     let client = Session::open(call).await?.client;
 
-    // The argument may be a name as `quota list` prints it, which quotes a prefix that is not plain text.
+    // First compare the argument with the names that `quota list` prints. These are quoted if the prefix is not plain
+    // text, and the user may have pasted one.
     let listed = existing(&client).await?.into_iter().find(|rule| call.args() == [pattern(rule).into_bytes()]);
     let rule = match listed {
         Some(rule) => rule,
@@ -91,7 +93,7 @@ pub(crate) async fn list(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// The rules that concern keys below `prefix`. A server without quota rules has none.
+/// Lists the rules that concern keys below `prefix`. The list is empty if the server does not support quota rules.
 pub(crate) async fn below(client: &Client, prefix: &[u8], limit: u32) -> Result<Vec<QuotaStatus>, String> {
     let overlaps = |other: &[u8]| other.starts_with(prefix) || prefix.starts_with(other);
     let mut statuses = match client.quota_list(DU_ROWS_MAX).await {
@@ -118,7 +120,8 @@ fn failed(error: Error) -> Exit {
     }
 }
 
-/// Reads the one argument as a rule without limits: its prefix, and as its depth the number of `*/` after that.
+/// Parses the only argument, such as `/registry/*/`, into a rule without limits. The number of trailing `*/` is the
+/// rule's depth, and the text before them is its prefix.
 fn read_pattern(call: &Call) -> Result<QuotaRule, Exit> {
     let [pattern] = call.args() else {
         return Err(bad_args("name one prefix, and quote a * in it, as in '/registry/*/'"));
@@ -195,7 +198,7 @@ async fn replace(client: &Client, rule: &QuotaRule, existing: &[QuotaRule]) -> R
     Ok(())
 }
 
-/// Whether `rule` takes some folders over from the more general rule `old`, as `/a/b/` does from `/a/*/`.
+/// Whether `rule` replaces the more general rule `old` for some folders. For example, `/a/b/` overrides `/a/*/`.
 fn overrides(rule: &QuotaRule, old: &QuotaRule) -> bool {
     let Some(between) = rule.prefix.strip_prefix(&old.prefix[..]) else { return false };
 
@@ -240,7 +243,7 @@ fn name_with_notes(rule: &QuotaRule, status: &QuotaStatus) -> String {
     if notes.is_empty() { pattern(rule) } else { format!("{}  ({})", pattern(rule), notes.join(", ")) }
 }
 
-/// Prints a rule's limits, beside the `usage` of one scope if there is one.
+/// Prints a line with a rule's limits and, if given, the `usage` of one folder under that rule.
 fn print_use(rule: &QuotaRule, status: &QuotaStatus, usage: Option<&QuotaUse>, refusals: &str, name: &str) {
     let percent = usage.map_or("-".to_owned(), |usage| format!("{:.0}%", (100.0 * usage.used_ratio).floor()));
     let keys = fraction(usage.map(|usage| usage.keys), rule.keys, |count| count.to_string());
@@ -252,7 +255,7 @@ fn print_use(rule: &QuotaRule, status: &QuotaStatus, usage: Option<&QuotaUse>, r
     print_line([&percent, &keys, &bytes, &burst, refusals], name);
 }
 
-/// `USED/LIMIT`, with a dash for an unknown use, and without a limit of 0.
+/// Formats `USED/LIMIT`. An unknown usage is shown as a dash. A limit of 0 means no limit, and is omitted.
 fn fraction(used: Option<u64>, limit: u64, show: fn(u64) -> String) -> String {
     let used = used.map_or("-".to_owned(), show);
     if limit == 0 { used } else { format!("{used}/{}", show(limit)) }

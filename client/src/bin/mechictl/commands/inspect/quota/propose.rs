@@ -1,10 +1,12 @@
 //! `quota propose`: rules for Kubernetes' keys, from the store's quota and present use.
 //!
-//! Each folder may grow by one *share* in live bytes, and by one in history. Marking its objects for deletion copies
-//! them once more. With nine shares of free space, two floods at once and their removal leave a third of it.
+//! The free space is divided into nine *shares*. The rules let each resource's folder grow by one share of live data
+//! and one share of history. Cleaning up after a flood of objects takes a third share, since Kubernetes rewrites each
+//! object to mark it for deletion. So two simultaneous floods take six shares, and leave a third of the free space.
 //!
-//! Values that claim to be deletions can add a share of live bytes, and the reserve of the write rate. With the default
-//! interval that is less than three shares, so one such flood leaves a third as well.
+//! The server exempts writes that mark an object for deletion from a rule, up to a bound. A flood of values that pose
+//! as such writes can add one more share of live data, plus the write rate's reserve for them. With the default
+//! compaction interval this adds less than three shares, so one such flood also leaves a third of the free space.
 
 use super::super::{du, wants_json, why_not};
 use super::{command, existing, pattern, replace};
@@ -21,10 +23,11 @@ use mechi_text::size::rounded_bytes;
 /// The number of shares into which the free space is divided.
 const SHARES: u64 = 9;
 
-/// The bytes of a share for each of its keys. A scope may exceed its limit by 1 KiB for each key.
+/// A rule allows one more key for every this many bytes of a share. Keys must be limited too, since a folder may exceed
+/// its limit on bytes by 1 KiB for each key.
 const KEY_BYTES: u64 = 2_048;
 
-/// The server's burst of a write rate.
+/// The server allows a burst of this many seconds' worth of a write rate.
 const BURST_SECONDS: u64 = 60;
 
 /// The value of `--apply`.
@@ -138,7 +141,8 @@ async fn measure(client: &Client, prefix: &Bytes) -> Result<Usage, String> {
     Ok(Usage { quota_bytes, used_bytes, folders })
 }
 
-/// Refuses to turn an enforced rule into one that only reports, and points out the rules that the proposal leaves.
+/// Refuses to turn an enforced rule into one that only reports, and points out the existing rules that the proposal
+/// does not replace.
 fn check_old_rules(old_rules: &[QuotaRule], proposed: &[QuotaRule], apply: Apply) -> Result<(), Exit> {
     let is_replaced = |old: &QuotaRule| proposed.iter().any(|new| new.prefix == old.prefix && new.depth == old.depth);
 
@@ -158,7 +162,8 @@ fn check_old_rules(old_rules: &[QuotaRule], proposed: &[QuotaRule], apply: Apply
 
 /// Computes a rule for each folder of leases, one for each large folder, and one for all other folders.
 fn rules(prefix: &Bytes, folders: &[Space], share_bytes: u64, interval_seconds: u64) -> Vec<QuotaRule> {
-    // A compaction keeps the last interval, so the history holds one to two intervals.
+    // Choose a rate at which the history stays within one share. kube-apiserver's compaction keeps the last interval,
+    // so the history holds up to two intervals of writes, plus a burst.
     let extra_rate = share_bytes / (2 * interval_seconds + BURST_SECONDS);
     let rule_for = |folder: &Space| QuotaRule {
         prefix: folder.name.clone(),
@@ -170,7 +175,8 @@ fn rules(prefix: &Bytes, folders: &[Space], share_bytes: u64, interval_seconds: 
     };
     let mut rules = Vec::new();
 
-    // Leaders and nodes renew their leases here. With a write rate, a flood of other leases would delay them.
+    // Leaders and nodes renew their Lease objects in these folders. Set no write rate here, since a flood of other
+    // Leases would use it up and delay those renewals.
     let lease_folders = ["leases/", "masterleases/"].map(|name| Bytes::from([prefix, name.as_bytes()].concat()));
     for name in &lease_folders {
         let empty = empty_folder(name);
@@ -185,7 +191,7 @@ fn rules(prefix: &Bytes, folders: &[Space], share_bytes: u64, interval_seconds: 
         }
     }
 
-    // The general rule is set last, so that it never limits a folder that is about to get its own.
+    // The general rule is set last, so that it never limits a folder that is about to get a rule of its own.
     rules.push(QuotaRule { depth: 1, ..rule_for(&empty_folder(prefix)) });
     rules
 }
@@ -194,7 +200,7 @@ fn empty_folder(name: &Bytes) -> Space {
     Space { name: name.clone(), ..Space::default() }
 }
 
-/// Rounds down by less than 2 %, to a number with few digits in this base.
+/// Rounds down by less than 2 %, to a number with few significant digits in this base.
 fn round(number: u64, base: u64) -> u64 {
     let unit = base.pow((number / 64).max(1).ilog(base));
     (number / unit * unit).max(1)
