@@ -2,9 +2,9 @@
 //!
 //! The segment must copy all entries that are not vouched for, since they may be in the page cache only.
 //!
-//! If it copied nothing else, each start would leave one more, mostly empty segment. So it also copies the whole newest
-//! segment, and the mostly empty ones before it, as far as they fit. These segments are then removed, and neither the
-//! WAL's size nor the time to open it grows with the number of starts.
+//! If the segment copied nothing else, each start would leave one more mostly empty segment on disk. So it also copies
+//! the whole newest segment, and as many of the mostly empty segments before that one as fit. The copied segments are
+//! then removed, so neither the WAL's size nor the time to open it grows with the number of starts.
 
 use super::WalOptions;
 use super::position::Position;
@@ -25,18 +25,20 @@ const OTHER_RECORDS_BYTES_MAX: usize = Start::ENCODED_BYTES + 3 * Record::FIXED_
 pub(super) struct CarryOver {
     /// The WAL consists of the batches before this position, followed by the new segment.
     pub(super) base: Position,
-    /// The chain sum at `base`.
-    chain: u32,
-    /// The entries behind `base`.
+    /// The running checksum of the batches up to `base`, which the new segment continues.
+    checksum: u32,
+    /// The entries that were written at or after `base`.
     pub(super) entries: Vec<Entry>,
-    /// The oldest segment that is copied as a whole. It and all later ones can go once the new one is vouched for.
+    /// The oldest segment that is copied as a whole. It and all later segments can be removed once the new segment is
+    /// vouched for.
     pub(super) first_replaced: Option<u64>,
 }
 
 impl CarryOver {
     /// Copies only the entries that are not vouched for.
     pub(super) fn smallest(log: &Log) -> Self {
-        Self { base: log.vouched, chain: log.chain, entries: entries_from(log, log.vouched), first_replaced: None }
+        let entries = entries_from(log, log.vouched);
+        Self { base: log.vouched, checksum: log.checksum_at_vouched, entries, first_replaced: None }
     }
 
     /// Replaces the newest segment, and as many mostly empty ones before it as fit.
@@ -58,9 +60,9 @@ impl CarryOver {
                 break;
             }
 
-            // The new segment takes the candidate's place in the chain.
+            // The new segment replaces the candidate, so it continues from where the candidate did.
             plan.base = start.base;
-            plan.chain = scanned.batches[0].header.previous;
+            plan.checksum = scanned.batches[0].header.previous;
             plan.first_replaced = Some(candidate.id);
         }
 
@@ -85,7 +87,7 @@ impl CarryOver {
     }
 }
 
-/// The entries of `log` at or behind a position.
+/// The entries of `log` that were written at or after position `from`.
 fn entries_from(log: &Log, from: Position) -> Vec<Entry> {
     log.entries.iter().filter(|placed| placed.at >= from).map(|placed| placed.entry.clone()).collect()
 }
@@ -105,7 +107,7 @@ pub(super) struct FirstSegment {
 }
 
 impl FirstSegment {
-    /// Chooses the size. Half of the file stays free for later batches, if a segment may be that large.
+    /// Chooses the file's length so that half of it stays free for later batches, up to the largest segment size.
     pub(super) fn new(carry_over: CarryOver, options: WalOptions) -> Self {
         let entry_bytes: usize = carry_over.entries.iter().map(Record::entry_bytes).sum();
         let batch_bytes = segment::batch_bytes(OTHER_RECORDS_BYTES_MAX + entry_bytes);
@@ -115,7 +117,7 @@ impl FirstSegment {
 
     /// Encodes the first batch of segment `id`. Returns its bytes and its header.
     pub(super) fn encode(&self, id: u64, log: &Log, snapshot: Option<(Index, Term)>) -> (Vec<u8>, Header) {
-        let CarryOver { base, chain, .. } = self.carry_over;
+        let CarryOver { base, checksum, .. } = self.carry_over;
         let boot = log.boot + 1;
 
         let mut records = vec![Record::Boot { counter: boot }];
@@ -127,7 +129,7 @@ impl FirstSegment {
 
         let mut buffer = segment::begin(Some(Start { base, length: self.length }), &records);
         let at = Position::start_of(id);
-        let header = Header { boot, at, last: log.last, durable: base, previous: chain, ..Header::default() };
+        let header = Header { boot, at, last: log.last, durable: base, previous: checksum, ..Header::default() };
         let header = segment::finish(&mut buffer, header);
         (buffer, header)
     }

@@ -23,8 +23,8 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// Reads all files in `dir`. About `memory_bytes` of the newest entries stay in memory, and fewer of those up to
-    /// `snapshot_index`.
+    /// Reads all files in `dir`, and keeps about `memory_bytes` of the newest entries in memory. Entries that the
+    /// snapshot covers (up to `snapshot_index`) are also limited to about [`LOG_MEMORY_BYTES_MAX`].
     pub(super) fn read(disk: &impl Disk, dir: &str, snapshot_index: Index, memory_bytes: u64) -> Result<Self, Fatal> {
         let names = disk.list(dir).map_err(disk::fatal("list WAL"))?;
         let covered_bytes_max = memory_bytes.min(LOG_MEMORY_BYTES_MAX as u64);
@@ -37,7 +37,7 @@ impl Contents {
             let batches = segment::scan(id, &bytes);
             segments.push(Scanned { id, length: bytes.len() as u64, batches, kept: Kept::All, holes });
 
-            // Memory is freed after each segment, so that the whole WAL is never in it.
+            // Drop old entries after each segment, so that the whole WAL is never in memory at once.
             retained_entries::drop_covered(&mut segments, snapshot_index, covered_bytes_max);
             unread_entries::drop_old_data(&mut segments, memory_bytes);
         }
@@ -48,7 +48,9 @@ impl Contents {
 
     /// Like [`Contents::read`], for a caller that does not need the data of entries.
     pub(super) fn read_without_data(disk: &impl Disk, dir: &str) -> Result<Self, Fatal> {
-        Self::read(disk, dir, 0, 0)
+        let snapshot_index = 0;
+        let memory_bytes = 0;
+        Self::read(disk, dir, snapshot_index, memory_bytes)
     }
 
     /// Computes the WAL that continues `snapshot`, as [`recover::recover`] describes.
@@ -59,21 +61,22 @@ impl Contents {
 
 /// The content of a WAL that was opened.
 ///
-/// The entries of `unread` and `entries` together are durable, and have no gap from `first_index` to `last_index`. The
-/// first ones may be below the snapshot.
+/// The entries of `unread` and `entries` are all durable. Together they run from `first_index` to `last_index` without
+/// a gap. The snapshot may already cover the first of them.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// The first entries of a WAL that is longer than [`super::WalOptions::memory_bytes`]. Their data is on disk only.
     pub unread: Unread,
     /// The entries after the unread ones.
     pub entries: Vec<Entry>,
-    /// The index of the first entry, or the one after `last_index` if there is none.
+    /// The index of the first entry, or `last_index + 1` if there are no entries.
     pub first_index: Index,
     /// The index of the last entry, or the snapshot's if there is none.
     pub last_index: Index,
-    /// The term of that entry.
+    /// The term at `last_index`.
     pub last_term: Term,
-    /// Index and term of the last entry that the WAL itself has, or has recorded a snapshot for.
+    /// The index and term at which the log ends according to the WAL's own records. Unlike `last_index`, this ignores
+    /// the snapshot with which the WAL was opened.
     pub last_logged: (Index, Term),
     /// The newest hard state.
     pub hard_state: HardState,
@@ -83,13 +86,13 @@ pub struct Recovered {
     pub clean: Option<Index>,
     /// The torn tail that was cut.
     pub cut: Option<Cut>,
-    /// The snapshot that the WAL recorded last. If the start has found only an older one, this one is damaged or
-    /// missing.
+    /// The last snapshot that the WAL has a record of. If the member finds only an older snapshot on disk, the recorded
+    /// snapshot is damaged or missing.
     pub recorded_snapshot: Option<(Index, Term)>,
 }
 
 impl Recovered {
-    /// Describes `log`, and moves the entries without data out of it.
+    /// Builds the result from `log`. The entries whose data is not in memory move from `log` to `unread`.
     pub(super) fn from_log(dir: &str, segments: &[Scanned], log: &mut Log) -> Self {
         let first_index = log.first_index();
         let (last_index, last_term) = log.last;
@@ -131,7 +134,7 @@ impl Recovered {
     ///
     /// # Errors
     ///
-    /// Those of [`Unread::read_some`].
+    /// Fails if [`Unread::read_some`] fails.
     pub fn has_entry(&self, disk: &impl Disk, is_wanted: impl Fn(&Entry) -> bool) -> Result<bool, Fatal> {
         let mut unread = self.unread.clone();
         while !unread.is_empty() {

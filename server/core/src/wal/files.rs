@@ -1,7 +1,7 @@
 //! Creates and deletes the files of segments.
 //!
-//! Invariant: a file has its whole length durably before its first batch is written. So recovery knows that a segment
-//! that is too short was truncated later, and not by a crash.
+//! Invariant: a file's full length is durable before its first batch is written. A crash therefore cannot leave a
+//! segment too short, and recovery can treat a short segment as damaged.
 
 use crate::disk::own_files::{self, Folder};
 use crate::disk::{self, Disk, File as _};
@@ -14,13 +14,13 @@ pub(super) fn create<D: Disk>(disk: &D, path: &str, length: u64) -> io::Result<D
     Ok(file)
 }
 
-/// Creates an empty file, and replaces any other of this name.
+/// Creates an empty file, replacing any existing file at `path`.
 pub(super) fn create_empty<D: Disk>(disk: &D, path: &str) -> io::Result<D::File> {
     disk::remove(disk, path)?;
     disk.create(path)
 }
 
-/// Gives a new file its length durably. If that fails, it removes the file.
+/// Extends a new file to `length` and syncs it. If that fails, it removes the file.
 pub(super) fn allocate<D: Disk>(disk: &D, path: &str, file: &D::File, length: u64) -> io::Result<()> {
     let allocated = file.allocate(length).and_then(|()| file.sync());
     if allocated.is_err() {
@@ -29,7 +29,8 @@ pub(super) fn allocate<D: Disk>(disk: &D, path: &str, file: &D::File, length: u6
     allocated
 }
 
-/// Deletes a file that the WAL no longer needs. If that fails, recovery ignores the file, as it does after a power cut.
+/// Deletes a file that the WAL no longer needs. A failure is harmless: a power cut can undo a deletion too, so recovery
+/// ignores leftover files anyway.
 pub(super) fn remove<D: Disk>(disk: &D, path: &str) {
     let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
     own_files::remove(disk, Folder::Wal, dir, name);

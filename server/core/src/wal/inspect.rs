@@ -1,7 +1,7 @@
-//! Reads a WAL that is not open: for a person who inspects it, for an export, and for a salvage. It changes nothing.
+//! Reads a WAL without opening or changing it, for inspection tools, exports and the salvage of a damaged member.
 //!
-//! [`read`] shows one segment as it is, and goes on behind damage. [`judge`] and [`recovered`] tell what an open would
-//! make of all segments, and fail where an open would.
+//! [`read`] returns the raw content of one segment, including the batches after any damage. [`judge`] and [`recovered`]
+//! compute the result of opening the whole WAL, and fail whenever opening it would fail.
 
 use super::contents::{Contents, Recovered};
 use super::position::Position;
@@ -31,7 +31,7 @@ pub struct SeenSegment {
     pub base: Option<Position>,
     /// The length that the file was made with; 0 if that is not known.
     pub made_bytes: u64,
-    /// Every batch with an intact header, in order, also behind damage.
+    /// Every batch with an intact header, in order, including the batches after any damage.
     pub batches: Vec<SeenBatch>,
     /// The parts of the file that could not be read.
     pub holes: Holes,
@@ -50,7 +50,7 @@ pub struct SeenBatch {
     pub last: (Index, Term),
     /// Everything before this position was durable when the batch was written.
     pub durable: Position,
-    /// The chain sums of the previous batch and of this one.
+    /// The checksums of the previous batch and of this batch. Each checksum also covers the one before it.
     pub chain: (u32, u32),
     /// The records; `None` if they are damaged.
     pub records: Option<Vec<Record>>,
@@ -59,8 +59,8 @@ pub struct SeenBatch {
 /// What opening the WAL would yield.
 #[derive(Debug)]
 pub struct Judged {
-    /// Everything before this position is known to be durable: damage there is corruption, damage behind it a torn
-    /// tail.
+    /// Everything before this position is known to be durable. Damage before it is corruption, and damage after it is a
+    /// torn tail.
     pub vouched: Position,
     /// First and last index; without an entry, the first is one above the last.
     pub entries: (Index, Index),
@@ -72,8 +72,8 @@ pub struct Judged {
     pub clean: Option<Index>,
     /// The torn tail that an open would cut.
     pub cut: Option<Cut>,
-    /// The segments that make up the WAL, ascending. Each has the offset from which the next one continues; `None` for
-    /// the newest.
+    /// The segments that make up the WAL, ascending, as pairs of number and end offset. The next segment continues from
+    /// the end offset, which is `None` for the newest segment.
     pub segments: Vec<(u64, Option<u64>)>,
 }
 
@@ -153,7 +153,8 @@ pub(crate) fn may_understate<D: Disk>(disk: &D, dir: &str) -> io::Result<bool> {
     vouched_file::may_understate(disk, dir)
 }
 
-/// Checks that a WAL that has been in use still has a vouched position, or a segment that begins with an intact header.
+/// Checks that a WAL which is known to have been used still shows signs of that use: either a position in the file
+/// `vouched`, or a segment that begins with an intact header.
 ///
 /// Without this check, a WAL that was wiped together with its file `vouched` would pass for a new one.
 ///

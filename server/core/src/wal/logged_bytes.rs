@@ -1,7 +1,7 @@
 //! Tells how many bytes the WAL has written since an entry, so that the keeper knows when a snapshot is due.
 //!
-//! A count for every entry would grow with the log. So there is one sample for each [`WAL_NOTE_BYTES`], and the answer
-//! is only that exact.
+//! A byte count for every entry would need memory in proportion to the log. So the total is sampled only once per
+//! [`WAL_NOTE_BYTES`], and a result may be off by about that amount.
 
 use crate::limits::WAL_NOTE_BYTES;
 use crate::types::Index;
@@ -29,7 +29,7 @@ impl LoggedBytes {
         self.total += bytes;
     }
 
-    /// Counts `bytes` after which the log ends at `last_index`.
+    /// Counts a write of `bytes`. `last_index` is the log's last index after the write.
     pub(super) fn add(&mut self, bytes: u64, last_index: Index) {
         self.total += bytes;
 

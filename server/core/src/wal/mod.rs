@@ -4,15 +4,15 @@
 //! records with one contiguous, sector-aligned write, and [`Wal::sync`] makes it durable.
 //!
 //! Recovery must tell a torn tail ([`Recovered::cut`]) from corruption ([`Fatal::Corrupt`]). So each batch *vouches*
-//! for the earlier ones: it records how far the WAL was durable when it was written. After each sync, the file
-//! `vouched` records the same.
+//! for the earlier ones: it records how far the WAL was durable when it was written. The durable position is also
+//! written to the file `vouched` after each sync.
 //!
 //! Invariants:
 //!
 //! - A position is vouched for only once everything before it is durable.
 //! - Only the newest segment, the *head*, contains bytes that are not durable.
 //! - A process never appends to a segment of an earlier process.
-//! - A segment is trimmed only once the record of a snapshot that covers it is durable.
+//! - A segment is trimmed only after a snapshot covers it and the WAL has durably recorded that snapshot.
 //! - After a failed sync of a segment, every later write fails.
 //!
 //! The modules are listed in reading order.
@@ -122,7 +122,7 @@ pub struct Wal<D: Disk> {
     end: Position,
     /// The end of the last batch that has records.
     records_end: Position,
-    /// The last batch's chain sum.
+    /// The checksum of the last batch, which the next batch's checksum also covers.
     chain: u32,
     /// Everything before this position is durable.
     durable: Position,
@@ -135,8 +135,9 @@ pub struct Wal<D: Disk> {
     log: LogState,
     /// The index of the newest snapshot whose record is durable. The WAL may be trimmed up to it.
     verified: Index,
-    /// The entries that are not committed yet. If their segment is damaged, no snapshot can replace them, so they are
-    /// written again from here. Raft bounds them, and shares their data.
+    /// The entries that are not committed yet. Snapshots contain only committed entries, so if a segment is damaged,
+    /// its uncommitted entries are rewritten from this copy. Raft limits their size, and their data buffers are shared
+    /// with raft's log.
     uncommitted: VecDeque<Entry>,
     logged_bytes: LoggedBytes,
 
@@ -166,7 +167,7 @@ impl<D: Disk> Wal<D> {
         older_bytes + self.head.length + self.reserve.bytes()
     }
 
-    /// Bytes that were written for the entries above `index`, to about 64 KiB. A new snapshot would free them.
+    /// Bytes that were written for the entries above `index`, accurate to about 64 KiB. A new snapshot would free them.
     pub fn bytes_since(&self, index: Index) -> u64 {
         self.logged_bytes.since(index)
     }

@@ -32,7 +32,7 @@ pub struct Found {
     spares: Vec<String>,
     /// All segments, without their records.
     segments: Vec<Scanned>,
-    /// The WAL, with those entries whose data is in memory.
+    /// The recovered log. It contains only the entries whose data is in memory.
     log: Log,
     /// The terms of all entries.
     terms: Terms,
@@ -74,7 +74,7 @@ impl<D: Disk> Wal<D> {
         Ok((wal, recovered))
     }
 
-    /// Whether the WAL in `dir` has no entry, term or vote, as after an interrupted first start. It only reads.
+    /// Whether the WAL in `dir` contains no entry, term or vote, as after an interrupted first start. Changes nothing.
     ///
     /// # Errors
     ///
@@ -84,7 +84,7 @@ impl<D: Disk> Wal<D> {
         Ok(log.entries.is_empty() && log.hard_state == HardState::default())
     }
 
-    /// Does the first half of [`Wal::open`], which only reads. The result has the last boot counter, and not a new one.
+    /// Does the first half of [`Wal::open`], which only reads. The returned boot counter is still the previous start's.
     pub fn find(
         disk: &D,
         dir: &str,
@@ -162,7 +162,12 @@ impl<D: Disk> Wal<D> {
         wal.keep_uncommitted(log.entries.iter().map(|placed| &placed.entry));
 
         wal.reserve.adopt(&wal.disk, spares);
-        let may_remove = wal.vouch_for_head(&carry_over)?;
+        // Recovery ignores a segment with a damaged first batch, unless the batch is vouched for. So if the first batch
+        // replaces older segments, they must stay until both the mark and the file `vouched` are durable. Otherwise one
+        // damaged page could make the WAL vanish unnoticed.
+        let is_vouched = wal.vouch_for_head()?;
+        let replaces_segments = carry_over.first_replaced.is_some();
+        let may_remove = !replaces_segments || (is_vouched && wal.sync_mark_and_vouched_file()?);
         if may_remove {
             wal.remove_unused(&segments);
         }
@@ -170,24 +175,17 @@ impl<D: Disk> Wal<D> {
         Ok(wal)
     }
 
-    /// Vouches for the first batch of this process. Returns whether the unused segments may be removed.
-    ///
-    /// Recovery ignores a segment with a damaged first batch, unless the batch is vouched for. If that batch is to be
-    /// the only copy of older segments, both the mark and the file `vouched` must be durable first. Otherwise one
-    /// damaged page could make the WAL vanish unnoticed.
-    fn vouch_for_head(&mut self, carry_over: &CarryOver) -> Result<bool, Fatal> {
-        let is_vouched = match self.vouch() {
-            Ok(()) => true,
-            Err(Error::Full(_)) => false,
-            Err(Error::Fatal(fatal)) => return Err(fatal),
-        };
-        if carry_over.first_replaced.is_none() {
-            return Ok(true);
+    /// Vouches for the first batch of this process. Returns `false` if the disk was too full for that.
+    fn vouch_for_head(&mut self) -> Result<bool, Fatal> {
+        match self.vouch() {
+            Ok(()) => Ok(true),
+            Err(Error::Full(_)) => Ok(false),
+            Err(Error::Fatal(fatal)) => Err(fatal),
         }
-        if !is_vouched {
-            return Ok(false);
-        }
+    }
 
+    /// Makes the writes of [`Wal::vouch_for_head`] durable. Returns `false` if the disk was too full for that.
+    fn sync_mark_and_vouched_file(&self) -> Result<bool, Fatal> {
         match self.file.sync().and_then(|()| self.vouched_file.sync()) {
             Ok(()) => Ok(true),
             Err(error) if disk::is_full(&error) => Ok(false),
@@ -195,8 +193,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Removes the `segments` that this open or an earlier one has replaced. If a crash undoes the removal, the next
-    /// open ignores them again.
+    /// Removes each of `segments` that is no longer part of the WAL because a copy has replaced it. If a crash undoes
+    /// the removal, the next open ignores the file.
     fn remove_unused(&self, segments: &[Scanned]) {
         for scanned in segments {
             if !self.has_segment(scanned.id) {
@@ -205,7 +203,7 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Counts the bytes that the WAL has after the open: the `segments` that stay, and the first batch of the head.
+    /// Initializes `logged_bytes` from the `segments` that remain in the WAL, and from the first batch of the head.
     fn count_logged_bytes(&mut self, segments: &[Scanned], copied: &[Entry], first_header: &Header) {
         for scanned in segments {
             if self.has_segment(scanned.id) {
@@ -227,7 +225,8 @@ impl<D: Disk> Wal<D> {
 }
 
 impl Found {
-    /// Creates the file of segment `id`. On a full disk, it removes the spare files, and plans the smallest copy.
+    /// Creates the file of segment `id`. If the disk is full, it removes the spare files and tries again with a segment
+    /// that copies as few entries as possible.
     ///
     /// The segment never reuses a spare file, which may contain bytes of a failed open with the same boot counter.
     fn create_first_segment<D: Disk>(&mut self, disk: &D, id: u64) -> Result<(FirstSegment, D::File), Fatal> {

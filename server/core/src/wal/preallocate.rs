@@ -1,10 +1,10 @@
 //! Keeps a *reserve* of spare files for future segments, and chooses their size.
 //!
 //! The files are allocated ahead, so that a full disk is noticed before the WAL runs out of space. The files of trimmed
-//! segments return to the reserve. The bytes in a spare file mean nothing, so the WAL survives the loss of any.
+//! segments return to the reserve. A spare file contains no data that is needed, so losing it is harmless.
 //!
-//! The first segments are small, and each full one makes the next four times as large, up to a bound. So a member that
-//! writes little uses little disk, and one that writes much has few files.
+//! The first segments are small. Whenever a segment fills up, the size of new segments is quadrupled, up to a bound. So
+//! a member that writes little uses little disk space, and a busy member still has few files.
 
 use super::{WalOptions, files, segment};
 use crate::disk::{self, Disk, File as _};
@@ -59,7 +59,7 @@ impl Reserve {
         self.segment_bytes
     }
 
-    /// Makes the next segments four times as large, since one is full.
+    /// Quadruples the size of new segments, up to the bound.
     pub(super) fn grow(&mut self) {
         self.segment_bytes = (self.segment_bytes * 4).min(self.options.segment_bytes);
     }
@@ -85,15 +85,15 @@ impl Reserve {
         }
     }
 
-    /// Whether files are missing.
+    /// Whether the reserve needs to be filled.
     pub(super) fn is_short(&self) -> bool {
         self.has_fill_failed || self.spares.len() < self.options.reserve_segments
     }
 
     /// Allocates the missing files in `dir`.
     ///
-    /// It is no error if the disk is full, or if a file cannot be created, as for lack of descriptors. The WAL still
-    /// has its head and the other spare files, and a later call tries again.
+    /// It is not an error if the disk is full, or if a file cannot be created, for example because the process is out
+    /// of descriptors. The WAL still has its current segment and the other spare files, and a later call tries again.
     ///
     /// # Errors
     ///
@@ -138,7 +138,7 @@ impl Reserve {
     pub(super) fn recycle<D: Disk>(&mut self, disk: &D, dir: &str, id: u64, length: u64) {
         let path = disk::join(dir, &segment::name(id));
 
-        // A segment that was made longer for one large batch would otherwise be reused for ever.
+        // A segment may have been enlarged for one huge batch. Remove its file, or it would be reused for ever.
         let is_oversized = length > self.options.segment_bytes;
         if is_oversized || !self.make_room(disk, length) {
             files::remove(disk, &path);
@@ -154,7 +154,8 @@ impl Reserve {
         debug_assert!(self.spares.len() <= self.spares_max());
     }
 
-    /// Returns whether the reserve can take a file of `length` bytes. A full reserve gives up a shorter file for it.
+    /// Returns whether the reserve can take a file of `length` bytes. If the reserve is full, this removes its shortest
+    /// file to make room, provided that the new file is longer.
     fn make_room<D: Disk>(&mut self, disk: &D, length: u64) -> bool {
         if self.spares.len() < self.spares_max() {
             return true;
@@ -188,7 +189,7 @@ fn parse_number(path: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_suffix(SPARE_SUFFIX)?, 16).ok()
 }
 
-/// Renames a spare or trimmed file. Returns `false` if the file has been deleted, since the WAL can do without it.
+/// Renames a spare or trimmed file. Returns `false` if the file is missing, which is harmless for the WAL.
 fn rename_if_present<D: Disk>(disk: &D, from: &str, to: &str) -> io::Result<bool> {
     match disk.rename(from, to) {
         Ok(()) => Ok(true),

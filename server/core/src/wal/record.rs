@@ -11,18 +11,20 @@ use bytes::Bytes;
 /// One record of the WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// A raft entry. If the WAL has an entry of this index and another term, this one replaces it and all later ones.
+    /// A raft entry. If the WAL contains an entry with the same index but a different term, the new entry replaces that
+    /// entry and all later ones.
     Entry(Entry),
-    /// Term, vote and commit; the last one counts.
+    /// Raft's term, vote and commit index. Each such record supersedes the earlier ones.
     HardState(HardState),
-    /// There is a verified snapshot with this last entry. The WAL may begin after it, and does if it lacks this entry.
+    /// A verified snapshot exists up to the given entry, so the WAL need not keep the entries up to it. If the WAL does
+    /// not contain that entry, the snapshot replaces the log.
     Snapshot {
         /// Index of the last entry in the snapshot.
         index: Index,
         /// Its term.
         term: Term,
     },
-    /// The process has started with this counter. Durable before any other batch contains the counter.
+    /// A process has started with this boot counter. The record is durable before any other batch carries the counter.
     Boot {
         /// Counts this member's starts, from 1.
         counter: u64,
@@ -43,10 +45,10 @@ pub(super) struct Start {
     pub(super) length: u64,
 }
 
-/// A record of either kind, as it is found in a batch.
+/// A decoded record: either a [`Start`] or a [`Record`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Logged {
-    /// The first record of a segment, and of no other batch.
+    /// Occurs only as the first record of a segment.
     Start(Start),
     /// A record that the owner of the WAL has written.
     Record(Record),

@@ -1,20 +1,23 @@
 //! Computes the WAL from the segments on disk, and tells a torn write from damage. It does no I/O.
 //!
-//! A power cut may leave any part of the writes since the last sync. None of those was acknowledged, so recovery may
-//! drop them. A disk that damages a synced batch leaves the same picture, a wrong CRC, but dropping that batch would
-//! lose acknowledged entries.
+//! Any part of the writes since the last sync may survive a power cut. None of these writes was acknowledged, so
+//! recovery may drop them. A synced batch that the disk has damaged shows the same symptom, a wrong CRC, but dropping
+//! that batch would lose acknowledged entries.
 //!
 //! So the WAL records how far it is durable: in each header, and in the file `vouched`. The highest of these positions
 //! is the *vouched* position.
 //!
-//! - Damage at or behind the vouched position is a *torn tail*, and is cut.
+//! - Damage at or after the vouched position is a *torn tail*, and is cut.
 //! - Damage before it is corruption. Recovery tolerates that only if a verified snapshot and a later, intact hard state
 //!   cover everything that the damage may hide.
-//! - A newest segment that is shorter than it was made is corruption: the lost part may have vouched for more.
+//! - It is corruption if the newest segment has been truncated: the lost part may have vouched for more.
 //! - An unreadable sector where the next batch would be is corruption, since no crash leaves one.
 //!
 //! Not every file belongs to the WAL. Each segment names its *base*, the position in an older segment from which it
 //! continues. Recovery follows the bases back from the newest segment, the *head*, and replays that chain forwards.
+//!
+//! After recovery, the process begins a new segment. It may copy the entries of the newest segments into it, and then
+//! remove these segments; see [`super::carry_over`].
 
 use super::position::Position;
 use super::record::{Logged, Record, Start};
@@ -26,7 +29,7 @@ use crate::outcome::Fatal;
 use crate::types::entry::{Entry, HardState};
 use crate::types::{Index, Term};
 
-/// The end of the head, which no other segment continues.
+/// The placeholder for the end offset of the head, which no other segment continues yet.
 pub(super) const OPEN_END: u64 = u64::MAX;
 
 /// The content of the WAL.
@@ -36,7 +39,7 @@ pub(super) struct Log {
     pub(super) entries: Vec<PlacedEntry>,
     /// The last entry, or the snapshot's if there is none.
     pub(super) last: (Index, Term),
-    /// The last entry by the segments alone, without the snapshot.
+    /// The last entry according to the segments alone, ignoring the snapshot.
     pub(super) last_logged: (Index, Term),
     pub(super) hard_state: HardState,
     /// The highest boot counter in any intact header.
@@ -46,10 +49,11 @@ pub(super) struct Log {
     pub(super) cut: Option<Cut>,
     /// Everything before this position is known to be durable.
     pub(super) vouched: Position,
-    /// The chain sum at `vouched`.
-    pub(super) chain: u32,
-    /// The newest segment that cannot be replaced by a copy, or 0. Either a snapshot covers damage in it, or its
-    /// entries are not in memory, or all of it was cut. It stays on disk, with all segments before it.
+    /// The running checksum of the batches up to `vouched`.
+    pub(super) checksum_at_vouched: u32,
+    /// The newest segment that must not be replaced by copying its entries into a new segment, or 0. This applies if
+    /// the segment has damage that a snapshot covers, if its entries are not in memory, or if all its batches were cut.
+    /// It stays on disk, with all segments before it.
     pub(super) newest_uncopyable: u64,
     /// The segments that make up the WAL, ascending.
     pub(super) segments: Vec<Segment>,
@@ -129,7 +133,8 @@ pub(super) fn recover(
     let boot = headers().map(|header| header.boot).max().unwrap_or_default();
     check_files(segments, vouched)?;
 
-    // A segment newer than the head counts as never written, unless its first batch is merely unreadable.
+    // A segment newer than the head has no intact first batch, so it is treated as never written. That would be wrong
+    // if an unreadable sector hides the batch.
     let chain = find_chain(segments, vouched);
     let head_id = chain.last().map_or(0, |head| head.scanned.id);
     for ignored in segments.iter().filter(|scanned| scanned.id > head_id) {
@@ -142,8 +147,8 @@ pub(super) fn recover(
         return Err(corrupt(at, format!("wanted a WAL that goes on from the snapshot at entry {index}, found none")));
     };
 
-    // The head replaces everything behind its base, even batches that are vouched for. Only a version of Mechi that did
-    // not read the file `vouched` makes such a head.
+    // The head replaces everything after its base, even batches that are vouched for. A base before the vouched
+    // position occurs only if the head was written by a version of Mechi that did not read the file `vouched`.
     if let Some(start) = head.scanned.start()
         && vouched.segment < head_id
     {
@@ -156,7 +161,7 @@ pub(super) fn recover(
     }
 
     replay.check_damage_is_covered(snapshot)?;
-    if !replay.meets(snapshot) {
+    if !replay.has_no_gap_after(snapshot) {
         return Err(explain_gap(segments, oldest.scanned, &replay.log, snapshot));
     }
     replay.finish(snapshot)
@@ -177,11 +182,11 @@ pub(super) fn find_chain(segments: &[Scanned], vouched: Position) -> Vec<Link<'_
     chain
 }
 
-/// The segment that has the base of `successor`.
+/// The segment from which `successor` continues.
 fn find_predecessor<'a>(segments: &'a [Scanned], successor: &Scanned) -> Option<Link<'a>> {
     let base = successor.start()?.base;
 
-    // No writer makes a base in the same or a later segment. Following one could loop for ever.
+    // A valid base is always in an older segment. Following any other base could loop for ever.
     if base.segment == 0 || base.segment >= successor.id {
         return None;
     }
@@ -273,8 +278,8 @@ fn explain_gap(segments: &[Scanned], oldest: &Scanned, log: &Log, snapshot: Opti
 struct Replay {
     log: Log,
     head_id: u64,
-    /// The chain sum of the last batch; `None` before the first batch, and after damage.
-    chain_sum: Option<u32>,
+    /// The running checksum up to the last batch; `None` before the first batch, and after damage.
+    checksum: Option<u32>,
     /// The error for the first damage in durable data.
     damage: Option<Fatal>,
     /// Whether a hard state has followed the last damage.
@@ -324,13 +329,13 @@ impl Replay {
         Ok(())
     }
 
-    /// Says why `batch` is not the intact next batch, which must be at `expected`.
+    /// Checks that `batch` is intact, is at `expected`, and continues the previous batch. Describes the flaw if not.
     fn find_flaw(&self, batch: &Batch, expected: Position) -> Option<String> {
         let header = &batch.header;
         if header.at != expected {
             return Some("wanted a batch header, found none that is intact".to_owned());
         }
-        if let Some(wanted) = self.chain_sum
+        if let Some(wanted) = self.checksum
             && wanted != header.previous
         {
             return Some(format!("wanted chain sum {wanted:08x}, found {:08x}", header.previous));
@@ -350,7 +355,7 @@ impl Replay {
     fn cut_tail(&mut self, at: Position, batches: usize) {
         self.log.cut = Some(Cut { file: segment::name(at.segment), offset: at.offset, batches });
 
-        // If nothing of the segment is left, a new one cannot continue from its base.
+        // If even the first batch was cut, a new segment cannot take this segment's place by inheriting its base.
         if at.offset == 0 {
             self.log.newest_uncopyable = at.segment;
         }
@@ -362,7 +367,7 @@ impl Replay {
         self.log.newest_uncopyable = self.log.newest_uncopyable.max(at.segment);
         self.log.entries.clear();
         self.log.clean = None;
-        self.chain_sum = None;
+        self.checksum = None;
         self.hard_state_seen = false;
     }
 
@@ -375,10 +380,10 @@ impl Replay {
             }
         }
 
-        self.chain_sum = Some(header.chain);
+        self.checksum = Some(header.chain);
         self.log.last = header.last;
         if header.end() == self.log.vouched {
-            self.log.chain = header.chain;
+            self.log.checksum_at_vouched = header.chain;
         }
         if kept != Kept::All {
             self.log.newest_uncopyable = header.at.segment;
@@ -414,14 +419,15 @@ impl Replay {
     }
 
     /// Whether no entry is missing between the snapshot and the log.
-    fn meets(&self, snapshot: Option<(Index, Term)>) -> bool {
+    fn has_no_gap_after(&self, snapshot: Option<(Index, Term)>) -> bool {
         let (snapshot_index, _) = snapshot.unwrap_or_default();
         self.log.first_index() <= snapshot_index + 1
     }
 
-    /// Refuses damage, unless the snapshot has the entries that it may hide, and a later batch has the hard state.
+    /// Refuses damage, unless it has lost nothing: the snapshot must cover all entries that the damage may hide, and a
+    /// batch after the damage must contain the hard state.
     fn check_damage_is_covered(&mut self, snapshot: Option<(Index, Term)>) -> Result<(), Fatal> {
-        let is_covered = snapshot.is_some() && self.meets(snapshot) && self.hard_state_seen;
+        let is_covered = snapshot.is_some() && self.has_no_gap_after(snapshot) && self.hard_state_seen;
         match self.damage.take() {
             Some(error) if !is_covered => Err(error),
             _ => Ok(()),
@@ -444,8 +450,9 @@ impl Replay {
             self.log.last = (entry.index, entry.term);
         }
 
-        // A leader's commit index has shown that this WAL lacks entries that the member has acknowledged. `Wal::append`
-        // leaves that hard state in the WAL, so that every later start is refused.
+        // A leader never sends a member a commit index above the entries that the member has acknowledged. So if the
+        // commit index is above the last entry, this WAL has lost acknowledged entries. `Wal::append` stores such a
+        // hard state on purpose, so that this check refuses every later start.
         let acknowledged = self.log.hard_state.commit;
         let last = self.log.last_index();
         if acknowledged > last {
@@ -456,7 +463,8 @@ impl Replay {
     }
 }
 
-/// Refuses a base or a vouched position in the middle of a batch. A new segment needs the chain sum at that `boundary`.
+/// Refuses a `boundary` (a base or the vouched position) in the middle of a batch. A new segment may have to continue
+/// the running checksum from there, and the checksum is known only at the end of a batch.
 fn check_not_within(header: &Header, boundary: Position) -> Result<(), Fatal> {
     if header.at < boundary && boundary < header.end() {
         let detail = format!("wanted a batch that ends at byte {}, found a longer one", boundary.offset);
@@ -465,7 +473,8 @@ fn check_not_within(header: &Header, boundary: Position) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Refuses a base that is not in an older segment. A copy of the segment would inherit the base, and vouch for it.
+/// Refuses a base that is not in an older segment. A new segment that replaces this one would inherit the invalid base,
+/// and record it as durable.
 fn check_base(start: &Start, at: Position) -> Result<(), Fatal> {
     if start.base.segment >= at.segment {
         return Err(corrupt(at, format!("wanted a base in an older segment, found {}", start.base)));

@@ -1,8 +1,8 @@
 //! Bounds the memory that entries below the snapshot take while the WAL is read.
 //!
-//! Only members that lag a little need these entries. Their segments stay on disk until the older of the two snapshots
-//! is removed, and may hold half as much as the data. Keeping all of them could take more memory than the member needs
-//! to run.
+//! These entries are needed only to catch up followers that lag a little. A member keeps two snapshots, and the WAL
+//! reaches back to the older one, so the entries may amount to half the size of the live data. Keeping all of them
+//! could take more memory than the member needs to run.
 
 use super::record::Record;
 use super::scanned::{Kept, Scanned};

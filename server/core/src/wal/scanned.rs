@@ -41,7 +41,7 @@ impl Scanned {
         self.batches.iter().map(|batch| &batch.header)
     }
 
-    /// The entries in the intact batches, as far as they are kept.
+    /// The entries of the intact batches that are still in memory; see [`Kept`].
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.records().filter_map(Logged::entry)
     }

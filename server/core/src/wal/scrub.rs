@@ -1,7 +1,7 @@
 //! Checks the files of an open WAL, and takes a damaged segment out of it.
 //!
-//! A member reads its WAL only at a start, when it is too late to repair damage from memory. So the keeper checks the
-//! segments while the member runs, with a [`SegmentCheck`] for each.
+//! A member needs to read its WAL only when it starts, and by then it has no state in memory from which to repair
+//! damage. So the keeper checks the segments while the member runs, with a [`SegmentCheck`] for each.
 //!
 //! A damaged segment is never repaired in place, but *retired*. The WAL goes on in a new segment, which gets the hard
 //! state and a copy of the uncommitted entries. A new snapshot covers all other entries, and then the older segments
@@ -30,7 +30,7 @@ pub struct SegmentCheck {
     length: u64,
     /// The batch that `at` is in the middle of.
     batch: Option<PartialBatch>,
-    /// The chain sum of the last complete batch.
+    /// The checksum of the last complete batch, which the next batch's header must repeat.
     chain: Option<u32>,
 }
 
@@ -38,7 +38,7 @@ pub struct SegmentCheck {
 #[derive(Clone, Debug)]
 struct PartialBatch {
     header: Header,
-    /// The chain sum over the payload so far.
+    /// The checksum of the payload so far.
     hasher: crc32fast::Hasher,
 }
 
@@ -66,7 +66,7 @@ impl SegmentCheck {
     ///
     /// # Errors
     ///
-    /// [`Fatal::Corrupt`] or [`Fatal::Io`]. An error shows no damage if the segment was trimmed meanwhile.
+    /// [`Fatal::Corrupt`] or [`Fatal::Io`]. If the segment was trimmed meanwhile, an error does not indicate damage.
     pub fn step(&mut self, file: &impl File) -> Result<(), Fatal> {
         let mut piece = vec![0; self.bytes_left().min(FILE_PIECE_BYTES as u64) as usize];
         let read_bytes = file.read_at(&mut piece, self.at.offset).map_err(disk::fatal("read WAL"))?;
@@ -108,7 +108,7 @@ impl SegmentCheck {
         Ok(())
     }
 
-    /// Checks that `sector` begins with an intact header that continues the chain.
+    /// Checks that `sector` begins with an intact header that contains the previous batch's checksum.
     fn begin_batch(&self, sector: &[u8]) -> Result<PartialBatch, Fatal> {
         match Header::decode(sector, self.at) {
             Some(header) if self.chain.is_none_or(|chain| chain == header.previous) => {
@@ -134,7 +134,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// # Errors
     ///
-    /// Those of [`Wal::append`]. After [`Error::Full`], the call may be repeated.
+    /// The same errors as [`Wal::append`]. After [`Error::Full`], the call may be repeated.
     pub fn retire(&mut self, damaged: u64) -> Result<Option<Index>, Error> {
         self.check_usable()?;
         if !self.has_segment(damaged) {
@@ -152,7 +152,7 @@ impl<D: Disk> Wal<D> {
 
     /// Begins a new segment with a durable copy of the uncommitted entries.
     fn retire_all_segments(&mut self) -> Result<(), Error> {
-        // If these entries do not end the log, a snapshot has replaced them.
+        // If the last uncommitted entry is not the log's last entry, a snapshot has replaced the log since.
         if self.uncommitted.back().is_some_and(|entry| (entry.index, entry.term) != self.log.last) {
             self.uncommitted.clear();
         }
@@ -161,7 +161,8 @@ impl<D: Disk> Wal<D> {
         let copy: Vec<_> = self.uncommitted.iter().cloned().map(Record::Entry).collect();
         self.rotate(segment::batch_bytes(segment::payload_bytes(&copy)) + MARK_BYTES)?;
         if !copy.is_empty() {
-            // The copy is one batch, however large. After damage, recovery would take a part of it for the WAL's end.
+            // Write the copy as one batch, however large. If a crash left only the first of several batches, recovery
+            // would skip the damaged segment and mistake the end of the partial copy for the end of the log.
             self.append_batch(&copy)?;
             self.head.last_index = self.log.last_index();
         }
@@ -186,7 +187,8 @@ impl<D: Disk> Wal<D> {
                 continue;
             }
 
-            // The entry replaces all later ones. After a gap, a snapshot has replaced the earlier ones, too.
+            // The entry replaces all later entries. If it does not directly follow a kept entry, a snapshot has
+            // replaced the earlier entries, too.
             let has_predecessor = place > 0 && kept[place - 1].index + 1 == entry.index;
             kept.truncate(if has_predecessor { place } else { 0 });
             kept.push_back(entry.clone());
@@ -213,7 +215,7 @@ impl<D: Disk> Wal<D> {
     ///
     /// # Errors
     ///
-    /// Those of the disk. The WAL stays usable.
+    /// Any I/O error. The WAL stays usable.
     pub fn rewrite_vouched(&mut self) -> io::Result<()> {
         self.vouched_file.rewrite(&self.disk, &self.dir, self.durable)
     }

@@ -1,11 +1,11 @@
 //! The bytes of a segment: a sequence of batches, each a header and a payload of records.
 //!
-//! A batch is padded to whole sectors, so writing one never touches a sector of an earlier one. Its header has a CRC of
-//! its own, so a reader finds the batches behind damage by trying each sector.
+//! A batch is padded to whole sectors, so writing it never touches a sector of an earlier batch. Its header has a CRC
+//! of its own, so a reader can find the batches after a damaged area by trying each sector.
 //!
-//! The file may have been another segment before, and may still contain that segment's batches. Two rules keep those
-//! out. A header is valid only if it contains this segment's number and its own offset. And the CRC of a payload, the
-//! *chain sum*, also covers the chain sum of the batch before it.
+//! Files are reused, so a file may still contain stale batches of an earlier segment. Two rules prevent a reader from
+//! accepting them. First, a header is valid only if it contains this segment's number and its own offset. Second, the
+//! CRC of a payload, the *chain sum*, also covers the chain sum of the previous batch.
 //!
 //! docs/reference/formats.md has the byte tables.
 
@@ -122,13 +122,13 @@ pub(super) const fn batch_bytes(payload_bytes: usize) -> u64 {
     (HEADER_BYTES + payload_bytes).next_multiple_of(SECTOR_BYTES) as u64
 }
 
-/// Bytes of the payload that `records` make.
+/// The encoded size of `records`, in bytes.
 pub(super) fn payload_bytes(records: &[Record]) -> usize {
     records.iter().map(Record::encoded_bytes).sum()
 }
 
-/// Encodes the records of a batch, behind space for the header that [`finish`] writes. Only the first batch of a
-/// segment has a `start`.
+/// Encodes the records of a batch, leaving space in front for the header that [`finish`] writes. Only the first batch
+/// of a segment has a `start`.
 pub(super) fn begin(start: Option<Start>, records: &[Record]) -> Vec<u8> {
     let start_bytes = if start.is_some() { Start::ENCODED_BYTES } else { 0 };
     let length = start_bytes + payload_bytes(records);
@@ -160,7 +160,7 @@ pub(super) fn finish(buffer: &mut Vec<u8>, mut header: Header) -> Header {
     header
 }
 
-/// Finds every batch with an intact header in a segment's bytes, ascending, also behind damage.
+/// Finds every batch with an intact header in a segment's bytes, in order, including the batches after any damage.
 pub(super) fn scan(segment: u64, bytes: &[u8]) -> Vec<Batch> {
     let mut batches = Vec::new();
     let mut offset = 0;
@@ -215,7 +215,7 @@ pub(super) fn correct(segment: u64, bytes: &mut [u8]) -> bool {
 
 /// Flips each bit of a damaged header in turn, until the header is intact. Returns whether that succeeded.
 fn correct_header(bytes: &mut [u8], at: Position) -> bool {
-    // One flipped bit leaves the magic or the segment's number. A sector with neither is not worth the search.
+    // One flipped bit cannot damage both the magic and the segment number. If both are wrong, skip the search.
     let resembles_header = bytes[..4] == MAGIC || bytes[16..24] == at.segment.to_le_bytes();
     if !resembles_header || Header::decode(bytes, at).is_some() {
         return false;
@@ -232,7 +232,7 @@ fn correct_header(bytes: &mut [u8], at: Position) -> bool {
     false
 }
 
-/// Returns whether the payload was damaged, and has its chain sum again after one bit was flipped.
+/// Tries to repair a damaged payload by flipping one bit. Returns whether it made a repair.
 fn correct_payload(payload: &mut [u8], header: &Header) -> bool {
     if payload.len() > SALVAGE_CORRECTED_BYTES_MAX {
         return false;

@@ -1,7 +1,7 @@
 //! Lets a member open a WAL that is larger than its memory.
 //!
-//! Opening must check every segment, but need not keep them all. Of the entries in older segments, it keeps only index,
-//! term and position. The replay then reads these segments a second time, one after the other.
+//! Opening must check every segment, but need not keep them all. It keeps only the index, term and position of the
+//! entries in older segments. The replay then reads these segments a second time, one after the other.
 
 use super::position::Position;
 use super::record::{Logged, Record};
@@ -41,7 +41,7 @@ pub(super) fn drop_old_data(segments: &mut [Scanned], memory_bytes: u64) {
     }
 }
 
-/// Entries whose data is on disk only, without a gap.
+/// Consecutive entries whose data is on disk only.
 #[derive(Clone, Debug, Default)]
 pub struct Unread {
     dir: String,
@@ -82,7 +82,7 @@ impl Unread {
         self.places.is_empty()
     }
 
-    /// The term of the entry at `index`, if it is among these.
+    /// The term of the entry at `index`, if that entry is still unread.
     pub fn term_at(&self, index: Index) -> Option<Term> {
         let first = self.places.front()?.index;
         let place = usize::try_from(index.checked_sub(first)?).ok()?;
@@ -95,7 +95,7 @@ impl Unread {
         self.places.drain(..count);
     }
 
-    /// Reads the entries of the next segment. Returns none if all have been read.
+    /// Reads the entries of the next segment. Returns an empty list once all entries have been read.
     ///
     /// # Errors
     ///

@@ -1,8 +1,8 @@
 //! The file `vouched` beside the segments, which records how far the WAL is durable.
 //!
-//! The header behind the last batch records the same. But damage to the end of the newest segment can destroy both the
-//! batch and that header, and the rest then looks like a torn tail. So after each sync of the WAL, the position is also
-//! written to this file. The file has two slots, which are written in turn.
+//! Each batch header also records the durable position. But damage to the end of the newest segment can destroy both a
+//! synced batch and the later header that vouches for it, and the damage then looks like a torn tail. So after each
+//! sync of the WAL, the position is also written to this file. The file has two slots, which are written in turn.
 //!
 //! No write waits for a sync of this file. After a power cut it may contain an older position, but never one that is
 //! too high.
@@ -15,7 +15,7 @@ use std::io::{self, ErrorKind};
 /// The file's name.
 pub const NAME: &str = "vouched";
 
-/// The distance between the slots. No page contains both.
+/// The distance between the slots. They are in different pages, so that one damaged page cannot destroy both.
 const SLOT_BYTES: u64 = 4096;
 
 const SLOTS: u64 = 2;
@@ -136,7 +136,7 @@ pub(super) fn read<D: Disk>(disk: &D, dir: &str) -> io::Result<Position> {
 
 /// Whether the file may have lost its newest position: it is missing or blank, or one of its slots is damaged.
 ///
-/// Once the file has been synced, no crash causes that. A crash leaves each slot with its old or its new content.
+/// Once the file has been synced, a crash cannot cause any of these: it leaves each slot with its old or new content.
 pub(super) fn may_understate<D: Disk>(disk: &D, dir: &str) -> io::Result<bool> {
     let file = match disk.open(&disk::join(dir, NAME)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(true),
@@ -158,9 +158,9 @@ pub(super) fn may_understate<D: Disk>(disk: &D, dir: &str) -> io::Result<bool> {
 #[derive(Clone, Copy)]
 enum Slot {
     Intact(Position),
-    /// It has only zeros, as before its first write.
+    /// The slot contains only zeros, as before its first write.
     Blank,
-    /// It is unreadable, or cut off, or has other bytes.
+    /// The slot is unreadable, truncated or invalid.
     Damaged,
 }
 

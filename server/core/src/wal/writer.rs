@@ -1,11 +1,10 @@
 //! Appends to the WAL, syncs it, begins new segments and trims old ones.
 //!
-//! The process may die after any call of the disk, so the steps are ordered such that recovery can read the WAL after
-//! each of them. The comments name the orders that matter.
+//! The process may die after any disk operation, so the steps are ordered such that recovery can read the WAL after
+//! each of them. The comments point out where the order matters.
 //!
 //! There are two kinds of errors. On a full disk, the WAL stays usable, and the caller tries again later. Any other
-//! failed write of a segment, and any failed sync of one, *poisons* the WAL: the file's content is unknown, so every
-//! later call fails.
+//! write error, and any sync error, *poisons* the WAL: the segment's content is unknown, so every later call fails.
 
 use super::position::Position;
 use super::record::{Record, Start};
@@ -60,11 +59,11 @@ impl<D: Disk> Wal<D> {
         self.durable = self.end;
         self.verified = self.log.snapshot_index();
 
-        // The next header vouches for these batches, too. But one lost page could take both it and them.
+        // The next header will vouch for these batches too, but one lost page could destroy it together with them.
         self.write_vouched()
     }
 
-    /// Writes the durable position to the file `vouched`. On a full disk, the WAL does without that.
+    /// Writes the durable position to the file `vouched`. A full disk is not an error here.
     fn write_vouched(&mut self) -> Result<(), Fatal> {
         match self.vouched_file.record(self.durable) {
             Err(error) if !disk::is_full(&error) => Err(self.poison("write the WAL's file `vouched`", error)),
@@ -89,7 +88,7 @@ impl<D: Disk> Wal<D> {
 
         // Only batches with records need a mark. If marks needed one too, an idle WAL would grow.
         let is_needed = self.vouched < self.durable.min(self.records_end);
-        // A mark never begins a new segment, whose first batch would vouch for the same.
+        // If the mark does not fit, skip it: the first batch of the next segment will vouch for the same batches.
         let fits = self.free_bytes() >= MARK_BYTES;
         if is_needed && fits {
             self.write_batch(&[], self.log.last)?;
@@ -97,7 +96,7 @@ impl<D: Disk> Wal<D> {
         Ok(())
     }
 
-    /// Trims all segments whose entries are below `below`, as far as a durable [`Record::Snapshot`] covers them.
+    /// Trims the segments whose entries are all below index `below` and covered by a durable [`Record::Snapshot`].
     ///
     /// # Errors
     ///
@@ -132,7 +131,8 @@ impl<D: Disk> Wal<D> {
 
     /// Opens the segments that [`Wal::trim`] would remove, at most [`limits::WAL_TRIMMED_FILES_MAX`].
     ///
-    /// A removed file is freed when it is closed, so the caller can leave that work to another thread.
+    /// The file system frees a removed file only when its last handle is closed. By holding these handles, the caller
+    /// can move that slow work to another thread.
     pub fn open_trimmable(&self, below: Index) -> Vec<D::File> {
         let segments = self.trimmable(self.trim_bound(below)).take(limits::WAL_TRIMMED_FILES_MAX);
         segments.filter_map(|segment| self.disk.open(&self.segment_path(segment.id)).ok()).collect()
@@ -166,7 +166,7 @@ impl<D: Disk> Wal<D> {
         let mut log = self.log.clone();
         let highest_added = log.advance(records)?;
 
-        // A mark must fit behind the batch, to vouch for it.
+        // Leave room after the batch for a mark that vouches for it.
         let needed_bytes = segment::batch_bytes(segment::payload_bytes(records)) + MARK_BYTES;
         if needed_bytes > self.free_bytes() {
             self.rotate(needed_bytes)?;
@@ -178,8 +178,9 @@ impl<D: Disk> Wal<D> {
         self.head.last_index = self.head.last_index.max(highest_added);
         self.keep_uncommitted(records.iter().filter_map(Record::entry));
 
-        // A leader's commit index above the last entry shows that this WAL lacks entries that the member has
-        // acknowledged. The hard state is made durable, so that the next start is refused, too.
+        // A leader never sends a member a commit index above the entries that the member has acknowledged. So if the
+        // commit index is above the last entry, this WAL has lost acknowledged entries. In that case, make the hard
+        // state durable, so that the next start is refused too.
         let acknowledged = self.log.hard_state.commit;
         let last = self.log.last_index();
         if acknowledged > last {
@@ -213,14 +214,14 @@ impl<D: Disk> Wal<D> {
         Header { boot: self.boot, at, last, durable: self.durable, previous: self.chain, ..Header::default() }
     }
 
-    /// Moves the end of the WAL behind a batch that was written.
+    /// Moves the end of the WAL past a batch that was written.
     fn advance_past(&mut self, header: &Header) {
         self.end = header.end();
         self.chain = header.chain;
         self.vouched = header.durable;
     }
 
-    /// Continues in a new segment with at least `free_bytes` behind its first batch.
+    /// Continues in a new segment that has at least `free_bytes` of space after its first batch.
     pub(super) fn rotate(&mut self, free_bytes: u64) -> Result<(), Error> {
         // Only the head may contain bytes that are not durable. Otherwise an intact segment could follow a torn tail.
         self.sync()?;
@@ -240,8 +241,8 @@ impl<D: Disk> Wal<D> {
         // The number is used up even if a later step fails, since the file may then contain bytes of this attempt.
         self.next_segment += 1;
 
-        // The name must be durable before the first byte is written. Otherwise the file could reappear under its old
-        // name, with bytes that are valid for a reused number.
+        // The name must be durable before the first byte is written. Otherwise a crash could turn the file back into a
+        // spare one that contains batches of segment `id`. If the number were then reused, they would look valid.
         if let Err(error) = self.disk.sync_dir(&self.dir) {
             return Err(self.poison("sync WAL directory", error).into());
         }
@@ -281,7 +282,7 @@ impl<D: Disk> Wal<D> {
             }
         }
 
-        // On a disk without space for a whole segment, the file is just long enough.
+        // If the disk has no space for a segment of the usual size, fall back to `length_min`.
         let mut length = length_min.max(self.reserve.segment_bytes());
         let mut created = files::create(&self.disk, path, length);
         if created.as_ref().is_err_and(disk::is_full) && length_min < length {
@@ -323,7 +324,7 @@ impl<D: Disk> Wal<D> {
     }
 }
 
-/// How many of the first `records` fit into one batch. A record that is too large for any gets a batch of its own.
+/// How many of the leading `records` fit into one batch. An oversized record gets a batch of its own.
 fn count_for_one_batch(records: &[Record]) -> usize {
     let mut bytes = 0;
     for (count, record) in records.iter().enumerate() {
