@@ -8,7 +8,7 @@ use super::sim::{Fate, Pending, SimDisk};
 use crate::checksum::digest::mix;
 use crate::limits::EXHAUSTIVE_PENDING_MAX;
 
-/// A small random number generator (SplitMix64), equal on every machine.
+/// A small random number generator (SplitMix64) that yields the same sequence on every machine.
 #[derive(Clone, Debug)]
 pub struct Numbers {
     state: u64,
@@ -35,9 +35,9 @@ impl Numbers {
 
 /// Calls `visit` with disks as they may be after a power cut now.
 ///
-/// First come the images in which each operation is lost or applied as a whole. These are all such images if there are
-/// at most `limit`, and at most [`EXHAUSTIVE_PENDING_MAX`] operations are pending. Otherwise they are `limit` samples.
-/// Then come `torn` images from [`torn_power_cut`].
+/// It first visits images in which each operation is lost or applied as a whole. It enumerates all of them if there are
+/// at most `limit`, and at most [`EXHAUSTIVE_PENDING_MAX`] operations are pending. Otherwise it samples `limit` of
+/// them. It then visits `torn` more images with torn writes, from [`torn_power_cut`].
 pub fn power_cuts(disk: &SimDisk, numbers: &mut Numbers, limit: u64, torn: u64, visit: &mut dyn FnMut(SimDisk)) {
     let pending_count = disk.pending();
     let can_enumerate = pending_count <= EXHAUSTIVE_PENDING_MAX && (1u64 << pending_count) <= limit;

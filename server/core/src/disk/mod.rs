@@ -1,7 +1,7 @@
 //! The disk as the core uses it: files and directories below one root.
 //!
-//! The WAL and the snapshots are generic over [`Disk`], so the crash images test the production code. The real disk is
-//! in the server, the simulated one in [`sim`].
+//! The WAL and the snapshots are generic over [`Disk`], so that tests can run the production code through simulated
+//! power cuts. The real disk is in the server, and the simulated one is in [`sim`].
 //!
 //! Both give these guarantees after a power cut:
 //!
@@ -9,10 +9,10 @@
 //!   their 512-byte sectors may survive, in any order, with or without the file's new length.
 //! - A name created, renamed or removed is durable once a [`Disk::sync_dir`] of its directory has returned; before that
 //!   any subset of the changes may survive. One rename is atomic.
-//! - Syncing a file does not make its name durable, and syncing a directory not its files' bytes.
+//! - Syncing a file does not make its name durable. Syncing a directory does not make its files' bytes durable.
 //!
-//! Paths are relative to the root, with `/` between the parts and no leading one; the root itself is `""`. Errors are
-//! `std::io::Error`s whose kind is the system's (`StorageFull`, `NotFound`, ...) and whose text names verb and path.
+//! Paths are relative to the root, are separated by `/`, and have no leading slash. The root itself is `""`. An error
+//! keeps the operating system's kind (`StorageFull`, `NotFound`, ...), and its text names the operation and the path.
 
 use crate::outcome::Fatal;
 use std::io::{self, ErrorKind};
@@ -63,7 +63,7 @@ pub trait Disk: Clone {
     ///
     /// # Errors
     ///
-    /// `DirectoryNotEmpty` if it has any name.
+    /// `DirectoryNotEmpty` if the directory contains anything.
     fn remove_dir(&self, path: &str) -> io::Result<()>;
 
     /// Makes the names in a directory durable.
@@ -147,18 +147,18 @@ pub fn read_open(file: &impl File) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 ///
-/// Those of opening the file, and of [`sectors::read_into`].
+/// Fails if the file cannot be opened, or if [`sectors::read_into`] fails.
 pub fn read_around_holes<D: Disk>(disk: &D, path: &str) -> io::Result<(Vec<u8>, sectors::Holes)> {
     let mut bytes = Vec::new();
     let holes = sectors::read_into(&disk.open(path)?, &mut bytes)?;
     Ok((bytes, holes))
 }
 
-/// Replaces a file atomically and durably. It overwrites `<path>.tmp` on the way.
+/// Replaces a file atomically and durably, using `<path>.tmp` as a temporary file.
 ///
 /// # Errors
 ///
-/// Those of the disk. The old file then still exists, unless only the final sync of the directory has failed.
+/// Any I/O error. The old file then still exists, unless only the final sync of the directory has failed.
 pub fn write_atomic<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> io::Result<()> {
     let temporary = format!("{path}.tmp");
     remove(disk, &temporary)?;

@@ -1,9 +1,10 @@
 //! The names that Mechi makes in each of its folders, and the one function that cleans them up.
 //!
-//! Operators keep their own files beside a member's, such as backups in `member/snap`. So a clean-up never takes a
-//! whole folder: it deletes the names that are listed here, and a folder only if nothing else is left in it.
+//! Operators keep their own files beside a member's, such as backups in `member/snap`. So a clean-up never deletes a
+//! folder blindly. It deletes the names that are listed here, and removes the folder only if it is then empty.
 //!
-//! A file that cannot be deleted only takes space. So a failure is reported to the disk, and not to the caller.
+//! A file that cannot be deleted only wastes space. So a failure is logged through [`Disk::report_failed_cleanup`]
+//! instead of being returned as an error.
 
 use super::{Disk, File, join};
 use std::io::{self, ErrorKind};
@@ -13,19 +14,19 @@ use std::io::{self, ErrorKind};
 pub enum Folder {
     /// A data directory.
     Data,
-    /// `member/`, and `member/damaged/` with its former files.
+    /// `member/`, or `member/damaged/`, to which a damaged member's files are moved.
     Member,
     /// The WAL.
     Wal,
     /// Snapshots.
     Snapshots,
-    /// A database. In 0.1.0, it had sled's files directly, and no folders for generations.
+    /// A database. Version 0.1.0 stored sled's files directly in this folder, without a subfolder for each generation.
     Database,
     /// A generation of the database, with sled's files.
     Generation,
     /// sled's large values.
     Blobs,
-    /// The working folder of a start that examines or salvages.
+    /// The working folder in which a starting member examines or salvages its files.
     Scratch,
     /// The working folder of an import.
     Import,
@@ -103,8 +104,8 @@ impl Folder {
             Self::Blobs => is_decimal(name),
             Self::Import => name == "restored.db",
             Self::Takeover => {
-                let is_of_state = has_numbers(name, &[16], ".state") || has_numbers(name, &[16], ".records");
-                name == "prepared" || is_of_state || Self::Snapshots.has_file(name)
+                let is_state_file = is_hex_name(name, &[16], ".state") || is_hex_name(name, &[16], ".records");
+                name == "prepared" || is_state_file || Self::Snapshots.has_file(name)
             }
             Self::Join => JOIN_FILES.contains(&name),
         }
@@ -127,7 +128,7 @@ pub fn remove(disk: &impl Disk, folder: Folder, dir: &str, name: &str) -> Remova
         return Removal::default();
     }
 
-    // Even a subfolder's name is unlinked first. So a link with that name is deleted, and never followed.
+    // Try to unlink the name even if it should be a subfolder, so that a symbolic link is deleted and never followed.
     let path = join(dir, name);
     let bytes = disk.open(&path).and_then(|file| file.len()).unwrap_or(0);
     match disk.unlink(&path) {
@@ -145,13 +146,13 @@ fn remove_folder(disk: &impl Disk, folder: Folder, path: &str) -> Removal {
     let removal = remove_all(disk, folder, path, |_| true);
     match disk.remove_dir(path) {
         Ok(()) => removal,
-        // A folder stays if it has an operator's files. On NFS, it also stays while a deleted file is still open.
+        // A folder stays if it contains an operator's files. On NFS, it also stays while a deleted file is still open.
         Err(error) if matches!(error.kind(), ErrorKind::DirectoryNotEmpty | ErrorKind::NotFound) => removal,
         Err(error) => Removal { bytes: removal.bytes, ..report_failure(disk, &error) },
     }
 }
 
-/// Like [`remove`], for each name in `dir` that `is_chosen`.
+/// Like [`remove`], for each name in `dir` for which `is_chosen` returns true.
 pub fn remove_all(disk: &impl Disk, folder: Folder, dir: &str, is_chosen: impl Fn(&str) -> bool) -> Removal {
     let names = match disk.list(dir) {
         Ok(names) => names,
@@ -175,27 +176,27 @@ fn report_failure(disk: &impl Disk, error: &io::Error) -> Removal {
 
 /// Whether this names a segment of the WAL.
 pub fn is_segment(name: &str) -> bool {
-    has_numbers(name, &[16], ".wal")
+    is_hex_name(name, &[16], ".wal")
 }
 
 /// Whether this names the file of a future segment.
 pub fn is_spare(name: &str) -> bool {
-    has_numbers(name, &[16], ".free")
+    is_hex_name(name, &[16], ".free")
 }
 
 /// Whether this names the manifest of a snapshot.
 pub fn is_manifest(name: &str) -> bool {
-    has_numbers(name, &[16, 16], ".snap")
+    is_hex_name(name, &[16, 16], ".snap")
 }
 
 /// Whether this names a chunk of a snapshot.
 pub fn is_chunk(name: &str) -> bool {
-    has_numbers(name, &[16, 8, 16, 8], ".chunk")
+    is_hex_name(name, &[16, 8, 16, 8], ".chunk")
 }
 
-/// Whether this names the database of any release. 0.1.0 named it after the machine's boot.
+/// Whether this names the database folder of any release. Version 0.1.0 put the machine's boot id into the name.
 pub fn is_database(name: &str) -> bool {
-    name.strip_prefix("store-").is_some_and(|rest| rest == "v3" || has_numbers(rest, &[8, 4, 4, 4, 12], ""))
+    name.strip_prefix("store-").is_some_and(|rest| rest == "v3" || is_hex_name(rest, &[8, 4, 4, 4, 12], ""))
 }
 
 /// Whether this names a database that was set aside.
@@ -208,7 +209,7 @@ pub fn is_diverged(name: &str) -> bool {
     name.strip_prefix("evidence-").is_some_and(is_decimal)
 }
 
-/// The generation that has a folder of this name.
+/// Parses the name of a generation's folder, and returns the generation's id.
 pub fn generation(name: &str) -> Option<u64> {
     name.parse().ok().filter(|id| format!("{id:08}") == name)
 }
@@ -221,7 +222,7 @@ pub fn is_page_table(name: &str) -> bool {
 }
 
 /// Whether `name` consists of hexadecimal numbers of these `widths`, with dashes between them, and the `suffix`.
-fn has_numbers(name: &str, widths: &[usize], suffix: &str) -> bool {
+fn is_hex_name(name: &str, widths: &[usize], suffix: &str) -> bool {
     let Some(numbers) = name.strip_suffix(suffix) else { return false };
     let has_only_digits = numbers.bytes().all(|letter| matches!(letter, b'0'..=b'9' | b'a'..=b'f' | b'-'));
     let has_widths = numbers.split('-').map(str::len).eq(widths.iter().copied());

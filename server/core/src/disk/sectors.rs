@@ -1,7 +1,7 @@
-//! The reader of whole files. It loses only the sectors that the drive cannot read.
+//! Reads whole files, and skips the sectors that the drive cannot read.
 //!
-//! A drive reports a bad sector with EIO, and one such sector fails a read of any length. This reader then asks for
-//! each sector alone, and puts zeros in place of the bad ones. Checksums find those like any other damage.
+//! A drive reports a bad sector with EIO, and one such sector fails a read of any length. This reader then reads each
+//! sector separately, and fills the bad ones with zeros. The caller's checksums detect the zeros like any other damage.
 
 use super::{File, SECTOR_BYTES};
 use crate::limits::{FILE_PIECE_BYTES, UNREADABLE_SECTORS_MAX};
@@ -26,7 +26,7 @@ impl Holes {
         &self.ranges
     }
 
-    /// Whether a hole has one of these offsets.
+    /// Whether any hole overlaps `offsets`.
     pub fn overlap(&self, offsets: Range<u64>) -> bool {
         self.ranges.iter().any(|hole| hole.start < offsets.end && offsets.start < hole.end)
     }
@@ -36,7 +36,8 @@ impl Holes {
         self.first_error.map_or(Ok(()), Err)
     }
 
-    /// Adds a sector behind all earlier ones. Returns its `error` if the file now has too many.
+    /// Adds an unreadable sector, which must come after all sectors added so far. Fails with `error` if the file now
+    /// has too many unreadable sectors.
     fn add(&mut self, sector: Range<u64>, error: io::Error) -> io::Result<()> {
         self.sector_count += 1;
         if self.sector_count > UNREADABLE_SECTORS_MAX {
@@ -55,21 +56,21 @@ impl Holes {
 /// Whether the drive has failed to read a sector. Other errors, such as a lack of permission, say nothing about the
 /// data.
 pub fn is_unreadable(error: &io::Error) -> bool {
-    // `disk::context` keeps the system's text at the end of an error, but drops its number.
+    // Compare the text, because `disk::context` keeps the system's error message but drops the error number.
     error.to_string().ends_with(&io::Error::from_raw_os_error(EIO).to_string())
 }
 
-/// Replaces `bytes` with those of an open file, and returns its holes. A buffer that is used again costs no page
-/// faults.
+/// Reads the whole file into `bytes`, replacing their content, and returns the file's holes. The caller provides the
+/// buffer because reusing it avoids page faults.
 ///
 /// # Errors
 ///
-/// Those of reading. An unreadable sector is an error only if the file has more than [`UNREADABLE_SECTORS_MAX`].
+/// Any read error. An unreadable sector is an error only if the file has more than [`UNREADABLE_SECTORS_MAX`] of them.
 pub fn read_into(file: &impl File, bytes: &mut Vec<u8>) -> io::Result<Holes> {
     let length = usize::try_from(file.len()?).map_err(|_| ErrorKind::FileTooLarge)?;
     bytes.reserve_exact(length.saturating_sub(bytes.len()));
 
-    // The buffer grows in pieces, since no other thread gets the core while megabytes are filled with zeros.
+    // Grow the buffer in pieces, since zeroing megabytes at once would keep other threads from running on this CPU.
     let mut holes = Holes::default();
     let mut at = 0;
     while at < length {

@@ -34,8 +34,8 @@ impl Disk for SimDisk {
         state.begin("rename", from)?;
         let node = Node::File(state.find(from)?);
 
-        // Two directories become durable separately, so a crash could leave both names or none. The core never needs
-        // such a rename.
+        // Renames across directories are not simulated, since the core never needs them. The two directories would
+        // become durable separately, so a crash could leave both names or neither.
         if parent(from) != parent(to) {
             return Err(error(ErrorKind::CrossesDevices, "rename", from));
         }
@@ -145,7 +145,7 @@ impl File for SimFile {
             return Err(injected_error("sync", &self.path));
         }
 
-        // Only the pending writes become durable. A copy of the current image would also save the writes that an
+        // Apply only the pending writes. Copying `current` to `durable` instead would also persist the writes that an
         // earlier, failed sync has lost.
         for write in pending {
             if keeps_overwritten {
@@ -176,7 +176,7 @@ impl File for SimFile {
 }
 
 impl SimFile {
-    /// The length that this file would have with all the free space.
+    /// The length to which this file could grow if it used all the free space.
     fn length_max(&self, state: &State) -> u64 {
         let length = state.inodes[self.inode].current.len() as u64;
         length.saturating_add(state.free())

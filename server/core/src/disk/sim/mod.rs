@@ -1,8 +1,8 @@
 //! A simulated disk that tracks which writes are durable, and can make every legal state after a power cut.
 //!
-//! Each file has its durable bytes and the ordered writes since its last sync; each directory has its durable names and
-//! the ordered changes since. [`SimDisk::power_cut`] takes a fate for each pending operation and returns the disk that
-//! the machine would find. After a killed process the next one continues with the same disk.
+//! For each file, the disk stores the durable bytes and the writes since the last sync, in order. It does the same for
+//! the names in each directory. [`SimDisk::power_cut`] asks the caller whether each pending operation survives, and
+//! returns the disk as it would be after the reboot. To simulate a killed process, simply keep using the same disk.
 //!
 //! It counts every operation that changes something. It can halt at one ([`SimDisk::halt_at`]), fail one
 //! ([`SimDisk::fail_at`], [`SimDisk::fail_next_sync`]), run full ([`SimDisk::set_capacity`]), and return damaged or old
@@ -96,15 +96,15 @@ impl SimDisk {
         self.state.borrow_mut().keeps_overwritten = true;
     }
 
-    /// Returns the content of a sector before its last durable change, as after a write that was lost despite a
-    /// successful sync. `None` if it was written only once, or [`SimDisk::keep_overwritten`] was called later.
+    /// Returns the content of a sector before its last durable change, to simulate a write that is lost despite a
+    /// successful sync. Returns `None` unless the sector was overwritten after [`SimDisk::keep_overwritten`].
     pub fn overwritten(&self, path: &str, sector: usize) -> Option<[u8; SECTOR_BYTES]> {
         let state = self.state.borrow();
         let inode = state.find(path).ok()?;
         state.inodes[inode].overwritten.get(&sector).copied()
     }
 
-    /// Sets the most bytes that all files may have. An operation that needs more fails with `StorageFull`.
+    /// Limits the total size of all files. An operation that would exceed the limit fails with `StorageFull`.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.borrow_mut().capacity = bytes;
     }
@@ -174,7 +174,7 @@ impl SimDisk {
     }
 }
 
-/// The 64-bit FNV-1a hash. It is enough to distinguish images, and equal on every machine.
+/// The 64-bit FNV-1a hash. It is good enough to tell disk states apart, and gives the same result on every machine.
 struct Fnv {
     hash: u64,
 }
@@ -184,7 +184,7 @@ impl Fnv {
         Self { hash: 0xcbf2_9ce4_8422_2325 }
     }
 
-    /// Adds the `names` in a directory, each with one `image` of its file.
+    /// Hashes the `names` of a directory and the content of its files. `image` selects the current or durable content.
     fn add_dir(&mut self, path: &str, names: &BTreeMap<String, Node>, inodes: &[Inode], image: fn(&Inode) -> &Vec<u8>) {
         self.add(path.as_bytes());
         for (name, node) in names {
@@ -196,7 +196,7 @@ impl Fnv {
     }
 
     fn add(&mut self, bytes: &[u8]) {
-        // The length comes first, so that the borders between strings count.
+        // Hash the length first, so that ("ab", "c") and ("a", "bc") have different hashes.
         for byte in (bytes.len() as u64).to_le_bytes().iter().chain(bytes) {
             self.hash = (self.hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
         }

@@ -1,4 +1,4 @@
-//! The model behind a simulated disk: files, directories, and what a power cut makes of them.
+//! The model of a simulated disk: its files and directories, and the effect of a power cut on them.
 //!
 //! Each file and each directory has two images. Reads see the *current* one, and a power cut leaves the *durable* one.
 //! The *pending* operations lead from the durable image to the current one, and a sync applies them. Only a failed sync
@@ -11,13 +11,13 @@ use std::io::{self, ErrorKind};
 /// An operation that was not durable before the power cut.
 #[derive(Clone, Copy, Debug)]
 pub enum Pending<'a> {
-    /// Bytes were written into a file, or its length was raised.
+    /// Bytes were written into a file, or the file was extended.
     Write {
         /// The file's path when it was created.
         path: &'a str,
         /// Where the bytes begin.
         offset: u64,
-        /// How many 512-byte sectors they touch; 0 for a raised length.
+        /// How many 512-byte sectors the bytes touch; 0 if the file was only extended.
         sectors: usize,
     },
     /// A name was created, renamed or removed.
@@ -36,7 +36,8 @@ pub enum Fate {
     Lost,
     /// It became durable in full.
     Applied,
-    /// Of a write, the file's new length and the sectors with `true` became durable. Any other operation is applied.
+    /// A write was torn: the file's new length became durable, and so did the sectors marked `true`. For a change of a
+    /// name, this is equivalent to `Applied`.
     Torn(Vec<bool>),
 }
 
@@ -60,7 +61,7 @@ pub(super) struct State {
     pub(super) dirs: BTreeMap<String, Dir>,
     /// The paths of the locks that are held.
     pub(super) locks: BTreeSet<String>,
-    /// The most bytes that all files together may have.
+    /// The limit on the total size of all files, in bytes.
     pub(super) capacity: Option<u64>,
     /// Whether a sync fills [`Inode::overwritten`].
     pub(super) keeps_overwritten: bool,
@@ -88,12 +89,12 @@ pub(super) struct Inode {
     pub(super) overwritten: BTreeMap<usize, [u8; SECTOR_BYTES]>,
 }
 
-/// A write to a file, or only a raise of its length.
+/// A write to a file. If `bytes` is empty, it only extends the file.
 #[derive(Clone)]
 pub(super) struct Write {
     pub(super) offset: u64,
     pub(super) bytes: Vec<u8>,
-    /// The least length of the file after this write.
+    /// The file is at least this long after the write.
     pub(super) length: u64,
 }
 
@@ -112,7 +113,7 @@ pub(super) enum Node {
     Dir,
 }
 
-/// An atomic change of the names of one node in a directory. A rename has both names.
+/// An atomic change of the names of one node in a directory. A rename sets both `remove` and `add`.
 #[derive(Clone)]
 pub(super) struct Change {
     /// This name is removed, if it still leads to the node.
@@ -190,8 +191,8 @@ impl State {
     pub(super) fn after_power_cut(&self, mut fate: impl FnMut(Pending<'_>) -> Fate) -> Self {
         let mut after = Self { capacity: self.capacity, keeps_overwritten: self.keeps_overwritten, ..Self::default() };
 
-        // A file that cannot come back is not copied. An empty one takes its place, so that the others keep their
-        // numbers.
+        // A file whose deletion is durable need not be copied. An empty placeholder takes its place, so that the other
+        // files keep their inode numbers.
         let named = self.possibly_named_inodes();
         for (number, inode) in self.inodes.iter().enumerate() {
             let is_gone = inode.pending.is_empty() && !named.contains(&number);
@@ -228,7 +229,7 @@ impl State {
         }
     }
 
-    /// Adds an empty directory for each name that has survived the removal of its directory.
+    /// Recreates, as empty, each directory whose removal the power cut has undone.
     fn restore_named_dirs(&mut self) {
         let mut named = Vec::new();
         for (path, dir) in &self.dirs {
@@ -346,7 +347,7 @@ impl Change {
         Self { remove: None, add: Some(base_name(path).to_owned()), node }
     }
 
-    /// Takes that name away from `node`.
+    /// Removes the name of `node` that is the last part of `path`.
     pub(super) fn removing(path: &str, node: Node) -> Self {
         Self { remove: Some(base_name(path).to_owned()), add: None, node }
     }
