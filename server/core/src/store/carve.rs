@@ -1,11 +1,12 @@
-//! *Carves* a generation: finds its frames in raw bytes, without the engine and without a checkpoint.
+//! *Carves* a generation: finds its frames in raw bytes, without the storage engine (sled) and without a checkpoint.
 //!
 //! The engine may refuse a damaged file, though most frames in it are intact. So the search looks for a plausible
-//! header at every offset. A frame's CRC covers its block number, which is not stored with it. So the search tries the
-//! numbers near that of the last frame, and a matching CRC tells both that the frame is intact and where it belongs.
+//! header at every offset. A frame's CRC covers its block number, but the frame does not contain that number. The
+//! search therefore tries the numbers near the previous frame's. A matching CRC proves both that the frame is intact
+//! and where it belongs.
 //!
-//! [`Carved`] collects all records, for a salvage. [`Newest`] finds only the last one, with bounded memory, for a
-//! start.
+//! [`Carved`] collects all records, to salvage a damaged member. [`Newest`] finds only the newest record, with bounded
+//! memory, for the checks when a member starts.
 
 use super::entry::{Entry, Head, Stamps, decode_entries, decode_head};
 use super::frame::{self, HEADER_BYTES, Kind, Place};
@@ -23,9 +24,9 @@ pub(crate) type FrameRevisions = BTreeMap<u32, Vec<Revision>>;
 /// How the blocks of a generation lie in the bytes that are searched.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layout {
-    /// As in the engine's file, between other bytes. Only frames of one block can be found.
+    /// The blocks are separated by other bytes, as in the engine's file. Only single-block frames can be found.
     Scattered,
-    /// One after the other.
+    /// The blocks follow each other directly.
     Adjacent,
 }
 
@@ -34,12 +35,12 @@ pub(crate) enum Layout {
 pub(crate) struct Carved {
     /// The records of intact value frames.
     pub(crate) entries: Vec<Entry>,
-    /// The heads of intact key frames.
+    /// The heads in intact key frames. A head describes a record, and includes its checksum but not its value.
     pub(crate) heads: Vec<Head>,
-    /// The records that damaged value frames seem to have. Only a head can confirm such a record.
+    /// The records that were decoded from damaged value frames. Each can be trusted only if it matches an intact head.
     pub(crate) doubtful: Vec<Entry>,
     pub(crate) frames: FrameRevisions,
-    /// Whether a search of [`Layout::Scattered`] blocks has met the header of a frame of several blocks.
+    /// Whether a multi-block frame was skipped because the blocks were [`Layout::Scattered`].
     pub(crate) has_skipped_long_frame: bool,
 }
 
@@ -64,7 +65,7 @@ impl Carved {
                     if kind == Kind::Values {
                         self.doubtful.extend(unpack_values(frame));
                     }
-                    // The length in a damaged header may be wrong, so the search goes on right behind the header.
+                    // The length in a damaged header may be wrong, so the search continues right after the header.
                     at += HEADER_BYTES;
                 }
             }
@@ -131,15 +132,15 @@ pub(crate) struct Newest {
     pub(crate) revision: i64,
     /// The bytes of the record's frame.
     pub(crate) frame: Vec<u8>,
-    /// Whether the search has looked into a frame that is damaged, or has several blocks. A client's value in that
-    /// frame can itself look like a frame.
+    /// Whether the search has scanned the inside of a damaged or multi-block frame. If so, the result may be false,
+    /// because a client's value in that frame can itself look like a frame.
     pub(crate) has_searched_values: bool,
 }
 
 impl Newest {
     /// Searches the `file` of generation `id`, one window at a time. It decodes only the last frame of each kind.
     pub(crate) fn find(id: u64, file: &impl File) -> io::Result<Self> {
-        // The buffer is one block longer than a window, so that it has all of a frame that begins in the window.
+        // The buffer is one block longer than a window, so that it contains all of a frame that begins in the window.
         let mut buffer = vec![0; EVIDENCE_WINDOW_BYTES + BLOCK_BYTES_MAX];
         let mut holes = Holes::default();
         let mut search = LastFrames { id, ..LastFrames::default() };
@@ -221,14 +222,14 @@ impl FoundFrame {
 /// One of the records that a checkpoint or a manifest counts.
 #[derive(Clone, Copy)]
 pub(crate) struct Slot {
-    /// `None` if no intact frame or chunk tells the revision.
+    /// `None` if the revision could not be found in any intact frame or chunk.
     pub(crate) revision: Option<Revision>,
     pub(crate) is_live: bool,
 }
 
 impl Generation {
-    /// A slot for each record of this generation, which is from a loaded checkpoint. The revisions come from the intact
-    /// frames that were `carved`.
+    /// Returns a slot for each record of this generation, which must have been loaded from a checkpoint. The revisions
+    /// come from the intact frames in `carved`.
     pub(crate) fn slots(&self, carved: Option<&FrameRevisions>) -> Vec<Slot> {
         let numbers = 0..records_in(&self.values);
         let mut slots: Vec<Slot> =

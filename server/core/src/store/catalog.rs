@@ -3,7 +3,7 @@
 //! Generations have disjoint ranges of revisions, and are kept in that order. So a binary search leads from a revision
 //! to its generation, and the database needs no index of its own.
 //!
-//! The catalog also says when a checkpoint is due, since only a checkpoint seals a generation or removes one.
+//! The catalog also decides when a checkpoint is due, since generations are sealed and removed at checkpoints.
 
 use super::checkpoint::Checkpoint;
 use super::entry::{Entry, Head, Summary};
@@ -19,10 +19,11 @@ use crate::types::record::Record;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A block counts as at least this part of a frame (1/n), since many small flushes fill sled's page table, too.
+/// When measuring how full a generation is, each block is charged at least `frame_bytes` divided by this number. Many
+/// small flushes write few bytes, but each of their blocks takes an entry in sled's page table.
 const BLOCK_FRACTION: u64 = 8;
 
-/// The open generation is sealed for a merge once its dead records are this part of the smallest generation (1/n).
+/// Dead records justify sealing the open generation for a merge only above `generation_bytes` divided by this number.
 const DEAD_FRACTION: u64 = 32;
 
 /// The sizes of the layout; tests make them small.
@@ -40,9 +41,10 @@ impl Default for Sizes {
     }
 }
 
-/// The directory of the database.
+/// The list of the database's generations.
 ///
-/// Invariant: every generation has at least one record, and all its revisions are above those of the one before it.
+/// Invariant: every generation contains at least one record, and its revisions are all higher than the previous
+/// generation's.
 #[derive(Debug)]
 pub struct Catalog {
     pub(super) sizes: Sizes,
@@ -91,13 +93,15 @@ impl Catalog {
         self.closed.iter().chain(self.open.as_ref().map(|writer| &writer.generation))
     }
 
-    /// Adds records above all earlier ones. They can be read after [`Catalog::end_frames`].
+    /// Appends records, whose revisions must be higher than all earlier ones. They can be read after
+    /// [`Catalog::end_frames`].
     pub fn append(&mut self, store: &impl Store, entries: &[Entry]) -> Result<(), Fatal> {
         if entries.is_empty() {
             return Ok(());
         }
 
-        // Usually a checkpoint closes a generation when it is full. This bounds it if no checkpoint comes.
+        // Usually a checkpoint closes a generation when it is full. If no checkpoint comes, close it at twice that
+        // size.
         if self.open_bytes() >= 2 * self.full_bytes() {
             self.close(store)?;
         }
@@ -119,7 +123,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Marks the records that a sweep has removed from the index as dead. It ignores those that were never flushed.
+    /// Marks `records` as dead, after a sweep has removed them from the index. Ignores records that were never flushed.
     pub fn remove(&mut self, records: &[Summary]) {
         for record in records {
             let place = self.place_of(record.revision);
@@ -137,7 +141,7 @@ impl Catalog {
         }
     }
 
-    /// Whether a checkpoint is due, to close the open generation or to remove those that merges have replaced.
+    /// Whether a checkpoint is due, either to close the open generation or to remove generations that merges replaced.
     pub fn wants_checkpoint(&self) -> bool {
         let is_open_full = self.open_bytes() >= self.full_bytes();
         let is_open_worth_merging = self.open.as_ref().is_some_and(|writer| self.is_worth_merging(&writer.generation));
@@ -153,7 +157,7 @@ impl Catalog {
         is_mostly_dead || self.is_wasteful(open)
     }
 
-    /// The fewest dead bytes that are worth sealing the open generation, or a frugal merge.
+    /// The dead bytes that a generation must exceed before it is sealed early, or merged because disk space is scarce.
     pub(super) fn dead_bytes_min(&self) -> u64 {
         self.sizes.generation_bytes / DEAD_FRACTION
     }
@@ -166,14 +170,14 @@ impl Catalog {
         stored_bytes + self.replaced_bytes + copy_bytes
     }
 
-    /// Whether this generation still takes records, so that only a checkpoint lets a merge replace it.
+    /// Whether generation `id` still takes records. If so, a checkpoint must close it before a merge can replace it.
     pub fn is_open(&self, id: u64) -> bool {
         self.open.as_ref().is_some_and(|writer| writer.generation.id() == id)
     }
 
     /// Closes the open generation, and returns the checkpoint to commit.
     ///
-    /// `meta` and `tally` must belong to the state whose records are exactly the live ones.
+    /// `meta` and `tally` must describe a state that contains exactly the catalog's live records.
     pub fn checkpoint(&mut self, store: &impl Store, meta: StateMeta, tally: Tally) -> Result<Checkpoint, Fatal> {
         self.close(store)?;
         self.replaced_bytes = 0;
@@ -186,8 +190,8 @@ impl Catalog {
         })
     }
 
-    /// Reads the heads of the first live records at or above `from`, as many as one frame has. Returns none if there is
-    /// no such record.
+    /// Reads the heads (records without their values) of the first live records at or above `from`, up to the end of
+    /// their frame. Returns an empty list if there is no such record.
     pub fn heads_from(&self, store: &impl Store, from: Revision) -> Result<Vec<Head>, Fatal> {
         let Some((generation, first)) = self.first_live_from(from) else { return Ok(Vec::new()) };
 
@@ -199,7 +203,7 @@ impl Catalog {
             return Ok(wanted.map(|(_, head)| head).collect());
         }
 
-        // The key frame is damaged or not written yet, so the value frame serves. The scrubber repairs any damage.
+        // The key frame is damaged or not written yet, so read the value frame instead. The scrubber repairs damage.
         let Some(frame) = frame_of(&generation.values, first) else { return Ok(Vec::new()) };
         let entries = generation.read_values(store, frame, |number| number >= first)?;
         Ok(entries.into_iter().map(Head::from).collect())
@@ -222,12 +226,12 @@ impl Catalog {
         Some(Location { generation, frame, number })
     }
 
-    /// The place among [`Catalog::generations`] of the only one that may have `revision`.
+    /// The index in [`Catalog::generations`] of the only generation that can contain `revision`.
     fn place_of(&self, revision: Revision) -> usize {
         self.closed.partition_point(|generation| generation.last() < revision)
     }
 
-    /// The bytes at which a generation is full. They grow with the database, so that it has few generations.
+    /// The size at which a generation is full. It grows with the database, which keeps the number of generations low.
     pub(super) fn full_bytes(&self) -> u64 {
         let live_bytes: u64 = self.closed.iter().map(Generation::live_bytes).sum();
         (live_bytes / GENERATION_FRACTION).min(GENERATION_BYTES_MAX).max(self.sizes.generation_bytes)
@@ -240,7 +244,7 @@ impl Catalog {
         Writer::new(id, self.sizes.frame_bytes)
     }
 
-    /// How full the open generation is, by its records or by its number of blocks.
+    /// How full the open generation is: the size of its records, or the charge for its blocks if that is higher.
     fn open_bytes(&self) -> u64 {
         let Some(Writer { generation, .. }) = &self.open else { return 0 };
         let record_bytes = generation.live_bytes() + generation.dead_bytes();

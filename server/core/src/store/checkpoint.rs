@@ -1,7 +1,7 @@
 //! A checkpoint: the state at one applied index, as a list of sealed generations and the rest of the state.
 //!
-//! A start trusts nothing else in the store. It removes every other generation and replays the WAL from the checkpoint
-//! on, so a kill and a power cut are the same to the database.
+//! A starting member trusts nothing else in the store. It removes all unlisted generations and replays the WAL from the
+//! checkpoint on. The database therefore recovers from a killed process and from a power cut in the same way.
 //!
 //! Invariant: the generations that the stored checkpoint lists are durable. So a commit seals the new generations
 //! first, then replaces the checkpoint, and only then removes the generations that the old checkpoint needed.
@@ -18,16 +18,17 @@ use crate::types::Revision;
 use mechi_proto::mechipb::StateMeta;
 use prost::Message;
 
-/// The checkpoint is one frame outside of all generations, which are numbered from 1.
+/// The checkpoint is a frame that belongs to no generation. It uses generation 0, since real ones are numbered from 1.
 const PLACE: Place = Place { generation: 0, block: 0 };
 
-/// A [`Scan`] rounds the records of each frame up to a multiple of this, since reading a frame has a cost of its own.
+/// A [`Scan`] rounds the bytes that it takes from each frame up to a multiple of this, to account for the fixed cost of
+/// reading a frame.
 const FRAME_COST_BYTES: usize = 4 << 10;
 
 /// The database at one applied index.
 #[derive(Debug)]
 pub struct Checkpoint {
-    /// The state beside keys and values.
+    /// All replicated state other than keys and values, such as leases, users and members.
     pub meta: StateMeta,
     /// The tally of the live records.
     pub tally: Tally,
@@ -72,7 +73,7 @@ impl Checkpoint {
     ///
     /// # Errors
     ///
-    /// Those of the store, and [`Fatal::Bug`] if the checkpoint has more than [`STATE_BYTES_MAX`].
+    /// Any error of the store, or [`Fatal::Bug`] if the encoded checkpoint is larger than [`STATE_BYTES_MAX`].
     pub fn commit(&self, store: &impl Store) -> Result<(), Fatal> {
         for id in &self.unsealed {
             store.seal(*id)?;
@@ -98,7 +99,7 @@ impl Checkpoint {
         store.retain(&kept)
     }
 
-    /// Reads the store's checkpoint. Its generations know their records only after [`Checkpoint::read_keys`].
+    /// Reads the store's checkpoint. Call [`Checkpoint::read_keys`] before looking up records in its generations.
     ///
     /// # Errors
     ///
@@ -125,11 +126,12 @@ impl Checkpoint {
         })
     }
 
-    /// Reads all key frames of a loaded checkpoint, and visits the heads of the live records in revision order.
+    /// Reads all key frames of a loaded checkpoint, and rebuilds each generation's list of revisions from them. Calls
+    /// `visit` with the head (the record without its value) of each live record, in revision order.
     ///
     /// # Errors
     ///
-    /// [`Fatal::EngineLost`] if a frame is damaged, or the records do not have the checkpoint's tally.
+    /// [`Fatal::EngineLost`] if a frame is damaged, or if the records do not match the checkpoint's tally.
     pub fn read_keys(
         &mut self,
         store: &impl Store,
@@ -175,7 +177,7 @@ impl Directory {
         }
     }
 
-    /// Returns `None` unless the frames of both kinds cover the same records, and at least one.
+    /// Returns `None` if there are no records, or if the value frames and the key frames disagree about their number.
     fn into_generation(self) -> Option<Generation> {
         let values = decode_frames(&self.values)?;
         let keys = decode_frames(&self.keys)?;
@@ -213,9 +215,9 @@ fn decode_frames(numbers: &[u32]) -> Option<Vec<Frame>> {
 /// A cursor that reads the live records of some generations in slices, for a snapshot or a merge.
 #[derive(Debug, Default)]
 pub struct Scan {
-    /// The place of the current generation in the list.
+    /// The index of the current generation in the list.
     generation: usize,
-    /// The place of the next value frame in that generation.
+    /// The index of the next value frame in the current generation.
     frame: usize,
     /// Records below this revision are skipped.
     from: Revision,

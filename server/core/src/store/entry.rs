@@ -1,7 +1,7 @@
-//! One record with its revision, in three sizes, and the encodings of these (docs/reference/formats.md).
+//! A record with its revision, at three levels of detail, and their encodings (docs/reference/formats.md).
 //!
-//! An [`Entry`] is the whole record. Its [`Head`] is what the index needs, which is all but the value. Its [`Summary`]
-//! has only the numbers that sums need.
+//! An [`Entry`] is the whole record. A [`Head`] contains everything but the value, which suffices for the key index. A
+//! [`Summary`] contains only the numbers from which checksums and sizes are computed.
 
 use crate::types::Revision;
 use crate::types::record::{Fields, Record, put_varint, read_varint};
@@ -14,7 +14,7 @@ pub struct Entry {
     pub revision: Revision,
     /// Whether it deleted its key.
     pub tombstone: bool,
-    /// The record; of a tombstone only the key.
+    /// The record. A tombstone's record contains only the key.
     pub record: Record,
     /// The author and time of the change.
     pub stamp: Stamp,
@@ -34,7 +34,7 @@ impl Entry {
     }
 }
 
-/// What sums and sizes need of a record.
+/// The properties of a record from which checksums and sizes are computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     /// The revision that wrote it.
@@ -47,7 +47,7 @@ pub struct Summary {
     pub wire_len: u32,
 }
 
-/// What the index needs of a record.
+/// The part of a record that the key index needs: everything but the value.
 #[derive(Clone, Debug)]
 pub struct Head {
     /// The summary of the whole record.
@@ -71,15 +71,15 @@ impl Head {
     /// Drops the value.
     #[must_use]
     pub fn without_value(self) -> Self {
-        // Only a well-formed put of this revision becomes a stub. Any other record stays as it is, so that the index
-        // can still refuse a malformed one.
+        // Only a well-formed put with the expected revision is reduced to a stub. A stub would hide the defect of a
+        // malformed record, which the index must still be able to refuse.
         let main = self.summary.revision.main;
         let is_valid_put = self.record.fields().is_some_and(|fields| fields.mod_revision == main);
         if is_valid_put { Self { record: self.record.stub(), ..self } } else { self }
     }
 }
 
-/// Whether the entries in a payload have stamps. Those in frames always do; those in chunks may not.
+/// Whether the entries in a payload have stamps. Database frames always include them; snapshot chunks may not.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stamps {
     Included,
@@ -132,7 +132,8 @@ pub(crate) fn decode_entries(base: Revision, payload: &[u8], stamps: Stamps) -> 
     let mut entries = Vec::new();
     let mut at = 0;
     while let Some((encoded, next)) = decode_entry(base, payload, at, stamps) {
-        // Zeros would decode as any number of empty records at `base`. Only the first entry can really be one.
+        // A zeroed area would decode as a long run of empty records at revision `base`. Only the first entry can really
+        // have that revision, so stop at any later one.
         let is_zeros = encoded.wire.is_empty() && encoded.revision == base;
         if is_zeros && at > 0 {
             break;

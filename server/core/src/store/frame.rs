@@ -1,7 +1,7 @@
 //! A frame: the unit in which the database is written, read and checked.
 //!
-//! A frame is a header and a payload, in one block of the store or in consecutive ones. The payload is the *raw* bytes,
-//! compressed if that pays. docs/reference/formats.md describes the content.
+//! A frame consists of a header and a payload, and takes one or more consecutive blocks of the store. Its content, the
+//! *raw* bytes, is compressed if that saves enough space. docs/reference/formats.md describes the content.
 //!
 //! | offset | bytes | header field |
 //! | --- | --- | --- |
@@ -26,15 +26,15 @@ const FORMAT: u8 = 3;
 const PLAIN: u8 = 0;
 const LZ4: u8 = 1;
 
-/// Compression pays if it saves this part of the bytes (1/n).
+/// A frame is compressed only if that saves more than its raw size divided by this number.
 const SAVED_FRACTION: usize = 8;
 
-/// The content of a frame. The numbers are stored.
+/// The content of a frame. The discriminants are stored on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Whole records.
     Values = 0,
-    /// The heads of records.
+    /// Records without their values.
     Keys = 1,
     /// The checkpoint.
     Checkpoint = 2,
@@ -127,7 +127,7 @@ pub(crate) fn unpack_partly(payload: &[u8], raw_bytes: usize) -> Vec<u8> {
     raw
 }
 
-/// The most that a compressed payload can unpack to. This bounds what a damaged header can make a reader allocate.
+/// The largest size to which a payload can decompress. It limits the allocation if a header's length is damaged.
 fn raw_bytes_max(payload_bytes: usize) -> usize {
     payload_bytes.saturating_mul(LZ4_RATIO_MAX)
 }

@@ -1,11 +1,11 @@
 //! One generation: which revisions it holds, in which blocks, and which of them are dead.
 //!
 //! The records are numbered from 0, in revision order. Each is stored twice: whole in a *value frame*, and without its
-//! value in a *key frame*. So a start reads only the key frames.
+//! value (as a *head*) in a *key frame*. A starting member therefore needs to read only the key frames.
 //!
-//! A [`Generation`] is the directory in memory that leads from a revision to a record's number, and from there to a
-//! frame. It takes little memory: most revisions follow each other, so it stores only the *spans* of such revisions,
-//! and one bit for each record that tells whether the record is dead.
+//! A [`Generation`] is the in-memory directory that maps a revision to a record's number, and that number to a frame.
+//! It takes little memory. Most revisions are consecutive, so it stores only the start of each consecutive run, or
+//! *span*. It also stores one bit for each record, which is set if the record is *dead*: removed by compaction.
 
 use super::Store;
 use super::entry::{Entry, Head, Stamps, Summary, decode_entry, decode_head};
@@ -15,7 +15,7 @@ use crate::outcome::Fatal;
 use crate::types::Revision;
 use std::ops::Range;
 
-/// Bytes that a record takes beside its wire form, roughly. So records without a value count, too.
+/// The approximate bytes that a record takes in addition to its wire form. This keeps tiny records from seeming free.
 const RECORD_OVERHEAD_BYTES: u64 = 32;
 
 /// The numbers of the records in one frame, and of its blocks.
@@ -25,7 +25,7 @@ pub(super) struct Frame {
     pub(super) blocks: Range<u32>,
 }
 
-/// A run of records, given by its first. Each later one has the next main revision, and sub-revision 0.
+/// The first record of a run. Each later record in the run has the next main revision, and sub-revision 0.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     revision: Revision,
@@ -47,7 +47,7 @@ pub struct Generation {
     /// One bit for each record, which is set once compaction has removed the record.
     pub(super) dead: Vec<u64>,
 
-    // A checkpoint does not store the other fields. A start computes them from the key frames.
+    // A checkpoint does not store the fields below. They are rebuilt from the key frames when the member starts.
     spans: Vec<Span>,
     records: u32,
     dead_records: u32,
@@ -115,7 +115,7 @@ impl Generation {
         end_of(&self.values).max(end_of(&self.keys))
     }
 
-    /// Adds the next record. At a start, its bit may be set already, and then it counts as dead.
+    /// Adds the next record. If the generation was loaded from a checkpoint, the record may be marked as dead already.
     pub(super) fn push(&mut self, revision: Revision, wire_len: u32) {
         let number = self.records;
         let continues_span = number > 0 && revision == Revision::new(self.last().main + 1, 0);
@@ -133,7 +133,7 @@ impl Generation {
         }
     }
 
-    /// Marks a record as dead, if this generation has it.
+    /// Marks a record as dead, if this generation contains it.
     pub(super) fn remove(&mut self, record: &Summary) {
         let Some(number) = self.find(record.revision) else { return };
         if !self.is_dead(number) {
@@ -170,12 +170,13 @@ impl Generation {
 
     /// The number of records below `revision`.
     pub(super) fn count_below(&self, revision: Revision) -> u32 {
-        // Find the last span that begins below the revision. All records before that span count.
+        // Find the last span that begins below `revision`. All records before that span are below it, too.
         let span_count = self.spans.partition_point(|span| span.revision < revision);
         let Some(span) = self.spans[..span_count].last() else { return 0 };
         let span_end = self.spans.get(span_count).map_or(self.records, |next| next.number);
 
-        // The span has one record for each main revision. The one with the same main revision counts if it is lower.
+        // The span contains one record for each main revision. Its record at `revision.main` is below `revision` only
+        // if `revision.sub` is above 0.
         let lower_mains = revision.main - span.revision.main;
         let count = if revision.sub > 0 { lower_mains.saturating_add(1) } else { lower_mains };
         span.number + u32::try_from(count).unwrap_or(u32::MAX).min(span_end - span.number)
@@ -186,7 +187,7 @@ impl Generation {
         let mut number = self.count_below(revisions.start);
         let end = self.count_below(revisions.end);
 
-        // This takes one word of bits at a time, since the keeper often counts all records of a nearly full disk.
+        // Count 64 bits at a time. When the disk is nearly full, the keeper often calls this for all records.
         let mut live_count = 0;
         while number < end {
             let first_bit = number % 64;
@@ -200,12 +201,12 @@ impl Generation {
         live_count
     }
 
-    /// Reads those live records of a value frame whose numbers `is_wanted` accepts. If the frame is damaged, they come
-    /// from a snapshot.
+    /// Reads the live records of a value frame whose numbers `is_wanted` accepts. If the frame is damaged, it reads
+    /// them from a snapshot instead.
     ///
     /// # Errors
     ///
-    /// [`Fatal::EngineLost`] if the snapshot lacks one of them, too.
+    /// [`Fatal::EngineLost`] if the frame is damaged, and the snapshot lacks one of the wanted records.
     pub(super) fn read_values(
         &self,
         store: &impl Store,
@@ -251,7 +252,7 @@ impl Generation {
     ///
     /// # Errors
     ///
-    /// Those of the store.
+    /// The outer error is a failure of the store itself.
     pub fn check(&self, store: &impl Store, number: usize) -> Result<Option<Result<u64, Fatal>>, Fatal> {
         let (kind, frame) = if number < self.values.len() {
             (Kind::Values, self.values.get(number))
@@ -274,7 +275,7 @@ impl Generation {
     }
 }
 
-/// The frame that has record `number`, if that frame has been written.
+/// The frame that contains record `number`, if that frame has been written.
 pub(super) fn frame_of(frames: &[Frame], number: u32) -> Option<&Frame> {
     frames.get(frames.partition_point(|frame| frame.records.end <= number))
 }
@@ -330,7 +331,7 @@ fn has_revisions(entries: &[Entry], revisions: &[Revision]) -> bool {
     entries.iter().map(|entry| entry.revision).eq(revisions.iter().copied())
 }
 
-/// The bytes that a record counts for.
+/// The size of a record for the accounting of live and dead bytes.
 fn weight(wire_len: u32) -> u64 {
     u64::from(wire_len) + RECORD_OVERHEAD_BYTES
 }

@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
-/// A store in memory that enforces the rules of [`Store`]. A clone is a copy.
+/// A store in memory that enforces the rules of [`Store`]. A clone is independent of the original.
 #[derive(Clone, Debug, Default)]
 pub struct MemStore {
     content: RefCell<Content>,
@@ -21,7 +21,7 @@ struct Content {
     checkpoint: Option<Bytes>,
     /// The records that [`Store::salvage`] finds.
     snapshot: Vec<Entry>,
-    /// The number of changes that still succeed.
+    /// How many more changes succeed; `None` for no limit.
     changes_left: Option<usize>,
 }
 
@@ -81,7 +81,7 @@ impl MemStore {
         *block = bytes.into();
     }
 
-    /// Makes a change, unless [`MemStore::fail_after`] has used up the changes.
+    /// Makes a change, or fails if the limit set by [`MemStore::fail_after`] has been reached.
     fn change(&self, change: impl FnOnce(&mut Content)) -> Result<(), Fatal> {
         let mut content = self.content.borrow_mut();
         if let Some(left) = &mut content.changes_left {

@@ -1,8 +1,8 @@
 //! Merges: the live records of neighbouring generations are copied into a new one, which replaces them.
 //!
-//! A generation never shrinks, so only a merge frees the space of dead records. It also joins small generations, and
-//! replaces a damaged one. One merge runs at a time, in slices. A record that dies meanwhile is marked as dead in the
-//! copy, too.
+//! A generation never shrinks, so only a merge frees the space of *dead* records, which compaction has removed. Merges
+//! also join small generations, and replace damaged ones. One merge runs at a time, in slices. If a record dies during
+//! a merge, it is marked as dead in the copy, too.
 //!
 //! The store keeps the replaced generations until the next checkpoint, so a crash during a merge changes nothing.
 //!
@@ -17,26 +17,27 @@ use crate::outcome::Fatal;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// A generation is small below this part (1/n) of the smallest full one.
+/// A generation is *small* if its live bytes are below `generation_bytes` divided by this number.
 const SMALL_FRACTION: u64 = 4;
 
 /// Small neighbours are merged once there are this many.
 const SMALL_RUN_MIN: usize = 4;
 
-/// Neighbours are tiny if together they stay below this part (1/n) of the smallest full generation.
+/// A run of neighbours is *tiny* if their total live bytes are below `generation_bytes` divided by this number.
 const TINY_FRACTION: u64 = 32;
 
-/// Even two tiny neighbours are merged, since each start adds a generation, and an empty one takes 0.5 MB.
+/// A tiny run is merged once it has this many generations. The threshold is low because each start of the member adds a
+/// generation, and even an empty generation takes 0.5 MB.
 const TINY_RUN_MIN: usize = 2;
 
-/// A frugal catalog merges a generation once its dead records are this part (1/n) of its live ones.
+/// A frugal catalog merges a generation once its dead bytes exceed its live bytes divided by this number.
 const FRUGAL_FRACTION: u64 = 8;
 
 /// A merge in progress.
 #[derive(Debug)]
 pub(super) struct Merge {
-    /// The places of the sources among the closed generations. They stay valid, since other generations are only added
-    /// behind them.
+    /// The indexes in `Catalog::closed` of the generations that are being merged. They stay valid during the merge,
+    /// since new generations are only added at the end.
     sources: Range<usize>,
     scan: Scan,
     /// The writer of the copy.
@@ -55,7 +56,8 @@ impl Catalog {
         self.is_frugal = is_frugal;
     }
 
-    /// Whether a merge is in progress, or one is due and `may_begin`. The `damaged` generations are due, too.
+    /// Whether there is merge work to do. A merge that is due but has not begun is considered only if `may_begin` is
+    /// set. A merge is always due for the `damaged` generations.
     pub fn wants_merge(&self, may_begin: bool, damaged: &BTreeSet<u64>) -> bool {
         if self.merge.is_some() {
             return true;
@@ -63,7 +65,7 @@ impl Catalog {
         may_begin && self.next_merge(damaged).is_some()
     }
 
-    /// Begins a merge if one is due and none is in progress. The `damaged` generations are due, too.
+    /// Begins a merge if one is due and none is in progress. A merge is always due for the `damaged` generations.
     ///
     /// Returns whether [`Catalog::step_merge`] may be called: there is a merge, and `has_room` accepts the bytes that
     /// are left to copy.
@@ -84,7 +86,8 @@ impl Catalog {
 
     /// Copies one slice of the merge in progress. After the last slice, the copy replaces its sources.
     ///
-    /// No [`Scan`] of a checkpoint may be in progress, since the next checkpoint would remove its generations.
+    /// The caller must ensure that no [`Scan`] of a checkpoint is in progress. The merge may replace generations that
+    /// the scan is reading, and the next checkpoint would then remove them.
     pub fn step_merge(&mut self, store: &impl Store) -> Result<(), Fatal> {
         let Some(merge) = &mut self.merge else { return Ok(()) };
         if let Some(entries) = merge.scan.next_slice(&self.closed[merge.sources.clone()], store)? {
@@ -125,7 +128,7 @@ impl Catalog {
         }
     }
 
-    /// The places of the generations to merge next.
+    /// The indexes in `closed` of the generations to merge next.
     fn next_merge(&self, damaged: &BTreeSet<u64>) -> Option<Range<usize>> {
         // A generation without a live record goes first, since removing it needs no disk space.
         if let Some(place) = self.closed.iter().position(|generation| generation.live_records() == 0) {
@@ -147,8 +150,8 @@ impl Catalog {
         None
     }
 
-    /// Counts the generations from `start` on that are small or must be replaced, as far as they fit into `full_bytes`.
-    /// The first of them always fits.
+    /// Counts the consecutive generations from index `start` that are small or must be replaced. It stops before their
+    /// live bytes exceed `full_bytes`, but accepts the first generation at any size.
     fn count_mergeable(&self, start: usize, full_bytes: u64, damaged: &BTreeSet<u64>) -> usize {
         let mut count = 0;
         let mut bytes = 0;
@@ -165,7 +168,7 @@ impl Catalog {
         count
     }
 
-    /// Whether a run of mergeable generations is long enough for a merge, or has one that must be replaced.
+    /// Whether a run of mergeable generations is long enough, or contains a generation that must be replaced.
     fn is_run_due(&self, run: &[Generation], damaged: &BTreeSet<u64>) -> bool {
         let is_tiny = live_bytes(run) < self.sizes.generation_bytes / TINY_FRACTION;
         let length_min = if is_tiny { TINY_RUN_MIN } else { SMALL_RUN_MIN };

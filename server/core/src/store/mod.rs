@@ -1,13 +1,13 @@
 //! The database: every retained revision, in append-only generations. The server keeps each generation in sled.
 //!
-//! A *generation* has the records of a range of revisions. New records go to the one *open* generation. Once that is
-//! full it is *closed*, and the next checkpoint *seals* it: it is synced, and never changes again. Compaction only
+//! A *generation* contains the records of a range of revisions. New records go to the single *open* generation. When it
+//! is full it is *closed*, and the next checkpoint *seals* it: it is synced, and never changes again. Compaction only
 //! marks records as *dead*. A *merge* frees their space, by copying the live records into a new generation.
 //!
 //! Invariants:
 //!
-//! - A start trusts only the checkpoint and the sealed generations that it lists. So nothing here depends on what the
-//!   engine keeps through a crash.
+//! - A starting member trusts only the checkpoint and the sealed generations that it lists. So it does not matter which
+//!   other data sled preserves in a crash.
 //! - The database can be rebuilt from snapshot and WAL at any time.
 //!
 //! The modules are listed in reading order.
@@ -31,7 +31,8 @@ use entry::Entry;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
-/// Generations of numbered blocks, and one checkpoint. Only sealed generations and the checkpoint survive the process.
+/// Stores generations of numbered blocks, and one checkpoint. Only sealed generations and the checkpoint are guaranteed
+/// to survive the end of the process.
 ///
 /// Every error is [`Fatal::EngineLost`].
 pub trait Store {
@@ -58,22 +59,22 @@ pub trait Store {
     /// Replaces the checkpoint, atomically and durably.
     fn set_checkpoint(&self, bytes: &[u8]) -> Result<(), Fatal>;
 
-    /// Reports damage in a generation, and returns the records among `revisions` that a snapshot has.
+    /// Reports that a generation is damaged, and reads the records in `revisions` from a snapshot instead, if possible.
     fn salvage(&self, generation: u64, revisions: RangeInclusive<Revision>) -> Vec<Entry>;
 }
 
 /// Loads values that are not in memory.
 pub trait Values {
-    /// Returns the records written at `revisions`, in the same order; `None` for one that compaction has removed.
+    /// Returns the records written at `revisions`, in the same order, with `None` for each compacted record.
     fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal>;
 
-    /// Returns the record at `revision` together with those that the same read yields, for a cache. A source may return
-    /// none.
+    /// Returns the record at `revision`, and the other records that can be had from the same disk read, so that the
+    /// caller can cache them. An implementation may return nothing at all.
     fn neighbours(&self, _revision: Revision) -> Result<Vec<(Revision, Record)>, Fatal> {
         Ok(Vec::new())
     }
 
-    /// Like [`Values::find_all`], for retained records; a missing one is [`Fatal::EngineLost`].
+    /// Like [`Values::find_all`], for records that must exist. Fails with [`Fatal::EngineLost`] if any is missing.
     fn load_all(&self, revisions: &[Revision]) -> Result<Vec<Record>, Fatal> {
         let found = self.find_all(revisions)?.into_iter().zip(revisions);
         found.map(|(record, revision)| record.ok_or_else(|| missing(*revision))).collect()
@@ -90,7 +91,7 @@ pub(crate) fn missing(revision: Revision) -> Fatal {
     Fatal::EngineLost(format!("record {revision} is missing"))
 }
 
-/// For a state with all values in memory; loading one is a bug.
+/// The source of values for a state that is entirely in memory. Any attempt to load a value from it is a bug.
 pub struct AllInMemory;
 
 impl Values for AllInMemory {
@@ -102,7 +103,7 @@ impl Values for AllInMemory {
     }
 }
 
-/// Values that were loaded before the state was locked. It asks its source only for a value that it lacks.
+/// Values that were loaded before the state was locked. A lookup falls back to `source` if any value is missing.
 pub struct Prefetched<'a> {
     records: BTreeMap<Revision, Record>,
     source: &'a dyn Values,

@@ -3,10 +3,10 @@
 use super::entry::Summary;
 use crate::checksum::digest::mix;
 
-/// Equal tallies mean equal sets of records.
+/// The count, size and checksum of a set of records. Two sets with equal tallies are taken to be equal.
 ///
-/// The index keeps one, and every start and every snapshot compares it with that of the records in the database. So a
-/// record that the database has lost without an error is noticed.
+/// The key index maintains a tally of its records. At every start and every snapshot, that tally is compared with the
+/// records that are actually in the database. This detects records that the database has silently lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// The number of records.

@@ -1,7 +1,7 @@
-//! Decides at a start whether the database's checkpoint fits the WAL.
+//! Decides whether a starting member can use the database's checkpoint with its WAL.
 //!
-//! An intact checkpoint is of no use unless the WAL continues it: the WAL must have every entry after it, and must be
-//! of the same history. Otherwise the start rebuilds the database from a snapshot.
+//! An intact checkpoint is of no use unless the WAL continues it: the WAL must contain every entry after it, and must
+//! belong to the same history. Otherwise the member rebuilds the database from a snapshot.
 
 use crate::types::Index;
 use crate::wal::Recovered;
@@ -24,14 +24,14 @@ pub enum Unusable {
         /// The first index in the WAL.
         first: Index,
     },
-    /// It was closed at another index than the WAL says, so it is another store.
+    /// The WAL recorded a clean stop at a different index, so this is not the store that was closed then.
     NotAsClosed {
         /// The store's applied index.
         applied: Index,
-        /// The index in the WAL.
+        /// The applied index that the WAL recorded at the clean stop.
         clean: Index,
     },
-    /// It contains entries that neither the WAL nor a snapshot has.
+    /// It has applied entries that are in neither the WAL nor a snapshot.
     Ahead {
         /// The store's applied index.
         applied: Index,

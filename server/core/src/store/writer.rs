@@ -1,7 +1,8 @@
 //! Appends records to a generation.
 //!
-//! Each record goes into a value frame, and its head into a key frame. The writer fills one frame of each kind in
-//! memory, and writes a frame once the next record does not fit. So frames of both kinds share one sequence of blocks.
+//! Each record goes into a *value frame*, and a copy without the value goes into a *key frame*. The writer fills one
+//! frame of each kind in memory, and writes a frame once the next record does not fit. Frames of both kinds are
+//! interleaved in one sequence of blocks.
 
 use super::Store;
 use super::entry::{Entry, Stamps, encode_entry, encode_head};
@@ -13,7 +14,7 @@ use crate::types::Revision;
 
 /// A generation that is being filled.
 ///
-/// Invariant: each record of `generation` is either in a written frame or in the unfinished one, for both kinds.
+/// Invariant: for each kind of frame, every record of `generation` is in a written frame or in the unfinished frame.
 #[derive(Debug)]
 pub(super) struct Writer {
     pub(super) generation: Generation,
@@ -31,7 +32,7 @@ impl Writer {
         Self { generation: Generation::new(id), frame_bytes, values: Vec::new(), keys: Vec::new() }
     }
 
-    /// Adds records above all earlier ones, and writes the frames that become full.
+    /// Appends records, whose revisions must be higher than all earlier ones, and writes the frames that become full.
     pub(super) fn append(&mut self, store: &impl Store, entries: &[Entry]) -> Result<(), Fatal> {
         let first_block = self.generation.blocks();
         let mut blocks = Vec::new();
@@ -65,7 +66,7 @@ impl Writer {
         self.write(store, first_block, blocks)
     }
 
-    /// Whether the `unfinished` frame has room for `bytes` more, and for the numbers that are encoded with them.
+    /// Whether the `unfinished` frame has room for a record or key of `bytes`, plus its revision and other metadata.
     fn fits(&self, unfinished: &[u8], bytes: usize) -> bool {
         frame::HEADER_BYTES + unfinished.len() + 2 * ENTRY_HEAD_BYTES_MAX + bytes <= self.frame_bytes
     }
