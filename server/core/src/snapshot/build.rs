@@ -1,15 +1,15 @@
 //! Makes a snapshot from records in revision order, chunk by chunk.
 //!
 //! Writing all data for each snapshot would take long, and most of it has not changed. Records never change; a range of
-//! revisions only loses records to compaction. So if the range of one of the predecessor's chunks still has the same
-//! tally, the new snapshot *shares* that old chunk. To notice this, the builder ends its own chunks where old ones
-//! begin.
+//! revisions only loses records to compaction. So if the records in the range of a chunk of the previous snapshot still
+//! have that chunk's tally, the new snapshot *shares* the old chunk. To make the ranges comparable, the builder ends
+//! its own chunks where old chunks begin.
 //!
 //! The WAL is trimmed as soon as the manifest exists. Hence these invariants:
 //!
-//! - A new chunk is synced, gets its name only then, and is read back.
+//! - A new chunk is synced before it gets its final name, and is then read back.
 //! - A shared chunk is checked against the disk, however long ago it was written.
-//! - The manifest is written last, and only if the chunks have the tally of the checkpoint.
+//! - The manifest is written last, and only if the total tally of the chunks matches the checkpoint's.
 
 use super::chunk::{self, Chunk};
 use super::manifest::{self, Manifest};
@@ -30,7 +30,8 @@ use mechi_proto::mechipb::StateMeta;
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 
-/// Where an old chunk begins, fewer pending bytes than this get no chunk of their own, and join the next records.
+/// When the builder reaches the start of an old chunk, it ends its current chunk only if at least this many bytes are
+/// pending. Otherwise it does without sharing the old chunk, to avoid writing a tiny file.
 const OWN_CHUNK_BYTES_MIN: usize = SNAPSHOT_CHUNK_BYTES / 4;
 
 /// A snapshot in the making. It takes records in the order of their revisions.
@@ -43,12 +44,12 @@ pub struct Builder<D> {
 
     /// The tally that the records must have, if they come from a checkpoint.
     wanted_tally: Option<Tally>,
-    /// The generations of that checkpoint.
+    /// The generations to read, if the records come from a checkpoint.
     generations: Vec<Generation>,
     scan: Scan,
     has_all_records: bool,
 
-    /// The predecessor's chunks that may still be shared, ascending.
+    /// The previous snapshot's chunks that may still be shared, ascending.
     old_chunks: VecDeque<Chunk>,
     /// The records that are in no chunk yet.
     pending: Vec<Entry>,
@@ -56,9 +57,10 @@ pub struct Builder<D> {
 
     /// The chunks of the new snapshot so far, shared or written.
     chunks: Vec<Chunk>,
-    /// Those of `chunks` that this builder has written.
+    /// The subset of `chunks` that this builder has written.
     written: Vec<Chunk>,
-    /// Those of `written` that replaced no file. The others may belong to another snapshot, too.
+    /// The subset of `written` whose files did not exist before. Only these may be removed if the snapshot is
+    /// abandoned, since an existing file may belong to another snapshot.
     created: Vec<Chunk>,
     /// The old chunks that have failed their check.
     damaged: Vec<Damage>,
@@ -73,7 +75,7 @@ impl<D: Disk> Builder<D> {
 
     /// Starts a snapshot of the records that [`Builder::add`] gets.
     ///
-    /// `meta` is the state beside keys and values. `previous` is a snapshot whose files are in `dir`.
+    /// `meta` is the replicated state other than keys and values. `previous` is a snapshot whose files are in `dir`.
     pub fn new(disk: D, dir: &str, author: u64, meta: StateMeta, previous: Option<&Manifest>) -> Self {
         let old_chunks = match previous {
             Some(previous) if previous.meta.feature_level <= meta.feature_level => {
@@ -139,7 +141,7 @@ impl<D: Disk> Builder<D> {
     ///
     /// # Errors
     ///
-    /// Those of the disk, and [`Fatal::EngineLost`] if the records of the store have another tally than its checkpoint.
+    /// Any I/O error, or [`Fatal::EngineLost`] if the store's records do not match the checkpoint's tally.
     ///
     /// # Panics
     ///
@@ -184,8 +186,8 @@ impl<D: Disk> Builder<D> {
         self.written.iter().map(|chunk| u64::from(chunk.file_bytes)).sum()
     }
 
-    /// Returns the predecessor's chunks that have failed their check since the last call. Their records were written
-    /// again.
+    /// Returns the previous snapshot's chunks that were found damaged since the last call. The builder has rewritten
+    /// their records.
     pub fn take_damaged(&mut self) -> Vec<Damage> {
         std::mem::take(&mut self.damaged)
     }
@@ -212,7 +214,8 @@ impl<D: Disk> Builder<D> {
         self.pending_bytes += entry.record.wire().len();
         self.pending.push(entry);
 
-        // Records that may still turn out to be an old chunk are not written yet. The old chunk bounds their size.
+        // If the pending records may still turn out to match an old chunk, do not write them yet. They cannot grow
+        // beyond the size of that chunk.
         if self.pending_bytes >= SNAPSHOT_CHUNK_BYTES && self.old_chunk_at_pending().is_none() {
             self.write_pending()?;
         }
@@ -225,7 +228,7 @@ impl<D: Disk> Builder<D> {
         self.old_chunks.front().copied().filter(|old| old.first == first_pending.revision)
     }
 
-    /// Shares an `old` chunk if it has exactly the pending records.
+    /// Shares the `old` chunk if it contains exactly the pending records.
     fn share_if_unchanged(&mut self, old: Chunk) -> Result<(), Error> {
         let has_same_first = self.pending.first().is_some_and(|entry| entry.revision == old.first);
         let has_same_count = self.pending.len() as u64 == old.tally.records;
@@ -238,16 +241,18 @@ impl<D: Disk> Builder<D> {
             Ok(()) => self.share(old),
             Err(error) => {
                 self.damaged.push(Damage { path: join(&self.dir, &old.name()), error });
-                // Equal records give an equal name, so this repairs the predecessor, too.
+                // The same records yield the same file name, so this also repairs the previous snapshot.
                 self.write_pending()?;
             }
         }
         Ok(())
     }
 
-    /// Shares the old chunk that the pending records begin, without reading the rest of its records from the store.
+    /// If the pending records are the beginning of an unchanged old chunk, shares that chunk without reading the rest
+    /// of its records from the store.
     ///
-    /// It suffices that none of them is dead, since records never change, and [`Builder::finish`] compares the tally.
+    /// Records never change, so the chunk is unchanged if compaction has removed none of its records.
+    /// [`Builder::finish`] still checks the total tally.
     fn skip_unchanged(&mut self) {
         let Some(old) = self.old_chunk_at_pending() else { return };
         let end = Revision::new(old.last.main, old.last.sub + 1);

@@ -1,6 +1,7 @@
 //! *Carves* a chunk: takes records out of a file that may be damaged, and whose manifest may be lost.
 //!
-//! The file's name replaces the manifest. It has the first revision, the sum of the records' tally, and the CRC.
+//! No manifest is needed, because the file's name contains the first revision, the records' checksum and the file's
+//! CRC.
 
 use super::chunk::{self, CHECKED_FROM, COMPRESSION_AT, HEADER_BYTES, LZ4, PAYLOAD_BYTES_AT, RAW_BYTES_AT};
 use crate::checksum::bit_flip;
@@ -15,7 +16,7 @@ use crate::types::Revision;
 pub(crate) struct CarvedChunk {
     /// The records, as far as they can be decoded. Any of them may be wrong unless the chunk is intact.
     pub(crate) entries: Vec<Entry>,
-    /// Whether the file has the CRC in its name, and a known format.
+    /// Whether the file's content matches the CRC in its name, and its format is known.
     pub(crate) is_intact: bool,
 }
 
@@ -53,7 +54,7 @@ pub(crate) fn all(name: &str, file: &[u8]) -> CarvedChunk {
     }
 }
 
-/// The records of a chunk in which one bit has flipped. Returns `None` unless the sum in the name confirms them.
+/// Corrects one flipped bit in a chunk, and returns its records if they match the checksum in the file's name.
 pub(crate) fn corrected(name: &str, mut file: Vec<u8>) -> Option<Vec<Entry>> {
     let Name { sum, crc, .. } = Name::parse(name)?;
     if file.len() < HEADER_BYTES {
@@ -74,12 +75,12 @@ pub(crate) fn corrected(name: &str, mut file: Vec<u8>) -> Option<Vec<Entry>> {
     (tally.sum == sum).then_some(entries)
 }
 
-/// The records before the damage in a chunk, if the place of the damage shows. No checksum confirms them.
+/// Returns the records that precede the damage in a chunk, if the damage can be located. No checksum confirms them.
 pub(crate) fn beginning(name: &str, file: &[u8]) -> Vec<Entry> {
     let Some(end) = evident_damage(file) else { return Vec::new() };
     let mut entries = all(name, &file[..end]).entries;
 
-    // The last record may have been completed with zeros.
+    // The last record may extend into the damage, in which case decompression has padded it with zeros.
     entries.pop();
     entries
 }

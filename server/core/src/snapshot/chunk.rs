@@ -28,7 +28,7 @@ pub(super) const HEADER_BYTES: usize = 32;
 const CRC_AT: usize = 4;
 const FORMAT_AT: usize = 8;
 pub(super) const COMPRESSION_AT: usize = 9;
-/// The encryption envelope, which is always [`PLAIN`].
+/// Reserved for the kind of encryption. It is always [`PLAIN`].
 const ENVELOPE_AT: usize = 10;
 const RECORD_COUNT_AT: usize = 16;
 pub(super) const RAW_BYTES_AT: usize = 20;
@@ -47,8 +47,8 @@ pub(super) const LZ4: u8 = 1;
 
 /// The description of a chunk in a manifest.
 ///
-/// Chunks with equal names have the same records: between two snapshots a range of revisions only loses records, so an
-/// equal range with an equal tally is unchanged.
+/// Chunks with equal names contain the same records. Between two snapshots, a range of revisions can only lose records,
+/// so the range is unchanged if its tally is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Chunk {
     /// The revision of its first record.
@@ -59,7 +59,7 @@ pub struct Chunk {
     pub tally: Tally,
     /// Length of the file.
     pub file_bytes: u32,
-    /// CRC-32C of the rest of the file after the CRC.
+    /// The CRC-32C of the file, excluding the magic and the CRC field.
     pub crc: u32,
 }
 
@@ -142,7 +142,7 @@ pub(super) fn encode_with(entries: &[Entry], give_way: impl Fn()) -> (Chunk, Vec
     (Chunk { first, last, tally, file_bytes: file.len() as u32, crc }, file)
 }
 
-/// Compresses the bytes behind the header, if that makes them shorter. Returns the kind of compression.
+/// Compresses the bytes after the header, if that makes them shorter. Returns the kind of compression.
 fn compress_payload(file: &mut Vec<u8>) -> u8 {
     let packed = lz4_flex::block::compress(&file[HEADER_BYTES..]);
     if packed.len() >= file.len() - HEADER_BYTES {
@@ -157,7 +157,7 @@ fn compress_payload(file: &mut Vec<u8>) -> u8 {
 ///
 /// # Errors
 ///
-/// [`Fatal::Corrupt`] unless the file and its records are those that `chunk` describes.
+/// [`Fatal::Corrupt`] if the file or its records do not match the description `chunk`.
 pub fn decode(chunk: &Chunk, file: &[u8], path: &str) -> Result<Vec<Entry>, Fatal> {
     decode_with(chunk, file, path, || {})
 }
@@ -195,7 +195,7 @@ fn unpack<'a>(file: &'a [u8], path: &str) -> Result<Cow<'a, [u8]>, Fatal> {
         return Ok(Cow::Borrowed(payload));
     }
 
-    // The header decides how much is allocated, so its number must be possible.
+    // Decompression allocates as many bytes as the header claims, so first check that the claim is plausible.
     let raw_bytes = u32_at(file, RAW_BYTES_AT) as usize;
     if raw_bytes > payload.len().saturating_mul(LZ4_RATIO_MAX) {
         return Err(corrupt(path, RAW_BYTES_AT, format!("{} bytes do not unpack to {raw_bytes}", payload.len())));
@@ -254,7 +254,8 @@ pub(super) fn check_named(disk: &impl Disk, path: &str) -> Result<(), Fatal> {
         return Err(corrupt(path, 0, "a name with a crc wanted".into()));
     };
 
-    // The check reads only the length and the CRC of a description. Any length that a chunk can have is accepted.
+    // `check_file` uses only the length and the CRC of a description. The expected length is unknown, so use the actual
+    // length, clamped to the range that is possible for a chunk.
     let file_bytes = u32::try_from(file_length(disk, path)?).unwrap_or(u32::MAX).max(HEADER_BYTES as u32);
     let unknown = Revision::default();
     check_file(&Chunk { first: unknown, last: unknown, tally: Tally::default(), file_bytes, crc }, disk, path)
@@ -282,7 +283,7 @@ fn check_length(chunk: &Chunk, found: u64, path: &str) -> Result<(), Fatal> {
 
 /// Checks the `header` of a file whose content has the CRC `found`.
 fn check_header(chunk: &Chunk, header: &[u8], found: u32, path: &str) -> Result<(), Fatal> {
-    // The CRC covers neither the magic nor itself, so both are compared.
+    // The CRC covers neither the magic nor the CRC field, so check these two directly.
     let is_prefix_intact = header.starts_with(MAGIC) && u32_at(header, CRC_AT) == chunk.crc;
     if found != chunk.crc || !is_prefix_intact {
         return Err(corrupt(path, CRC_AT, format!("crc {:08x} wanted, {found:08x} found", chunk.crc)));
@@ -303,7 +304,7 @@ pub(super) fn has_known_format(header: &[u8]) -> bool {
     [FORMAT, FORMAT_STAMPS].contains(&header[FORMAT_AT])
 }
 
-/// Whether the records behind this `header` have stamps.
+/// Whether the records in the chunk with this `header` have stamps.
 pub(super) fn stamps(header: &[u8]) -> Stamps {
     if header[FORMAT_AT] == FORMAT_STAMPS { Stamps::Included } else { Stamps::Omitted }
 }

@@ -1,4 +1,4 @@
-//! The manifest of a snapshot: its chunks, the state beside keys and values, and the sums over both.
+//! The manifest of a snapshot: its list of chunks, their tally, and the replicated state other than keys and values.
 //!
 //! The file is a header, the state as a protobuf message, a description of each chunk, and a CRC-32C of all that.
 //! docs/reference/formats.md has the byte table.
@@ -16,7 +16,7 @@ pub const SUFFIX: &str = ".snap";
 
 const MAGIC: &[u8; 8] = b"MECHISNP";
 const FORMAT: u32 = 1;
-/// The format of a state with a feature level above 0, which readers without levels refuse.
+/// The format for a feature level above 0. Versions of Mechi that predate feature levels refuse it.
 const FORMAT_LEVELS: u32 = 2;
 
 const HEADER_BYTES: usize = 72;
@@ -42,7 +42,7 @@ pub fn name(index: Index, term: Term) -> String {
 /// A snapshot at one applied index.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Manifest {
-    /// The state beside keys and values, with index, term and revision.
+    /// The replicated state other than keys and values, including the applied index, its term and the revision.
     pub meta: StateMeta,
     /// The tally of all records.
     pub tally: Tally,
@@ -58,7 +58,7 @@ impl Manifest {
         self.meta.applied_index
     }
 
-    /// That entry's term.
+    /// The term of the last entry in the snapshot.
     pub fn term(&self) -> Term {
         self.meta.applied_term
     }
@@ -141,7 +141,7 @@ impl Manifest {
     }
 }
 
-/// Checks the magic and the CRC. Returns the file without its CRC, which is at least a header.
+/// Checks the magic and the CRC. Returns the bytes before the CRC, which contain at least a whole header.
 fn check_crc<'a>(bytes: &'a [u8], path: &str) -> Result<&'a [u8], Fatal> {
     if bytes.len() < HEADER_BYTES + CRC_BYTES || !bytes.starts_with(MAGIC) {
         return Err(corrupt(path, 0, format!("a header wanted, {} bytes of something else found", bytes.len())));

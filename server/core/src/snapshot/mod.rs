@@ -78,7 +78,7 @@ pub fn list<D: Disk>(disk: &D, dir: &str) -> Result<(Vec<Manifest>, Vec<Fatal>),
 ///
 /// # Errors
 ///
-/// [`Fatal::Io`], and those of [`Manifest::decode`].
+/// [`Fatal::Io`], or any error of [`Manifest::decode`].
 pub fn read_manifest<D: Disk>(disk: &D, path: &str) -> Result<Manifest, Fatal> {
     let bytes = disk::read(disk, path).map_err(disk::fatal(format!("read {path}")))?;
     Manifest::decode(&bytes, path)
@@ -98,7 +98,7 @@ pub fn all_damage<D: Disk>(disk: &D, dir: &str, recorded: Option<(Index, Term)>)
     };
     names.retain(|name| own_files::is_manifest(name));
 
-    // The attempt to read a missing manifest gives its error.
+    // Add the missing manifest to the list, so that the loop below fails to read it and reports it as damage.
     if let Some(missing) = missing_manifest(&names, recorded) {
         names.push(missing);
     }
@@ -137,7 +137,7 @@ pub fn missing_manifest(names: &[String], recorded: Option<(Index, Term)>) -> Op
     if is_covered { None } else { Some(wanted) }
 }
 
-/// Checks a chunk's file as the disk has it, and not as the page cache does.
+/// Checks a chunk's file on the disk itself, by dropping it from the page cache first.
 ///
 /// # Errors
 ///
@@ -152,18 +152,18 @@ pub fn scrub_chunk<D: Disk>(disk: &D, dir: &str, chunk: &Chunk) -> Result<(), Fa
 ///
 /// # Errors
 ///
-/// [`Fatal::Io`], [`Fatal::Corrupt`], and those of [`Manifest::decode`].
+/// [`Fatal::Io`], [`Fatal::Corrupt`], or any error of [`Manifest::decode`].
 pub fn check_file<D: Disk>(disk: &D, path: &str) -> Result<(), Fatal> {
     if path.ends_with(chunk::SUFFIX) { chunk::check_named(disk, path) } else { read_manifest(disk, path).map(drop) }
 }
 
 /// Finds the newest snapshot without a damaged chunk. Also returns an error for each damaged manifest, and for each
-/// newer snapshot.
+/// newer snapshot that was skipped because of a damaged chunk.
 pub fn newest_verified<D: Disk>(disk: &D, dir: &str) -> Result<(Option<Manifest>, Vec<Fatal>), Fatal> {
     newest_verified_above(disk, dir, 0)
 }
 
-/// Like [`newest_verified`]. But of a snapshot at or below `index`, it checks only the lengths of the files.
+/// Like [`newest_verified`], but checks only the file lengths of snapshots at or below `index`.
 pub(crate) fn newest_verified_above<D: Disk>(
     disk: &D,
     dir: &str,
@@ -232,7 +232,7 @@ impl<'a, D: Disk> Reader<'a, D> {
     ///
     /// # Errors
     ///
-    /// Those of [`read_chunk`].
+    /// Fails if [`read_chunk`] fails.
     pub fn next_chunk(&mut self) -> Result<Option<Vec<Entry>>, Fatal> {
         let Some(chunk) = self.manifest.chunks.get(self.next) else { return Ok(None) };
         self.next += 1;
@@ -251,8 +251,8 @@ pub fn read_chunk<D: Disk>(disk: &D, dir: &str, chunk: &Chunk) -> Result<Vec<Ent
     chunk::decode_with(chunk, &bytes, &path, || disk.give_way())
 }
 
-/// Reads the records among `revisions` from the newest snapshot whose chunks for them are intact. Returns none if there
-/// is no such snapshot.
+/// Reads the records in `revisions` from the newest snapshot in which that range is intact. Returns an empty list if
+/// there is no such snapshot.
 pub fn salvage<D: Disk>(disk: &D, dir: &str, revisions: RangeInclusive<Revision>) -> Vec<Entry> {
     let (manifests, _) = list(disk, dir).unwrap_or_default();
     manifests.iter().rev().find_map(|manifest| read_range(disk, dir, manifest, &revisions).ok()).unwrap_or_default()
@@ -286,7 +286,7 @@ pub fn collect_garbage<D: Disk>(disk: &D, dir: &str, keep: &[&Manifest]) -> Resu
     collect_garbage_but(disk, dir, keep, &|_| false)
 }
 
-/// Like [`collect_garbage`], but keeps `pinned` files: another member fetches them, or this one does.
+/// Like [`collect_garbage`], but keeps the `pinned` files, which are being transferred to or from another member.
 ///
 /// `pinned` is called right before each removal, since a file may be pinned at any time.
 pub fn collect_garbage_but<D: Disk>(
@@ -302,8 +302,8 @@ pub fn collect_garbage_but<D: Disk>(
     garbage.retain(|name| Folder::Snapshots.owns(name) && !kept.contains(name));
     let (manifests, others): (Vec<_>, Vec<_>) = garbage.into_iter().partition(|name| own_files::is_manifest(name));
 
-    // A manifest must not exist without its chunks. So the manifests go first, and durably, and one that cannot be
-    // removed keeps its chunks.
+    // A manifest must not exist without its chunks. So remove the manifests first, and make that durable. If a manifest
+    // cannot be removed, keep its chunks too.
     let mut freed_bytes = 0;
     for name in &manifests {
         if pinned(name) {
