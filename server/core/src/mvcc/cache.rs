@@ -1,13 +1,14 @@
 //! Decides which values stay in memory.
 //!
-//! The data may be larger than memory. Eviction replaces a version's record by a stub, which keeps the key and the
-//! generation, and a later read loads the value from the database. Three rules evict:
+//! The data may be larger than memory. Eviction replaces a version's record by a stub, which keeps only the key, its
+//! create revision and its version number. A later read loads the value from the database. There are three rules:
 //!
-//! - A version that has been replaced leaves at once ([`Mvcc::evict_history`]). A cursor in the revision log finds it.
-//! - A large value, or one that a read has loaded, stays only while clients read it ([`Mvcc::age`]). Its key passes
-//!   through two queues, as in the second-chance algorithm: a read only sets a bit in the record, and a key with that
-//!   bit gets another turn.
-//! - While memory is above the budget, all other values leave, oldest first ([`Mvcc::evict`]). A cursor in the
+//! - A version that a newer one has replaced is evicted at once ([`Mvcc::evict_history`]). A cursor in the revision log
+//!   finds these versions.
+//! - A large value, or a value that a read has loaded, stays only while clients read it ([`Mvcc::age`]). Its key passes
+//!   through two queues, as in the second-chance algorithm: a read only sets a bit in the record, and a key whose bit
+//!   is set is queued again instead of being evicted.
+//! - While memory is above the budget, all other values are evicted, oldest first ([`Mvcc::evict`]). A cursor in the
 //!   database's records finds them.
 //!
 //! No rule walks the index, so the cost for each record is constant.
@@ -35,19 +36,19 @@ const SAVED_BYTES_MIN: u64 = 64;
 pub enum Queue {
     /// Values that no client has read since they were written or loaded.
     Unread,
-    /// Values that a client has read since then.
+    /// Values that a client has read since they were written or loaded.
     Read,
 }
 
 impl Queue {
-    /// Both queues, in the order in which they give up their values.
+    /// Both queues, in the order in which their values are evicted.
     pub const ALL: [Self; 2] = [Self::Unread, Self::Read];
 }
 
 /// The cursors and queues of eviction.
 #[derive(Default)]
 pub(super) struct Cache {
-    /// The next change whose predecessor [`Mvcc::evict_history`] evicts.
+    /// The change at which [`Mvcc::evict_history`] continues. It evicts the version that this change has replaced.
     pub(super) history_from: Revision,
     /// The next version that [`Mvcc::evict`] evicts. An earlier value is in memory only if its key is in a queue, or if
     /// it is too small to evict.
@@ -104,7 +105,7 @@ impl Mvcc {
     }
 
     /// The revision at which [`Mvcc::evict`] continues. From there on, the newest version of a key is in memory unless
-    /// it has aged out.
+    /// [`Mvcc::age`] has evicted it.
     pub fn cached_from(&self) -> Revision {
         self.cache.cached_from
     }
@@ -114,8 +115,8 @@ impl Mvcc {
         self.cache.queues[queue as usize].len()
     }
 
-    /// Evicts up to `budget` versions that flushed changes up to revision `through` have replaced. Returns whether no
-    /// such version is left.
+    /// Evicts up to `budget` replaced versions. A version qualifies if the change that replaced it is flushed, and is
+    /// at or below revision `through`. Returns whether all qualifying versions have been handled.
     pub fn evict_history(&mut self, through: i64, budget: usize) -> bool {
         let end = Revision::new(through.min(self.flushed) + 1, 0);
         let overwrites = self.log.overwrites(self.cache.history_from, end, budget);
@@ -144,8 +145,9 @@ impl Mvcc {
 
     /// Takes `count` keys from a queue, and evicts their values.
     ///
-    /// A value that is not flushed, or is above revision `through`, returns to [`Queue::Unread`] instead. With
-    /// `spares_read`, a value that a client has read since its last turn moves to [`Queue::Read`].
+    /// There are two exceptions. If `spares_read` is set, a value that a client has read since it was queued moves to
+    /// [`Queue::Read`]. Otherwise, a value that is not flushed or is above revision `through` goes to
+    /// [`Queue::Unread`].
     pub fn age(&mut self, queue: Queue, count: usize, through: i64, spares_read: bool) {
         let through = through.min(self.flushed);
         for _ in 0..count {
@@ -154,7 +156,7 @@ impl Mvcc {
             let mut next_queue = None;
             self.evict_version(key.key(), |entry| {
                 let latest = &mut entry.latest;
-                // A key that was swept and written again is in the queues twice. Only its first turn counts.
+                // A key that was swept and written again can be queued twice. The flag lets us skip the duplicate.
                 let was_queued = std::mem::take(&mut latest.is_queued);
                 if !was_queued || !latest.has_resident_value() {
                     return None;
@@ -191,6 +193,7 @@ impl Mvcc {
 
     /// Replaces the stub of a key's newest version by `record`, if that version is still the one at `revision`.
     fn admit_version(&mut self, revision: Revision, record: &Record) {
+        let resident = true;
         let mut was_queued = false;
         let stub = self.keys.update(record.key(), |entry| {
             let latest = &mut entry.latest;
@@ -198,19 +201,19 @@ impl Mvcc {
                 return None;
             }
             was_queued = std::mem::replace(&mut latest.is_queued, true);
-            Some(latest.replace(record.clone(), true))
+            Some(latest.replace(record.clone(), resident))
         });
         let Some(stub) = stub.flatten() else { return };
 
         self.cache.cold_keys -= 1;
         self.record_bytes = self.record_bytes - allocated_bytes(&stub) + allocated_bytes(record);
-        self.log.replace(revision, record, true);
+        self.log.replace(revision, record, resident);
         if !was_queued {
             self.cache.enqueue(Queue::Unread, stub);
         }
     }
 
-    /// Replaces the record of the version that `select` finds by its stub, if that saves enough memory.
+    /// Evicts the version of `key` that `select` picks, unless its stub would be nearly as large as its record.
     fn evict_version(&mut self, key: &[u8], select: impl FnOnce(&mut KeyEntry) -> Option<&mut Version>) {
         self.keys.update(key, |entry| {
             let newest_revision = entry.latest.revision();
@@ -226,8 +229,9 @@ impl Mvcc {
             if version.revision() == newest_revision {
                 self.cache.cold_keys += 1;
             }
-            self.log.replace(version.revision(), &stub, false);
-            version.replace(stub, false);
+            let resident = false;
+            self.log.replace(version.revision(), &stub, resident);
+            version.replace(stub, resident);
         });
     }
 }

@@ -5,13 +5,13 @@
 //! small budget each time.
 //!
 //! Only a key that was overwritten or deleted has garbage. The sweep finds these keys in the revision log, and never
-//! walks the index. It works in passes: a pass takes a target revision, and prunes the keys of all changes between the
-//! last target and that one.
+//! walks the index. It works in passes: each pass picks a target revision, and prunes the keys that changed between the
+//! previous pass's target and its own.
 //!
 //! # Invariants
 //!
 //! - No target is above the compact revision, or above the revision of an open view.
-//! - No target passes a compaction whose hash is still being computed, since that hash covers the garbage.
+//! - The garbage of a compaction is not removed while its `HashKV` hash is being computed, since the hash covers it.
 
 use super::Mvcc;
 use super::hash::HashJob;
@@ -85,7 +85,10 @@ impl Mvcc {
         self.compact_revision = revision;
 
         // The quota counts live bytes, so they must fall now, by the same amount on every member.
-        let garbage = self.log.garbage_at(revision, |tombstone| revision_bytes(tombstone.head.wire().len(), true));
+        let garbage = self.log.garbage_at(revision, |tombstone| {
+            let is_tombstone = true;
+            revision_bytes(tombstone.head.wire().len(), is_tombstone)
+        });
         let freed_bytes = garbage - self.compacted_garbage;
         self.compacted_garbage = garbage;
         self.live_bytes -= freed_bytes;
@@ -167,9 +170,11 @@ impl Mvcc {
             self.record_bytes -= version.record_bytes();
             self.tally.remove(version.summary());
 
-            // The database must not get this version any more. A flush skips a change that lacks its record.
+            // A version that is removed before its flush must never reach the database. Drop its record from the log,
+            // which makes the flush skip it.
             if version.main > self.flushed {
-                self.log.replace(version.revision(), &Record::key_only(key), false);
+                let resident = false;
+                self.log.replace(version.revision(), &Record::key_only(key), resident);
                 self.unflushed.remove(version.main, version.size());
             }
         }

@@ -1,9 +1,10 @@
 //! An in-memory B+-tree that counts the keys and bytes of any range in O(log n).
 //!
-//! Every range response has the count of all keys in the range, even if the client asked only for a page of them. With
-//! a plain ordered map, each page would walk the whole range. Here every entry has a *weight* ([`Totals`]), and an
-//! inner node keeps the sum of the weights under each child. The weight of all entries below a key is then the sum of
-//! the siblings to the left of one path from the root, and the weight of a range is the difference of two such sums.
+//! Every range response includes the count of all keys in the range, even if the client asked only for a page of them.
+//! With a plain ordered map, each page would walk the whole range. Here every entry has a *weight* ([`Totals`]), and an
+//! inner node keeps the sum of the weights under each child. To weigh all entries below a key, follow the path from the
+//! root to that key, and add up the weights to the left of the path. The weight of a range is the difference of two
+//! such sums.
 //!
 //! Entries contain their own keys. The separators in inner nodes are short copied prefixes, so that they keep no record
 //! alive.
@@ -85,7 +86,7 @@ enum Inserted<E> {
     Added,
     /// The key is new, and the node has split. The parent must adopt this right part.
     Split(Child<E>),
-    /// The key existed, with this entry.
+    /// The key existed already. Contains the entry that was replaced.
     Replaced(E),
 }
 
@@ -199,7 +200,7 @@ impl<E: Entry> Tree<E> {
         let removed = self.root.remove(key)?;
         self.len -= 1;
 
-        // A root with a single child gives way to that child.
+        // If the root has a single child, that child becomes the root.
         while let Node::Inner(root) = &mut self.root
             && root.children.len() <= 1
         {
@@ -367,7 +368,7 @@ impl<E: Entry> Node<E> {
                 let mut right = Vec::with_capacity(leaf_capacity::<E>(entries.len() - left_len));
                 right.extend(entries.drain(left_len..));
 
-                // The left part moves too, because allocators do not shrink an allocation that stays half full.
+                // Copy the left part into a new allocation too, because allocators do not shrink a half-full one.
                 let mut left = Vec::with_capacity(leaf_capacity::<E>(left_len));
                 left.append(entries);
                 *entries = left;
@@ -439,7 +440,7 @@ impl<E: Entry> Inner<E> {
         self.insert_child(position + 1, right);
     }
 
-    /// Merges the child at `position` with a neighbour. If the two do not fit into one node, they share evenly.
+    /// Merges the child at `position` with a neighbour. If the result is too long for one node, it is split in half.
     fn merge_with_neighbour(&mut self, position: usize) {
         if self.children.len() < 2 {
             return;
@@ -487,7 +488,7 @@ impl<'a, E> Iterator for Iter<'a, E> {
     }
 }
 
-/// Returns the position of `key` in a leaf, or as the error the position at which to insert it.
+/// Returns `Ok` with the position of `key` in a leaf, or `Err` with the position at which to insert it.
 fn search<E: Entry>(entries: &[E], key: &[u8]) -> Result<usize, usize> {
     entries.binary_search_by(|entry| entry.key().cmp(key))
 }

@@ -1,15 +1,17 @@
 //! etcd's `HashKV`: one CRC-32C over the retained versions, equal to etcd's bit for bit.
 //!
 //! etcd hashes the keys and values of its `key` bucket in revision order. Mechi may have evicted those values, but its
-//! index has the CRC and the length of every record. CRCs can be concatenated without their bytes, so a [`HashJob`]
-//! reads no value: it collects the CRCs from the index in slices, sorts them by revision, and combines them.
+//! index contains the CRC and the length of every record, which suffice to compute the CRC of their concatenation. So a
+//! [`HashJob`] reads no value: it collects the CRCs from the index in slices, sorts them by revision, and combines
+//! them.
 //!
 //! As in etcd, each compaction has a hash, too, which members compare with each other. That hash also covers the
 //! versions which the compaction removes. The sweep therefore waits until it is computed, and later requests get the
 //! stored result.
 //!
-//! The hashed versions depend only on the compact revision and the requested revision, never on the progress of the
-//! sweep. They are those of etcd's `server/storage/mvcc/hash.go`, and of `keep` in `key_index.go` beside it.
+//! Which versions are hashed depends only on the compact revision and the requested revision, never on the progress of
+//! the sweep. The selection follows etcd's `server/storage/mvcc/hash.go`, and the function `keep` in its
+//! `key_index.go`.
 
 use super::Mvcc;
 use super::counted_tree::Entry;
@@ -41,7 +43,7 @@ pub struct HashKv {
 pub struct HashJob {
     compact_revision: i64,
     revision: i64,
-    /// The hash of a compaction also counts a tombstone at `revision` as visible.
+    /// Whether this is the hash of a compaction, which treats a tombstone at `revision` as visible.
     is_for_compaction: bool,
     /// The first key of the next slice; `None` after the last slice.
     next_key: Option<Bytes>,
@@ -97,7 +99,7 @@ impl HashJob {
         Self { is_for_compaction: true, ..Self::between(previous_compact_revision, revision) }
     }
 
-    /// The highest floor that [`Mvcc::sweep`] may get until the last step.
+    /// The revision beyond which [`Mvcc::sweep`] must not remove versions until this job has done its last step.
     pub fn floor(&self) -> i64 {
         if self.stored.is_some() { i64::MAX } else { self.compact_revision }
     }
@@ -132,16 +134,17 @@ impl HashJob {
         let visible = entry.newest(self.revision).filter(|version| self.is_visible(version)).map(Version::revision);
         self.has_visible_key |= visible.is_some();
 
-        // Of the versions up to the compact revision, only the newest is retained. It counts only if it is a put.
-        if let Some(oldest) = entry.at(self.compact_revision.min(self.revision)) {
-            if visible == Some(oldest.revision()) {
-                self.hashed.push(oldest.summary());
+        // Compaction retains only the version that was current at the compact revision. `at` skips it if it is a
+        // tombstone, which is not hashed.
+        if let Some(retained) = entry.at(self.compact_revision.min(self.revision)) {
+            if visible == Some(retained.revision()) {
+                self.hashed.push(retained.summary());
             } else if !self.has_visible_key {
-                self.hidden.push(oldest.summary());
+                self.hidden.push(retained.summary());
             }
         }
 
-        // All later versions count, up to the requested revision.
+        // All later versions are hashed, up to the requested revision.
         let newest_first = entry.versions().rev().skip_while(|version| version.main > self.revision);
         let uncompacted = newest_first.take_while(|version| version.main > self.compact_revision);
         self.hashed.extend(uncompacted.map(Version::summary));
@@ -235,8 +238,8 @@ impl Mvcc {
         stored.push_back(HashKv { sweep_guard: None, ..hash });
     }
 
-    /// Requests the hash of the compaction to `revision`, before the compact revision moves there. A large store does
-    /// without, since the hash would delay its sweep for long.
+    /// Requests the hash of the compaction to `revision`. Call this before changing the compact revision. A large store
+    /// skips the hash, since computing it would delay the sweep for too long.
     pub(super) fn request_hash(&mut self, revision: i64) {
         let pending = &mut self.hashes.pending;
         if self.live_bytes <= COMPACTION_HASH_BYTES_MAX && pending.len() < COMPACTION_HASHES_MAX {
@@ -288,7 +291,7 @@ fn shift_polynomial(len: u32) -> u32 {
     crc32c::crc32c_combine(ONE, 0, len as usize)
 }
 
-/// Multiplies two polynomials modulo that of CRC-32C. The highest bit is the coefficient of x^0.
+/// Multiplies two polynomials modulo the CRC-32C polynomial. The highest bit is the coefficient of x^0.
 fn multiply(left: u32, mut right: u32) -> u32 {
     const POLYNOMIAL: u32 = 0x82f6_3b78;
     let mut product = 0;

@@ -1,8 +1,8 @@
 //! One key of the index, with all its versions.
 //!
-//! A key's versions form *generations*, as in etcd: a put of a missing key begins one, and a tombstone ends it. Most
-//! keys have a single version, and most reads want the newest. So a [`KeyEntry`] holds the newest version inline, and
-//! allocates a list only for older ones.
+//! A key's versions form *generations*, as in etcd: a generation begins with the put that creates the key, and ends
+//! with a tombstone. Most keys have a single version, and most reads want the newest. So a [`KeyEntry`] holds the
+//! newest version inline, and allocates a list only for older versions.
 
 use super::counted_tree::Entry;
 use super::{Change, Item, Totals};
@@ -33,7 +33,7 @@ pub(super) struct Version {
     pub(super) resident: bool,
     /// Whether it deletes the key.
     pub(super) tombstone: bool,
-    /// Whether the key is in a queue of the cache. Only the flag of a key's newest version counts.
+    /// Whether the key is in one of the cache's eviction queues. This is meaningful only in the key's newest version.
     pub(super) is_queued: bool,
 }
 
@@ -63,7 +63,7 @@ impl Version {
         Revision::new(self.main, self.sub)
     }
 
-    /// Its place in its generation. Decoding that from the record saves 16 bytes for each version.
+    /// Its place in its generation. This is decoded from the record, since storing it would cost 16 bytes per version.
     pub(super) fn generation(&self) -> Generation {
         match self.head.fields() {
             Some(fields) => Generation { create_revision: fields.create_revision, version: fields.version },
@@ -76,7 +76,7 @@ impl Version {
         self.resident && !self.tombstone
     }
 
-    /// Its share of the live or unreclaimed bytes.
+    /// Its size as etcd counts it; see [`revision_bytes`].
     pub(super) fn size(&self) -> u64 {
         revision_bytes(self.wire_len as usize, self.tombstone)
     }
@@ -100,7 +100,7 @@ impl Version {
         std::mem::replace(&mut self.head, head)
     }
 
-    /// Its summand in the content sum.
+    /// Its contribution to the content sum.
     pub(super) fn content(&self) -> u64 {
         digest::content(self.revision(), self.crc)
     }
@@ -237,7 +237,7 @@ impl KeyEntry {
         let leading = (0..older.len().min(versions_max)).take_while(|&position| is_garbage(older, position)).count();
         removed.extend(older.drain(..leading));
 
-        // Garbage follows a retained version only if one transaction has changed the key twice.
+        // Garbage can also come after a retained version, but only if one transaction has changed the key twice.
         let mut budget = versions_max - leading;
         let mut position = 0;
         while budget > 0 && older.get(position).is_some_and(|version| version.main <= compact) {

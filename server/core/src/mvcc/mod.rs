@@ -3,8 +3,8 @@
 //! Clients read a key or a range at any revision that is not compacted, and watch the changes in the order in which
 //! they happened. [`Mvcc`] therefore keeps each version in two orders, which share one allocation per record:
 //!
-//! - The *index* orders by key (`tree`, `key_index`). It serves reads, and counts any range in O(log n).
-//! - The *revision log* orders by revision (`log`). It serves watches, flushes and sweeps.
+//! - The *index* orders by key (`counted_tree`, `key_index`). It serves reads, and counts any range in O(log n).
+//! - The *revision log* orders by revision (`revision_log`). It serves watches, flushes and sweeps.
 //!
 //! A write (`write`) adds a version to both. The keeper later copies it to the database (`unflushed`), and may then
 //! replace the record in memory by a stub without the value (`cache`). A compaction (`compact`) only moves the compact
@@ -12,11 +12,11 @@
 //!
 //! # Invariants
 //!
-//! - The compact revision alone decides which versions are retained. The sweep runs at another pace on each member, so
-//!   no response may depend on its progress.
+//! - The compact revision alone decides which versions are retained. The sweep runs at a different pace on each member,
+//!   so no response may depend on its progress.
 //! - A put is garbage once a later version of its key is at or below the compact revision.
-//! - A tombstone is garbage once it is below the compact revision. One at the compact revision stays, so that a watch
-//!   from there still sees the deletion.
+//! - A tombstone is garbage once it is below the compact revision. A tombstone exactly at the compact revision stays,
+//!   so that a watch from there still sees the deletion.
 //! - Every key is in memory. A value leaves memory only after it has been flushed.
 
 mod cache;
@@ -63,11 +63,11 @@ pub struct Item {
     pub head: Record,
     /// Whether `head` is the whole record.
     pub resident: bool,
-    /// Revision of the generation's first put.
+    /// The revision of the put that created the key.
     pub create_revision: i64,
     /// Revision of this version.
     pub mod_revision: Revision,
-    /// Puts in this generation so far.
+    /// The number of puts since the key was created, including the first.
     pub version: i64,
     /// CRC-32C of the record's wire form.
     pub crc: u32,
@@ -148,7 +148,7 @@ pub struct Mvcc {
     /// The stamp that new changes get.
     stamp: Stamp,
 
-    /// The database has all retained changes up to this revision. The log keeps later ones, even if they are swept.
+    /// The database contains all retained changes up to this revision. The log keeps later changes, even if swept.
     flushed: i64,
     unflushed: Unflushed,
     sweeper: Sweeper,
@@ -164,7 +164,8 @@ pub struct Mvcc {
     live_bytes: u64,
     /// The bytes of the versions that are compacted, but not yet swept.
     unreclaimed_bytes: u64,
-    /// The log's running total of garbage at the compact revision. The next compaction frees the bytes beyond it.
+    /// The log's running total of garbage bytes at the compact revision. The next compaction subtracts this from the
+    /// total at its own revision, to find how many bytes it frees.
     compacted_garbage: u64,
     /// The bytes that the records and stubs in the index take in memory.
     record_bytes: u64,
@@ -223,8 +224,8 @@ impl Mvcc {
         self.keys.total().keys
     }
 
-    /// The bytes of all versions that are not compacted. As in etcd, a version counts with its record's wire form and
-    /// its revision key, which has 17 bytes, or 18 for a tombstone.
+    /// The bytes of all versions that are not compacted. As in etcd, the size of a version is its record's wire form
+    /// plus its revision key, which takes 17 bytes, or 18 for a tombstone.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes
     }

@@ -1,7 +1,7 @@
-//! Reads at a revision: one key, a range, the totals of a range, and the changes since.
+//! Reads at a revision: one key, a range, the totals of a range, and the changes since that revision.
 //!
 //! A parameter `at` is the revision to read at. The caller has checked it with [`Mvcc::readable`], or holds a view that
-//! keeps the sweep from passing it.
+//! keeps the versions at that revision from being swept.
 
 use super::counted_tree::Entry;
 use super::key_index::{KeyEntry, Version};
@@ -105,8 +105,10 @@ impl Mvcc {
 
     /// The totals of `range` at the newest revision, in O(log n).
     pub fn totals(&self, range: &KeyRange) -> Totals {
+        if range.is_empty() {
+            return Totals::default();
+        }
         match &range.to {
-            _ if range.is_empty() => Totals::default(),
             Bound::Single => self.keys.get(&range.from).map(KeyEntry::weight).unwrap_or_default(),
             Bound::Before(to) => self.keys.below(to) - self.keys.below(&range.from),
             Bound::Open => self.keys.total() - self.keys.below(&range.from),
@@ -115,8 +117,9 @@ impl Mvcc {
 
     /// The totals of `range` at revision `at`.
     ///
-    /// The index has only the newest totals, so this corrects them for each key that has changed since. It returns
-    /// `None` if there are more than [`COUNT_CORRECTION_MAX`] changes since; the caller must then scan the range.
+    /// The index knows only the current totals, so this corrects them for each key that has changed after `at`. It
+    /// returns `None` if there are more than [`COUNT_CORRECTION_MAX`] such changes; the caller must then scan the
+    /// range.
     pub fn totals_at(&self, range: &KeyRange, at: i64) -> Option<Totals> {
         let mut changed_keys = BTreeSet::new();
         for (changes_read, key) in self.log.keys_from(Revision::new(at + 1, 0)).enumerate() {
@@ -136,7 +139,7 @@ impl Mvcc {
         Some(totals)
     }
 
-    /// The changes at or after revision `from`, ascending. None is missing if `from` is at least
+    /// The changes at or after revision `from`, ascending. The list is complete if `from` is at least
     /// [`Mvcc::history_from`].
     pub fn changes(&self, from: i64) -> impl Iterator<Item = Change> {
         self.changes_from(Revision::new(from, 0))
@@ -153,7 +156,7 @@ impl Mvcc {
         version.map(|version| version.stamp).unwrap_or_default()
     }
 
-    /// Whether the version of `key` at exactly `revision` is not swept yet.
+    /// Whether the index still contains the version of `key` at exactly `revision`.
     pub fn holds(&self, key: &[u8], revision: Revision) -> bool {
         self.keys.get(key).is_some_and(|entry| entry.has(revision))
     }

@@ -4,9 +4,9 @@
 //! [`Restore`] instead collects them all, sorts their positions by key, and builds the index bottom-up. The records
 //! themselves stay in revision order, and become the revision log.
 //!
-//! The records come from a disk or a peer, so nothing about them is assumed. Their revisions must ascend, each must
-//! agree with its summary, and the versions of each key must form generations. They may still contain garbage of the
-//! last compaction, which is left out of the index.
+//! The records come from a disk or a peer, so they are validated. Their revisions must ascend, each must agree with its
+//! summary, and the versions of each key must be a possible sequence of puts and deletes. The records may still include
+//! garbage from the last compaction, which is left out of the index.
 
 use super::Mvcc;
 use super::compact::Sweeper;
@@ -31,7 +31,7 @@ pub struct Restore {
 /// One collected record.
 struct Row {
     version: Version,
-    /// Only the lease of a key's newest version counts, but that version is known only after the last record.
+    /// Only the lease of a key's newest version matters, but we know which one that is only after the last record.
     lease: i64,
 }
 
@@ -50,7 +50,7 @@ impl Mvcc {
     ///
     /// # Errors
     ///
-    /// [`Fatal::EngineLost`] if no state can have had these revisions and records.
+    /// [`Fatal::EngineLost`] if the revisions and records are inconsistent.
     pub fn restore(
         revision: i64,
         compact_revision: i64,
@@ -69,7 +69,7 @@ impl Restore {
     ///
     /// # Errors
     ///
-    /// [`Fatal::EngineLost`] if no state can have these two revisions.
+    /// [`Fatal::EngineLost`] if `revision` is out of range, or is below `compact_revision`.
     pub fn new(revision: i64, compact_revision: i64) -> Result<Self, Fatal> {
         if !(1..i64::MAX).contains(&revision) || compact_revision > revision {
             return Err(invalid(format!("revision {revision} with compact revision {compact_revision}")));
@@ -101,8 +101,8 @@ impl Restore {
     pub fn finish(self) -> Result<Restored, Fatal> {
         let Self { revision, compact_revision, rows } = self;
 
-        // The database has all records, and the garbage among them never enters the index. So nothing up to `revision`
-        // is left to flush, to sweep or to evict.
+        // The database contains all these records, and the garbage among them never enters the index. So nothing up to
+        // `revision` is left to flush, to sweep or to evict.
         let mut mvcc = Mvcc::new();
         mvcc.revision = revision;
         mvcc.compact_revision = compact_revision;
@@ -131,12 +131,13 @@ impl Restore {
 /// Builds the index key by key, and computes the running totals on the way.
 struct IndexBuilder<'a> {
     rows: &'a [Row],
-    /// For each row, the garbage that it adds to the revision log; `None` if the row does not belong there.
+    /// For each row, the bytes that it adds to the revision log's total of garbage. `None` if the row is left out of
+    /// the log because it is compacted.
     log_garbage: Vec<Option<u32>>,
     restored: Restored,
 }
 
-/// A row's key and its position among the rows. These are sorted by key in place of the rows, which are larger.
+/// A row's key and its position among the rows. Sorting these is cheaper than sorting the larger rows themselves.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct KeyedRow<'a> {
     key: &'a [u8],
@@ -199,7 +200,7 @@ impl IndexBuilder<'_> {
         Ok(entry)
     }
 
-    /// Adds the retained row at `position` to the totals. `previous` is the retained version of its key before it.
+    /// Adds the retained row at `position` to the totals. `previous` is the preceding retained version of the same key.
     fn count_version(&mut self, position: usize, previous: Option<&Version>) {
         let version = &self.rows[position].version;
         let mvcc = &mut self.restored.mvcc;
@@ -260,14 +261,17 @@ impl Row {
     }
 }
 
-/// Checks that `version` can follow `previous`, the retained version of its key before it.
+/// Checks that `version` can follow `previous`, which is the preceding retained version of the same key.
 fn check_generation(previous: Option<&Version>, version: &Version, compact_revision: i64) -> Result<(), Fatal> {
+    // The empty record that an etcd restore leaves has no create revision or version to check.
+    if version.wire_len == 0 {
+        return Ok(());
+    }
+
     let generation = version.generation();
     let creates_key = generation == Generation::first(version.main);
 
     let can_follow = match previous {
-        // The empty record of an etcd restore has no generation.
-        _ if version.wire_len == 0 => true,
         Some(previous) if version.tombstone => !previous.tombstone,
         Some(previous) if previous.tombstone => creates_key,
         Some(previous) => previous.generation() == Generation { version: generation.version - 1, ..generation },
@@ -282,7 +286,7 @@ fn check_generation(previous: Option<&Version>, version: &Version, compact_revis
     Ok(())
 }
 
-/// The error for records that no state can have had.
+/// The error for inconsistent records.
 fn invalid(detail: String) -> Fatal {
     Fatal::EngineLost(format!("restore the keys: {detail}"))
 }

@@ -1,8 +1,8 @@
 //! Lists all versions that the state retains at one revision.
 //!
 //! The list is as long as the history, and apply must not wait for it. So [`Retained`] visits the index in slices, and
-//! the state moves on between them. Later writes do not disturb the list, since it ignores versions above its revision.
-//! Later compactions do not either, as long as the caller holds the sweep back.
+//! the state may change between slices. Later writes do not affect the list, since it ignores versions above its
+//! revision. Nor do later compactions, as long as the caller keeps the sweep from removing the listed versions.
 
 use super::Mvcc;
 use super::counted_tree::Entry as _;
@@ -17,7 +17,8 @@ use std::collections::BTreeMap;
 
 /// The versions that the state retained when the listing began.
 ///
-/// Until their values are read, [`Mvcc::sweep`] must be called with a floor of at most that state's compact revision.
+/// Until the caller has read the values of these versions, the floor that it passes to [`Mvcc::sweep`] must not exceed
+/// the compact revision at which the listing began.
 pub struct Retained {
     revision: i64,
     compact_revision: i64,
@@ -44,7 +45,7 @@ impl Retained {
     ///
     /// # Errors
     ///
-    /// [`Error::Compacted`] if the sweep has passed the floor.
+    /// [`Error::Compacted`] if the sweep has gone beyond the compact revision at which the listing began.
     pub fn step(&mut self, mvcc: &Mvcc) -> Result<bool, Error> {
         let Some(first_key) = self.next_key.take() else { return Ok(false) };
         if mvcc.history_from() > self.compact_revision {

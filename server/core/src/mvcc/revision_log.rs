@@ -4,10 +4,10 @@
 //! rows therefore lie in chunks of bounded size. A chunk stores its first revision in full, and its rows store only
 //! small offsets from that.
 //!
-//! The log also keeps a running total of *garbage*. Each change adds the bytes that a compaction to it would free: the
-//! version that it replaces and, for a tombstone, its own size. The difference between two totals tells a compaction
-//! how much it frees, without a visit to any key. A change that adds nothing has created its key, so sweeps and
-//! eviction skip it.
+//! The log also keeps a running total of *garbage*. Each change adds the bytes that compacting it would free: the size
+//! of the version that it replaces and, for a tombstone, its own size. A compaction subtracts two totals to learn how
+//! much it frees, without visiting any key. If a change adds no garbage, it has replaced no value, so sweeps and
+//! eviction can skip it.
 //!
 //! # Invariants
 //!
@@ -39,9 +39,9 @@ pub(super) struct Log {
 
 /// Consecutive changes whose offsets fit into a [`Row`].
 struct Chunk {
-    /// The revision of the first row that the chunk had. That row may be trimmed by now.
+    /// The revision of the first row that was added to the chunk. That row may have been trimmed since.
     base: Revision,
-    /// The total of garbage before that row.
+    /// The total of garbage before the row at `base`.
     garbage_before: u64,
     rows: VecDeque<Row>,
 }
@@ -71,7 +71,7 @@ struct Position {
 
 /// The result of [`Log::overwrites`].
 pub(super) struct Overwrites {
-    /// The revision and the head of each change, ascending.
+    /// The revision and the record (or stub) of each change, ascending.
     pub(super) changes: Vec<(Revision, Record)>,
     /// The change at which the search continues; `None` if it has reached its end.
     pub(super) next: Option<Revision>,
@@ -126,7 +126,7 @@ impl Log {
     }
 
     /// Finds the first `changes_max` changes in `from..end` that have overwritten or deleted a key. To bound the time,
-    /// it reads at most [`SKIPPED_ROWS_PER_LOOKUP`] times as many rows.
+    /// it reads at most `changes_max` times [`SKIPPED_ROWS_PER_LOOKUP`] rows.
     pub(super) fn overwrites(&self, from: Revision, end: Revision, changes_max: usize) -> Overwrites {
         let mut changes = Vec::new();
         let mut previous_garbage = self.garbage_before(from);
@@ -171,7 +171,7 @@ impl Log {
         }
     }
 
-    /// Drops up to `changes_max` of the oldest changes below revision `main`. Returns whether none is left below it.
+    /// Drops up to `changes_max` of the oldest changes below revision `main`. Returns whether all of them are gone.
     pub(super) fn trim(&mut self, main: i64, changes_max: usize) -> bool {
         let begins_below = |chunk: &Chunk| chunk.revision(&chunk.rows[0]).main < main;
 
@@ -236,8 +236,8 @@ impl Chunk {
         Some(Offsets { garbage, main, sub })
     }
 
-    /// The sub revision from which the rows with this main offset count. A chunk may begin within a transaction, so
-    /// that is not always 0.
+    /// The base for the sub revisions of the rows with this main offset. It is 0, except in the chunk's first
+    /// transaction, since a chunk may begin in the middle of a transaction.
     fn base_sub(&self, main_offset: u8) -> u32 {
         if main_offset == 0 { self.base.sub } else { 0 }
     }

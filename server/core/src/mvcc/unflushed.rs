@@ -3,7 +3,7 @@
 //! A flush reads these changes from the revision log. The log's rows have no room for a stamp, and looking it up in the
 //! index would cost a search for each change. So the stamp of each unflushed transaction is kept here, with its size.
 //!
-//! Invariant: every revision above the flushed one that has a change in the log has exactly one [`Transaction`].
+//! Invariant: there is exactly one [`Transaction`] for each unflushed main revision in the log.
 
 use super::Mvcc;
 use crate::limits::SLICE_KEYS_MAX;
@@ -55,7 +55,7 @@ impl Unflushed {
             self.bytes -= transaction.bytes;
         }
 
-        // The next flush will be of a similar size. A burst must not keep its memory for ever.
+        // Keep capacity for a next flush of similar size, but release the memory that an earlier burst has taken.
         self.transactions.shrink_to(2 * count);
     }
 
@@ -82,14 +82,14 @@ impl Mvcc {
         self.trim_log(SLICE_KEYS_MAX);
     }
 
-    /// The changes at or after `from`, which is above the flushed revision. Each comes with its entry for the database,
-    /// or with `None` if it is swept already.
+    /// The changes at or after `from`, which must be above the flushed revision. Each comes with the entry to write to
+    /// the database, or with `None` if the change has been swept already.
     pub(crate) fn unflushed(&self, from: Revision) -> impl Iterator<Item = (Revision, Option<Entry>)> {
         let first = self.unflushed.count_below(from.main);
         let mut transactions = self.unflushed.transactions.range(first..).peekable();
 
         self.log.iter_from(from).map(move |change| {
-            // Both lists ascend, so the change's transaction is the first one that is not older.
+            // Both lists ascend by revision, so skip forward to this change's transaction.
             let revision = change.revision;
             while transactions.peek().is_some_and(|transaction| transaction.revision < revision.main) {
                 transactions.next();

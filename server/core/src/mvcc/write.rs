@@ -41,7 +41,7 @@ impl Write<'_> {
         self.mvcc
     }
 
-    /// The revision that reads inside the transaction see and headers show: the new one after the first change.
+    /// The revision for reads inside the transaction, and for response headers. It advances with the first change.
     pub fn revision(&self) -> i64 {
         self.mvcc.revision
     }
@@ -76,7 +76,8 @@ impl Write<'_> {
         let exists = self.mvcc.keys.get(key).is_some_and(|entry| !entry.latest.tombstone);
         if exists {
             let tombstone = Version { tombstone: true, ..self.next_version(Record::key_only(key)) };
-            self.mvcc.add_version(tombstone, true);
+            let is_indexed = true;
+            self.mvcc.add_version(tombstone, is_indexed);
         }
         exists
     }
@@ -101,8 +102,8 @@ impl Write<'_> {
 }
 
 impl Mvcc {
-    /// Adds a version to the index, the revision log and the totals. `is_indexed` says whether the index has its key.
-    /// The caller knows that already, which saves a search.
+    /// Adds a version to the index, the revision log and the totals. `is_indexed` says whether the index contains its
+    /// key. The caller has already looked the key up, so passing this saves a search.
     fn add_version(&mut self, mut version: Version, is_indexed: bool) {
         debug_assert!(version.main > self.flushed, "a new change is not flushed");
         self.revision = version.main;
@@ -112,7 +113,7 @@ impl Mvcc {
         let mut joins_queue = version.wire_len >= AGING_RECORD_BYTES_MIN && !version.tombstone;
         version.is_queued = joins_queue;
 
-        // A later compaction frees a tombstone itself, and the put that this version replaces.
+        // Count the bytes that compacting this change will free: the put that it replaces, and a tombstone's own size.
         let mut garbage = if version.tombstone { version.size() } else { 0 };
         let change = version.change();
         if is_indexed {
