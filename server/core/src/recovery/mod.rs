@@ -1,15 +1,16 @@
-//! The ways from a member's files to its state.
+//! Recovers a member's state from its files.
 //!
-//! A start tries them in this order, and takes the first that yields a whole state:
+//! A starting member tries these methods in order, and uses the first that yields a complete state:
 //!
-//! | files | way | module |
+//! | files | method | module |
 //! | --- | --- | --- |
 //! | intact | read the database's checkpoint, and apply the WAL after it | [`restore`], then [`replay`] |
 //! | the database is lost or outdated | rebuild it from a snapshot, and go on as above | [`restore`] |
 //! | a snapshot or the WAL is damaged too | make a snapshot from the intact records of all files | [`salvage`] |
-//! | the member's own files do not suffice | fetch a snapshot from a peer, and rejoin after a barrier | [`repair`] |
+//! | the member's own files do not suffice | fetch a fresh snapshot from a peer, and rejoin the cluster | [`repair`] |
 //!
-//! Every way ends in the same check, `whole`, against a tally and a sum that were recorded before the damage.
+//! Every method ends with the check in `whole`, which compares the records with the tally and the content sum that were
+//! stored before any damage.
 
 mod whole;
 pub mod restore;

@@ -2,8 +2,8 @@
 //!
 //! Such a member has forgotten its votes, the entries that it has acknowledged, and its boot number. If it simply
 //! rejoined, it could vote twice in one term, or help to elect a leader that lacks a committed entry. So it stays out
-//! of raft until it has a snapshot that covers a *barrier*: an entry that was proposed after its last process had
-//! ended. docs/internals/consensus.md shows why nothing that it has forgotten can count after that.
+//! of raft until it has a snapshot that covers a *barrier*: an entry that was proposed after the member's last process
+//! had ended. docs/internals/consensus.md shows why the forgotten votes and acknowledgements are harmless from then on.
 
 use crate::disk::Disk;
 use crate::limits::BOOTS_PER_ENTRY_MAX;
@@ -14,7 +14,7 @@ use crate::types::entry::HardState;
 use crate::wal::record::Record;
 use crate::wal::{Error, Wal, WalOptions};
 
-/// The newest of a donor's `snapshots`, if it covers the entry at `barrier`.
+/// The newest of a peer's `snapshots`, if it covers the entry at `barrier`.
 pub fn covering(snapshots: &[Manifest], barrier: Index) -> Option<&Manifest> {
     snapshots.last().filter(|newest| newest.index() >= barrier)
 }
@@ -23,13 +23,13 @@ pub fn covering(snapshots: &[Manifest], barrier: Index) -> Option<&Manifest> {
 ///
 /// # Errors
 ///
-/// Those of the disk, including a full one.
+/// Any I/O error, including a full disk.
 pub fn begin_wal<D: Disk>(disk: &D, dir: &str, options: WalOptions, snapshot: &Manifest) -> Result<(), Fatal> {
     let index = snapshot.index();
     let term = snapshot.term();
 
-    // Batches of this member's earlier processes may still be in flight, so its boot number must exceed all of theirs.
-    // Those are forgotten, but the snapshot's index gives a bound on them.
+    // Batches from this member's earlier processes may still be in flight, so the new boot number must exceed theirs.
+    // The old numbers are lost, so assume that the member started at most `BOOTS_PER_ENTRY_MAX` times per log entry.
     let earlier_boots_max = index.saturating_mul(BOOTS_PER_ENTRY_MAX);
     let (mut wal, _) = Wal::open_after(disk.clone(), dir, options, None, earlier_boots_max)?;
 
@@ -41,7 +41,7 @@ pub fn begin_wal<D: Disk>(disk: &D, dir: &str, options: WalOptions, snapshot: &M
     wal.mark().map_err(into_fatal)
 }
 
-/// A running member waits for space on a full disk. A repair cannot, and fails.
+/// Makes a full disk fatal. A running member would wait for space, but a repair cannot.
 fn into_fatal(error: Error) -> Fatal {
     match error {
         Error::Fatal(fatal) => fatal,

@@ -58,8 +58,8 @@ pub fn open_base<D: Disk>(
 
 /// The durable files, read and checked, but not yet written to.
 ///
-/// Between [`FoundBase::find`] and [`FoundBase::open`], a start can compare the WAL with its other files, and can still
-/// refuse without having changed any.
+/// Between [`FoundBase::find`] and [`FoundBase::open`], the member can compare the WAL with its other files. If they
+/// disagree, it can refuse to start without having changed any file.
 pub struct FoundBase {
     /// The newest snapshot without damage.
     pub snapshot: Option<Manifest>,
@@ -108,8 +108,8 @@ impl<D: Disk> Base<D> {
     ///
     /// # Errors
     ///
-    /// [`Fatal::Corrupt`] if there is a gap. The error also names the damaged snapshots, one of which may have closed
-    /// it.
+    /// [`Fatal::Corrupt`] if there is a gap. The error also names the damaged snapshots, since one of them may have
+    /// covered the missing entries.
     pub fn check_meets(&self) -> Result<(), Fatal> {
         let snapshot_index = self.snapshot_index();
         let first_index = self.recovered.first_index;
@@ -152,7 +152,7 @@ impl Tail {
 ///
 /// # Errors
 ///
-/// Those of [`replay`] and [`tail`], and errors of reading the WAL.
+/// Fails if [`replay`] or [`tail`] fails, or if the WAL cannot be read.
 pub fn catch_up<D: Disk>(
     state: &mut State,
     store: &impl Store,
@@ -172,7 +172,7 @@ pub fn catch_up<D: Disk>(
         uncommitted.append(&mut entries);
     }
 
-    // Those that were not committed go in front of the newer entries, which are in memory.
+    // Put the uncommitted entries that were just read in front of the newer entries, which were in memory already.
     recovered.entries.splice(..0, uncommitted);
     let mut tail = tail(recovered, state.applied_index, state.applied_term)?;
     replay(state, store, catalog, &tail.entries, tail.hard_state.commit, resident_bytes)?;
@@ -182,8 +182,8 @@ pub fn catch_up<D: Disk>(
     Ok(tail)
 }
 
-/// Makes the tail for a state whose last applied entry has this `index` and `term`. The tail has all later entries of
-/// the WAL, and some earlier ones.
+/// Makes the tail for a state whose last applied entry has this `index` and `term`. The tail contains all later entries
+/// of the WAL, and the most recently applied entries.
 ///
 /// # Errors
 ///
@@ -209,7 +209,7 @@ pub fn tail(recovered: Recovered, index: Index, term: Term) -> Result<Tail, Fata
     Ok(Tail { before, entries, hard_state })
 }
 
-/// Drops the older of the applied entries. Returns the index and the term of the entry before the first that stays.
+/// Drops the oldest applied entries. Returns the index and term of the entry that precedes the remaining ones.
 ///
 /// The newest applied entries stay, up to [`LOG_MEMORY_BYTES_MAX`]. Otherwise every member that lags by one entry after
 /// a restart would need a snapshot.
@@ -217,7 +217,7 @@ fn drop_old_entries(entries: &mut Vec<Entry>, applied_index: Index, applied_term
     let applied_count = entries.partition_point(|entry| entry.index <= applied_index);
     let applied = &entries[..applied_count];
 
-    // Entries that end before the applied index would leave a gap, so none of them can stay.
+    // If the WAL's entries end before the applied index, keeping any of them would leave a gap in raft's log.
     if applied.last().is_none_or(|last| last.index != applied_index) {
         entries.drain(..applied_count);
         return (applied_index, applied_term);
@@ -225,10 +225,11 @@ fn drop_old_entries(entries: &mut Vec<Entry>, applied_index: Index, applied_term
 
     let dropped_count = applied_count - count_newest_within(applied, LOG_MEMORY_BYTES_MAX);
     if dropped_count == 0 && entries[0].index == 1 {
+        // The log is complete, so no entry precedes it.
         return (0, 0);
     }
 
-    // Raft must know the term of the entry before the first. Only a dropped entry can tell it, so at least one goes.
+    // Raft must know the term of the entry that precedes its log. Drop at least one entry, so that this term is known.
     let last_dropped = entries.drain(..dropped_count.max(1)).next_back().expect("there is an applied entry");
     (last_dropped.index, last_dropped.term)
 }
@@ -252,7 +253,7 @@ fn count_newest_within(entries: &[Entry], bytes_max: usize) -> usize {
 ///
 /// # Errors
 ///
-/// Those of [`apply`], including [`Fatal::Bug`] for a gap, and those of the store.
+/// Any error of the store or of [`apply`], which reports a gap between entries as [`Fatal::Bug`].
 pub fn replay(
     state: &mut State,
     store: &impl Store,
@@ -261,7 +262,7 @@ pub fn replay(
     commit: Index,
     resident_bytes: u64,
 ) -> Result<Outcomes, Fatal> {
-    // No client waits for the responses, and no member has the id 0.
+    // No client waits for the responses, so address them to member 0, which does not exist.
     const NO_MEMBER: AnswerTo = AnswerTo { member: 0, boot: 0 };
 
     let base = state.applied_index;
@@ -286,8 +287,8 @@ pub fn replay(
             flush_all(&mut state.mvcc, None, catalog, store)?;
             evict_all(&mut state.mvcc, resident_bytes / 2, catalog, store)?;
 
-            // The index cannot leave memory, and may itself exceed the budget. Without some room above what is left,
-            // every check would then cause a flush.
+            // The key index cannot be evicted, and may itself exceed the budget. Keep the threshold well above the
+            // remaining bytes, or every check would cause another flush.
             let remaining_bytes = state.mvcc.resident_bytes();
             evict_above_bytes = resident_bytes.max(remaining_bytes.saturating_add(resident_bytes / 4));
         }

@@ -1,8 +1,8 @@
 //! Restores the state from the database's checkpoint, and rebuilds the database from a snapshot.
 //!
-//! [`restore`] is the usual way, and reads only the keys. [`rebuild`] is for a database that is lost, or older than a
-//! snapshot from the leader. It copies the snapshot into a new database, and then takes the usual way. So every state
-//! passes the same checks.
+//! A member usually starts with [`restore`], which reads only the keys. [`rebuild`] is for a database that is lost, or
+//! is older than a snapshot from the leader. It copies the snapshot into a new database and then calls [`restore`], so
+//! every state passes the same checks.
 
 use crate::apply::state::State;
 use crate::disk::Disk;
@@ -16,14 +16,15 @@ use crate::store::catalog::{Catalog, Sizes};
 use crate::store::checkpoint::Checkpoint;
 use crate::store::tally::Tally;
 
-/// Restores the state of a loaded checkpoint from its key frames. No value is in memory afterwards.
+/// Restores the state of a loaded checkpoint. It reads only the frames with the keys, so no value is in memory
+/// afterwards.
 ///
 /// The generations that the checkpoint does not list are removed from the store, but only once the state is known to be
 /// whole.
 ///
 /// # Errors
 ///
-/// [`Fatal::EngineLost`] if a key frame is damaged, or the records do not have the checkpoint's sums.
+/// [`Fatal::EngineLost`] if a key frame is damaged, or if the records do not match the checkpoint's checksums.
 pub fn restore(store: &impl Store, mut checkpoint: Checkpoint, sizes: Sizes) -> Result<(State, Catalog), Fatal> {
     let mut restore = Restore::new(checkpoint.meta.revision, checkpoint.meta.compact_revision)?;
     checkpoint.read_keys(store, &mut |head| restore.push(head))?;
@@ -32,7 +33,8 @@ pub fn restore(store: &impl Store, mut checkpoint: Checkpoint, sizes: Sizes) -> 
     whole::check(&checkpoint.meta, checkpoint.tally, &restored)?;
     checkpoint.remove_others(store)?;
 
-    // The database still has the records that no sweep had removed. They are not in the index, so no sweep ever would.
+    // The database may contain compacted records that had not been swept yet. They were left out of the index, so no
+    // later sweep would find them. Mark them as dead now.
     let Restored { mvcc, attachments, compacted } = restored;
     let mut catalog = Catalog::of(sizes, checkpoint.generations);
     catalog.remove(&compacted);
@@ -48,7 +50,7 @@ pub fn restore(store: &impl Store, mut checkpoint: Checkpoint, sizes: Sizes) -> 
 ///
 /// # Errors
 ///
-/// [`Fatal::Corrupt`] if a chunk is damaged, and those of [`restore`].
+/// [`Fatal::Corrupt`] if a chunk is damaged, or any error of [`restore`].
 pub fn rebuild<D: Disk>(
     store: &impl Store,
     disk: &D,

@@ -1,9 +1,9 @@
-//! Decides whether records are the whole of a state, with its history.
+//! Checks that restored records are exactly the records of a state, including its history.
 //!
-//! A checkpoint and a manifest record a tally of all records and a sum over the newest ones, at a time when the member
-//! had them all. Every state that is read from files passes this comparison: at a start, in a repair, an export or a
-//! restore. A count of records, or a run of revisions without a gap, proves nothing, since compaction leaves gaps and
-//! garbage.
+//! Each checkpoint and manifest stores the tally of all records and the content sum of the live keys. Both were
+//! computed while the member still had every record. Every state that is read from files is compared with them: at a
+//! start, and in a repair, an export or a restore. Counting the records or looking for gaps in the revisions would
+//! prove nothing, since compaction leaves both gaps and garbage.
 
 use crate::mvcc::Restored;
 use crate::outcome::Fatal;

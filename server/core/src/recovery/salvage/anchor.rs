@@ -1,8 +1,8 @@
-//! Finds the *anchor*: the entry of the WAL up to which the database's records have all changes to keys.
+//! Finds the *anchor*: the last WAL entry whose changes to keys are already in the database.
 //!
-//! The database may have records that were flushed after its last checkpoint. A record names its revision, but not the
-//! entry that made it. A replay must go on right after that entry, or it would apply changes twice or skip them. So the
-//! newest records are looked for among the puts in the WAL.
+//! The database may contain records that were flushed after its last checkpoint. A record stores its revision, but not
+//! the index of the entry that wrote it. A replay must resume right after the entry that wrote the newest record, or it
+//! would repeat or skip changes. To find that entry, we match the newest records against the puts in the WAL.
 
 use super::intact_copies::{Copies, record_with_value};
 use super::log::Log;
@@ -16,16 +16,16 @@ use crate::types::entry::Entry;
 use crate::types::{Index, Revision};
 use std::collections::BTreeMap;
 
-/// The records to look for, by their keys. Those of each key ascend.
+/// The records to look for, grouped by key. Each key's records are in revision order.
 type Candidates<'a> = BTreeMap<&'a [u8], Vec<&'a Head>>;
 
-/// A record, and the entry that has made it.
+/// A record, and the entry that wrote it.
 struct Match {
     revision: Revision,
     index: Index,
 }
 
-/// Finds the anchor for the ascending `records`, which the entries behind `after` have made.
+/// Finds the anchor for `records`, which ascend and were written by entries with an index above `after`.
 pub(super) fn find(
     records: &[Revision],
     copies: &Copies,
@@ -48,7 +48,8 @@ pub(super) fn find(
         Ok(())
     })?;
 
-    // If no intact entry has made the newest record, the next lost entries have.
+    // If no intact entry matches the newest record, assume that the first run of lost entries after the last match
+    // wrote it.
     let is_newest_matched = newest_puts.first().is_some_and(|head| head.summary.revision == newest_match.revision);
     match log.lost_after(newest_match.index).first() {
         Some(lost) if !is_newest_matched => Ok(*lost.end()),
@@ -57,7 +58,8 @@ pub(super) fn find(
 }
 
 impl Match {
-    /// Moves on to `entry` if it has made a newer record. An entry that repeats an earlier batch has not.
+    /// Moves the match to `entry` if that entry wrote a newer record than the current match. A duplicate of an earlier
+    /// batch matches no newer record, and so is ignored.
     fn advance(&mut self, entry: &Entry, candidates: &Candidates<'_>) {
         let Ok(batch) = command::decode(&entry.data) else { return };
 
@@ -74,7 +76,7 @@ impl Match {
     }
 }
 
-/// Whether a put of `value` at the time `wall_ms` gives the record with this `head`.
+/// Whether a put of `value` at the time `wall_ms` yields the record whose checksum and stamp are in `head`.
 fn is_made_by(head: &Head, value: &[u8], wall_ms: i64) -> bool {
     let has_same_time = head.stamp.wall_ms().is_none_or(|stamped_ms| stamped_ms == wall_ms);
     has_same_time && record_with_value(head, value).is_some()

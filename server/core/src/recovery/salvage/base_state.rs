@@ -1,10 +1,11 @@
 //! Decides which of the known records belong to a *base*: the state of a checkpoint or a manifest.
 //!
-//! The member's files also have records that a compaction had removed by the time of the base, so a base cannot take
-//! them all. It knows how many records each of its frames or chunks had, and so has a [`Slot`] for each record. An
-//! intact frame or chunk fills its slots. The slots of a damaged one get the known records between its neighbours.
+//! The member's files also contain records that had been compacted by the time of the base, so not every known record
+//! belongs to it. But the base states how many records each of its frames or chunks contained, which gives one [`Slot`]
+//! for each record. An intact frame or chunk tells the revisions of its slots. The slots of a damaged one are filled
+//! with the known records whose revisions lie between its intact neighbours.
 //!
-//! That is a guess, and [`whole::check`] decides whether it is right.
+//! The result is a guess, which [`whole::check`] verifies against the base's checksums.
 
 use super::intact_copies::Copies;
 use crate::mvcc::{Mvcc, Restored};
@@ -40,7 +41,7 @@ pub(super) enum Files {
 /// Invariant: without `doubts`, the `revisions` are proven to be exactly those that the base retains.
 #[derive(Default)]
 pub(super) struct Selection {
-    /// Ascending. Each has a head, but its value may be lost.
+    /// Ascending. The key and checksum (the *head*) of each of these records is known, but its value may be lost.
     pub(super) revisions: Vec<Revision>,
     /// Ascending ranges of main revisions in which records may be missing, or may not belong to the base.
     pub(super) doubts: Vec<RangeInclusive<i64>>,
@@ -55,7 +56,7 @@ impl From<Manifest> for Base {
 }
 
 impl Base {
-    /// The revisions of the base's records, if they are proven whole, and each has an intact copy.
+    /// The revisions of the base's records, if the list is proven to be complete and each record has an intact copy.
     pub(super) fn whole_revisions(&self, copies: &Copies) -> Option<Vec<Revision>> {
         let Selection { revisions, doubts, .. } = self.select(copies);
         let is_whole = doubts.is_empty() && revisions.iter().all(|revision| copies.has_value(*revision));
@@ -71,8 +72,8 @@ impl Base {
             return Selection { revisions: indexed.retained, ..Selection::default() };
         }
 
-        // An intact frame can be left from another generation that once had the same number. So the revisions may be
-        // out of range or out of order.
+        // An intact frame may be a leftover from an earlier generation with the same id. So the revisions may be out of
+        // range or out of order.
         selection.revisions.retain(|revision| revision.main <= self.meta.revision);
         selection.revisions.sort_unstable();
         selection.revisions.dedup();
@@ -117,7 +118,8 @@ impl Base {
     }
 }
 
-/// The slots of a chunk. Its tally confirms either the records in its file, or all known records in its range.
+/// The slots of a chunk. Their revisions are known if the chunk's tally matches either the records that were decoded
+/// from its file, or all known records in its range.
 fn chunk_slots(chunk: &Chunk, copies: &Copies) -> Vec<Slot> {
     let in_file = copies.revisions_in_chunk(&chunk.name());
     let in_range = copies.revisions_in(chunk.first..=chunk.last);
@@ -130,12 +132,12 @@ fn chunk_slots(chunk: &Chunk, copies: &Copies) -> Vec<Slot> {
     vec![Slot { revision: None, is_live: true }; chunk.tally.records as usize]
 }
 
-/// Two answers to which records a base has.
+/// A first and a second choice for the records of a base.
 #[derive(Default)]
 struct Guess {
     /// The most likely records.
     likely: Vec<Revision>,
-    /// All records that may belong to the base, in case the likely ones are not whole.
+    /// All records that may belong to the base. They are used if `likely` fails the check.
     fallback: Selection,
 }
 
@@ -149,7 +151,7 @@ impl Guess {
     fn add_unknown(&mut self, slots: &[Slot], after: Revision, before: Revision, copies: &Copies) {
         let candidates = copies.revisions_between(after, before);
 
-        // With one candidate for each slot, the slots tell which candidates are dead.
+        // If there are exactly as many candidates as slots, they pair up in order, and we can skip the dead ones.
         let matches_slots = candidates.len() == slots.len();
         for (number, candidate) in candidates.iter().enumerate() {
             if !matches_slots || slots[number].is_live {
@@ -166,7 +168,7 @@ impl Guess {
     }
 }
 
-/// The index of keys that some records make.
+/// A key index that was built from a selection of records.
 pub(super) struct Indexed {
     pub(super) restored: Restored,
     /// The records that the state's compaction has not removed.
@@ -177,7 +179,7 @@ pub(super) struct Indexed {
 ///
 /// # Errors
 ///
-/// Those of [`Mvcc::restore`], if no history can have had exactly these records.
+/// Fails if [`Mvcc::restore`] finds the records inconsistent.
 pub(super) fn build_index(meta: &StateMeta, mut revisions: Vec<Revision>, copies: &Copies) -> Result<Indexed, Fatal> {
     let heads = revisions.iter().filter_map(|revision| copies.head(*revision)).cloned();
     let mut restored = Mvcc::restore(meta.revision, meta.compact_revision, heads)?;
@@ -205,7 +207,7 @@ fn gap_between(previous: Revision, next: Revision) -> Option<RangeInclusive<i64>
     let next_main = next.main;
     let first = next_main.min(previous.main + 1);
 
-    // The transaction of `next` is part of the gap if it lacks an earlier change.
+    // Include the transaction of `next` in the gap if the change just before `next` in that transaction is missing.
     let lacks_earlier_change = next.sub > 0 && next != Revision::new(previous.main, previous.sub + 1);
     let last = if lacks_earlier_change { next_main } else { next_main - 1 };
     (first <= last).then_some(first..=last)

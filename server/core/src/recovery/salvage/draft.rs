@@ -1,10 +1,11 @@
-//! Makes a valid state from records that are not known to be whole.
+//! Makes a valid state from a set of records that may be incomplete.
 //!
-//! A snapshot must pass the checks of a restore: the versions of each key follow each other, and the sums fit. Records
-//! with gaps do not. So a [`Draft`] drops what cannot be kept, and computes the sums anew.
+//! A snapshot must pass the checks of a restore: the versions of each key must be consecutive, and the checksums must
+//! match. An incomplete set of records fails them. So a [`Draft`] starts from a *base* (an intact checkpoint or
+//! manifest), drops the records that cannot be kept, and recomputes the checksums.
 //!
-//! Invariant: the new sums say nothing about the original state, so every step that may change the state adds a
-//! [`Loss`].
+//! Invariant: every step that may make the state differ from the original adds a [`Loss`]. The recomputed checksums
+//! could not reveal the difference.
 
 use super::anchor;
 use super::base_state::{Indexed, Selection, build_index, find_gaps, ranges_contain};
@@ -39,10 +40,10 @@ impl Draft {
         Self { meta, selection, losses }
     }
 
-    /// Drops the doubtful records that the base's compaction had removed.
+    /// Drops the compacted records from the revision ranges in which the selection is in doubt.
     ///
-    /// Of a key's records up to the compaction, only the newest can have survived. If no later record of the key is
-    /// known, even that one may have been deleted, since a compaction removes tombstones, too.
+    /// Among a key's records up to the compact revision, only the newest can have survived. If no later record of the
+    /// key is known, the key may even have been deleted: the compaction would have removed the tombstone, too.
     pub(super) fn drop_compacted(&mut self, copies: &Copies) {
         let compact_revision = self.meta.compact_revision;
         let Selection { revisions, doubts, .. } = &mut self.selection;
@@ -78,14 +79,15 @@ impl Draft {
         }
     }
 
-    /// Adds the known records that are newer than the base, and moves the state on to the entry that has made the last.
+    /// Adds the known records that are newer than the base, and advances the state to the *anchor*: the WAL entry that
+    /// wrote the last of them.
     pub(super) fn add_newer_records(&mut self, copies: &Copies, log: &Log<'_, impl Disk>) -> Result<(), Fatal> {
         let base_revision = self.meta.revision;
         let newer = copies.revisions_between(Revision::new(base_revision, u32::MAX), Revision::new(i64::MAX, 0));
         let Some(last_revision) = newer.last().map(|last| last.main) else { return Ok(()) };
         self.losses.push(Loss::Proof(base_revision));
 
-        // The records have the changes to keys. All other changes up to the anchor must come from the entries.
+        // The records contain only the changes to keys. All other changes up to the anchor must be replayed.
         let anchor = anchor::find(&newer, copies, log, self.meta.applied_index)?;
         for lost in log.lost_after(self.meta.applied_index) {
             if *lost.end() <= anchor {
@@ -102,7 +104,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Drops the records that cannot be kept. After any loss, it makes `meta` fit the remaining records.
+    /// Drops the records that cannot be kept. If anything was lost, it adjusts `meta` to the remaining records.
     pub(super) fn make_valid(&mut self, copies: &Copies) -> Result<(), Fatal> {
         let has_all_values = self.drop_lost_values(copies);
         if self.losses.is_empty() {
@@ -148,7 +150,7 @@ impl Draft {
         build_index(&self.meta, revisions, copies)
     }
 
-    /// Grants the leases that `live` records have and the state lacks.
+    /// Grants each lease that a `live` record refers to, but that is missing from the state.
     fn grant_missing_leases(&mut self, live: &[&Head]) {
         let granted: BTreeSet<i64> = self.meta.leases.iter().map(|lease| lease.id).collect();
         let used: BTreeSet<i64> = live.iter().map(|head| head.lease).filter(|id| *id != 0).collect();
@@ -174,9 +176,9 @@ fn live_heads<'a>(revisions: &[Revision], copies: &'a Copies) -> Vec<&'a Head> {
     newest_by_key.into_values().filter(|head| !head.summary.tombstone).collect()
 }
 
-/// Applies to `meta` what the intact entries up to `last` do besides changing keys.
+/// Replays the intact entries up to `last` on `meta`, leaving out the commands that change keys.
 fn replay_without_keys(meta: StateMeta, log: &Log<'_, impl Disk>, last: Index) -> Result<StateMeta, Fatal> {
-    // No client waits for the responses, and no member has the id 0.
+    // No client waits for the responses, so address them to member 0, which does not exist.
     const NO_MEMBER: AnswerTo = AnswerTo { member: 0, boot: 0 };
 
     let after = meta.applied_index;
@@ -185,7 +187,7 @@ fn replay_without_keys(meta: StateMeta, log: &Log<'_, impl Disk>, last: Index) -
 
     log.visit(after, last, |entries| {
         for entry in entries {
-            // `apply` refuses a gap, so the state is moved over any lost entries.
+            // `apply` refuses a gap, so advance the applied index past any lost entries.
             state.applied_index = entry.index - 1;
             apply(&mut state, &without_key_commands(entry)?, NO_MEMBER, &AllInMemory, &mut Outcomes::default())?;
         }

@@ -1,10 +1,11 @@
-//! Infers lost records from the requests in the WAL, where no state is left to replay them on.
+//! Infers lost records from the requests in the WAL, when the state on which to replay these requests is lost too.
 //!
-//! A request does not say whether it has succeeded, or which revision it has made. But a write that succeeds makes
-//! exactly one revision. So the requests that made the records on both sides of a gap are looked up. If as many writes
-//! lie between these two as revisions are missing, all of the writes have succeeded, in that order.
+//! A logged request does not say whether it succeeded, or which revision it got. But a successful write takes exactly
+//! one revision. So we look up the two requests that wrote the records just before and after a gap. If the number of
+//! writes between them equals the number of missing revisions, all of these writes succeeded, in that order.
 //!
-//! No checksum confirms an inferred record, so the caller must list it unless a base's tally does.
+//! No checksum confirms an inferred record. The caller must report it as unconfirmed, unless the tally of a checkpoint
+//! or manifest proves it right.
 
 use super::intact_copies::{Copies, record_with_value};
 use super::log::Log;
@@ -73,7 +74,7 @@ struct Put {
 }
 
 impl Write {
-    /// Stands for whatever lost entries have written. No gap is filled across it.
+    /// A placeholder for the writes in lost entries. A gap whose writes include it is never filled.
     fn unknown() -> Self {
         Self { wall_ms: 0, changes: Vec::new(), is_plain_put: false }
     }
@@ -84,7 +85,8 @@ impl Write {
         let known_changes = match request {
             Request::Put(put) => Change::of_put(put).map(|change| vec![change]),
             Request::DeleteRange(delete) => Change::of_delete(delete).map(|change| vec![change]),
-            // The changes of a transaction are known only if its condition decides between them and none.
+            // A transaction's changes are known only if its failure branch cannot write. If it then took a revision,
+            // the success branch must have run.
             Request::Txn(txn) if txn.failure.iter().any(may_write) => None,
             Request::Txn(txn) if txn.success.iter().any(may_write) => Change::of_branch(txn.success),
             Request::LeaseRevoke(_) | Request::LeaseExpire(_) => None,
@@ -93,8 +95,8 @@ impl Write {
         Some(Self { wall_ms, changes: known_changes.unwrap_or_default(), is_plain_put })
     }
 
-    /// Whether the first change of this write gives the record with this `head`.
-    fn has_made(&self, head: &Head) -> bool {
+    /// Whether this write's first change yields the record whose key, checksum and stamp are in `head`.
+    fn produces(&self, head: &Head) -> bool {
         let Some(change) = self.changes.first() else { return false };
         let has_other_time = head.stamp.wall_ms().is_some_and(|wall_ms| wall_ms != self.wall_ms);
         if has_other_time || change.key[..] != *head.record.key() {
@@ -133,7 +135,8 @@ impl Change {
             }
         }
 
-        // A delete may have found no key. Beside other changes, the count of revisions would not show that.
+        // A delete changes nothing if its key is missing. If the transaction has other changes, it takes a revision
+        // either way, so we cannot tell whether the delete took effect.
         let has_delete = changes.iter().any(|change| change.put.is_none());
         if has_delete && changes.len() > 1 {
             return None;
@@ -177,7 +180,7 @@ fn read_writes(log: &Log<'_, impl Disk>, last: Index) -> Result<Vec<Write>, Fata
     Ok(writes)
 }
 
-/// Drops the deletes of keys that no known put or record has. Such a delete makes no revision.
+/// Drops the deletes of keys that appear in no known put or record. Deleting a missing key takes no revision.
 fn drop_futile_deletes(writes: &mut Vec<Write>, copies: &Copies) {
     let mut written_keys: BTreeSet<Vec<u8>> = copies.heads().map(|head| head.record.key().to_vec()).collect();
     for change in writes.iter().flat_map(|write| &write.changes) {
@@ -195,7 +198,7 @@ fn drop_futile_deletes(writes: &mut Vec<Write>, copies: &Copies) {
 /// The writes that led to a state, in order.
 struct History<'a> {
     writes: &'a [Write],
-    /// The places in `writes`, by the first key that each write changes.
+    /// The indexes into `writes`, grouped by the first key that each write changes.
     places_by_key: BTreeMap<&'a [u8], Vec<usize>>,
     /// The state's revision.
     last_revision: i64,
@@ -212,25 +215,25 @@ impl<'a> History<'a> {
         Self { writes, places_by_key, last_revision }
     }
 
-    /// The writes that have made the revisions in `gap`, if they are certain. If the WAL begins within the gap, they
-    /// are those of its last revisions.
+    /// The writes that produced the revisions in `gap`, if they can be identified with certainty. If the WAL begins
+    /// within the gap, the result covers only the gap's last revisions.
     fn writes_in(&self, gap: &RangeInclusive<i64>, copies: &Copies) -> Option<&'a [Write]> {
         let writes = self.writes;
         let first_record_of = |main: i64| copies.head(Revision::new(main, 0));
 
-        // Find the write behind the gap, and count back one write for each missing revision.
+        // Find the first write after the gap, and count back one write for each missing revision.
         let end = if *gap.end() == self.last_revision {
             writes.len()
         } else {
-            self.place_of_only_maker(first_record_of(gap.end() + 1)?)?
+            self.find_unique_write(first_record_of(gap.end() + 1)?)?
         };
         let start = end.saturating_sub(gap.clone().count());
         let matched = &writes[start..end];
 
-        // The count must arrive at the write before the gap. If the WAL begins later, nothing shows whether a condition
-        // has failed, so no write may have one.
+        // If no write has failed, the count ends right after the write that precedes the gap. If the WAL does not reach
+        // back that far, we cannot check this, so accept only unconditional puts.
         let have_all_succeeded = if start > 0 {
-            writes[start - 1].has_made(first_record_of(gap.start() - 1)?)
+            writes[start - 1].produces(first_record_of(gap.start() - 1)?)
         } else {
             matched.iter().all(|write| write.is_plain_put)
         };
@@ -238,11 +241,11 @@ impl<'a> History<'a> {
         (have_all_succeeded && are_changes_known).then_some(matched)
     }
 
-    /// The place of the write that has made the record with this `head`, if exactly one write fits.
-    fn place_of_only_maker(&self, head: &Head) -> Option<usize> {
+    /// The index of the write that produced the record with this `head`, if exactly one write matches.
+    fn find_unique_write(&self, head: &Head) -> Option<usize> {
         let places = self.places_by_key.get(head.record.key())?;
-        let makers: Vec<usize> = places.iter().copied().filter(|place| self.writes[*place].has_made(head)).collect();
-        match makers[..] {
+        let matches: Vec<usize> = places.iter().copied().filter(|place| self.writes[*place].produces(head)).collect();
+        match matches[..] {
             [only] => Some(only),
             _ => None,
         }

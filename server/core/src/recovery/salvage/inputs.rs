@@ -1,4 +1,4 @@
-//! What a salvage reads, and where it writes.
+//! The inputs and the working space of a *salvage*, which recovers a state from a member's damaged files.
 
 use crate::disk::File;
 use std::io;
@@ -11,7 +11,7 @@ pub trait Remains {
     /// The numbers of the generations.
     fn generations(&self) -> Vec<u64>;
 
-    /// Opens the engine's file of a generation. The blocks lie in it in any order, between the engine's own bytes.
+    /// Opens the storage engine's file for a generation. It contains the blocks in any order, mixed with engine data.
     fn open(&self, generation: u64) -> io::Result<impl File>;
 
     /// Reads the blocks of a generation through the engine, and concatenates them.
@@ -26,7 +26,7 @@ pub struct Damaged<'a, D> {
     pub wal: &'a str,
     /// The snapshots' folder on that disk.
     pub snapshots: &'a str,
-    /// Whether the WAL's file `vouched` has been durable. Early versions had none.
+    /// Whether the WAL's file `vouched` is known to have existed durably. Early versions of Mechi did not write it.
     pub has_had_vouched: bool,
     /// The member's id; 0 if that is not known.
     pub member_id: u64,

@@ -1,11 +1,11 @@
-//! An index of every record that the member's files still know, with the place of an intact copy.
+//! An index of every record that can still be found in the member's files, with the location of an intact copy.
 //!
-//! A record's *head* has its key, its revision and the checksum of the whole record. A head is learned from an intact
-//! key frame, value frame or chunk. The value may then come from anywhere, since the head confirms it: from a damaged
-//! frame, a damaged chunk, or a request in the WAL.
+//! A record's *head* contains its key, its revision and the checksum of the whole record. Heads are taken from intact
+//! frames and chunks. The value may then come from a damaged frame, a damaged chunk or a request in the WAL, since it
+//! can be verified against the head's checksum.
 //!
 //! The data may be larger than memory. So for a value in an intact frame or chunk, the index notes only the file, and
-//! [`Reader`] reads that again.
+//! [`Reader`] reads the file again when the value is needed.
 
 use super::inputs::Remains;
 use super::log::Log;
@@ -57,7 +57,7 @@ pub(super) enum Source {
     Chunk(Origin, String),
 }
 
-/// Who has written a chunk, and so in which folder it is.
+/// Whether the member or the salvage has written a chunk. This determines the chunk's folder.
 #[derive(Clone, Copy)]
 pub(super) enum Origin {
     Member,
@@ -129,7 +129,7 @@ impl Copies {
 
     /// Reads the member's damaged chunks again, and adds those in which only one bit has flipped.
     ///
-    /// Of the other damaged chunks, it returns the records before the damage. No checksum confirms these.
+    /// Returns the records that precede the damage in the chunks that it cannot correct. No checksum confirms them.
     pub(super) fn correct_chunks(&mut self, disk: &impl Disk, dir: &str) -> Vec<Entry> {
         let damaged = self.chunks.iter().filter(|(_, content)| !content.is_intact);
         let damaged_names: Vec<String> = damaged.map(|(name, _)| name.clone()).collect();
@@ -152,7 +152,7 @@ impl Copies {
         unconfirmed
     }
 
-    /// Adds a record without confirming it, unless another file has its head.
+    /// Adds a record without verifying it, unless a record with its revision is known already.
     pub(super) fn add_if_unknown(&mut self, entry: Entry) {
         let revision = entry.revision;
         let value = Value::InMemory(entry.record.clone());
@@ -168,8 +168,8 @@ impl Copies {
             let head = Head::from(entry).without_value();
             let revision = head.summary.revision;
 
-            // An equal record from an earlier source stays, since the database has stamps that a chunk may lack. A
-            // different one is replaced, since the database may be another member's.
+            // The database is read before the chunks. If both contain the same record, keep the database's copy, since
+            // a chunk may lack the stamp. If they differ, prefer the chunk's: the database may be another member's.
             let earlier = self.records.get(&revision);
             let has_equal = earlier.is_some_and(|known| known.head.summary == head.summary && !known.value.is_lost());
             if !has_equal {
@@ -178,7 +178,7 @@ impl Copies {
         }
     }
 
-    /// Takes lost values from the records of a damaged frame or chunk, as far as their heads confirm them.
+    /// Recovers lost values from the records of a damaged frame or chunk, if these match the known checksums.
     fn add_doubtful(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             let Some(known) = self.records.get_mut(&entry.revision) else { continue };
@@ -188,8 +188,8 @@ impl Copies {
         }
     }
 
-    /// Searches the file of generation `id` for lost records that are stored without compression. This finds those
-    /// behind the damage in their frame.
+    /// Searches the raw file of generation `id` for lost records that are stored without compression. This finds
+    /// records that come after the damage in their frame, where decoding has stopped.
     fn add_uncompressed(&mut self, database: &impl Remains, id: u64) {
         let mut wanted_by_key = self.wanted_by_key();
         if wanted_by_key.is_empty() {
@@ -222,7 +222,7 @@ impl Copies {
     }
 }
 
-/// Questions to the index.
+/// Querying the index.
 impl Copies {
     /// The head of a record, if any file has it.
     pub(super) fn head(&self, revision: Revision) -> Option<&Head> {
@@ -326,7 +326,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Brings the source with this `number` into memory, in place of the last one of its kind.
+    /// Loads the source with this `number`. It replaces the previously loaded generation or chunk, respectively.
     fn loaded(&mut self, number: usize, load: impl FnOnce(&Source) -> Vec<Entry>) -> &mut LoadedSource {
         let source = &self.copies.sources[number];
         let loaded = match source {
@@ -357,7 +357,8 @@ pub(super) fn record_with_value(head: &Head, value: &[u8]) -> Option<Record> {
     (entry.summary() == summary).then_some(entry.record)
 }
 
-/// Finds the frames of a generation. Only the engine can put a frame of several blocks together.
+/// Finds the frames of a generation in its raw file. The blocks of a multi-block frame are scattered in that file, so
+/// if there is such a frame, the generation is also read through the storage engine.
 pub(super) fn carve_generation(database: &impl Remains, id: u64) -> Carved {
     let mut carved = Carved::default();
     carved.scan(id, &read_generation(database, id), Layout::Scattered);
@@ -376,7 +377,7 @@ pub(super) fn carve_chunk(disk: &impl Disk, dir: &str, name: &str) -> CarvedChun
 fn read_generation(database: &impl Remains, id: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     if let Ok(file) = database.open(id) {
-        // After an error, the bytes before it still count.
+        // Ignore a read error: the bytes that were read before it are still useful.
         let _ = sectors::read_into(&file, &mut bytes);
     }
     bytes

@@ -1,10 +1,10 @@
 //! The entries that are left in a damaged WAL.
 //!
-//! An ordinary start refuses a WAL with damage in its middle. A salvage reads on behind the damage, and takes every
+//! An ordinary start refuses a WAL with damage in its middle. A salvage continues past the damage, and takes every
 //! intact batch in the order of writing. The result is a log with gaps.
 //!
-//! A lost batch may have replaced earlier entries. So after damage, the uncommitted entries are kept only if the term
-//! has not changed.
+//! A lost batch may have replaced earlier, uncommitted entries, but only with entries from a new leader. So the
+//! uncommitted entries before the damage are kept only if the term after the damage is still the same.
 
 use super::wire_search::{self, Put};
 use crate::disk::sectors::Holes;
@@ -50,7 +50,7 @@ struct Place {
 pub(super) enum BitFlips {
     /// The batch is lost.
     CountAsDamage,
-    /// The bit is flipped back. Rarely, this takes other damage for a flipped bit.
+    /// The bit is flipped back. In rare cases, other damage is mistaken for a flipped bit.
     Correct,
 }
 
@@ -90,8 +90,8 @@ impl<'a, D: Disk> Log<'a, D> {
         log
     }
 
-    /// Forgets the uncommitted entries if `batch`, which is damaged or follows damage, shows another term. A new leader
-    /// may have replaced them in the lost records.
+    /// Forgets the uncommitted entries if the term in the header of `batch` differs from the newest entry's. `batch` is
+    /// damaged or follows damage, so the lost records may have replaced these entries with a new leader's.
     fn forget_possibly_replaced(&mut self, batch: &SeenBatch) {
         let (_, batch_term) = batch.last;
         if self.places.last_key_value().is_some_and(|(_, newest)| newest.term != batch_term) {
@@ -140,8 +140,8 @@ impl<'a, D: Disk> Log<'a, D> {
         lost
     }
 
-    /// Passes the intact entries behind `after` and up to `last` to `visit`. They come in ascending runs, each of which
-    /// has at least one entry and no gap.
+    /// Passes the intact entries with an index in `after + 1..=last` to `visit`. Each call gets a non-empty run of
+    /// consecutive entries, and the runs ascend.
     pub(super) fn visit(
         &self,
         after: Index,
@@ -214,7 +214,7 @@ struct Tail {
 }
 
 impl Tail {
-    /// Whether batches are missing between the last one and `batch`, in the segment of `batch`.
+    /// Whether batches are missing directly before `batch`, within its segment.
     fn has_gap_before(&self, batch: &SeenBatch) -> bool {
         batch.at.offset > 0 && self.end != Some(batch.at)
     }
@@ -226,7 +226,7 @@ impl Tail {
         }
     }
 
-    /// Whether the WAL may have had batches behind `end`.
+    /// Whether the WAL may have contained more batches after `self.end`.
     fn may_continue(&self, disk: &impl Disk, dir: &str) -> bool {
         let Some(end) = self.end else { return true };
         let Ok(vouched) = inspect::said(disk, dir) else { return true };

@@ -14,20 +14,22 @@ pub enum Loss {
     Deletion(Vec<u8>),
     /// The changes after this revision may be incomplete. They come from records that no tally covers.
     Proof(i64),
-    /// These entries are lost. The database may have their changes to keys, but not those to leases, users and members.
+    /// These entries are lost. Their changes to keys may be in the database, but their changes to leases, users and
+    /// members are missing.
     Metadata(RangeInclusive<Index>),
-    /// These entries are lost with all their changes. They followed this revision.
+    /// These entries are lost with all their changes. The number is the state's revision before them.
     Entries(RangeInclusive<Index>, i64),
     /// The WAL may have had more entries after this one.
     End(Index),
-    /// Keys have this lease, but its grant is lost. It was granted again.
+    /// Keys are attached to this lease, but its grant is lost. The salvage has granted it again.
     Lease(i64),
     /// The older versions of all keys up to this revision were dropped, since a history cannot have gaps.
     History(i64),
-    /// These entries were applied to incomplete data, after this revision. Their outcomes and revisions may differ from
-    /// the original ones.
+    /// These entries were applied to incomplete data, so their outcomes and revisions may differ from the original
+    /// ones. The number is the state's revision before them.
     Outcomes(RangeInclusive<Index>, i64),
-    /// No checksum confirms the records of these revisions. They come from a damaged chunk, or from their requests.
+    /// No checksum confirms the records of these revisions. They come from a damaged chunk, or were inferred from the
+    /// requests in the WAL.
     Confirmation(RangeInclusive<i64>),
     /// The damage in this segment of the WAL was corrected as one flipped bit, but may have been other damage.
     Correction(String),

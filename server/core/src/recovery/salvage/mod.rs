@@ -1,16 +1,16 @@
 //! Recovers a stopped member's state when neither its database nor its snapshots and WAL suffice alone.
 //!
 //! A record may be stored three times: in the database, in a chunk of a snapshot, and as a request in the WAL. Damage
-//! rarely hits all of them. The database also has each record's *head*, with its checksum, so a copy can be confirmed
-//! wherever it is found, even in a damaged file.
+//! rarely hits all of them. The database also stores each record's key and checksum, its *head*, separately. So a copy
+//! can be verified wherever it is found, even in a damaged file.
 //!
 //! A salvage starts from a *base*: a checkpoint or a manifest that is intact, though the files that it lists may not
 //! be. It looks for a copy of each record of the base, and writes these as a new snapshot. The tally that was recorded
 //! with the base proves that the result is whole.
 //!
-//! - [`Salvage::complete`] makes such a snapshot that the WAL continues, so that nothing is lost.
-//! - [`Salvage::partial`] is for when there is none. It saves the rest, and lists what is missing.
-//! - [`Evidence`] checks a WAL against the other files. Every start uses it, also one without damage.
+//! - [`Salvage::complete`] makes a snapshot from which the WAL continues without a gap, so that nothing is lost.
+//! - [`Salvage::partial`] is the fallback if that is impossible. It saves what it can, and lists what is missing.
+//! - [`Evidence`] checks a WAL against the other files. Every start uses it, even if nothing is damaged.
 //!
 //! Invariant: the member's own files are only read. All writes go to the [`Scratch`].
 
@@ -60,7 +60,7 @@ pub struct Salvage<'a, D, R, O, S> {
     scratch: Scratch<'a, O, S>,
     /// Oldest first.
     bases: Vec<Base>,
-    /// Whether the database's checkpoint shows that it is of another cluster. Its records are ignored then.
+    /// Whether the database's checkpoint belongs to another cluster. If so, the database's records are ignored.
     is_database_foreign: bool,
     /// `None` until [`Salvage::search_files`] has run, which reads all of the member's data.
     findings: Option<Findings<'a, D>>,
@@ -72,7 +72,7 @@ struct Findings<'a, D> {
     log: Log<'a, D>,
 }
 
-/// A WAL that continues some state, and agrees with the [`Evidence`] as far as that shows without a replay.
+/// A WAL that continues some state, and has passed all checks of the [`Evidence`] that need no replay.
 struct Continuation {
     wal: Recovered,
     /// The newest revision in the member's other files. The state or a replay of the WAL must reach it.
@@ -100,7 +100,7 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
     ///
     /// # Errors
     ///
-    /// Those of the scratch disk.
+    /// Fails if the snapshot cannot be written to the scratch disk.
     pub fn newest(&mut self) -> Result<Option<Manifest>, Fatal> {
         self.search_files();
 
@@ -116,7 +116,7 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
     ///
     /// # Errors
     ///
-    /// Those of the scratch disk and store.
+    /// Any error of the scratch disk or the scratch store.
     pub fn complete(&mut self) -> Result<Option<Manifest>, Fatal> {
         if self.is_wal_foreign() {
             return Ok(None);
@@ -126,8 +126,8 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
             return Ok(None);
         }
 
-        // The newest whole base may lie before damage in the WAL. A replay up to the damage makes further copies of
-        // records, which may complete a newer base.
+        // The WAL may be damaged after the newest whole base. Replaying it up to the damage recreates more records,
+        // which may be the ones that a newer base is missing.
         let mut snapshot = self.newest()?;
         let is_continued = snapshot.as_ref().is_some_and(|manifest| self.continuation(&manifest.meta).is_some());
         if !is_continued {
@@ -143,12 +143,12 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
         }
     }
 
-    /// Puts a snapshot that this salvage has `written` into the scratch store, in place of all that is there. Without a
-    /// snapshot, the result is the empty state.
+    /// Clears the scratch store, and loads a snapshot that this salvage has `written` into it. Without a snapshot, the
+    /// result is the empty state.
     ///
     /// # Errors
     ///
-    /// Those of the scratch disk and store.
+    /// Any error of the scratch disk or the scratch store.
     pub fn load(&self, written: Option<&Manifest>) -> Result<(State, Catalog), Fatal> {
         let Scratch { disk, dir, store, .. } = self.scratch;
         store.retain(&[])?;
@@ -161,23 +161,27 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
         Ok((state, catalog))
     }
 
-    /// Whether the WAL and the member's other files are of different clusters.
+    /// Whether the WAL and the member's other files belong to different clusters.
     ///
-    /// Only the WAL's first entries show its cluster. So it is read without a snapshot, which would let it drop them.
+    /// Only the WAL's first entries identify its cluster. The WAL is therefore read as if there were no snapshot, since
+    /// the reader may drop the entries that a snapshot covers.
     fn is_wal_foreign(&self) -> bool {
         let Damaged { disk, wal: dir, .. } = self.member;
-        inspect::recovered(disk, dir, None, 0).is_ok_and(|wal| self.evidence.check_origin(disk, &wal).is_err())
+        let memory_bytes = 0;
+        let recovered = inspect::recovered(disk, dir, None, memory_bytes);
+        recovered.is_ok_and(|wal| self.evidence.check_origin(disk, &wal).is_err())
     }
 
     /// Reads the WAL as if there were a snapshot of the state `meta`. Returns `None` if a start would refuse it.
     fn continuation(&self, meta: &StateMeta) -> Option<Continuation> {
         let Damaged { disk, wal: dir, .. } = self.member;
-        let wal = inspect::recovered(disk, dir, Some((meta.applied_index, meta.applied_term)), 0).ok()?;
+        let memory_bytes = 0;
+        let wal = inspect::recovered(disk, dir, Some((meta.applied_index, meta.applied_term)), memory_bytes).ok()?;
         let wanted_revision = self.evidence.check_wal(disk, &wal).ok()?;
         Some(Continuation { wal, wanted_revision })
     }
 
-    /// Whether a written snapshot and the WAL after it together have every revision that another file has.
+    /// Whether the `written` snapshot, followed by the WAL, reaches the newest revision found in any other file.
     fn is_completed_by_wal(&self, written: &Manifest) -> Result<bool, Fatal> {
         let Some(Continuation { wal, wanted_revision }) = self.continuation(&written.meta) else { return Ok(false) };
         if written.meta.revision >= wanted_revision {
@@ -252,7 +256,7 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
         let log = &self.findings().log;
         let last_intact = log.lost_after(after).first().map_or(log.last, |lost| lost.start() - 1);
 
-        // The WAL records its commit index late. An entry that a base has applied is committed, too.
+        // The WAL's commit index may lag, so also treat every entry that a base has applied as committed.
         let last_applied = self.bases.last().map_or(0, |base| base.meta.applied_index);
         last_intact.min(log.commit.max(last_applied))
     }
@@ -280,15 +284,15 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
     }
 }
 
-/// Whether the `checkpoint` of a database is of another cluster than the member or its `manifests`.
+/// Whether a database's `checkpoint` belongs to a different cluster than the member or its `manifests`.
 fn is_foreign(checkpoint: &StateMeta, cluster_id: u64, manifests: &[Manifest]) -> bool {
-    // A value of 0 is not known, and so shows nothing.
+    // 0 means unknown, which is no evidence of a difference.
     let differ = |one: u64, other: u64| one != 0 && other != 0 && one != other;
     differ(checkpoint.cluster_id, cluster_id)
         || manifests.iter().any(|manifest| differ(manifest.meta.founding.into(), checkpoint.founding.into()))
 }
 
-/// A running member waits for space on a full disk. A salvage cannot, and fails.
+/// Makes a full disk fatal. A running member would wait for space, but a salvage cannot.
 fn into_fatal(error: snapshot::Error) -> Fatal {
     match error {
         snapshot::Error::Full(source) => Fatal::Io { context: "write the salvaged records".into(), source },

@@ -1,8 +1,9 @@
 //! Saves what is left when records or entries are gone for good, and lists the losses.
 //!
-//! The state is made of three parts: the newest base, the records that the database has beyond it, and the intact
-//! entries after those. Only a base can be proven whole, and only a replay of all later entries continues that proof.
-//! So every other part is listed as a [`Loss`], even if it looks complete.
+//! The state is made of three parts: the newest *base* (an intact checkpoint or manifest), the database's newer
+//! records, and the intact WAL entries after these records. A state is proven complete only if its base matches the
+//! stored checksums, and every later entry was replayed. Anything obtained in another way is listed as a [`Loss`], even
+//! if it looks complete.
 
 use super::base_state::{Files, Selection, ranges_contain};
 use super::draft::Draft;
@@ -45,7 +46,7 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
     ///
     /// # Errors
     ///
-    /// Those of the scratch disk and store.
+    /// Any error of the scratch disk or the scratch store.
     pub fn partial(&mut self, takes_uncommitted: bool) -> Result<Partial, Fatal> {
         // Gather as many records as possible, also by means that a complete salvage does not trust.
         self.search_files();
@@ -76,7 +77,7 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
         Ok(partial)
     }
 
-    /// Reads the WAL again, and corrects single flipped bits. Returns a loss for each segment with one.
+    /// Reads the WAL again, and corrects single flipped bits. Returns a loss for each corrected segment.
     fn correct_wal(&mut self) -> Vec<Loss> {
         let log = Log::scan(self.member.disk, self.member.wal, BitFlips::Correct);
         let losses = log.corrected.iter().map(|id| Loss::Correction(inspect::name(*id))).collect();
@@ -84,15 +85,16 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
         losses
     }
 
-    /// Corrects single flipped bits in the member's chunks. Returns the records before the damage in the other chunks.
+    /// Corrects single flipped bits in the member's chunks. If a chunk cannot be corrected, the records that precede
+    /// its damage are returned.
     fn correct_chunks(&mut self) -> Vec<Entry> {
         let Damaged { disk, snapshots, .. } = self.member;
         self.findings_mut().copies.correct_chunks(disk, snapshots)
     }
 
     /// Fills the gaps of the newest base: first with `unconfirmed` records of damaged chunks, and then with records
-    /// that are inferred from the WAL. Returns a loss for each run of these revisions, unless the base is whole with
-    /// them.
+    /// that are inferred from the WAL. Returns a loss for each run of filled revisions, unless the base's checksums now
+    /// match and so confirm them.
     fn fill_gaps(&mut self, unconfirmed: Vec<Entry>) -> Result<Vec<Loss>, Fatal> {
         let mut filled = Vec::new();
 
@@ -128,7 +130,7 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
         for base in self.bases.iter().rev() {
             let selection = base.select(&self.findings().copies);
 
-            // A checkpoint whose last records are gone is skipped, since entries of the WAL may still make them.
+            // Skip a checkpoint whose last records are lost. Replaying the WAL from an older base may recreate them.
             let is_checkpoint = matches!(base.files, Files::Generations(_));
             let lacks_end = selection.gaps.last().is_some_and(|gap| *gap.end() >= base.meta.revision);
             if is_checkpoint && lacks_end {
@@ -139,7 +141,8 @@ impl<D: Disk, R: Remains, O: Disk, S: Store> Salvage<'_, D, R, O, S> {
         (State::empty().to_meta(), Selection::default())
     }
 
-    /// Applies all intact entries up to `last`. It lists the lost ones, and those that are applied after any loss.
+    /// Applies all intact entries up to `last`. Adds losses for the missing entries, and for the entries that were
+    /// applied to an incomplete state.
     fn replay_across_losses(&self, partial: &mut Partial, last: Index) -> Result<(), Fatal> {
         let Scratch { store, resident_bytes, .. } = self.scratch;
 

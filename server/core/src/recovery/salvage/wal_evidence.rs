@@ -1,15 +1,15 @@
-//! Checks the WAL against what the member's other files have seen of it.
+//! Checks that the WAL is consistent with the member's other files, which were made from its entries.
 //!
 //! A WAL that was rolled back, or that comes from another cluster, is intact by all of its own checksums. Only the
 //! files that were made from its entries show the difference: checkpoints, manifests, chunks, and the records that were
 //! flushed after the last checkpoint. A start deletes or replaces these files, so it reads all of them first. An export
 //! does the same.
 //!
-//! Equal flags give two clusters equal ids. So clusters are told apart by their *founding*, a number that is computed
-//! from one of the cluster's first entries; see [`State::founding_of`].
+//! Two clusters that were started with the same flags have the same id. So clusters are told apart by their *founding*,
+//! a number that is computed from one of the cluster's first entries; see [`State::founding_of`].
 //!
-//! Invariant: a member applies only entries that are durable in its own WAL. So no kill and no power cut fails these
-//! checks.
+//! Invariant: a member applies only entries that are durable in its own WAL. So neither a killed process nor a power
+//! cut can make these checks fail.
 
 use super::inputs::{Damaged, Remains};
 use crate::apply::state::State;
@@ -32,7 +32,7 @@ use std::io::{self, ErrorKind};
 /// How the records after a checkpoint are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reading {
-    /// Search the engine's files for frames. This can take a part of a client's value for a frame.
+    /// Search the storage engine's raw files for frames. This can mistake a part of a client's value for a frame.
     Quick,
     /// Confirm the result by reading the blocks through the engine. This needs a copy of the generation.
     Confirmed,
@@ -51,14 +51,14 @@ pub struct Evidence {
     lacks_vouched: bool,
 }
 
-/// A checkpoint or a manifest. It shows that the WAL once had a certain entry. A number that is not known is 0.
+/// A checkpoint or a manifest, as proof that the WAL once contained a certain entry. Unknown numbers are 0.
 #[derive(Debug)]
 struct Witness {
     /// The file's name in messages.
     file: String,
     /// The index of the last applied entry.
     index: Index,
-    /// The term of that entry.
+    /// The term of the last applied entry.
     term: Term,
     founding: u32,
 }
@@ -67,8 +67,8 @@ struct Witness {
 #[derive(Debug)]
 struct Database {
     checkpoint: Option<Witness>,
-    /// Whether the checkpoint has another cluster id than the member. That alone does not make the database foreign,
-    /// since the member's own has another id after a recovery.
+    /// Whether the checkpoint's cluster id differs from the member's. The database may still be the member's own,
+    /// because recovering a cluster changes the cluster's id.
     has_other_id: bool,
     /// The newest revision in the database.
     revision: i64,
@@ -110,7 +110,7 @@ impl Evidence {
                     self.witness_of(file, &manifest)
                 }
                 Err(Fatal::TooOld { .. }) => continue,
-                // The name of a damaged manifest still has its index.
+                // The file name of a damaged manifest still tells its index.
                 Err(_) => {
                     let index =
                         Index::from_str_radix(&name[..16], 16).expect("a manifest's name begins with its index");
@@ -132,13 +132,14 @@ impl Evidence {
         Ok(())
     }
 
-    /// A snapshot from a peer may rightly be ahead of the WAL. So it shows only the founding, and no entry.
+    /// Makes the witness for a manifest. A snapshot from a peer may legitimately be ahead of the WAL, so its witness
+    /// keeps only the founding, and no index or term.
     fn witness_of(&self, file: String, manifest: &Manifest) -> Witness {
         let witness = Witness::new(file, &manifest.meta);
         if self.is_own_snapshot(manifest) { witness } else { Witness { index: 0, term: 0, ..witness } }
     }
 
-    /// Whether no peer can have sent this snapshot.
+    /// Whether this snapshot was certainly made by this member, and not received from a peer.
     fn is_own_snapshot(&self, manifest: &Manifest) -> bool {
         let is_id_known = self.member_id != 0;
         let is_author = is_id_known && manifest.author == self.member_id;
@@ -151,11 +152,12 @@ impl Evidence {
 
     /// Checks all that can be checked without a replay.
     ///
-    /// Returns the newest revision in the other files. A state below it must also pass [`Evidence::replay`].
+    /// Returns the newest revision in the other files. If the restored state is older than that, the caller must also
+    /// call [`Evidence::replay`].
     ///
     /// # Errors
     ///
-    /// [`Fatal::Corrupt`] if the WAL lacks entries, may lack some, or is of another cluster.
+    /// [`Fatal::Corrupt`] if the WAL lacks entries, may lack some, or belongs to another cluster.
     pub fn check_wal(&self, disk: &impl Disk, wal: &Recovered) -> Result<i64, Fatal> {
         let databases = self.own_databases(disk, wal)?;
         for witness in self.witnesses(&databases) {
@@ -171,11 +173,11 @@ impl Evidence {
         Ok(newest_revision(&databases).max(self.stray_revision))
     }
 
-    /// Checks that the WAL and all other files are of one cluster.
+    /// Checks that the WAL and all other files belong to the same cluster.
     ///
     /// # Errors
     ///
-    /// [`Fatal::Corrupt`] if they are not.
+    /// [`Fatal::Corrupt`] if they do not.
     pub fn check_origin(&self, disk: &impl Disk, wal: &Recovered) -> Result<(), Fatal> {
         let databases = self.own_databases(disk, wal)?;
         let witnesses: Vec<&Witness> = self.witnesses(&databases).filter(|witness| witness.founding != 0).collect();
@@ -185,7 +187,8 @@ impl Evidence {
             return Err(founded_apart(&first.file, &other.file));
         }
 
-        // The WAL must have the founding entry if it has all entries from the first up to that of a witness.
+        // If the WAL still begins at index 1 and reaches a witness's index, it must contain the entry from which that
+        // witness's founding was computed.
         if wal.first_index > 1 {
             return Ok(());
         }
@@ -197,13 +200,13 @@ impl Evidence {
         Ok(())
     }
 
-    /// Like [`catch_up`], and checks that the WAL makes every revision that another file has.
+    /// Like [`catch_up`], but also checks that the replay reaches the newest revision found in any other file.
     ///
-    /// The commit index is recorded late. So this applies entries beyond it, too, as far as those revisions need them.
+    /// The WAL's commit index may lag, so this also applies later entries until it reaches that revision.
     ///
     /// # Errors
     ///
-    /// Those of [`catch_up`], and [`Fatal::Corrupt`] if the WAL ends too early.
+    /// Any error of [`catch_up`], or [`Fatal::Corrupt`] if the WAL ends too early.
     pub fn replay<D: Disk>(
         &self,
         (state, catalog): (&mut State, &mut Catalog),
@@ -239,14 +242,15 @@ impl Evidence {
         self.lacks_vouched || has_later_revision || has_later_entry
     }
 
-    /// The revision of the stray chunk, or 0 if the member has ever had a peer: the chunk may be of a peer's snapshot.
+    /// The revision of the stray chunk. Returns 0 if the member has ever had a peer, because the chunk may then belong
+    /// to a snapshot that the peer was sending.
     fn own_stray_revision(&self, state: &State) -> i64 {
         let is_alone = state.members.keys().eq([&self.member_id]);
         if is_alone && state.members_removed.is_empty() { self.stray_revision } else { 0 }
     }
 
-    /// The databases that may be this member's. One with another cluster id counts only if its founding is the
-    /// member's.
+    /// The databases that may belong to this member. A database with a different cluster id is included only if its
+    /// founding matches the member's.
     fn own_databases(&self, disk: &impl Disk, wal: &Recovered) -> Result<Vec<&Database>, Fatal> {
         let mut own = Vec::new();
         for database in &self.databases {
@@ -278,7 +282,7 @@ impl Witness {
         Self { file, index: meta.applied_index, term: meta.applied_term, founding: meta.founding }
     }
 
-    /// Checks that the WAL has, or once had, the entry that this witness has applied last.
+    /// Checks that the WAL contains, or once contained, this witness's last applied entry.
     fn check_entry(&self, wal: &Recovered) -> Result<(), Fatal> {
         let Self { file, index, term, .. } = self;
         let (last_index, last_term) = wal.last_logged;
@@ -286,7 +290,7 @@ impl Witness {
             return Err(rolled_back(format!("it ends at entry {last_index}, but {file} has entry {index}")));
         }
 
-        // Of a trimmed entry, the WAL shows only that its term is not above that of the last entry.
+        // If the entry has been trimmed, we can check only that its term is not above the term of the last entry.
         let found_term = wal.term_at(*index).unwrap_or(last_term.min(*term));
         if *term != 0 && found_term != *term {
             let detail = format!("its entry {index} has term {found_term}, but that of {file} has term {term}");
@@ -329,13 +333,14 @@ fn newest_revision_in(database: &impl Remains, id: u64, reading: Reading) -> Res
     Ok(newest.revision)
 }
 
-/// The revision of the `newest` record, unless the engine's blocks show that its frame is only a part of a value.
+/// Checks the result of a raw search, which may have mistaken a part of a value for a frame. Returns the newest
+/// revision according to the engine's blocks if they contain that frame, and the unchecked revision otherwise.
 fn confirmed_revision(database: &impl Remains, id: u64, newest: &Newest) -> i64 {
     if newest.frame.is_empty() {
         return newest.revision;
     }
 
-    // If the engine has lost the frame, its blocks cannot show where the frame belongs.
+    // If the engine has lost the frame, its blocks cannot tell whether the frame is real.
     let blocks = database.blocks(id);
     let is_in_blocks = blocks.windows(newest.frame.len()).any(|bytes| bytes == newest.frame);
     if !is_in_blocks {
@@ -367,7 +372,7 @@ fn unless_lost<T>(read: io::Result<T>, file: &str) -> Result<Option<T>, Fatal> {
     }
 }
 
-/// The error for a WAL that lacks entries that another file has seen.
+/// The error for a WAL that lacks entries whose effects are in another file.
 fn rolled_back(detail: String) -> Fatal {
     Fatal::Corrupt { what: "WAL", file: "wal".into(), offset: 0, detail: format!("{detail}, as in an old copy") }
 }

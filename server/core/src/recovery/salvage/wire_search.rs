@@ -1,22 +1,22 @@
 //! Finds keys and values in raw bytes, without decoding the messages around them.
 //!
-//! A damaged batch or frame cannot be decoded, but most of the requests or records in it may be untouched. Both are
-//! protobuf messages that begin with the key, as field 1. So this search tries every offset. Most of what it finds is
-//! noise, and the caller must confirm each find with a checksum.
+//! A damaged batch or frame cannot be decoded, but most of the requests or records in it may be untouched. Put requests
+//! and records are both protobuf messages that begin with the key, as field 1. So this search looks for that field at
+//! every offset. Most matches are noise, and the caller must confirm each with a checksum.
 
 use crate::types::record::read_varint;
 
-/// The tag of field 1 with a length: the key, in a `PutRequest` and in a record.
+/// The tag of length-delimited field 1, which is the key in a `PutRequest` and in a record.
 const KEY_TAG: u8 = 0x0a;
 
-/// The tag of field 2 with a length: the value in a `PutRequest`.
+/// The tag of length-delimited field 2, which is the value in a `PutRequest`.
 const PUT_VALUE_TAG: u8 = 0x12;
 
 /// Bytes that can be read as a protobuf field.
 pub(super) struct Field<'a> {
     /// The offset of the tag.
     pub(super) start: usize,
-    /// The offset behind the content.
+    /// The offset just after the content.
     end: usize,
     pub(super) content: &'a [u8],
 }
