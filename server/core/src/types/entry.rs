@@ -28,7 +28,7 @@ pub enum EntryKind {
     ConfChangeV2,
 }
 
-/// The part of raft's state that must survive a crash, beside the entries. A write has it after its entries.
+/// The part of raft's state, other than entries, that must survive a crash. In a WAL write, it follows the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term seen.
@@ -42,7 +42,7 @@ pub struct HardState {
 /// The WAL as recovery found it.
 #[derive(Clone, Debug, Default)]
 pub struct LogTail {
-    /// Index and term of the entry before the first; (0, 0) if the WAL is whole.
+    /// The index and term of the entry before the first; (0, 0) if the log begins at index 1.
     pub before: (Index, Term),
     /// The entries after it, contiguous.
     pub entries: Vec<Entry>,

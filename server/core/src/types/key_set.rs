@@ -77,7 +77,8 @@ impl KeySet {
 
     /// Removes and returns the last interval that overlaps or touches `from..to`.
     fn remove_last_touching(&mut self, from: &Bytes, to: &End) -> Option<(Bytes, End)> {
-        // The intervals are disjoint. If the last one that begins at or below `to` does not reach `from`, none does.
+        // The intervals are disjoint, so it suffices to check the last interval that begins at or below `to`. If it
+        // ends before `from`, so do all earlier intervals.
         let (first_key, end) = match to {
             End::Before(to) => self.intervals.range::<Bytes, _>(..=to).next_back()?,
             End::Open => self.intervals.last_key_value()?,
@@ -97,12 +98,13 @@ impl KeySet {
         }
     }
 
-    /// Whether the set has this key.
+    /// Whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         self.interval_of(key).is_some()
     }
 
-    /// Whether the set has every key of a range. If the range ends below its first key, one interval must span both.
+    /// Whether the set contains every key of `range`. An inverted range, whose end is below its first key, is covered
+    /// only if one interval spans both its first key and its end.
     pub fn covers(&self, range: &KeyRange) -> bool {
         let Some((first_key, end)) = self.interval_of(&range.from) else { return false };
         match &range.to {
@@ -112,10 +114,11 @@ impl KeySet {
         }
     }
 
-    /// Whether the set has every key of a sorted collection. `key_from` returns the collection's first key at or above
-    /// its argument.
+    /// Whether the set contains every key of a sorted collection. `key_from` returns the collection's first key at or
+    /// above its argument.
     ///
-    /// Each step skips to the end of an interval, so the cost depends on the number of intervals, not on that of keys.
+    /// Each step skips to the end of an interval, so there is at most one step per interval, however many keys there
+    /// are.
     pub fn covers_all<'a>(&'a self, key_from: impl Fn(&'a [u8]) -> Option<&'a Bytes>) -> bool {
         let mut from: &[u8] = b"";
         while let Some(key) = key_from(from) {

@@ -16,7 +16,7 @@ pub type Index = u64;
 /// A raft term; 0 is before the first election.
 pub type Term = u64;
 
-/// A member of the cluster, by etcd's formula (sha1 over its peer URLs and the cluster token).
+/// The id of a member. As in etcd, it is derived from the SHA-1 of its peer URLs and the cluster token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(pub u64);
 
@@ -42,7 +42,7 @@ pub struct MonoMillis(pub u64);
 
 /// etcd's revision of one change: the store's revision, and the change's place within its transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-// Twelve bytes instead of sixteen: each row of the revision log has one.
+// Packed, so that a revision takes twelve bytes instead of sixteen.
 #[repr(C, packed(4))]
 pub struct Revision {
     /// The store's revision; one per transaction that changed something. The empty store is at 1.
@@ -85,7 +85,8 @@ pub enum Bound {
 }
 
 impl KeyRange {
-    /// Reads etcd's pair: no `range_end` is one key, `"\0"` is open, anything else is an exclusive end.
+    /// Interprets etcd's `key` and `range_end`. An empty `range_end` selects one key, `"\0"` selects all keys from
+    /// `key` on, and anything else is an exclusive end.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         let to = match &range_end[..] {
             [] => Bound::Single,
@@ -102,7 +103,8 @@ impl KeyRange {
 
     /// Makes the range of all keys that begin with `prefix`.
     pub fn prefix(prefix: Bytes) -> Self {
-        // The range ends at the prefix with its last byte incremented. Trailing bytes of 0xff cannot be, and are cut.
+        // The range ends at the prefix with its last byte incremented. Trailing 0xff bytes cannot be incremented, so
+        // they are dropped first.
         let to = match prefix.iter().rposition(|&byte| byte < 0xff) {
             Some(last) => Bound::Before([&prefix[..last], &[prefix[last] + 1]].concat().into()),
             None => Bound::Open,
@@ -145,7 +147,8 @@ impl KeyRange {
     }
 }
 
-/// The length of `key` up to and including the slash that ends the next folder, after its first `from` bytes.
+/// Finds the next *folder* of `key`, a prefix that ends with a slash, after the first `from` bytes. Returns the length
+/// of that prefix.
 ///
 /// A folder's own name is never empty, so a slash right at `from` ends no folder. In `/a/b`, the first folder is `/a/`.
 #[inline]

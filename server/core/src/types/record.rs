@@ -33,7 +33,7 @@ pub struct Fields<'a> {
     pub create_revision: i64,
     /// The revision of this change; 0 in a tombstone, whose revision is stored beside the record.
     pub mod_revision: i64,
-    /// The number of puts since the key was last created, including that one; 0 in a tombstone.
+    /// The number of puts since the key was last created, including the put that created it; 0 in a tombstone.
     pub version: i64,
     /// The value.
     pub value: &'a [u8],
@@ -119,7 +119,7 @@ impl Record {
     /// The key, found without decoding the rest; empty if the record has none, or is malformed.
     #[inline]
     pub fn key(&self) -> &[u8] {
-        // Searches call this for each comparison, and the length of most keys takes one byte.
+        // A fast path for a one-byte length, which most keys have. Searches call this for every comparison.
         if let [KEY, len @ 0..0x80, rest @ ..] = &self.wire[..] {
             return rest.get(..usize::from(*len)).unwrap_or_default();
         }
@@ -141,7 +141,7 @@ impl Record {
         let mut fields = Fields::default();
         let mut rest = self.wire();
         while !rest.is_empty() {
-            // Every field begins with two varints: its tag, and its number or its length.
+            // Every field begins with two varints: its tag, and then its integer value or the length of its bytes.
             let (tag, number_offset) = read_varint(rest, 0)?;
             let (number, end) = read_varint(rest, number_offset)?;
             rest = &rest[end..];
@@ -186,7 +186,7 @@ impl Default for Varints {
 }
 
 impl Varints {
-    /// Appends a field, unless its number is zero.
+    /// Appends a tag and a varint, unless `number` is zero: protobuf omits such fields.
     fn push(&mut self, tag: u8, number: i64) {
         if number != 0 {
             self.buffer[self.len] = tag;
@@ -209,7 +209,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Reads the varint at `offset`. Returns its number and the offset behind it, or `None` if it does not end.
+/// Reads the varint at `offset`. Returns its value and the offset after it, or `None` if it is truncated or too long.
 pub(crate) fn read_varint(wire: &[u8], mut offset: usize) -> Option<(u64, usize)> {
     let mut number = 0u64;
     for shift in (0..64).step_by(7) {

@@ -1,6 +1,6 @@
 //! Immutable, reference-counted bytes with less overhead than `Arc<[u8]>`.
 //!
-//! An `Arc<[u8]>` has a pointer of sixteen bytes and a header of sixteen. [`Shared`] has eight and eight. Both the
+//! An `Arc<[u8]>` takes 16 bytes for each pointer and 16 for its header. [`Shared`] takes 8 bytes for each. Both the
 //! index and the revision log point to each record, so this saves 24 bytes for each version in memory. At common sizes,
 //! that is a whole size class of the allocator.
 
@@ -21,11 +21,11 @@ struct Header {
     len: u32,
 }
 
-/// The lowest bit of [`Header::owners`] is a flag, so each owner counts for two.
+/// The lowest bit of [`Header::owners`] is a flag, so each owner adds 2 to that field.
 const MARK: u32 = 1;
 const OWNER: u32 = 2;
 
-/// Bytes that an allocation has before those of the slice.
+/// The size of the header that precedes the bytes in each allocation.
 pub(crate) const HEADER_BYTES: usize = size_of::<Header>();
 
 /// Shared bytes. Each clone is an owner, and the last owner frees them.
@@ -71,8 +71,8 @@ impl Shared {
         // SAFETY: the layout has the header's size at least, so it is not empty.
         let Some(header) = NonNull::new(unsafe { alloc(layout) }.cast::<Header>()) else { handle_alloc_error(layout) };
 
-        // SAFETY: the allocation is ours alone, aligned for the header, and has `len` bytes behind it, which are those
-        // of all parts; these lie in other allocations.
+        // SAFETY: the allocation is ours alone, is aligned for the header, and has room for `len` bytes after the
+        // header. `len` is the total length of the parts, which lie in other allocations.
         unsafe {
             header.write(Header { owners: AtomicU32::new(OWNER), len });
             let mut end = header.add(1).cast::<u8>();

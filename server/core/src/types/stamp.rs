@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// The low bits of a stamp, which hold the author's number. The high bits hold the time.
 const AUTHOR_BITS: u32 = 20;
 
-/// The author's number and the time of one change; 0 if both are unknown.
+/// The author's number and the time of one change; 0 if neither is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp(u64);
 
