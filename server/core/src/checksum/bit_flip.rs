@@ -14,7 +14,8 @@ pub(crate) const CASTAGNOLI: u32 = 0x82f6_3b78;
 ///
 /// Other damage is mistaken for a flipped bit with a probability of `8 * bytes.len()` in 2^32.
 pub(crate) fn correct(bytes: &mut [u8], polynomial: u32, difference: u32) -> bool {
-    // The last bit changes the CRC by the polynomial. Each earlier bit passes through one more step of the register.
+    // Flipping the last bit XORs the CRC with the polynomial. The effect of each earlier bit follows from that by one
+    // more shift of the CRC register.
     let mut change = polynomial;
     for bit in (0..8 * bytes.len()).rev() {
         if change == difference {

@@ -9,16 +9,16 @@
 
 use crate::types::Revision;
 
-/// The summand of one live version in the content sum. `crc` is the CRC-32C of the record's wire form, and so covers
-/// the key, the value and all other fields.
+/// The contribution of one live version to the content sum. `crc` is the CRC-32C of the record's wire form, and so
+/// covers the key, the value and all other fields.
 pub fn content(revision: Revision, crc: u32) -> u64 {
     let main = mix(revision.main as u64 ^ 0x6d65_6368_6900_0001);
     let sub_and_crc = (u64::from(revision.sub) << 32) | u64::from(crc);
     mix(main ^ sub_and_crc)
 }
 
-/// One link of the chain digest: the effect of a command, which is equal on every member. It contains no read results
-/// and no texts.
+/// One link of the chain digest: the effect of a command, which is the same on every member. It includes neither read
+/// results nor error messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     /// CRC-32C of the command's bytes in the entry.
@@ -27,8 +27,8 @@ pub struct Link {
     pub status: u32,
     /// The store's revision after the command.
     pub revision: i64,
-    /// The content sum after the command, which covers all its writes. Once there are users or roles, their sum is
-    /// mixed in.
+    /// The content sum after the command, which covers all its writes. If there are users or roles, a checksum over
+    /// them is mixed in.
     pub writes: u64,
 }
 
