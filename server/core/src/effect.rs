@@ -8,11 +8,11 @@ use crate::types::{Index, LeaseId, MemberId, Term};
 use crate::wal::record::Record;
 use bytes::Bytes;
 
-/// What the member asks of the server, in the order in which the server must begin it.
+/// An action that the member asks of the server. The server must begin the effects in the order in which it gets them.
 #[derive(Debug)]
 pub enum Effect {
-    /// Write these records in one write, and answer with [`crate::input::Input::Persisted`] once they are durable. A
-    /// ticket without records waits for the earlier ones.
+    /// Append these records to the WAL in one write, and answer with [`crate::input::Input::Persisted`] once they are
+    /// durable. If there are no records, answer once all earlier writes are durable.
     Persist {
         /// Identifies this write.
         ticket: Ticket,
@@ -52,7 +52,7 @@ pub enum Effect {
     Digest {
         /// The receiver.
         to: MemberId,
-        /// The entry up to which the digest counts.
+        /// The last entry that the digest covers.
         index: Index,
         /// The digest.
         chain: u64,
@@ -91,10 +91,10 @@ pub enum Effect {
         /// How long a quorum of the others took for the same entry.
         others_ms: u64,
     },
-    /// This member's lessor is active from now on, in this term.
+    /// This member has begun to track and expire leases, as the leader of this term.
     LessorActive(Term),
-    /// Make a snapshot, and answer with [`crate::input::Input::SnapshotMade`]. A lagging member needs one, and the
-    /// newest is too old for it.
+    /// Make a snapshot, and answer with [`crate::input::Input::SnapshotMade`]. A lagging member needs a snapshot, and
+    /// the newest existing one is too old to catch it up.
     BuildSnapshot,
     /// Offer the snapshot to a lagging member, and answer with [`crate::input::Input::SnapshotSent`].
     SendSnapshot {
@@ -110,8 +110,8 @@ pub enum Effect {
         /// The first index at which the digests were seen to differ.
         index: Index,
     },
-    /// The leader has replaced entries that are committed here, so a majority has lost them. This member takes no part
-    /// any more, and its process must end.
+    /// The leader has replaced entries that are committed here, which means that a majority has lost them. This member
+    /// has stopped taking part in raft, and its process must end.
     LeaderLacks {
         /// This member's commit index.
         committed: Index,
@@ -121,7 +121,7 @@ pub enum Effect {
 /// The answer to a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// To [`crate::input::Input::Read`]: the read point, which is applied.
+    /// To [`crate::input::Input::Read`]: the read index. This member has applied all entries up to it.
     ReadAt(Index),
     /// To [`crate::input::Input::KeepAlive`]: seconds to live from now on; 0 if there is no such lease.
     Renewed(i64),
@@ -130,11 +130,11 @@ pub enum Answer {
     /// To [`crate::input::Input::Leases`]. The leader lists the soonest to expire first; other members list them in the
     /// order of their grants.
     Leases(Vec<LeaseId>),
-    /// To [`crate::input::Input::Reached`].
+    /// To [`crate::input::Input::Reached`]: the replication progress of the member that was asked about.
     Reached(Reached),
 }
 
-/// How far the logs of a leader and of another member reach.
+/// A member's replication progress: the end of its log, compared with the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reached {
     /// The last entry that the member is known to hold; `None` if the leader has not heard from it lately.
@@ -143,7 +143,7 @@ pub struct Reached {
     pub leader: Index,
 }
 
-/// A member's part in raft.
+/// A member's role in raft.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum RoleKind {
@@ -157,7 +157,7 @@ pub enum RoleKind {
 /// Leadership as this member sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Role {
-    /// This member's own part.
+    /// This member's own role.
     pub kind: RoleKind,
     /// The newest term seen.
     pub term: Term,

@@ -1,35 +1,35 @@
 //! The feature level: the set of commands and formats that every member of the cluster understands, as a number.
 //!
-//! Each member tells the others which level it supports; a member that tells none supports level 0. Once all support a
-//! higher level, the leader raises the cluster's level through the log.
+//! Each member announces the level that it supports; a member that announces nothing supports level 0. Once all members
+//! support a higher level, the leader raises the cluster's level through the log.
 //!
-//! Until then, the new commands are refused, and each member can still go back to the older version. From then on,
-//! entries and snapshots have formats that the older version refuses, until an operator lowers the level again.
+//! Before the level is raised, the new commands are refused, and each member can still go back to the older version.
+//! Afterwards, entries and snapshots have formats that the older version refuses, until an operator lowers the level.
 
 use mechi_proto::mechipb::command::Request;
 
 /// The level that this version supports.
 pub const LEVEL: u32 = 7;
 
-/// The least level with users and roles.
+/// The first level with users and roles.
 pub const USERS: u32 = 1;
 
-/// The least level at which changes are stamped with their author and time: members below it cannot read the stamps.
+/// The first level at which changes are stamped with their author and time: members below it cannot read the stamps.
 pub const STAMPS: u32 = 2;
 
-/// The least level at which the members can change.
+/// The first level at which the members can change.
 pub const MEMBERSHIP: u32 = 3;
 
-/// The least level with join tokens.
+/// The first level with join tokens.
 pub const JOIN_TOKENS: u32 = 4;
 
-/// The least level that can be lowered.
+/// The first level from which the cluster can be downgraded.
 pub const DOWNGRADE: u32 = 5;
 
-/// The least level at which apply checks a removal against the quorum.
+/// The first level at which apply checks that removing a member leaves a quorum.
 pub const GUARDED_REMOVALS: u32 = 6;
 
-/// The least level with quota rules.
+/// The first level with quota rules.
 pub const QUOTA_RULES: u32 = 7;
 
 /// The pattern of all requests about users, roles and tokens.
@@ -73,7 +73,7 @@ macro_rules! cluster_request {
 }
 pub(crate) use cluster_request;
 
-/// The least level at which a request may be in the log; members below it could not apply it.
+/// The first level at which a request may be in the log; members below it could not apply it.
 pub fn needed(request: &Request) -> u32 {
     match request {
         Request::Put(_)

@@ -1,7 +1,7 @@
-//! A flush appends the changes since the last one to the database, and may end with a checkpoint.
+//! A flush appends all changes since the previous flush to the database, and may end with a checkpoint.
 //!
-//! Writes go on during a flush. So it fixes its last revision when it begins, and then takes the changes from memory in
-//! slices, each of which holds the state's lock only briefly.
+//! Writes continue during a flush. So the flush determines its last revision when it begins, and then takes the changes
+//! from memory in slices, each of which holds the state's lock only briefly.
 //!
 //! Invariant: nothing is swept during a flush, since its checkpoint describes the state at its beginning.
 
@@ -37,7 +37,8 @@ struct PlannedCheckpoint {
 }
 
 impl Flush {
-    /// Begins a flush of all changes so far. With `meta`, which is read under the same lock, it ends with a checkpoint.
+    /// Begins a flush of all changes so far. If `meta` is given, the flush ends with a checkpoint. The caller must read
+    /// `meta` and call this without releasing the state's lock in between.
     pub fn begin(mvcc: &Mvcc, meta: Option<StateMeta>) -> Self {
         Self {
             next: Revision::new(mvcc.flushed() + 1, 0),

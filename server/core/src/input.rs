@@ -17,11 +17,13 @@ pub struct Token(pub u64);
 /// How much a member may still write, as the [`crate::keeper`] of its files reports it. All numbers are bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// Entries that may be appended before the files reach their bound, or the disk its reserves.
+    /// The limit for appends of any kind, by which they are throttled. It respects both the bound on the size of the
+    /// member's files and the free disk space. While `is_short`, it includes reserved space, so that deletes can pass.
     pub writable: u64,
-    /// Entries that may be appended before the disk reaches its reserves.
+    /// The limit for appends that grow the data. It depends only on the free disk space outside the reserves, and is 0
+    /// while `is_short`.
     pub growth: u64,
-    /// Whether commands that need more space are refused.
+    /// Whether disk space is so short that commands which need more of it are refused.
     pub is_short: bool,
     /// All the disk space that the member could still use, including the reserves.
     pub usable: u64,
@@ -37,7 +39,7 @@ impl Default for Room {
 }
 
 impl Room {
-    /// The room that is left after appending so many `bytes` of entries.
+    /// The room that is left after appending this many `bytes` of entries.
     #[must_use]
     pub fn after(self, bytes: u64) -> Self {
         Self { writable: self.writable.saturating_sub(bytes), growth: self.growth.saturating_sub(bytes), ..self }
@@ -54,7 +56,7 @@ pub enum Input {
     },
     /// The process stood still for a while, as after SIGSTOP or a suspended machine. Comes before the next tick.
     Paused,
-    /// The time of [`crate::member::Member::deadline`] has come. Any other input at that time does the same.
+    /// The time returned by [`crate::member::Member::deadline`] has come. Any other input also triggers the due work.
     Deadline,
     /// A client's command. The server chooses its `id`, which must be unique in this boot, and below 2^63.
     Propose(Command),
@@ -72,8 +74,8 @@ pub enum Input {
         /// The batch's number.
         number: u64,
     },
-    /// An operator changes the configuration. Refused unless this member leads, and while another change is open. The
-    /// answer comes like a command's: when the change is applied, or as [`crate::effect::Effect::Unknown`].
+    /// An operator changes the configuration. This is refused if the member is not the leader, or if another change is
+    /// in progress. Like a command, it is answered when it is applied, or with [`crate::effect::Effect::Unknown`].
     Configure {
         /// Identifies the request, like the id of a command.
         id: u64,
@@ -130,7 +132,7 @@ pub enum Input {
     },
     /// The keeper has measured the member's files and its disk.
     Room(Room),
-    /// The result of a [`crate::effect::Effect::SendSnapshot`]; comes once for each.
+    /// The result of a [`crate::effect::Effect::SendSnapshot`]. Each such effect gets exactly one result.
     SnapshotSent {
         /// The receiver.
         to: MemberId,
@@ -139,7 +141,7 @@ pub enum Input {
     },
     /// The entries applied so far have changed the list of members.
     Members(Roster),
-    /// A client asks for a member's replication progress; only a leader knows it.
+    /// A question: which index has the log of `member` reached? Only a leader can answer it.
     Reached {
         /// Identifies the question.
         token: Token,
@@ -161,7 +163,7 @@ pub enum Input {
     Digest {
         /// The other member.
         from: MemberId,
-        /// The entry up to which the digest counts.
+        /// The last entry that the digest covers.
         index: Index,
         /// The digest.
         chain: u64,
@@ -169,7 +171,7 @@ pub enum Input {
 }
 
 impl Input {
-    /// Whether it tells of a change of the members, their leader, their connections or their feature levels.
+    /// Whether this input reports a change of the members, their leader, their connections or their feature levels.
     pub(crate) fn changes_cluster(&self) -> bool {
         match self {
             Self::Applied { conf_changes, .. } => !conf_changes.is_empty(),

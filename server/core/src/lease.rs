@@ -1,7 +1,7 @@
 //! The replicated part of leases: which leases exist, and which keys are attached to them.
 //!
-//! Clocks differ between members, so no deadline is replicated. Only the leader times the leases, in [`crate::lessor`].
-//! Apply keeps it up to date with [`LeaseEvent`]s.
+//! Clocks differ between members, so no deadline is replicated. Only the leader tracks deadlines, in [`crate::lessor`].
+//! Apply informs the lessor of changes through [`LeaseEvent`]s.
 
 use crate::outcome::Fatal;
 use crate::types::{Index, LeaseId};
@@ -15,7 +15,7 @@ use std::ops::Bound::{Included, Unbounded};
 pub struct Lease {
     /// The granted time to live, in seconds.
     pub ttl: i64,
-    /// The seconds that were left at its last checkpoint; 0 if it has had none since its last renewal.
+    /// The seconds that were left at its last checkpoint; 0 if there was no checkpoint since its last renewal.
     pub remaining_ttl: i64,
     /// The index of the entry that granted it. An id can be granted again after its lease has ended, and this tells the
     /// two leases apart.
@@ -56,7 +56,7 @@ impl Leases {
         self.leases.iter().map(|(&id, lease)| (id, lease))
     }
 
-    /// All leases, in the order in which they were granted. Those that one entry has granted are ordered by id.
+    /// All leases, in the order in which they were granted. Leases granted by the same entry are ordered by id.
     pub fn by_grant(&self) -> Vec<(LeaseId, &Lease)> {
         let mut leases: Vec<_> = self.iter().collect();
         leases.sort_unstable_by_key(|(id, lease)| (lease.grant_index, *id));
@@ -173,7 +173,7 @@ pub enum LeaseEvent {
         id: LeaseId,
         /// The entry that granted it.
         grant_index: Index,
-        /// Seconds left; 0 after a clearing.
+        /// The seconds left; 0 if the checkpoint was cleared.
         remaining_ttl: i64,
     },
 }

@@ -1,45 +1,49 @@
-//! All bounds of the core, each with the behaviour beyond it.
+//! All bounds of the core. Each comment says what is bounded, and what happens when the bound is exceeded.
 //!
-//! For a bound with a flag, this is the flag's default; the server passes the value.
+//! If a flag sets a bound, the constant here is only the flag's default, and the server passes in the actual value.
 
 use std::time::Duration;
 
 // Requests and the replicated state.
 
-/// Bytes of one request in its log form (`--max-request-bytes`); above: `request is too large`.
+/// Bytes of one request in its log form (`--max-request-bytes`). Above this, requests fail with `request is too large`.
 pub const REQUEST_BYTES_MAX: usize = 1_572_864;
 
 /// Bytes that gRPC may add to a request; a message above `REQUEST_BYTES_MAX` + this is refused before decoding.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 
-/// Operations in one branch of a txn (`--max-txn-ops`); above: `too many operations in txn request`.
+/// Operations in one branch of a txn (`--max-txn-ops`). Above this, requests fail with `too many operations in txn
+/// request`.
 pub const TXN_OPS_MAX: usize = 128;
 
-/// Txns nested in each other, the outer one counted; above: `too many operations in txn request`.
+/// The nesting depth of txns, including the outermost. Deeper ones fail with `too many operations in txn request`.
 pub const TXN_DEPTH_MAX: usize = 32;
 
-/// Members of a cluster. Above, a larger `--initial-cluster` and another member are refused: each write waits for more
-/// than half of the voters.
+/// Members of a cluster. A larger `--initial-cluster` is refused, and so is adding a member to a full cluster. Larger
+/// clusters would be slow, since each write waits for more than half of the voters.
 pub const MEMBERS_MAX: usize = 7;
 
-/// Replaced clusters that a cluster remembers. Another recovery drops the oldest, whose members are then refused as
-/// strangers and no longer told to stop.
+/// How many predecessors (clusters that it has replaced) a cluster remembers. A further recovery forgets the oldest.
+/// That cluster's members are then refused as strangers, but are no longer told to stop.
 pub const PREDECESSORS_MAX: usize = 8;
 
-/// Bytes of all users and roles; growth beyond is refused. Each flush and each snapshot writes all of them.
+/// Bytes of all users and roles. Further growth is refused, since each flush and each snapshot writes all of them.
 pub const AUTH_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes of a user's or a role's name; above: `request is too large`. Each command of a user carries its name.
+/// Bytes of a user's or a role's name. Above this, requests fail with `request is too large`. Each command of a user
+/// carries its name.
 pub const AUTH_NAME_BYTES_MAX: usize = 4 << 10;
 
-/// Bytes of the names of all users that ever wrote; changes by new ones beyond have no author.
+/// Bytes of the names of all users that have ever written. Beyond this, changes by new users are stored without an
+/// author.
 pub const AUTHOR_BYTES_MAX: usize = 4 << 20;
 
-/// Bytes of a request under any `--max-request-bytes`; a larger one is refused. Its entry must fit into one raft
-/// message, beside the entries that raft has gathered before it.
+/// The limit on a request's bytes that applies however high `--max-request-bytes` is set. The request's entry must fit
+/// into one raft message, together with the entries that precede it in that message.
 pub const REPLICATED_REQUEST_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX - 2 * ENTRY_BYTES_MAX;
 
-/// Bytes of the state beside keys and values; beyond it the member stops (some 40 million leases).
+/// Bytes of the replicated state other than keys and values, enough for about 40 million leases. Beyond this, the
+/// member stops.
 pub const STATE_BYTES_MAX: usize = 1 << 30;
 
 /// Join tokens that have not expired; more are refused.
@@ -47,10 +51,10 @@ pub const JOIN_TOKENS_MAX: usize = 64;
 
 // Proposals.
 
-/// Requests that wait for their outcome on one member; above: `too many requests`.
+/// Requests that wait for their outcome on one member. Above this, requests fail with `too many requests`.
 pub const PENDING_REQUESTS_MAX: usize = 16_384;
 
-/// Bytes of the requests that wait to be proposed; above: `too many requests`.
+/// Bytes of the requests that wait to be proposed. Above this, requests fail with `too many requests`.
 pub const PENDING_BYTES_MAX: usize = 256 << 20;
 
 /// Bytes of one raft entry; more commands go into the next entry. A single command always fits.
@@ -59,42 +63,45 @@ pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// Commands in one raft entry; more go into the next entry.
 pub const ENTRY_COMMANDS_MAX: usize = 4_096;
 
-/// Batch numbers above the first gap that one member's window remembers; beyond, the oldest gap closes.
+/// To detect duplicates, apply remembers each member's applied batch numbers. This bounds how many it remembers above
+/// the first missing number. Beyond it, the oldest missing batches are given up, and can no longer be applied.
 pub const DEDUPE_WINDOW_MAX: usize = 1_024;
 
-/// Bytes of committed entries that wait to be applied; above, new proposals are refused with `too many requests`.
+/// Bytes of committed entries that wait to be applied. Above this, new proposals are refused with `too many requests`.
 pub const APPLY_BACKLOG_BYTES_MAX: usize = 64 << 20;
 
-/// Bytes of waiting commands above which a leader no longer waits for its own fsync before it makes the next entry: to
-/// send them takes longer than the disk does.
+/// A leader usually gathers commands until its own fsync is done. If more than this many bytes are waiting, it makes
+/// the next entry at once, since sending them takes longer than the fsync.
 pub const GATHER_BYTES_MAX: usize = 256 << 10;
 
-/// After an entry of this many commands, a leader gathers until that entry is committed.
+/// After appending an entry with at least this many commands, a leader gathers further commands until that entry is
+/// committed.
 pub const BUSY_ENTRY_COMMANDS: usize = 16;
 
 /// How long a leader with followers delays an entry or a commit notice at most. Its clock counts whole milliseconds, so
 /// a delay may end up to 1 ms earlier.
 pub const LINGER_MS: u64 = 2;
 
-/// With fewer concurrent commands than this, a leader delays an entry only until the last one is committed.
+/// With fewer concurrent commands than this, a leader delays an entry only until the previous entry is committed.
 pub const LINGER_COMMANDS_MIN: usize = 2;
 
-/// Batches of one member whose fate is open, counted from the oldest to the newest number; beyond, commands wait and
-/// share larger batches. Well below `DEDUPE_WINDOW_MAX`, so that no gap that may still be filled ever closes.
+/// The range of numbers, from oldest to newest, of a member's batches whose outcome is still unknown. Beyond this,
+/// commands wait and form larger batches. It is well below `DEDUPE_WINDOW_MAX`, so that apply never gives up on a batch
+/// that may still arrive.
 pub const OPEN_BATCHES_MAX: usize = 512;
 
-/// Bytes of batches on their way to the leader; beyond, commands wait. One batch may always be sent.
+/// Bytes of batches on their way to the leader. Beyond this, commands wait. One batch may always be sent.
 pub const FORWARD_BYTES_MAX: usize = 32 << 20;
 
 /// Milliseconds after which a batch that is not known to be committed is sent to the same leader again.
 pub const FORWARD_RESEND_MS: u64 = 500;
 
-/// Bytes of forwarded batches that wait for a leader to append them; beyond, they are dropped, and their authors send
-/// them again.
+/// Bytes of forwarded batches that wait for a leader to append them. Beyond this, they are dropped, and their authors
+/// send them again.
 pub const FORWARDED_BYTES_MAX: usize = 64 << 20;
 
-/// Milliseconds, beside two election timeouts, after which a command that found no leader is refused and one whose
-/// fate is open is given up as unknown (etcd: 5 s).
+/// A command times out after this many milliseconds plus two election timeouts (etcd: 5 s). It is refused if it has
+/// found no leader, and reported as unknown if it has been proposed.
 pub const REQUEST_TIMEOUT_MS: u64 = 5_000;
 
 // Raft and the driver.
@@ -102,30 +109,30 @@ pub const REQUEST_TIMEOUT_MS: u64 = 5_000;
 /// Bytes of entries in one raft message.
 pub const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
-/// Raft messages in flight to one follower; beyond, the leader waits for its answers.
+/// Raft messages in flight to one follower. Beyond this, the leader waits for its answers.
 pub const RAFT_INFLIGHT_MAX: usize = 256;
 
-/// Bytes proposed and not yet committed; beyond, proposals are refused with `too many requests`.
+/// Bytes proposed and not yet committed. Beyond this, proposals are refused with `too many requests`.
 pub const RAFT_UNCOMMITTED_BYTES_MAX: u64 = 512 << 20;
 
 /// Bytes of committed entries handed to apply at once.
 pub const COMMITTED_BYTES_PER_READY_MAX: u64 = 16 << 20;
 
-/// Bytes of applied entries kept in memory for followers that lag a little; beyond, the oldest leave.
+/// Bytes of applied entries kept in memory for followers that lag a little. Beyond this, the oldest are dropped.
 pub const LOG_MEMORY_BYTES_MAX: usize = 64 << 20;
 
-/// Entries that all members have stay only up to this part of [`LOG_MEMORY_BYTES_MAX`] (1/n).
+/// Entries that all members have received are kept only up to [`LOG_MEMORY_BYTES_MAX`] divided by this number.
 pub const LOG_REPLICATED_FRACTION: usize = 64;
 
-/// The highest term, index, boot or batch number in a message of another member; messages above are dropped, and
-/// batches refused. No cluster reaches it.
+/// The highest term, index, boot or batch number that is accepted from another member. A message with a higher number
+/// is dropped, and such a batch is refused. No real cluster reaches this number.
 pub const RAFT_NUMBER_MAX: u64 = 1 << 62;
 
-/// Bytes of one raft message from a peer; above, it is dropped before it is decoded.
+/// Bytes of one raft message from a peer. Above this, it is dropped before it is decoded.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 512 << 20;
 
-/// Events that wait for the driver; above, client requests get `too many requests`, and messages of other members are
-/// dropped. Events of the member's own threads always fit: they answer effects of the driver.
+/// Events that wait for the driver. Above this, client requests get `too many requests`, and messages of other members
+/// are dropped. Events of the member's own threads always fit: they answer effects of the driver.
 pub const DRIVER_EVENTS_MAX: usize = 65_536;
 
 /// The fewest milliseconds between two ticks of a member; raft's tick is the heartbeat interval.
@@ -134,48 +141,50 @@ pub const DRIVER_TICK_MS: u64 = 10;
 /// The most milliseconds between two ticks, however long the heartbeat interval is.
 pub const DRIVER_TICK_MS_MAX: u64 = 100;
 
-/// Milliseconds after a change of role, members or connections in which a member ticks as often as it may.
+/// For this many milliseconds after a change of role, members or connections, a member ticks at its highest rate.
 pub const ALERT_MS: u64 = 1_000;
 
 /// Entries between two digests that members compare.
 pub const DIGEST_EVERY: u64 = 1_024;
 
-/// Digests of each member that are kept for comparing; beyond, the oldest leave. Voters that differ for this many
-/// digests without a majority count as split.
+/// Digests of each member that are kept for comparison; older ones are dropped. If the voters disagree on this many
+/// digests and no majority forms, they are considered split.
 pub const DIGESTS_KEPT_MAX: usize = 64;
 
-/// Bytes of applied entries kept in memory for a member that installs a snapshot; beyond, the oldest leave and it
-/// needs a newer snapshot.
+/// Bytes of applied entries kept in memory for a member that is installing a snapshot. Beyond this, the oldest entries
+/// are dropped, and the member needs a newer snapshot.
 pub const LOG_MEMORY_PINNED_BYTES_MAX: usize = 256 << 20;
 
-/// Milliseconds for which the log behind a snapshot is kept for the member that it was offered to.
+/// After offering a snapshot to a member, the leader keeps the entries that follow it for this many milliseconds.
 pub const SNAPSHOT_PIN_MS: u64 = 120_000;
 
 /// Milliseconds after which a leader repeats its request for a snapshot that a follower needs.
 pub const SNAPSHOT_ASK_MS: u64 = 30_000;
 
-/// Milliseconds between the ranks in which members campaign after they saw the leader's connections break.
+/// When the leader's connections break, the members campaign in order of rank, this many milliseconds apart.
 pub const FAILOVER_RANK_MS: u64 = 50;
 
-/// Campaigns by rank after one lost leader; beyond, the election timeout decides.
+/// Rounds of campaigns by rank after a leader is lost. After that, the members wait for the usual election timeout.
 pub const FAILOVER_ROUNDS_MAX: u32 = 8;
 
-/// Election timeouts between two attempts of a leader that avoids leadership to hand over; the pause grows no further.
+/// The longest pause, in election timeouts, between two handover attempts of a leader that is set to avoid leadership.
 pub const HANDOVER_PAUSE_ELECTIONS_MAX: u64 = 16;
 
-/// Milliseconds from which a leader's write to its WAL counts as slow.
+/// The threshold for a single write: a leader's write to its WAL is slow if it takes this many milliseconds or more.
 pub const SLOW_WRITE_MS: u64 = 100;
 
 /// How many times faster a quorum of the other members must be for a leader to hand over to one of them.
 pub const SLOW_WRITE_RATIO: u64 = 4;
 
-/// A leader hands over after this many slow writes in a row, if they have taken [`SLOW_WRITES_MS`] in all.
+/// The number of slow writes in a row at which a leader hands over, provided that their total time has reached
+/// [`SLOW_WRITES_MS`].
 pub const SLOW_WRITES_MAX: u32 = 3;
 
-/// Milliseconds that those slow writes must have taken together.
+/// The threshold for a series of writes: the total milliseconds of consecutive slow writes that a handover requires.
 pub const SLOW_WRITES_MS: u64 = 1_000;
 
-/// Starts of a member for each entry of the log. A repaired member's boot counter is this times its snapshot's index.
+/// The assumed bound on how often a member starts per log entry. A repaired member has lost its boot counter, and
+/// resumes above this number times its snapshot's index.
 pub const BOOTS_PER_ENTRY_MAX: u64 = 1 << 20;
 
 // Reads.
@@ -183,38 +192,39 @@ pub const BOOTS_PER_ENTRY_MAX: u64 = 1 << 20;
 /// Keys that one slice of a long range visits under the index lock.
 pub const SLICE_KEYS_MAX: usize = 1_000;
 
-/// Levels below a prefix whose space is listed; deeper keys count in their folders.
+/// Folder levels that a report of space usage lists below its prefix. Deeper keys are included in their folders' sums.
 pub const SPACE_DEPTH_MAX: usize = 16;
 
-/// Folders and keys whose space is listed; smaller ones count in their folders.
+/// Folders and keys that a report of space usage lists. Smaller ones are only included in their folders' sums.
 pub const SPACE_ROWS_MAX: usize = 10_000;
 
 /// Bytes of a listed name; longer keys with the same beginning share one row.
 pub const SPACE_NAME_BYTES_MAX: usize = 1_024;
 
-/// Changes between an old revision and now that a count at that revision corrects for; beyond, it walks the keys.
+/// The key count at an old revision is derived from the current count, by undoing at most this many changes. With more
+/// changes, the keys are counted one by one.
 pub const COUNT_CORRECTION_MAX: usize = 10_000;
 
 /// Compaction hashes remembered for `HashKV` (etcd: 10).
 pub const COMPACTION_HASHES_MAX: usize = 10;
 
-/// Live bytes above which a compaction does not compute its hash: `HashKV` then answers by the new compact revision.
+/// Live bytes above which a compaction does not compute its hash. `HashKV` then hashes from the new compact revision.
 pub const COMPACTION_HASH_BYTES_MAX: u64 = 256 << 20;
 
-/// Reads that wait for a read point on one member; above: `too many requests`.
+/// Reads that wait for a read point on one member. Above this, requests fail with `too many requests`.
 pub const PENDING_READS_MAX: usize = 65_536;
 
-/// Milliseconds after which an unanswered read round is asked again under a fresh context (etcd: 500); doubled for each
-/// round in a row that stays unanswered.
+/// Milliseconds after which an unanswered read index request is repeated with a fresh context (etcd: 500). The time
+/// doubles with each consecutive request that stays unanswered.
 pub const READ_ROUND_RETRY_MS: u64 = 500;
 
-/// Milliseconds, beside two election timeouts, after which a read without a read point is refused (etcd: 5 s).
+/// A read that gets no read point is refused after this many milliseconds plus two election timeouts (etcd: 5 s).
 pub const READ_TIMEOUT_MS: u64 = 5_000;
 
 /// Bytes of values that are loaded for requests before the state is locked; further ones are loaded under the lock.
 pub const PREFETCH_BYTES_MAX: u64 = 64 << 20;
 
-/// Keys that the search for those values visits; further values are loaded under the lock.
+/// Keys that are visited to find the values to prefetch; further values are loaded under the lock.
 pub const PREFETCH_KEYS_MAX: usize = 100_000;
 
 // Leases.
@@ -237,29 +247,30 @@ pub const LEASE_EXPIRE_RETRY_MS: u64 = 1_000;
 
 // Watches.
 
-/// Bytes that one watch stream may have been sent and not taken; beyond, its watchers lag and catch up from history.
+/// Bytes sent to one watch stream that its client has not read yet. Beyond this, its watchers lag, and later catch up
+/// from the history.
 pub const WATCH_STREAM_BYTES_MAX: usize = 4 << 20;
 
-/// Unread bytes of all watch streams together; beyond, each has only a [`WATCH_TIGHT_SHARE`] of its bounds.
+/// Unread bytes of all watch streams together. Beyond this, each stream's bounds are divided by [`WATCH_TIGHT_SHARE`].
 pub const WATCH_TOTAL_BYTES_MAX: usize = 64 << 20;
 
-/// Divides [`WATCH_STREAM_BYTES_MAX`] and [`WATCH_RESPONSE_BYTES_TARGET`] beyond [`WATCH_TOTAL_BYTES_MAX`]. Clients
-/// that read still make progress, however many others do not.
+/// While [`WATCH_TOTAL_BYTES_MAX`] is exceeded, [`WATCH_STREAM_BYTES_MAX`] and [`WATCH_RESPONSE_BYTES_TARGET`] are
+/// divided by this number. Clients that read thus still make progress, however many others have stopped reading.
 pub const WATCH_TIGHT_SHARE: usize = 32;
 
-/// Cost of a watch message beside its bytes, so that many small ones are bounded too.
+/// Bytes charged for each watch message in addition to its size, so that the number of small messages is bounded too.
 pub const WATCH_MESSAGE_OVERHEAD_BYTES: usize = 128;
 
-/// Bytes of events that one response gathers from several revisions; one revision is never split for it.
+/// Bytes of events that one response gathers from several revisions. A revision is never split to meet this target.
 pub const WATCH_RESPONSE_BYTES_TARGET: usize = 1 << 20;
 
-/// Changes that one slice of dispatch or catch-up reads; the revision that crosses it is still read whole.
+/// Changes that one slice of dispatch or catch-up reads; the revision that crosses the bound is still read whole.
 pub const WATCH_SLICE_CHANGES_MAX: usize = 1_000;
 
-/// Pairs of change and watcher that one slice gathers; the revision that crosses it is still gathered whole.
+/// Pairs of change and watcher that one slice gathers; the revision that crosses the bound is still gathered whole.
 pub const WATCH_SLICE_MATCHES_MAX: usize = 65_536;
 
-/// Bytes of encoded events that one slice gathers; the revision that crosses it is still gathered whole.
+/// Bytes of encoded events that one slice gathers; the revision that crosses the bound is still gathered whole.
 pub const WATCH_SLICE_BYTES_MAX: usize = 8 << 20;
 
 /// Lagging watchers that share one catch-up slice.
@@ -268,17 +279,19 @@ pub const WATCH_GROUP_MAX: usize = 512;
 /// Lagging watchers of one stream in one catch-up slice, so that a crowded stream leaves room for others.
 pub const WATCH_GROUP_PER_STREAM_MAX: usize = 64;
 
-/// Watchers that are checked again in one slice after permissions changed; no event is sent before all are.
+/// Watchers whose permissions are rechecked in one slice. After permissions change, no event is sent until all watchers
+/// have been rechecked.
 pub const WATCH_CHECKS_PER_SLICE_MAX: usize = 16_384;
 
 /// Requests handled between two slices; the others wait.
 pub const WATCH_REQUESTS_PER_SLICE_MAX: usize = 1_024;
 
-/// Watchers that one read prompts, and those of one stream that a progress request makes eager; others must ask.
+/// Watchers that get an unrequested progress notification, either because of one linearizable read or as part of one
+/// *eager* stream. A stream becomes eager for a while when its client repeatedly requests progress.
 pub const WATCH_PROMPTED_WATCHERS_MAX: usize = 16;
 
-/// Milliseconds within which a second progress request makes its stream eager, and for which it does so at first.
-/// kube-apiserver repeats a request after 100 ms.
+/// A stream becomes eager if a second progress request arrives within this many milliseconds, and initially stays eager
+/// for equally long. kube-apiserver repeats a request after 100 ms.
 pub const WATCH_EAGER_MS_MIN: u64 = 250;
 
 /// Milliseconds for which one progress request makes its stream eager at most.
@@ -287,13 +300,15 @@ pub const WATCH_EAGER_MS_MAX: u64 = 10_000;
 /// Milliseconds between two progress notifications of an eager stream.
 pub const WATCH_EAGER_GAP_MS_MIN: u64 = 5;
 
-/// Requests of one watch stream that the hub has not handled; beyond, the client waits.
+/// Requests of one watch stream that the hub has not handled. Beyond this, the client waits.
 pub const WATCH_STREAM_REQUESTS_MAX: usize = 64;
 
-/// Messages of one watch stream beyond those that its byte bound allows: answers to the requests under way, fragments.
+/// Extra messages that a watch stream may queue beyond its byte bound, for fragments and for answers to pending
+/// requests.
 pub const WATCH_MESSAGES_SPARE: usize = 4_096;
 
-/// Bytes of values that one load for lagging watchers asks for; the revision that crosses it is still loaded whole.
+/// Bytes of values that one load for lagging watchers asks for; the revision that crosses the bound is still loaded
+/// whole.
 pub const WATCH_LOAD_BYTES_MAX: usize = 1 << 20;
 
 // Quota rules.
@@ -307,23 +322,25 @@ pub const QUOTA_PREFIX_BYTES_MAX: usize = 256;
 /// Levels of folders below a quota rule's prefix; more are refused.
 pub const QUOTA_DEPTH_MAX: u32 = 4;
 
-/// Bytes by which a rewrite may grow a key above a limit on bytes. It is also the allowance of a scope for each of its
-/// keys.
+/// Bytes by which a rewrite may grow an existing key although a quota rule's byte limit is exceeded. In total, such
+/// rewrites may exceed the limit by this many bytes times the number of keys under the limit.
 pub const QUOTA_REWRITE_BYTES_MAX: u64 = 1_024;
 
 /// Seconds of a write rate that can be used at once.
 pub const QUOTA_BURST_SECONDS: u64 = 60;
 
-/// Puts above a write rate for each object that Kubernetes deletes: its mark, and updates that do not shrink it.
+/// Puts in excess of a write rate that are allowed for each object that Kubernetes is deleting. They cover the put that
+/// marks the object for deletion, and updates that do not shrink it.
 pub const QUOTA_DELETION_PUTS_MAX: u64 = 4;
 
-/// Keys whose shares of a reserve are counted; then all shares begin again.
+/// Keys for which the use of a quota's reserve is tracked. At this bound, the counts of all keys are reset.
 pub const QUOTA_TERMINATING_KEYS_MAX: usize = 65_536;
 
-/// Scopes whose write rate is metered; then the emptier half is forgotten.
+/// Prefixes whose write rate is metered with a leaky bucket. At this bound, the emptier half of the buckets is dropped.
 pub const QUOTA_BUCKETS_MAX: usize = 16_384;
 
-/// Milliseconds after a refusal in which writes are checked against the quota rules before the log.
+/// For this many milliseconds after a refusal, writes are also checked against the quota rules before they are
+/// proposed.
 pub const QUOTA_PRECHECK_MS: i64 = 10_000;
 
 /// Seeks in the index for one list of quota rules; further folders are left out, and the list says so.
@@ -344,7 +361,7 @@ pub const WAL_SEGMENT_BYTES: u64 = 32 << 20;
 /// Bytes of the first segments of a log; each one that is full makes the next ones four times as long.
 pub const WAL_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
-/// Log segments kept allocated ahead, so that a full disk is met before the log is.
+/// Log segments kept allocated ahead, so that a full disk is noticed before the log runs out of space.
 pub const WAL_RESERVE_SEGMENTS: usize = 2;
 
 /// Trimmed log segments kept beyond the reserve to be written again; more are removed.
@@ -354,7 +371,7 @@ pub const WAL_RECYCLED_SEGMENTS: usize = 1;
 /// which is as large as two.
 pub const WAL_STANDING_SEGMENTS: u64 = (WAL_RESERVE_SEGMENTS + WAL_RECYCLED_SEGMENTS) as u64 + 2;
 
-/// Bytes of log between two samples of an index's byte position; `Wal::bytes_since` is exact to this.
+/// Bytes of log between two samples of the log's size. This is the accuracy of `Wal::bytes_since`.
 pub const WAL_NOTE_BYTES: u64 = 64 << 10;
 
 /// Trimmed segments that stay open for another thread to close. The log's thread frees any others itself.
@@ -362,7 +379,7 @@ pub const WAL_TRIMMED_FILES_MAX: usize = 32;
 
 // Records and the database.
 
-/// Bytes before a record's wire form in a frame or a chunk: three varints and a stamp. Both reserve room for them.
+/// The most bytes of metadata before a record's wire form in a frame or a chunk: three varints and a stamp.
 pub const ENTRY_HEAD_BYTES_MAX: usize = 38;
 
 /// Bytes of one block of the database; a larger frame is cut into several. sled was found to deadlock with leaves of
@@ -372,16 +389,18 @@ pub const BLOCK_BYTES_MAX: usize = 32 << 10;
 /// Bytes of records at which a generation of a small database is full; then a checkpoint seals it.
 pub const GENERATION_BYTES_MIN: u64 = 32 << 20;
 
-/// A generation of a larger database is full at this part of it (1/n).
+/// In a larger database, a generation is full at the database's live bytes divided by this number.
 pub const GENERATION_FRACTION: u64 = 8;
 
-/// Bytes at which a generation of any database is full. A seal reads it once, and a start may replay as much WAL.
+/// The upper bound on the size at which a generation is full. Sealing a generation reads all of it, and a starting
+/// member may have to replay an equal amount of WAL.
 pub const GENERATION_BYTES_MAX: u64 = 256 << 20;
 
 /// Bytes of records in one slice of a flush, a merge or a snapshot; the rest waits for the next slice.
 pub const STORE_SLICE_BYTES: usize = 256 << 10;
 
-/// Owners of one record's bytes; beyond, the process panics, since an overflowing count would free the bytes too early.
+/// Owners of one record's bytes. Beyond this, the process panics, since an overflowing count would free the bytes too
+/// early.
 pub const RECORD_OWNERS_MAX: u32 = u32::MAX / 4;
 
 /// Bytes of a large file that are read or hashed at once; then other threads may run.
@@ -392,20 +411,20 @@ pub const LZ4_RATIO_MAX: usize = 255;
 
 // Snapshots.
 
-/// Bytes of records in one snapshot chunk, before compression; the record that crosses it still belongs to it.
+/// Bytes of records in one snapshot chunk, before compression; the record that crosses the bound still belongs to it.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 4 << 20;
 
-/// A snapshot is made when the log since the last one exceeds this part of the live bytes (1/n).
+/// A snapshot is made when the log since the previous snapshot exceeds the live bytes divided by this number.
 pub const SNAPSHOT_LOG_FRACTION: u64 = 2;
 
 /// Bytes of log below which no snapshot is made, however small the data, unless `--snapshot-log-bytes` says otherwise.
 pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 << 20;
 
-/// Bytes of snapshots and log up to which the older snapshot is always kept.
+/// The older of the two snapshots is always kept while snapshots and log together take at most this many bytes.
 pub const SNAPSHOT_OLDER_BYTES: u64 = SNAPSHOT_LOG_BYTES_MIN * 5 / 2;
 
-/// The disk space that snapshots and log may take, in halves of the live bytes; beyond, the older snapshot is removed.
-/// The rest below four times the live data is for the log that grows while a snapshot is built.
+/// The disk space that snapshots and log may take, in halves of the live bytes (3.5 times). Beyond this, the older
+/// snapshot is removed. The margin up to four times the live bytes is for the log that grows while a snapshot is built.
 pub const SNAPSHOT_DISK_HALVES: u64 = 7;
 
 // Flushes, sweeps and eviction.
@@ -420,29 +439,32 @@ pub const KEEPER_LOCK_TIME: Duration = Duration::from_micros(500);
 /// Keys of the keeper's smallest slice, however long that takes.
 pub const KEEPER_SLICE_KEYS_MIN: usize = 16;
 
-/// Removals by which a sweep may lag behind the writes; beyond, it goes before the keeper's other work, without pauses.
+/// Removals by which a sweep may lag behind the writes. Beyond this, the sweep takes priority over the keeper's other
+/// work, and runs without pauses.
 pub const SWEEP_LAG_MAX: u64 = 8_192;
 
 /// Slices of a lagging sweep in a row; then the keeper's other work gets a slice.
 pub const SWEEP_SLICES_MAX: usize = 500;
 
-/// The value of a record of this size or more leaves memory if no client reads it. A smaller one stays while the budget
-/// allows: its index entry would remain, and its next read would cost as much as that of a large one.
+/// The value of a record of at least this size is evicted if no client reads it. A smaller value stays while the budget
+/// allows. Evicting it would save little, since its index entry remains, and reloading it costs as much as reloading a
+/// large value.
 pub const AGING_RECORD_BYTES_MIN: u32 = 1 << 10;
 
-/// The least time for which such a value stays after its write; it leaves within twice that time.
+/// The least time for which a large value stays in memory after its write. If unread, it is evicted within twice that
+/// time.
 pub const UNREAD_VALUE_AGE: Duration = Duration::from_secs(5);
 
-/// The least time for which such a value stays after a read.
+/// The least time for which a large value stays in memory after a read.
 pub const READ_VALUE_AGE: Duration = Duration::from_secs(600);
 
 /// Bytes of changes at which a flush begins.
 pub const FLUSH_BYTES: u64 = 4 << 20;
 
-/// Unflushed bytes above which a stop may do without its checkpoint. Usually only a replay leaves so many.
+/// Unflushed bytes above which a stopping member may skip its checkpoint. Usually only a replay leaves this many.
 pub const CLOSE_BACKLOG_BYTES: u64 = 8 * FLUSH_BYTES;
 
-/// How long a stop flushes such a backlog; then it leaves it to the next replay.
+/// How long a stopping member flushes a backlog above [`CLOSE_BACKLOG_BYTES`]. The next start replays the rest.
 pub const CLOSE_FLUSH_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The age of a change at which a flush begins, unless `--store-flush-interval` is shorter.
@@ -453,33 +475,35 @@ pub const FLUSH_AGE_MAX: Duration = Duration::from_secs(5);
 /// Milliseconds between two attempts to write the log on a full disk.
 pub const DISK_FULL_RETRY_MS: u64 = 200;
 
-/// The fixed part of the bound on a member's files, and of that on its WAL.
+/// The constant term in two bounds: on the size of all of a member's files, and on the size of its WAL alone.
 pub const DISK_FIXED_BYTES: u64 = 500 << 20;
 
-/// Beyond that part, all files may take this multiple of the peak of the live data; near it, writes slow down.
+/// All files together may take [`DISK_FIXED_BYTES`] plus this multiple of the peak live data. Writes slow down near
+/// that bound.
 pub const DISK_LIVE_MULTIPLE: u64 = 7;
 
-/// The multiple for the WAL alone, which may have a disk of its own.
+/// Like [`DISK_LIVE_MULTIPLE`], for the WAL alone, which may have a disk of its own.
 pub const WAL_LIVE_MULTIPLE: u64 = 2;
 
-/// A byte of an entry may take this many on disk: in the WAL, in the database, and in the next snapshot.
+/// How many copies of an entry's data may end up on disk: in the WAL, in the database, and in the next snapshot.
 pub const DISK_COPIES: u64 = 3;
 
-/// The live data that a disk holds, in sixteenths of its size. Files that are as small as the keeper can make them take
-/// 3.2 times the data: the database, a snapshot, and the next one. Beyond, growth is refused for lack of space.
+/// The live data that fits on a disk, in sixteenths of the disk's size. Even at their smallest, the files take 3.2
+/// times the data: for the database, a snapshot, and the next snapshot. Further growth is refused for lack of space.
 pub const DISK_DATA_SIXTEENTHS: u64 = 5;
 
-/// Free bytes that a write to the database needs beside its records; with fewer it waits, since sled does not survive a
-/// full disk.
+/// Free bytes that a write to the database needs in addition to its records. With fewer, the write waits, since sled
+/// does not survive a full disk.
 pub const STORE_SPARE_BYTES: u64 = 2 << 20;
 
 /// The ballast of an empty store; it grows with the live data up to [`BALLAST_BYTES_USUAL`].
 pub const BALLAST_BYTES_MIN: u64 = 4 << 20;
 
-/// Bytes from which the ballast grows only with the generations, one of which a merge must be able to copy.
+/// Above this size, the ballast grows only as far as the size of a generation, so that releasing it lets a merge copy
+/// one generation.
 pub const BALLAST_BYTES_USUAL: u64 = 64 << 20;
 
-/// The ballast takes at most this part of a disk (1/n), or twice its minimum if that is more.
+/// The ballast takes at most the disk's size divided by this number, or twice [`BALLAST_BYTES_MIN`] if that is more.
 pub const BALLAST_DISK_FRACTION: u64 = 16;
 
 /// How long writes wait for the keeper to free disk space; then growth is refused, so that other entries can pass.
@@ -488,15 +512,16 @@ pub const DISK_PATIENCE: Duration = Duration::from_secs(2);
 /// A member appends at most at the rate that would use up its writable bytes in this many milliseconds.
 pub const THROTTLE_HORIZON_MS: u64 = 500;
 
-/// Milliseconds by which appends may be ahead of that rate.
+/// Milliseconds by which appends may run ahead of the rate that [`THROTTLE_HORIZON_MS`] sets.
 pub const THROTTLE_BURST_MS: u64 = 50;
 
 // Recovery and salvage.
 
-/// Block numbers that a salvage tries for a frame in each direction; with none of them, the frame counts as damaged.
+/// Block numbers that a salvage tries in each direction to match a frame's CRC. If none matches, the frame is treated
+/// as damaged.
 pub const CARVE_SEARCH_BLOCKS_MAX: usize = 16_384;
 
-/// Bytes whose CRC a salvage computes in that search; for a large frame it tries fewer block numbers.
+/// Bytes that a salvage checksums while it searches for a frame's block number. A large frame thus gets fewer tries.
 pub const CARVE_SEARCH_BYTES_MAX: usize = 64 << 20;
 
 /// Unreadable sectors of one file that a reader skips; with more, the whole file counts as unreadable. A drive may take
@@ -506,11 +531,11 @@ pub const UNREADABLE_SECTORS_MAX: usize = 4_096;
 /// Bytes of a generation's file that are in memory while a start looks for its newest record.
 pub const EVIDENCE_WINDOW_BYTES: usize = 1 << 20;
 
-/// The newest records of the database whose entries a salvage looks for, to know where the WAL takes over.
+/// How many of the database's newest records a salvage looks for in the WAL, to find where the replay must resume.
 pub const SALVAGE_ANCHORS_MAX: usize = 4_096;
 
-/// Bytes of a batch of the WAL in which a salvage corrects a flipped bit; a longer one counts as lost. At this size,
-/// other damage passes for one bit in one of 500 cases.
+/// The largest WAL batch in which a salvage corrects a flipped bit; a larger damaged batch is lost. At this size, other
+/// damage is mistaken for a flipped bit in one of 500 cases.
 pub const SALVAGE_CORRECTED_BYTES_MAX: usize = 1 << 20;
 
 /// The time to live, in seconds, of a lease whose grant is lost while its keys are saved.
@@ -519,10 +544,11 @@ pub const SALVAGED_LEASE_TTL: i64 = 3_600;
 /// Entries that the replay at open applies between two checks of the memory that values take.
 pub const REPLAY_ENTRIES_PER_LOOK: usize = 256;
 
-/// The replay also checks memory after this part (1/n) of the budget has been applied.
+/// The replay also checks memory whenever the bytes that it has applied exceed the budget divided by this number.
 pub const REPLAY_LOOKS_PER_BUDGET: u64 = 8;
 
 // The simulated disk.
 
-/// Pending operations of the simulated disk up to which all subsets of lost and applied ones are made.
+/// The most pending operations for which the simulated disk enumerates every combination of lost and applied
+/// operations.
 pub const EXHAUSTIVE_PENDING_MAX: usize = 12;

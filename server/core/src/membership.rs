@@ -3,9 +3,10 @@
 //! The configuration is replicated state. A change is an entry of the log, and takes effect when it is applied. Members
 //! apply it at different times, so the old and the new voters must never be able to decide independently:
 //!
-//! - A change of one step is taken at once. Each majority before it shares a member with each majority after it.
-//! - A change of several steps goes through a *joint* configuration, in which every decision needs a majority of the
-//!   old voters and one of the new voters. The leader then ends the joint configuration with a change without steps.
+//! - A change with a single step takes effect at once. This is safe because every majority of the old voters overlaps
+//!   every majority of the new voters.
+//! - A change with several steps goes through a *joint* configuration, in which every decision needs both a majority of
+//!   the old voters and a majority of the new voters. The leader then ends it by proposing a change without steps.
 
 use crate::outcome::{Error, Fatal};
 use crate::types::{Index, MemberId};
@@ -17,7 +18,7 @@ use std::collections::BTreeSet;
 /// # Invariants
 ///
 /// - No member is both a voter and a learner.
-/// - Each member of `learners_next` is an old voter, and no new one.
+/// - Each member of `learners_next` is in `outgoing`, and is not in `voters`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
     /// The voters; in a joint configuration, the new ones.
@@ -64,7 +65,7 @@ pub struct Author {
 /// A configuration change, as its entry holds it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfChange {
-    /// The request; the default for the end of a joint configuration, which the leader proposes by itself.
+    /// The request that caused the change. All zeros if the leader proposed it by itself, to end a joint configuration.
     pub author: Author,
     /// The steps; none to end a joint configuration.
     pub steps: Vec<Step>,
@@ -146,9 +147,10 @@ impl Configuration {
     ///
     /// # Errors
     ///
-    /// The errors are etcd's, and equal on every member:
+    /// The errors are etcd's, and every member computes the same one:
     ///
-    /// - [`Error::UnhealthyCluster`] for steps in a joint configuration, or for no steps in any other.
+    /// - [`Error::UnhealthyCluster`] if the configuration is joint and there are steps, or is not joint and there are
+    ///   none.
     /// - [`Error::MemberNotFound`] if an unknown member is promoted or removed, a learner is made a learner, or a
     ///   member is named twice.
     /// - [`Error::MemberNotLearner`] if a voter is promoted.
@@ -209,7 +211,7 @@ impl Configuration {
         Ok(after)
     }
 
-    /// Checks that each step names another member, and fits the part which that member has now.
+    /// Checks that no member is named twice, and that each step is valid for its member's current role.
     fn check_steps(&self, steps: &[Step]) -> Result<(), Error> {
         let mut named = BTreeSet::new();
         for step in steps {

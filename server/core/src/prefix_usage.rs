@@ -1,11 +1,12 @@
-//! Adds up the space of keys by folder, in one pass over the index and without reading a value.
+//! Adds up the space of keys by *folder* (a key prefix that ends with a slash), in one pass over the index and without
+//! reading a value. The result has a *row* for each of the largest folders and keys.
 //!
-//! There may be millions of folders, so the job cannot keep a sum for each. It need not: keys ascend, and the keys of a
-//! folder are adjacent. Only the folders around the current key are open. A folder is complete at the first key outside
-//! it, and then competes for a place among the largest rows.
+//! There may be millions of folders, so the job cannot keep a sum for each. But keys are visited in order, so the keys
+//! of a folder are adjacent, and only the folders that contain the current key need a running sum. These are *open*. A
+//! folder is complete at the first key outside it, and is then kept only if it is among the largest rows so far.
 //!
-//! A folder is at least as large as anything in it, and ranks before its content. So the result has all folders above
-//! each of its rows.
+//! A folder is at least as large as anything in it, and so ranks before its content. If a row is in the result, all its
+//! parent folders are therefore in the result too.
 
 use crate::apply::state::State;
 use crate::auth::Caller;
@@ -32,7 +33,7 @@ pub struct SpaceJob {
     depth: usize,
     /// The most rows of the result.
     limit: usize,
-    /// The row of the whole prefix, and then those of the folders around the last key, from the outside in.
+    /// The row of the whole prefix, followed by the rows of the folders that contain the last key, outermost first.
     open: Vec<Space>,
     largest: BTreeMap<Rank<Bytes>, Space>,
 }
@@ -56,7 +57,7 @@ impl SpaceJob {
     ///
     /// # Errors
     ///
-    /// Those of [`State::permit`].
+    /// Fails if [`State::permit`] refuses the request.
     pub fn new(state: &State, caller: &Caller, request: &SpaceRequest) -> Result<Self, Error> {
         state.permit(caller, request)?;
         let prefix = &request.prefix;
@@ -88,7 +89,7 @@ impl SpaceJob {
     ///
     /// # Errors
     ///
-    /// Those of [`State::permit`], since permissions can change between two slices.
+    /// Fails if [`State::permit`] refuses the slice. Permissions can change between two slices.
     pub fn step(&mut self, state: &State) -> Result<bool, Error> {
         let Some(rest) = self.rest.take() else { return Ok(false) };
         let Some(readable) = state.auth.readable_from(self.caller.as_ref(), &rest.from) else { return Ok(false) };
@@ -96,14 +97,14 @@ impl SpaceJob {
             return Ok(false);
         }
 
-        // The slice ends with the readable range or with the rest, whichever ends first.
+        // The slice is the intersection of the readable range and the keys that are left to measure.
         let mut slice = KeyRange { from: readable.from, to: rest.to.clone() };
-        let mut behind_slice = None;
+        let mut after_slice = None;
         if let Bound::Before(end) = readable.to
             && rest.contains(&end)
         {
             slice.to = Bound::Before(end.clone());
-            behind_slice = Some(end);
+            after_slice = Some(end);
         }
         state.permit(&self.caller, &slice)?;
 
@@ -111,7 +112,7 @@ impl SpaceJob {
             state.mvcc.measure_slice(&slice, self.revision, self.compact_revision, |key, live, history| {
                 self.add_key(key, live, history);
             });
-        self.rest = stopped_at.or(behind_slice).map(|from| KeyRange { from, to: rest.to });
+        self.rest = stopped_at.or(after_slice).map(|from| KeyRange { from, to: rest.to });
         Ok(self.rest.is_some())
     }
 
@@ -153,7 +154,7 @@ impl SpaceJob {
                 _ => return true,
             };
 
-            // The parent's name is as long as a name can be.
+            // Stop if the parent's name already has the maximum length, since no longer name can be listed.
             if name_len <= parent_len {
                 return false;
             }
@@ -171,7 +172,7 @@ impl SpaceJob {
         }
     }
 
-    /// Keeps a row if it is among the largest. Most rows are not, so `name` is copied into the row only then.
+    /// Keeps a row if it is among the largest. Most rows are not, so `name` is copied only if the row is kept.
     fn offer_row(&mut self, name: &[u8], row: Space) {
         let bytes = Reverse(row.live_bytes + row.history_bytes);
         let is_key = row.is_key;
