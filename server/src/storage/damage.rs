@@ -7,7 +7,7 @@ use mechi_core::snapshot::Damage;
 use rustix::io::Errno;
 use std::io;
 
-/// The environment variable that carries the counts of damaged files over an `exec`.
+/// The environment variable that preserves the counts of damaged files when the process re-executes itself.
 const COUNTS_VARIABLE: &str = "MECHI_INHERITED_DAMAGE";
 
 /// Logs and counts a failed check.
@@ -19,10 +19,10 @@ pub fn report(metrics: &Metrics, damage: &Damage) {
 
 /// The label under which the metrics count a file.
 fn file_kind(path: &str) -> &'static str {
-    // A checkpoint counts as the database in whose folder it is.
+    // A damaged checkpoint is counted under the label of the database that contains it.
     let path = path.strip_suffix("/checkpoint").unwrap_or(path);
     let name = path.rsplit('/').next().unwrap_or_default();
-    // The tag and the pair both tie the WAL to its data directory, so they share a label.
+    // The files `member-tag` and `pair` both tie the WAL to its data directory, so they share a label.
     let name = if name == wal_tag::FILE { wal_pair::FILE } else { name };
 
     let found = FILE_KINDS.iter().find(|(_, affix)| name.ends_with(affix) || name.starts_with(affix));
@@ -51,7 +51,8 @@ pub fn import_counts(metrics: &Metrics) {
 
 /// Whether a failed check proves that the file is damaged.
 ///
-/// It does not if the process lacked a descriptor or memory, or if a newer version wrote the file.
+/// The failure proves nothing if the process ran out of file descriptors or memory, or if a newer version wrote the
+/// file.
 pub fn is_evidence(error: &Fatal) -> bool {
     match error {
         Fatal::Io { source, .. } => !is_lack_of_resources(source),
@@ -61,7 +62,7 @@ pub fn is_evidence(error: &Fatal) -> bool {
 }
 
 fn is_lack_of_resources(error: &io::Error) -> bool {
-    // Adding the path to an error drops its number, so only the system's text is left to compare.
+    // Wrapping an error with its path discards the OS error code, so we compare the OS error message instead.
     let text = error.to_string();
     let shortages = [Errno::MFILE, Errno::NFILE, Errno::NOMEM];
     shortages.into_iter().any(|errno| text.ends_with(&io::Error::from(errno).to_string()))

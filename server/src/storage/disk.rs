@@ -35,10 +35,11 @@ pub struct RealDisk {
 #[derive(Clone, Debug)]
 struct Tree {
     root: PathBuf,
-    /// The WAL's folder, if it is not below the root (`--wal-dir`); it stands for [`WAL_DIR`].
+    /// The folder of `--wal-dir`, if it is set. Paths under [`WAL_DIR`] then resolve to this folder.
     wal_folder: Option<PathBuf>,
     /// Whether a sync waits for the disk; with `--unsafe-no-fsync` it does nothing.
     syncs: bool,
+    /// Splits the writes of large files into small, synced steps.
     steps: Arc<Steps>,
 }
 
@@ -61,7 +62,8 @@ impl RealDisk {
         self
     }
 
-    /// Sets whether syncs wait for the disk. If not, writes survive the end of the process, but perhaps no power cut.
+    /// Sets whether syncs wait for the disk. Without syncs, writes survive a crash of the process, but a power cut may
+    /// lose them.
     pub fn with_syncs(mut self, syncs: bool) -> Self {
         Arc::make_mut(&mut self.tree).syncs = syncs;
         self
@@ -94,12 +96,13 @@ impl RealDisk {
         if path.is_empty() { folder.clone() } else { folder.join(path) }
     }
 
-    /// Makes any file durable, or the names in any folder, also outside the root.
+    /// Syncs the file or folder at a real path, which may lie outside the root.
     pub fn sync_path(&self, path: &Path) -> io::Result<()> {
         if self.tree.syncs { File::open(path)?.sync_all() } else { Ok(()) }
     }
 
-    /// Drops the first `bytes` of a file from the page cache, as far as they are synced. Errors are ignored.
+    /// Drops the first `bytes` of a file from the page cache. Pages that are not synced yet stay, and errors are
+    /// ignored.
     pub fn uncache_beginning(&self, path: &str, bytes: u64) {
         let Ok(file) = File::open(self.resolve(path)) else { return };
         if let Some(bytes) = NonZeroU64::new(bytes.next_multiple_of(PAGE_BYTES as u64)) {
@@ -107,8 +110,8 @@ impl RealDisk {
         }
     }
 
-    /// Opens a file whose reads cache only the pages that they ask for. Cached pages behind the end of the WAL would
-    /// make its small writes slower.
+    /// Opens a file with readahead disabled. Readahead would cache pages after the end of the WAL, which makes the
+    /// WAL's small writes slower.
     pub fn open_without_readahead(&self, path: &str) -> io::Result<RealFile> {
         let file = self.open(path)?;
         file.disable_readahead();
@@ -121,7 +124,8 @@ impl RealDisk {
         Ok(self.wrap(file, path))
     }
 
-    /// Copies a file to the path `to` outside this disk, with zeros in place of its unreadable sectors; returns those.
+    /// Copies a file to the path `to` outside this disk, and returns the sectors that could not be read. The copy
+    /// contains zeros in their place.
     pub fn copy_readable(&self, path: &str, to: &Path) -> io::Result<Holes> {
         let source = self.open_to_read(path)?;
         let copy = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(to)?;
@@ -213,7 +217,8 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &str) -> io::Result<RealLock> {
-        // A start writes this file first, so a read-only disk fails here. The error has to name the real path.
+        // The lock file is the first file that a start opens for writing, so a read-only disk fails here. The error
+        // names the real path, so that the operator can tell which disk it is.
         let real_path = self.resolve(path);
         let shown = real_path.display().to_string();
         let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(real_path);

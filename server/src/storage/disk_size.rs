@@ -1,6 +1,7 @@
 //! The size of a file system as the operating system reports it, and the sizes that follow from it.
 //!
-//! A file system that reports no size, or cannot be asked, sets no limit: only a write can then tell that it is full.
+//! If a file system reports no size, or the query fails, we assume that its space is unlimited. Only a failed write
+//! then shows that it is full.
 
 use crate::limits::{DISK_PART_BYTES_MAX, DISK_PART_BYTES_MIN};
 use mechi_core::limits::DISK_DATA_SIXTEENTHS;
@@ -9,7 +10,7 @@ use std::path::Path;
 
 const MIB: u64 = 1 << 20;
 
-/// On a small disk, two segments of the WAL take this part (1/n).
+/// On a small disk, two WAL segments together take the disk's size divided by this number.
 const DISK_PART: u64 = 64;
 
 /// The size of a file system, in bytes.
@@ -21,7 +22,8 @@ pub struct DiskSize {
     pub free: u64,
 }
 
-/// The size of the file system that has `path`, or will have it; `None` if it reports none, as ramfs does.
+/// Returns the size of the file system that contains `path`, which need not exist yet. Returns `None` if the file
+/// system reports no size, as ramfs does.
 pub fn size_of(path: &Path) -> Option<DiskSize> {
     let existing = path.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let reported = rustix::fs::statvfs(existing).ok()?;
@@ -30,12 +32,13 @@ pub fn size_of(path: &Path) -> Option<DiskSize> {
     DiskSize::from_statvfs(&reported, has_reserved_blocks && may_use_reserved_blocks(existing))
 }
 
-/// Whether the file system that has `path` reports fewer than `bytes` as free.
+/// Whether the file system that contains `path` reports fewer than `bytes` of free space.
 pub(super) fn lacks_room(path: &Path, bytes: u64) -> bool {
     size_of(path).is_some_and(|size| size.free < bytes)
 }
 
-/// The total and the free bytes of the file system that has `path`. Without a size, these are 0 and `u64::MAX`.
+/// Returns the total and the free bytes of the file system that contains `path`, or `(0, u64::MAX)` if its size is
+/// unknown.
 pub fn disk_bytes(path: &Path) -> std::io::Result<(u64, u64)> {
     Ok(size_of(path).map_or((0, u64::MAX), |size| (size.total, size.free)))
 }
@@ -44,7 +47,7 @@ impl DiskSize {
     fn from_statvfs(reported: &StatVfs, may_use_reserved: bool) -> Option<Self> {
         let mut free_blocks = reported.f_bavail;
         if may_use_reserved {
-            // ext4 keeps a fiftieth, and at most 4,096 blocks, even from root.
+            // ext4 withholds 2% of its blocks, up to 4,096, for internal use. Not even root may write to them.
             let internal_blocks = (reported.f_blocks / 50).min(4_096);
             free_blocks = free_blocks.max(reported.f_bfree.saturating_sub(internal_blocks));
         }
@@ -55,11 +58,12 @@ impl DiskSize {
     }
 }
 
-/// Whether `path` is on ext2, ext3 or ext4, and this process is the machine's root, for which these reserve blocks.
+/// Whether this process may write to the reserved blocks of the file system that contains `path`. ext2, ext3 and ext4
+/// reserve blocks for the machine's root user.
 #[cfg(target_os = "linux")]
 fn may_use_reserved_blocks(path: &Path) -> bool {
     static IS_ROOT: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
-        // The root of a user namespace may be another user outside.
+        // Root inside a user namespace may be an ordinary user on the machine, so check that id 0 maps to id 0.
         let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
         rustix::process::geteuid().is_root() && map.split_whitespace().take(2).all(|id| id == "0")
     });
@@ -73,18 +77,21 @@ fn may_use_reserved_blocks(_: &Path) -> bool {
     false
 }
 
-/// The live data that a disk of `total` bytes holds, if the data does not compress and no other program writes there.
+/// Returns how much live data fits on a disk of `total` bytes, assuming that the data does not compress and that no
+/// other program uses the disk.
 pub fn capacity(total: u64) -> u64 {
     total / 16 * DISK_DATA_SIXTEENTHS
 }
 
-/// The size of two WAL segments on a disk of `total` bytes. So much stays free while a member is made from other files.
+/// Returns the size of two WAL segments on a disk of `total` bytes. This much space is also kept free while a data
+/// directory is built from other files, as in a repair.
 pub fn part_bytes(total: u64) -> u64 {
     let whole_mib = total / DISK_PART / MIB;
     (whole_mib * MIB).clamp(DISK_PART_BYTES_MIN, DISK_PART_BYTES_MAX)
 }
 
-/// The largest WAL segment on a disk of `total` bytes. The WAL is trimmed by whole segments, and keeps some in reserve.
+/// Returns the maximum size of a WAL segment on a disk of `total` bytes. A small disk needs small segments, because the
+/// WAL frees only whole segments, and also keeps spare ones.
 pub fn segment_bytes(total: Option<u64>) -> u64 {
     total.map_or(DISK_PART_BYTES_MAX, part_bytes) / 2
 }

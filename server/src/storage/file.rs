@@ -1,8 +1,9 @@
 //! An open file of the real disk, tuned so that the WAL's fsyncs stay short.
 //!
-//! Two things make such an fsync slow. It waits behind the dirty pages of large files, so snapshots are written and
-//! synced in small steps. And the first fsync of an allocated page also writes the file system's metadata, so the WAL
-//! writes zeros ahead of its end, and many small writes share that cost.
+//! Two things can slow down an fsync of the WAL. First, it may have to wait for the dirty pages of large files, so
+//! snapshots are written and synced in small steps. Second, the first fsync of a preallocated page also writes the file
+//! system's metadata. So the WAL fills many pages after its end with zeros at once (it *writes ahead*), and pays that
+//! cost once for many small writes.
 //!
 //! Writing ahead touches only pages that the file system reports as holes, so it changes no byte of the file.
 
@@ -20,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 /// The unit in which file systems write.
 pub(super) const PAGE_BYTES: usize = 4 << 10;
 
-/// Pages that are written ahead at once.
+/// The number of pages that are filled with zeros at a time.
 const AHEAD_PAGES: u64 = 64;
 
 /// An open file that remembers its path for errors.
@@ -55,7 +56,7 @@ impl disk::File for RealFile {
             self.write_in_steps(bytes, offset, PIECE_BYTES, |error| error)
         } else {
             if bytes.len() <= PAGE_BYTES {
-                // If this fails, the next fsyncs are only slower.
+                // A failure is harmless: it only makes the next fsyncs slower.
                 let _ = self.write_ahead(offset + bytes.len() as u64);
             }
             self.file.write_all_at(bytes, offset)
@@ -94,7 +95,7 @@ impl disk::File for RealFile {
 }
 
 impl RealFile {
-    /// Wraps the `file` that was opened at `path`. All files of a disk share its `steps`.
+    /// Wraps the `file` that was opened at `path`. `steps` paces large writes, and is shared by all files of a disk.
     pub(super) fn new(file: File, path: &str, syncs: bool, steps: Arc<Steps>) -> Self {
         // APFS copies on write, so writing ahead would save it nothing.
         let writes_ahead = cfg!(target_os = "linux") && path.starts_with(WAL_DIR) && syncs;
@@ -108,7 +109,8 @@ impl RealFile {
 
     /// Writes a part of a large file, and syncs it in [`Steps`].
     ///
-    /// `map_sync_error` lets the caller tell a failed sync from a failed write: no later sync reports it again.
+    /// `map_sync_error` lets the caller distinguish a failed sync from a failed write. That matters because the kernel
+    /// reports a failed sync only once: a later sync may succeed although the data is lost.
     pub fn write_in_steps<E: From<io::Error>>(
         &self,
         bytes: &[u8],
@@ -136,7 +138,8 @@ impl RealFile {
             data_start => data_start?,
         };
 
-        // Page by page: the kernel would cache a larger write as one piece, and later write all of it for each change.
+        // Write one page at a time. The kernel would cache a larger write as a single unit, and would then write the
+        // whole unit to the disk whenever any part of it changes.
         for page_start in (hole_start..end).step_by(PAGE_BYTES) {
             if page_start + PAGE_BYTES as u64 > hole_end {
                 break;

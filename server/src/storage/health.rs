@@ -1,7 +1,7 @@
 //! Detects a slow or hanging disk under the WAL, and names it in log lines, metrics and `/livez`.
 //!
-//! A thread that hangs in an fsync cannot report that. So the WAL only records when each call begins and ends, and
-//! other threads judge these times.
+//! A thread that hangs in an fsync cannot report the hang itself. So the WAL only records when each write or fsync
+//! begins and ends, and other threads check how long it takes.
 
 use crate::limits::{DISK_HANG_TIME, DISK_SLOW_HOLD, DISK_SLOW_TIME};
 use crate::telemetry::metrics::Metrics;
@@ -36,7 +36,7 @@ struct SlowCall {
 }
 
 impl DiskHealth {
-    /// Finds the device that has the folder `dir`.
+    /// Starts to monitor the device that contains the folder `dir`.
     pub fn new(dir: &Path, metrics: &Metrics) -> Self {
         let device = device_name(dir).unwrap_or_else(|| "unknown".into());
         let dir = dir.display().to_string();
@@ -61,7 +61,7 @@ impl DiskHealth {
         (result, took)
     }
 
-    /// Updates the gauge, and warns of a slow disk at most once in [`DISK_SLOW_HOLD`].
+    /// Updates the gauge of a slow disk, and logs a warning at most once per [`DISK_SLOW_HOLD`].
     pub fn report(&self) {
         let mut times = self.times.lock();
         let running = times.running_since.map(|began| began.elapsed()).filter(|took| *took >= DISK_SLOW_TIME);
@@ -88,7 +88,8 @@ impl DiskHealth {
         (took >= DISK_HANG_TIME).then(|| format!("disk {device} hangs: a write to {dir} began {took:.0?} ago"))
     }
 
-    /// Reports that this leader hands over to the member `to`.
+    /// Reports that this member transfers leadership to the member `to`, because its disk takes `own_ms` for a write
+    /// while the other members take `others_ms`.
     pub fn handed_over(&self, to: &str, own_ms: u64, others_ms: u64) {
         self.hand_overs.inc();
         let Self { dir, device, .. } = self;
@@ -96,7 +97,7 @@ impl DiskHealth {
     }
 }
 
-/// The kernel's name of a folder's block device, or the device's numbers if the file system has none.
+/// Returns the kernel's name of the block device that contains `dir`, or `major:minor` if there is no such name.
 fn device_name(dir: &Path) -> Option<String> {
     let id = std::fs::metadata(dir).ok()?.dev() as rustix::fs::Dev;
     let numbers = format!("{}:{}", rustix::fs::major(id), rustix::fs::minor(id));

@@ -12,7 +12,8 @@ pub const SNAP_DIR: &str = "member/snap";
 /// The folder of this version's database.
 pub const STORE_DIR: &str = "member/store-v3";
 
-/// The folder in which a start rehearses and salvages. Nothing in it is needed afterwards.
+/// The folder for the temporary files of a start: those of its trial replay of the WAL, and those of a salvage. Nothing
+/// in it is needed after the start.
 pub(super) const SCRATCH_DIR: &str = "member/salvage";
 
 /// The name of a generation's folder within a database.

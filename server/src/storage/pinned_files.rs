@@ -1,4 +1,5 @@
-//! Protects the files of snapshots that are in use from the keeper, which removes all that its own snapshots lack.
+//! Protects snapshot files that are in use. The keeper would otherwise delete every file that does not belong to one of
+//! the snapshots that it retains.
 //!
 //! A file is pinned for one of three reasons:
 //! - It was offered to a peer. The peer may vanish, so this pin expires unless its requests renew it.
@@ -24,7 +25,7 @@ pub struct Pins {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Ordered by the last request, the oldest first.
+    /// The snapshots that were offered to peers, least recently requested first.
     offered: Vec<Offered>,
     /// The files of the snapshot that this member fetches or is about to install.
     fetching: BTreeSet<String>,
@@ -58,7 +59,8 @@ impl Pins {
         Held { pins: self.clone(), names }
     }
 
-    /// Pins the files of an offered snapshot for `time`. At the bound, the offer that was unused for longest ends.
+    /// Pins the files of an offered snapshot for `time`. If too many offers are pinned, the least recently used offer
+    /// loses its pin.
     pub(crate) fn offer(&self, manifest: &Manifest, time: Duration) {
         let mut state = self.state.lock();
         let manifest_name = manifest.name();
@@ -90,7 +92,7 @@ impl Pins {
 
     /// Pins the manifest of a snapshot whose other files are not known yet.
     pub(crate) fn fetch_manifest(&self, name: &str) {
-        // Earlier files stay pinned: this snapshot may need them too.
+        // The files of an earlier fetch stay pinned, because the new snapshot may share chunks with it.
         self.state.lock().fetching.insert(name.to_owned());
     }
 }

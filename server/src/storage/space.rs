@@ -1,8 +1,8 @@
 //! The free space of a running member, and the files that it gives up on a full disk.
 //!
-//! Three parties compete for the last bytes: the keeper, the WAL, and the fetch of a peer's snapshot. They all go
-//! through [`Space`], whose lock lets only one of them delete files or resize the ballast at a time. The core's keeper
-//! decides what follows from the numbers.
+//! Three parties compete for the last free bytes: the keeper, the WAL, and the fetch of a peer's snapshot. They all go
+//! through [`Space`], whose lock lets only one of them delete files or resize the ballast at a time. This module only
+//! measures and frees space; the core's keeper decides when to throttle or refuse writes.
 //!
 //! A failure to measure or free space is logged, and never counts as a full disk.
 
@@ -20,20 +20,22 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// Failures to look at the disk or to free space are logged at most once in this time.
+/// The minimum time between two log lines about a failure to measure or free space.
 const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(60);
 
-/// How long the ballast stays small after a part was given up for a peer's snapshot, which arrives meanwhile.
+/// How long the ballast must not grow after it was shrunk for a peer's snapshot. Otherwise it would take the space back
+/// before the snapshot has arrived.
 const FETCH_TIME: Duration = Duration::from_secs(30);
 
 /// The disks of an open member.
 pub struct Space {
     disk: RealDisk,
-    /// The size of the data directory's file system when it last reported one; 0 if it never has.
+    /// The last known size of the data directory's file system, or 0 if it has never reported a size.
     total: AtomicU64,
-    /// The keeper refuses growth.
+    /// Whether space is so short that the keeper refuses writes that grow the data.
     is_short: AtomicBool,
-    /// A write of the WAL has failed for lack of space. The disk may still report some, if a quota is used up.
+    /// Whether a write of the WAL has failed for lack of space. The disk may still report free space then, for example
+    /// if a file system quota is used up.
     is_wal_waiting: AtomicBool,
     /// Older snapshots may have been deleted to free space.
     has_deleted: AtomicBool,
@@ -64,7 +66,8 @@ impl Space {
         Some(self.total.load(Relaxed)).filter(|total| *total > 0)
     }
 
-    /// Follows a file system that is resized, and warns once if `live` bytes of data are too much for it.
+    /// Reads the file system's size again, since it may have been resized. Warns once if it is too small for `live`
+    /// bytes of data.
     pub fn look(&self, live: u64) {
         let Some(DiskSize { total, .. }) = size_of(self.disk.root()) else { return };
         self.total.store(total, Relaxed);
@@ -148,7 +151,8 @@ impl Space {
             return true;
         }
 
-        // The ballast shrinks in small parts, since the WAL would take all of it for its reserve.
+        // Release only a small part of the ballast at a time. Otherwise the WAL would use all of the space for spare
+        // segments.
         self.shrink_ballast(self.ballast_bytes().min(STORE_SPARE_BYTES))
     }
 
@@ -157,8 +161,8 @@ impl Space {
         self.is_wal_waiting.store(false, Relaxed);
     }
 
-    /// Frees space for a peer's snapshot, and returns whether any was freed. The ballast is used only if it has all of
-    /// the `missing_bytes`.
+    /// Frees space for a peer's snapshot, and returns whether any was freed. The ballast is shrunk only if it is large
+    /// enough to provide all of the `missing_bytes`.
     pub fn free_spare(&self, missing_bytes: u64) -> bool {
         let mut grows_from = self.ballast_grows_from.lock();
         if self.delete_spare() {
@@ -184,7 +188,7 @@ impl Space {
 
     /// Deletes the files that matter least. Returns whether there were any.
     fn delete_spare(&self) -> bool {
-        // The flag is set first, so that the keeper never takes a deleted snapshot for damage.
+        // Set the flag before deleting, so that the keeper never mistakes a deleted snapshot for damage.
         self.has_deleted.store(true, SeqCst);
         let freed = self.ok_or_log(free_space::free_spare(&self.disk, SNAP_DIR)).unwrap_or(Freed::Nothing);
         if freed == Freed::Nothing {

@@ -1,7 +1,8 @@
 //! Restores the state from the database's checkpoint, or rebuilds the database from the newest snapshot.
 //!
-//! The database is only a faster way to the state than the snapshot and the WAL. So a database that fails any check is
-//! set aside and rebuilt. It is deleted only when the disk needs the room, or once the member runs.
+//! The snapshot and the WAL contain the whole state; the database only makes a start faster. So a database that fails
+//! any check is set aside (renamed) and rebuilt. The old folder is deleted only when the disk needs the room, or once
+//! the member runs.
 
 use super::{folder, free_space};
 use crate::storage::disk::RealDisk;
@@ -34,25 +35,28 @@ pub(super) struct Restored {
     pub(super) rebuilt: Option<Unusable>,
 }
 
-/// Takes the database of a rehearsal into use, and removes the generations after its checkpoint.
+/// Makes the database writable after a successful rehearsal (the read-only replay in `examine.rs`), and removes the
+/// generations that were written after its checkpoint.
 pub(super) fn adopt(disk: &RealDisk, Restored { store, catalog, .. }: &Restored) -> Result<()> {
     let sealed: Vec<u64> = catalog.generations().map(Generation::id).collect();
     store.set_may_write(true);
     store.retain(&sealed)?;
 
-    // A later read of a damaged block opens sled, which needs room to write.
+    // If a later read finds a damaged block in a sealed generation, it falls back to opening sled, which writes to the
+    // disk. So make room for that now.
     if sealed.is_empty() { Ok(()) } else { make_room(disk, 0) }
 }
 
-/// Restores the state of the checkpoint. If that cannot be used, the store is set aside and a new one is filled from
-/// the snapshot.
+/// Restores the state from the database's checkpoint. If the checkpoint is unusable, sets the database aside and fills
+/// a new one from the snapshot.
 pub(super) fn restore(disk: &RealDisk, base: &mut Base<RealDisk>, cluster_id: u64) -> Result<Restored> {
     let store = SledStore::new(disk.clone(), STORE_DIR, SNAP_DIR);
     let checkpoint = Checkpoint::load(&store);
     let had_other_formats = set_other_formats_aside(disk)?;
     let has_checkpoint = matches!(checkpoint, Ok(Some(_)));
 
-    // Opening sled writes to its files. Without a checkpoint, a database that was set aside may still be needed.
+    // Restoring a checkpoint opens sled, which needs room to write. Without a checkpoint we free nothing yet, because
+    // that could delete a database that was set aside and is still needed.
     if has_checkpoint {
         make_room(disk, 0)?;
     }
@@ -69,11 +73,11 @@ pub(super) fn restore(disk: &RealDisk, base: &mut Base<RealDisk>, cluster_id: u6
     };
 
     tracing::warn!(%why, "the database is rebuilt from snapshot and WAL");
-    // A store that has failed is closed in the background.
+    // The error can be ignored: a store that has failed closes in the background when it is dropped.
     let _ = store.close();
     folder::set_stores_aside(disk.root())?;
     if has_checkpoint {
-        // The start has relied on the checkpoint, and has not read the snapshot's chunks.
+        // The start expected to use the checkpoint, and so did not verify the snapshot's chunks. Verify them now.
         (base.snapshot, base.damaged) = snapshot::newest_verified(disk, SNAP_DIR)?;
     }
     rebuild(disk, base, why)
@@ -106,7 +110,7 @@ fn restore_checkpoint(
     restore::restore(store, checkpoint, Sizes::default()).map_err(damaged)
 }
 
-/// Returns the empty state if the member is too young to have a checkpoint.
+/// Returns the empty state if the member has not written its first checkpoint yet. Fails if the checkpoint was lost.
 fn restore_without_checkpoint(
     disk: &RealDisk,
     store: &SledStore,
@@ -146,17 +150,19 @@ pub(super) fn fill(
     }
 }
 
-/// Whether a member without a checkpoint never had one. All its changes are in the WAL then.
+/// Whether the member is so new that a missing checkpoint is normal: it has no snapshot, was not stopped cleanly, and
+/// its WAL still contains every entry.
 pub(super) fn is_young(snapshot: Option<&Manifest>, wal: &Recovered) -> bool {
     snapshot.is_none() && wal.clean.is_none() && wal.first_index <= 1
 }
 
-/// Whether the checkpoint with the state `meta` has another cluster id than the member.
+/// Whether the checkpoint with the metadata `meta` belongs to another cluster than the member.
 pub(super) fn is_foreign(disk: &RealDisk, meta: &StateMeta, cluster_id: u64, wal: &Recovered) -> Result<bool, Fatal> {
     let are_ids_known = cluster_id != 0 && meta.cluster_id != 0;
     let has_other_id = are_ids_known && meta.cluster_id != cluster_id;
 
-    // A recovery gives the member a new cluster id by an entry after the checkpoint.
+    // The ids also differ after `mechi recover`, which appends an entry that changes the cluster id. If such an entry
+    // follows the checkpoint, the checkpoint is still the member's own.
     let resets = |entry: &Entry| entry.index > meta.applied_index && resets_cluster_to(entry, cluster_id);
     Ok(has_other_id && !wal.has_entry(disk, resets)?)
 }
@@ -167,7 +173,8 @@ fn resets_cluster_to(entry: &Entry, cluster_id: u64) -> bool {
     command::decode(&entry.data).is_ok_and(|batch| batch.commands.iter().any(is_reset))
 }
 
-/// Deletes files, the least useful first, while the disk may lack room for `bytes` of records.
+/// Deletes expendable files, the least useful first, until the disk has room for a database with `bytes` of records, or
+/// no such file is left.
 fn make_room(disk: &RealDisk, bytes: u64) -> Result<()> {
     let needed_bytes = bytes.saturating_add(STORE_SPARE_BYTES).saturating_mul(2);
     let is_short = || lacks_room(disk.root(), needed_bytes);

@@ -1,9 +1,10 @@
-//! The first half of a start, which reads all evidence and changes none of the member's files.
+//! The first half of a start, which checks that the WAL is complete without changing any of the member's files.
 //!
 //! Opening the WAL replaces segments, opening sled writes to its files, and a replay deletes the generations after the
-//! checkpoint. Each of these may be the last copy of acknowledged writes, or the only proof that they are lost. So a
-//! start first *rehearses*: it restores the checkpoint without sled, replays the WAL, and compares the result with the
-//! [`Evidence`]. Usually that state is then the member's, and nothing is done twice.
+//! checkpoint. Any of these files may hold the last copy of acknowledged writes, or the only proof that the WAL has
+//! lost them. So a start first *rehearses*: it restores the checkpoint without opening sled, replays the WAL, and
+//! compares the result with the [`Evidence`], which is what the database and the snapshots show about the WAL. Usually
+//! the member can run on the resulting state, so the WAL is replayed only once.
 //!
 //! A rehearsal has to write if it exceeds memory or rebuilds the database. These writes go to an [`Overlay`], and are
 //! discarded. If the overlay has no room, the start cannot tell whether the WAL is complete, and refuses.
@@ -32,15 +33,19 @@ use mechi_core::types::{Index, MemberId};
 use mechi_core::wal::Recovered;
 use std::io::{self, ErrorKind};
 
+/// The checkpoint index that stands for a database without a usable checkpoint.
+const NO_CHECKPOINT: Index = 0;
+
 /// A data directory that may be opened.
 pub(super) struct Examined {
     /// The snapshot and the WAL.
     pub(super) base: FoundBase,
-    /// The result of the rehearsal, if the member can run on it. The rehearsal has then taken the entries of `base`.
+    /// The result of the rehearsal, if the member can run on it. In that case, `base` no longer contains the WAL's
+    /// entries, because the rehearsal has consumed them.
     pub(super) replayed: Option<Replayed>,
 }
 
-/// A state with all committed entries applied, and the end of the log, with which raft begins.
+/// A state with all committed entries applied, together with the last entries of the log, which raft starts from.
 pub(super) struct Replayed {
     pub(super) restored: Restored,
     pub(super) tail: Tail,
@@ -50,7 +55,7 @@ pub(super) struct Replayed {
 ///
 /// # Errors
 ///
-/// The refusal of the start, with the operator's next step.
+/// The member must not start. The message tells the operator what to do next.
 pub(super) fn examine(disk: &RealDisk, settings: &Settings, identity: &Identity) -> Result<Examined> {
     let databases = DatabaseFiles::all(disk.root(), &disk.resolve(SCRATCH_DIR))
         .map_err(|error| refusal::advise(error.into(), identity.member_id))?;
@@ -60,7 +65,8 @@ pub(super) fn examine(disk: &RealDisk, settings: &Settings, identity: &Identity)
     };
 
     let examined = match examine_with(Reading::Quick) {
-        // A quick reading of the evidence may be wrong, so only a confirmed one refuses the start.
+        // A quick reading can mistake a part of a client's value for a newer record, and so report a loss that is not
+        // real. Repeat with the slower, exact reading before refusing the start.
         Err(Refused::Replay(_)) => examine_with(Reading::Confirmed),
         examined => examined,
     };
@@ -96,12 +102,13 @@ struct Examination<'a> {
     evidence: Evidence,
 }
 
-/// The end of a rehearsal that has found no loss.
+/// The outcome of a rehearsal that has found no lost writes.
 enum Rehearsed {
-    /// Its state is at the commit index, and needs nothing in the scratch folder.
+    /// The member can run on this state: it is at the commit index, and does not depend on the overlay.
     Ready(Box<Rehearsal>),
-    /// Its state cannot be used, so the start must replay again.
-    Passed,
+    /// The WAL is complete, but the state depends on the overlay or is not at the commit index. The start must replay
+    /// the WAL again.
+    NeedsReplay,
     /// The database has failed a check.
     Unusable,
 }
@@ -121,10 +128,11 @@ impl Examination<'_> {
         }
     }
 
-    /// Rehearses from the newest snapshot, unless that already has the revision that the evidence demands.
+    /// Rehearses from the newest snapshot. The rehearsal is skipped if no other file contains a newer revision than the
+    /// snapshot.
     fn without_database(&self) -> Result<Examined, Refused> {
-        // The database may be rebuilt, so all chunks are verified.
-        let mut base = self.find_base(0)?;
+        // The database may have to be rebuilt from a snapshot, so the snapshot's chunks must be verified.
+        let mut base = self.find_base(NO_CHECKPOINT)?;
         let demanded_revision = self.evidence.check_wal(self.disk, &base.recovered)?;
         let snapshot_revision = base.snapshot.as_ref().map_or(1, |manifest| manifest.meta.revision);
         if demanded_revision <= snapshot_revision {
@@ -135,10 +143,11 @@ impl Examination<'_> {
         let overlay = Overlay::new(self.disk, None, Vec::new(), self.settings.memory_bytes);
         let restored = database::fill(&overlay, self.disk, base.snapshot.as_ref());
         self.rehearse(&overlay, restored, wal)?;
-        self.read_again(base, 0)
+        self.read_again(base, NO_CHECKPOINT)
     }
 
-    /// Rehearses from the checkpoint, or from nothing for a young member; `None` if that is not possible.
+    /// Rehearses from the checkpoint, or from the empty state if the member has not written a checkpoint yet. Returns
+    /// `None` if the database cannot be used.
     fn with_database(&self) -> Result<Option<Examined>, Refused> {
         let store = SledStore::new(self.disk.clone(), STORE_DIR, SNAP_DIR);
         store.set_may_write(false);
@@ -148,7 +157,7 @@ impl Examination<'_> {
             return Ok(None);
         }
 
-        let index = checkpoint.as_ref().map_or(0, |checkpoint| checkpoint.meta.applied_index);
+        let index = checkpoint.as_ref().map_or(NO_CHECKPOINT, |checkpoint| checkpoint.meta.applied_index);
         let mut base = self.find_base(index)?;
         self.evidence.check_wal(self.disk, &base.recovered)?;
         if !self.can_start_from(checkpoint.as_ref(), &base)? {
@@ -170,7 +179,7 @@ impl Examination<'_> {
                 let restored = Restored { state, store, catalog, rebuilt: None };
                 Ok(Some(Examined { base, replayed: Some(Replayed { restored, tail }) }))
             }
-            Rehearsed::Passed => self.read_again(base, index).map(Some),
+            Rehearsed::NeedsReplay => self.read_again(base, index).map(Some),
             Rehearsed::Unusable => Ok(None),
         }
     }
@@ -199,7 +208,8 @@ impl Examination<'_> {
         FoundBase::find(self.disk, WAL_DIR, SNAP_DIR, self.settings.wal, checkpoint).map_err(Refused::Base)
     }
 
-    /// Replaces a base whose entries a rehearsal has `consumed`. It is dropped first, to save memory.
+    /// Reads the WAL and the snapshots again, after a rehearsal has used up the entries of `consumed`. Drops `consumed`
+    /// first, to save memory.
     fn read_again(&self, consumed: FoundBase, checkpoint: Index) -> Result<Examined, Refused> {
         drop(consumed);
         Ok(Examined { base: self.find_base(checkpoint)?, replayed: None })
@@ -223,7 +233,7 @@ impl Examination<'_> {
             Ok(rehearsal) => {
                 let is_at_commit = rehearsal.state.applied_index == rehearsal.tail.hard_state.commit;
                 let is_ready = is_at_commit && !overlay.has_written();
-                Ok(if is_ready { Rehearsed::Ready(Box::new(rehearsal)) } else { Rehearsed::Passed })
+                Ok(if is_ready { Rehearsed::Ready(Box::new(rehearsal)) } else { Rehearsed::NeedsReplay })
             }
             Err(Fatal::EngineLost(why)) if overlay.lacks_room() => {
                 let error = io::Error::new(ErrorKind::StorageFull, why);

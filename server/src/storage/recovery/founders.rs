@@ -1,6 +1,7 @@
 //! The cluster's first members, written down at the first start so that later starts need no `--initial-cluster`.
 //!
-//! They are used until the log's first entry lists the members. That entry needs a quorum, which may take many starts.
+//! The file is needed until the cluster commits its first entry, which lists the members. That requires a quorum, and a
+//! member may be restarted many times before there is one.
 
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result, ensure};
@@ -10,7 +11,7 @@ use mechi_proto::mechipb::ClusterInit;
 use prost::Message;
 use std::io::ErrorKind;
 
-/// The file: a `ClusterInit`, then the CRC-32C over it.
+/// The file's path. It contains an encoded `ClusterInit`, followed by its CRC-32C.
 pub(super) const PATH: &str = "member/founders";
 
 /// Writes the first members; durable when it returns.
@@ -24,7 +25,8 @@ pub(super) fn encode(cluster_id: u64, members: &[pb::Member]) -> Vec<u8> {
     bytes
 }
 
-/// Reads the first members of this cluster; `None` if a version without this file started it.
+/// Reads the first members of this cluster. Returns `None` if the file is missing, as in a directory of an older
+/// version.
 ///
 /// # Errors
 ///

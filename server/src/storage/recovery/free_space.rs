@@ -23,7 +23,7 @@ const BALLAST: &str = "member/ballast";
 /// What was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freed {
-    /// Files that had been set aside or kept for operators; the freed bytes.
+    /// This many bytes of files that had been set aside, or kept for operators to inspect.
     Aside(u64),
     /// The snapshots older than the newest undamaged one. The WAL below `trim` is not needed any more.
     Older {
@@ -32,7 +32,7 @@ pub enum Freed {
         /// The newest snapshot's index.
         trim: Index,
     },
-    /// The ballast; the freed bytes. Only requests that free space may be admitted now.
+    /// The ballast, which had this many bytes. From now on, only requests that free space may be admitted.
     Ballast(u64),
     /// Nothing: there was nothing left to delete.
     Nothing,
@@ -49,7 +49,7 @@ impl fmt::Display for Freed {
     }
 }
 
-/// Deletes the next kind of files, but never the ballast. Call it again if that was not enough.
+/// Deletes the least important kind of files that is left, but never the ballast. Call it again to free more.
 ///
 /// # Errors
 ///
@@ -68,8 +68,8 @@ pub fn free_spare(disk: &RealDisk, snapshots: &str) -> Result<Freed> {
     free_older_snapshots(disk, snapshots)
 }
 
-/// Deletes what is kept for operators only: the store of a member that differed, and the files that a repair has
-/// replaced. Returns the freed bytes.
+/// Deletes the files that are kept only for operators to inspect: a database that diverged from the majority, and the
+/// damaged files that a repair has replaced. Returns the freed bytes.
 pub fn free_evidence(disk: &RealDisk) -> Result<u64> {
     Ok(folder::remove_diverged(&disk.resolve(MEMBER_DIR)) + replace::remove_replaced(disk)?)
 }
@@ -85,7 +85,8 @@ pub fn free_ballast(disk: &RealDisk) -> Result<Freed> {
     Ok(Freed::Ballast(bytes))
 }
 
-/// Bytes of the ballast; `None` if there is none. It opens no file, so it works without a free descriptor.
+/// Returns the size of the ballast, or `None` if there is none. This opens no file, so it also works when the process
+/// has run out of file descriptors.
 pub fn ballast_bytes(disk: &RealDisk) -> Result<Option<u64>> {
     match fs::metadata(disk.resolve(BALLAST)) {
         Ok(found) => Ok(Some(found.len())),
@@ -94,14 +95,15 @@ pub fn ballast_bytes(disk: &RealDisk) -> Result<Option<u64>> {
     }
 }
 
-/// Removes the older snapshots if a newer one is undamaged. Files that a snapshot in progress may use stay.
+/// Removes the snapshots that are older than the newest intact one. The chunks of that snapshot are kept, because a
+/// snapshot in progress may reuse them.
 fn free_older_snapshots(disk: &RealDisk, dir: &str) -> Result<Freed> {
     let (manifests, _) = snapshot::list(disk, dir)?;
     if manifests.len() < 2 {
         return Ok(Freed::Nothing);
     }
 
-    // The disk must have the newest snapshot, not only the page cache.
+    // Drop the chunks from the page cache, so that the verification reads what is really on the disk.
     for chunk in manifests.iter().flat_map(|manifest| &manifest.chunks) {
         disk.uncache(&disk::join(dir, &chunk.name()));
     }
@@ -134,7 +136,7 @@ fn remove_snapshot(disk: &RealDisk, dir: &str, old: &Manifest, newest: &Manifest
     Ok(bytes)
 }
 
-/// Grows or shrinks the ballast to `bytes`; returns whether there was room. If not, it keeps its size.
+/// Grows or shrinks the ballast to `bytes`. Returns false, and keeps the old size, if the disk has no room.
 pub fn resize_ballast(disk: &RealDisk, bytes: u64) -> Result<bool> {
     let before = ballast_bytes(disk)?.unwrap_or(0);
     let truncate = |length| fs::File::options().write(true).open(disk.resolve(BALLAST))?.set_len(length);
@@ -152,7 +154,8 @@ pub fn resize_ballast(disk: &RealDisk, bytes: u64) -> Result<bool> {
     match file.and_then(|file| file.allocate(bytes)) {
         Ok(()) => Ok(true),
         Err(error) if disk::is_full(&error) => {
-            // A partial allocation may hold the disk's last free bytes. Truncating fails if no file was created.
+            // The failed allocation may have taken the disk's last free bytes, so give them back. The error is ignored,
+            // because the file may not even have been created.
             let _ = truncate(before);
             Ok(false)
         }

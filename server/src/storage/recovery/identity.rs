@@ -2,8 +2,9 @@
 //!
 //! A first start writes it after the WAL's first segment, so a directory with an identity must also have a WAL.
 //!
-//! Its format number also keeps older versions out. They read this file first, and refuse a number that they do not
-//! know. Otherwise they would skip a snapshot of a newer feature level, and call the WAL corrupt.
+//! The file's format number also stops an older version from opening newer data: every version reads this file first,
+//! and refuses a number that it does not know. Without that check, an older version would skip a snapshot of a newer
+//! feature level, find that the WAL lacks the entries before it, and report the WAL as corrupt.
 
 use anyhow::{Context, Result, bail};
 use mechi_core::disk::{self, Disk};
@@ -61,7 +62,7 @@ impl Identity {
         self.encode_as(FIRST_FORMAT)
     }
 
-    /// The file in each of its formats.
+    /// Encodes the file once in each known format.
     pub(super) fn encodings(&self) -> Vec<Vec<u8>> {
         FORMATS.iter().map(|format| self.encode_as(format.number)).collect()
     }
@@ -69,7 +70,8 @@ impl Identity {
     fn encode_as(&self, format: u32) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&format.to_le_bytes());
-        out.extend_from_slice(&0u32.to_le_bytes());
+        let padding = [0u8; 4];
+        out.extend_from_slice(&padding);
         out.extend_from_slice(&self.cluster_id.to_le_bytes());
         out.extend_from_slice(&self.member_id.to_le_bytes());
         out.extend_from_slice(&(self.token.len() as u32).to_le_bytes());
@@ -134,11 +136,13 @@ impl Identity {
         disk::write_atomic(disk, PATH, &bytes).context("write the identity")
     }
 
-    /// Checks that the identity `found` under the directory's lock is this one, which was chosen before locking.
+    /// Checks that the stored identity, `found` after the directory was locked, has the same ids as `self`, which was
+    /// determined before the lock was taken.
     ///
     /// # Errors
     ///
-    /// Another member was started in the directory in between. The error names it.
+    /// Another member was started in the directory before the lock was taken. The error names that member or its
+    /// cluster.
     pub fn check(&self, found: &Self, directory: &str) -> Result<()> {
         let owner = if found.cluster_id != self.cluster_id {
             format!("cluster {:x}", found.cluster_id)
@@ -157,7 +161,7 @@ impl Identity {
     }
 }
 
-/// Gives the file the format that belongs to the feature `level` of the newest snapshot.
+/// Updates the file's format number to match the feature `level` of the newest snapshot.
 pub fn mark_level<D: Disk>(disk: &D, level: u32) {
     // A failure is harmless to this version, which reads all formats. The next snapshot or start tries again.
     if let Err(error) = write_format(disk, level) {

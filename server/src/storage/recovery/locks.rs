@@ -10,7 +10,7 @@ use std::path::Path;
 /// The lock file of the data directory.
 pub(crate) const LOCK: &str = "lock";
 
-/// The lock file of `--wal-dir`. It has another name, since that folder may be the data directory itself.
+/// The lock file of `--wal-dir`. Its name differs from [`LOCK`], because `--wal-dir` may be the data directory itself.
 const WAL_LOCK: &str = "member/wal/log-lock";
 
 /// The locks on the data directory and on the folder of `--wal-dir`.
@@ -24,7 +24,7 @@ pub(super) fn lock_wal_dir(disk: &RealDisk) -> Result<RealLock> {
     lock(disk, WAL_LOCK, &disk.resolve(WAL_DIR), "the WAL's directory")
 }
 
-/// Locks a folder; this also finds out whether it can be written.
+/// Locks `folder` through the lock file at `path`, and fails if it is not writable. `what` names the folder in errors.
 fn lock(disk: &RealDisk, path: &str, folder: &Path, what: &str) -> Result<RealLock> {
     let folder = folder.display();
     match disk.lock(path) {

@@ -3,8 +3,8 @@
 //! `<data-dir>/member/` holds `identity`, `founders`, `wal/`, `snap/`, `ballast` and `store-v3/`. The WAL may have a
 //! folder of its own instead. The state comes from the database's checkpoint and the WAL after it.
 //!
-//! `start.rs` has the steps in their order. A start first reads and compares all files (`examine.rs`), and only then
-//! writes. It meets damage with the cheapest remedy that loses nothing:
+//! `start.rs` contains the steps in order. A start first reads and compares all files (`examine.rs`), and only then
+//! writes. If it finds damage, it uses the first of these remedies that loses no data:
 //!
 //! 1. It rebuilds the database from a snapshot and the WAL (`database.rs`).
 //! 2. It makes a new snapshot from the intact parts of all files ([`salvage`]).
@@ -83,7 +83,7 @@ pub struct Opened {
     pub locks: Locks,
     /// Whether the directory was empty.
     pub is_first_start: bool,
-    /// This start's counter, durable and never used before.
+    /// The number of this start. It is durable, and no earlier start has used it.
     pub boot: u64,
     /// The state, applied up to the commit index.
     pub state: State,
@@ -97,14 +97,14 @@ pub struct Opened {
     pub wal: Wal<RealDisk>,
     /// Index and term of the last entry applied.
     pub applied: (Index, Term),
-    /// Where the raft node begins: the entries that may not be committed yet and some before them. Its commit index is
-    /// the applied index.
+    /// The end of the log, which raft starts from: all entries that may not be committed yet, and some earlier ones.
+    /// Its commit index equals the applied index.
     pub tail: LogTail,
     /// The findings of the start, for the scrubber.
     pub audit: Audit,
 }
 
-/// The damage that a start has survived, and the right content of the small files.
+/// What a start passes on to the scrubber: the damage that it has found, and the expected content of the small files.
 #[derive(Debug, Default)]
 pub struct Audit {
     /// Files that the start has written again.

@@ -1,7 +1,8 @@
-//! The store of a rehearsal: it reads the sealed generations of the member's database, and keeps its writes apart.
+//! The store for a rehearsal, which is the trial replay of the WAL at a start. It reads the sealed generations of the
+//! member's database, but never writes to that database.
 //!
-//! The writes go to the scratch folder. A member must also start on a full disk, so once the disk has no room even
-//! without the ballast, all further blocks stay in memory. Dropping the overlay discards both.
+//! Writes go to the scratch folder instead. A member must be able to start on a full disk, so if deleting the ballast
+//! does not make enough room, all further blocks are kept in memory. Dropping the overlay discards all its writes.
 
 use super::{free_space, salvage};
 use crate::limits::REHEARSAL_SPARE_BYTES;
@@ -18,7 +19,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
-/// Blocks may take this part (1/n) of the process's memory. The replay needs as much again for its values.
+/// Blocks in memory may take up to the process's memory divided by this number. The replay needs the same amount for
+/// its values.
 const MEMORY_SHARE: u64 = 4;
 
 /// A store that never changes the database below it.
@@ -63,7 +65,7 @@ impl<'a> Overlay<'a> {
         self.database.is_some()
     }
 
-    /// Whether it has taken any write.
+    /// Whether anything was written to the overlay.
     pub(super) fn has_written(&self) -> bool {
         self.has_written.get()
     }
@@ -73,7 +75,7 @@ impl<'a> Overlay<'a> {
         self.lacks_room.get()
     }
 
-    /// The store that has this generation.
+    /// Returns the store that contains the generation `id`.
     fn store_of(&self, id: u64) -> &SledStore {
         match self.database {
             Some(database) if self.sealed.contains(&id) => database,
@@ -84,7 +86,8 @@ impl<'a> Overlay<'a> {
     /// Whether the next `bytes` can go to the scratch folder; removes the ballast if need be. sled does not survive a
     /// full disk, so this must be known before the write.
     fn find_room_on_disk(&self, bytes: u64) -> bool {
-        // A generation on the disk must have no gap.
+        // Once a block has gone to memory, all later blocks must follow it, or the generation on the disk would have a
+        // gap.
         if !self.in_memory.borrow().is_empty() {
             return false;
         }
@@ -138,7 +141,8 @@ impl Store for Overlay<'_> {
         Ok(found.map(|blocks| blocks.concat()))
     }
 
-    /// Here a seal only lets sled free its memory, so it is skipped on a full disk.
+    /// The overlay need not be durable, so sealing serves only to free sled's memory. It is skipped once the disk is
+    /// full and blocks go to memory.
     fn seal(&self, id: u64) -> Result<(), Fatal> {
         if self.in_memory.borrow().is_empty() { self.scratch.seal(id) } else { Ok(()) }
     }
@@ -164,7 +168,7 @@ impl Store for Overlay<'_> {
 
 impl Drop for Overlay<'_> {
     fn drop(&mut self) {
-        // Its files are removed anyway.
+        // A failed close does not matter, because the store's files are removed next.
         let _ = self.scratch.close();
         salvage::remove_scratch(self.disk);
     }

@@ -1,7 +1,8 @@
 //! Tells which member owns a data directory, or that it is empty.
 //!
-//! A member that took a used directory for an empty one would forget its votes and writes. So a missing identity means
-//! a first start only if no other file shows that a member has run there. Otherwise it is damage.
+//! A member that mistook a used directory for an empty one would forget its votes and writes. So a missing identity
+//! file means a first start only if no other file shows that a member has run there. Otherwise, the directory is
+//! damaged.
 
 use super::identity::{self, Identity, UnknownFormat};
 use super::small_files::ADVERTISED;
@@ -31,12 +32,13 @@ pub fn owner(data_dir: &Path) -> Result<Option<Identity>> {
     read(&RealDisk::new(data_dir)).with_context(|| format!("open data directory {shown}"))
 }
 
-/// Whether opening this data directory would be its first start. Fails where [`owner`] does.
+/// Whether opening this data directory would be its first start. Fails in the same cases as [`owner`].
 pub fn is_blank(data_dir: &Path) -> Result<bool> {
     Ok(owner(data_dir)?.is_none())
 }
 
-/// Reads the identity like [`owner`]. It ignores `--wal-dir`, and looks only at the WAL that the directory names.
+/// Reads the identity like [`owner`]. When it looks for a WAL, it ignores `--wal-dir`, and checks only the default
+/// folder and the folder that the last start has recorded.
 pub(super) fn read(disk: &RealDisk) -> Result<Option<Identity>> {
     let disk = &RealDisk::new(disk.root());
     match Identity::load(disk) {
@@ -48,7 +50,8 @@ pub(super) fn read(disk: &RealDisk) -> Result<Option<Identity>> {
     }
 }
 
-/// Refuses a first start if the WAL's folder or that of the snapshots is in use, since it is not known whose they are.
+/// Refuses a first start if a used WAL or snapshot files exist already. Without an identity, there is no way to tell
+/// which member they belong to.
 ///
 /// This check comes before the WAL is opened, because opening writes to it.
 pub(super) fn refuse_used(disk: &RealDisk) -> Result<()> {
@@ -86,7 +89,8 @@ fn holds_data(disk: &RealDisk) -> Result<bool> {
     holds_log(&disk.clone().with_log_in(Some(tie.other.into())))
 }
 
-/// Whether any file of a snapshot is Mechi's. A manifest counts only if it decodes, since its name may be etcd's.
+/// Whether the directory contains a snapshot file of Mechi. etcd's snapshots are named like manifests, so a file with
+/// such a name must also decode as a manifest.
 fn holds_snapshot(disk: &RealDisk) -> Result<bool> {
     let is_own =
         |name: &String| own_files::is_chunk(name) || snapshot::read_manifest(disk, &join(SNAP_DIR, name)).is_ok();

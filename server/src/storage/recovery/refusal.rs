@@ -1,7 +1,8 @@
-//! Explains a start that fails for damage: which files, and what to do next.
+//! Builds the errors for a start that fails because of damage. They name the files, and tell the operator what to do.
 //!
-//! The kind of error decides what the process does. After [`damaged`] it may replace the member's files with a peer's.
-//! After [`doubtful`] it only stops, since the files may be intact and merely out of reach.
+//! The kind of error decides what the process does next. After a [`damaged`] error, it may replace the member's files
+//! with a peer's snapshot. After a [`doubtful`] error it just stops, because the files may be intact and only
+//! inaccessible.
 
 use crate::limits::DAMAGED_FILES_NAMED_MAX;
 use crate::storage::disk::RealDisk;
@@ -19,7 +20,8 @@ use std::io;
 const UNREADABLE: &str =
     "Check disk, mount and permissions, and start again. If the file stays unreadable, it is damaged";
 
-/// A start has failed for damage, which other members can repair. Its text is the refusal in case they cannot.
+/// A start has failed because of damage, which the other members may be able to repair. The message is shown to the
+/// operator if they cannot.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", with_steps(&self.what, self.member))]
 pub struct Damaged {
@@ -33,13 +35,13 @@ pub(super) fn damaged(what: impl Display, member: Option<u64>) -> Error {
     Damaged { what: what.to_string(), member }.into()
 }
 
-/// The error for apparent damage that may be an operator's slip, such as a wrong mount. No repair is tried.
+/// The error for apparent damage that may be an operator's mistake, such as a wrong mount. No repair is attempted.
 pub(super) fn doubtful(what: impl Display, member: Option<u64>) -> Error {
     anyhow!(with_steps(what, member))
 }
 
-/// Appends the operator's next steps. Damaged files cannot prove whether the cluster has other members, so the text
-/// covers both cases.
+/// Appends the operator's next steps. With damaged files we cannot be sure whether the cluster has other members, so
+/// the text covers both cases.
 fn with_steps(what: impl Display, member: Option<u64>) -> String {
     let (member, name) = match member {
         Some(id) => (format!("{id:x}"), ""),
@@ -57,11 +59,12 @@ fn with_steps(what: impl Display, member: Option<u64>) -> String {
     )
 }
 
-/// The error for a file that could not be read. Only the disk's own error is damage; a lack of permission is not.
+/// The error for a file that could not be read. Only `EIO` counts as damage; other errors, such as a lack of
+/// permission, are [`doubtful`].
 pub(super) fn unreadable(what: impl Display, member: Option<u64>) -> Error {
     let what = format!("{what}. {UNREADABLE}");
 
-    // Adding the path to an error drops its number, so only the system's text is left to compare.
+    // Wrapping an error with its path discards the OS error code, so we look for the OS error message instead.
     let is_disk_error = what.contains(&io::Error::from(Errno::IO).to_string());
     if is_disk_error { damaged(what, member) } else { doubtful(what, member) }
 }
@@ -77,8 +80,8 @@ pub(super) fn advise(error: Error, member: u64) -> Error {
 
 /// Explains why the WAL and the snapshots could not be opened.
 ///
-/// The WAL may only have noticed that the entries before its first one are missing. The cause is then in a snapshot, so
-/// this checks all of their files.
+/// An error about the WAL may really be caused by a snapshot: if the snapshot is unusable, the WAL seems to lack its
+/// beginning. So this also checks the files of all snapshots.
 pub(super) fn of_base(disk: &RealDisk, error: Fatal, member: u64) -> Error {
     if !matches!(error, Fatal::Corrupt { .. }) {
         return advise(error.into(), member);
@@ -95,7 +98,8 @@ pub(super) fn of_base(disk: &RealDisk, error: Fatal, member: u64) -> Error {
         return found.swap_remove(position).error.into();
     }
 
-    // If a snapshot explains the error, the WAL is blamed only for damage of its own.
+    // A damaged snapshot may be the whole cause of the error. In that case, check the WAL separately, and report it
+    // only if it is damaged too.
     let wal_error = if found.is_empty() { Some(error) } else { inspect::judge(disk, WAL_DIR, recorded).err() };
     if let Some(error) = wal_error {
         let path = if let Fatal::Corrupt { file, .. } = &error { join(WAL_DIR, file) } else { WAL_DIR.to_owned() };

@@ -1,7 +1,7 @@
-//! Replaces the damaged files of a member with a snapshot that was fetched from another one.
+//! Replaces the damaged files of a member with a snapshot that was fetched from a peer.
 //!
-//! The identity is moved first and written last. In between, the directory holds data without an identity, so a start
-//! after a crash finds damage, and repairs it again.
+//! The identity file is moved aside first, and written again last. If the process crashes in between, the next start
+//! finds data without an identity, treats that as damage, and repeats the repair.
 
 use super::identity::{self, Identity};
 use super::locks::{Locks, lock_data_dir, lock_wal_dir};
@@ -25,7 +25,8 @@ use std::os::unix::fs::MetadataExt;
 /// The folder into which the snapshot is fetched.
 pub const FETCHED_DIR: &str = "member/fetched";
 
-/// The damaged files of the last repair. The WAL's stay on their own disk, in a subfolder of that name.
+/// The folder that keeps the damaged files of the last repair. With `--wal-dir`, the WAL's files go to a subfolder
+/// `damaged` of that folder instead.
 pub const DAMAGED_DIR: &str = "member/damaged";
 
 const DAMAGED: &str = "damaged";
@@ -40,7 +41,7 @@ pub struct Remains {
     pub identity: Option<Identity>,
     /// The cluster's id, from any file that has it.
     pub cluster_id: Option<u64>,
-    /// The cluster's `founding`; 0 if it is not known.
+    /// The number that distinguishes clusters that were founded separately with equal ids; 0 if it is not known.
     pub founding: u32,
     /// Members that the cluster has or had.
     pub members: Vec<pb::Member>,
@@ -81,9 +82,11 @@ fn newest_meta(disk: &RealDisk) -> Result<StateMeta> {
     Ok(metas.max_by_key(|meta| meta.applied_index).unwrap_or_default())
 }
 
-/// Moves WAL, snapshots and identity aside, and makes the member of `settings` from `snapshot` in [`FETCHED_DIR`].
+/// Moves the WAL, the snapshots and the identity aside, and rebuilds the data directory from `snapshot`, whose files
+/// are in [`FETCHED_DIR`].
 ///
-/// The directory must be locked, and the snapshot must cover a barrier ([`repair`]).
+/// The directory must be locked. The snapshot must include the repair's barrier, which is an entry that the other
+/// members have committed without this member (see [`repair`]).
 pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Result<()> {
     mark_under_way(disk, settings)?;
     move_damaged_aside(disk)?;
@@ -91,7 +94,8 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     let is_needed = |name: &str| name == snapshot.name() || snapshot.chunks.iter().any(|chunk| chunk.name() == name);
     move_files(disk, FETCHED_DIR, SNAP_DIR, is_needed)?;
     repair::begin_wal(disk, WAL_DIR, settings.wal, snapshot)?;
-    wal_pair::tie(disk, true)?;
+    let is_new_wal = true;
+    wal_pair::tie(disk, is_new_wal)?;
     settings.identity.store(disk)?;
 
     disk::remove(disk, UNDER_WAY)?;
@@ -101,13 +105,14 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
 
 /// Removes the files that the last finished repair has kept, and records durably that a new one has begun.
 fn mark_under_way(disk: &RealDisk, settings: &Settings) -> Result<()> {
-    // After an interrupted repair, these folders hold the member's original files, which must stay.
+    // Skip this if the previous repair was interrupted: the folders then hold the member's original files.
     if !disk.resolve(UNDER_WAY).try_exists()? {
         own_files::remove(disk, Folder::Member, MEMBER_DIR, DAMAGED);
         own_files::remove(disk, Folder::Wal, WAL_DIR, DAMAGED);
     }
 
-    // A start after a crash finds the cluster through this file.
+    // The identity is about to be moved aside. After a crash, the next start finds the cluster through the founders'
+    // file instead.
     founders::store(disk, settings.identity.cluster_id, &settings.founders)?;
     disk::write_atomic(disk, UNDER_WAY, b"damaged files are being replaced\n")?;
     Ok(())
@@ -149,17 +154,18 @@ pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
     Ok(wal.bytes + snapshots.bytes)
 }
 
-/// The Unix time of the last repair, as long as its damaged files are kept; else 0.
+/// Returns the Unix time of the last repair, or 0 if [`DAMAGED_DIR`] does not exist.
 pub fn done_at(disk: &RealDisk) -> i64 {
     fs::metadata(disk.resolve(DAMAGED_DIR)).map_or(0, |folder| folder.mtime())
 }
 
-/// Whether the WAL has made a file; its folder may hold others.
+/// Whether the file with this name is part of the WAL. The WAL's folder may contain other files too.
 fn is_of_wal(name: &str) -> bool {
     Folder::Wal.owns(name) && name != DAMAGED
 }
 
-/// Moves the `chosen` files between two folders, durably. If `to` has a file of the same name, that one stays.
+/// Moves the `chosen` files between two folders, durably. A file is deleted instead if it is a spare WAL segment, or if
+/// `to` already contains a file with its name.
 fn move_files(disk: &RealDisk, from: &str, to: &str, chosen: impl Fn(&str) -> bool) -> Result<()> {
     assert_ne!(from, to, "each file would be deleted as a duplicate of itself");
 

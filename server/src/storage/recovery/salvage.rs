@@ -1,7 +1,8 @@
 //! Runs the core's salvage on a data directory, for a start that has found damage and for an export.
 //!
-//! The database, the snapshots and the WAL overlap, so their intact parts together may still have all data. A salvage
-//! only reads them, and works in a scratch folder. Its one lasting effect is a new, complete snapshot.
+//! The database, the snapshots and the WAL overlap, so their intact parts together may still contain all data. A
+//! *salvage* combines these parts into a new, complete snapshot. It only reads the original files, and works in a
+//! scratch folder.
 
 use super::identity::Identity;
 use super::{folder, wal_tag};
@@ -25,13 +26,14 @@ use std::path::{Path, PathBuf};
 /// The subfolder of the scratch folder that holds the copy of a generation.
 const COPY_DIR: &str = "copy";
 
-/// A folder that does not exist, for a store that must not take damaged records from snapshots.
+/// The name of a snapshot folder that does not exist. A store normally replaces damaged records with copies from the
+/// snapshots, and this name turns that off.
 const NO_SNAPSHOTS: &str = "none";
 
 /// The files of a database, which are never opened for writing.
 pub struct DatabaseFiles {
     folder: PathBuf,
-    /// sled writes when it opens a generation, so it gets a copy in this folder.
+    /// The folder into which a generation is copied before sled opens it, because opening writes to the files.
     scratch: PathBuf,
     /// The bytes of the checkpoint, unless it is missing or lost.
     checkpoint: Option<Vec<u8>>,
@@ -110,7 +112,7 @@ impl DatabaseFiles {
             }
         }
 
-        // The copy is removed anyway.
+        // A failed close does not matter, because the caller removes the copy.
         let _ = store.close();
         Ok(bytes)
     }
@@ -155,7 +157,7 @@ pub(super) fn read_checkpoint(folder: &Path) -> Result<Option<Vec<u8>>, Fatal> {
     unless_lost(fs::read(&path)).map_err(disk::fatal(format!("read {}", path.display())))
 }
 
-/// The files of the member with this `identity`, as the core reads them.
+/// Describes the files of the member with this `identity` for the core.
 pub(super) fn member_files<'a>(disk: &'a RealDisk, identity: &'a Identity) -> Result<Damaged<'a, RealDisk>, Fatal> {
     Ok(Damaged {
         disk,
@@ -168,7 +170,8 @@ pub(super) fn member_files<'a>(disk: &'a RealDisk, identity: &'a Identity) -> Re
     })
 }
 
-/// Salvages a snapshot that the WAL continues, adds it to the locked data directory, and returns its index.
+/// Salvages a snapshot from which the WAL can be replayed, adds it to the data directory, and returns its index. The
+/// directory must be locked.
 ///
 /// Returns `None`, and changes nothing, if the intact copies do not suffice.
 pub(super) fn add_snapshot(disk: &RealDisk, identity: &Identity, resident_bytes: u64) -> Result<Option<Index>> {
@@ -176,7 +179,7 @@ pub(super) fn add_snapshot(disk: &RealDisk, identity: &Identity, resident_bytes:
     let store = SledStore::new(disk.clone(), &join(SCRATCH_DIR, "store"), NO_SNAPSHOTS);
     let added = salvage(disk, identity, &store, resident_bytes);
 
-    // Its files are removed anyway.
+    // A failed close does not matter, because the store's files are removed next.
     let _ = store.close();
     remove_scratch(disk);
     added

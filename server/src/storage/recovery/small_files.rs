@@ -1,7 +1,8 @@
 //! The small files beside the WAL and the snapshots.
 //!
-//! Only a start reads them, so their damage would show when it is too late. A running member therefore remembers their
-//! bytes, and the scrubber checks and rewrites them.
+//! Only a start reads these files, so damage would go unnoticed until the member fails to start. A running member
+//! therefore keeps their content in memory, and the scrubber compares the files with it and rewrites them if they
+//! differ.
 
 use super::identity::{self, Identity};
 use super::{Settings, founders, wal_pair, wal_tag};
@@ -12,7 +13,8 @@ use mechi_core::disk::{self, Disk, File, join};
 use mechi_core::outcome::Fatal;
 use std::io::{self, ErrorKind};
 
-/// The file with the peer URLs of the last start. Every version that writes it has written the founders before.
+/// The file with the peer URLs of the last start. Every version that writes this file writes the founders' file first.
+/// So if only this file exists, the founders' file was lost.
 pub const ADVERTISED: &str = "member/advertised";
 
 /// A small file and what it must hold.
@@ -20,7 +22,8 @@ pub const ADVERTISED: &str = "member/advertised";
 pub struct SmallFile {
     /// Its path in the data directory.
     pub path: String,
-    /// The valid contents: at least one, and all of one length. A repair writes the first.
+    /// Every content that counts as valid. There is at least one, and all have the same length. A repair writes the
+    /// first.
     contents: Vec<Vec<u8>>,
 }
 
@@ -101,7 +104,8 @@ fn founders_file(disk: &RealDisk, settings: &Settings, cluster_id: u64, state: &
     }
     let file = SmallFile::new(founders::PATH.to_owned(), founders::encode(cluster_id, &members));
 
-    // The directory of an older version never had the file. It is written now, so that the scrubber reports no damage.
+    // An older version created this directory, and did not write the file. Write it now, or the scrubber would report
+    // it as missing.
     if predates_file && file.rewrite(disk).is_err() {
         return None;
     }

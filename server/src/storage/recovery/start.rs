@@ -71,10 +71,10 @@ fn check_owner(settings: &Settings, disk: &RealDisk) -> Result<Option<Identity>>
     Ok(Some(stored))
 }
 
-/// Opens the files, and tries once more without the database if that fails during the replay.
+/// Opens the files. If the database fails during the replay, sets it aside and tries once more.
 fn open_or_rebuild(settings: &Settings, disk: &RealDisk) -> Result<Opened> {
     match open_files(settings, disk) {
-        // The replay has needed a damaged value that no snapshot has.
+        // The replay needed a value that is damaged in the database, and that no snapshot contains.
         Err(error) if matches!(error.downcast_ref(), Some(Fatal::EngineLost(_))) => {
             tracing::warn!(why = format!("{error:#}"), "the database is set aside");
             folder::set_stores_aside(disk.root())?;
@@ -84,7 +84,8 @@ fn open_or_rebuild(settings: &Settings, disk: &RealDisk) -> Result<Opened> {
     }
 }
 
-/// Opens a directory whose start has failed with `damage`, if other files have intact copies of all that is damaged.
+/// Tries to open a directory after a start has failed with `damage`. This succeeds if all damaged data has an intact
+/// copy in another file.
 fn open_salvaged(settings: &Settings, disk: &RealDisk, identity: &Identity, damage: anyhow::Error) -> Result<Opened> {
     let what = damage.downcast_ref::<Damaged>().map(|damaged| damaged.what.clone()).unwrap_or_default();
     tracing::warn!(what, "looking for intact copies in the database, the snapshots and the WAL");
@@ -120,7 +121,7 @@ fn open_files(settings: &Settings, disk: &RealDisk) -> Result<Opened> {
 struct Attempt<'a> {
     settings: &'a Settings,
     disk: &'a RealDisk,
-    /// The stored identity, or at a first start that of the settings.
+    /// The stored identity or, at a first start, the identity from the settings.
     identity: &'a Identity,
     is_first_start: bool,
     unsynced: Unsynced,
@@ -157,8 +158,8 @@ impl Attempt<'_> {
         Ok(opened)
     }
 
-    /// Checks that a member that has run before has begun its WAL. Returns any damage of the file `vouched`, which
-    /// opening the WAL overwrites.
+    /// Checks that the WAL exists and was initialized, unless this is the first start. Also returns any damage of the
+    /// file `vouched`, which must be checked now because opening the WAL overwrites it.
     fn check_wal_files(&self) -> Result<Option<Damage>> {
         if self.is_first_start {
             return Ok(None);
@@ -170,7 +171,8 @@ impl Attempt<'_> {
     }
 
     fn open_wal(&self, found: FoundBase) -> Result<Base<RealDisk>> {
-        // The keeper later grows the ballast again, into the space that the WAL has left.
+        // Opening the WAL may need room for a new segment. The keeper later recreates the ballast from the space that
+        // is left.
         if lacks_room(self.disk.root(), self.settings.wal.segment_bytes + STORE_SPARE_BYTES) {
             free_space::free_ballast(self.disk)?;
         }
@@ -223,7 +225,7 @@ impl Attempt<'_> {
         let Tail { before, entries, hard_state } = replayed.tail;
         assert!(state.applied_index <= hard_state.commit, "what is applied is committed");
 
-        // A snapshot after that of the base has failed its checks.
+        // The base uses the newest usable snapshot. Any newer snapshot has failed its checks, and is left out.
         let (mut snapshots, _) = snapshot::list(self.disk, SNAP_DIR)?;
         snapshots.retain(|manifest| manifest.index() <= base.snapshot_index());
 
@@ -277,7 +279,8 @@ fn warn_of_memory(disk: &RealDisk, settings: &Settings) {
     }
 }
 
-/// Explains that `memory_bytes` are too few for the index of `records`, if so: the index always stays in memory.
+/// Returns a warning if the index for this many `records` does not fit into `memory_bytes`. Unlike values, the index
+/// cannot be evicted.
 pub(super) fn lacks_memory(records: u64, memory_bytes: u64) -> Option<String> {
     let needed_bytes = records.saturating_mul(INDEX_RECORD_BYTES);
     if needed_bytes <= memory_bytes {

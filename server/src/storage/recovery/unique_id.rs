@@ -1,11 +1,11 @@
-//! Ids that tell boots of the machine, members and temporary folders apart.
+//! Unique ids for boots of the machine, for members and for temporary folders.
 
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The id of this boot of the machine.
 ///
-/// If the system has none, the id is a new one for each call.
+/// If the system provides no boot id, each call returns a new id, as if the machine had rebooted.
 pub fn machine_boot() -> String {
     crate::platform::boot_id().filter(|id| !id.is_empty()).unwrap_or_else(unique_name)
 }

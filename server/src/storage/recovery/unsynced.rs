@@ -1,8 +1,8 @@
 //! Remembers that a data directory was written without syncs (`--unsafe-no-fsync`).
 //!
-//! Such writes survive the end of the process, but perhaps not a power cut. So the member writes the id of the
-//! machine's boot to a file. A start in a later boot warns that data may be missing. The first start with syncs makes
-//! all files durable.
+//! Such writes survive a crash of the process, but a power cut may lose them. So the member stores the machine's boot
+//! id in a file. If a later start finds another boot id there, the machine has rebooted, and the start warns that data
+//! may be missing. The first start with syncs enabled makes all files durable.
 
 use super::refusal::Damaged;
 use crate::storage::disk::RealDisk;
@@ -12,27 +12,28 @@ use mechi_core::disk::{self, Disk, join};
 use std::io::ErrorKind;
 
 /// This file holds the id of the boot in which the directory was last written without syncs.
-const NOTE: &str = "member/unsynced";
+const BOOT_ID_PATH: &str = "member/unsynced";
 
 /// The likely cause of damage that is found in a later boot.
-const LOST: &str = "this member ran with --unsafe-no-fsync before the machine was started again, so that what the disk \
-                    had not taken by then is lost";
+const DAMAGE_CAUSE: &str = "this member ran with --unsafe-no-fsync before the machine was started again, so that \
+                            what the disk had not taken by then is lost";
 
 /// When the directory was written without syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Unsynced {
     /// All earlier writes were synced.
     No,
-    /// The page cache still has the writes.
+    /// The machine has not rebooted since the unsynced writes, so none of them is lost.
     InThisBoot,
-    /// Writes may be missing.
+    /// The machine has rebooted since the unsynced writes, so some may be lost.
     InEarlierBoot,
 }
 
 impl Unsynced {
-    /// Reads the file before the WAL is opened, and warns. A start with syncs also makes the unsynced files durable.
+    /// Reads the stored boot id, and warns if writes may be lost. If syncs are enabled now, also makes the unsynced
+    /// files durable. Call it before the WAL is opened.
     pub(super) fn check(disk: &RealDisk, machine_boot: &str) -> Result<Self> {
-        let unsynced = match disk::read(disk, NOTE) {
+        let unsynced = match disk::read(disk, BOOT_ID_PATH) {
             Ok(boot) if String::from_utf8_lossy(&boot) == machine_boot => Self::InThisBoot,
             Ok(_) => Self::InEarlierBoot,
             Err(error) if error.kind() == ErrorKind::NotFound => Self::No,
@@ -58,20 +59,24 @@ impl Unsynced {
         Ok(unsynced)
     }
 
-    /// Updates the file. Call it once the WAL is open: if that fails, the next start needs the file to explain why.
+    /// Stores the boot id if this start runs without syncs, and otherwise removes it.
+    ///
+    /// Call it only after the WAL was opened. If opening fails, the next start needs the old boot id to explain the
+    /// damage.
     pub(super) fn update(self, disk: &RealDisk, machine_boot: &str) -> Result<()> {
         if disk.syncs() && self != Self::No {
-            let removed = disk.unlink(NOTE).and_then(|()| disk.sync_dir(MEMBER_DIR));
-            removed.with_context(|| format!("remove {NOTE}"))?;
+            let removed = disk.unlink(BOOT_ID_PATH).and_then(|()| disk.sync_dir(MEMBER_DIR));
+            removed.with_context(|| format!("remove {BOOT_ID_PATH}"))?;
         } else if !disk.syncs() && self != Self::InThisBoot {
-            disk::write_atomic(disk, NOTE, machine_boot.as_bytes()).with_context(|| format!("write {NOTE}"))?;
+            disk::write_atomic(disk, BOOT_ID_PATH, machine_boot.as_bytes())
+                .with_context(|| format!("write {BOOT_ID_PATH}"))?;
         }
         Ok(())
     }
 
     /// Adds the missing syncs as the cause of an error, if they can have caused it.
     pub(super) fn explain(self, error: anyhow::Error) -> anyhow::Error {
-        if self == Self::InEarlierBoot && error.is::<Damaged>() { error.context(LOST) } else { error }
+        if self == Self::InEarlierBoot && error.is::<Damaged>() { error.context(DAMAGE_CAUSE) } else { error }
     }
 }
 

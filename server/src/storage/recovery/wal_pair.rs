@@ -1,10 +1,11 @@
 //! Ties a data directory to the WAL in `--wal-dir`, so that a member never starts with another member's WAL.
 //!
-//! Each of the two folders holds a file `pair`, with a shared random name and the path that the other folder had at
-//! the last start. The name decides whether they belong together. The paths tell a wrong flag from damage.
+//! Each of the two folders contains a file `pair`, whose content is a [`Tie`]: a random name that both files share, and
+//! the path that the other folder had at the last start. The names decide whether the folders belong together. If they
+//! do not, the paths show whether the cause is a wrong flag or damage.
 //!
-//! A WAL in the data directory needs no such file: it cannot be unmounted, and its [`wal_tag`] tells it from another
-//! member's.
+//! A WAL inside the data directory needs no such file. It cannot be unmounted separately, and its [`wal_tag`]
+//! distinguishes it from another member's WAL.
 
 use super::unique_id::unique_name;
 use super::{refusal, wal_tag};
@@ -22,7 +23,7 @@ pub const FILE: &str = "pair";
 /// The content of the file `pair`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tie {
-    /// The random name; both halves have the same one, and no others do.
+    /// The random name, which only the two files of one pair share.
     name: String,
     /// The path of the other folder at the last start.
     pub other: String,
@@ -48,7 +49,8 @@ impl Tie {
         disk::write_atomic(disk, &join(dir, FILE), text.as_bytes()).context("tie the WAL to its data directory")
     }
 
-    /// Whether the names differ in more than one character, which suggests two members and not one damaged byte.
+    /// Whether the names differ in more than one character. One damaged byte cannot explain that, so the ties probably
+    /// belong to different members.
     fn is_unlike(&self, other: &Self) -> bool {
         let pairs = self.name.chars().zip(other.name.chars());
         pairs.filter(|(one, other)| one != other).count() > 1
@@ -65,7 +67,8 @@ impl Tie {
         }
     }
 
-    /// Whether damage may explain ties that do not fit. It may if neither of them names a third folder.
+    /// Whether a mismatch of the ties may be caused by damage. If either tie names a folder other than these two, the
+    /// cause is a wrong flag instead.
     pub fn may_be_damaged(data_tie: Option<&Self>, wal_tie: Option<&Self>, data_path: &str, wal_path: &str) -> bool {
         data_tie.is_none_or(|tie| tie.other == wal_path) && wal_tie.is_none_or(|tie| tie.other == data_path)
     }
@@ -79,7 +82,8 @@ pub fn has_log<D: Disk>(disk: &D, dir: &str) -> Result<bool> {
     }
 }
 
-/// Checks that the flags name the WAL of this data directory, which is not empty. Writes nothing.
+/// Checks that the flags name the WAL that belongs to this data directory. The directory must already contain a member.
+/// Writes nothing.
 ///
 /// # Errors
 ///
@@ -89,7 +93,8 @@ pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
     let data_tie = folders.read_tie(MEMBER_DIR)?;
     let has_wal = has_log(disk, WAL_DIR)?;
 
-    // Without a tie, a WAL in the data directory is the member's, even if the flag's folder holds one too.
+    // The member's real WAL may be inside the data directory. That is possible if `--wal-dir` contains no WAL, or if
+    // the data directory was never tied to another folder.
     if !has_wal || data_tie.is_none() {
         folders.refuse_bypassed_wal()?;
     }
@@ -153,7 +158,7 @@ impl Folders<'_> {
              and forget what it acknowledged. If the WAL's disk is not mounted, mount it and start again; otherwise \
              the WAL is lost"
         );
-        // The WAL's own disk is mounted if its half of the pair is there.
+        // If the WAL's folder still contains its file `pair`, its disk is mounted, and the WAL is really lost.
         let is_mounted = !disk.has_log_elsewhere() || self.read_tie(WAL_DIR)?.is_some();
         let refuse = if is_mounted { refusal::damaged } else { refusal::doubtful };
         Err(refuse(what, Some(self.member)))
@@ -201,7 +206,7 @@ impl Folders<'_> {
 pub fn tie(disk: &RealDisk, is_first_start: bool) -> Result<()> {
     write_pair(disk, is_first_start)?;
     match wal_tag::write(disk, is_first_start) {
-        // A member must start on a full disk. The next start tries again.
+        // A member must be able to start on a full disk, so leave the tags to the next start.
         Err(error) if disk::is_full(&error) && !is_first_start => Ok(()),
         written => written.context("tie the WAL to its data directory"),
     }
@@ -219,7 +224,8 @@ fn write_pair(disk: &RealDisk, is_first_start: bool) -> Result<()> {
         _ => unique_name(),
     };
 
-    // The WAL's file comes first: after a crash, `Tie::fits` accepts that one alone, but not the other.
+    // Write the WAL's file first. After a crash between the two writes, `Tie::fits` accepts a tie that exists only in
+    // the WAL's folder, but not one that exists only in the data directory.
     for (dir, other) in [(WAL_DIR, disk.root().to_owned()), (MEMBER_DIR, disk.resolve(WAL_DIR))] {
         let tie = Tie { name: name.clone(), other: place(&other) };
         if Tie::read(disk, dir)?.as_ref() != Some(&tie) {

@@ -1,8 +1,11 @@
-//! Tells a member's own WAL from that of any other member, wherever it is.
+//! Distinguishes a member's own WAL from the WAL of any other member, wherever it is stored.
 //!
-//! Equal flags give two clusters equal ids, and the WAL names no member at all. So `member/` and the WAL's folder each
-//! hold a file with the same random tag. A start is refused only if two intact tags differ. A missing tag is written
-//! again: the WAL of an earlier release has none, and the start also compares the WAL with all other files.
+//! Ids cannot do that: two clusters with equal flags have equal ids, and the WAL does not name its member. So `member/`
+//! and the WAL's folder each contain a file with the same random tag, and a start is refused if both tags are intact
+//! and differ.
+//!
+//! A missing or damaged tag is simply written again, because the WAL of an earlier release has no tag. The start still
+//! compares the WAL with all other files.
 
 use super::unique_id::unique_name;
 use crate::storage::disk::{RealDisk, unless_lost};
@@ -38,7 +41,7 @@ pub(super) fn write(disk: &RealDisk, is_new: bool) -> io::Result<()> {
     };
     let bytes = [&tag[..], &crc32c::crc32c(&tag).to_le_bytes()].concat();
 
-    // A tag promises that this file exists, so the file becomes durable first.
+    // A later start concludes from a tag that the file `vouched` must exist, so make `vouched` durable first.
     disk.open(&join(WAL_DIR, VOUCHED))?.sync()?;
     for dir in [WAL_DIR, MEMBER_DIR] {
         if read(disk, dir)?.as_ref() != Some(&tag) {

@@ -1,10 +1,11 @@
 //! The database's folder: a folder for each generation, and the checkpoint.
 //!
-//! sled panics, and may hang, where other libraries return errors. So workers make all calls, and each caller waits
-//! for a limited time.
+//! sled may panic or hang where other libraries return an error. So all calls to sled run on worker threads, and the
+//! caller waits for the result with a timeout.
 //!
-//! After a hang or a failed write the store is *lost*: every later call fails with the first reason. A hang is no
-//! evidence of damage. A failed read does not lose the store, since a snapshot may have the records.
+//! After a hang or a failed write, the store is *lost*: every later call fails with the reason of the first failure. A
+//! hang does not mean that the files are damaged. A failed read does not mark the store as lost, because the records
+//! may still be found in a snapshot.
 //!
 //! sled never calls fsync. A generation is durable only once it is sealed.
 
@@ -54,20 +55,21 @@ pub struct SledStore {
     lost: OnceLock<String>,
     /// Whether the store was lost because a call did not return.
     has_hung: AtomicBool,
-    /// Whether sled may be used, which writes even to read.
+    /// Whether the files may be changed. If not, reads must bypass sled, which writes to its files when it opens them.
     may_write: AtomicBool,
 }
 
 /// Why a call to sled has no result.
 enum CallError {
-    /// sled has returned an error or panicked. The caller decides whether that loses the store.
+    /// sled has returned an error or panicked. The caller decides whether to mark the store as lost.
     Failed(io::Error),
     /// The store is lost.
     Lost(Fatal),
 }
 
 impl SledStore {
-    /// The store in the folder `dir` of `disk`. Damaged records are taken from the folder `snapshots`.
+    /// Uses the store in the folder `dir` of `disk`. If records are damaged, their copies are read from the folder
+    /// `snapshots`.
     pub fn new(disk: RealDisk, dir: &str, snapshots: &str) -> Self {
         Self {
             disk,
@@ -84,7 +86,8 @@ impl SledStore {
         }
     }
 
-    /// Sets whether reads may change the files. If not, they find only the intact blocks of sealed generations.
+    /// Sets whether the files may be changed. A read-only store bypasses sled, and so can read only the intact blocks
+    /// of sealed generations.
     pub fn set_may_write(&self, may_write: bool) {
         self.may_write.store(may_write, Relaxed);
     }
@@ -108,7 +111,7 @@ impl SledStore {
         }
     }
 
-    /// The path of the checkpoint and the bytes that it must hold; `None` before the first.
+    /// Returns the path and the expected content of the checkpoint; `None` if no checkpoint was read or written yet.
     pub fn checkpoint_file(&self) -> Option<(String, Vec<u8>)> {
         Some((join(&self.dir, CHECKPOINT), self.checkpoint.lock().clone()?))
     }
@@ -167,7 +170,8 @@ impl SledStore {
         Fatal::EngineLost(self.lost.get_or_init(|| why).clone())
     }
 
-    /// Loses the store because the attempt to `verb` a generation has failed.
+    /// Marks the store as lost after an operation on generation `id` has failed. `verb` names the operation in the
+    /// message.
     fn fail(&self, verb: &str, id: u64, error: CallError) -> Fatal {
         match error {
             CallError::Failed(error) => self.lose(format!("{verb} {}: {error}", self.folder(id).display())),
@@ -175,7 +179,7 @@ impl SledStore {
         }
     }
 
-    /// Guards the files of a database that a start has not yet compared with the WAL.
+    /// Panics if the store is read-only. A start must not change the database before it has compared it with the WAL.
     fn assert_writable(&self) {
         assert!(self.may_write.load(Relaxed), "a read-only database is never changed");
     }
@@ -184,7 +188,7 @@ impl SledStore {
         self.disk.resolve(&join(&self.dir, &generation_name(id)))
     }
 
-    /// Lets a worker run `call`, and waits for its result. A timeout loses the store.
+    /// Runs `call` on a worker thread, and waits for its result. A timeout marks the store as lost.
     fn run<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -257,7 +261,8 @@ impl SledStore {
         };
 
         match self.run(STORE_OPEN_TIMEOUT, close) {
-            // Another program has deleted the files, and a merge has replaced the generation.
+            // Missing files are no error here. If another program deletes them, a merge replaces the generation and
+            // then closes it.
             Err(CallError::Failed(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
             closed => closed.map_err(|error| self.fail("close", id, error)),
         }
@@ -324,7 +329,8 @@ impl Store for SledStore {
         let mut sled = generation.sled.write();
         let written = sled.take();
 
-        // sled saves its page table only when it opens. Without that table, the next start would read all values.
+        // Close and reopen the generation, because sled saves its page table only when it opens a database. Without
+        // that table, the next start would have to read all values.
         let reopen = move || {
             drop(written);
             failpoint!("store_before_seal");

@@ -20,7 +20,8 @@ use parking_lot::RwLock;
 /// The store with its catalog.
 #[derive(Debug)]
 pub struct Database {
-    /// Only the keeper changes it. A thread that holds this lock must not wait for that of the state.
+    /// Records which generation contains each revision. Only the keeper changes it. A thread that holds this lock must
+    /// not wait for the state's lock.
     pub catalog: RwLock<Catalog>,
     /// The generations and the checkpoint.
     pub store: SledStore,
@@ -28,7 +29,7 @@ pub struct Database {
 
 impl Values for Database {
     fn find_all(&self, revisions: &[Revision]) -> Result<Vec<Option<Record>>, Fatal> {
-        // Neighbouring revisions share a block, which is then read once.
+        // Look the revisions up in ascending order. Neighbouring revisions share a block, which is then read only once.
         let mut order: Vec<usize> = (0..revisions.len()).collect();
         order.sort_unstable_by_key(|position| revisions[*position]);
 

@@ -1,7 +1,7 @@
 //! The generations that are in use, and the bound on their caches.
 //!
-//! sled ignores the capacity of its cache. So this module counts the bytes that pass through each generation, and has
-//! the fullest cache emptied whenever the sum exceeds the bound.
+//! sled does not keep its cache within the configured capacity. So this module counts the bytes that are read from or
+//! written to each generation, and empties the fullest cache whenever the total exceeds the bound.
 
 use super::sled::Sled;
 use super::workers::Workers;
@@ -28,7 +28,8 @@ pub(super) struct OpenGenerations {
 
 #[derive(Debug, Default)]
 pub(super) struct Generation {
-    /// `None` until its first use. Calls hold the read lock, so that a seal waits for them.
+    /// The generation's sled database; `None` until its first use. Each call to sled holds the read lock, and sealing
+    /// takes the write lock, so sealing waits for running calls.
     pub(super) sled: RwLock<Option<Sled>>,
     /// Bytes that were read or written since its cache was emptied.
     cached_bytes: AtomicU64,
@@ -68,7 +69,7 @@ impl OpenGenerations {
         generation.sled.write().take()
     }
 
-    /// Lets a worker close all generations, since that may hang.
+    /// Closes all generations on a worker thread, because closing may hang.
     pub(super) fn close_in_background(&mut self, workers: &Workers) {
         let generations = std::mem::take(self.by_id.get_mut());
         if !generations.is_empty() {
@@ -91,7 +92,8 @@ impl OpenGenerations {
         self.trim_caches(self.cache_bytes_max.load(Relaxed), workers);
     }
 
-    /// Sets the bound. At intervals it also trims the caches towards their minimum, or towards zero if they are idle.
+    /// Sets the bound on the caches. At intervals, this also trims them towards their minimum size, or towards zero if
+    /// they are idle.
     pub(super) fn tend_caches(&self, bytes_max: u64, workers: &Workers) {
         self.cache_bytes_max.store(bytes_max.max(STORE_CACHE_BYTES_MIN), Relaxed);
 
@@ -103,12 +105,13 @@ impl OpenGenerations {
         }
     }
 
-    /// Lets a worker empty the fullest cache, if all together exceed `bytes_max`.
+    /// Empties the fullest cache on a worker thread, if all caches together exceed `bytes_max`.
     fn trim_caches(&self, bytes_max: u64, workers: &Workers) {
         let generations = self.by_id.lock();
         let Some(fullest) = generations.values().max_by_key(|generation| generation.cached_bytes()) else { return };
 
-        // Emptying a cache has a fixed cost, so a lower bound applies if it frees much.
+        // Emptying a cache costs the same however full it is. If the fullest cache is large, that cost pays off sooner,
+        // so a tighter limit applies.
         let frees_much = fullest.cached_bytes() >= STORE_CACHE_TRIM_BYTES_MIN;
         let bytes_max = if frees_much { bytes_max.min(STORE_CACHE_SCAN_BYTES_MAX) } else { bytes_max };
         let total_bytes: u64 = generations.values().map(|generation| generation.cached_bytes()).sum();
@@ -117,9 +120,9 @@ impl OpenGenerations {
         }
 
         fullest.reset_cached_bytes();
-        // A generation that is being sealed gets an empty cache anyway.
+        // Skip a generation that is locked for sealing. Sealing reopens it with an empty cache anyway.
         if let Some(sled) = fullest.sled.try_read().and_then(|sled| sled.clone()) {
-            // After an error the next read or write fails, too.
+            // An error can be ignored here, because the next read or write will fail too.
             workers.spawn(move || drop(guarded(move || sled.empty_cache())));
         }
     }

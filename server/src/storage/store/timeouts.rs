@@ -1,8 +1,8 @@
-//! Time limits for sled that run only while the disk responds.
+//! Timeouts for calls to sled, which count only the time in which the disk is responsive.
 //!
-//! A frozen file system or a stalled volume holds up sled's calls, too. That is no fault of the database, and a new one
-//! would hang as well. So the thread that waits for a late call probes the disk, and starts over whenever the probe is
-//! late.
+//! A frozen file system or a stalled volume also blocks sled's calls. The database is not at fault then, and a rebuilt
+//! database would hang as well. So a thread that waits for a slow call probes the disk, and restarts the timeout
+//! whenever the probe is slow too.
 
 use crate::limits::STORE_PROBE_INTERVAL;
 use std::fs::File;
@@ -11,13 +11,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// Calls `poll`, which blocks for at most the given time, until it has a result.
 ///
-/// Gives up with `None` once the disk has responded for a whole `limit` without a result.
+/// Returns `None` if there is still no result after the disk has been responsive for `limit` without interruption.
 pub(super) fn wait<T>(
     limit: Duration,
     mut poll: impl FnMut(Duration) -> Option<T>,
     mut disk_responds: impl FnMut() -> bool,
 ) -> Option<T> {
-    // The intervals are counted, since a clock would also blame sled for a pause of the whole process.
+    // Count intervals instead of reading a clock. With a clock, a pause of the whole process would look like a hang of
+    // sled.
     let mut waited = Duration::ZERO;
     while waited < limit {
         if let Some(result) = poll(STORE_PROBE_INTERVAL) {
@@ -29,7 +30,8 @@ pub(super) fn wait<T>(
     None
 }
 
-/// Changes the time of a folder durably, and returns whether that was prompt. It blocks as long as the disk does.
+/// Probes the disk by updating and syncing a folder's modification time. Returns whether the disk has responded in
+/// time. If the disk hangs, this call hangs too.
 pub(super) fn disk_responds(folder: &Path) -> bool {
     let began = Instant::now();
     if let Ok(folder) = File::open(folder) {

@@ -1,7 +1,7 @@
 //! Threads that call sled: a call that hangs blocks one of them, never a thread of the member itself.
 //!
-//! The thread that became idle last takes the next call. The allocator keeps freed memory for each thread, so a few
-//! busy threads need less than six that take turns.
+//! The most recently used thread takes the next call. This saves memory: the allocator keeps freed memory for each
+//! thread, so a few busy threads need less than all threads would if they took turns.
 
 use crate::allocator;
 use crate::limits::{STORE_CALLS_WAITING_MAX, STORE_WORKERS, TIDY_INTERVAL};
@@ -12,8 +12,8 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
-/// Does the work, and leaves sending the result to a [`Delivery`]. The thread marks itself idle between the two, so it
-/// also gets the caller's next call.
+/// A job for a worker. It does the work, and returns a [`Delivery`] that sends the result. The worker marks itself as
+/// idle before the delivery, so that the caller's next call goes to the same worker.
 type Call = Box<dyn FnOnce() -> Delivery + Send>;
 
 /// Sends the result of a call to its caller.
@@ -103,12 +103,13 @@ impl Shared {
         shared
     }
 
-    /// The loop of the thread with this `number`. After a quiet interval it frees the memory that its calls have left.
+    /// The main loop of the worker with this `number`. When it has been idle for a while, it frees the memory that its
+    /// calls have left behind.
     fn work(&self, number: usize) {
         let mut queue = self.queue.lock();
         let mut is_tidy = true;
         loop {
-            // The thread may have found a call without being woken.
+            // The worker is still listed as idle unless a caller has woken it, so take it off the list.
             queue.idle.retain(|idle| *idle != number);
             if let Some(call) = queue.calls.pop_front() {
                 is_tidy = false;

@@ -1,7 +1,7 @@
 //! Keeps a member from starting on etcd's files, or on an interrupted import of them.
 //!
-//! Mechi takes etcd's flags and uses the same folders. A member that ignored etcd's files would serve clients without
-//! the writes in them. Nothing here changes a file.
+//! Mechi accepts etcd's flags and uses the same folders as etcd. A member that ignored etcd's files would serve its
+//! clients without the data in those files. This module only reads.
 
 use super::{is_absence, is_there};
 use crate::storage::disk::RealDisk;
@@ -15,9 +15,10 @@ use std::sync::Once;
 /// The folder in which an import builds a member. It is gone once the member is complete.
 pub const UNFINISHED: &str = "unfinished-import";
 
-/// Refuses a directory with etcd's data, and one whose import was interrupted; writes nothing.
+/// Refuses a directory that contains etcd's data or an interrupted import.
 ///
-/// An etcd that was started on a member's own directory leaves files there. If they hold no write, this only warns.
+/// If etcd was started by mistake on the directory of a Mechi member, it has left its files there. These cause only a
+/// warning, as long as no client has written to that etcd.
 pub fn refuse_foreign(disk: &RealDisk) -> Result<()> {
     let data_dir = disk.root().display();
     let default_wal = disk.root().join(directory::WAL);
@@ -61,7 +62,7 @@ fn refuse_interrupted_import(disk: &RealDisk) -> Result<()> {
     Ok(())
 }
 
-/// Whether the directory has the identity or the WAL of a Mechi member. It may have etcd's files too.
+/// Whether the directory contains the identity or the WAL of a Mechi member, with or without etcd's files beside them.
 pub fn is_own(disk: &RealDisk) -> Result<bool> {
     if is_there(&disk.resolve(identity::PATH))? {
         return Ok(true);

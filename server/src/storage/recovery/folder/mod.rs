@@ -17,7 +17,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// The permissions of group and others.
+/// The permission bits for the group and for other users.
 const OTHERS: u32 = 0o077;
 
 /// Creates a folder and its parents, unless it exists. `what` names it in errors, such as `data directory`.
@@ -54,7 +54,7 @@ fn create_durably(disk: &RealDisk, folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether a path exists. Unlike `Path::exists`, it does not take every error for absence.
+/// Whether a path exists. Unlike `Path::exists`, this returns an error if it cannot tell.
 pub fn is_there(path: &Path) -> Result<bool> {
     match fs::symlink_metadata(path) {
         Ok(_) => Ok(true),
@@ -69,7 +69,8 @@ fn is_absence(error: &io::Error) -> bool {
 
 /// Makes a member's folder private to its owner, or warns that this has failed.
 ///
-/// Every start does this: volumes come with any mode, and some systems give the files to a group at every mount.
+/// Every start repeats this, because a volume may be mounted with any mode, and some systems grant a group access to
+/// the files at every mount.
 pub fn protect(member: &Path) {
     let folder = member.display();
     match make_private(member) {
@@ -92,7 +93,7 @@ fn make_private(folder: &Path) -> io::Result<bool> {
     Ok(fs::metadata(folder)?.mode() & OTHERS == 0)
 }
 
-/// Bytes of all files below a folder; unreadable ones count 0.
+/// Returns the total size of all files under a folder, skipping those that cannot be read.
 pub fn bytes(folder: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(folder) else { return 0 };
     let entry_bytes = |entry: fs::DirEntry| match entry.metadata() {

@@ -1,7 +1,8 @@
 //! Takes a database's folder out of use, and removes it later.
 //!
-//! A crash during a deletion would leave half a database, and a salvage may still need its records. So a folder is
-//! first renamed, which is atomic. Other programs' files in it are then moved back to their former paths.
+//! Deleting the folder at once would be unsafe: a crash could leave half a database, and a salvage may still need its
+//! records. So the folder is first renamed, which is atomic. If other programs have put files into the folder, these
+//! are then moved back to their original paths.
 
 use crate::failpoint::failpoint;
 use crate::storage::disk::RealDisk;
@@ -14,10 +15,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-/// Prefix of a store's folder that is not used any more.
+/// The name prefix of a database folder that is no longer in use.
 const ASIDE: &str = "aside-";
 
-/// Prefix of a store's folder that is kept because its content differed from the majority's; the index follows.
+/// The name prefix of a database folder that is kept for inspection, because its content differed from that of the
+/// majority. The rest of the name is the log index at which it differed.
 const DIVERGED: &str = "evidence-";
 
 /// Lists the folders of databases, of any release.
@@ -63,7 +65,7 @@ pub fn set_aside(disk: &RealDisk, folder: &Path) -> Result<()> {
 ///
 /// A failure is only logged: the files are then still in the renamed folder.
 pub fn return_foreign(folder: Folder, renamed: &Path, former: &Path) {
-    // A link or a file may have had the folder's name.
+    // The renamed path may be a link or a plain file instead of a folder. There is nothing to move back then.
     if !fs::symlink_metadata(renamed).is_ok_and(|found| found.is_dir()) {
         return;
     }
@@ -101,7 +103,8 @@ pub fn diverged(member: &Path) -> Result<Vec<(PathBuf, Duration)>> {
     Ok(found)
 }
 
-/// Keeps the store of a member that differed from the majority at `index`, in place of any that was kept before.
+/// Sets the database aside for inspection, after its state differed from the majority's at `index`. Deletes any
+/// database that was kept for an earlier divergence.
 ///
 /// Returns its new path once that is durable; `None` if there is no store.
 pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
@@ -112,7 +115,7 @@ pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
     fs::rename(&store, &to).with_context(|| format!("set {} aside", store.display()))?;
     return_foreign(Folder::Database, &to, &store);
 
-    // A rename does not change the folder's time, from which its age is counted.
+    // The age of a kept database is measured from its folder's modification time, which a rename does not update.
     let dated = File::open(&to).and_then(|folder| folder.set_modified(SystemTime::now()));
     dated.with_context(|| format!("date {}", to.display()))?;
 
@@ -130,7 +133,7 @@ fn sync_dir(dir: &Path) -> Result<()> {
     synced.with_context(|| format!("sync {}", dir.display()))
 }
 
-/// The paths in `dir` whose name `is_chosen`, ascending.
+/// Lists the paths in `dir` whose names satisfy `is_chosen`, sorted by name.
 fn entries(dir: &Path, is_chosen: fn(&str) -> bool) -> Result<Vec<PathBuf>> {
     let names = RealDisk::new(dir).list("").with_context(|| format!("list {}", dir.display()))?;
     Ok(names.iter().filter(|name| is_chosen(name)).map(|name| dir.join(name)).collect())

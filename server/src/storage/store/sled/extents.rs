@@ -1,7 +1,9 @@
 //! Reads the blocks of a sealed generation from sled's log by their offsets, without sled's cache.
 //!
-//! Filling and emptying that cache costs more than the read. The offsets come from the page table that sled saves when
-//! it opens. Each read checks the CRC of sled's message, and the caller asks sled if that fails.
+//! Filling and emptying sled's cache costs more than the read itself. sled's log is a sequence of *messages*, each of
+//! which contains a node of its tree or an update of a node. Their offsets come from the page table that sled saves
+//! when it opens a database. Each read checks the message's CRC. If the check fails, the caller reads through sled
+//! instead.
 
 use crate::limits::SLED_MESSAGE_BYTES_MAX;
 use mechi_core::disk::own_files;
@@ -28,14 +30,15 @@ const NODE_LEAF: u8 = 0;
 /// Maps the lowest key of a leaf to the leaf's number.
 type LeafOf = fn(&[u8]) -> Option<u32>;
 
-/// The place of a message in the log; empty if it is unknown.
+/// The position of a message in the log. Its length is 0 if the position is unknown.
 #[derive(Clone, Copy, Debug, Default)]
 struct Extent {
     offset: u64,
     bytes: u32,
 }
 
-/// A page's node, and its newest message. A block is the only update of its leaf, or part of a rewritten leaf.
+/// Two messages of a page: the one with its node, and the newest one. The newest always contains the block, either as
+/// the only update of the leaf, or as part of the whole leaf if sled has rewritten it.
 #[derive(Clone, Copy, Default)]
 struct Page {
     node: Extent,
@@ -60,7 +63,7 @@ impl Message {
 #[derive(Debug)]
 pub(super) struct Extents {
     log: File,
-    /// By the number of the leaf.
+    /// The position of each leaf's newest message, indexed by the leaf's number.
     leaves: Vec<Extent>,
 }
 
@@ -69,7 +72,7 @@ impl Extents {
     ///
     /// # Panics
     ///
-    /// As sled does, if its files have the right CRCs and are malformed.
+    /// If the files are malformed although their CRCs are right. sled panics in that case too.
     pub(super) fn find(folder: &Path, log: File, leaf_of: LeafOf) -> Self {
         let pages = read_page_table(folder).unwrap_or_default();
         let mut extents = Self { log, leaves: vec![Extent::default(); pages.len()] };
@@ -79,8 +82,9 @@ impl Extents {
 
     /// Records the extents of the leaves among `pages`.
     ///
-    /// Leaves were created in order, with a few other pages between them. So this halves `pages` until a part is a run
-    /// of consecutive leaves, and reads only the two ends of each part.
+    /// Leaves were created in order, with only a few other pages between them. So it is enough to read the first and
+    /// the last page: if their leaf numbers are as far apart as the pages, all pages in between are consecutive leaves.
+    /// Otherwise, each half is searched in the same way.
     fn locate_leaves(&mut self, pages: &[Page], leaf_of: LeafOf) {
         let first = pages.first().and_then(|page| self.leaf_number(page, leaf_of));
         let last = pages.last().and_then(|page| self.leaf_number(page, leaf_of));
@@ -99,7 +103,7 @@ impl Extents {
         }
     }
 
-    /// Reads which leaf a page is; `None` if it is no leaf, or unreadable.
+    /// Reads the leaf number of a page; `None` if the page is not a leaf, or cannot be read.
     fn leaf_number(&self, page: &Page, leaf_of: LeafOf) -> Option<usize> {
         let message = self.read_message(page.node).filter(|message| message.kind == NODE)?;
         let lowest_key = decode_leaf_header(&mut message.body())?;
@@ -119,7 +123,7 @@ impl Extents {
             return None;
         }
 
-        // The message's buffer becomes the block's, which saves an allocation.
+        // Reuse the message's buffer for the block, which saves an allocation.
         let block_start = message.bytes.len() - rest.len();
         let mut block = message.bytes;
         block.truncate(block_start + block_bytes);
@@ -155,7 +159,7 @@ impl Extents {
     }
 }
 
-/// Advances over a message's body up to its values; `None` if a message of this `kind` has none.
+/// Advances `rest` past the keys in a message's body, to its values. Returns `None` if the message contains no values.
 fn skip_keys(kind: u8, rest: &mut &[u8]) -> Option<()> {
     let key_count: u64 = match kind {
         LINK if decode::<u8>(rest)? == LINK_SET => 1,

@@ -1,7 +1,9 @@
 //! One generation as a database of sled 0.34.7; no other module uses its types.
 //!
-//! Each block gets a leaf of its own, which is split off while it is still empty. So sled writes a block once, and
-//! reads no other block with it. Only speed and memory rest on the constants of the pinned version.
+//! Each block gets its own leaf in sled's tree. To achieve that, we insert placeholder keys ahead of the blocks, so
+//! that sled splits the leaves while they contain no data. As a result, sled writes each block only once, and reads no
+//! other block along with it. The constants below mirror the internals of this version of sled. They affect only speed
+//! and memory use, not correctness.
 //!
 //! A new generation takes appends through sled. A sealed one never changes, and is read by offsets ([`extents`]).
 
@@ -23,19 +25,21 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Keys that stay in a leaf when ascending keys split it.
+/// The number of keys that remain in a leaf after it is split, when keys are inserted in ascending order.
 const LEAF_KEYS: u32 = 9;
 
-/// Leaves that must follow a leaf before it has its final keys.
+/// A leaf is not split again once this many leaves follow it.
 const LEAVES_AHEAD: u32 = 2;
 
-/// Empty leaves before the first block: at least one for each of the 256 shards of sled's cache.
+/// The number of empty leaves before the first block. Reading them evicts the blocks from sled's cache, so there is at
+/// least one for each of the cache's 256 shards.
 const EMPTY_LEAVES: u32 = 264;
 
-/// Accesses to a shard after which sled evicts all its pages but the last one used.
+/// After this many accesses to a shard of its cache, sled evicts all pages of the shard except the last one used.
 const SHARD_ACCESSES: usize = 65;
 
-/// Flushes that free all of a thread's garbage: it becomes free two epochs later, and each flush frees only a part.
+/// The number of flushes of sled's epoch-based garbage collector that frees all garbage of a thread. Garbage can be
+/// freed only after two epochs, and each flush frees only a part of it.
 const EPOCH_FLUSHES: usize = 8;
 
 /// The smallest cache that sled accepts.
@@ -44,7 +48,7 @@ const CACHE_BYTES: u64 = 256;
 /// sled's log. It is locked as long as any of sled's threads uses it.
 pub(crate) const LOG: &str = "db";
 
-/// The end of the log that an open may overwrite: two of sled's segments.
+/// When sled opens a database, it may overwrite this many bytes at the end of the log: two of its segments.
 const TAIL_BYTES: u64 = 1 << 20;
 
 /// How long sled's threads may take to close the log, and the time between two checks.
@@ -62,7 +66,8 @@ struct Shared {
     folder: PathBuf,
     /// The places of the blocks; `None` until the generation is sealed.
     extents: Option<Extents>,
-    /// An open database takes megabytes, so that of a sealed generation stays closed until a read by offset fails.
+    /// The sled database, if it is open. An open database takes megabytes of memory, so a sealed generation opens it
+    /// only after a read by offset has failed.
     db: Mutex<Option<sled::Db>>,
 }
 
@@ -95,7 +100,7 @@ impl Sled {
 
     /// Opens an existing database for reading.
     pub(super) fn open(folder: &Path) -> io::Result<Self> {
-        // sled checks its page table, and brings it up to date.
+        // Open and close the database once, so that sled checks its page table and brings it up to date.
         drop(recover_database(folder)?);
         wait_until_closed(folder)?;
         Self::open_by_offsets(folder)
@@ -156,7 +161,7 @@ impl Sled {
         Ok(Blocks { bytes, cached_bytes })
     }
 
-    /// Like [`Sled::read`], but fails where that would ask sled.
+    /// Like [`Sled::read`], but fails instead of falling back to sled.
     pub(super) fn read_by_offsets(&self, blocks: Range<u32>) -> io::Result<Blocks> {
         let mut bytes = Vec::new();
         for leaf in blocks.map(leaf_of_block) {
@@ -182,7 +187,7 @@ impl Sled {
     pub(super) fn empty_cache(&self) -> io::Result<()> {
         let Some(db) = self.db_if_open() else { return Ok(()) };
 
-        // Afterwards each shard holds only an empty leaf.
+        // Access the empty leaves until they have pushed all other pages out of each shard.
         for leaf in 0..EMPTY_LEAVES {
             for _ in 0..SHARD_ACCESSES {
                 db.contains_key(key(leaf))?;
@@ -200,13 +205,14 @@ fn open_database(folder: &Path) -> io::Result<sled::Db> {
     Ok(sled::Config::default().path(folder).cache_capacity(CACHE_BYTES).flush_every_ms(None).open()?)
 }
 
-/// Opens an existing database. If that fails, its log keeps all records.
+/// Opens an existing database. If sled fails to open it, the end of its log is restored to what it was.
 fn recover_database(folder: &Path) -> io::Result<sled::Db> {
     remove_unfinished_page_tables(folder)?;
-    // This also fails without a log, where sled would create an empty one.
+    // This also fails if the log is missing, which keeps sled from creating an empty database in its place.
     wait_until_closed(folder)?;
 
-    // sled overwrites all that follows damage in its last segment, and then fails. A salvage needs those records.
+    // If sled finds damage in its last segment, it overwrites everything after the damage, and then fails. A salvage
+    // needs the overwritten records, so keep a copy of the log's end.
     let log = File::options().read(true).write(true).open(folder.join(LOG))?;
     let length = log.metadata()?.len();
     let tail_offset = length.saturating_sub(TAIL_BYTES);
@@ -221,7 +227,8 @@ fn recover_database(folder: &Path) -> io::Result<sled::Db> {
     opened
 }
 
-/// Removes the files that a kill during an open leaves. sled would take one for its page table, and find it damaged.
+/// Removes the partial page tables that remain if the process is killed while sled opens a database. sled would try to
+/// load such a file, and report it as damaged.
 fn remove_unfinished_page_tables(folder: &Path) -> io::Result<()> {
     for file in fs::read_dir(folder)? {
         let path = file?.path();
@@ -258,7 +265,7 @@ fn key(leaf: u32) -> [u8; 4] {
     leaf.saturating_mul(LEAF_KEYS).to_be_bytes()
 }
 
-/// The leaf with this lower bound. sled leaves out a key's trailing zeros there.
+/// Returns the number of the leaf whose lowest key is `bound`. sled stores such a key without its trailing zeros.
 fn leaf_of(bound: &[u8]) -> Option<u32> {
     let mut key = [0; 4];
     key.get_mut(..bound.len())?.copy_from_slice(bound);
