@@ -1,4 +1,4 @@
-//! Auto-compaction: keeps a span of time, or a number of revisions, and forgets what is older.
+//! Auto-compaction: keeps the history of a span of time or of a number of revisions, and compacts all older history.
 //!
 //! Every member follows the schedule, but only the leader proposes the compactions. So a new leader continues where the
 //! old one stopped.
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// The longest time between two compactions of the periodic mode.
 const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// Samples of the revision that the periodic mode takes from one compaction to the next.
+/// How often the periodic mode samples the revision between two compactions.
 const SAMPLES_PER_INTERVAL: u32 = 10;
 
 /// The shortest time between two samples, however short the period is.
@@ -42,8 +42,9 @@ pub async fn run(handle: MemberHandle, retention: Retention) {
 
 /// When the periodic mode compacts, and at which revision.
 ///
-/// The schedule samples the revision ten times per interval, keeps the samples of one period and one more, and compacts
-/// at the oldest. So a compaction leaves the history of the period and of another tenth of the interval, as in etcd
+/// The *period* is the span of history to keep, and the *interval* is the time between two compactions. The schedule
+/// samples the current revision ten times per interval. It keeps enough samples to cover the period, plus one extra
+/// sample, and compacts at the oldest sample. So a compaction keeps the period plus a tenth of the interval, as in etcd
 /// (`server/etcdserver/api/v3compactor/periodic.go`).
 #[derive(Debug)]
 struct Schedule {
@@ -80,7 +81,7 @@ impl Schedule {
         }
     }
 
-    /// Adds the newest revision. Call it once per pause.
+    /// Records the current revision as a sample. Call it every `self.pause`.
     fn sample(&mut self, revision: i64) {
         self.samples.push_back(revision);
         if self.samples.len() > self.samples_max {
@@ -88,7 +89,7 @@ impl Schedule {
         }
     }
 
-    /// The revision to compact at, if it is time. Call it one pause after each sample.
+    /// Returns the revision to compact at, if a compaction is due. Call it when `self.pause` has passed after a sample.
     fn due(&mut self, now: Instant) -> Option<i64> {
         let oldest = *self.samples.front()?;
         if oldest == self.compacted_revision || now.duration_since(self.compacted_at) < self.wait {

@@ -1,8 +1,8 @@
 //! What a member does when its state differs from the majority's: it keeps its store for inspection, and restores
 //! the state from its own snapshot and WAL.
 //!
-//! That repairs errors of the store and of memory. If the state differs again, the snapshot, the WAL or the program is
-//! wrong, and the member stops.
+//! This repairs corruption of the store or of memory. If the state diverges again, the fault must lie in the snapshot,
+//! the WAL or the program, and the member stops.
 
 use crate::limits::DIVERGED_AGAIN_TIME;
 use crate::storage::recovery::folder;

@@ -8,13 +8,13 @@ use mechi_core::input::Input;
 use mechi_core::types::MemberId;
 use std::time::Duration;
 
-/// Time between two searches for members that hold the feature level back although they have never started.
+/// The time between two checks for members that have never started, and so keep the feature level from rising.
 const UNSTARTED_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cluster's feature level.
 #[derive(Clone, Copy, Debug)]
 pub struct Level {
-    /// The number.
+    /// The feature level in use.
     pub number: u32,
     /// Whether a downgrade is enabled.
     pub is_lowered: bool,
@@ -36,10 +36,12 @@ impl MemberHandle {
         Level { number: state.feature_level, is_lowered, is_prepared }
     }
 
-    /// Counts members that have never started as members of this version; runs until it is dropped.
+    /// Reports to the core that members which have never started support this version's feature level. Runs until it is
+    /// dropped.
     ///
-    /// A founder whose machine never arrives would otherwise keep the level below the one at which it can be removed.
-    /// It has no data that an older version must read.
+    /// The level rises only when all members support it. Without this, a founder that never starts would keep the level
+    /// too low for membership changes, and so could never be removed. The assumption is safe, because such a member has
+    /// no data that an older version must read.
     pub async fn vouch_for_unstarted(self) {
         loop {
             tokio::time::sleep(UNSTARTED_INTERVAL).await;
@@ -56,7 +58,7 @@ impl MemberHandle {
         }
     }
 
-    /// The reason why a version of `level` could not run this cluster, if there is one.
+    /// Returns the reason why a version that supports only feature `level` could not run this cluster, if there is one.
     pub fn downgrade_obstacle(&self, level: u32) -> Option<&'static str> {
         let state = self.0.reads.state.read();
         if let Some(obstacle) = levels::obstacle(&state, level) {

@@ -3,7 +3,7 @@
 use mechi_core::types::MemberId;
 use sha1::{Digest, Sha1};
 
-/// The id of a member with these peer URLs in the cluster of this token.
+/// Computes a member's id from its peer URLs and its cluster's token.
 ///
 /// The order of the URLs does not matter. A member that is added to a running cluster has an empty token, and the time
 /// of its addition in `added_at`, in nanoseconds of Unix time. So a member that is removed and added again gets a new
@@ -34,8 +34,8 @@ pub fn cluster_id(founders: &[MemberId]) -> u64 {
     hash_numbers(&ids)
 }
 
-/// The id of a cluster that is recovered from `old`, with its log up to `last`. Two members with the same log get
-/// different ids by their `random` numbers.
+/// Computes the id of a cluster that is recovered from the cluster `old`, whose log ends at index `last`. `random`
+/// ensures that two recoveries from the same log get different ids.
 pub fn recovered_cluster_id(old: u64, last: u64, random: u64) -> u64 {
     hash_numbers(&[old, last, random])
 }

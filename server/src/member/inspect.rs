@@ -26,7 +26,8 @@ impl MemberHandle {
         &self.0.traffic
     }
 
-    /// Measures the space by prefix, and returns it with the measured revision. Each slice takes a seat from `queues`.
+    /// Measures the space used by each prefix, and returns it with the revision at which it was measured. The keys are
+    /// scanned in slices, and each slice waits for its turn in the client's `queues`.
     ///
     /// # Errors
     ///
@@ -55,7 +56,8 @@ impl MemberHandle {
         }
     }
 
-    /// The load of the last window. Written keys are counted from the history now, so that no write pays for it.
+    /// Returns the load during the last time window of the traffic statistics. The written keys are counted here, from
+    /// the history, so that the write path does not have to count them.
     ///
     /// # Errors
     ///
@@ -90,7 +92,8 @@ impl MemberHandle {
         Ok(load)
     }
 
-    /// Rotates the windows of the traffic accounts, and logs what fills the quota; runs until it is dropped.
+    /// Advances the time windows of the traffic statistics, and logs which prefixes fill the quota. Runs until it is
+    /// dropped.
     pub(super) async fn observe(self) {
         let windows = self.0.traffic.keep_time(|| self.0.progress.revision.load(Relaxed));
         tokio::join!(windows, self.report_quota());
@@ -98,7 +101,8 @@ impl MemberHandle {
 
     /// Logs the largest prefixes when the quota is nearly used up, and when the alarm is raised.
     ///
-    /// This task writes those lines so that neither the alarm nor a request waits for the pass over all keys.
+    /// Finding the prefixes requires a scan of all keys. It runs in this task, so that it delays neither the alarm nor
+    /// a request.
     async fn report_quota(&self) {
         let mut warned_at: Option<Instant> = None;
         loop {
@@ -106,8 +110,9 @@ impl MemberHandle {
 
             let used = self.0.reads.state.read().mvcc.live_bytes();
             let quota = self.0.quota.bytes();
-            let is_near = quota > 0 && used > quota / 5 * 4;
-            let is_due = is_near && warned_at.is_none_or(|warned_at| warned_at.elapsed() >= QUOTA_WARNING_PAUSE);
+            let is_above_80_percent = quota > 0 && used > quota / 5 * 4;
+            let is_due =
+                is_above_80_percent && warned_at.is_none_or(|warned_at| warned_at.elapsed() >= QUOTA_WARNING_PAUSE);
             if !is_raised && !is_due {
                 continue;
             }
@@ -138,9 +143,10 @@ impl MemberHandle {
     }
 }
 
-/// Names the largest prefixes, none of them within another.
+/// Describes the largest prefixes for a log line, without naming both a folder and something inside it.
 ///
-/// If the listed folders within a folder make up more than half of it, they are named in its place.
+/// If a folder's subfolders in `rows` make up more than half of its size, the subfolders are named instead of the
+/// folder.
 fn describe_largest(rows: &[Space]) -> String {
     let mut named: Vec<&Space> = Vec::new();
     for row in rows {

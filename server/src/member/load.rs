@@ -16,10 +16,11 @@ use mechi_core::types::MemberId;
 use mechi_core::wal::WalOptions;
 use mechi_proto::etcdserverpb as pb;
 
-/// The part (1/n) of the memory limit that the WAL's entries may take, during an opening and for members that lag.
+/// Log entries in memory may take up to the memory limit divided by this number. That applies both while the WAL is
+/// opened, and to the entries that are kept for lagging members.
 pub(super) const LOG_SHARE: u64 = 4;
 
-/// The largest part (1/n) of the memory limit that one WAL segment may take, since a segment is read whole.
+/// One WAL segment may take up to the memory limit divided by this number, because a segment is read into memory whole.
 const SEGMENT_SHARE: u64 = 8;
 
 /// A data directory that has been read. Its member does not take part in the cluster yet.

@@ -1,8 +1,9 @@
-//! Membership changes as clients ask for them.
+//! Handles clients' requests to add, remove and promote members.
 //!
-//! Apply checks a change against the member list, but it cannot know which members run or how far their logs reach.
-//! Those checks are here, before the proposal. An applied change has only changed the list: the leader brings raft's
-//! configuration in line afterwards. So a request also waits until its change is in effect.
+//! Apply checks a change against the member list, but it cannot know which members are running or how far their logs
+//! reach. So this module checks those things before it proposes the change. Applying the change updates only the member
+//! list; the leader adjusts raft's configuration afterwards. So a request also waits until raft's configuration has
+//! changed.
 
 use crate::config::urls::Url;
 use crate::member::handle::MemberHandle;
@@ -25,14 +26,14 @@ use tokio::time::{sleep, timeout};
 /// Time between two checks whether a change is in effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The least time that members get to respond before a removal, however short the election timeout is.
+/// The minimum time to wait for the members to respond before a removal, however short the election timeout is.
 const RESPONSE_PATIENCE_MIN: Duration = Duration::from_secs(1);
 
 /// The part of the leader's log, in percent, that a learner must have to be promoted (etcd: 90).
 const READY_PERCENT: u64 = 90;
 
 impl MemberHandle {
-    /// Makes a new member with these peer URLs.
+    /// Builds the command that adds a member with these peer URLs, under a new id.
     ///
     /// # Errors
     ///
@@ -43,7 +44,8 @@ impl MemberHandle {
         }
 
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let id = identity::member_id(&peer_urls, "", Some(now)).0;
+        let no_token = "";
+        let id = identity::member_id(&peer_urls, no_token, Some(now)).0;
         let member = pb::Member { id, peer_ur_ls: peer_urls, is_learner, ..Default::default() };
         Ok(MemberAdd { member: Some(member), learners_max: self.0.learners_max })
     }
@@ -55,7 +57,7 @@ impl MemberHandle {
     }
 
     /// Waits until `is_done` holds for member `id` in the applied state, and a quorum of the new configuration knows
-    /// that.
+    /// that the change is committed.
     ///
     /// # Errors
     ///
@@ -65,7 +67,8 @@ impl MemberHandle {
         let effect = async {
             self.wait_until(|state| is_done(state, MemberId(id))).await;
 
-            // The heartbeats of a read carry the commit index to a quorum. A removed member cannot begin a read.
+            // A linearizable read makes the leader send heartbeats, which carry the commit index to a quorum. Skip the
+            // read if this member was removed, because it could never succeed.
             while !has_left() && self.driver().read().await.is_err() {
                 sleep(POLL_INTERVAL).await;
             }
@@ -73,7 +76,8 @@ impl MemberHandle {
         timeout(self.0.request_timeout, effect).await.map_err(|_| Error::Timeout)
     }
 
-    /// Resolves once member `id` is a voter in raft's configuration, or at once if the list does not make it one.
+    /// Resolves once member `id` is a voter in raft's configuration. Resolves at once if the member list does not
+    /// designate it as a voter.
     pub async fn wait_until_voter(&self, id: u64) {
         let id = MemberId(id);
         self.wait_until(|state| state.conf.is_voter(id) || !state.roster().voters.contains(&id)).await;
@@ -119,7 +123,7 @@ impl MemberHandle {
         Ok(Request::MemberRemove(pb::MemberRemoveRequest { id }))
     }
 
-    /// Returns members that respond now and are a quorum without member `id`.
+    /// Returns a set of members that respond now, and that form a quorum without member `id`.
     async fn quorum_without(&self, id: u64) -> Result<Vec<u64>, Error> {
         let patience = self.0.election_timeout.max(RESPONSE_PATIENCE_MIN);
 

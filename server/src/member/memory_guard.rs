@@ -1,4 +1,5 @@
-//! Keeps the member within its container: follows a resize, and closes the connections that take needed memory.
+//! Keeps the member within its container's memory limit. It adjusts the budgets when the container is resized, and
+//! closes connections that hold too much memory.
 
 use super::handle::MemberHandle;
 use crate::admission::{request_budget, response_budget};
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 impl MemberHandle {
     /// Checks the memory periodically; runs until it is dropped. It does not touch the disk, which may hang.
     ///
-    /// The member was opened with `memory_limit` and `max_request_bytes`.
+    /// `memory_limit` and `max_request_bytes` are the values with which the member was opened.
     pub async fn guard_memory(self, mut memory_limit: u64, max_request_bytes: usize) {
         let gauge = Gauge::of_process();
         let mut elapsed = Duration::ZERO;
@@ -32,12 +33,14 @@ impl MemberHandle {
 
             let interval = if is_tight { MEMORY_CHECK_TIGHT_INTERVAL } else { MEMORY_CHECK_INTERVAL };
             let began = Instant::now();
-            // A flood of calls could fill the memory within the interval.
+            // A flood of calls could fill the memory before the interval ends. So wake up early when the number of
+            // calls grows fast, but keep a minimum pause between checks.
             if tokio::time::timeout(interval, response_budget::BUDGET.crowding()).await.is_ok() {
                 tokio::time::sleep(MEMORY_CHECK_PAUSE_MIN).await;
             }
 
-            // A pause of the process does not count: clients cannot read meanwhile.
+            // `shed` uses this time to find clients that do not read. Cap it, so that they are not blamed for a pause
+            // of this process.
             elapsed = began.elapsed().min(interval);
         }
     }

@@ -58,7 +58,8 @@ use tokio::sync::{mpsc, watch as signals};
 pub struct Surroundings {
     /// The metrics; a reopening does not reset them.
     pub metrics: Arc<Metrics>,
-    /// Takes the member's requests to be opened again. One pending request is enough.
+    /// Receives the requests to stop the member and open it again. One pending request is enough, so further ones are
+    /// dropped.
     pub reopen: mpsc::Sender<Reopen>,
     /// TLS between members.
     pub tls: Option<Arc<Tls>>,
@@ -117,18 +118,20 @@ impl Member {
         self.handle.watches().stop();
     }
 
-    /// Stops the driver, which fails all calls that wait for raft. Before a reopening, their entries may never come.
+    /// Stops the driver, which fails all calls that wait for raft. When the member is about to be reopened, these calls
+    /// might otherwise wait for entries that it will never apply.
     pub fn fail_calls(&self) {
         self.driver.stop();
     }
 
-    /// Stops every thread in the order in which they feed each other, and notes the orderly stop in the WAL.
+    /// Stops all threads, each before the threads that it sends work to, and records the clean stop in the WAL.
     pub async fn stop(self) -> Result<()> {
         self.end_streams();
         self.driver.stop();
         join(self.threads.driver).await?;
 
-        // The driver's last messages still leave, such as the one that makes another member the leader.
+        // Stop the connections after the driver, so that its last messages are still sent, such as a leadership
+        // transfer.
         self.peers.stop().await;
         join(self.threads.apply).await?;
         join(self.threads.watch).await?;

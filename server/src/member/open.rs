@@ -59,13 +59,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch as signals};
 
-/// The part (1/n) of the memory limit that all reads together may hold.
+/// All reads together may hold up to the memory limit divided by this number.
 const READS_SHARE: u64 = 8;
 
-/// The largest part (1/n) of the memory limit that sled's caches may take.
+/// sled's caches may take up to the memory limit divided by this number.
 const CACHE_SHARE: u64 = 8;
 
-/// The part (1/n) of the response budget that watch streams may hold together; beyond it, each stream gets less.
+/// All watch streams together may hold the response budget divided by this number. Above that, the limit of each stream
+/// is lowered.
 const WATCH_UNSENT_SHARE: usize = 4;
 
 /// The context of the error if a thread cannot be started.
@@ -203,7 +204,8 @@ impl Parts<'_> {
         let config = self.config;
         let state = self.state.read();
 
-        // A snapshot of an earlier cluster is not offered to new members.
+        // Ignore a snapshot from before a recovery or a restore: it belongs to the predecessor, and must not be sent to
+        // new members.
         let snapshot = newest_snapshot.filter(|manifest| manifest.index() >= state.begins_at);
         let core = Core::new(MemberConfig {
             replica: replica_config(config, self.id(), self.boot, &state),
@@ -217,7 +219,8 @@ impl Parts<'_> {
         })?;
 
         if state.is_unproven() {
-            // After a takeover from etcd or a restore, clients wait for the first leader.
+            // After a takeover from etcd or a restore, there is no leader yet, and clients are waiting. So campaign
+            // without waiting for the election timeout.
             self.driver.feed(Input::Leaderless);
         }
         if state.downgraded_at != 0 {
@@ -496,7 +499,7 @@ impl Parts<'_> {
     }
 }
 
-/// How long a request may wait for its outcome. It allows for an election.
+/// How long a request may wait for its outcome. This includes enough time for an election.
 fn request_timeout(config: &Config) -> Duration {
     Duration::from_secs(5) + config.election_timeout * 2
 }
@@ -520,15 +523,17 @@ fn replica_config(config: &Config, own: u64, boot: u64, state: &State) -> Replic
     }
 }
 
-/// Makes the handler of fatal errors. If only the database is lost, the program restarts. Any other error ends it.
+/// Makes the handler of fatal errors. If only the database is lost, the program restarts; after any other error, it
+/// exits.
 fn on_fatal(database: Arc<Database>, space: Arc<Space>, pending: Pending, reopen: mpsc::Sender<Reopen>) -> OnFatal {
     Arc::new(move |error| {
         let Fatal::EngineLost(why) = error else { end_process(error) };
 
-        // This comes first: from here on no reader and no snapshot uses a state that was changed in part.
+        // Mark the store as lost first, so that no reader and no snapshot uses a state with a partly applied entry.
         let _ = database.store.lose(why.clone());
 
-        // Neither a hang nor a full disk is evidence of damage, and a full disk has no room for a rebuild.
+        // `StoreLost` rebuilds the database, while `StoreHangs` first tries to keep it. Neither a hang nor a full disk
+        // shows that the database is damaged, and a full disk has no room for a rebuild.
         let is_disk_full = space.measure().data.is_some_and(|free| free < STORE_SPARE_BYTES);
         let reason = if database.store.has_hung() || is_disk_full { Reopen::StoreHangs } else { Reopen::StoreLost };
 
@@ -538,14 +543,16 @@ fn on_fatal(database: Arc<Database>, space: Arc<Space>, pending: Pending, reopen
             tracing::error!(why, "{message}");
         }
 
-        // This comes last: a start whose proposal fails must find the request to reopen.
+        // Fail the waiting proposals last. If the member is still starting, its start fails with them, and must then
+        // find the request to reopen in the channel.
         pending.stop();
     })
 }
 
 /// Makes the handler for a failure of the database during a read.
 ///
-/// While the member stops, an open read finds the database closed. That is no damage, and so is not fatal.
+/// A read that is still running when the member stops finds the database closed. That does not indicate damage, so it
+/// is only logged.
 fn on_read_error(stopping: signals::Receiver<bool>, fatal: OnFatal) -> OnFatal {
     Arc::new(move |error| {
         let is_stopping = stopping.borrow();

@@ -1,4 +1,4 @@
-//! The callbacks through which the connections to other members reach this one.
+//! The callbacks by which the `peer` module passes messages and events to the local member.
 //!
 //! None of them may block. So they ask for a reopening with `try_send`, and drop the request if the channel is full.
 
@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 
 /// Makes the callbacks.
 ///
-/// `boot` is the number of this start. `own` is the position by which the data directory is judged, whose boot is lower
-/// if an earlier start was refused as outdated.
+/// `boot` is the number of this start. `own` is used to check whether the data directory is outdated. Normally
+/// `own.boot` equals `boot`, but it is lower if an earlier start was refused as outdated.
 pub(super) fn local_member(
     driver: &DriverHandle,
     progress: Arc<Progress>,
@@ -38,7 +38,7 @@ pub(super) fn local_member(
         snapshot_received: {
             let reopen = reopen.clone();
             Box::new(move |index: Index, term: Term| {
-                // The log may have brought the member there meanwhile.
+                // The snapshot is not needed if the member has caught up from the log during the fetch.
                 if progress.applied_index.load(Relaxed) < index {
                     let _ = reopen.try_send(Reopen::SnapshotReceived { index, term });
                 }
@@ -85,7 +85,7 @@ pub(super) fn local_member(
     }
 }
 
-/// What the state knows of `member`; nothing once the state was dropped.
+/// Returns what the state knows about `member`, or an empty history if the state was already dropped.
 fn history_of(state: &Weak<RwLock<State>>, member: MemberId) -> History {
     let Some(state) = state.upgrade() else { return History::default() };
     let state = state.read();
@@ -111,7 +111,8 @@ impl HistoryCheck {
             );
         }
 
-        // The cluster can have learned of this start only through a leader.
+        // The cluster learns of the current start only through a leader. Until this member has had a leader, a caller
+        // that knows the current boot number must have it from a start that the directory has forgotten.
         let is_outdated =
             if self.driver.has_had_leader() { known.boot > self.boot } else { known.boot >= self.own.boot };
         if is_outdated {

@@ -34,7 +34,8 @@ pub(super) async fn get(url: &Url, transport: Transport<'_>, path: &str) -> Resu
     })?;
 
     let patience = transport.timeouts.first_response(url);
-    match timeout(patience, exchange(stream, path, "")).await {
+    let no_body = "";
+    match timeout(patience, exchange(stream, path, no_body)).await {
         Ok(response) => response.map_err(|error| Failure::Silent(format!("{error:#}"))),
         Err(_) => Err(Failure::Silent(format!("no response within {patience:?}"))),
     }
@@ -57,7 +58,8 @@ pub(super) async fn json<T: DeserializeOwned>(url: &Url, transport: Transport<'_
     }
 }
 
-/// One HTTP exchange on its own connection, a POST if there is a `body`. Returns the response's status and body.
+/// Sends one HTTP request over `stream`: a GET if `body` is empty, and otherwise a POST. Returns the response's status
+/// and body.
 pub(crate) async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     path: &str,

@@ -13,11 +13,12 @@ use std::sync::LazyLock;
 /// The path of [`ClusterInfo`].
 pub const PATH: &str = "/mechi/cluster";
 
-/// The path of a member's replication progress, which only the leader knows. The member's id follows, in decimal
-/// digits.
+/// The path at which the leader reports a member's replication progress. The member's id is appended in decimal, after
+/// a slash.
 pub const REACHED_PATH: &str = "/mechi/reached";
 
-/// A random number that tells this process from another one of the same member.
+/// A random number that distinguishes this process from other processes with the same member id. It is never 0, which
+/// stands for an older version.
 pub static PROCESS: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()) | 1);
 
 /// A cluster, as one of its members knows it. Fields that an older version does not send are 0 or empty.
@@ -26,7 +27,8 @@ pub static PROCESS: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one
 pub struct ClusterInfo {
     /// Its id.
     pub cluster_id: u64,
-    /// The members that it began with: a new member applies the log from its first entry.
+    /// The ids of the cluster's first members. A new member needs them, because it applies the log from the first
+    /// entry.
     pub founders: Vec<u64>,
     /// Its members now.
     pub members: Vec<Known>,
@@ -42,16 +44,16 @@ pub struct ClusterInfo {
     pub revision: i64,
     /// Whether it knows a leader.
     pub has_leader: bool,
-    /// The clusters whose data this one continues; 0 for one whose id is not known.
+    /// The ids of the cluster's predecessors. An id that is not known is 0.
     pub predecessors: Vec<u64>,
     /// The predecessors whose members must stop. There are none before this cluster's first quorum.
     pub fenced: Vec<u64>,
-    /// Whether it has a predecessor, and has not had a quorum yet.
+    /// Whether the cluster has a predecessor, and has not had a quorum yet.
     pub is_unproven: bool,
 }
 
 impl ClusterInfo {
-    /// The cluster as `member_id` knows it from `state`, without a leader.
+    /// Describes the cluster as `member_id` knows it from `state`. `has_leader` is left false.
     pub fn new(cluster_id: u64, member_id: u64, founders: &[u64], state: &State) -> Self {
         let known = |member: &pb::Member| {
             let pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: client_urls, is_learner } = member.clone();
@@ -73,7 +75,8 @@ impl ClusterInfo {
         }
     }
 
-    /// Whether the responding member is of this cluster, or of a version that does not name its own.
+    /// Whether the responding member may belong to the cluster `cluster_id`. An older version does not report its
+    /// cluster, and so may belong to any.
     pub fn may_be_of(&self, cluster_id: u64) -> bool {
         self.cluster_id == cluster_id || self.cluster_id == 0
     }
@@ -83,7 +86,7 @@ impl ClusterInfo {
         self.fenced.contains(&cluster_id)
     }
 
-    /// The member with these peer URLs, perhaps in another spelling.
+    /// Finds the member with these peer URLs, or with URLs that resolve to the same addresses.
     pub async fn member_at(&self, urls: &[Url]) -> Option<&Known> {
         let parse_urls =
             |member: &Known| -> Vec<Url> { member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect() };
@@ -135,7 +138,7 @@ impl From<Known> for pb::Member {
 /// How far the logs of a member and of the leader reach.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Progress {
-    /// The last entry that the member is known to hold; `None` if the leader does not hear of it.
+    /// The last entry that the member is known to hold; `None` if the leader is not in contact with the member.
     pub member: Option<u64>,
     /// The leader's last entry.
     pub leader: u64,

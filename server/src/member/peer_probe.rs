@@ -1,11 +1,11 @@
 //! Finds out what runs at the peer URLs of other members, for the guards of a start and of a recovery.
 //!
-//! The guards must know whether other members run, and a wrong "no" would let two clusters accept writes. So a reply
-//! keeps what is known apart from what is not. A refused connection shows that nothing listens at a URL. A timeout, a
-//! failed lookup or a failed handshake never counts as a stopped member.
+//! These safety checks must know whether other members are running. If a running member were considered stopped, two
+//! clusters could accept writes. So a reply distinguishes "stopped" from "unknown". A refused connection proves that
+//! nothing listens at a URL, while a timeout, a failed lookup or a failed handshake proves nothing.
 //!
-//! [`survey()`] asks over plain HTTP requests, which need no identity, and tells every version of Mechi from etcd. A
-//! [`Census`] sorts its replies into the members that run and those that may run.
+//! [`survey()`] uses ordinary HTTP requests, which need no member identity, and distinguishes every version of Mechi
+//! from etcd. A [`Census`] sorts the replies into members that are running and members that may be.
 
 use super::peer_client::{self, Failure};
 use super::peer_info::{ClusterInfo, Known, PATH, PROCESS};
@@ -21,10 +21,10 @@ use std::fmt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// A path that etcd serves on its peer URLs, and no version of Mechi.
+/// A path that etcd serves on its peer URLs, but that no version of Mechi serves.
 const ETCD_PATH: &str = "/raft/probing";
 
-/// The status with which a member that waits to take over from etcd responds to [`PATH`].
+/// The HTTP status for [`PATH`] while the responding process still waits to take over from etcd.
 pub const IS_ETCDS: u16 = 409;
 
 /// What runs at a peer URL.
@@ -36,7 +36,7 @@ pub enum Found {
     Loading,
     /// A member without data that is not part of a cluster yet.
     Blank,
-    /// A member of an etcd cluster, or one that waits to take that over.
+    /// A member of an etcd cluster, or a Mechi process that waits to take over such a cluster.
     Etcd,
     /// There was no response.
     Failed(Failure),
@@ -55,7 +55,7 @@ pub struct Reply {
     pub found: Found,
 }
 
-/// Asks all URLs of these members at once, one time each. Replies of this process itself are left out.
+/// Probes all URLs of these members concurrently, without retries. Replies from this process itself are left out.
 pub async fn survey(
     members: impl IntoIterator<Item = (&pb::Member, Vec<Url>)>,
     config: &Config,
@@ -94,7 +94,7 @@ pub async fn survey(
 
 /// A member's peer URLs in the list of members.
 pub fn listed_urls(member: &pb::Member) -> Vec<Url> {
-    // URLs are checked before they get into the log.
+    // This drops no URL in practice, because URLs are validated before they enter the log.
     member.peer_ur_ls.iter().filter_map(|url| Url::parse(url).ok()).collect()
 }
 
@@ -123,7 +123,7 @@ async fn probe(url: &Url, transport: Transport<'_>) -> Result<Found, Failure> {
         (status, _) => status == 404,
     };
 
-    // Both etcd and Mechi's first release lack that path.
+    // Neither etcd nor Mechi's first release serves `PATH`, so a second request has to distinguish them.
     if lacks_path {
         let (status, _) = peer_client::get(url, transport, ETCD_PATH).await?;
         if status == 200 {
@@ -131,7 +131,7 @@ async fn probe(url: &Url, transport: Transport<'_>) -> Result<Found, Failure> {
         }
     }
 
-    // A member without data and the first release serve only etcd's list of members.
+    // The process is either a member that is not open yet, or Mechi's first release. Both respond to etcd's `/members`.
     let listed: Vec<Listed> = match peer_client::get(url, transport, "/members").await? {
         (200, body) => serde_json::from_slice(&body).map_err(unreadable)?,
         (503, _) => return Ok(Found::Loading),
@@ -190,7 +190,7 @@ impl Reply {
     }
 }
 
-/// Whether `--assume-lost` has this id.
+/// Whether `--assume-lost` lists this member id.
 pub fn is_assumed_lost(config: &Config, id: u64) -> bool {
     config.assumed_lost.iter().any(|named| u64::from_str_radix(named, 16) == Ok(id))
 }
@@ -228,7 +228,7 @@ impl<'a> Census<'a> {
                 Found::Failed(_) => census.unknown.insert(reply.id, reply),
                 Found::Loading => census.running.insert(reply.id, reply),
                 Found::Member(_) | Found::Etcd if !belongs(reply) => None,
-                // Members may have swapped addresses, so the id in the response counts.
+                // Members may have swapped addresses, so use the id in the response rather than the expected id.
                 Found::Member(info) if info.member_id != 0 => census.running.insert(info.member_id, reply),
                 Found::Member(_) | Found::Etcd => census.running.insert(reply.id, reply),
             };
@@ -255,7 +255,8 @@ pub fn describe<'a>(replies: impl IntoIterator<Item = &'a Reply>) -> String {
     replies.into_iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// The flag that declares the members of these replies lost, together with those that it names already.
+/// Builds an `--assume-lost` flag that lists the members of these replies, in addition to the members that the current
+/// flag lists.
 pub fn override_flag<'a>(config: &Config, replies: impl IntoIterator<Item = &'a Reply>) -> String {
     let names = config.assumed_lost.iter().cloned().chain(replies.into_iter().map(Reply::label));
     format!("--assume-lost={}", names.collect::<Vec<_>>().join(","))

@@ -26,13 +26,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Pause before the alarm is proposed again after a failure, as without a leader.
+/// The pause before a failed proposal of the alarm is repeated, for example while there is no leader.
 const RAISE_RETRY: Duration = Duration::from_secs(1);
 
 /// The smallest default quota.
 const FROM_DISK_MIN: u64 = 64 << 20;
 
-/// The default quota on a file system that reports no size: etcd's.
+/// The default quota on a file system that reports no size. It equals etcd's default.
 const WITHOUT_DISK_SIZE: u64 = 2 << 30;
 
 /// Checks requests that need more space; cheap to clone.
@@ -53,7 +53,7 @@ struct Guard {
     refused_for_disk: AtomicBool,
 }
 
-/// The facts of the applied state by which a request is judged.
+/// The values from the applied state that decide whether a request is admitted.
 #[derive(Clone, Copy)]
 struct Usage {
     live_bytes: u64,
@@ -88,7 +88,8 @@ impl QuotaGuard {
         }))
     }
 
-    /// The quota in force, in bytes; 0 if there is none. The default follows a file system that is resized.
+    /// Returns the current quota in bytes, or 0 if there is none. The default quota changes when the file system is
+    /// resized.
     pub fn bytes(&self) -> u64 {
         match self.0.quota {
             Quota::Unlimited => 0,
@@ -130,8 +131,8 @@ impl QuotaGuard {
         let quota = self.bytes();
         let exceeds_quota = |usage: Usage| quota != 0 && usage.live_bytes.saturating_add(cost) > quota;
 
-        // The state's lock would make this thread wait for apply, so a request is admitted by apply's published copy.
-        // A refusal needs the state itself, because a sweep may have freed space since.
+        // Taking the state's lock could make this thread wait for apply, so first check the values that apply has
+        // published. Before refusing the request, read the state itself, because a sweep may have freed space since.
         let published =
             Usage { live_bytes: progress.live_bytes.load(Relaxed), is_alarmed: progress.is_out_of_space.load(Relaxed) };
         let usage = if published.is_alarmed || exceeds_quota(published) { self.usage() } else { published };
@@ -149,7 +150,7 @@ impl QuotaGuard {
         guard.refusals.fetch_add(1, Relaxed);
         guard.refused_for_disk.fetch_or(is_disk_short, Relaxed);
         if is_above_quota && !usage.is_alarmed {
-            // A task of its own raises the alarm even if the client gives up.
+            // Raise the alarm in a separate task, which continues even if the client cancels its request.
             let quota_guard = self.clone();
             let driver = driver.clone();
             let _ = tokio::spawn(async move { quota_guard.raise(&driver, cost).await }).await;
@@ -165,8 +166,9 @@ impl QuotaGuard {
             progress.outgrown.notified().await;
             progress.quota.store(self.bytes(), Relaxed);
 
-            while self.is_alarm_due(0) {
-                if !self.raise(&driver, 0).await {
+            let extra_bytes = 0;
+            while self.is_alarm_due(extra_bytes) {
+                if !self.raise(&driver, extra_bytes).await {
                     tokio::time::sleep(RAISE_RETRY).await;
                 }
             }

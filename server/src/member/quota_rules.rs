@@ -1,4 +1,5 @@
-//! Quotas by prefix at this member: the check before the log, the use of each rule, and its metrics.
+//! Quota rules for key prefixes: checks writes before they are proposed, and reports how much of each rule's limit is
+//! used.
 //!
 //! Limits on keys and bytes are enforced in apply, where all members agree. A write rate depends on a clock, so only
 //! the member that receives a write can enforce it, before the log.
@@ -22,9 +23,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl MemberHandle {
-    /// Refuses a write above a write rate.
+    /// Refuses a write that would exceed a rule's write rate.
     ///
-    /// It also refuses a write that apply is expected to refuse, so that a flood of those does not fill the WAL.
+    /// It also refuses a write that apply is expected to refuse, so that a flood of such writes does not fill the WAL.
     pub(super) async fn precheck_quota_rules(&self, caller: &Caller, request: &Request) -> Result<(), Error> {
         let rates = &self.0.progress.rates;
         let find_refusal = || {
@@ -37,7 +38,7 @@ impl MemberHandle {
 
         let mut refusal = find_refusal();
         if refusal.as_ref().is_some_and(|(_, excess)| excess.kind != Limit::WriteRate) {
-            // A client may have made room through another member just now.
+            // A client may just have deleted keys through another member, so catch up and check again.
             self.linearize().await?;
             refusal = find_refusal();
         }
@@ -48,7 +49,8 @@ impl MemberHandle {
         }
     }
 
-    /// Empties the branch of a txn that a rule refuses, unless it is expected to run. The rest can then be proposed.
+    /// If a rule refuses the branch of a txn that is not expected to run, removes that branch's operations, so that the
+    /// rest of the txn can be proposed.
     pub fn remove_refused_branch(&self, caller: &Caller, request: &mut Request) -> Option<Box<RemovedBranch>> {
         let rates = &self.0.progress.rates;
         if !rates.needs_precheck() || !matches!(request, Request::Txn(_)) {
@@ -71,9 +73,10 @@ impl MemberHandle {
         self.0.progress.rates.with(|meter, _| meter.review(&state.quotas, &state.mvcc));
     }
 
-    /// Lists the rules, each with the `scopes_max` fullest of its scopes that the caller may read.
+    /// Lists the rules with their usage. A *scope* is a key range to which a rule's limits apply. Each rule comes with
+    /// up to `scopes_max` of its fullest scopes, among those that the caller may read.
     ///
-    /// The keys are counted in slices. Each slice takes a seat in `queues`, as a slice of a list does.
+    /// The keys are counted in slices, and each slice waits for its turn in the client's `queues`.
     pub async fn quota_rules(
         &self,
         caller: &Caller,
@@ -111,7 +114,8 @@ impl MemberHandle {
         statuses
     }
 
-    /// Updates the metrics of the rules, and their ceilings; runs until it is dropped.
+    /// Periodically updates the rules' metrics, and lifts the byte ceilings of scopes that have shrunk again. Runs
+    /// until it is dropped.
     pub async fn gauge_quota_rules(self) {
         loop {
             self.review_ceilings();
@@ -137,7 +141,8 @@ impl MemberHandle {
     fn remove_series_of_deleted_rules(&self, current_labels: &BTreeSet<[String; 2]>) {
         let metrics = &self.0.metrics.mechi;
 
-        // Only the counter knows all series: a rule may have been set, counted and deleted since the last round.
+        // Take the existing series from the refusal counter. A rule may have been created, hit and deleted since the
+        // last round, and would then appear only there.
         let families = metrics.prefix_quota_refusals_total.collect();
         for series in families.iter().flat_map(|family| family.get_metric()) {
             let labels = ["rule", "mode"].map(|name| {
@@ -146,7 +151,7 @@ impl MemberHandle {
             });
 
             if !current_labels.contains(&labels) {
-                // An error says that there is no such series.
+                // Removing fails if the series does not exist, which is fine.
                 let _ = metrics.prefix_quota_used_ratio.remove_label_values(&labels);
                 let _ = metrics.prefix_quota_refusals_total.remove_label_values(&labels);
             }

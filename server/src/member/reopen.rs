@@ -5,37 +5,38 @@ use crate::peer::Removal;
 use mechi_core::types::{Index, Term};
 use std::fmt;
 
-/// Why a running member is to be stopped, and opened again if it may still take part.
+/// The reason to stop a running member. Afterwards it is opened again, unless [`Reopen::is_final`] holds.
 #[derive(Debug)]
 pub enum Reopen {
-    /// Another member's snapshot lies beyond this member's WAL: opening installs it.
+    /// A snapshot that is ahead of this member was fetched from a peer. Opening the member again installs it.
     SnapshotReceived {
         /// The snapshot's last entry.
         index: Index,
         /// Its term.
         term: Term,
     },
-    /// An agreeing majority has another digest: the database is not what the WAL says.
+    /// This member's digest differs from the digest on which a majority agrees, so its database does not match the log.
     Diverged {
         /// Where the digests differ.
         index: Index,
     },
-    /// The database failed. Snapshot and WAL hold all that it held.
+    /// The database has failed. It can be rebuilt from the snapshot and the WAL.
     StoreLost,
-    /// A call of sled did not return, although the disk responds, or it failed on a full disk. Its files may be intact.
+    /// A call to sled has hung although the disk responds, or has failed on a full disk. The database's files may be
+    /// intact.
     StoreHangs,
     /// The member was removed from its cluster.
     Removed(Removal),
-    /// Another cluster that was made from the same one goes on.
+    /// Another cluster has the same predecessor as this member's cluster, and takes precedence.
     Outranked {
-        /// That cluster.
+        /// The id of the other cluster.
         by: u64,
     },
     /// Another member knows of a boot that the data directory lacks.
     Outdated {
-        /// What the directory had when it was opened.
+        /// The directory's boot counter and log position when it was opened.
         own: Position,
-        /// That boot.
+        /// The boot that the other member knows of.
         known_boot: u64,
     },
 }

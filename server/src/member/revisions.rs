@@ -16,7 +16,8 @@ use std::sync::Arc;
 impl MemberHandle {
     /// Serves `Audit.Revisions`.
     ///
-    /// It reads the history in slices, and releases the state's lock between them. A view keeps that history meanwhile.
+    /// It reads the history in slices, and releases the state's lock between them. A view keeps compaction from
+    /// removing the history meanwhile.
     ///
     /// # Errors
     ///
@@ -61,13 +62,15 @@ impl MemberHandle {
     }
 }
 
-/// The time of `revision`, if the history still has a change of it, and that has a time.
+/// Returns the wall-clock time of `revision`; `None` if the revision is no longer in the history, or has no recorded
+/// time.
 fn wall_ms_of(state: &State, revision: i64) -> Option<i64> {
     let change = state.mvcc.changes(revision).next()?;
     if change.revision.main == revision { state.mvcc.stamp(&change).wall_ms() } else { None }
 }
 
-/// Counts the changes of `range` in one slice of the history into `summaries`. Returns where the next slice begins.
+/// Reads one slice of the history, and adds the changes within `range` to `summaries`. Returns where the next slice
+/// begins.
 fn summarize_slice(
     state: &State,
     range: &KeyRange,
@@ -82,7 +85,7 @@ fn summarize_slice(
             continue;
         }
 
-        // The first change of a revision begins its summary, and gives it its key.
+        // Start a new summary at the first change of each revision. The summary shows the key of that change.
         let revision = change.revision.main;
         if summaries.last().is_none_or(|summary| summary.revision != revision) {
             let stamp = state.mvcc.stamp(&change);

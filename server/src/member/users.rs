@@ -21,7 +21,8 @@ impl MemberHandle {
     ///
     /// `InvalidAuthToken`, and the errors of a linearizable read.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Caller, Error> {
-        // This member may have yet to apply the grant of a new token. It then catches up, and looks a second time.
+        // The token may be so new that this member has not applied its grant yet. In that case, catch up and try once
+        // more.
         for _ in 0..2 {
             let revision = self.0.progress.auth_revision.load(Relaxed);
             if revision == 0 {
@@ -39,15 +40,16 @@ impl MemberHandle {
         Err(Error::InvalidAuthToken)
     }
 
-    /// The user of a token that this member has given for backups.
+    /// Returns the user of a backup-only token that this member has issued (see [`Self::log_in`]).
     pub fn backup_user(&self, credentials: &Credentials) -> Option<Caller> {
         self.0.authenticator.backup_user(credentials, self.0.progress.auth_revision.load(Relaxed))
     }
 
     /// Gives a token to a user who knows the password.
     ///
-    /// A backup must be possible even if the cluster cannot grant a token. In that case, a user who may save a snapshot
-    /// is checked against this member's own state. A simple token from that check is valid only for backups.
+    /// A backup must be possible even if the cluster cannot commit the grant of a token. In that case, the password of
+    /// a user who may save snapshots is checked against this member's local state. Unless tokens are signed (JWT), the
+    /// resulting token is valid only for backups.
     ///
     /// # Errors
     ///
@@ -61,7 +63,7 @@ impl MemberHandle {
 
         if self.has_leader_for_streams() || !may_save_snapshot() {
             match self.log_in_to_cluster(applicant, &password).await {
-                // On a full disk, the WAL may not take the grant.
+                // The grant could not be committed, for example because the disk is full. Fall back to the local check.
                 Err(Error::Timeout | Error::NoLeader) if may_save_snapshot() => {}
                 token => return token,
             }
@@ -74,7 +76,7 @@ impl MemberHandle {
         })
     }
 
-    /// Returns the auth revision at which the password is right.
+    /// Checks the password, and returns the auth revision of the state against which it was checked.
     async fn check_password(&self, applicant: Applicant<'_>, password: &Secret<String>) -> Result<u64, Error> {
         let (revision, record) = {
             let state = self.0.reads.state.read();
@@ -95,7 +97,7 @@ impl MemberHandle {
         if is_right { Ok(revision) } else { Err(Error::AuthFailed) }
     }
 
-    /// Checks the password at a read point, and returns a token that every member accepts.
+    /// Catches up with the leader, checks the password, and returns a token that every member accepts.
     async fn log_in_to_cluster(&self, applicant: Applicant<'_>, password: &Secret<String>) -> Result<String, Error> {
         let user = applicant.user;
         self.linearize().await?;
@@ -130,14 +132,14 @@ impl MemberHandle {
         password: Secret<String>,
     ) -> Result<String, Error> {
         if self.may_refuse(caller) {
-            // The caller may have become an administrator at another member just now.
+            // Another member may just have made the caller an administrator, so catch up first.
             self.linearize().await?;
             self.permit(caller, request)?;
         }
         self.0.authenticator.passwords.hash(applicant, password).await
     }
 
-    /// Reads users and roles at a read point, with the header of the answer.
+    /// Reads users and roles linearizably. Returns the header for the response, and the result of `read`.
     pub async fn read_users<T>(
         &self,
         caller: &Caller,

@@ -1,4 +1,4 @@
-//! The advice in the messages of refused starts. An operator must be able to follow each word by word without harm.
+//! The advice in the error messages of refused starts. It must be safe for an operator to follow any of it literally.
 
 use crate::config::Config;
 use crate::member::peer_info::ClusterInfo;
@@ -34,7 +34,8 @@ pub(crate) fn add_again(config: &Config) -> String {
     )
 }
 
-/// Why a member without data does not bootstrap a cluster with another token at the address of `member`.
+/// The refusal for a member without data whose flags would found a new cluster, while the cluster `old`, which has
+/// another token, still lists `member` at this address.
 pub(super) fn other_token(config: &Config, old: &ClusterInfo, member: u64, url: &impl std::fmt::Display) -> String {
     let others = old.members.iter().filter(|other| other.id != member);
     let other_ids: Vec<String> = others.map(|other| format!("{:x}", other.id)).collect();
@@ -51,7 +52,7 @@ pub(super) fn other_token(config: &Config, old: &ClusterInfo, member: u64, url: 
     )
 }
 
-/// Why a member without data does not start beside members of etcd.
+/// The refusal for a member without data whose peer at `url` runs etcd.
 pub(super) fn beside_etcd(config: &Config, url: &impl std::fmt::Display) -> String {
     format!(
         "the cluster at {url} is etcd's, and a member without data cannot join members of etcd. Data directory {} \
@@ -62,9 +63,10 @@ pub(super) fn beside_etcd(config: &Config, url: &impl std::fmt::Display) -> Stri
     )
 }
 
-/// The text to append to a `refusal` if `mechi join` has added this member; otherwise an empty one.
+/// Returns extra advice to append to `refusal` if this member was added by `mechi join`, and otherwise an empty string.
 ///
-/// Such a member keeps its flags and certificates in the data directory, so it loses them by moving that aside.
+/// Such a member keeps its flags and certificates in the data directory. So it loses them if the operator follows the
+/// usual advice to move the directory aside.
 pub(crate) fn for_joined(config: &Config, refusal: &str) -> &'static str {
     let advises_moving_aside = refusal.contains(" aside");
     if !advises_moving_aside || !config.data_dir.join("join").is_dir() {

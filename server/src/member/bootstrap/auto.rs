@@ -1,4 +1,4 @@
-//! `--auto-join`: a member without data founds its cluster, or has a running one add it.
+//! `--auto-join`: a member without data either founds its cluster, or asks the running cluster to add it.
 //!
 //! With this flag, every member has the same flags at every start, so the flags cannot say whether the cluster exists.
 //! The member therefore surveys the others until one of two things happens:
@@ -49,12 +49,13 @@ pub struct Newcomer<'a> {
     config: &'a Config,
     /// The cluster that the flags describe.
     planned: Bootstrap,
-    /// The cluster that has removed the directory's member.
+    /// The id of the cluster from which the member was removed; `None` if the directory is empty.
     removed_from: Option<u64>,
 }
 
 impl<'a> Newcomer<'a> {
-    /// Returns `None` without `--auto-join`, and for a directory that the usual start opens, repairs or refuses.
+    /// Checks whether this member is a newcomer. Returns `None` if `--auto-join` is off, or if the directory is left to
+    /// the normal start, which opens, repairs or refuses it.
     ///
     /// # Errors
     ///
@@ -109,8 +110,8 @@ impl<'a> Newcomer<'a> {
                 if !can_add {
                     continue;
                 }
-                // The directory is of another cluster, and may hold writes that this one lacks. The usual start will
-                // refuse it.
+                // The member was removed from a different cluster than the running one, so its directory may hold
+                // writes that the running cluster lacks. Keep the data, and let the normal start refuse it.
                 if self.removed_from.is_some() && self.removed_from != cluster_id {
                     return Ok(config.clone());
                 }
@@ -124,7 +125,8 @@ impl<'a> Newcomer<'a> {
                 }
             }
 
-            // If no member knows a leader, all members must agree to found the cluster.
+            // Without obstacles so far, no member knows a leader. The cluster may then be founded, if all members
+            // agree.
             if obstacles.is_empty() {
                 obstacles = self.obstacles_to_founding(&replies, transport).await;
                 if obstacles.is_empty() && self.cluster_to_found().is_some() {
@@ -143,7 +145,7 @@ impl<'a> Newcomer<'a> {
         }
     }
 
-    /// Describes the replies of the members that do not found the same cluster as this one.
+    /// Describes each reply whose sender is not about to found the same cluster as this member.
     async fn obstacles_to_founding(&self, replies: &[Reply], transport: Transport<'_>) -> Vec<String> {
         let mut obstacles = Vec::new();
         for reply in replies {
@@ -208,14 +210,15 @@ impl<'a> Newcomer<'a> {
 }
 
 impl MemberHandle {
-    /// Makes the cluster expect a member without data at `peer_urls`. A member that has taken part there is replaced,
-    /// since it has forgotten its votes. A repeated call changes nothing.
+    /// Adds a new member at `peer_urls`, for a process without data. If a member at these URLs has taken part before,
+    /// it is removed first, because the process has forgotten that member's votes. Repeating the call changes nothing.
     ///
     /// # Errors
     ///
     /// The member at these URLs still responds, or the removal or the addition fails.
     pub async fn enroll(&self, peer_urls: Vec<String>) -> Result<()> {
-        let add = self.new_member(peer_urls.clone(), false)?;
+        let is_learner = false;
+        let add = self.new_member(peer_urls.clone(), is_learner)?;
         let urls: Vec<Url> = peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
         let peer_urls = peer_urls.join(",");
 

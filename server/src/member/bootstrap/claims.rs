@@ -1,8 +1,8 @@
-//! Refuses the data of another member: two processes must never vote as the same one.
+//! Refuses to start with the data of another member, because two processes must never vote under the same member id.
 //!
-//! That could happen with a copied data directory, or a volume that is mounted at the wrong member. The directory has
-//! the member's identity, and the flags show which member the operator means. Other flags may change from start to
-//! start: a new name and new URLs are published to the cluster.
+//! This could happen if a data directory is copied, or a volume is mounted on the wrong machine. The directory then
+//! contains the identity of one member, while the flags give the name or the peer URLs of another. A name or URL that
+//! belongs to no other member is allowed: the member publishes it to the cluster.
 
 use super::{flag_default, url_texts};
 use crate::config::Config;
@@ -12,7 +12,7 @@ use anyhow::{Result, bail};
 use mechi_core::apply::state::State;
 use mechi_proto::etcdserverpb as pb;
 
-/// Refuses the peer URLs of another founder of the cluster.
+/// Refuses the start if the flags give the peer URLs of a different founder than the `owner` of the data directory.
 ///
 /// The log need not be open for this, because a founder's id is a hash of its first peer URLs. A member that joined
 /// later passes, since it may have taken over a founder's URLs.
@@ -54,8 +54,8 @@ pub(super) fn check_restored(config: &Config, state: &State) -> Result<()> {
 
 /// Refuses the name or a peer URL of another current member.
 ///
-/// A state from before this member was added may list its predecessor, with the same name and URLs. Then the URLs of
-/// the members `at_first_start` count instead.
+/// If `state` does not list this member yet, it may still list the member that this one replaces, with the same name
+/// and URLs. In that case, only the URLs are checked, against the member list `at_first_start`.
 pub(super) fn check_members(config: &Config, own: u64, state: &State, at_first_start: &[pb::Member]) -> Result<()> {
     let state_has_own = state.members.contains_key(&own);
     let members: Vec<_> = if state_has_own { state.listed().collect() } else { at_first_start.iter().collect() };

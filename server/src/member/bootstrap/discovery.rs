@@ -28,10 +28,10 @@ pub(super) fn resolve(config: Config) -> Result<Config> {
 
         let is_own = config.advertise_peer_urls.contains(&url)
             || socket_addresses(&url).any(|address| own_addresses.contains(&address));
-        // A URL stands in for the name of another member, which publishes its real name when it starts.
+        // The records contain no member names. Use the URL as another member's name until it publishes its real name.
         let name = if is_own { &config.name } else { text };
 
-        // The other members would treat two records as two members.
+        // Refuse a second record for this member, because the other members would count it as a separate member.
         let is_new = cluster.insert(name.clone(), vec![url]).is_none();
         ensure!(is_new, "--discovery-srv={domain} names this member twice");
     }

@@ -23,8 +23,8 @@ enum Attempt {
 impl Bootstrap {
     /// Takes this member's identity from the cluster that the other members of `--initial-cluster` belong to.
     ///
-    /// It asks all of them, since one may lag. It waits while none of them knows a leader, because each may then lack
-    /// the entry that says that this member has taken part before.
+    /// All of those members are asked, because some may lag. The call waits until one of them knows a leader. Without a
+    /// leader, they may all lack the entry that shows that this member has taken part before.
     ///
     /// # Errors
     ///
@@ -55,7 +55,8 @@ impl Bootstrap {
             match Self::try_to_join(config, &replies).await {
                 Attempt::Joined(bootstrap) => return Ok(bootstrap),
                 Attempt::Refused(refusal) => {
-                    // A refusal is not final at once: the members may have yet to apply this member's addition.
+                    // Retry for a while before giving up, because the other members may not have applied this member's
+                    // addition yet.
                     let mut patience = config.election_timeout * 2;
                     if replies.iter().any(Reply::may_respond_soon) {
                         patience = patience.max(KNOWN_ANSWER_TIMEOUT);
@@ -80,7 +81,7 @@ impl Bootstrap {
         }
     }
 
-    /// Judges the replies of one survey.
+    /// Decides from one round of replies whether this member can join.
     async fn try_to_join(config: &Config, replies: &[Reply]) -> Attempt {
         let Some(Newest { info, has_leader }) = newest(config, replies).await else {
             let refusal = match replies.iter().find(|reply| matches!(reply.found, Found::Etcd)) {
@@ -92,7 +93,7 @@ impl Bootstrap {
             return Attempt::Refused(refusal);
         };
 
-        // An older version says neither its id nor whether it has a leader.
+        // An older version reports neither its id nor whether it knows a leader, so we cannot wait for its leader.
         let is_older_version = info.member_id == 0;
         if !has_leader && !is_older_version {
             return Attempt::NoLeader;
@@ -136,7 +137,7 @@ impl Bootstrap {
     }
 }
 
-/// The reply that is the best source for the members of the cluster to join.
+/// The most up-to-date reply from the cluster that this member should join.
 pub(super) struct Newest<'a> {
     pub(super) info: &'a ClusterInfo,
     /// Whether any member of that cluster knows a leader.
@@ -145,8 +146,8 @@ pub(super) struct Newest<'a> {
 
 /// Picks the newest list of members among the replies.
 ///
-/// The replies may come from several clusters. One that was replaced does not count, and one that lists this member
-/// goes before the others.
+/// The replies may come from several clusters. A cluster that another has replaced is ignored, and a cluster that lists
+/// this member is preferred.
 pub(super) async fn newest<'a>(config: &Config, replies: &'a [Reply]) -> Option<Newest<'a>> {
     struct Candidate<'a> {
         info: &'a ClusterInfo,

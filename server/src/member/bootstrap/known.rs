@@ -2,8 +2,8 @@
 //!
 //! A member that lost its data directory could vote again in terms in which it has voted, and help to elect a leader
 //! that lacks entries which it acknowledged. Members that were meant to join could found a second cluster. So a founder
-//! without data asks the other founders, and takes part only when a majority has responded: without one there is no
-//! quorum anyway.
+//! without data asks the other founders whether they know it, and takes part only after a majority has responded. The
+//! wait costs nothing, because the cluster cannot serve without a majority anyway.
 //!
 //! etcd's counterpart is `isMemberBootstrapped` in `server/etcdserver/api/membership/cluster_util.go`.
 
@@ -22,11 +22,11 @@ use std::collections::BTreeSet;
 use tokio::time::{Instant, sleep};
 
 impl Bootstrap {
-    /// Waits until it is known that the cluster which this member is to found does not exist yet. `caller` returns a
-    /// member that has called this process.
+    /// Waits for confirmation that the cluster which this member is about to found does not exist yet. `caller` returns
+    /// a member that has tried to connect to this process, if there is one.
     ///
-    /// Call it before the member opens, if that has no data or has `Note::Unconfirmed`. The member must serve its peer
-    /// URLs already, because the founders of a new cluster all ask each other.
+    /// Call it before opening a member that has no data, or whose directory contains `Note::Unconfirmed`. The process
+    /// must already serve its peer URLs, because the founders of a new cluster all ask each other.
     ///
     /// # Errors
     ///
@@ -48,7 +48,8 @@ impl Bootstrap {
         }
     }
 
-    /// Stores the flags of a founder that has to wait: tools start a member with other flags the second time.
+    /// Creates the data directory of a founder that is still waiting, and marks it as unconfirmed. This preserves the
+    /// flags of the first start, because deployment tools may restart the member with different flags.
     fn store_unconfirmed(&self, config: &Config) -> Result<()> {
         if recovery::is_blank(&config.data_dir)? {
             let _opened = recovery::open(&settings(config, self)?)?;
@@ -65,8 +66,9 @@ impl Bootstrap {
         caller: impl Fn() -> Option<Expecting>,
     ) -> Result<()> {
         if self.members.len() == 1 {
-            // The flags name no peer to ask, although the cluster may have grown. Its members would call this address,
-            // so the member listens for a moment. With the default URL or without fsync, as in tests, it does not wait.
+            // The flags name no peer to ask, but the cluster may have gained members since it was founded. Such members
+            // would keep calling this address, so wait a moment for a call. The default URL or disabled fsyncs suggest
+            // a test, which skips the wait.
             if moved::advertised(config).is_some() && !config.unsafe_no_fsync {
                 sleep(CALLERS_WAIT).await;
             }
@@ -105,7 +107,7 @@ impl Bootstrap {
 
     /// Counts the founders, this one included, that have no objection to this start. Fails at the first objection.
     async fn count_confirmations(&self, config: &Config, replies: &[Reply]) -> Result<usize> {
-        // A founder with several URLs replies several times.
+        // Collect ids in a set, because a founder with several URLs replies several times.
         let mut confirming = BTreeSet::from([self.identity.member_id]);
         for reply in replies {
             match &reply.found {
@@ -124,7 +126,7 @@ impl Bootstrap {
         Ok(confirming.len())
     }
 
-    /// Refuses the start unless `info` is of a new cluster, or of one that waits for this founder.
+    /// Refuses the start unless `info` describes a cluster that has no members yet, or that waits for this founder.
     async fn check_against(&self, config: &Config, reply: &Reply, info: &ClusterInfo) -> Result<()> {
         if info.members.is_empty() {
             return Ok(());
@@ -169,14 +171,16 @@ impl Bootstrap {
     }
 }
 
-/// Whether `info` is from a member of another cluster than `own`, and `--assume-lost` names that member.
+/// Whether the reply `info` can be ignored: its sender is not in the cluster `own`, and `--assume-lost` names the
+/// sender.
 fn is_given_up(config: &Config, info: &ClusterInfo, own: u64) -> bool {
     let is_named =
         |member: &Known| peer_probe::is_assumed_lost(config, member.id) || config.assumed_lost.contains(&member.name);
     !info.may_be_of(own) && info.members.iter().any(|member| member.id == info.member_id && is_named(member))
 }
 
-/// Refuses to found a cluster at an address where the `caller`, of a running cluster, expects a member.
+/// Refuses to found a cluster if a member of an existing cluster, the `caller`, expects one of its peers at this
+/// address.
 fn refuse_expected(config: &Config, caller: Option<Expecting>) -> Result<()> {
     match caller {
         Some(Expecting { cluster, member, .. }) if !peer_probe::is_assumed_lost(config, member.0) => bail!(

@@ -52,8 +52,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 pub struct Bootstrap {
     /// This member's and its cluster's ids.
     pub identity: Identity,
-    /// The first members by ascending id, with peer URLs and without names. Empty if neither the data directory nor the
-    /// flags have them. They are used only until the cluster's first entry.
+    /// The cluster's first members, sorted by id, with peer URLs but without names. The list is empty if neither the
+    /// data directory nor the flags provide it. It is needed only until the cluster applies its first entry.
     pub members: Vec<pb::Member>,
 }
 
@@ -96,7 +96,7 @@ impl Bootstrap {
         match founders::load(&RealDisk::new(&config.data_dir), identity.cluster_id) {
             Ok(Some(stored)) => return stored,
             Ok(None) => {}
-            // The start goes on: the log has the members, unless the cluster never applied its first entry.
+            // This is not fatal: the log also contains the members, unless the cluster never applied its first entry.
             Err(error) => tracing::warn!(error = format!("{error:#}"), "the stored first members cannot be read"),
         }
 
@@ -161,7 +161,8 @@ impl Bootstrap {
     pub fn check(&self, config: &Config, state: &State) -> Result<()> {
         let own_id = self.identity.member_id;
 
-        // A recovery changes the directory's identity first, and the log after that.
+        // A recovery writes the new cluster id to the identity file first, and then to the log. So the ids differ only
+        // if it was interrupted.
         if state.cluster_id != 0 && state.cluster_id != self.identity.cluster_id {
             bail!(
                 "a recovery of data directory {0} was interrupted: run `mechi recover --data-dir={0} --new-cluster` \
@@ -193,8 +194,8 @@ impl Bootstrap {
 
     /// Asks the members of this cluster and of its predecessors whether this member may take part with `state`.
     ///
-    /// Raft must not have started yet. `caller` returns a member that has called this process meanwhile. The result is
-    /// this member's removal if another cluster has replaced its own.
+    /// Raft must not have started yet. `caller` returns a member that has tried to connect to this process, if there is
+    /// one. Returns a [`Removal`] if another cluster has replaced this member's cluster.
     ///
     /// # Errors
     ///
@@ -235,7 +236,8 @@ impl Bootstrap {
         Ok(None)
     }
 
-    /// The other members: those of `state`, and those of the first start that `state` has not heard of.
+    /// Returns the other members: all that `state` lists, plus the members from the first start that `state` does not
+    /// know yet.
     ///
     /// A new member needs the latter, because its state lacks members until it has applied the newest entries.
     pub fn peers<'a>(&'a self, state: &'a State) -> impl Iterator<Item = &'a pb::Member> {
@@ -256,7 +258,7 @@ impl Bootstrap {
     }
 }
 
-/// Logs the line by which start scripts for etcd learn that they must add the member again.
+/// Logs etcd's message for a removed member. Start scripts look for it, and then add the member again.
 pub(crate) fn log_removal() {
     tracing::warn!(error = "the member has been permanently removed from the cluster", "server error");
 }

@@ -1,11 +1,11 @@
 //! Handles members whose peer URLs have changed.
 //!
-//! A member's peer URLs change in two ways: by its flags, and by `member update`. So the member records the URLs that
-//! its flags had at the last start, and publishes them only if they differ now. Otherwise each restart would undo a
-//! `member update`.
+//! A member's peer URLs can be changed in two ways: through its flags, or with `member update`. If the member published
+//! the URLs in its flags at every start, each restart would undo a `member update`. So it records the URLs in its
+//! flags, and publishes them only if they have changed since the last start.
 //!
-//! The members still dial the URLs of the flags beside the listed ones, so that neither a wrong update nor a move of
-//! all members at once keeps them apart.
+//! Members dial both the URLs in the member list and those in their `--initial-cluster`. So they still reach each other
+//! after a wrong `member update`, or after all of them have moved at once.
 
 use super::{Bootstrap, flag_default, url_texts};
 use crate::config::Config;
@@ -28,14 +28,16 @@ const PATH: &str = "member/advertised";
 pub(crate) struct Addresses(BTreeMap<String, Vec<Url>>);
 
 impl Addresses {
-    /// Reads the other members' URLs from the flags. An invalid flag gives none, since a member with data needs none.
+    /// Reads the other members' URLs from `--initial-cluster`. An invalid value is treated as empty, because a member
+    /// with data does not need the flag.
     pub(crate) fn new(config: &Config) -> Self {
         let mut named = config.initial_cluster.clone().unwrap_or_default();
         named.remove(&config.name);
         Self(named)
     }
 
-    /// Where another member may be: at its URLs in the list of members, or at those of its name in the flags.
+    /// Returns all URLs at which another member may be reached: those in the member list, and those that the flags give
+    /// for its name.
     pub(crate) fn of(&self, member: &pb::Member) -> Vec<Url> {
         let from_flags: &[Url] = self.0.get(&member.name).map_or(&[], Vec::as_slice);
         union(peer_probe::listed_urls(member), from_flags)
@@ -48,13 +50,13 @@ pub(super) fn advertised(config: &Config) -> Option<&[Url]> {
     if is_default { None } else { Some(&config.advertise_peer_urls) }
 }
 
-/// The listed URLs of this member that its flags no longer have.
+/// Returns the URLs that the member list contains for this member, but that its flags no longer advertise.
 pub(crate) fn former_urls(config: &Config, own: &pb::Member) -> Vec<Url> {
     let Some(advertised) = advertised(config) else { return Vec::new() };
     peer_probe::listed_urls(own).into_iter().filter(|url| !advertised.contains(url)).collect()
 }
 
-/// Appends those of `more` that `urls` lacks.
+/// Appends each URL of `more` that is not in `urls` yet.
 fn union(mut urls: Vec<Url>, more: &[Url]) -> Vec<Url> {
     let missing: Vec<Url> = more.iter().filter(|url| !urls.contains(url)).cloned().collect();
     urls.extend(missing);
@@ -67,7 +69,7 @@ impl Bootstrap {
         let own = self.identity.member_id;
         let is_twin = |reply: &&Reply| {
             let Some(info) = reply.info() else { return false };
-            // An older version does not send its id. It counts as the member that is listed at its address.
+            // An older version does not send its id, so assume that it is the member that is listed at its address.
             let member_id = if info.member_id == 0 { reply.id } else { info.member_id };
             info.cluster_id == self.identity.cluster_id && member_id == own
         };

@@ -1,4 +1,4 @@
-//! Facts that a member keeps from one start to the next. Each is a file of which only the presence counts.
+//! Facts that a member remembers across restarts. Each fact is stored as a marker file, whose content does not matter.
 
 use crate::storage::disk::RealDisk;
 use anyhow::{Context, Result};
@@ -8,9 +8,9 @@ use std::path::Path;
 /// A fact about a data directory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Note {
-    /// `--force-new-cluster` has acted, and every start since had the flag.
+    /// `--force-new-cluster` has taken effect, and the flag was set at every start since then.
     Forced,
-    /// The member was told that it was removed. Its own log may never say so.
+    /// A peer has told this member that it was removed. The member may never receive the log entry with its removal.
     Removed,
     /// The member has stored the flags of its first start, and no majority has confirmed yet that it is new.
     Unconfirmed,
@@ -31,7 +31,7 @@ impl Note {
         path.try_exists().with_context(|| format!("stat {}", path.display()))
     }
 
-    /// Writes the note with a line for operators; durable when it returns.
+    /// Writes the note durably. `line` explains the file to an operator who finds it.
     pub(crate) fn write(self, data_dir: &Path, line: &str) -> Result<()> {
         disk::write_atomic(&RealDisk::new(data_dir), self.path(), format!("{line}\n").as_bytes())
             .with_context(|| format!("write {} in {}", self.path(), data_dir.display()))

@@ -1,10 +1,11 @@
-//! Refuses a data directory that is older than what the other members know of this one: a restored backup, or a copy.
+//! Refuses an outdated data directory, such as a restored backup or an old copy. The other members reveal it, because
+//! they know of later starts or entries of this member.
 //!
 //! Such a member has forgotten votes and entries. It must not vote again in terms in which it has voted, nor help to
 //! elect a leader that lacks entries which it acknowledged. So it asks the other members before raft starts.
 //!
-//! If they are down then, two later checks remain. Each peer's handshake names the newest boot that it knows of this
-//! member, and a leader notices lost entries in this member's responses.
+//! If the other members are down at that time, two later checks still apply. Each peer's handshake names the newest
+//! boot of this member that the peer knows of, and a leader sees from this member's responses if it has lost entries.
 
 use super::{Bootstrap, advice};
 use crate::config::Config;
@@ -19,7 +20,7 @@ use mechi_core::types::{Index, Term};
 use std::io::ErrorKind;
 use std::num::NonZeroU64;
 
-/// The file with the last index and the boot counter at the first refused start.
+/// The file that records the last index and the boot counter of the first start that was refused as outdated.
 ///
 /// Each start raises the counter, so without this file an outdated directory would pass after a few attempts.
 const REFUSED_PATH: &str = "member/refused";
@@ -38,9 +39,10 @@ pub struct Position {
 impl Position {
     /// Whether the cluster knows of a start or an entry that the directory lacks.
     fn is_older_than(self, known: Self) -> bool {
-        // `self.boot` is the number of this start, which the cluster cannot know yet.
+        // `self.boot` is the number of the current start, which the cluster cannot know yet. So an equal number must
+        // come from a start that the directory has forgotten.
         let lacks_start = known.boot >= self.boot;
-        // A leader of an earlier term may know entries that were replaced since.
+        // Ignore the report of a leader of an earlier term: its entries may have been legitimately replaced since.
         let lacks_entry = known.term >= self.term && known.last > self.last;
         lacks_start || lacks_entry
     }
@@ -76,7 +78,7 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// What the member that gave `reply` knows of this one.
+    /// Returns this member's position as the sender of `reply` knows it.
     async fn position_known_to(&self, reply: &Reply, info: &ClusterInfo, transport: Transport<'_>) -> Position {
         let own_id = self.identity.member_id;
         let boot = info.members.iter().find(|known| known.id == own_id).map_or(0, |known| known.boot);
@@ -114,7 +116,8 @@ impl Bootstrap {
     }
 }
 
-/// Returns `own` with the boot counter of the first refused start, if this log was refused before.
+/// If a start with this log was refused before, returns `own` with the boot counter of that start. Otherwise returns
+/// `own` unchanged.
 pub(crate) fn as_first_refused(config: &Config, own: Position) -> Result<Position> {
     let bytes = match std::fs::read(config.data_dir.join(REFUSED_PATH)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(own),

@@ -1,7 +1,8 @@
 //! The last step of a start: raft runs, and the member waits until it can serve clients.
 //!
-//! The leader of a new cluster proposes its first members. Each member then publishes its name and URLs through the
-//! log, and waits for a read point. These proposals can all be repeated without harm, so a failed one is sent again.
+//! The leader of a new cluster proposes the first member list. Each member then publishes its name and URLs through the
+//! log. These proposals are safe to repeat, so a failed one is sent again. Finally the member waits for a *read point*:
+//! it gets a read index from the leader, and applies the log up to there.
 
 use super::{Bootstrap, RETRY_INTERVAL, WARNING_INTERVAL, moved, url_texts};
 use crate::config::{CLUSTER_VERSION, Config};
@@ -20,8 +21,8 @@ use tokio::time::{sleep, timeout};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Bootstrap {
-    /// Waits until the cluster knows this member's name and URLs, and this member has applied a read point of this
-    /// boot. Its reads then see every write that was acknowledged before its start.
+    /// Waits until the cluster knows this member's name and URLs, and this member has reached a read point. Its reads
+    /// then see every write that was acknowledged before its start.
     ///
     /// Without a quorum it keeps waiting, and logs a warning from time to time.
     ///
@@ -56,7 +57,8 @@ impl Bootstrap {
         self.wait_for_members(handle).await?;
         self.publish(handle, config).await?;
 
-        // An operator who finds a new member ready counts on its vote.
+        // Once a new member reports that it is ready, an operator will rely on its vote. So wait a little for its
+        // promotion.
         let _ = timeout(config.election_timeout * 2, handle.wait_until_voter(self.identity.member_id)).await;
 
         // etcd's test suites wait for these two lines.
@@ -66,9 +68,9 @@ impl Bootstrap {
         wait_for_read_point(handle).await
     }
 
-    /// Waits until the replicated state has the members, and proposes them if this member leads.
+    /// Waits until the replicated state contains the member list, and proposes the list if this member leads.
     ///
-    /// Several leaders may propose them, since only the first such entry has an effect.
+    /// It is harmless if several leaders propose the list, because only the first such entry has an effect.
     async fn wait_for_members(&self, handle: &MemberHandle) -> Result<()> {
         let mut roles = handle.driver().role_changes();
         while handle.members().is_empty() {

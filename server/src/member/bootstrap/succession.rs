@@ -1,4 +1,4 @@
-//! Keeps a cluster that continues the data of another one from serving beside it.
+//! Prevents two clusters from serving at the same time when one was created from the data of the other.
 //!
 //! A recovery, a restore or an import begins a new cluster, the *successor* of the one that its data came from. If both
 //! serve, their clients write to two histories. So a running successor stops the members of its *predecessors*
@@ -25,7 +25,8 @@ use mechi_core::types::MemberId;
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::Predecessor;
 
-/// The clusters that this one has replaced, and the addresses to call; `None` if it has no predecessor.
+/// Returns the fence: the clusters that this cluster has replaced, and the addresses to call in order to stop their
+/// members. Returns `None` if this cluster has no predecessor.
 pub(crate) fn fence(state: &State, founders: &[pb::Member]) -> Option<Fence> {
     if state.predecessors.is_empty() {
         return None;
@@ -36,8 +37,9 @@ pub(crate) fn fence(state: &State, founders: &[pb::Member]) -> Option<Fence> {
 
     let mut addresses = Vec::new();
     for old in &state.predecessors {
-        // Only the founders' URLs count. A separate copy that later gets a retired address of its source must not stop
-        // that source.
+        // An import replaces its source only if it was founded at one of the source's addresses. Later members are
+        // ignored: an independent copy may reuse an address that its source has given up, and must not stop the source
+        // then.
         let was_imported_in_place = old.is_imported && had_any_of(old, &founder_urls);
         if !is_recent_recovery(old) && !was_imported_in_place {
             continue;
@@ -61,14 +63,14 @@ fn had_any_of(predecessor: &Predecessor, urls: &[Url]) -> bool {
     predecessor.members.iter().flat_map(listed_urls).any(|url| urls.contains(&url))
 }
 
-/// The predecessor's members, each with those of its URLs that the new cluster has not `taken`.
+/// Returns the predecessor's members, each with its URLs except those that are `taken` by the new cluster.
 fn members_with_free_urls<'a>(predecessor: &'a Predecessor, taken: &[Url]) -> Vec<(&'a pb::Member, Vec<Url>)> {
     let free = |member| listed_urls(member).into_iter().filter(|url| !taken.contains(url)).collect();
     predecessor.members.iter().map(|member| (member, free(member))).collect()
 }
 
 impl Bootstrap {
-    /// Asks the addresses of the replaced clusters that this one has not taken over.
+    /// Probes the addresses of the predecessors' members, except the addresses that this cluster now uses itself.
     pub(super) async fn survey_predecessors(&self, config: &Config, tls: Option<&Tls>, state: &State) -> Vec<Reply> {
         let others = state.members.values().filter(|member| member.id != self.identity.member_id);
         let taken: Vec<Url> = others.flat_map(listed_urls).chain(self.own_urls(config, state)).collect();
@@ -76,8 +78,8 @@ impl Bootstrap {
         let mut targets = Vec::new();
         for old in &state.predecessors {
             let may_rival = if old.is_imported {
-                // A backup that is restored at other addresses is a separate cluster. No client takes it for the old
-                // one.
+                // A backup that is restored at new addresses is an independent cluster, which no client confuses with
+                // its source. So the source is a rival only if the two share an address.
                 had_any_of(old, &taken)
             } else {
                 state.is_unproven() || is_recent_recovery(old)
@@ -89,9 +91,10 @@ impl Bootstrap {
         peer_probe::survey(targets, config, tls).await
     }
 
-    /// Before a lone member begins its cluster, waits for a call from a member of the predecessor, and probes it.
+    /// If this is the only member of an unproven cluster, waits briefly for a call from a member of the predecessor,
+    /// and probes the caller.
     ///
-    /// That member may have an address that this one's data does not list.
+    /// This finds members of the predecessor whose addresses are missing from this member's data.
     pub(super) async fn survey_caller(
         &self,
         config: &Config,
@@ -115,11 +118,12 @@ impl Bootstrap {
         peer_probe::survey([(&member, caller.urls)], config, tls).await
     }
 
-    /// Judges the replies of this cluster's `peers`, and those from the `former` addresses.
+    /// Checks for rival clusters in the replies from this cluster's `peers` and from the predecessors' addresses
+    /// (`former`).
     ///
     /// # Errors
     ///
-    /// A namesake or a sibling runs. Before this cluster's first quorum also: its predecessor serves or may serve.
+    /// A namesake or a sibling is running, or this cluster is unproven and its predecessor may still serve.
     pub(super) fn refuse_rivals(
         &self,
         config: &Config,
@@ -158,7 +162,7 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Refuses to run beside another cluster that was made from the same one.
+    /// Refuses to run alongside a sibling, which is another successor of one of this cluster's predecessors.
     fn refuse_sibling(&self, config: &Config, state: &State, reply: &Reply) -> Result<()> {
         let Some(info) = reply.info() else { return Ok(()) };
         let own = self.identity.cluster_id;
@@ -173,7 +177,8 @@ impl Bootstrap {
             return Ok(());
         }
 
-        // If neither has served, and one of them lists further members, the operator meant them to be one cluster.
+        // If neither cluster has served yet and either has several members, the operator probably meant to restore a
+        // single cluster. That mistake gets its own message.
         let are_both_alone = state.members.len() == 1 && info.members.len() == 1;
         ensure!(
             !info.is_unproven || are_both_alone,
@@ -195,7 +200,7 @@ impl Bootstrap {
         )
     }
 
-    /// Refuses the first start while the old members that this cluster leaves out may serve by themselves.
+    /// Refuses the first start if the predecessor's remaining members may still have a quorum of their own.
     fn refuse_serving<'a>(
         &self,
         config: &Config,
@@ -205,7 +210,8 @@ impl Bootstrap {
         let mut census = Census::of(replies, |reply| self.is_of_predecessor(old, reply));
 
         if !old.is_imported {
-            // The recovery has already judged the members that do not respond.
+            // Ignore the members that do not respond: the recovery has already checked them before it created this
+            // cluster.
             census.unknown.clear();
 
             // Old members that have accepted no write since the recovery lose nothing when the fence stops them.
@@ -243,12 +249,13 @@ impl Bootstrap {
     /// Whether the process that gave `reply` is a member of the predecessor `old`.
     fn is_of_predecessor(&self, old: &Predecessor, reply: &Reply) -> bool {
         match &reply.found {
-            // The predecessor's id is unknown, so only the member's id can tell. An older version sends 0 for that.
+            // The predecessor's cluster id is unknown, so compare member ids instead. An older version reports 0 as its
+            // member id, and is assumed to match.
             Found::Member(info) if old.cluster_id == 0 => {
                 info.cluster_id != self.identity.cluster_id && [0, reply.id].contains(&info.member_id)
             }
             Found::Member(info) => info.may_be_of(old.cluster_id),
-            // Only imported data can have come from an etcd.
+            // The process is an etcd, which can be the predecessor only if the data was imported.
             _ => old.is_imported,
         }
     }

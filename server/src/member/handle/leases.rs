@@ -1,7 +1,8 @@
 //! The requests about leases that do not go through the log: keep-alives, remaining times, and the list.
 //!
-//! Only the leader's lessor knows the deadlines. So a follower forwards keep-alives and questions for the remaining
-//! time to the leader, and asks again if the leader changes before it has answered.
+//! Only the leader's *lessor*, the part of the core that times leases, knows the deadlines. So a follower forwards
+//! keep-alives and requests for the remaining time to the leader, and retries if the leader changes before it has
+//! answered.
 
 use super::{Inner, MemberHandle};
 use mechi_core::auth::Caller;
@@ -14,7 +15,7 @@ use std::time::Duration;
 const LESSOR_RETRY: Duration = Duration::from_millis(50);
 
 impl MemberHandle {
-    /// Renews a lease; the answer's TTL is 0 if there is none.
+    /// Renews a lease. The response has a TTL of 0 if the lease does not exist.
     pub async fn lease_keep_alive(&self, caller: &Caller, id: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
         if self.may_refuse(caller) {
             self.permit(caller, &pb::LeaseKeepAliveRequest { id })?;
@@ -30,7 +31,8 @@ impl MemberHandle {
             }
         };
 
-        // On the leader the first attempt mostly succeeds, so it goes without the timer of the retry loop.
+        // On the leader, the first attempt usually succeeds. Make it outside the retry loop, to avoid the cost of that
+        // loop's timer.
         let first_attempt = if self.leads() { driver.keep_alive(lease).await } else { Err(Error::NotLeader) };
         let ttl = match first_attempt {
             Err(Error::NotLeader | Error::NoLeader | Error::LeaderChanged) => Box::pin(self.ask_lessor(ask)).await?,
@@ -43,13 +45,13 @@ impl MemberHandle {
         Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl })
     }
 
-    /// A lease's remaining time; TTL -1 if there is none.
+    /// Returns a lease's remaining time. The response has a TTL of -1 if the lease does not exist.
     pub async fn lease_time_to_live(
         &self,
         caller: &Caller,
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
-        // The lessor knows only applied leases, and must find one that another member has acknowledged.
+        // Another member may just have granted the lease. Catch up first, because only applied leases can be found.
         self.linearize().await?;
 
         let id = request.id;
@@ -79,12 +81,12 @@ impl MemberHandle {
         self.unless_store_lost(response)
     }
 
-    /// Calls `ask` until a leader's lessor answers. Its argument is the leader if that is another member, or else
-    /// `None`.
+    /// Calls `ask` until the leader's lessor answers. `ask` gets the leader's id, or `None` if this member leads or
+    /// knows no leader.
     ///
     /// # Errors
     ///
-    /// `NoLeader` or `Timeout` if there was no answer within the time of a request.
+    /// `NoLeader` or `Timeout` if there is no answer within the request timeout.
     async fn ask_lessor<T, F>(&self, ask: impl Fn(Option<MemberId>) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -95,7 +97,7 @@ impl MemberHandle {
                 let leader = roles.borrow_and_update().leader;
                 let remote_leader = leader.filter(|leader| leader.0 != self.0.member_id);
 
-                // A leader that hangs never answers, so a new leader ends the attempt.
+                // A leader that hangs never answers, so abandon the attempt as soon as another leader is elected.
                 let is_replaced =
                     async { roles.wait_for(|role| role.leader.is_some() && role.leader != leader).await.is_ok() };
                 let answer = tokio::select! {
@@ -129,7 +131,8 @@ impl MemberHandle {
         if self.may_refuse(caller) {
             let state = self.0.reads.state.read();
             state.permit(caller, &pb::LeaseLeasesRequest {})?;
-            // The permission does not cover the keys of leases that ended before it was checked.
+            // The check has covered only the leases that exist now. Leave out any lease that has ended since it was
+            // listed, because the caller may have had no access to its keys.
             leases.retain(|id| state.leases.get(*id).is_some());
         }
 

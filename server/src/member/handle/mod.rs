@@ -1,8 +1,8 @@
 //! The handle of the running member, which all services use.
 //!
 //! The handle hides the member's threads and channels behind methods. A write goes through [`MemberHandle::propose`] to
-//! the driver. A read first waits for a read point ([`MemberHandle::linearize`]), and then reads the applied state
-//! under its lock. Work that needs the store runs on a blocking thread.
+//! the driver. A read first waits until this member has caught up with the leader ([`MemberHandle::linearize`]), and
+//! then reads the applied state under its lock. Work that needs the store runs on a blocking thread.
 //!
 //! The other files of `member/` add the methods for their topics, such as users and membership changes.
 
@@ -91,7 +91,7 @@ pub struct Inner {
     pub quota: QuotaGuard,
     /// Sweeps, flushes and snapshots.
     pub keeper: Arc<Keeper>,
-    /// The entries for continuous backups, if this member makes them.
+    /// Collects applied entries for continuous backups, if backups are configured.
     pub tap: Option<Arc<Tap>>,
     /// Snapshots for clients.
     pub exports: Exports,
@@ -111,13 +111,13 @@ pub struct Inner {
     pub stopping: watch::Receiver<bool>,
 }
 
-/// The reported size of an empty store: some tools divide by it.
+/// The size that is reported for an empty store. It is not 0, because some tools divide by the size.
 const EMPTY_DB_BYTES: i64 = 20_480;
 
-/// The time in which a requested leader must take over (etcd: the election timeout, and the time of a request).
-const TRANSFER_MAX: Duration = Duration::from_secs(5);
+/// How long a leadership transfer may take. etcd bounds it by the election timeout and the request timeout.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Election timeouts without a leader after which calls that require one end (etcd: 3).
+/// Calls that require a leader end after this many election timeouts without a leader (etcd: 3).
 const LEADER_PATIENCE: u32 = 3;
 
 impl MemberHandle {
@@ -135,7 +135,7 @@ impl MemberHandle {
         let observe = handle.clone().observe();
         tokio::spawn(async move {
             tokio::select! {
-                // An error says that the member has ended.
+                // `wait_for` fails if the member has already ended, which also ends this task.
                 _ = stopping.wait_for(|stopping| *stopping) => {}
                 () = guard_quota => {}
                 () = observe => {}
@@ -170,13 +170,14 @@ impl MemberHandle {
         self.0.progress.auth_revision.load(Relaxed) != 0
     }
 
-    /// Whether [`Self::permit`] can refuse `caller` now; asks without the state's lock.
+    /// Whether [`Self::permit`] could refuse `caller` now. This does not take the state's lock.
     #[inline]
     pub(super) fn may_refuse(&self, caller: &Caller) -> bool {
         self.enforces_permissions() || matches!(caller, Caller::Remote { .. })
     }
 
-    /// Checks a request, if it is one that is checked on arrival.
+    /// Checks the caller's permission, if requests of this type are checked on arrival rather than when they are
+    /// executed.
     pub fn check_arrival<R: Accesses>(&self, caller: &Caller, request: &R) -> Result<(), Error> {
         match R::CHECKED {
             Checked::OnArrival if self.may_refuse(caller) => self.permit(caller, request),
@@ -184,10 +185,11 @@ impl MemberHandle {
         }
     }
 
-    /// Permits or refuses a request, on the state as it stands.
+    /// Checks the caller's permission for a request against the current state.
     ///
-    /// As in etcd, a certificate whose name is no user may still make the requests that need only an identity, such as
-    /// the status. Probes have such certificates. The token of a deleted user may not: its auth revision is older.
+    /// Some requests, such as the status, need only an authenticated caller. As in etcd, they are also allowed for a
+    /// certificate whose name matches no user, because health probes use such certificates. They are not allowed for
+    /// the token of a deleted user, which is recognized by its older auth revision.
     pub fn permit(&self, caller: &Caller, request: &impl Accesses) -> Result<(), Error> {
         let verdict = self.0.reads.state.read().permit(caller, request);
         match (verdict, caller) {
@@ -208,14 +210,16 @@ impl MemberHandle {
     ///
     /// The errors have etcd's texts. `Timeout`, `LeaderChanged` and `BatchRefused` leave the outcome unknown.
     pub async fn propose(&self, caller: &Caller, request: Request) -> Result<Response, Error> {
-        // Apply cannot tell a remote caller from a local one, and permits everything once authentication is disabled.
+        // A remote caller must be checked here. Apply cannot distinguish it from a local caller, and permits everything
+        // while authentication is disabled.
         if matches!(caller, Caller::Remote { .. }) && self.permit(caller, &request).is_err() {
-            // The permission may have been granted at another member just now.
+            // Another member may just have granted the permission, so catch up and check again.
             Box::pin(self.linearize()).await?;
             self.permit(caller, &request)?;
         }
 
-        // The quota rules come before the quota, so that a write that a rule refuses raises no alarm.
+        // Check the quota rules for prefixes before the member's overall quota, so that a write that a rule refuses
+        // raises no NOSPACE alarm.
         if self.0.progress.rates.needs_precheck() {
             Box::pin(self.precheck_quota_rules(caller, &request)).await?;
         }
@@ -231,7 +235,7 @@ impl MemberHandle {
         outcome
     }
 
-    /// Waits for a read point that covers every write acknowledged before the call.
+    /// Waits until this member has applied every write that was acknowledged before the call.
     pub async fn linearize(&self) -> Result<(), Error> {
         let Err(error) = self.0.driver.read().await else { return Ok(()) };
 
@@ -243,7 +247,7 @@ impl MemberHandle {
         Err(error)
     }
 
-    /// The header of an answer; `revision` 0 is filled with the current one.
+    /// Builds the header of a response. A `revision` of 0 stands for the current revision.
     pub fn header(&self, revision: i64) -> pb::ResponseHeader {
         pb::ResponseHeader {
             cluster_id: self.0.cluster_id,
@@ -253,7 +257,8 @@ impl MemberHandle {
         }
     }
 
-    /// Serves a checked range (linearizable unless `serializable`). A list takes its seats from `queues`.
+    /// Serves a validated range request, which is linearizable unless it sets `serializable`. A list waits for its
+    /// turns in `queues`, the client's fair queues.
     pub async fn range(
         &self,
         caller: &Caller,
@@ -285,7 +290,7 @@ impl MemberHandle {
         reply
     }
 
-    /// Serves a txn that only reads (all its flat operations are ranges, or it has none).
+    /// Serves a read-only txn, which is one whose branches contain nothing but ranges.
     pub async fn read_txn(
         &self,
         caller: Caller,
@@ -305,7 +310,8 @@ impl MemberHandle {
         };
         let _reservation = self.0.reads.reserve(response_bytes_max).await;
 
-        // A large txn takes no turn at the store, where it would stall other reads. Its reservation bounds it instead.
+        // Only a few reads may use the store at a time. A large txn would hold its turn for long and stall other reads,
+        // so it bypasses that limit. The memory reservation above limits such txns instead.
         let turn = if response_bytes_max <= READY_BYTES_MAX { Some(self.0.reads.store_turn().await) } else { None };
         let reads = self.0.reads.clone();
         let read = move || {
@@ -356,7 +362,7 @@ impl MemberHandle {
         Ok(response)
     }
 
-    /// Shows that reads work, by reading one key that need not exist.
+    /// Checks that reads work, by reading one key that need not exist.
     pub async fn check_read(&self, serializable: bool) -> Result<(), Error> {
         // etcd reads the empty key, which clients cannot do; any key serves as well.
         let key = bytes::Bytes::from_static(b"\0");
@@ -396,8 +402,8 @@ impl MemberHandle {
 
     /// Returns the hash of the keys that etcd computes.
     ///
-    /// The header has the revision of the state that was hashed, not the newest one. Tools compare members by it, while
-    /// leases end and other clients write.
+    /// The header carries the revision of the state that was hashed, even if writes or lease expiries have advanced it
+    /// since. Tools rely on that revision when they compare members.
     pub async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse, Error> {
         let began = Instant::now();
         let reads = self.0.reads.clone();
@@ -440,12 +446,12 @@ impl MemberHandle {
         let keys = self.hash_kv(0).await?.hash;
 
         let mut meta = self.0.reads.state.read().to_meta();
-        // Members with equal data may differ in these.
+        // Leave out the fields that may differ between members with equal data.
         meta.applied_index = 0;
         meta.applied_term = 0;
         meta.chain_digest = 0;
         meta.windows = Vec::new();
-        // Older versions drop these.
+        // Also leave out the fields that older versions do not store.
         meta.founding = 0;
         meta.predecessors = Vec::new();
 
@@ -453,8 +459,8 @@ impl MemberHandle {
         Ok(crc32c::crc32c_append(keys, &meta.encode_to_vec()))
     }
 
-    /// Makes a snapshot in etcd's form. It has all writes that were acknowledged before the call; without a quorum,
-    /// those that this member knows.
+    /// Makes a snapshot in etcd's format. It contains all writes that were acknowledged before the call. Without a
+    /// quorum, it contains only the writes that this member has applied.
     ///
     /// # Errors
     ///
@@ -535,7 +541,7 @@ impl MemberHandle {
 
         self.0.driver.transfer(MemberId(target));
         let moved = roles.wait_for(|role| role.leader == Some(MemberId(target)));
-        match tokio::time::timeout(TRANSFER_MAX, moved).await {
+        match tokio::time::timeout(TRANSFER_TIMEOUT, moved).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(Error::Stopped),
             Err(_) => Err(Error::Timeout),
@@ -549,11 +555,11 @@ impl MemberHandle {
 
     /// Resolves once the member is stopping.
     pub async fn stopping(&self) {
-        // An error says that the member has ended.
+        // `wait_for` fails if the member has already ended, which also counts as stopping.
         let _ = self.0.stopping.clone().wait_for(|stopping| *stopping).await;
     }
 
-    /// Resolves once there has been no leader for three election timeouts, counted from its loss.
+    /// Resolves once three election timeouts have passed since this member last knew a leader.
     pub async fn leaderless(&self) {
         let mut lost = self.0.driver.leader_lost();
         loop {
@@ -591,7 +597,8 @@ impl MemberHandle {
         }
     }
 
-    /// Returns `read`, unless the store was lost meanwhile: an entry that needed it may have been applied in part.
+    /// Returns `read`, unless the database has failed meanwhile. After such a failure, an entry may be only partly
+    /// applied, so the result of a read cannot be trusted.
     pub(super) fn unless_store_lost<T>(&self, read: T) -> Result<T, Error> {
         self.0.database.store.check().map(|()| read).map_err(|_| Error::Stopped)
     }

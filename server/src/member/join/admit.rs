@@ -58,17 +58,17 @@ pub struct Certificates {
     pub members_ca: String,
     /// The CAs of clients; empty if clients need no certificate.
     pub clients_ca: String,
-    /// The flags that say which certificates of these CAs get in.
+    /// The flags that restrict which certificates from these CAs are accepted.
     pub rules: Defaults,
 }
 
-/// Adds the machine as a learner.
+/// Adds the machine to the cluster. It takes part as a learner until it has caught up.
 ///
 /// # Errors
 ///
 /// The token is not valid, the name or a URL is invalid or taken, the keys cannot be signed, or the proposal fails.
 pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Result<Admission> {
-    // The token comes first: without one, a caller learns nothing and causes no entry in the log.
+    // Check the token first, so that a caller without a valid token learns nothing and causes no entry in the log.
     let token_hash = token::secret_hash(&request.secret);
     member.linearize().await?;
     member.reads().state.read().usable_join_token(&token_hash, now_ms())?;
@@ -79,7 +79,8 @@ pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Res
         "the name {name:?} must have 1 to {CERTIFICATE_NAME_CHARS_MAX} characters, and neither ',' nor '='"
     );
     let initial_cluster = initial_cluster(member, request)?;
-    let add = member.new_member(peer_urls.clone(), false)?;
+    let stays_learner = false;
+    let add = member.new_member(peer_urls.clone(), stays_learner)?;
 
     // Signing may fail, so it comes before the proposal, which uses the token up. The machine gets the certificates
     // only if the proposal succeeds.
@@ -94,7 +95,7 @@ pub async fn admit(member: &MemberHandle, tls: &Sides, request: &Request) -> Res
     Ok(Admission { initial_cluster, certificates })
 }
 
-/// The new member's `--initial-cluster`, in which the other members go by their ids.
+/// Builds the new member's `--initial-cluster`, using the other members' ids as their names.
 ///
 /// Fails if another member has its name or one of its peer URLs.
 fn initial_cluster(member: &MemberHandle, request: &Request) -> Result<String> {
@@ -126,7 +127,7 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
     }
     let hosts = Host::with_loopback(&hosts);
 
-    // A certificate that the members would refuse is of no use.
+    // Fail early if the members' flags would make them refuse the new certificate.
     let (common_names, host_names) = peers.allowed_names();
     ensure!(
         common_names.is_empty() || common_names.split(',').any(|allowed| allowed == request.name),

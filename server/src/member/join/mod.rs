@@ -54,14 +54,15 @@ impl MemberHandle {
             for token in tokens {
                 let is_expired = token.expires_ms <= now_ms();
                 if self.leads() && is_expired && !self.is_catching_up(token.member_id) {
-                    // After an error the next search finds the token again.
+                    // An error can be ignored, because the next round finds the token and tries again.
                     let _ = self.propose(&Caller::Member, Request::JoinExpire(JoinExpire { token: Some(token) })).await;
                 }
             }
         }
     }
 
-    /// Whether a new member runs and still receives the data, which may take longer than its token lasts.
+    /// Whether a new member is connected, but still receiving the cluster's data. That may take longer than its token
+    /// is valid, so the expiry waits.
     fn is_catching_up(&self, id: u64) -> bool {
         let is_unstarted = self.members().iter().any(|member| member.id == id && member.client_ur_ls.is_empty());
         is_unstarted && self.0.peers.active_since(MemberId(id)).is_some()

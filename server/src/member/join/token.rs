@@ -13,12 +13,13 @@ const PREFIX: &str = "mechi1";
 pub struct Token {
     /// Proves to the cluster that an administrator allows the machine to join.
     pub secret: String,
-    /// Prove to the machine that it talks to the right cluster; empty if the members have no CA.
+    /// The hashes of the members' CAs, by which the machine verifies that it talks to the right cluster. Empty if the
+    /// members have no CA.
     pub authorities: Vec<CaHash>,
 }
 
 impl Token {
-    /// Reads a token. The error does not repeat it.
+    /// Parses a token. The error does not quote the text, because it contains the secret.
     pub fn parse(text: &str) -> Result<Self> {
         Self::decode(text).context("the token is malformed or incomplete: copy it from `mechictl member token`")
     }

@@ -1,8 +1,9 @@
 //! Refuses a recovery unless it is known that the old cluster cannot go on.
 //!
-//! A recovery beside a cluster that still serves would split its clients between two histories. So the guard surveys
-//! the old members, and counts those that run and those that may run. The recovery goes ahead only if even both groups
-//! together are no quorum with this member. `--assume-lost` takes members out of the second group.
+//! If the old cluster still served after a recovery, clients would write to two diverging histories. So the old members
+//! are probed, and sorted into those that are running, those that may be running, and those that are stopped. The
+//! recovery proceeds only if the first two groups and this member together do not form a quorum. With `--assume-lost`,
+//! the operator declares members of the second group stopped.
 
 use super::Stopped;
 use crate::config::Config;
@@ -19,8 +20,8 @@ impl Stopped {
     ///
     /// # Errors
     ///
-    /// The cluster serves, would serve with this member, or was recovered already. If that is not known, the message
-    /// names the flag that overrides the refusal.
+    /// The old cluster still serves, would have a quorum with this member, or was recovered already. The call also
+    /// fails if it cannot tell; the message then names the flag that overrides the check.
     pub async fn check_lost(&self, config: &Config, bootstrap: &Bootstrap, tls: Option<&Tls>) -> Result<()> {
         let state = &self.opened.state;
         // The old id comes from the state: after an interrupted recovery, the identity has the new one already.
@@ -57,8 +58,9 @@ impl Stopped {
         }
         let mut replies = peer_probe::survey(targets, config, tls).await;
 
-        // A member that starts with `--force-new-cluster` finds itself loading at its own URLs. So a reply from there
-        // counts only if another process gave it, or if this member has moved and nothing is about to respond there.
+        // With `--force-new-cluster`, this process already listens, so it may answer its own probe with "loading". So
+        // keep a reply from this member's own URLs in only two cases: it is a full response, which must come from
+        // another process; or this member has moved, and the reply is neither "loading" nor silence.
         let has_moved = listed.is_some_and(|listed| !moved::former_urls(config, listed).is_empty());
         replies
             .retain(|reply| reply.id != own_id || reply.info().is_some() || (has_moved && !reply.may_respond_soon()));
@@ -101,7 +103,8 @@ impl Stopped {
         let conf = &self.opened.state.conf;
         let own_id = self.identity.member_id;
 
-        // The only voter of a cluster leaves nothing behind that could serve, unless its directory is a copy.
+        // A sole voter is a quorum by itself, but that is no reason to refuse: no other process could serve the old
+        // cluster. The exception is a copied directory whose original still runs.
         let has_others = conf.all_voters().any(|voter| voter.0 != own_id) || runs(own_id);
         has_others && conf.has_quorum(|voter| (voter.0 == own_id && !is_removed) || runs(voter.0))
     }
@@ -125,7 +128,8 @@ fn refuse_second_recovery(config: &Config, cluster: u64, replies: &[Reply]) -> R
 
 /// Refuses to recover a removed member unless `--assume-lost` names all others.
 ///
-/// The cluster has gone on without this member, perhaps at addresses that it does not know.
+/// The cluster has continued without this member, and may have moved to addresses that this member does not know. So
+/// probing cannot prove that it is lost.
 fn refuse_removed(config: &Config, replies: &[Reply]) -> Result<()> {
     let mut unnamed: Vec<&Reply> = replies.iter().filter(|reply| !reply.is_assumed_lost(config)).collect();
     unnamed.dedup_by_key(|reply| reply.id);

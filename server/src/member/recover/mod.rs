@@ -1,8 +1,8 @@
 //! Begins a new cluster with the data of one member, after a majority of the old one was lost for good.
 //!
-//! The member's log gets one more entry, and counts as committed up to there. Entries beyond its commit index may be
-//! acknowledged writes, so they are kept. The new entry resets the cluster: it gets a new id, this member as its only
-//! one, and the old cluster as a predecessor.
+//! The recovery appends one entry to the member's log, and marks the whole log as committed. Entries after the old
+//! commit index are kept, because they may be acknowledged writes. The new entry resets the cluster: it assigns a new
+//! cluster id, makes this member the only member, and records the old cluster as a predecessor.
 //!
 //! Two clusters must never accept writes to the same data. So [`Stopped::check_lost`] first makes sure that the old one
 //! cannot go on, and the new cluster stops old members that return (`bootstrap/succession.rs`).
@@ -75,8 +75,10 @@ impl Stopped {
         others.cloned().collect()
     }
 
-    /// Whether a new cluster would be the same as this one: it has no other member, none is being added, and this
-    /// member has left no address at which the original of a copied directory could start again.
+    /// Whether a recovery is unnecessary, because this is the cluster's only member and no other is being added.
+    ///
+    /// A member that has moved to new URLs is not considered alone. Its directory may be a copy, whose original could
+    /// start again at the old URLs.
     pub fn is_alone(&self, config: &Config) -> Result<bool> {
         let state = &self.opened.state;
         if self.may_be_adding_member()? || state.members.len() != 1 {
@@ -105,14 +107,15 @@ impl Stopped {
 
     /// Makes this member the only one of a new cluster. Returns the cluster's id.
     ///
-    /// An interrupted call can be repeated: the directory belongs to the new cluster first, and then gets its entry.
+    /// An interrupted call is safe to repeat. The identity file gets the new cluster id before the log does, and the
+    /// member refuses to start while the two differ.
     pub fn begin_anew(self, bump_revision: i64) -> Result<u64> {
         let reach = self.reach();
         let Self { identity: old, opened } = self;
         let Opened { disk, mut wal, state, boot, tail, locks, .. } = opened;
         let member = old.member_id;
 
-        // Give the directory to the new cluster.
+        // Write the new cluster id to the founders' file and the identity file.
         let cluster_id = identity::recovered_cluster_id(old.cluster_id, reach.last, *PROCESS);
         let own = state.members.get(&member).cloned().unwrap_or_default();
         founders::store(&disk, cluster_id, &[own])?;
@@ -187,7 +190,8 @@ pub async fn forced(config: &Config, bootstrap: Bootstrap, tls: Option<&Tls>) ->
     Bootstrap::find(config, tls).await
 }
 
-/// Notes whether this start has `--force-new-cluster`, before the member can get other members.
+/// Records whether this start has `--force-new-cluster`. Call it before other members can be added, so that a restart
+/// with the flag still set does not remove them again.
 pub fn note_flag(config: &Config) -> Result<()> {
     let data_dir = &config.data_dir;
     if !config.forces_new_cluster {

@@ -1,4 +1,7 @@
-//! The donor's side of a repair: it commits a barrier, and makes a snapshot that covers it.
+//! The side of a repair that runs on the *donor*, the healthy member from which a damaged member fetches a snapshot.
+//!
+//! The donor first commits a *barrier*: an entry without effect, which proves that the cluster has a majority without
+//! the damaged member. It then makes a snapshot that includes the barrier.
 
 use crate::member::handle::MemberHandle;
 use anyhow::{Result, anyhow, ensure};
@@ -18,16 +21,16 @@ pub struct Request {
     pub cluster_id: u64,
     /// Its id.
     pub member_id: u64,
-    /// The barrier of the donor's first response.
+    /// The barrier from the donor's first response; `None` in the first request.
     pub barrier: Option<Index>,
 }
 
 /// The donor's response.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Donation {
-    /// The index of an entry that was proposed after the first request, or of a later one.
+    /// The index that the snapshot must reach: that of the barrier entry, or a later index.
     pub barrier: Index,
-    /// Index and term of a snapshot that covers it, once there is one.
+    /// The index and term of a snapshot that includes the barrier; `None` until the donor has made one.
     pub snapshot: Option<(Index, Term)>,
 }
 
@@ -38,13 +41,13 @@ impl MemberHandle {
     ///
     /// # Errors
     ///
-    /// The caller is no member, another process of it runs, or the barrier cannot be committed.
+    /// The caller is not a member, another process with its id is connected, or the barrier cannot be committed.
     pub async fn donate(&self, Request { cluster_id, member_id, barrier }: Request) -> Result<Donation> {
         let is_listed = self.members().iter().any(|member| member.id == member_id);
         let is_other_member = cluster_id == self.0.cluster_id && member_id != self.0.member_id && is_listed;
         ensure!(is_other_member, "cluster {:x} has no other member {member_id:x}", self.0.cluster_id);
 
-        // A process of that member must not acknowledge the barrier.
+        // The barrier must be committed without the damaged member, so no process with its id may take part in raft.
         let is_running = self.0.peers.active_since(MemberId(member_id)).is_some();
         ensure!(!is_running, "another process of member {member_id:x} is connected");
 
@@ -58,7 +61,7 @@ impl MemberHandle {
 
     /// Commits an entry without effect, and asks for a snapshot that covers it. Returns its index or a later one.
     async fn commit_barrier(&self, member_id: u64) -> Result<Index> {
-        // Only the first such command of a cluster has an effect, and every version knows it.
+        // `ClusterInit` serves as a no-op: it has an effect only the first time, and every version understands it.
         self.driver().propose(&Caller::Member, Command::ClusterInit(ClusterInit::default())).await?;
         let barrier = self.reads().state.read().applied_index;
 

@@ -1,7 +1,7 @@
 //! Repairs a member from its peers when its own files cannot start it.
 //!
 //! Such a member may have forgotten its votes and the entries that it has acknowledged, so it takes no part in raft
-//! until the repair is complete. [`mechi_core::recovery::repair`] has the rule. The steps:
+//! until the repair is complete. [`mechi_core::recovery::repair`] explains when it may take part again. The steps are:
 //!
 //! 1. The member finds a *donor*: another member of its cluster that knows a leader.
 //! 2. The donor commits a *barrier*, an entry that shows that the others have a majority without this member.
@@ -80,7 +80,7 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         let (remains, locks) = replace::examine(&disk)?;
         let (donor, snapshot) = self.fetch_from_any_donor(&disk, &remains).await?;
 
-        // If the member's own identity is lost too, the donor's response replaces it.
+        // If the identity file is lost too, rebuild the identity from the donor's response.
         let identity = remains.identity.unwrap_or(Identity {
             cluster_id: donor.request.cluster_id,
             member_id: donor.request.member_id,
@@ -140,7 +140,8 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
                 }
             }
 
-            // Even if no file or flag names a peer, a running one calls within this time.
+            // Even if no file or flag names a peer, a running peer would call this member within `CALLERS_WAIT`. So
+            // wait that long before giving up.
             ensure!(!peers.is_empty() || began.elapsed() < CALLERS_WAIT, "it knows no other member");
             ensure!(
                 began.elapsed() < patience,
@@ -180,7 +181,8 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
         peers
     }
 
-    /// Checks that the cluster in `info` is the one of the damaged files, and asks that member for a barrier.
+    /// Checks that the sender of `reply` belongs to the same cluster as the damaged files, and asks it to commit a
+    /// barrier.
     async fn ask_for_barrier(
         &self,
         remains: &Remains,
@@ -291,7 +293,8 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
     }
 }
 
-/// Frees space on a full disk. The manifest says how much room the chunks need, but must first fit itself.
+/// Frees space for the snapshot's manifest if the disk is full. Room for the chunks is made later, because their size
+/// is known only from the manifest.
 fn make_room_for_manifest(disk: &RealDisk) -> Result<()> {
     let (total, free) = space::disk_bytes(disk.root()).context("query the disk's free space")?;
     if free >= space::part_bytes(total) {
@@ -305,7 +308,8 @@ fn make_room_for_manifest(disk: &RealDisk) -> Result<()> {
     Ok(())
 }
 
-/// Frees the evidence of earlier damage, or else the ballast. Returns whether it has freed anything.
+/// Deletes the files that were kept from an earlier repair or divergence or, if there are none, the ballast. Returns
+/// whether any space was freed.
 ///
 /// The files that this repair replaces stay until the snapshot is complete.
 fn free_spare_files(disk: &RealDisk) -> bool {
