@@ -41,7 +41,8 @@ impl Dialer {
         self.open(url).await.map_err(|error| format!("{url}: {error}"))
     }
 
-    /// Dials a member's URLs side by side, each a little after the one before. Returns the outcomes as they come.
+    /// Dials a member's URLs concurrently, starting each attempt a little after the previous one. Yields the results in
+    /// the order in which they complete.
     pub(super) fn connect_each(&self, urls: Vec<Url>) -> BoxStream<'_, (Url, Result<Channel, String>)> {
         let connect = |(position, url): (u32, Url)| async move {
             if position > 0 {
@@ -57,7 +58,8 @@ impl Dialer {
         let transport = Transport { tls: self.tls.as_deref(), source: self.source, timeouts: self.timeouts };
         let stream = transport.dial(url, b"h2").await.map_err(|error| error.to_string())?;
 
-        // tonic reconnects through its connector. This one gives out the stream once, and fails after that.
+        // tonic calls the connector again to reconnect. To prevent that, our connector returns the open stream once,
+        // and fails afterwards.
         let mut stream = Some(TokioIo::new(stream));
         let connector = tower::service_fn(move |_| {
             let stream = stream.take().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected));
@@ -68,7 +70,8 @@ impl Dialer {
             .map_err(|error| error.to_string())?
             .executor(fast_path_tasks::Executor)
             .tcp_nodelay(true)
-            // Only the parts of snapshots come back in large messages; each frame costs both sides a system call.
+            // Large frames speed up snapshot transfers, the only large responses, because each frame costs a system
+            // call on both sides.
             .max_frame_size(PEER_FRAME_BYTES)
             .http2_keep_alive_interval(self.ping_interval)
             .keep_alive_timeout(self.timeouts.silence)
@@ -97,7 +100,7 @@ pub struct Transport<'a> {
 }
 
 impl<'a> Transport<'a> {
-    /// The transport for a question to another member.
+    /// A transport with short timeouts, for a single request to another member.
     pub fn brief(config: &Config, tls: Option<&'a Tls>) -> Self {
         Self { tls, source: config.peer_source, timeouts: Timeouts::brief(config.election_timeout) }
     }
@@ -140,7 +143,7 @@ pub(crate) fn host(url: &Url) -> &str {
     if url.host().is_empty() || url.socket_path().is_some() { "localhost" } else { url.host() }
 }
 
-/// The URL as HTTP/2's `:authority` wants it.
+/// Converts a URL to the form from which tonic derives HTTP/2's `:authority`.
 fn origin(url: &Url) -> String {
     match url.scheme() {
         Scheme::Unix | Scheme::Unixs => "http://localhost".into(),
@@ -150,7 +153,7 @@ fn origin(url: &Url) -> String {
     }
 }
 
-/// An error with its causes: the library's own message says only that the connection failed.
+/// Formats an error together with its causes, because tonic's own message says only that the connection failed.
 pub(super) fn explain(error: &(dyn Error + 'static)) -> String {
     // A status displays its causes in debug format, so only its message is taken.
     let mut text = match error.downcast_ref::<tonic::Status>() {

@@ -1,4 +1,7 @@
-//! Snapshots for a damaged member, which takes no part in raft: the donor pins one, and that member fetches it.
+//! Transfers a snapshot for the repair of a damaged member.
+//!
+//! The damaged member takes no part in raft, so it receives no snapshot offers. Instead a healthy member, the *donor*,
+//! pins a snapshot on request, and the damaged member fetches it.
 
 use super::fetch::{Offer, SnapshotFetch};
 use super::hello::{History, PROTOCOL};
@@ -13,7 +16,8 @@ use mechi_core::types::{Index, MemberId, Term};
 use tokio::task::spawn_blocking;
 
 impl Peers {
-    /// Lets other members fetch the newest snapshot if it covers `barrier`; returns its index and term.
+    /// Makes the newest snapshot available for fetching, if it includes the entry at index `barrier`. Returns the
+    /// snapshot's index and term.
     pub async fn donate(&self, barrier: Index) -> Result<Option<(Index, Term)>, String> {
         let shared = self.shared.clone();
         let pin = move || {
@@ -32,14 +36,14 @@ impl Peers {
         let peers = Self::idle(config, no_member(), PROTOCOL);
         let member = peers.shared.add_idle_member(donor, urls);
 
-        // A fetch gives up unless its offer is the wanted one.
+        // A fetch aborts as soon as `wanted` differs from its own offer, so store the offer there first.
         let offer = Offer { from: donor, index, term };
         peers.shared.wanted.send_replace(Some(offer.clone()));
         SnapshotFetch::new(peers.shared.clone(), offer).run(&member).await.map_err(|error| error.to_string())
     }
 }
 
-/// Stands for a member that is not open; a fetch calls none of its functions.
+/// Returns placeholder callbacks for a member that is not open. A fetch calls none of them.
 fn no_member() -> LocalMember {
     LocalMember {
         input: Box::new(drop),

@@ -1,8 +1,9 @@
-//! Stops the members of a cluster that this one has replaced, so that only one of the two accepts writes.
+//! The *fence* stops the members of a cluster that this cluster has replaced, so that only one of the two accepts
+//! writes.
 //!
-//! If an old member calls, the refusal tells it that it was removed. But the old members may not know the new ones'
-//! addresses. So after a recovery, or a restore at an old address, the new members also call the old addresses. If such
-//! a call finds a second successor, the successor with fewer members stops.
+//! If an old member calls a new member, the refusal tells it that it was removed. But the old members may not know the
+//! new addresses. So after a recovery, or a restore at an old address, the new members also call the old addresses. If
+//! such a call reaches another successor of the old cluster, the successor with fewer members stops.
 
 use super::hello::{self, Lane, Removal};
 use super::shared::Shared;
@@ -27,15 +28,17 @@ pub struct Fence {
     pub clusters: Vec<u64>,
     /// The number of this cluster's members.
     pub members: usize,
-    /// The addresses to call, each with the member that was there.
+    /// The addresses to call, each with the id of the old member that used it.
     pub addresses: Vec<(MemberId, Url)>,
 }
 
-/// Handles a call between a cluster and its successor, in either direction; other calls pass.
+/// Refuses a call from a predecessor of this cluster, from a successor, or from a cluster with a common predecessor.
+/// All other calls pass.
 ///
 /// # Errors
 ///
-/// The refusal of such a call. If the caller's cluster is the one that goes on, this member is also told to stop.
+/// The status with which to refuse the call. If the caller's cluster takes precedence, the local member is also told to
+/// stop.
 pub(super) fn check(shared: &Shared, metadata: &MetadataMap) -> Result<(), Status> {
     let own = shared.config.cluster_id;
     let Some((cluster, from)) = hello::sender(metadata) else { return Ok(()) };
@@ -61,7 +64,8 @@ pub(super) fn check(shared: &Shared, metadata: &MetadataMap) -> Result<(), Statu
         return Ok(());
     }
 
-    // Of two successors, the one with more members goes on. The higher id breaks a tie.
+    // Both clusters have replaced the same predecessor. The cluster with more members continues, and the higher id
+    // breaks a tie.
     let own_rank = (fence.members as u64, own);
     let caller_rank = (hello::member_count(metadata), cluster);
     if own_rank > caller_rank {
@@ -86,7 +90,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
 /// Calls every address once per round, with growing pauses between the rounds. Ends if there is no fence.
 async fn call_in_rounds(shared: &Shared) {
     let mut pause = PEER_DIAL_PAUSE_MIN;
-    // A call may outlast its round. So a slow address does not delay the others, and is not called twice at once.
+    // A round does not wait for its calls, so that a slow address does not delay the others. `being_called` keeps later
+    // rounds from calling an address whose previous call is still running.
     let mut calls = FuturesUnordered::new();
     let mut being_called = BTreeSet::new();
 

@@ -1,10 +1,11 @@
 //! Fetches the snapshots that other members offer, one at a time.
 //!
-//! A snapshot is a manifest and the chunks that it lists. The manifest is pulled first, and then each chunk that this
-//! member lacks: chunks with equal names have equal bytes. An interrupted fetch resumes, also after a restart. The
-//! member keeps running meanwhile, and installs the snapshot when it is opened again.
+//! A snapshot consists of a manifest and the chunks that it lists. The manifest is pulled first, followed by the
+//! chunks. A chunk that this member already has is skipped, because chunks with equal names have equal content. An
+//! interrupted fetch resumes, even after a restart. The member keeps running meanwhile, and installs the snapshot when
+//! it is opened again.
 //!
-//! A crash must never leave files that look like a whole snapshot and are none. So:
+//! A crash must never leave an incomplete snapshot that looks complete. So:
 //!
 //! - Each file is written under a temporary name, and gets its final name only once it is checked and durable.
 //! - The manifest gets its final name last.
@@ -94,7 +95,7 @@ impl From<io::Error> for FetchError {
     }
 }
 
-/// Fetches the newest offered snapshot, again and again until the member stops.
+/// Fetches the most recently offered snapshot whenever an offer arrives, until the member stops.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut wanted = shared.wanted.subscribe();
     loop {
@@ -110,8 +111,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let is_needed = (shared.config.applied)() < offer.index;
         let ok = !is_needed || fetch_and_report(&shared, &member, &offer).await;
 
-        // The answer is queued before this member stops to install the snapshot. Without a connection it is lost, and
-        // the other member repeats its offer.
+        // Queue the answer now, before this member stops to install the snapshot. If there is no connection, the answer
+        // is lost, and the sender repeats its offer.
         member.bulk.push(Message::Taken(SnapshotTaken { index: offer.index, ok }));
 
         if is_needed && ok {
@@ -158,7 +159,7 @@ async fn fetch_and_report(shared: &Arc<Shared>, member: &Member, offer: &Offer) 
     }
 }
 
-/// Removes spare files until `bytes` are free; fails if there are no more of them.
+/// Deletes expendable files until `bytes` are free. Fails if that is not enough.
 fn ensure_free(shared: &Shared, bytes: u64) -> Result<(), FetchError> {
     let config = &shared.config;
     while let Some(size) = space::size_of(config.disk.root()).filter(|size| size.free < bytes) {
@@ -220,7 +221,8 @@ impl SnapshotFetch {
         spawn_blocking(move || work(&shared)).await.map_err(|_| FetchError::GivenUp("this member stops"))?
     }
 
-    /// Whether the whole snapshot is here already, as after a kill before its installation.
+    /// Whether the whole snapshot is already on the disk, for example because the process was killed before installing
+    /// it.
     async fn is_on_disk(&self, name: &str) -> Result<bool, FetchError> {
         let name = name.to_owned();
         self.on_disk(move |shared| {
@@ -246,10 +248,11 @@ impl SnapshotFetch {
 
     /// Pulls the manifest to its temporary name, and checks that it is the offered one.
     async fn fetch_manifest(&mut self, puller: &mut Puller, name: &str) -> Result<Manifest, FetchError> {
-        // The manifest says how much room the chunks need, but must first fit itself.
+        // Make room for the manifest now. The room that the chunks need is known only once the manifest has arrived.
         self.on_disk(|shared| ensure_free(shared, STORE_SPARE_BYTES)).await?;
 
-        // Manifests of the same name differ between members, so the pull does not resume an earlier one.
+        // Do not resume a partial manifest. It may have come from another member, whose manifest has the same name but
+        // different content.
         let temporary = temporary_name(name);
         self.file_names.push(temporary.clone());
         puller.pull(name, None, PEER_MANIFEST_BYTES_MAX, Start::Anew).await?;
@@ -290,8 +293,8 @@ impl SnapshotFetch {
             for chunk in &manifest.chunks {
                 let path = join(dir, &chunk.name());
                 if chunk::check_file(chunk, disk, &path).is_ok() {
-                    // A file with this name was synced, unless it was copied here by hand. It is not removed: this
-                    // member's own snapshots may contain the chunk too.
+                    // A chunk under its final name is normally synced, but not if an operator has copied it here. If
+                    // this sync fails, the file is not discarded, because this member's own snapshots may use it too.
                     disk.open(&path)?.sync().map_err(|error| FetchError::Unsynced(sync_error(error)))?;
                 } else if seen.insert(path) {
                     missing.push(*chunk);
@@ -321,7 +324,7 @@ impl SnapshotFetch {
 
         let is_resumed = puller.pull(&name, Some(bytes), bytes, Start::Resume).await?;
         match self.commit_chunk(*chunk).await {
-            // The bytes of the earlier attempt may be the damaged ones, so the whole file is pulled once more.
+            // The damage may be in the part that an earlier attempt has written, so pull the whole file once more.
             Err(FetchError::Failed(_)) if is_resumed => {
                 puller.pull(&name, Some(bytes), bytes, Start::Anew).await?;
                 self.commit_chunk(*chunk).await

@@ -4,9 +4,9 @@
 //! of every call name the protocol, the cluster, the caller and the intended receiver, and the receiver refuses any
 //! call that is not meant for it ([`Hello::check`]).
 //!
-//! The metadata also carry what members must learn before they accept raft's messages from each other: the caller's
-//! URLs and feature level, its [`History`], and the clusters that it has replaced. A refusal's metadata can tell the
-//! caller of its [`Removal`].
+//! The metadata also carries what a member must know before it accepts raft messages from the caller: the caller's
+//! URLs, feature level and [`History`], and the clusters that the caller's cluster has replaced. The metadata of a
+//! refusal can inform the caller of its [`Removal`].
 
 use crate::config::urls::Url;
 use mechi_core::feature_level;
@@ -19,7 +19,8 @@ use tonic::{Request, Status};
 /// ignore additions that they do not know.
 pub const PROTOCOL: u64 = 1;
 
-/// Words in the refusal of a member of another cluster, in all versions.
+/// Every version uses these words when it refuses a caller from another cluster, so the caller can recognize that
+/// refusal.
 pub(super) const OTHER_CLUSTER: &str = "belongs to cluster";
 
 const PROTOCOL_KEY: &str = "mechi-protocol";
@@ -85,7 +86,7 @@ pub struct Caller {
     pub urls: Vec<Url>,
 }
 
-/// A caller's membership in this cluster, with its state if it is a member.
+/// Whether a caller is a member of this cluster. `M` is the state that the receiver keeps for each member.
 pub enum Standing<M> {
     /// A member.
     Member(M),
@@ -108,7 +109,7 @@ pub enum Removal {
 }
 
 impl Removal {
-    /// The removal that a refusal tells of, if there is one.
+    /// Extracts the removal from a refusal's metadata, if it reports one.
     pub fn of(refusal: &Status) -> Option<Self> {
         if !refusal.metadata().contains_key(REMOVED_KEY) {
             return None;
@@ -131,7 +132,7 @@ impl Removal {
     }
 }
 
-/// The end of a sentence that says that a member was removed.
+/// Formats a suffix for the sentence "... was removed from the cluster".
 impl std::fmt::Display for Removal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -146,7 +147,7 @@ pub(super) fn sender(metadata: &MetadataMap) -> Option<(u64, MemberId)> {
     Some((number(metadata, CLUSTER_KEY, 16)?, MemberId(number(metadata, FROM_KEY, 16)?)))
 }
 
-/// A member that expects another one of its cluster at this address.
+/// A member that has called this process, and so expects a member of its own cluster at this address.
 #[derive(Clone, Debug)]
 pub struct Expecting {
     /// Its cluster.
@@ -157,7 +158,8 @@ pub struct Expecting {
     pub urls: Vec<Url>,
 }
 
-/// The sender of a call, unless the call is a fence's. A fence expects no member of its own cluster here.
+/// Returns the sender of a call. Returns `None` for a fence call, whose sender is only trying to stop a replaced
+/// cluster, and expects none of its own peers here.
 pub fn expecting_caller(headers: &http::HeaderMap) -> Option<Expecting> {
     if headers.contains_key(REPLACES_KEY) {
         return None;
@@ -174,19 +176,21 @@ fn peer_urls(metadata: &MetadataMap) -> Vec<Url> {
     urls.split(',').filter_map(|url| Url::parse(url).ok()).collect()
 }
 
-/// Makes `request` a fence's call: it names the clusters that this one has replaced, and the number of its members.
+/// Turns `request` into a fence call (see `fence.rs`). It adds the `clusters` that this cluster has replaced, and this
+/// cluster's number of `members`.
 pub(super) fn with_fence<T>(mut request: Request<T>, clusters: &[u64], members: usize) -> Request<T> {
     request.metadata_mut().insert(REPLACES_KEY, hexadecimal(clusters));
     request.metadata_mut().insert(MEMBERS_KEY, MetadataValue::from(members));
     request
 }
 
-/// The number of members that a fence's call names.
+/// Returns the number of members in the cluster that has sent a fence call.
 pub(super) fn member_count(metadata: &MetadataMap) -> u64 {
     number(metadata, MEMBERS_KEY, 10).unwrap_or_default()
 }
 
-/// The refusal of a member whose cluster must give way to `own`, which was made from the same one.
+/// The refusal for a caller whose cluster must stop, because the cluster `own` has the same predecessor and takes
+/// precedence.
 pub(super) fn outranked_refusal(own: u64) -> Status {
     let mut refusal =
         Status::failed_precondition(format!("cluster {own:x} was made from the same cluster, and continues"));
@@ -194,23 +198,24 @@ pub(super) fn outranked_refusal(own: u64) -> Status {
     refusal
 }
 
-/// The cluster that goes on, if `refusal` was made by [`outranked_refusal`].
+/// Returns the cluster that takes precedence, if `refusal` was made by [`outranked_refusal`].
 pub(super) fn rival(refusal: &Status) -> Option<u64> {
     number(refusal.metadata(), RIVAL_KEY, 16)
 }
 
-/// The replaced clusters that a fence's call names; none for any other call.
+/// Returns the replaced clusters that a fence call lists. The result is empty for any other call.
 pub(super) fn replaced_clusters(metadata: &MetadataMap) -> Vec<u64> {
     let ids = text(metadata, REPLACES_KEY).unwrap_or_default();
     ids.split(',').take(PREDECESSORS_MAX).filter_map(|id| u64::from_str_radix(id, 16).ok()).collect()
 }
 
-/// What a member's state says of the history that it shares with another one.
+/// What a caller knows about the receiver's past. The receiver compares it with its data directory, to detect that the
+/// directory is outdated or belongs to another cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct History {
-    /// The other member's newest boot; 0 if there is none.
+    /// The receiver's newest boot that the caller knows of; 0 if it knows of none.
     pub boot: u64,
-    /// The cluster's founding; 0 if it is not known.
+    /// The number that distinguishes clusters that were founded separately with equal ids; 0 if it is not known.
     pub founding: u32,
 }
 
@@ -263,11 +268,12 @@ impl Hello {
         request
     }
 
-    /// Checks the handshake of a call. Returns the caller's entry among the members, and what it says of itself.
+    /// Checks the handshake of a call. Returns the state that is kept for the calling member, and the content of its
+    /// handshake.
     ///
-    /// `standing` looks up the membership of an id. This member may have yet to apply the caller's addition, so
-    /// `welcome` registers an unknown caller that has sent its peer URLs. It returns `None` if there are too many
-    /// peers.
+    /// `standing` looks up whether an id belongs to a member. An unknown caller may be a new member whose addition this
+    /// member has not applied yet. So if it has sent its peer URLs, `welcome` is called to register it. `welcome`
+    /// returns `None` if there are too many peers.
     ///
     /// # Errors
     ///
@@ -300,7 +306,8 @@ impl Hello {
         Ok((member, Caller { from, version, lane, feature_level, urls }))
     }
 
-    /// Checks that a call has this member's protocol, and is meant for its cluster and for itself. Returns the caller.
+    /// Checks that a call uses this member's protocol version, and is addressed to this cluster and this member.
+    /// Returns the caller's id.
     fn check_addressing(&self, metadata: &MetadataMap, version: &str) -> Result<MemberId, Status> {
         let own = self.own;
         let refuse = |why: String| Status::failed_precondition(why);

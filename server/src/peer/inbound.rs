@@ -1,8 +1,8 @@
 //! The service for other members, on the peer URLs.
 //!
-//! Every call begins with a check of its handshake. A call of `messages` then gets a task that passes the caller's
-//! messages to this member, for as long as the connection lasts. A new call on the same lane ends the task of the old
-//! one.
+//! Every call begins with a check of its handshake. For the streaming call `messages`, a task then passes the caller's
+//! messages to the local member until the connection ends. If the caller opens a new stream on the same lane, the task
+//! of its old stream ends.
 
 use super::fetch::Offer;
 use super::hello::{Caller, Lane};
@@ -69,7 +69,7 @@ impl Peer for Inbound {
             return Err(Status::unavailable("this member stops"));
         }
 
-        // The response has a single item, which tells the caller whether the stream has ended in order.
+        // The response has a single item, which tells the caller whether the stream has ended cleanly.
         let answers = stream::once(async move {
             match ended.await {
                 Ok(()) => Ok(PeerEnd {}),
@@ -113,12 +113,13 @@ struct Receiving {
     shared: Arc<Shared>,
     member: Arc<Member>,
     lane: Lane,
-    /// Tells this stream from later ones on the same lane.
+    /// Distinguishes this stream from later streams on the same lane.
     number: u64,
 }
 
 impl Receiving {
-    /// Takes messages until the stream ends; `end` confirms an orderly end to the sender.
+    /// Receives messages until the stream ends or is `replaced`. Signalling `end` tells the sender that the end was
+    /// clean.
     async fn run(
         &self,
         mut stream: Streaming<PeerMessage>,
@@ -133,7 +134,8 @@ impl Receiving {
             let message = tokio::select! {
                 biased;
                 () = &mut stopped => {
-                    // The sender then closes its half. If this process ended before that, it would look like a crash.
+                    // Announce the end, and wait for the sender to close its half of the stream. If this process exited
+                    // before that, the sender would see a crash.
                     let _ = end.send(());
                     let closed = async { while let Ok(Some(_)) = stream.message().await {} };
                     let _ = timeout(PEER_STOP_GRACE, closed).await;
@@ -150,7 +152,7 @@ impl Receiving {
                     self.dispatch(member, message);
                 }
                 Ok(None) => {
-                    // An error says that the caller has gone.
+                    // Sending fails only if the caller has already disconnected.
                     let _ = end.send(());
                     return;
                 }
@@ -174,20 +176,21 @@ impl Receiving {
             Some(Message::Digest(Digest { index, chain })) => input(Input::Digest { from, index, chain }),
             Some(Message::Offer(offer)) => {
                 let offer = Offer { from, index: offer.index, term: offer.term };
-                // A newer offer replaces an older one. A repeated one changes nothing while it is fetched.
+                // A new offer replaces the previous one. Repeating the current offer does not disturb its fetch.
                 self.shared.wanted.send_replace(Some(offer));
             }
             Some(Message::Taken(taken)) => {
-                // A full queue has only answers to former offers.
+                // The queue fills up only with stale answers that no offer waits for, so dropping the answer is
+                // harmless.
                 let _ = member.answers.try_send(Answer { index: taken.index, is_taken: taken.ok });
             }
-            // A message of a newer member that this version does not know.
+            // Ignore a kind of message that only a newer version knows.
             None => {}
         }
     }
 
     fn report_break(&self, member: &Member, status: &Status) {
-        // A newer connection has replaced this one.
+        // The break does not matter if a newer connection has already replaced this one.
         if !member.is_current(self.lane, self.number) {
             return;
         }

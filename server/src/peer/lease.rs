@@ -1,4 +1,4 @@
-//! Questions to the leader's lessor, over the urgent connection.
+//! Forwards lease requests over the urgent lane to the leader, whose *lessor* keeps the deadlines of all leases.
 
 use super::hello::Lane;
 use super::shared::Shared;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Response, Status};
 
-/// The errors of a lessor; others come from the connection.
+/// The errors that the leader's lessor can return. Any other status is a failure of the connection.
 const ERRORS: [Error; 9] = [
     Error::NotLeader,
     Error::NoLeader,
@@ -43,7 +43,8 @@ pub(super) async fn time_to_live(
     let request = shared.dialer.request(PeerLeaseRequest { id: id.0 }, leader, Lane::Urgent);
     let PeerLeaseResponse { ttl, granted_ttl } = within(time, client.time_to_live(request)).await?;
 
-    // Every lease was granted for at least a second; an overdue one has 0 seconds left.
+    // A missing lease is encoded as a `granted_ttl` of 0, which no real lease has. `ttl` cannot show this, because it
+    // is also 0 for an overdue lease.
     Ok((granted_ttl > 0).then_some(Remaining { ttl, granted_ttl }))
 }
 

@@ -1,9 +1,10 @@
 //! The connections between members.
 //!
-//! A heartbeat that waits behind large entries can cause an election. So each direction between two members has two
-//! connections, its *lanes*: one for urgent messages, and one for the rest. Files of snapshots are pulled over a third.
-//! Messages may be lost when a connection breaks or a queue is full, since raft and the proposer send theirs again.
-//! docs/reference/formats.md has the messages.
+//! If a heartbeat had to wait for large entries to be sent, the delay could cause an election. So a member sends to
+//! each peer over two connections, called *lanes*: one for urgent messages, and one for the rest. Snapshot files are
+//! pulled over a third connection. Messages may be lost when a connection breaks or a queue is full. That is safe,
+//! because raft resends its messages, and a follower resends its batches. docs/reference/formats.md describes the
+//! messages.
 //!
 //! In reading order:
 //!
@@ -56,7 +57,7 @@ pub enum Outgoing {
     Raft {
         /// The message, encoded.
         message: Bytes,
-        /// The message must not wait behind entries.
+        /// Whether the message goes over the urgent lane, where entries cannot delay it.
         urgent: bool,
     },
     /// A batch for the leader to append.
@@ -72,12 +73,12 @@ pub enum Outgoing {
     },
     /// This member's chain digest.
     Digest {
-        /// The entry up to which the digest counts.
+        /// The last entry that the digest covers.
         index: Index,
         /// The digest.
         chain: u64,
     },
-    /// The offer of a snapshot, for a member that lags beyond the log.
+    /// The offer of a snapshot, for a member that needs entries which the log no longer contains.
     Snapshot {
         /// The snapshot's last entry.
         index: Index,
@@ -92,25 +93,27 @@ type AskLessor<T> = Box<dyn Fn(LeaseId) -> BoxFuture<'static, Result<T, Error>> 
 /// The function of [`LocalMember`] that takes a fetched snapshot.
 type SnapshotReceived = Box<dyn Fn(Index, Term) + Send + Sync>;
 
-/// The member of this process, as its connections use it. No function may block.
+/// The callbacks by which the connections reach the member in this process. None of them may block.
 pub struct LocalMember {
     /// Receives messages from other members, and connection and delivery events.
     ///
     /// [`Input::Reset`] comes only for a connection that was established, and only once until the other member is heard
     /// from again.
     pub input: Box<dyn Fn(Input) + Send + Sync>,
-    /// Takes the last entry of an offered snapshot that was fetched, verified and made durable. It is called again if
+    /// Called with a snapshot's index and term after it was fetched, verified and made durable. It is called again if
     /// the snapshot is offered again before it is installed.
     pub snapshot_received: SnapshotReceived,
-    /// Another member says that this one was removed from the cluster.
+    /// Called when a peer reports that this member was removed from the cluster.
     pub removed: Box<dyn Fn(Removal) + Send + Sync>,
     /// Returns the clusters that this one has replaced; `None` if it has no predecessor.
     pub fence: Box<dyn Fn() -> Option<Fence> + Send + Sync>,
-    /// Another cluster that was made from the same one goes on, so this member must stop.
+    /// Called with the id of a cluster that has the same predecessor as this cluster, and takes precedence. This member
+    /// must then stop.
     pub outranked: Box<dyn Fn(u64) + Send + Sync>,
     /// Returns what the replicated state knows of another member.
     pub history: Box<dyn Fn(MemberId) -> History + Send + Sync>,
-    /// Compares what a caller knows of this member with the data directory; the error is the reason to refuse it.
+    /// Compares what a caller knows about this member with the data directory. An error is the reason to refuse the
+    /// caller.
     pub check_history: Box<dyn Fn(History) -> Result<(), &'static str> + Send + Sync>,
     /// Renews a lease for another member's client; only a leader's lessor answers.
     pub keep_alive: AskLessor<i64>,

@@ -1,11 +1,11 @@
 //! Offers snapshots to one member, one after the other.
 //!
-//! Raft asks for a snapshot to be sent when a member lags beyond the log. The leader does not push the files. It pins
-//! them, and sends a small offer over the bulk lane. The other member then pulls the files over a connection of its own
-//! (`pull.rs`, `serve.rs`), and answers the offer when it has them.
+//! Raft asks for a snapshot to be sent when a member needs entries that the log no longer contains. The leader does not
+//! push the files. It pins them against deletion, and sends a small offer over the bulk lane. The receiver then pulls
+//! the files over a separate connection (`pull.rs`, `serve.rs`), and answers the offer when it has them.
 //!
-//! Raft sends that member no entries until it learns the result. So every requested snapshot ends in exactly one
-//! [`Input::SnapshotSent`], also if the answer is lost, the member falls silent, or this one stops.
+//! Raft sends no entries to the receiver until it learns the result. So every request for a snapshot ends in exactly
+//! one [`Input::SnapshotSent`], even if the answer is lost, the receiver falls silent, or this member stops.
 
 use super::shared::{Member, Shared};
 use crate::limits::{PEER_DIAL_PAUSE_MIN, PEER_OFFER_REPEAT};
@@ -42,7 +42,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Qu
     let member = &*member;
     let inflights = || shared.config.metrics.snapshot_send_inflights_total.with_label_values(&[member.label.as_str()]);
 
-    // A request that has interrupted the offer before it.
+    // Holds a request that has interrupted the previous offer, and must be served next.
     let mut next = None;
     loop {
         let request = match next.take() {
@@ -84,7 +84,7 @@ fn report(shared: &Shared, member: &Member, offer: SnapshotOffer, began: Instant
             metrics.snapshot_send_total_duration_seconds.with_label_values(&label).observe(seconds);
         }
         Err(why) => {
-            // Raft repeats the offer at once while the other member cannot be reached.
+            // Limit the log lines, because raft retries without a pause while the receiver is unreachable.
             if member.offer_errors.may_log(why) {
                 tracing::warn!(to = member.label, index, term, why, "failed to send a snapshot");
             }
@@ -109,7 +109,7 @@ async fn attempt(
     // Drop late answers to earlier offers.
     while queues.answers.try_recv().is_ok() {}
 
-    // `fetched_at` moves on whenever the other member pulls a part, which shows that the offer has arrived.
+    // `serve.rs` updates `fetched_at` whenever the receiver pulls a part. So a change shows that the offer has arrived.
     let mut breaks = member.bulk_breaks.subscribe();
     let offered_at = Instant::now();
     *member.fetched_at.lock() = offered_at;
@@ -117,7 +117,7 @@ async fn attempt(
 
     let send_offer = || member.bulk.push(Message::Offer(offer)).taken;
     let mut generation = send_offer().ok_or("there is no connection with it")?;
-    // Since when the connection that carried the offer is broken.
+    // The time at which the connection that carried the offer broke; `None` while it is up.
     let mut broke_at: Option<Instant> = None;
 
     loop {
@@ -143,8 +143,8 @@ async fn attempt(
                     if !has_begun_to_fetch {
                         return Err("the connection broke".into());
                     }
-                    // The files travel on another connection, so the fetch may go on. After a failure, raft would ask
-                    // for a newer snapshot.
+                    // The files travel on another connection, so the fetch may still succeed. Keep waiting: if we
+                    // reported a failure, raft would start over with a newer snapshot.
                     broke_at.get_or_insert_with(Instant::now);
                 }
             }
@@ -160,7 +160,8 @@ async fn attempt(
                 }
             }
 
-            // The answer is lost if the other member has no connection for it, as while it installs the snapshot.
+            // Repeat the offer when the receiver has stopped pulling. Its answer may have been lost, for example
+            // because it has closed its connections to install the snapshot.
             () = sleep(PEER_OFFER_REPEAT) => {
                 if fetched_at().elapsed() >= PEER_OFFER_REPEAT {
                     send_offer();
@@ -168,7 +169,7 @@ async fn attempt(
             }
 
             () = sleep_until(silence_deadline.into()) => {
-                // A fetch during the sleep has moved the deadline.
+                // Check again, because a fetch during the sleep moves the deadline.
                 if fetched_at() + shared.config.snapshot_silence <= Instant::now() {
                     return Err("it has been silent".into());
                 }

@@ -1,9 +1,10 @@
 //! The connections to another member: a task for each lane, which reconnects when its connection breaks.
 //!
-//! The task dials the member's URLs, and makes the handshake with the call that carries the messages. That call reads
-//! the lane's queue by itself, so the task then only waits for its end. The pause between attempts doubles up to a
-//! limit. Only a connection that has lasted resets it, so that a member that accepts and then drops connections does
-//! not cause a busy loop.
+//! The task dials the member's URLs, and starts the streaming call that carries both the handshake and the messages.
+//! The call reads directly from the lane's queue, so the task then only waits for the call to end.
+//!
+//! The pause between attempts doubles up to a limit. It is reset only after a connection has stayed up for a while, so
+//! that a member that accepts and then drops connections does not cause a busy loop.
 
 use super::dial::explain;
 use super::hello::{self, Lane, Removal};
@@ -20,7 +21,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-/// Keeps the connection of one lane to another member until this one stops, or that one has left the cluster.
+/// Keeps one lane to `member` connected, until the local member stops or `member` leaves the cluster.
 pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
     let member = &*member;
     let mut pause = PEER_DIAL_PAUSE_MIN;
@@ -54,7 +55,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
 
 fn log_dial_failure(member: &Member, lane: Lane, why: &str) {
     if member.dial_errors[lane as usize].may_log(why) {
-        // Start scripts look for this field of etcd.
+        // etcd logs this value in the field `error`, and start scripts look for it.
         let error = why.contains(hello::OTHER_CLUSTER).then_some("cluster ID mismatch");
         tracing::warn!(member = member.label, lane = lane.name(), why, error, "cannot talk to another member");
     }
@@ -67,7 +68,8 @@ struct Connection {
     end: Streaming<PeerEnd>,
 }
 
-/// Tries all of the member's URLs; another member may have taken over one of them.
+/// Tries the member's URLs until one accepts the handshake. A connection alone is not enough, because a different
+/// member may now listen at a URL.
 async fn open(shared: &Shared, member: &Member, lane: Lane) -> Result<Connection, String> {
     let mut reasons = Vec::new();
     let mut channels = shared.dialer.connect_each(member.urls());
@@ -159,7 +161,7 @@ fn mark_up(shared: &Shared, member: &Member, lane: Lane, channel: &Channel) {
         shared.config.metrics.active_peers.with_label_values(&[own.as_str(), member.label.as_str()]).set(1);
     }
 
-    // Start scripts wait for these words of etcd.
+    // This is etcd's log message, which start scripts wait for.
     tracing::info!(member = member.label, lane = lane.name(), "established TCP streaming connection with remote peer");
 }
 

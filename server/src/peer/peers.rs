@@ -45,7 +45,7 @@ pub struct PeersConfig {
     pub cluster_id: u64,
     /// This member.
     pub own: MemberId,
-    /// Where the others reach this member. They register it if they do not know it yet.
+    /// This member's peer URLs. A peer that does not know this member yet takes them from the handshake.
     pub own_urls: Vec<Url>,
     /// The other members, each with its peer URLs.
     pub others: Vec<(MemberId, Vec<Url>)>,
@@ -57,30 +57,32 @@ pub struct PeersConfig {
     pub source: Option<IpAddr>,
     /// The data directory's disk.
     pub disk: RealDisk,
-    /// The snapshots' directory on it.
+    /// The snapshots' directory on `disk`.
     pub snapshots: String,
-    /// Pinned files of that directory, which the keeper must not remove; shared with the keeper.
+    /// The snapshot files that the keeper must not remove. The keeper shares this set.
     pub pins: Arc<Pins>,
-    /// Repairs the snapshot's file of this name, which has failed a check. Blocks until the attempt has ended.
+    /// Repairs the named snapshot file after it has failed a check. Blocks until the attempt has ended.
     pub repair: Arc<dyn Fn(&str) + Send + Sync>,
     /// Returns this member's applied index; older snapshots are not fetched.
     pub applied: Arc<dyn Fn() -> Index + Send + Sync>,
-    /// The [`Timeouts`] of connections follow it.
+    /// The election timeout, from which the [`Timeouts`] of connections are derived.
     pub election_timeout: Duration,
-    /// Bytes of one message; [`message_bytes_max`] except in tests.
+    /// The maximum size of one message: [`message_bytes_max`], except in tests.
     pub message_bytes_max: usize,
-    /// The time after which an offer without any request is given up: [`Timeouts::snapshot_silence`] except in tests.
+    /// How long to wait for the receiver of a snapshot to request a part: [`Timeouts::snapshot_silence`], except in
+    /// tests.
     pub snapshot_silence: Duration,
     /// Bytes of the disk that a fetched snapshot must leave free, for the WAL and the database.
     pub reserve_bytes: u64,
-    /// Removes a spare file when a snapshot lacks this many bytes of disk. Returns whether it has freed any.
+    /// Deletes expendable files to make room for a snapshot. It gets the number of missing bytes, and returns whether
+    /// it has freed any.
     pub free_spare: Arc<dyn Fn(u64) -> bool + Send + Sync>,
     /// Where traffic is counted.
     pub metrics: Network,
 }
 
-/// The maximum size of a message between members. No flag changes it: an entry that one member has admitted, under
-/// whatever `--max-request-bytes` it had then, must reach all others.
+/// The maximum size of a message between members. It depends on no flag, because an entry that one member has accepted
+/// must reach all others, whatever their `--max-request-bytes`.
 pub const fn message_bytes_max() -> usize {
     PEER_MESSAGE_BYTES_MAX + PEER_OVERHEAD_BYTES
 }
@@ -130,7 +132,8 @@ impl Peers {
         Self { shared: Arc::new(Shared::new(config, local, dialer)) }
     }
 
-    /// Connects to the `others`, and no longer to the `removed` members, which learn of their removal when they call.
+    /// Connects to the `others`, and disconnects from the `removed` members. A removed member learns of its removal
+    /// when it next calls this member.
     pub fn set_members(&self, others: Vec<(MemberId, Vec<Url>)>, removed: BTreeSet<MemberId>) {
         self.shared.set_members(others, removed);
     }
@@ -139,16 +142,18 @@ impl Peers {
     pub fn service(&self) -> Router {
         let server = || PeerServer::new(Inbound(self.shared.clone()));
 
-        // Only a stream of messages carries entries, and only after its handshake. Other calls keep tonic's small
-        // bound.
+        // Only the message stream needs a large size limit, because it carries entries, and it is read only after its
+        // handshake was checked. All other calls keep tonic's small default.
         let streams = server().max_decoding_message_size(self.shared.config.message_bytes_max);
         let path = format!("/{}{}", <PeerServer<Inbound> as NamedService>::NAME, bodies::STREAM);
         Routes::new(server()).into_axum_router().route_service(&path, streams).layer(map_request(bodies::bound))
     }
 
-    /// Sends a message to another member, or drops it; never waits. A dropped raft message is reported as
-    /// [`Input::Unreachable`], a dropped offer as [`Input::SnapshotSent`], perhaps before this returns. Batches are
-    /// sent again anyway.
+    /// Queues a message for another member, or drops it. Never waits.
+    ///
+    /// A dropped raft message is reported as [`Input::Unreachable`], and a dropped offer as a failed
+    /// [`Input::SnapshotSent`], possibly before this call returns. A dropped batch needs no report, because batches are
+    /// resent until they are committed.
     pub fn send(&self, to: MemberId, outgoing: Outgoing) {
         let Some(member) = self.shared.member(to) else {
             tracing::debug!(%to, "nothing is sent to a member that is not known");
@@ -231,7 +236,8 @@ impl Peers {
 
     /// Resolves once another member has responded to a new request.
     ///
-    /// An open connection proves less: it outlasts a member that hangs or has vanished by several election timeouts.
+    /// An open connection would be weaker evidence: it stays open for several election timeouts after the member hangs
+    /// or vanishes.
     pub async fn responds(&self, id: MemberId) {
         while !self.probe(id).await {
             tokio::time::sleep(PEER_DIAL_PAUSE_MIN).await;
@@ -249,7 +255,7 @@ impl Peers {
 
     /// Resolves once another member has said that an operator removed this one.
     pub async fn told_of_removal(&self) {
-        // The sender lives in `self`.
+        // This cannot fail, because `self` owns the channel's sender.
         let _ = self.shared.is_removed.subscribe().wait_for(|is_removed| *is_removed).await;
     }
 
@@ -265,10 +271,10 @@ impl Peers {
         members.iter().map(|member| PeerStatus { id: member.id, active_since: self.active_since(member.id) }).collect()
     }
 
-    /// Sends the waiting messages, ends every connection in order, and waits for all tasks. The service then refuses
-    /// calls.
+    /// Sends the queued messages, closes every connection cleanly, and waits for all tasks. Afterwards the service
+    /// refuses calls.
     pub async fn stop(&self) {
-        // The flag is set under the lock, so that no task is added after these are taken.
+        // Set the stop flag under the lock, so that no task can be added after we have taken the set of tasks.
         let mut tasks = {
             let mut tasks = self.shared.tasks.lock();
             self.shared.stop.send_replace(true);

@@ -1,4 +1,4 @@
-//! Pulls one file over its own connection, and reconnects until the file is complete.
+//! Pulls the files of a snapshot over a dedicated connection, and reconnects until each file is complete.
 //!
 //! The file arrives in parts, each with a checksum, and is written under a temporary name. After a broken connection or
 //! a damaged part, the next attempt asks for the rest from the same offset on. The pull fails only after several
@@ -41,7 +41,7 @@ pub(super) struct Puller {
 pub(super) enum Start {
     /// At the first byte.
     Anew,
-    /// At the end of that file.
+    /// At the end of the temporary file.
     Resume,
 }
 
@@ -81,7 +81,8 @@ impl Puller {
         Self { shared, from, offer, client: None, bytes: 0 }
     }
 
-    /// Pulls a file to its temporary name. `length` is its exact length if that is known, and `bytes_max` its bound.
+    /// Pulls a file to its temporary name. `length` is the file's exact length if that is known, and `bytes_max` is the
+    /// largest length to accept.
     ///
     /// Returns whether the pull has resumed an earlier one.
     pub(super) async fn pull(
@@ -127,7 +128,8 @@ impl Puller {
         Ok(is_resumed)
     }
 
-    /// Opens the temporary file, and returns it with its length. An existing one is kept only up to `bytes_max`.
+    /// Opens the temporary file, and returns it with its length. An existing file is replaced with an empty one if it
+    /// is longer than `bytes_max`, or if `bytes_max` is `None`.
     async fn open(&self, name: &str, bytes_max: Option<u64>) -> Result<(Arc<RealFile>, u64), FetchError> {
         let shared = self.shared.clone();
         let path = join(&shared.config.snapshots, &temporary_name(name));
@@ -203,7 +205,7 @@ impl Puller {
         Ok(())
     }
 
-    /// Returns the connection or a new one, and how long its next response may take.
+    /// Connects if necessary. Returns the client, and the timeout for its next response.
     async fn connected(&mut self) -> Result<(PeerClient<Channel>, Duration), FetchError> {
         if let Some(client) = &self.client {
             return Ok((client.clone(), self.silence()));
@@ -232,7 +234,7 @@ impl Puller {
         self.shared.dialer.timeouts.silence.max(PEER_PART_TIMEOUT)
     }
 
-    /// Like [`Puller::unless_given_up`], at most for `time`.
+    /// Like [`Puller::unless_given_up`], but also fails after `time`.
     async fn within<T>(&self, time: Duration, work: impl Future<Output = T>) -> Result<T, FetchError> {
         let done = self.unless_given_up(timeout(time, work)).await?;
         done.map_err(|_| FetchError::Cut(format!("nothing came for {time:?}")))
@@ -252,7 +254,8 @@ impl Puller {
     }
 }
 
-/// Tells the sender's refusals, which another attempt would get again, from failures of the connection.
+/// Classifies a status. A refusal by the sender is final, because a retry would be refused too. Any other status counts
+/// as a broken connection, and is retried.
 fn fetch_error(status: &tonic::Status) -> FetchError {
     let why = status.message().to_owned();
     match status.code() {

@@ -1,11 +1,11 @@
 //! The bounded queue of one connection to another member.
 //!
 //! The driver must never wait for a slow member, so a push never blocks, and a full queue drops messages. A new raft
-//! message pushes out the oldest raft messages. Any other message is refused if there is no room. A message always fits
-//! into an empty queue, so that one above the bound is still delivered.
+//! message displaces the oldest raft messages. Any other message is refused if there is no room. An empty queue accepts
+//! a message of any size, so that a message larger than the bound can still be delivered.
 //!
-//! The queue outlives its connections, but its messages do not. Each connection has a *generation*, and reads the queue
-//! through a [`Feed`] of that generation, which ends with the connection.
+//! The queue is reused after a reconnect, but its messages are dropped when a connection breaks. Each connection gets a
+//! new number, its *generation*, and reads the queue through a [`Feed`] that ends when the generation changes.
 
 use crate::limits::PEER_QUEUE_MESSAGES_MAX;
 use futures_util::Stream;
@@ -18,8 +18,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-/// The queue of one connection. It takes messages only while the connection is up: a message for a later one would be
-/// stale, and raft knows already that it was not delivered.
+/// The queue of one lane. It accepts messages only while the connection is up. A message that waited for the next
+/// connection would be stale by then, and raft is told that it was not delivered.
 #[derive(Debug)]
 pub(super) struct Queue {
     bytes_max: usize,
@@ -31,7 +31,7 @@ struct State {
     waiting: VecDeque<Waiting>,
     /// The sum of the waiting messages' bytes.
     bytes: usize,
-    /// Counts connections, so that the feed of an old one takes no messages of the new one.
+    /// Changes with each connection, so that the feed of an old connection cannot take messages meant for the new one.
     generation: u64,
     is_up: bool,
     is_closing: bool,
@@ -94,19 +94,20 @@ impl Queue {
         Pushed { taken: Some(generation), dropped_raft }
     }
 
-    /// Begins a connection, which takes its messages from the feed. The queue takes none until [`Queue::set_up`].
+    /// Starts a new connection, and returns the feed from which it reads. The queue accepts no messages until
+    /// [`Queue::set_up`] is called.
     pub(super) fn begin(self: &Arc<Self>) -> Feed {
         let mut state = self.state.lock();
         state.generation += 1;
         Feed { queue: self.clone(), generation: state.generation }
     }
 
-    /// The connection is up: takes messages from now on.
+    /// Marks the connection as up, so that the queue accepts messages.
     pub(super) fn set_up(&self) {
         self.state.lock().is_up = true;
     }
 
-    /// The connection broke: drops the waiting messages. Returns whether there was a raft message among them.
+    /// Marks the connection as down, and drops the waiting messages. Returns whether any of them was a raft message.
     pub(super) fn set_down(&self) -> bool {
         let mut state = self.state.lock();
         state.is_up = false;
@@ -118,7 +119,7 @@ impl Queue {
         dropped.iter().any(Waiting::is_raft)
     }
 
-    /// Takes no more messages; the feed ends after the waiting ones.
+    /// Stops accepting messages. The feed ends after it has yielded the waiting messages.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();
         state.is_closing = true;

@@ -1,4 +1,4 @@
-//! Sends the files of offered snapshots, and no others.
+//! Sends snapshot files to the members that pull them. Only the files of offered snapshots are served.
 
 use super::shared::{Member, Shared};
 use crate::limits::PEER_PART_BYTES;
@@ -18,7 +18,8 @@ use tonic::Status;
 ///
 /// # Errors
 ///
-/// `NotFound` for a file of no offered snapshot, and `ResourceExhausted` while too many files are being sent.
+/// `NotFound` if the file is not part of an offered snapshot, and `ResourceExhausted` while too many files are being
+/// sent.
 pub(super) async fn parts(
     shared: &Arc<Shared>,
     to: Arc<Member>,
@@ -28,7 +29,7 @@ pub(super) async fn parts(
     if cluster_id != shared.dialer.hello.cluster || from != to.id.0 {
         return Err(Status::failed_precondition("the request and its handshake name two callers"));
     }
-    // Only names of offered files pass, so no request can contain a path.
+    // Only the exact names of offered files are accepted, so a request cannot reach other files through a path.
     if !shared.config.pins.serves(&name) {
         return Err(Status::not_found(format!("{name} belongs to no snapshot on offer")));
     }
@@ -52,7 +53,7 @@ pub(super) async fn parts(
 /// Opens a file of a snapshot, and returns it with its length.
 async fn open(shared: Arc<Shared>, name: String) -> Result<(RealFile, u64), Status> {
     let open = move || -> std::io::Result<(RealFile, u64)> {
-        // The other member would refuse a damaged file, and be offered the same one again.
+        // Repair a damaged file first. Otherwise the receiver would reject it, and then be offered the same file again.
         repair_if_damaged(&shared, &name);
 
         let file = shared.config.disk.open(&join(&shared.config.snapshots, &name))?;
@@ -80,14 +81,14 @@ struct Sending {
     /// Where the next part begins.
     offset: u64,
     file_bytes: u64,
-    /// Counts this file among those that are sent at once.
+    /// Counts this file towards the limit on concurrent transfers.
     _permit: OwnedSemaphorePermit,
 }
 
 impl Sending {
     /// Returns the next part; an empty one if the other member has the whole file.
     async fn next(&mut self) -> Result<FetchPart, Status> {
-        // Each part shows that the other member still fetches, which keeps the offer and its pin alive.
+        // The receiver is still fetching, so extend the offer's deadline. `serves` is called only to renew the pin.
         let member = &*self.to;
         *member.fetched_at.lock() = Instant::now();
         self.shared.config.pins.serves(&self.name);

@@ -48,7 +48,7 @@ pub(super) struct Shared {
     refusals: LogLimit,
     /// Becomes true when another member says that an operator removed this one.
     pub(super) is_removed: watch::Sender<bool>,
-    /// Bounds the files of snapshots that are sent at once.
+    /// Limits how many snapshot files are sent at the same time.
     pub(super) fetches: Arc<Semaphore>,
     /// The snapshot that this member was offered last.
     pub(super) wanted: watch::Sender<Option<Offer>>,
@@ -82,7 +82,7 @@ pub(super) struct Member {
     /// Limits the log lines about failed connections, for each lane.
     pub(super) dial_errors: [LogLimit; 2],
     pub(super) offer_errors: LogLimit,
-    /// The urgent connection while it is up, and since when.
+    /// The urgent connection and the time at which it was established; `None` while it is down.
     pub(super) channel: Mutex<Option<(Channel, Instant)>>,
     /// Counts how often the bulk connection broke.
     pub(super) bulk_breaks: watch::Sender<u64>,
@@ -96,8 +96,8 @@ pub(super) struct Member {
 
     /// The newest stream from it on each lane.
     inbound: [Mutex<Inbound>; 2],
-    /// Whether its reset was reported, and no message has come since. When its process ends, four connections break,
-    /// and only the first is reported.
+    /// Whether a broken connection to this member was reported, and the member has not been heard from since. When its
+    /// process ends, both lanes break in both directions, and only the first break is reported.
     is_reset_reported: AtomicBool,
 }
 
@@ -138,10 +138,11 @@ impl Shared {
         self.known.read().members.values().cloned().collect()
     }
 
-    /// Connects to these members, and no longer to `removed` ones, which learn of their removal when they call.
+    /// Connects to the `others`, and disconnects from the `removed` members. A removed member learns of its removal
+    /// when it next calls this member.
     ///
-    /// Other members stay: a new member applies old entries first, whose member list may lack the member that sends
-    /// them.
+    /// A peer that is in neither set stays connected. A new member first applies old entries, whose member list may not
+    /// yet contain the leader that is sending them.
     pub(super) fn set_members(self: &Arc<Self>, others: Vec<(MemberId, Vec<Url>)>, removed: BTreeSet<MemberId>) {
         let own = self.dialer.hello.own;
         let others: BTreeMap<_, _> = others.into_iter().filter(|(id, _)| *id != own).collect();
@@ -190,19 +191,19 @@ impl Shared {
         member
     }
 
-    /// Resolves when this member stops, or the other one has left the cluster.
+    /// Resolves when the local member stops, or `member` leaves the cluster.
     pub(super) async fn parted_from(&self, member: &Member) {
         let mut gone = member.gone.subscribe();
         tokio::select! {
             () = self.stopped() => {}
-            // The sender lives in `member`.
+            // This cannot fail, because `member` owns the channel's sender.
             _ = gone.wait_for(|gone| *gone) => {}
         }
     }
 
     /// Resolves when this member stops.
     pub(super) async fn stopped(&self) {
-        // The sender lives in `self`.
+        // This cannot fail, because `self` owns the channel's sender.
         let _ = self.stop.subscribe().wait_for(|stop| *stop).await;
     }
 
@@ -301,7 +302,8 @@ impl Member {
         }
     }
 
-    /// Where it may be, the most likely URL first. A wrong one does no harm: the handshake names cluster and receiver.
+    /// Returns the URLs at which the member may be reached, the most likely first. Dialing a wrong URL is harmless,
+    /// because the handshake names the intended cluster and receiver.
     pub(super) fn urls(&self) -> Vec<Url> {
         let mut urls = [self.announced.lock().clone(), self.urls.lock().clone()].concat();
         let mut seen = BTreeSet::new();
@@ -313,12 +315,12 @@ impl Member {
         urls
     }
 
-    /// Records that it has accepted a handshake at `url`.
+    /// Records that the member has accepted a handshake at `url`.
     pub(super) fn note_reached_at(&self, url: Url) {
         *self.reached_at.lock() = Some(url);
     }
 
-    /// Takes its URLs from a handshake: its address may have changed while it was down.
+    /// Stores the URLs that the member has announced in a handshake. Its address may have changed while it was down.
     pub(super) fn set_announced_urls(&self, urls: Vec<Url>) {
         let known = self.urls();
         if urls.iter().any(|url| !known.contains(url)) {
@@ -329,12 +331,12 @@ impl Member {
         *self.announced.lock() = urls;
     }
 
-    /// Ends its tasks, because it has left the cluster.
+    /// Ends the tasks for a member that has left the cluster.
     fn leave(&self, shared: &Shared) {
         self.gone.send_replace(true);
 
         let own = shared.dialer.hello.own.to_string();
-        // An error says that the metric is gone already.
+        // Removing fails only if the metric is already gone.
         let _ = shared.config.metrics.known_peers.remove_label_values(&[&own, &self.label]);
         tracing::info!(member = self.label, "a member has left the cluster");
     }
@@ -346,14 +348,15 @@ impl Member {
         }
     }
 
-    /// Records that it is alive, so that the next break is reported again.
+    /// Records that the member is alive, so that the next broken connection is reported again.
     pub(super) fn note_alive(&self) {
         self.is_reset_reported.store(false, Release);
     }
 
-    /// Registers a new stream from it. Returns the stream's number, and a receiver that resolves when it is replaced.
+    /// Registers a new stream from the member. Returns the stream's number, and a receiver that resolves when a newer
+    /// stream replaces it.
     ///
-    /// The new stream replaces the one before, since perhaps only the other member has noticed that the old one broke.
+    /// A new stream always replaces the previous one, which may have broken without this side noticing.
     pub(super) fn begin_inbound(&self, lane: Lane) -> (u64, oneshot::Receiver<()>) {
         let (replace, replaced) = oneshot::channel();
         let mut inbound = self.inbound[lane as usize].lock();

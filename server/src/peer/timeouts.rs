@@ -8,18 +8,18 @@ use crate::limits::{PEER_SILENCE_ELECTIONS, PEER_SILENCE_MIN, PEER_SNAPSHOT_SILE
 use mechi_net::limits::LOOKUP_TIMEOUT;
 use std::time::Duration;
 
-/// The limits of one connection. The lookup of a name has its own, [`LOOKUP_TIMEOUT`].
+/// The timeouts of one connection. A DNS lookup has a separate timeout, [`LOOKUP_TIMEOUT`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// How long each address may take to accept.
+    /// How long to wait for each address to accept the connection.
     pub connect: Duration,
     /// How long the other member may be silent: in the TLS handshake, after a request, or after a ping.
     pub silence: Duration,
 }
 
 impl Timeouts {
-    /// The limits of the connections that carry raft's messages and snapshots. They outlast several elections: raft
-    /// notices a dead member by itself, and a new connection only adds to the work of a slow one.
+    /// The timeouts for the connections that carry raft messages and snapshots. They span several election timeouts,
+    /// because raft detects a dead member by itself, and reconnecting to a slow member would only add to its load.
     pub fn lasting(election_timeout: Duration) -> Self {
         Self {
             connect: PEER_CONNECT_TIMEOUT_MIN + election_timeout,
@@ -27,7 +27,8 @@ impl Timeouts {
         }
     }
 
-    /// The limits of one question. They are short, since a start waits for them at each peer that is gone or hangs.
+    /// The timeouts for a single request to a peer. They are short, because a starting member has to wait them out if a
+    /// peer is gone or hangs.
     pub fn brief(election_timeout: Duration) -> Self {
         Self {
             connect: PEER_CONNECT_TIMEOUT_MIN.max(election_timeout / 2),
@@ -35,8 +36,8 @@ impl Timeouts {
         }
     }
 
-    /// How long the first response of a connection to `url` may take. After a TLS handshake the other member may have
-    /// to look up the names in this one's certificate.
+    /// How long to wait for the first response on a connection to `url`. With TLS this is longer, because the peer may
+    /// have to resolve the host names in our certificate.
     pub fn first_response(&self, url: &Url) -> Duration {
         if url.is_secure() { self.silence + LOOKUP_TIMEOUT } else { self.silence }
     }
@@ -46,7 +47,7 @@ impl Timeouts {
         PEER_PING_MIN.max(election_timeout * 2)
     }
 
-    /// How long a member that was offered a snapshot may ask for no part of it.
+    /// How long to wait for the receiver of a snapshot to request a part.
     pub fn snapshot_silence(election_timeout: Duration) -> Duration {
         PEER_SNAPSHOT_SILENCE.max(election_timeout * PEER_SNAPSHOT_SILENCE_ELECTIONS)
     }
