@@ -1,6 +1,6 @@
 //! The apply stage: it applies committed entries to the state, and is the only writer of that state.
 //!
-//! The core decides what an entry does. This stage does what surrounds that, for one batch of entries at a time:
+//! The core decides what each entry does. This stage does the work around the core, for one batch of entries at a time:
 //!
 //! 1. It waits for memory, and loads the values that the entries need from the database.
 //! 2. It applies each entry under the state's write lock.
@@ -40,8 +40,8 @@ use tokio::sync::Notify;
 /// must not make clients time out or leases expire.
 const MEMORY_WAIT: Duration = Duration::from_millis(500);
 
-/// Queued batches share one [`MEMORY_WAIT`] until they reach this size, so a full backlog waits about eight times. If
-/// each batch could wait that long, the writes of many clients would time out.
+/// Consecutive batches share one [`MEMORY_WAIT`] until they add up to this many bytes, so a full backlog waits about
+/// eight times. If every batch could use the full wait, the writes of many clients would time out.
 const MEMORY_WAIT_BYTES: usize = APPLY_BACKLOG_BYTES_MAX / 8;
 
 /// The progress of this member, readable without a lock.
@@ -49,7 +49,7 @@ const MEMORY_WAIT_BYTES: usize = APPLY_BACKLOG_BYTES_MAX / 8;
 pub struct Progress {
     /// The newest entry known to be committed.
     pub committed_index: AtomicU64,
-    /// The term of the newest entry that apply has begun with.
+    /// The term of the last entry in the newest batch that apply has started on.
     pub committed_term: AtomicU64,
     /// The newest applied entry.
     pub applied_index: AtomicU64,
@@ -84,9 +84,10 @@ impl Progress {
         }
     }
 
-    /// The term for the header of a response. It is never older than an applied entry.
+    /// Returns the term for the header of a response. It is never lower than the term of an applied entry.
     ///
-    /// The driver's term may be older, because the driver can pass entries to apply before it publishes their term.
+    /// The driver's published term alone could be lower, because the driver may pass entries to apply before it
+    /// publishes their term.
     pub fn term(&self, driver: &DriverHandle) -> u64 {
         driver.role().term.max(self.committed_term.load(Ordering::Relaxed))
     }
@@ -113,13 +114,13 @@ pub type OnApplied = Box<dyn Fn(&Entry, &State) + Send>;
 pub struct Applier {
     /// The replicated state.
     pub state: Arc<RwLock<State>>,
-    /// The values that have left memory.
+    /// The database, which provides the values that were evicted from memory.
     pub values: Arc<Database>,
     /// This member and its boot. Only the commands that were proposed in this boot are answered.
     pub answer: AnswerTo,
     /// The waiting clients.
     pub pending: Pending,
-    /// The driver, which hears of applied entries before their clients do.
+    /// The driver, which is told of applied entries before their clients are.
     pub driver: DriverHandle,
     /// Where the stage publishes its progress.
     pub progress: Arc<Progress>,
@@ -131,11 +132,11 @@ pub struct Applier {
     pub tell_keeper: Box<dyn Fn(bool) + Send>,
     /// The watch hub.
     pub watches: Watches,
-    /// Learns of granted and revoked tokens before their clients do.
+    /// The authenticator, which is told of granted and revoked tokens before the clients get their responses.
     pub authenticator: Arc<Authenticator>,
-    /// Learns of changes of the members; must not block.
+    /// Called after the member list has changed. It must not block.
     pub members_changed: Box<dyn Fn(&State) + Send>,
-    /// Gets each entry with the state after it, for backups; must not block.
+    /// Called with each entry and the resulting state, for backups. It must not block.
     pub applied: OnApplied,
     /// Counts entries and their outcomes.
     pub metrics: Arc<Metrics>,
@@ -164,7 +165,8 @@ impl Worker<Committed> for Applier {
         Next::Message
     }
 
-    /// A few writes of single keys are brief, unless they may have to wait for a reader, memory or the database.
+    /// A turn is brief if it applies only a few single-key writes, and does not have to wait for the state's lock, for
+    /// memory or for the database.
     fn is_brief(&self, committed: &[Committed]) -> bool {
         let [Committed::Entries(entries)] = committed else { return false };
         if data_bytes(entries) > FAST_PATH_BYTES_MAX || self.state.is_locked() {
@@ -179,7 +181,7 @@ impl Worker<Committed> for Applier {
     }
 }
 
-/// Numbers of the state after a batch, read while its lock was held.
+/// Values that were copied from the state after a batch, while its lock was still held.
 #[derive(Default)]
 struct StateSummary {
     revision: i64,
@@ -198,8 +200,8 @@ impl Applier {
         self.progress.committed_index.fetch_max(last.index, Ordering::Relaxed);
         self.progress.committed_term.store(last.term, Ordering::Relaxed);
 
-        // Values that have left memory are loaded before the write lock is taken. The fast path must not wait, and
-        // gets only entries that need neither more memory nor the database.
+        // Wait for memory and load evicted values before taking the write lock. The fast path skips this: it must not
+        // block, and `is_brief` has checked that its entries need neither.
         let mut cold_revisions = Vec::new();
         if !fast_path::is_current() {
             let began = Instant::now();

@@ -1,8 +1,8 @@
 //! The table of clients that wait for the outcomes of their commands.
 //!
-//! A command travels through the log without its client. It carries an id instead, under which the client waits here.
-//! The apply stage answers the commands that were applied. The driver answers those that never reached the log, or were
-//! lost with a leader. A client that gives up frees its place at once.
+//! Each command carries an id through the log, and its client waits in this table under that id. The apply stage
+//! answers the commands that were applied. The driver answers the commands that never reached the log, or whose outcome
+//! is unknown after a change of leader. A client that gives up frees its place at once.
 
 use crate::pipeline::replies::{OutcomeSender, Replies, Reply};
 use mechi_core::limits::PENDING_REQUESTS_MAX;
@@ -34,7 +34,7 @@ pub struct Place {
     id: u64,
     pending: Pending,
     outcome: oneshot::Receiver<Outcome>,
-    /// An answer has already removed the place from the table, so the drop needs no lock.
+    /// Whether the command was answered. Answering removes the place from the table, so `drop` can then skip the lock.
     is_answered: bool,
 }
 
@@ -106,7 +106,7 @@ impl Place {
     pub async fn outcome(mut self) -> Outcome {
         let outcome = (&mut self.outcome).await;
         self.is_answered = true;
-        // The sender is dropped without an outcome only together with the whole table.
+        // The channel closes without an outcome only when the member shuts down.
         outcome.unwrap_or(Err(Error::Stopped))
     }
 }

@@ -3,8 +3,8 @@
 //! Waking a task from outside the runtime costs a lock, and often a system call. Also, a connection that is woken by
 //! the first reply of a batch would flush it before the second arrives.
 //!
-//! So one task of the runtime receives whole batches, and wakes the clients' tasks. Those run after it, when all
-//! replies are ready, and each connection writes once.
+//! So a single task in the runtime receives whole batches, and wakes the clients' tasks. The clients' tasks run after
+//! it has delivered the whole batch, so each connection writes to its socket only once.
 
 use crate::pipeline::fast_path;
 use crate::watch::Queued;
@@ -49,7 +49,8 @@ pub struct Replies {
 impl Replies {
     /// Starts the delivering task on the caller's runtime. The task ends when the last clone is dropped.
     ///
-    /// The queue is bounded by the number of waiting clients and by the channels of the watch streams.
+    /// The channel needs no bound of its own: each reply belongs to a waiting client or to a reserved slot of a watch
+    /// stream, and both are bounded.
     pub fn start() -> Self {
         let (sender, mut batches) = mpsc::unbounded_channel::<Vec<Reply>>();
         tokio::spawn(async move {
@@ -66,7 +67,7 @@ impl Replies {
             return;
         }
 
-        // The fast path is a task of the runtime itself, and needs no other.
+        // The fast path already runs inside the runtime, so it delivers the batch directly.
         if let Some(batches) = &self.batches
             && !fast_path::is_current()
         {

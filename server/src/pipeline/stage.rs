@@ -4,8 +4,9 @@
 //! the turn itself, so other threads may run turns too. A message is either *sent*, which wakes the stage's thread, or
 //! *offered*, which leaves the turn to the [fast path](super::fast_path).
 //!
-//! The worker is stored beside the queue, under the same lock. A thread takes out the worker and the messages together,
-//! and puts the worker back after the turn. So turns never overlap, and messages keep their order, on whichever thread.
+//! The worker is stored with the queue, under the same lock. A thread takes out the worker and the messages together,
+//! and puts the worker back after the turn. So turns never overlap, and messages are handled in order, no matter which
+//! thread runs them.
 
 use crate::limits::TIDY_INTERVAL;
 use crate::{allocator, fatal};
@@ -34,8 +35,8 @@ pub enum Next {
     Until {
         /// The latest time for the turn.
         deadline: Instant,
-        /// The kinds of messages that cause no turn. For example, a command gains nothing from a turn of the driver
-        /// before the current fsync ends.
+        /// The kinds of messages that are queued without triggering a turn. For example, the driver can do nothing with
+        /// a new command until the current fsync ends.
         deferred: Kinds,
     },
     /// Never: the stage ends.
@@ -52,7 +53,7 @@ impl Kinds {
     /// The empty set. A message that is offered with it is never deferred.
     pub const NONE: Self = Self { bits: 0 };
 
-    /// The set of the one kind with this number, from 0 to 7.
+    /// Returns a set with a single kind, which is identified by a `number` from 0 to 7.
     pub const fn single(number: u8) -> Self {
         Self { bits: 1 << number }
     }
@@ -90,13 +91,13 @@ struct Shared<T> {
 
 struct State<T> {
     messages: Vec<T>,
-    /// The list of the last turn. It becomes `messages` at the next one, which saves an allocation.
+    /// The emptied vector of the last turn. The next turn reuses it as `messages`, which saves an allocation.
     spare: Vec<T>,
     /// `None` during a turn, before the start and after the end.
     worker: Option<Box<dyn Worker<T>>>,
     /// What the last turn has returned.
     next: Next,
-    /// Whether the next turn belongs to the stage's thread.
+    /// Whether the stage's own thread was asked to run the next turn.
     is_woken: bool,
     /// The deadline with which the stage's thread last went to sleep.
     alarm: Option<Instant>,
@@ -157,7 +158,7 @@ impl<T: Send + 'static> Stage<T> {
     ///
     /// # Errors
     ///
-    /// `bound` messages wait already, or the stage has ended.
+    /// The queue already contains `bound` messages, or the stage has ended.
     pub fn offer(&self, message: T, kind: Kinds, bound: usize) -> Result<bool, Refused> {
         let mut state = self.shared.state.lock();
         if state.next == Next::Never {
@@ -168,7 +169,7 @@ impl<T: Send + 'static> Stage<T> {
         }
         state.messages.push(message);
 
-        // If a turn is running, its thread finds the message afterwards.
+        // Only an idle stage needs a new turn. If a turn is running, its thread checks the queue again afterwards.
         let is_deferred = matches!(state.next, Next::Until { deferred, .. } if deferred.overlaps(kind));
         Ok(state.is_idle() && !is_deferred)
     }
@@ -211,7 +212,7 @@ impl<T: Send + 'static> Stage<T> {
     /// The loop of the stage's thread.
     fn run_thread(&self) {
         let mut state = self.shared.state.lock();
-        // Whether this thread has run a turn since it last gave its freed memory back.
+        // Whether this thread has run a turn since it last returned its freed memory to the system.
         let mut needs_tidy = false;
 
         while state.next != Next::Never {
@@ -239,7 +240,8 @@ impl<T: Send + 'static> Stage<T> {
 
     /// Claims the next turn if the deadline has passed, and otherwise sleeps until then.
     ///
-    /// The end of the sleep claims no turn, because a turn on another thread may have moved the deadline meanwhile.
+    /// Waking up does not claim the turn yet. The caller checks the deadline again, because a turn on another thread
+    /// may have moved it.
     fn sleep_until(&self, state: &mut MutexGuard<'_, State<T>>, deadline: Instant) {
         if Instant::now() >= deadline {
             state.is_woken = true;
@@ -250,7 +252,8 @@ impl<T: Send + 'static> Stage<T> {
         self.shared.wake.wait_until(state, deadline);
     }
 
-    /// Sleeps until the thread is notified. After [`TIDY_INTERVAL`] without work, it gives its freed memory back.
+    /// Sleeps until the thread is notified. After [`TIDY_INTERVAL`] without work, the thread returns its freed memory
+    /// to the system.
     fn sleep(&self, state: &mut MutexGuard<'_, State<T>>, needs_tidy: &mut bool) {
         state.alarm = None;
         if !*needs_tidy {

@@ -52,7 +52,7 @@ pub struct Survey {
 /// What has become of a segment that failed a check.
 #[derive(Debug)]
 pub enum Retired {
-    /// The segment was trimmed before, so the failed check is no evidence of damage.
+    /// The segment had already been trimmed, which explains the failed check. It was not damaged.
     Trimmed,
     /// The segment can be trimmed once a snapshot reaches this index.
     NeedsSnapshot(Index),
@@ -73,15 +73,16 @@ pub struct WalQueue {
     shared: Arc<Shared>,
 }
 
-/// What both ends see without a request.
+/// The values that both ends of the queue access directly, without sending a request.
 #[derive(Default)]
 struct Shared {
     bytes: AtomicU64,
     bytes_since_snapshot: AtomicU64,
-    /// The snapshot from which `bytes_since_snapshot` counts.
+    /// The index of the snapshot from which `bytes_since_snapshot` is measured.
     snapshot_index: AtomicU64,
     sync_count: AtomicU64,
-    /// Whether a request to end is in the queue. A stage that waits for disk space does not read its queue.
+    /// Whether a request to end is in the queue. The flag is needed because the stage does not read its queue while it
+    /// waits for disk space.
     is_asked_to_end: AtomicBool,
 }
 
@@ -97,7 +98,7 @@ impl WalQueue {
     pub(crate) fn publish_gauges(&self, bytes: u64, snapshot_index: Index, bytes_since_snapshot: u64) {
         self.shared.bytes.store(bytes, Ordering::Relaxed);
         self.shared.bytes_since_snapshot.store(bytes_since_snapshot, Ordering::Relaxed);
-        // A reader that sees the new index also sees the bytes that count from it.
+        // Store the index last, so that a reader that sees it also sees the matching `bytes_since_snapshot`.
         self.shared.snapshot_index.store(snapshot_index, Ordering::Release);
     }
 
@@ -121,14 +122,15 @@ impl WalHandle {
         self.requests.send(Request::Trim(index));
     }
 
-    /// Asks for the WAL's files. It does not wait, because on a full disk the stage may itself wait for the caller.
+    /// Asks for a list of the WAL's files, and returns the channel for the response. Blocking here could deadlock,
+    /// because on a full disk the stage may be waiting for the caller to free space.
     pub fn survey(&self) -> Receiver<Survey> {
         let (done, response) = sync_channel(1);
         self.requests.send(Request::Survey(done));
         response
     }
 
-    /// Asks to take a segment that has failed a check out of the WAL. It does not wait either.
+    /// Asks the stage to retire a segment that has failed a check, and returns the channel for the response.
     pub fn retire(&self, segment: u64) -> Receiver<Retired> {
         let (done, response) = sync_channel(1);
         self.requests.send(Request::Retire(Retire { segment, done }));

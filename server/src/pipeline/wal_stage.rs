@@ -35,7 +35,8 @@ use tokio::sync::oneshot;
 
 static MAY_EXIT_ON_FULL_DISK: AtomicBool = AtomicBool::new(false);
 
-/// Lets a stopping WAL end on a full disk without its last records, which are not acknowledged.
+/// Allows the WAL stage to stop on a full disk without writing its last records. That is safe, because they were not
+/// acknowledged.
 ///
 /// Call it only when the process shuts down. A member that is being reopened must wait for space, or it would fail to
 /// open.
@@ -248,7 +249,7 @@ impl WalThread {
         Ok(())
     }
 
-    /// Writes the file `vouched` again if it is damaged, and lists the segments.
+    /// Rewrites the file `vouched` if it is damaged, and lists the segments for the scrubber.
     fn survey(&mut self) -> Survey {
         let vouched = match self.wal.check_vouched() {
             Err(damage) if is_evidence(&damage) => Some((damage, self.wal.rewrite_vouched())),
@@ -270,7 +271,7 @@ impl WalThread {
     fn mark(&mut self) -> Result<(), Fatal> {
         let (marked, _) = self.health.measure(|| self.wal.mark());
         match marked {
-            // A full disk may skip the mark, because the next write records the same.
+            // On a full disk the mark can be skipped, because the next write also records how far the WAL is durable.
             Ok(()) | Err(wal::Error::Full(_)) => Ok(()),
             Err(wal::Error::Fatal(error)) => Err(error),
         }
@@ -293,11 +294,11 @@ impl WalThread {
 #[derive(Default)]
 struct Batch {
     records: Vec<Record>,
-    /// The ticket of the last write that must be durable. It also stands for all earlier ones.
+    /// The ticket of the last write that must be durable. Reporting it also confirms all earlier tickets.
     ticket: Option<Ticket>,
     snapshot_index: Option<Index>,
     trim_index: Option<Index>,
-    // The scrubber has only one request open at a time, so neither of these two is overwritten.
+    // The scrubber sends one request at a time, so a batch contains at most one survey or retirement.
     survey: Option<SyncSender<Survey>>,
     retire: Option<Retire>,
     close_clean: Option<CloseClean>,
@@ -342,13 +343,14 @@ impl Batch {
         self.ticket.is_some() || self.snapshot_index.is_some()
     }
 
-    /// The driver asks for a mark only after its own writes, so the stage adds one after a snapshot and before it ends.
+    /// Whether to write a mark after this batch. The driver requests marks only for its own writes, so the stage also
+    /// adds one after a snapshot record, and before it stops.
     fn needs_mark(&self) -> bool {
         self.has_mark || self.snapshot_index.is_some() || self.has_stop
     }
 }
 
-/// Removes all hard states but the last, which replaces them.
+/// Removes all hard states except the last, which supersedes the others.
 fn keep_last_hard_state(records: &mut Vec<Record>) {
     let mut hard_states_left = records.iter().filter(|record| is_hard_state(record)).count();
     records.retain(|record| {

@@ -1,7 +1,7 @@
 //! Meters the write rates that quota rules limit, and counts and logs the writes that the rules refuse.
 //!
-//! The core's [`Meter`] decides. This module gives it a clock and a lock, because apply feeds it while the clients'
-//! tasks consult it.
+//! The core's [`Meter`] makes the decisions. This module adds a clock and a lock. The lock is needed because apply
+//! updates the meter while the clients' tasks read it.
 
 use crate::limits::QUOTA_REFUSAL_LOG_PAUSE;
 use crate::telemetry::metrics::Metrics;
@@ -21,9 +21,9 @@ use std::time::Instant;
 #[derive(Debug)]
 pub struct Rates {
     meter: Mutex<Meter>,
-    /// A copy of the meter's answer, so that a write needs no lock while no rule may refuse it.
+    /// A copy of the meter's `needs_precheck`, so that writes can skip the lock while no rule could refuse them.
     needs_precheck: AtomicBool,
-    /// The zero of the meter's clock.
+    /// The instant at which the meter's clock reads zero.
     began: Instant,
     last_logged: Mutex<Option<Instant>>,
 }
@@ -56,8 +56,8 @@ impl Rates {
         result
     }
 
-    /// Meters applied writes. Each counts at the time of its proposal, because a member that catches up applies the
-    /// writes of hours in seconds.
+    /// Adds applied writes to the meter, each at the time when it was proposed. Using the current time would inflate
+    /// the rate of a member that is catching up, and so applies hours of writes in seconds.
     pub fn applied(&self, events: Vec<QuotaEvent>, metrics: &Metrics) {
         let wall_now_ms = jiff::Timestamp::now().as_millisecond();
         self.with(|meter, now_ms| {
@@ -78,7 +78,8 @@ impl Rates {
         self.with(|meter, now_ms| meter.refusal(events, now_ms))
     }
 
-    /// Counts a write of this member's clients that a rule has refused, or would refuse if it did not only report.
+    /// Counts and logs a write that `rule` has refused. A rule in report-only mode refuses nothing, but its violations
+    /// are counted too.
     pub fn count(&self, rule: &QuotaRule, excess: &Excess, metrics: &Metrics) {
         metrics.mechi.prefix_quota_refusals_total.with_label_values(&labels(rule)).inc();
 

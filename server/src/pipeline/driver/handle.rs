@@ -1,7 +1,8 @@
 //! The handle through which other tasks and threads reach the driver.
 //!
-//! There are three ways. A *command* goes through the log, and its caller waits for the outcome. A *question* is
-//! answered by the core without a log entry, and its caller waits too. Any other input is only queued.
+//! The handle sends three kinds of input. A *command* goes through the log, and its caller waits for the outcome. A
+//! *question* is answered by the core without a log entry, and its caller waits for the answer. Any other input is
+//! queued without waiting.
 
 use crate::failpoint::failpoint;
 use crate::pipeline::fast_path::FastPath;
@@ -26,13 +27,13 @@ use tokio::sync::{oneshot, watch};
 /// about the outcome.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
-/// Small commands, which the driver defers while a leader gathers them for its next entry.
+/// Small commands. They do not wake the driver while a leader is gathering commands for its next entry.
 pub(super) const COMMANDS: Kinds = Kinds::single(0);
 
-/// Reads, which the driver defers while a round of earlier reads is under way.
+/// Reads. They do not wake the driver while the read index for earlier reads is still being confirmed.
 pub(super) const READS: Kinds = Kinds::single(1);
 
-/// Commands of this many bytes or more are never deferred, because one may fill an entry alone.
+/// Commands of at least this size always wake the driver, because a single one may fill an entry.
 const LARGE_COMMAND_BYTES: usize = 16 << 10;
 
 /// A message in the driver's queue.
@@ -62,7 +63,7 @@ pub struct DriverHandle {
     gauges: Arc<Gauges>,
 }
 
-/// Numbers of the core, as of the driver's last turn.
+/// The core's statistics, as of the driver's last turn.
 #[derive(Default)]
 pub(super) struct Gauges {
     pub(super) leases_expired: AtomicU64,
@@ -114,8 +115,8 @@ impl DriverQueue {
     pub(super) fn set_role(&self, role: Role) {
         let has_leader = role.leader.is_some();
 
-        // The role may change several times without a leader, as from follower to candidate. The time of the first
-        // change stays.
+        // The role may change several times while there is no leader, for example from follower to candidate. Keep the
+        // time at which the leader was first lost.
         self.leader_lost.send_if_modified(|lost_at| {
             let had_leader = lost_at.is_none();
             if has_leader == had_leader {
@@ -147,7 +148,8 @@ impl DriverHandle {
         self.with_timeout(place.outcome()).await
     }
 
-    /// Returns a read index, which covers every write that was acknowledged before the call, once it is applied.
+    /// Gets a read index, waits until this member has applied it, and returns it. The index covers every write that was
+    /// acknowledged before the call.
     pub async fn read(&self) -> Result<Index, Error> {
         match self.ask(Input::Read, READS).await? {
             Answer::ReadAt(index) => {
@@ -225,7 +227,7 @@ impl DriverHandle {
         self.feed(Input::Transfer(to));
     }
 
-    /// Leases that this member ended because they were not renewed, since the start.
+    /// The number of leases that this member has expired since it was opened.
     pub fn leases_expired(&self) -> u64 {
         self.gauges.leases_expired.load(Relaxed)
     }
@@ -250,7 +252,7 @@ impl DriverHandle {
         self.role.clone()
     }
 
-    /// Since when this member has known no leader; `None` while it knows one.
+    /// A channel with the time since which this member has had no leader; `None` while it has a leader.
     pub fn leader_lost(&self) -> watch::Receiver<Option<Instant>> {
         self.leader_lost.clone()
     }

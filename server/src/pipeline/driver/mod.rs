@@ -63,14 +63,14 @@ pub struct Driver {
     pub apply: Stage<Committed>,
     /// Sends a message to another member.
     pub send: Box<dyn FnMut(MemberId, Outgoing) + Send>,
-    /// Asks for a snapshot, for a member that lags beyond the log.
+    /// Asks the keeper for a snapshot, because a member needs entries that the log no longer contains.
     pub build_snapshot: Box<dyn Fn() + Send>,
     /// Reports that this member's state differs from that of a majority at this index.
     pub diverged: Box<dyn Fn(Index) + Send>,
-    /// Reports that leadership is transferred because of a slow disk. It gets the successor, and the disk times in
-    /// milliseconds of this member and of the others.
+    /// Reports that leadership is transferred because of a slow disk. The arguments are the successor, this member's
+    /// disk latency, and the other members' disk latency, both in milliseconds.
     pub slow_disk: Box<dyn Fn(MemberId, u64, u64) + Send>,
-    /// Reports by how much each tick of a leader is late.
+    /// Called at each tick of a leader, with the time by which the tick was late.
     pub leader_ticked: Box<dyn Fn(Duration) + Send>,
 }
 
@@ -99,9 +99,9 @@ impl Driver {
 /// The stage's worker.
 struct DriverWorker {
     driver: Driver,
-    /// Empty between turns, and kept for its memory.
+    /// A buffer for the core's effects. It is empty between turns, and kept only to reuse its allocation.
     effects: Vec<Effect>,
-    /// The zero of the core's monotonic clock.
+    /// The instant at which the core's monotonic clock reads zero.
     started: Instant,
     /// When the core needs its next tick.
     next_tick: Instant,
@@ -130,8 +130,8 @@ impl Worker<Event> for DriverWorker {
             }
         }
 
-        // The time comes after the messages. After a pause of this process, the leader's heartbeats must be handled
-        // before the election timeout fires.
+        // Feed the time after the messages. If this process was paused, the leader's queued heartbeats must be handled
+        // before the election timeout can fire.
         let has_ticked = self.feed_time();
 
         if is_woken_for_tick {
@@ -158,7 +158,7 @@ impl DriverWorker {
         self.driver.member.feed(self.now(), input);
     }
 
-    /// Feeds the wall clock, and a tick and a deadline if they are due. Returns whether it has fed a tick.
+    /// Sets the core's wall clock, and feeds `Tick` and `Deadline` if they are due. Returns whether it has fed a tick.
     fn feed_time(&mut self) -> bool {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let wall_ms = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
@@ -218,8 +218,8 @@ impl DriverWorker {
     }
 
     fn perform(&mut self, effect: Effect) {
-        // The fast path itself runs the stages and peer connections that these effects wake. Any other effect may wake
-        // a task of the runtime.
+        // These four effects wake only stages and peer connections, which the fast path runs itself. Any other effect
+        // may wake a tokio task, to which the fast path must then yield.
         let stays_on_fast_path =
             matches!(effect, Effect::Persist { .. } | Effect::Apply(_) | Effect::Send { .. } | Effect::Forward { .. });
         if !stays_on_fast_path {
@@ -258,7 +258,8 @@ impl DriverWorker {
             Effect::Persist { ticket, records, sync: true } => {
                 self.postponed.note_synced_write();
 
-                // An fsync on the fast path blocks its thread, which would also delay the requests of other clients.
+                // An fsync on the fast path blocks a thread of the runtime, which would delay other clients' requests.
+                // So if other clients are waiting, leave it to the WAL's own thread.
                 let request = Request::Persist { ticket, records, sync: true };
                 let has_other_clients = !self.questions.is_empty() || pending.count() > 1;
                 if !has_other_clients && queue.fast_path.may_block() {
@@ -332,8 +333,8 @@ impl DriverWorker {
     }
 }
 
-/// Passes a message to another stage. A turn on the fast path leaves it to the fast path, and any other turn wakes the
-/// stage's thread.
+/// Passes a message to another stage. On the fast path, this only queues the message, because the fast path will run
+/// that stage next. Otherwise it also wakes the stage's thread.
 fn pass_on<T: Send + 'static>(stage: &Stage<T>, message: T) {
     if fast_path::is_current() {
         // An error means that the member is stopping.

@@ -1,6 +1,7 @@
 //! Postpones the WAL writes that no client waits for: a new commit index, and the mark of how far the WAL is durable.
 //!
-//! The next synced write records both anyway. So they get a write of their own only once synced writes pause.
+//! The next synced write records both anyway. So they are written separately only when no synced write has happened for
+//! a while.
 
 use crate::limits::WAL_MARK_DELAY;
 use crate::pipeline::stage::Stage;

@@ -24,13 +24,14 @@ thread_local! {
     static HAS_WOKEN_TASK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether the caller runs within a turn on the fast path. It then need not wake a stage, because the fast path checks
-/// all stages after the turn.
+/// Whether the current thread is running a turn on the fast path. If so, the caller need not wake any stage, because
+/// the fast path checks all stages after the turn.
 pub fn is_current() -> bool {
     IS_CURRENT.get()
 }
 
-/// Notes that a turn has woken another task. That task waits for this thread, so the fast path must yield to it.
+/// Records that a turn has woken another tokio task. tokio schedules that task on the current thread, so the fast path
+/// must yield to let it run.
 pub(super) fn note_woken_task() {
     HAS_WOKEN_TASK.set(true);
 }
@@ -61,7 +62,7 @@ impl FastPath {
         }
     }
 
-    /// Whether the task may wait for the disk. Another thread must be left to serve the network.
+    /// Whether the task may block its thread on the disk. That requires a second worker thread to serve the network.
     pub(super) fn may_block(&self) -> bool {
         self.runtime.get().is_some_and(|runtime| runtime.metrics().num_workers() > 1)
     }
@@ -99,7 +100,7 @@ impl FastPath {
         let runtime = self.runtime.get_or_init(Handle::current).clone();
         runtime.spawn(async move {
             while !self.has_ended.load(SeqCst) {
-                // The second turn of the driver handles apply's report.
+                // The driver runs a second time to handle the `Applied` input that apply has just sent it.
                 let peer_connections = fast_path_tasks::collect(|| {
                     run_inline(&driver);
                     run_inline(&apply);
@@ -114,21 +115,22 @@ impl FastPath {
                     continue;
                 }
 
-                // Responses to clients leave first. Without any, the task still yields now and then, so that a busy
-                // fast path does not starve the connections.
+                // First yield to the woken tasks, so that they send their responses to clients. If there are none,
+                // still yield now and then, so that a busy fast path does not starve the connections.
                 if has_woken_task {
                     tokio::task::yield_now().await;
                 } else {
                     tokio::task::coop::consume_budget().await;
                 }
 
-                // Messages to peers leave next.
+                // Next, send the messages to peers.
                 let has_polled_all = peer_connections.run();
                 if !has_polled_all {
                     tokio::task::yield_now().await;
                 }
 
-                // Only then does this thread wait for the disk. The other stages must not wait with it.
+                // Block on the disk last. Hand any work of the other stages to their own threads first, so that the
+                // fsync does not delay it.
                 if wal.needs_turn() {
                     self.waits_for_disk.store(true, SeqCst);
                     leave_to_thread(&driver);
