@@ -1,7 +1,8 @@
 //! The values that the keeper's thread shares with the apply stage and other threads.
 //!
-//! Apply can fill memory faster than the keeper flushes and evicts, so it waits above a ceiling. It must not wait for a
-//! keeper that can free nothing: the next entry may be the compaction that makes room.
+//! Apply can fill memory faster than the keeper flushes and evicts, so apply waits while memory use is above a ceiling.
+//! But it must not wait if the keeper cannot free anything, because the next entry may be the compaction that makes
+//! room.
 
 use parking_lot::{Condvar, Mutex};
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -10,17 +11,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 pub(super) struct Backpressure {
     /// The last entry of the newest snapshot.
     pub(super) snapshot_index: AtomicU64,
-    /// Apply waits above this many bytes of records in memory.
+    /// Apply waits while the records in memory exceed this many bytes.
     pub(super) ceiling: AtomicU64,
-    /// The keeper cannot free any memory now, so apply goes on.
+    /// Whether the keeper is unable to free memory at the moment. If so, apply does not wait.
     pub(super) cannot_evict: Mutex<bool>,
     /// Notified after each step of the keeper.
     pub(super) changed: Condvar,
-    /// Apply has woken the keeper for a flush that has not ended.
+    /// Whether apply has already woken the keeper for a flush, and that flush has not ended yet.
     pub(super) is_woken: AtomicBool,
-    /// The keeper sleeps until apply wakes it.
+    /// Whether the keeper has no work, and must be woken when entries are applied.
     pub(super) is_resting: AtomicBool,
-    /// A peer needs a snapshot. This is a flag, since a full queue would drop a request.
+    /// Whether a peer needs a snapshot. This is a flag rather than a request, because a full queue would drop the
+    /// request.
     pub(super) peer_needs_snapshot: Mutex<bool>,
 }
 

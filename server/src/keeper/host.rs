@@ -1,4 +1,5 @@
-//! The member as the core's keeper sees it: its locks, its clock, and what follows from the keeper's events.
+//! Implements [`Host`], through which the core's keeper reaches the member's state, database and clock. It also turns
+//! the keeper's events into log lines, metrics and messages to other threads.
 
 use crate::failpoint::failpoint;
 use crate::pipeline::driver::DriverHandle;
@@ -34,13 +35,13 @@ pub struct Hooks {
     pub database: Arc<Database>,
     /// Returns the oldest revision that an open view still needs; it and all newer ones are kept.
     pub floor: Box<dyn Fn() -> i64 + Send>,
-    /// Returns the revision up to which synced watchers have their events.
+    /// Returns the revision up to which events were sent to all watchers that are not catching up.
     pub dispatched: Box<dyn Fn() -> i64 + Send>,
     /// Measures the free space of the disks.
     pub free_space: Box<dyn Fn() -> FreeSpace + Send>,
     /// Ends the member: its state or its disk can no longer be trusted.
     pub fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
-    /// The ballast, and the files that a full disk can do without.
+    /// Frees disk space by shrinking the ballast or deleting expendable files.
     pub space: Arc<Space>,
     /// The WAL, which is trimmed once a snapshot covers it.
     pub wal: WalHandle,
@@ -80,7 +81,7 @@ impl Host for Hooks {
     fn with_mvcc<T>(&self, change: impl FnOnce(&mut Mvcc) -> T) -> T {
         let mut state = self.state.write();
         let result = change(&mut state.mvcc);
-        // A waiting thread gets the lock before the next slice.
+        // The keeper works in slices, and takes the lock again at once. A fair unlock lets a waiting thread go first.
         RwLockWriteGuard::unlock_fair(state);
         result
     }

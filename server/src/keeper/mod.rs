@@ -37,7 +37,7 @@ pub struct KeeperConfig {
     pub snapshots: String,
     /// This member.
     pub member: u64,
-    /// The most that sled's caches may hold.
+    /// The maximum total size of sled's caches.
     pub cache_bytes: u64,
     /// When work is due.
     pub policy: Policy,
@@ -55,7 +55,7 @@ pub struct Keeper {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// The changes that the start has replayed and not flushed.
+/// The changes that were replayed from the WAL at the start, and were not yet flushed to the database then.
 struct Replayed {
     /// The revision at the start.
     revision: i64,
@@ -93,8 +93,8 @@ impl Keeper {
         Ok(Self { requests, disk, state, backpressure, replayed, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Waits for at most `timeout` while memory is far above its budget or the flush lags, unless the keeper cannot
-    /// change that. Apply calls it before each batch of entries.
+    /// Blocks while memory use is far above its budget or too many changes are unflushed, but at most for `timeout`.
+    /// Returns early if the keeper cannot free anything. Apply calls this before each batch of entries.
     pub fn wait_for_room(&self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let is_flush_due = self.state.read().mvcc.unflushed_bytes() >= FLUSH_BYTES;
@@ -102,7 +102,8 @@ impl Keeper {
             self.wake();
         }
 
-        // Apply measures the memory itself, since the keeper may be busy with a snapshot while it fills.
+        // Measure the memory here instead of relying on the keeper, which may be busy with a snapshot while memory
+        // fills up.
         let mut cannot_evict = self.backpressure.cannot_evict.lock();
         while !*cannot_evict && !self.has_room(&self.state.read()) {
             self.wake();
@@ -112,7 +113,8 @@ impl Keeper {
         }
     }
 
-    /// Whether apply need not wait for memory or for a flush. Replayed bytes do not count as unflushed.
+    /// Whether apply can continue without waiting for eviction or a flush. The changes that were replayed at the start
+    /// do not count towards the limit on unflushed bytes.
     pub fn has_room(&self, state: &State) -> bool {
         let mvcc = &state.mvcc;
         let allowance = if mvcc.flushed() < self.replayed.revision { self.replayed.unflushed_bytes } else { 0 };
@@ -126,7 +128,8 @@ impl Keeper {
         self.backpressure.snapshot_index.load(Relaxed)
     }
 
-    /// Tells the keeper of applied entries. That wakes it only from its rest, or for a compaction.
+    /// Tells the keeper that entries were applied. This wakes it only if it was resting, or if one of the entries was a
+    /// compaction.
     pub fn applied(&self, has_compacted: bool) {
         if self.backpressure.is_resting.swap(false, SeqCst) || has_compacted {
             self.wake();
@@ -149,8 +152,10 @@ impl Keeper {
         self.request(Request::Snapshot);
     }
 
-    /// Asks for a snapshot that a peer needs, without waiting for it. The keeper retries until it has made one: if
-    /// writes wait for that peer, no other snapshot becomes due.
+    /// Asks for a snapshot that a peer needs, without waiting for it.
+    ///
+    /// The keeper retries until it succeeds. It cannot rely on the next regular snapshot: if writes need that peer for
+    /// a quorum, the WAL stops growing, and no snapshot becomes due.
     pub fn want_snapshot(&self) {
         *self.backpressure.peer_needs_snapshot.lock() = true;
         self.wake();
@@ -166,7 +171,7 @@ impl Keeper {
         let _ = self.requests.send(Request::Scrub(audit));
     }
 
-    /// Lets the scrubber check one more small file, which does not change any more.
+    /// Adds a small file to the scrubber's checks. The file's current content must be final.
     pub fn guard(&self, path: &'static str) {
         if let Some(file) = SmallFile::remember(&self.disk, path) {
             let _ = self.requests.send(Request::Guard(file));
@@ -178,7 +183,7 @@ impl Keeper {
         self.request(|done| Request::Repair { name: name.to_owned(), done });
     }
 
-    /// Ends the thread after a last checkpoint, and returns its index; `None` if there is none.
+    /// Writes a last checkpoint, and ends the thread. Returns the checkpoint's index, or `None` if none was written.
     pub fn stop(&self) -> Option<u64> {
         let index = self.request(Request::Stop).flatten();
         if let Some(thread) = self.thread.lock().take() {

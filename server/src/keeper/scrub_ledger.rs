@@ -1,7 +1,9 @@
-//! Which files the scrubber has to read: those that are new or changed, and those whose last check is old.
+//! Decides which files the scrubber must read in a pass: files that are new or changed, and files whose last check is
+//! too old.
 //!
-//! A write by any program changes a file's stamp, so only damage below the file system waits for the period.
-//! A file that the member appends to changes all the time, so it is read again at a bounded rate.
+//! A write by any program changes a file's metadata, so the next pass checks the file. Damage below the file system
+//! leaves the metadata unchanged, and is found when the last check expires, within the scrub period. A file that the
+//! member appends to changes constantly, so it is read again only at a limited rate.
 
 use crate::limits::SCRUB_GROWING_BYTES_PER_SECOND;
 use std::collections::HashMap;
@@ -10,40 +12,41 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The properties of a file that any write to it changes.
+/// The metadata by which a change to a file is detected.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Stamp {
+struct Fingerprint {
     inode: u64,
     file_bytes: u64,
     changed_seconds: i64,
     changed_nanoseconds: i64,
-    /// The bytes that a check covers. They grow within a preallocated file.
+    /// The number of bytes that a check reads. In a preallocated file, this grows while `file_bytes` stays constant.
     covered_bytes: u64,
 }
 
 /// The last check of a file.
 #[derive(Clone, Copy)]
 struct Checked {
-    stamp: Stamp,
+    fingerprint: Fingerprint,
     at: Duration,
     /// When the next check is due if the file does not change.
     expires: Duration,
-    /// The bytes that a check would have covered in the last pass.
+    /// The file's `covered_bytes` in the previous pass, even if that pass skipped the check. It shows whether the file
+    /// is still growing.
     seen_bytes: u64,
 }
 
 impl Checked {
-    /// Whether this check still counts for a file that now has this `stamp`.
-    fn is_valid(&self, stamp: Stamp, now: Duration) -> bool {
+    /// Whether this check is still valid for a file that now has this `fingerprint`.
+    fn is_valid(&self, fingerprint: Fingerprint, now: Duration) -> bool {
         if now >= self.expires {
             return false;
         }
-        if stamp == self.stamp {
+        if fingerprint == self.fingerprint {
             return true;
         }
 
-        let is_growing = stamp.covered_bytes > self.seen_bytes;
-        let reread_after = Duration::from_secs(stamp.covered_bytes / SCRUB_GROWING_BYTES_PER_SECOND);
+        let is_growing = fingerprint.covered_bytes > self.seen_bytes;
+        let reread_after = Duration::from_secs(fingerprint.covered_bytes / SCRUB_GROWING_BYTES_PER_SECOND);
         is_growing && now < self.at + reread_after
     }
 }
@@ -55,7 +58,7 @@ pub(super) struct Ledger {
     period: Duration,
     /// The files of this pass.
     files: HashMap<PathBuf, Checked>,
-    /// The files of the last pass that this pass has not asked for yet.
+    /// The files of the previous pass for which this pass has not called [`Self::is_due`] yet.
     earlier: HashMap<PathBuf, Checked>,
 }
 
@@ -64,16 +67,17 @@ impl Ledger {
         Self { period, ..Self::default() }
     }
 
-    /// Forgets the files that the last pass has not asked for.
+    /// Starts a new pass. This forgets every file that the previous pass did not ask about, such as a deleted file.
     pub(super) fn begin_pass(&mut self) {
         self.earlier = std::mem::take(&mut self.files);
     }
 
-    /// Whether this pass must check `bytes` of a file. If so, the file counts as intact until [`Self::distrust`].
+    /// Whether this pass must check the file at `path`, of which `bytes` are in use. If so, the check is recorded as
+    /// passed in advance; call [`Self::distrust`] if it fails.
     pub(super) fn is_due(&mut self, path: PathBuf, bytes: u64, now: Duration) -> bool {
         // The check will report why the file cannot be reached.
         let Ok(file) = std::fs::metadata(&path) else { return true };
-        let stamp = Stamp {
+        let fingerprint = Fingerprint {
             inode: file.ino(),
             file_bytes: file.len(),
             changed_seconds: file.ctime(),
@@ -82,19 +86,19 @@ impl Ledger {
         };
 
         if let Some(last) = self.earlier.remove(&path)
-            && last.is_valid(stamp, now)
+            && last.is_valid(fingerprint, now)
         {
             self.files.insert(path, Checked { seen_bytes: bytes, ..last });
             return false;
         }
 
         let expires = now.saturating_add(self.validity(&path));
-        self.files.insert(path, Checked { stamp, at: now, expires, seen_bytes: bytes });
+        self.files.insert(path, Checked { fingerprint, at: now, expires, seen_bytes: bytes });
         true
     }
 
-    /// How long a check of this file counts: 50 to 90 % of the period, so that files of one age become due at different
-    /// times. The last tenth is left for reading them.
+    /// How long a check of this file stays valid: between 50% and 90% of the period, depending on the path's hash. So
+    /// files that were checked together become due at different times, and 10% of the period remains to read them.
     fn validity(&self, path: &Path) -> Duration {
         let share = 0.5 + (self.files.hasher().hash_one(path) % 400) as f64 / 1_000.0;
         self.period.mul_f64(share)

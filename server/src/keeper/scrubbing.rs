@@ -1,11 +1,12 @@
-//! The scrubber: reads all files again and again, at a bounded rate, so that damage is found while another file still
-//! has the data. A pass checks the small files, and those large ones that the ledger calls due.
+//! The scrubber keeps rereading all files at a limited rate, so that damage is found while another file still contains
+//! the data. Each pass checks all small files, and the large files that are due according to the [`Ledger`].
 //!
 //! A pass is a queue of short steps, each followed by a pause in proportion to the bytes that it has read. A step that
 //! has more to do, or waits for the WAL's thread, puts its continuation at the front of the queue.
 //!
-//! The scrubber runs on the keeper's thread, so no snapshot is replaced under it. The WAL is trimmed by another thread,
-//! which therefore decides whether a segment that failed its check is damaged or just gone.
+//! The scrubber runs on the keeper's thread, so no snapshot is replaced while it reads. But the WAL's thread may trim a
+//! segment at any time. So when a segment fails its check, the scrubber asks that thread whether the segment is damaged
+//! or was just trimmed.
 
 use super::scrub_ledger::Ledger;
 use super::worker::{POLL_INTERVAL, Worker};
@@ -30,11 +31,11 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::mpsc::{Receiver, TryRecvError};
 use std::time::Duration;
 
-/// Frames of the database that one step checks.
+/// The number of database frames that one step checks.
 const STEP_FRAMES: usize = 8;
 
 /// While apply waits for memory, the scrubber reads this many times more slowly.
-const PRESSED_SLOWDOWN: u32 = 4;
+const SHORT_MEMORY_SLOWDOWN: u32 = 4;
 
 /// The scrubber's progress.
 #[derive(Default)]
@@ -42,12 +43,12 @@ pub(super) struct Scrubber {
     /// The pause before the next step.
     pub(super) pause: Pause,
     pub(super) small_files: Vec<SmallFile>,
-    /// The member's folder as it was opened; `None` while the scrubber is off.
+    /// Identifies the member's folder at the time when scrubbing began; `None` while the scrubber is off.
     folder: Option<FolderId>,
     /// The rest of this pass.
     steps: VecDeque<Step>,
-    /// Whether a pass has ended.
-    has_passed: bool,
+    /// Whether at least one pass has been completed.
+    has_finished_pass: bool,
     ledger: Ledger,
 }
 
@@ -103,7 +104,8 @@ impl Worker {
             self.keeper.rewritten(&self.hooks, &damage, Ok(()));
         }
         for damage in audit.snapshots {
-            self.keeper.replace_by_snapshot(&self.hooks, damage, 0);
+            let any_index = 0;
+            self.keeper.replace_by_snapshot(&self.hooks, damage, any_index);
         }
     }
 
@@ -113,12 +115,13 @@ impl Worker {
             return Ok(());
         }
 
-        let is_pressed = self.hooks.state.read().mvcc.resident_bytes() > self.keeper.budget().ceiling();
-        // The first pass reads all that the member has, and later ones mostly what it has just written.
-        let speedup = if self.scrubber.has_passed && self.is_resting() { SCRUB_REST_SPEEDUP } else { 1 };
+        let is_memory_short = self.hooks.state.read().mvcc.resident_bytes() > self.keeper.budget().ceiling();
+        // An idle member scrubs faster, but only after the first pass. The first pass reads all files, while later
+        // passes read mostly the recently written ones.
+        let speedup = if self.scrubber.has_finished_pass && self.is_resting() { SCRUB_REST_SPEEDUP } else { 1 };
         let pause_after = |bytes: u64| {
             let time = Duration::from_secs_f64(bytes.max(SCRUB_STEP_BYTES_MIN) as f64 / SCRUB_BYTES_PER_SECOND as f64);
-            if is_pressed { time * PRESSED_SLOWDOWN } else { time / speedup }
+            if is_memory_short { time * SHORT_MEMORY_SLOWDOWN } else { time / speedup }
         };
 
         let pause = if !self.owns_folder() {
@@ -154,6 +157,7 @@ impl Worker {
         let mut planned = BTreeSet::new();
         let mut is_due = |name: String| {
             let path = self.hooks.disk.resolve(&join(SNAP_DIR, &name));
+            // Snapshot files never grow, so the ledger does not need their size.
             planned.insert(name) && ledger.is_due(path, 0, now)
         };
 
@@ -170,7 +174,7 @@ impl Worker {
     }
 
     fn plan_generations(&mut self, now: Duration) {
-        // The sizes are copied, so that the catalog is not locked while the ledger asks the disk.
+        // Copy the sizes, so that the catalog is not locked while the ledger reads file metadata from the disk.
         let Database { catalog, store } = &*self.hooks.database;
         let sizes: Vec<_> =
             catalog.read().generations().map(|generation| (generation.id(), generation.stored_bytes())).collect();
@@ -208,7 +212,7 @@ impl Worker {
             Step::Checkpoint => return Ok(self.scrub_checkpoint()),
             Step::Generation { id, first_frame } => return self.scrub_generation(id, first_frame),
             Step::End => {
-                self.scrubber.has_passed = true;
+                self.scrubber.has_finished_pass = true;
                 self.hooks.metrics.mechi.scrub_passes_total.inc();
             }
         }
@@ -230,7 +234,8 @@ impl Worker {
 
         self.keeper.restore_folder(disk::parent(&file.path));
         let written = file.rewrite(&self.hooks.disk);
-        // The rewritten identity has the first format.
+        // A rewrite stores the identity with the oldest format number, so set the number for the current feature level
+        // again.
         if file.path == identity::PATH
             && let Some(newest) = self.keeper.snapshots().last()
         {
@@ -240,7 +245,7 @@ impl Worker {
         self.keeper.rewritten(&self.hooks, &Damage { path: file.path.clone(), error }, written);
     }
 
-    /// Checks the database's checkpoint; returns its bytes.
+    /// Checks the database's checkpoint, and returns its size.
     fn scrub_checkpoint(&mut self) -> u64 {
         let Some((path, bytes)) = self.hooks.database.store.checkpoint_file() else { return 0 };
         let length = bytes.len() as u64;
@@ -248,7 +253,7 @@ impl Worker {
         length
     }
 
-    /// Checks some frames of a generation, unless a merge has replaced it; returns their bytes.
+    /// Checks the next few frames of a generation, unless a merge has replaced it. Returns the number of bytes read.
     fn scrub_generation(&mut self, id: u64, first_frame: usize) -> Result<u64, Fatal> {
         let database = self.hooks.database.clone();
         let catalog = database.catalog.read();
@@ -258,7 +263,8 @@ impl Worker {
         let mut bytes = 0;
         for frame in first_frame..end_frame {
             let Some(mut checked) = generation.check(&database.store, frame)? else { return Ok(bytes) };
-            // An open file stays readable after its deletion.
+            // A deleted file stays readable while it is open, so a successful read does not prove that the file still
+            // exists.
             if frame == 0 && checked.is_ok() && database.store.is_deleted(id) {
                 checked = Err(Fatal::EngineLost(format!("the file of generation {id} was deleted")));
             }
@@ -277,7 +283,8 @@ impl Worker {
     }
 
     fn ask_for_segments(&mut self) {
-        // The WAL's thread checks the file `vouched`. Reading it from the disk here saves that thread the wait.
+        // The WAL's thread is about to check the file `vouched`. Reload the file from the disk into the page cache
+        // here, so that the check sees the disk's content without blocking that thread.
         let disk = &self.hooks.disk;
         let path = join(WAL_DIR, VOUCHED);
         disk.uncache(&path);
@@ -298,7 +305,8 @@ impl Worker {
         }
     }
 
-    /// Reports any damage of the file `vouched`, and forgets that of segments which were trimmed meanwhile.
+    /// Reports any damage of the file `vouched`, and clears the recorded damage of segments that have been trimmed
+    /// since.
     fn update_wal_damage(&mut self, segments: &[SegmentCheck], vouched: Option<(Fatal, io::Result<()>)>) {
         let mut maybe_damaged: BTreeSet<_> = segments.iter().map(|check| join(WAL_DIR, &check.name())).collect();
         maybe_damaged.extend(self.scrubber.small_files.iter().map(|file| file.path.clone()));
@@ -313,7 +321,8 @@ impl Worker {
     }
 
     fn plan_segments(&mut self, segments: Vec<SegmentCheck>) {
-        // The newest segment ends up first, since its entries are the least likely to be in a snapshot.
+        // Each step goes to the front of the queue, so the newest segment is checked first. It matters most, because
+        // its entries are the least likely to be in a snapshot.
         for check in segments {
             let path = self.hooks.disk.resolve(&join(WAL_DIR, &check.name()));
             if self.scrubber.ledger.is_due(path, check.bytes_left(), self.hooks.now()) {
@@ -322,7 +331,7 @@ impl Worker {
         }
     }
 
-    /// Checks the next part of a segment; returns its bytes.
+    /// Checks the next part of a segment. Returns the number of bytes read.
     fn scrub_segment(&mut self, mut check: SegmentCheck) -> u64 {
         let path = join(WAL_DIR, &check.name());
         if self.keeper.awaits_snapshot(&path) {
@@ -376,7 +385,7 @@ impl Worker {
             }
         };
 
-        // The next start would not find the writes that this member acknowledged from here on.
+        // The member must stop, because its next start would not find any write that it acknowledges from now on.
         let fatal = disk::fatal("the data directory was moved or removed; if it was moved, move it back")(error);
         (self.hooks.fatal)(&fatal);
         false

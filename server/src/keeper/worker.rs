@@ -1,7 +1,8 @@
 //! The keeper's thread: takes requests, steps the core's keeper and the scrubber, and answers callers.
 //!
-//! Each turn takes at most one request, and does one step. A request for long work only records a goal, and its caller
-//! is released after the step that reaches it. So all callers that wait for a snapshot can share one.
+//! Each iteration handles at most one request, and does one step of work. A request for long work only records a goal,
+//! and its caller stays blocked until a step reaches that goal. So a single snapshot can satisfy all callers that wait
+//! for one.
 
 use super::backpressure::Backpressure;
 use super::host::Hooks;
@@ -24,10 +25,11 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
-/// How often a keeper that is not at rest checks for work when nothing wakes it.
+/// How often the keeper checks for work if nothing wakes it. A *resting* keeper, which has nothing left to do until
+/// more entries are applied, sleeps longer.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A call of the handle's method with the same name. A sender takes the response.
+/// A request from the handle's method of the same name. The `SyncSender`, if there is one, is for the response.
 pub(super) enum Request {
     Wake,
     Resize(MemoryBudget),
@@ -88,7 +90,7 @@ pub(super) struct Worker {
     pub(super) hooks: Hooks,
     pub(super) scrubber: Scrubber,
     backpressure: Arc<Backpressure>,
-    /// The most that sled's caches may hold.
+    /// The maximum total size of sled's caches.
     cache_bytes: u64,
     waiters: Vec<Waiter>,
     vouched_sync: VouchedSync,
@@ -119,7 +121,8 @@ impl Worker {
         }
 
         // Apply must not wait for a thread that has ended.
-        self.backpressure.notify(false);
+        let can_evict = false;
+        self.backpressure.notify(can_evict);
     }
 
     fn serve(&mut self, queue: &Receiver<Request>) -> Result<(), Fatal> {
@@ -163,14 +166,15 @@ impl Worker {
         [step.pause, scrub_pause].into_iter().flatten().fold(longest, Duration::min)
     }
 
-    /// Whether the last step has found the member at rest.
+    /// Whether the last step has found nothing left to do.
     pub(super) fn is_resting(&self) -> bool {
         self.backpressure.is_resting.load(Relaxed)
     }
 
     /// Tells apply whether the keeper rests, and returns whether the thread may sleep until apply wakes it.
     ///
-    /// The flag is set before the index is read. So either apply sees the flag, or this thread sees apply's entry.
+    /// The flag is set before the applied index is read. So if an entry is applied concurrently, either apply sees the
+    /// flag and wakes this thread, or this thread sees the new index and does not rest.
     fn announce_rest(&self, step: &Step) -> bool {
         self.backpressure.is_resting.store(step.rests_at.is_some(), SeqCst);
         step.rests_at.is_some_and(|index| index == self.hooks.state.read().applied_index)
@@ -185,6 +189,7 @@ impl Worker {
             }
             Request::Repair { name, done } => {
                 self.keeper.check_file(&self.hooks, &name);
+                // Index 0 is always reached, so this goal waits only for the repairs.
                 self.waiters.push(Waiter { goal: Goal::Snapshot(0), done });
             }
             Request::Sweep(done) => self.waiters.push(Waiter { goal: Goal::Sweep, done }),
@@ -222,12 +227,13 @@ impl Worker {
     fn release_waiters(&mut self, step: &Step) {
         let newest_snapshot = self.keeper.snapshot_index();
         for waiter in self.waiters.extract_if(.., |waiter| waiter.goal.is_settled(step, newest_snapshot)) {
-            // An error says that the caller has given up.
+            // Sending fails only if the caller no longer waits.
             let _ = waiter.done.send(());
         }
     }
 
-    /// Bounds how far the file `vouched` lags after a power cut, without an fsync on the path of a write.
+    /// Syncs the file `vouched` at intervals. The WAL's thread writes it without an fsync, to keep writes fast, so this
+    /// limits how outdated the file can be after a power cut.
     fn sync_vouched(&mut self) {
         let wal_syncs = self.hooks.wal.syncs();
         let now = self.hooks.now();
@@ -235,7 +241,7 @@ impl Worker {
         let has_changed = wal_syncs != self.vouched_sync.wal_syncs;
         if has_changed && now >= self.vouched_sync.at + VOUCHED_SYNC_INTERVAL {
             self.vouched_sync = VouchedSync { at: now, wal_syncs };
-            // After an error the file only lags further, and the scrubber reports it if it is damaged.
+            // An error only leaves the file more outdated. If the file is damaged, the scrubber reports that.
             let _ = self.hooks.disk.open(&join(WAL_DIR, VOUCHED)).and_then(|file| file.sync());
         }
     }
