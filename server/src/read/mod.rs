@@ -4,8 +4,8 @@
 //! a time, and its [`View`] keeps the revision readable in between. Evicted values are loaded outside the lock. All
 //! reads share one budget of bytes, and wait for each other when it is used up.
 //!
-//! A list takes its client's seat first, then bytes of the budget, then a turn at the store. Another order can
-//! deadlock.
+//! A list acquires three resources, always in this order, because any other order can deadlock: a *seat* (a slot in its
+//! client's fair queue), bytes from the budget, and a *turn* (one of the few permits to read from the store).
 
 mod view;
 mod page_cache;

@@ -1,4 +1,5 @@
-//! Caches the remaining totals of a paged list, so that the next page need not count again.
+//! Caches how many keys and bytes of a paged list remain after each page, so that the request for the next page does
+//! not have to count them again.
 
 use crate::limits::PAGES_MAX;
 use bytes::Bytes;
@@ -6,7 +7,8 @@ use mechi_core::mvcc::Totals;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 
-/// The remaining totals of the newest pages. An entry never becomes stale, since the keys at a revision never change.
+/// The remaining keys and bytes after each recently served page. An entry never becomes stale, because the keys at a
+/// revision never change.
 #[derive(Default)]
 pub(super) struct PageCounts {
     inner: Mutex<Inner>,
@@ -28,7 +30,7 @@ struct Inner {
 }
 
 impl PageCounts {
-    /// The remaining totals from `key` on at `revision`, if the page before was served here.
+    /// Returns the totals of the range that starts at `key`, if this member has recently served the previous page.
     pub(super) fn get(&self, revision: i64, key: &Bytes, range_end: &Bytes) -> Option<Totals> {
         let inner = self.inner.lock();
         if inner.left.is_empty() {
@@ -38,7 +40,7 @@ impl PageCounts {
         inner.left.get(&Page { revision, key: key.clone(), range_end: range_end.clone() }).copied()
     }
 
-    /// Caches the remaining totals from `key` on, and forgets the oldest page at the bound.
+    /// Caches the totals of the range that starts at `key`. If the cache is full, its oldest entry is dropped.
     pub(super) fn put(&self, revision: i64, key: Bytes, range_end: Bytes, left: Totals) {
         // The copy keeps the cache from holding on to the request's buffer.
         let page = Page { revision, key, range_end: Bytes::copy_from_slice(&range_end) };

@@ -4,7 +4,7 @@
 //! 2. A list in key order is read from the index slice by slice.
 //! 3. A list with filters or another order holds all its versions at once, under the budget of bytes.
 //!
-//! Each plan checks the permission and chooses the revision under one hold of the state's lock.
+//! Each plan checks the permission and chooses the revision without releasing the state's lock in between.
 
 use super::reader::{Reader, count_range, framed, scan_slice};
 use super::resources::{Reads, list_seat};
@@ -28,7 +28,7 @@ use std::sync::Arc;
 pub struct RangeReply {
     /// The store's current revision, for the header.
     pub revision: i64,
-    /// Keys in the range at the wanted revision, whatever the limit and the filters.
+    /// The number of keys in the range at the requested revision, regardless of the limit and the filters.
     pub count: i64,
     /// Whether the limit has left out keys.
     pub more: bool,
@@ -38,13 +38,13 @@ pub struct RangeReply {
 
 /// The key-values of a [`RangeReply`].
 pub enum Kvs {
-    /// Gathered: each is one `mvccpb.KeyValue` in wire form.
+    /// All key-values are loaded. Each is one `mvccpb.KeyValue` in wire form.
     Ready(Vec<Bytes>),
-    /// Too many to hold at once: read chunk by chunk at the pinned revision.
+    /// The key-values must still be read, chunk by chunk, at the pinned revision.
     Lazy(Reader),
 }
 
-/// A range that is pinned and counted.
+/// A range whose revision is pinned, and whose keys have been counted.
 struct List {
     range: KeyRange,
     view: View,
@@ -71,7 +71,8 @@ impl Reads {
             return Ok(reply);
         }
 
-        // This future is boxed, so that the far more frequent reads of one key have a small one.
+        // Box the large future of a list. It would otherwise enlarge the future of every single-key read, which is far
+        // more common.
         Box::pin(async { self.for_client(queues).list(caller, request).await }).await
     }
 
@@ -139,14 +140,17 @@ impl Reads {
             (state.mvcc.revision(), view, known_totals)
         };
 
+        let no_limit = u64::MAX;
+        let keys_only = false;
         let totals = match known_totals {
             Some(totals) => totals,
-            None => count_range(self, &view, &range, u64::MAX, false).await?,
+            None => count_range(self, &view, &range, no_limit, keys_only).await?,
         };
         Ok(List { range, view, revision, totals })
     }
 
-    /// Keys and bytes of the range, unless they must be found by walking the keys.
+    /// Returns the range's number of keys and bytes at revision `at`, or `None` if that would require scanning the
+    /// keys.
     fn known_totals(&self, mvcc: &Mvcc, range: &KeyRange, request: &RangeRequest, at: i64) -> Option<Totals> {
         if let Some(totals) = self.pages.get(at, &request.key, &request.range_end) {
             return Some(totals);
@@ -160,7 +164,8 @@ impl Reads {
         let wanted = limit(request).min(totals.keys);
         let more = totals.keys > wanted;
 
-        // The totals count whole records, so their bytes say nothing about a list of keys only.
+        // The totals include the values of the whole range. So they give the response's size only if it contains
+        // values, and the limit has left out no key.
         let has_values = !request.keys_only;
         let known_bytes = (has_values && !more).then_some(totals.framed_bytes);
         let has_next_page = more && !range.is_single();
@@ -200,7 +205,7 @@ impl Reads {
         let limit = limit(request);
         let by_value = request.sort_target() == SortTarget::Value;
 
-        // The items are held at once, and for a sort by value the values too.
+        // Reserve memory for all items at once. A sort by value also needs all values in memory.
         let value_bytes = if by_value { totals.framed_bytes } else { 0 };
         let seat = list_seat(self.queues.as_ref()).await;
         let budget = self.reserve(totals.keys * limits::ITEM_BYTES + value_bytes).await;
@@ -223,7 +228,8 @@ impl Reads {
         let keys_only = request.keys_only && !by_value;
         let reader = Reader::of_items(self.clone(), view, items, keys_only);
 
-        // Gathering takes its own seat and bytes, and could otherwise wait for these.
+        // Release the seat and the bytes first. `gather` acquires its own, and could otherwise wait forever for those
+        // held here.
         drop(seat);
         drop(budget);
         let kvs = self.gather(reader, None).await?;
@@ -249,7 +255,8 @@ impl Reads {
         Ok(items)
     }
 
-    /// Loads a short list at once. A long one is only measured, unless its `known_bytes` are given.
+    /// Loads a short list at once. For a long list, returns the reader together with the list's size, which is measured
+    /// unless `known_bytes` provides it.
     async fn gather(&self, reader: Reader, known_bytes: Option<u64>) -> Result<Kvs, Error> {
         let has_few_keys = reader.keys_left() <= SLICE_KEYS_MAX as u64;
         let may_be_short = has_few_keys && known_bytes.is_none_or(|bytes| bytes <= limits::READY_BYTES_MAX);
@@ -274,7 +281,7 @@ impl Reads {
     }
 }
 
-/// The most keys that the response may have.
+/// The maximum number of keys in the response.
 fn limit(request: &RangeRequest) -> u64 {
     if request.limit > 0 { request.limit as u64 } else { u64::MAX }
 }

@@ -1,7 +1,8 @@
 //! Reads a long list chunk by chunk.
 //!
-//! gRPC sends a message's length first. The index knows the length of every record, and the keys at a pinned revision
-//! never change. So a list is measured before any value is loaded, and its chunks add up to exactly that length.
+//! gRPC sends a message's length before its content, so the size of the whole list must be known before any value is
+//! loaded. The index provides it, because it knows the length of every record. The keys at a pinned revision never
+//! change, so the chunks add up to exactly that size.
 
 use super::resources::{Reads, blocking, list_seat};
 use super::view::View;
@@ -14,6 +15,9 @@ use mechi_core::types::KeyRange;
 use mechi_core::types::record::Record;
 use std::collections::VecDeque;
 use tokio::sync::OwnedSemaphorePermit;
+
+/// The lease id in a response with keys only, from which etcd omits the lease.
+const NO_LEASE: i64 = 0;
 
 /// Reads a long list chunk by chunk at its pinned revision, under the server's byte budget.
 pub struct Reader {
@@ -53,7 +57,7 @@ impl Reader {
         Self { reads, framed_bytes: 0, keys_only, view, source: Source::Items(items.into()) }
     }
 
-    /// Sets the length of the list. Every reader in a reply has one.
+    /// Sets the list's size in bytes. This must be done before the reader is put into a reply.
     pub(super) fn with_framed_bytes(self, framed_bytes: u64) -> Self {
         Self { framed_bytes, ..self }
     }
@@ -63,7 +67,7 @@ impl Reader {
         self.framed_bytes
     }
 
-    /// The mean bytes of a key-value, as long as none was read.
+    /// The mean size of a key-value. It is valid only before the first chunk is read.
     pub fn mean_bytes(&self) -> usize {
         (self.framed_bytes / self.keys_left().max(1)) as usize
     }
@@ -98,7 +102,8 @@ impl Reader {
         Ok(Some(Chunk { kvs, first, range, _budget: budget }))
     }
 
-    /// Makes the last chunk, which has one key-value, the next one again.
+    /// Undoes the last call of [`Reader::next`], so that the next call reads the key-value of `chunk` again. The chunk
+    /// must contain exactly one key-value.
     pub fn put_back(&mut self, chunk: Chunk) {
         assert_eq!(chunk.kvs.len(), 1, "a chunk remembers only its first version");
 
@@ -121,7 +126,8 @@ impl Reader {
         };
         self.view.touch()?;
 
-        // Keys that do not exist at this revision fill slices too, so even a short list may need several.
+        // A slice scans a fixed number of index entries, including keys that do not exist at this revision. So even a
+        // short list may need several slices.
         let count = self.keys_left() as usize;
         let mut items = Vec::with_capacity(count);
         while items.len() < count
@@ -161,7 +167,7 @@ impl Reader {
         }
 
         if self.keys_only {
-            return Ok(items.iter().map(|item| key_record(item, 0).to_bytes()).collect());
+            return Ok(items.iter().map(|item| key_record(item, NO_LEASE).to_bytes()).collect());
         }
         if items.iter().all(|item| item.resident) {
             let mut kvs = Vec::with_capacity(items.len());
@@ -175,7 +181,8 @@ impl Reader {
         let reads = self.reads.clone();
         let turn = self.reads.store_turn().await;
         blocking(move || {
-            // The turn lasts as long as the thread reads, even if the request is cancelled.
+            // The blocking thread holds the permit for the store until it has finished, even if the request is
+            // cancelled.
             let _turn = turn;
             Ok(reads.records(&items)?.iter().map(Record::to_bytes).collect())
         })
@@ -201,7 +208,8 @@ impl Source {
                 items.extend(rest.drain(..count));
             }
             Self::Index { rest, left } => {
-                // A slice may have no key that exists at this revision.
+                // Repeat until a key is found, because a slice may contain only keys that do not exist at this
+                // revision.
                 while items.is_empty() && *left > 0 {
                     let Some(range) = rest.take() else { break };
                     view.touch()?;
@@ -268,6 +276,6 @@ pub(super) fn framed(wire_len: u64) -> u64 {
 }
 
 fn response_bytes(item: &Item, keys_only: bool) -> u64 {
-    let wire_len = if keys_only { key_record(item, 0).wire().len() as u64 } else { u64::from(item.wire_len) };
+    let wire_len = if keys_only { key_record(item, NO_LEASE).wire().len() as u64 } else { u64::from(item.wire_len) };
     framed(wire_len)
 }

@@ -1,4 +1,5 @@
-//! The resources that all reads share: the budget of bytes, the turns at the store, and the cache of loaded values.
+//! The resources that all reads share: a memory budget, a limit on concurrent reads from the store, and the cache of
+//! loaded values.
 
 use super::page_cache::PageCounts;
 use super::view::Views;
@@ -32,13 +33,13 @@ pub struct Reads {
     budget_kib: u32,
     /// Bounds concurrent store reads: each one occupies a thread and memory in the store.
     store_reads: Arc<Semaphore>,
-    /// Loaded values are cached while fewer bytes are resident.
+    /// Loaded values are cached only while the records in memory take fewer bytes than this.
     cache_bytes: Arc<AtomicU64>,
-    /// In the clone that serves a list: whether even a short list is read chunk by chunk.
+    /// Whether even a short list is read chunk by chunk. It is set only in the clone that serves one request.
     pub(super) is_lazy: bool,
-    /// In the clone that serves a list: the queues of its client.
+    /// The fair queues of the requesting client. They are set only in the clone that serves one request.
     pub(super) queues: Option<Arc<Queues>>,
-    /// Stops the member when the store fails under a read.
+    /// Stops the member when the store fails during a read.
     fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
 }
 
@@ -67,7 +68,7 @@ impl Reads {
         }
     }
 
-    /// Caches the values that reads load, while less than `bytes` are resident.
+    /// Enables caching of loaded values, as long as the records in memory take less than `bytes`.
     #[must_use]
     pub fn caching_up_to(self, bytes: u64) -> Self {
         Self { cache_bytes: Arc::new(bytes.into()), ..self }
@@ -83,7 +84,8 @@ impl Reads {
         self.cache_bytes.store(bytes, Relaxed);
     }
 
-    /// Caches records that a read has loaded. Call it where the thread may block.
+    /// Caches records that a read has loaded. This takes the state's write lock, so call it only on a thread that may
+    /// block.
     pub fn admit(&self, records: Vec<(Revision, Record)>) {
         for batch in records.chunks(limits::STORE_LOAD_RECORDS) {
             if !self.has_cache_room() {
@@ -147,7 +149,8 @@ impl Reads {
 
     /// Loads and caches whole frames while the cache has room. Removes the revisions that it returns from `lacking`.
     ///
-    /// A list goes by key and the database by revision, so a list would otherwise read a frame once for each record.
+    /// A list is ordered by key, but the database stores records by revision. Without this, a list would read the same
+    /// frame again for each of its records.
     fn load_with_neighbours(&self, lacking: &mut BTreeSet<Revision>) -> Result<BTreeMap<Revision, Record>, Fatal> {
         let mut loaded = BTreeMap::new();
         while let Some(&first) = lacking.first()
@@ -170,12 +173,13 @@ impl Reads {
     }
 }
 
-/// Waits for the seat for one slice of a list. Take it before any of the byte budget: the other order can deadlock.
+/// Waits for a *seat*, a slot in the client's fair queue that allows reading one slice of a list. Take the seat before
+/// reserving memory, because the opposite order can deadlock.
 pub async fn list_seat(queues: Option<&Arc<Queues>>) -> Option<Seats<'_>> {
     Some(queues?.take(Class::List, 1).await)
 }
 
-/// Runs a store read where it may block.
+/// Runs a read of the store on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {

@@ -10,7 +10,7 @@ use mechi_proto::etcdserverpb::RangeRequest;
 use mechi_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use std::cmp::Ordering;
 
-/// Sorts by a field that the index has, which is any but the value.
+/// Sorts by key, version or revision. The index contains these fields, so no value has to be loaded.
 pub(super) fn by_metadata(request: &RangeRequest, items: &mut [Item]) {
     let order = request.sort_order();
     items.sort_by(|a, b| {
@@ -26,7 +26,8 @@ pub(super) fn by_metadata(request: &RangeRequest, items: &mut [Item]) {
     });
 }
 
-/// Loads the values, and sorts by them. For a request of keys only, the returned items hold their final records.
+/// Loads the values, and sorts by them. If the request asks for keys only, the values are then stripped from the
+/// returned items.
 pub(super) async fn by_value(reads: Reads, request: &RangeRequest, items: Vec<Item>) -> Result<Vec<Item>, Error> {
     let order = request.sort_order();
     let keys_only = request.keys_only;
@@ -51,7 +52,8 @@ fn value(record: &Record) -> &[u8] {
     record.fields().map(|fields| fields.value).unwrap_or_default()
 }
 
-/// Strips the value from an item. Unlike other responses with keys only, etcd's has the lease after a sort by value.
+/// Strips the value from an item, but keeps its lease. etcd normally omits the lease from a keys-only response, but
+/// includes it after a sort by value.
 fn key_with_lease(record: &Record, item: Item) -> Item {
     let lease = record.fields().map_or(0, |fields| fields.lease);
     let head = key_record(&item, lease);
