@@ -1,7 +1,8 @@
 //! Serves watches: one thread runs the core's [`WatchHub`] for all streams.
 //!
-//! Apply must not wait for watchers, and no watcher for another one's client. So other threads only leave notes in an
-//! inbox, or raise the applied revision, and wake the thread. The hub reads the changes from the state by itself.
+//! Apply must not wait for watchers, and a slow client must not delay the watchers of other clients. So other threads
+//! only put messages into an inbox or update the applied revision, and then wake the watch thread. The hub reads the
+//! changes directly from the state. A watcher that has received all changes so far is called *synced*.
 //!
 //! Both directions of a stream are bounded:
 //!
@@ -9,7 +10,7 @@
 //!   client has taken it. A stream without room gets nothing, and later catches up from the history.
 //! - **Requests** each take a permit. The thread returns the permits only while the stream has room for responses.
 //!
-//! This file has the handle, `stream` the client's end of a stream, and `worker` the thread.
+//! This file contains the handle. The client's end of a stream is in `stream.rs`, and the thread is in `worker.rs`.
 
 mod progress_filter;
 mod stream;
@@ -41,10 +42,10 @@ use stream::{Link, StreamInput};
 use tokio::sync::{mpsc, oneshot};
 use worker::Worker;
 
-/// Calls a function with the state's keys and users and the member's term, under the state's lock.
+/// Locks the state, and calls the given function with the keys, the users and the member's current term.
 pub type Source = Box<dyn Fn(&mut dyn FnMut(&Mvcc, &Auth, u64)) + Send>;
 
-/// The values that have left memory.
+/// Loads the values that were evicted from memory.
 pub type SharedValues = Arc<dyn Values + Send + Sync>;
 
 /// Sends responses, each into its reserved slot of a stream's channel.
@@ -67,7 +68,7 @@ pub struct Metrics {
     pub watchers: AtomicUsize,
     /// Watchers that catch up from history.
     pub slow_watchers: AtomicUsize,
-    /// Events sent to a stream and not taken by it.
+    /// Events that are queued in a stream, and that its client has not taken yet.
     pub pending_events: AtomicUsize,
     /// Events sent since the start, each counted once per watcher.
     pub events_sent: AtomicU64,
@@ -101,14 +102,14 @@ struct Inbox {
     /// New streams, each with the sender of its responses.
     opened: Vec<(Arc<Link>, mpsc::Sender<Queued>)>,
     requests: Vec<(StreamId, StreamInput)>,
-    /// Streams without room whose clients have taken a message.
+    /// Streams that were full, and whose clients have since taken a message.
     credited: Vec<Arc<Link>>,
-    /// Keys with the revision that a read of them has returned.
+    /// The keys of recent reads, each with the revision that was returned (see [`Watches::read`]).
     reads: Vec<(Bytes, i64)>,
     closed: Vec<StreamId>,
     /// Calls of [`Watches::lagging`].
     inspections: Vec<oneshot::Sender<Vec<LaggingWatcher>>>,
-    /// The result of the load of history that ran on another thread.
+    /// The historical values that a `watch-load` thread has finished reading.
     loaded: Option<Result<Load, Fatal>>,
 
     /// Whether the thread has been woken for its next round.
@@ -128,7 +129,8 @@ impl Shared {
 }
 
 impl Watches {
-    /// Starts the thread; `revision` is the state's, and `header` that of the responses.
+    /// Starts the thread. `revision` is the state's current revision, and `header` is the template for response
+    /// headers.
     ///
     /// Responses leave through `deliver`. `on_fatal` is called if the hub fails: the member must stop.
     pub fn spawn(
@@ -180,16 +182,17 @@ impl Watches {
             return;
         }
 
-        // Without streams the thread is woken only now and then, so that a write does not pay for it.
+        // While there are no streams, wake the thread only occasionally, so that most writes avoid the cost of a
+        // wake-up.
         if self.0.has_streams.load(SeqCst) || revision - self.dispatched() > IDLE_HUB_REVISIONS_MAX {
             self.wake();
         }
     }
 
-    /// Reports that a linearizable read of this one key has returned `revision`.
+    /// Reports that a linearizable read of the single key `key` has returned `revision`.
     ///
-    /// The reader may now wait until its watch of that folder has reached the revision, so the hub may send it a
-    /// progress notification.
+    /// A client that watches a folder such as `/a/` may read `/a` or `/a/` to learn the current revision, and then wait
+    /// for its watch to reach that revision. So the hub may respond to the read with a progress notification.
     pub fn read(&self, key: &[u8], revision: i64) {
         let key = prompting_key(key).unwrap_or(key);
         if !self.0.folders.may_have(key) {
@@ -203,7 +206,8 @@ impl Watches {
         }
     }
 
-    /// Lets the hub look at the state: it ends watches that are no longer permitted, and catches up for a sweep.
+    /// Wakes the hub, so that it ends watches that are no longer permitted, and dispatches the changes that a sweep
+    /// waits for.
     pub fn wake(&self) {
         self.0.notify(&mut self.0.inbox.lock());
     }
@@ -213,8 +217,8 @@ impl Watches {
         self.0.dispatched.load(SeqCst)
     }
 
-    /// Like [`Watches::dispatched`], and wakes a hub that lags: without streams, nothing else may do so for a long
-    /// time.
+    /// Like [`Watches::dispatched`], but also wakes the hub if it lags and has no streams. Such a hub might otherwise
+    /// not be woken for a long time.
     pub fn catch_up(&self) -> i64 {
         let dispatched = self.dispatched();
         if dispatched < self.0.advanced.load(SeqCst) && !self.0.has_streams.load(SeqCst) {

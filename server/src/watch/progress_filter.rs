@@ -1,11 +1,15 @@
-//! A Bloom filter of the keys whose read may prompt a progress notification, so that other reads do not wake the hub.
+//! A Bloom filter of the folders (key prefixes that end in `/`) that are watched with progress notifications.
+//!
+//! Reading the key of such a folder may trigger a progress notification. The filter lets all other reads avoid waking
+//! the watch thread.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The size of the filter, in words of 64 bits.
 const WORDS: usize = 1 << 10;
 
-/// One bit for each key. Bits of ended watches stay until [`FolderFilter::clear`]; a false hit only wakes the hub.
+/// The filter sets one bit for each key. The bit stays set after the watch has ended, until [`FolderFilter::clear`].
+/// That is harmless, because a false positive only wakes the watch thread.
 #[derive(Debug)]
 pub(super) struct FolderFilter([AtomicU64; WORDS]);
 

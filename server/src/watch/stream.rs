@@ -1,4 +1,7 @@
-//! The client's end of a watch stream: its requests, its responses, and the credit that flows back to the hub.
+//! The client's end of a watch stream.
+//!
+//! Each response has a *cost* in bytes, which counts against the stream's limit until the client has taken the
+//! response. The cost then returns to the hub as *credit*, which allows it to send more.
 
 use super::Shared;
 use crate::admission::response_budget::{Charge, Outbox};
@@ -31,7 +34,7 @@ pub type Queued = Box<WatchMessage>;
 pub struct WatchMessage {
     /// The pieces, in order, to be concatenated; events are shared between watchers.
     pub pieces: Vec<Bytes>,
-    /// Returns the cost of the message when it is dropped.
+    /// A guard that credits the message's cost to the stream when it is dropped.
     pub taken: Option<Taken>,
 }
 
@@ -42,7 +45,7 @@ impl From<Vec<Bytes>> for WatchMessage {
     }
 }
 
-/// The cost of a message, which its stream and its connection get back when this is dropped.
+/// A guard for the cost of a message. Dropping it credits the cost to the stream and to its connection.
 #[derive(Debug)]
 pub struct Taken {
     pub(super) link: Arc<Link>,
@@ -56,8 +59,8 @@ impl Drop for Taken {
     fn drop(&mut self) {
         self.shared.metrics.pending_events.fetch_sub(self.events, Relaxed);
 
-        // This side adds the credit first, and then reads the flag. The thread sets the flag first, and then collects
-        // the credit. So at least one side sees the change of the other, and no wake-up is lost.
+        // We add the credit first, and then read `awaits_credit`. The watch thread sets `awaits_credit` first, and then
+        // collects the credit. So at least one side sees the other's change, and no wake-up is lost.
         self.link.credit.fetch_add(self.cost, SeqCst);
         if self.link.awaits_credit.swap(false, SeqCst) {
             let mut inbox = self.shared.inbox.lock();
@@ -76,7 +79,7 @@ pub(super) struct Link {
 
     /// One permit for each further request that the client may send.
     pub(super) request_room: Semaphore,
-    /// Never has a permit, and is closed when the stream ends.
+    /// Signals the end of the stream. The semaphore never has a permit, so acquiring it waits until it is closed.
     ended: Semaphore,
 
     /// The cost of the messages that the client has taken, and that the hub does not know of yet.
@@ -114,7 +117,8 @@ pub(super) enum StreamInput {
 }
 
 impl StreamInput {
-    /// If this creates a watcher with progress notifications, the key whose read prompts one.
+    /// If this input creates a watcher on a folder with progress notifications, returns the key that a client can read
+    /// to trigger such a notification.
     pub(super) fn prompting_key(&self) -> Option<&[u8]> {
         let Self::Request(request) = self else { return None };
         match &request.request_union {
@@ -164,7 +168,7 @@ impl Requests {
         self.enqueue(StreamInput::Caller(caller)).await
     }
 
-    /// Answers a refused create request, in its place among the others.
+    /// Queues the refusal of a create request, so that it is answered in order with the stream's other requests.
     pub async fn refuse(&self, reason: String) -> Result<(), Stopped> {
         self.enqueue(StreamInput::Refuse(reason)).await
     }

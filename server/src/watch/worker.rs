@@ -32,8 +32,8 @@ pub(super) struct Worker {
 struct OpenStream {
     link: Arc<Link>,
     responses: mpsc::Sender<Queued>,
-    /// The permits of handled requests. The client gets them back when the stream has room for responses, so a client
-    /// that does not read cannot cause more of them.
+    /// The number of permits of requests that were already handled. They are returned only when the stream has room for
+    /// responses, so a client that does not read cannot keep sending requests.
     held_permits: usize,
 }
 
@@ -90,7 +90,8 @@ impl Worker {
         }
     }
 
-    /// Takes the inbox. If that has nothing new and the hub has no work, it first waits for either.
+    /// Takes the inbox's content. If the inbox is empty and the hub has no work, first waits until the thread is woken
+    /// or the hub's next timer is due.
     fn take_inbox(&self, now: MonoMillis) -> Inbox {
         let mut inbox = self.shared.inbox.lock();
         if !inbox.has_news && !self.hub.has_work() {
@@ -131,8 +132,8 @@ impl Worker {
             self.collect_idle_credit();
         }
 
-        // The flag is set before the revision is read. `Watches::advance` does the reverse, so either it sees the
-        // streams and wakes this thread, or its revision is read here.
+        // Set `has_streams` before reading the revision. `Watches::advance` stores the revision before it reads
+        // `has_streams`. So either it sees the streams and wakes this thread, or this thread sees its revision.
         self.shared.has_streams.store(!self.streams.is_empty(), SeqCst);
         self.hub.feed(Input::Advance(self.shared.advanced.load(SeqCst)));
 
@@ -180,7 +181,8 @@ impl Worker {
         watchers
     }
 
-    /// Passes the stream's credit to the hub. If it still has no room, the next taken message must wake this thread.
+    /// Passes the stream's *credit*, the cost of the messages that its client has taken, to the hub. If the stream is
+    /// still full, arranges for this thread to be woken when the client takes the next message.
     fn exchange_credit(&mut self, link: &Link) {
         self.collect_credit(link);
 
@@ -200,7 +202,8 @@ impl Worker {
 
     /// Collects the credit of the streams that have room.
     ///
-    /// Such a stream does not wake the thread, so its last messages would otherwise count until it gets the next one.
+    /// Such a stream does not wake this thread when its client takes a message. Without this step, those messages would
+    /// count against the hub's total until the stream is sent another message.
     fn collect_idle_credit(&mut self) {
         for OpenStream { link, .. } in self.streams.values() {
             if link.credit.load(Relaxed) > 0 && self.hub.has_room(link.stream) {
@@ -263,8 +266,9 @@ impl Worker {
 
     /// Makes a message that counts against its stream and its connection until it is dropped.
     ///
-    /// Each stream copies the small events, and all share the large ones. So a large one must count only once against
-    /// the budget of unsent bytes. `shared_pieces` has those of this round, by their address.
+    /// Small events are copied for each stream, but large events are shared between streams, and must count only once
+    /// against the budget of unsent bytes. `shared_pieces` contains the large events that were already counted in this
+    /// round, by memory address.
     fn charge(
         &self,
         link: &Arc<Link>,
@@ -288,7 +292,8 @@ impl Worker {
 
     /// Reads values from the store for the hub.
     ///
-    /// Values for synced watchers are read at once. History is read on another thread, so that they do not wait for it.
+    /// The values for watchers that are up to date are read on this thread. History for lagging watchers is read on
+    /// another thread, so that it does not delay the others.
     fn load(&mut self, load: Load) -> Result<(), Fatal> {
         if !load.is_history {
             self.hub.feed(Input::Loaded(load.run(&*self.values)?));
