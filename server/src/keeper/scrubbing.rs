@@ -95,10 +95,13 @@ impl Worker {
     /// Switches the scrubber on, and reports the damage that the start has found.
     pub(super) fn begin_scrubbing(&mut self, audit: Audit) {
         self.scrubber.small_files.extend(audit.small_files);
-        self.scrubber.folder = self.member_folder().ok();
-        if self.scrubber.folder.is_some() {
-            self.scrubber.pause.begin(self.hooks.now(), SCRUB_PAUSE);
+
+        // The member must not run without knowing its folder: it would notice neither damage nor a move of the folder.
+        match self.member_folder().map_err(disk::fatal("stat the member's directory")) {
+            Ok(folder) => self.scrubber.folder = Some(folder),
+            Err(error) => return (self.hooks.fatal)(&error),
         }
+        self.scrubber.pause.begin(self.hooks.now(), SCRUB_PAUSE);
 
         for damage in audit.repaired {
             self.keeper.rewritten(&self.hooks, &damage, Ok(()));

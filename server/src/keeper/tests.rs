@@ -469,3 +469,17 @@ fn the_older_snapshot_goes_before_a_third_is_written_if_the_log_behind_it_is_lon
     }
     assert_eq!(kept.ends.made()[1], (2, 2), "the log is trimmed up to the second snapshot before the third exists");
 }
+
+#[test]
+fn an_unreachable_folder_does_not_silently_turn_the_scrubber_off() {
+    let kept = Kept::new(1 << 20, NEVER);
+    let member = kept.dir.path().join("member");
+    std::os::unix::fs::symlink(&member, &member).unwrap();
+
+    // Requests are handled in order, so the stop waits for the start of the scrubber.
+    kept.keeper.scrub(Audit::default());
+    kept.keeper.stop();
+
+    let fatal = kept.ends.fatal.lock().take().unwrap_or_default();
+    assert!(fatal.starts_with("stat the member's directory"), "{fatal}");
+}
