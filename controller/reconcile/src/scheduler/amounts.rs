@@ -6,11 +6,11 @@ use serde::Deserialize as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// In the score of a node, a pod without a CPU request counts with so many thousandths of a core, as in Kubernetes.
-/// Otherwise all such pods would go to the same node.
+/// When nodes are scored, a pod without a CPU request is assumed to use this many thousandths of a core, as in
+/// Kubernetes. Otherwise all such pods would go to the same node.
 const DEFAULT_CPU_WEIGHT: i64 = 100;
 
-/// In the score of a node, a pod without a memory request counts with so many bytes.
+/// When nodes are scored, a pod without a memory request is assumed to use this many bytes.
 const DEFAULT_MEMORY_WEIGHT: i64 = 200 << 20;
 
 /// An amount of each resource.
@@ -81,7 +81,7 @@ impl Amounts {
         after_init.max_each(&init_peak)
     }
 
-    /// The CPU and memory with which a pod counts in a node's score.
+    /// The CPU and memory that a pod is assumed to use when nodes are scored: its requests, or else the defaults.
     pub fn weight(&self) -> (i64, i64) {
         let cpu = if self.cpu == 0 { DEFAULT_CPU_WEIGHT } else { self.cpu };
         let memory = if self.memory == 0 { DEFAULT_MEMORY_WEIGHT } else { self.memory };
@@ -131,7 +131,7 @@ impl Amounts {
         Arc::make_mut(self.others.get_or_insert_default()).insert(name, amount);
     }
 
-    /// The names of the resources of which `needed` is more than this amount. Requests of 0 always fit.
+    /// The names of the resources for which `needed` exceeds the amount in `self`. Requests of 0 always fit.
     pub fn lacks(&self, needed: &Self) -> Vec<String> {
         let mut lacking = Vec::new();
         let mut compare = |name: &str, available: i64, requested: i64| {
@@ -150,7 +150,8 @@ impl Amounts {
     }
 }
 
-/// Reads a list of resources at a path within a field that [`PodSpec`] lacks. It is empty if it cannot be parsed.
+/// Reads a list of resources from a field that [`PodSpec`] keeps as raw JSON. `path` leads into the field, and is empty
+/// for the field itself. A list that cannot be parsed is returned empty.
 fn read_resources(spec: &PodSpec, field: &str, path: &str) -> Resources {
     let list = spec.extra.get(field).and_then(|value| Resources::deserialize(value.at(path)).ok());
     list.unwrap_or_default()

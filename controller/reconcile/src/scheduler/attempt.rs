@@ -49,7 +49,7 @@ struct Attempt<'a> {
 struct Filtered {
     /// The nodes on which the pod can run, including those with a transaction in flight.
     feasible: Vec<NodeIndex>,
-    /// How many nodes have room for the pod, but fail each of its further constraints.
+    /// For each obstacle, the number of nodes that have room for the pod but are ruled out by that obstacle.
     obstacles: BTreeMap<Obstacle, usize>,
 }
 
@@ -59,10 +59,11 @@ impl Attempt<'_> {
         let profile = Profile::of(self.pending.key.namespace(), pod);
         let volumes = match check_prerequisites(self.cache, pod, &profile) {
             Ok(volumes) => volumes,
-            Err(wait) => return self.wait_on_all_nodes(&wait),
+            Err(wait) => return self.mark_unschedulable_everywhere(&wait),
         };
 
-        // A pod whose constraints span nodes must know the result of every earlier bind.
+        // A constraint that spans nodes, such as an anti-affinity in a zone, can be checked only once the results of
+        // all earlier binds are known.
         let spans_nodes = spans_nodes(pod, &profile, &volumes);
         if spans_nodes && !self.scheduler.in_flight_by_node.is_empty() {
             return self.postpone();
@@ -101,8 +102,8 @@ impl Attempt<'_> {
         let points = preferences::points(self.cache, &self.pending.pod, profile, &nodes);
         let table = &self.cache.table;
 
-        // A pod without preferences takes the best idle node. One with preferences waits for its best node, since the
-        // timing of responses must not decide its place.
+        // A node is idle if no transaction is in flight to it. A pod without preferences takes the best idle node. A
+        // pod with preferences waits for its best node, so that the timing of responses cannot override them.
         if points.is_empty() {
             nodes.retain(|&node| table.is_idle(node));
         }
@@ -128,14 +129,15 @@ impl Attempt<'_> {
             }
             let limits = format!("{TXN_OPERATIONS_MAX} operations and {TXN_BYTES_MAX} bytes");
             let cause = format!("the pod and its claims exceed a transaction of {limits}");
-            return self.wait_on_all_nodes(&Wait::from(cause));
+            return self.mark_unschedulable_everywhere(&Wait::from(cause));
         }
 
         self.batch.add_placement(self.cache, pending.id(), node, write);
         self.batch.spans_nodes |= spans_nodes;
         self.cache.assume(&pending.id(), pending.priority(), node, Arc::new(profile));
         if !volumes.are_ready() {
-            // Later pods of the batch would count on this one as if it were bound.
+            // The pod is only nominated, but the cache now treats it as bound. End the batch, so that no other pod in
+            // it relies on this pod being there.
             return Break(());
         }
 
@@ -144,7 +146,7 @@ impl Attempt<'_> {
         Continue(())
     }
 
-    /// Begins a preemption for a pod that fits nowhere, or says why none helps.
+    /// Begins a preemption for a pod that fits nowhere, or records why preemption would not help.
     fn try_preemption(
         self,
         profile: &Profile,
@@ -180,12 +182,13 @@ impl Attempt<'_> {
     }
 
     /// Marks the pod as unschedulable for a cause that does not depend on the node.
-    fn wait_on_all_nodes(self, wait: &Wait) -> ControlFlow<()> {
+    fn mark_unschedulable_everywhere(self, wait: &Wait) -> ControlFlow<()> {
         let message = message_for_all_nodes(self.cache, &wait.cause);
         self.mark_unschedulable(message, filter::STORAGE, wait.nomination)
     }
 
-    /// Writes to the pod's status why it waits, and sets it aside until one of the helpful changes.
+    /// Writes to the pod's status why it waits, and sets it aside until a change of a kind in the bit set
+    /// `helpful_changes` happens.
     fn mark_unschedulable(self, message: String, helpful_changes: u8, nomination: Nomination) -> ControlFlow<()> {
         let pending = self.pending;
         let condition = unschedulable(message);
@@ -206,7 +209,7 @@ impl Attempt<'_> {
         Continue(())
     }
 
-    /// Ends the batch, and makes the pod the first of a later one.
+    /// Ends the batch, and returns the pod to the active queue for a later batch.
     fn postpone(self) -> ControlFlow<()> {
         self.scheduler.queues.requeue(&self.pending.key);
         Break(())

@@ -12,12 +12,12 @@ use mechi_model::limits::TXN_OPERATIONS_MAX;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// The guards that a batch may get beside those of one more pod: the allocation key of that pod's node, one key that
-/// counts binds, and the fence.
+/// The guards to leave room for when a pod is added: one for the allocation key of the pod's node, and the two that
+/// [`Batch::seal`] adds.
 const RESERVED_GUARDS: usize = 3;
 
-/// The writes that a batch may get beside those of one more pod: the allocation key of that pod's node, and the two
-/// keys that count binds.
+/// The writes to leave room for when a pod is added: the allocation key of the pod's node, `ALL_BINDS` and
+/// `SPANNING_BINDS`.
 const RESERVED_WRITES: usize = 3;
 
 /// A transaction, and what the scheduler has to do when its result is known.
@@ -30,9 +30,10 @@ pub(super) struct Batch {
     /// The pods that it binds, followed by at most one that it only nominates.
     pub(super) pods: Vec<PodId>,
     pub(super) bound_count: usize,
-    /// The nodes of those pods, with the allocation versions that the transaction compares.
+    /// The nodes of `pods`, each with the expected version of its allocation key. Every bind to a node compares and
+    /// rewrites this key, so the store refuses a bind that was planned without knowing of an earlier one.
     pub(super) node_versions: BTreeMap<String, i64>,
-    /// Whether the hard constraints of any of those pods span nodes.
+    /// Whether any pod in `pods` has a hard constraint that depends on other nodes, such as an anti-affinity in a zone.
     pub(super) spans_nodes: bool,
     /// The unschedulable pods whose conditions it writes.
     pub(super) unschedulable: Vec<ObjectKey>,
@@ -62,7 +63,7 @@ impl Batch {
         &self.pods[..self.bound_count]
     }
 
-    /// Whether the transaction can take another pod's part, and then still all that [`Batch::seal`] adds.
+    /// Whether the guards and writes of another pod fit, leaving room for those that [`Batch::seal`] adds.
     pub(super) fn has_room_for(&self, part: &Txn) -> bool {
         let guard_count = self.txn.guards().len() + part.guards().len() + RESERVED_GUARDS;
         let write_count = self.txn.writes().len() + part.writes().len() + self.node_versions.len() + RESERVED_WRITES;
@@ -87,7 +88,8 @@ impl Batch {
         self.unschedulable.push(key);
     }
 
-    /// Completes the transaction with the leader's fence, the lock of binds, and the writes of the allocation keys.
+    /// Completes the transaction: guards it with the leader's fencing token, orders it against other binds, and
+    /// rewrites the allocation keys. For the ordering, `ALL_BINDS` and `SPANNING_BINDS` act as a readers-writer lock.
     pub(super) fn seal(&mut self, cache: &SchedulerCache) {
         let mut txn = std::mem::take(&mut self.txn).fenced(COMPONENT, self.token);
 
@@ -102,7 +104,8 @@ impl Batch {
             };
         }
 
-        // Guards use only the key's version. The value tells the auditor who has bound, and from which revision.
+        // Guards use only the key's version. The value tells the auditor which leader made the bind, and which revision
+        // its cache had reached.
         let stamp = json!({"component": COMPONENT, "token": self.token, "at": cache.at()}).to_string();
         for node in self.node_versions.keys() {
             txn = txn.put(keys::alloc(node), stamp.clone());

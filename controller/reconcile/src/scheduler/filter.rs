@@ -1,8 +1,8 @@
 //! Filters nodes by taints, selectors and affinity, and describes why a pod does not fit.
 //!
-//! A node is ruled out by a [`Reason`] that lies in the node itself, or else by an obstacle that lies in the pod's
-//! volumes or in other pods. Each of them names the *kinds of changes* that can remove it, as a set of bits. An
-//! unschedulable pod waits for one of those, so that it is not tried again after every change.
+//! A node is ruled out either by a [`Reason`], which concerns the node itself, or by an *obstacle*, which concerns the
+//! pod's volumes or other pods. Each reason and obstacle names the *kinds of changes* that can remove it, as a bit set.
+//! An unschedulable pod waits for such a change, instead of being tried again after every change.
 
 pub(super) use mechi_model::types::placement::{
     matches_node, matches_selector, matches_term, pinned_node, untolerated,
@@ -66,7 +66,7 @@ impl std::fmt::Display for Reason {
     }
 }
 
-/// Why a pod cannot be bound to a node against which there is no [`Reason`]: its volumes, or where other pods are.
+/// Why a pod's volumes, or the placement of other pods, keep it off a node that no [`Reason`] rules out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Obstacle {
     VolumeAffinity,
@@ -167,7 +167,7 @@ pub fn sentence(nodes: usize, reasons: &BTreeMap<Reason, usize>) -> String {
     sentence_with(nodes, reasons, &BTreeMap::new())
 }
 
-/// As [`sentence`], with the obstacles of the other nodes.
+/// Like [`sentence`], but also lists the number of nodes that each obstacle rules out.
 pub(super) fn sentence_with(
     nodes: usize,
     reasons: &BTreeMap<Reason, usize>,

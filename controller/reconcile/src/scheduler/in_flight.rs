@@ -1,4 +1,4 @@
-//! Follows the scheduler's transactions from their sending to their end.
+//! Tracks each of the scheduler's transactions from when it is sent until the cache shows its result.
 //!
 //! ```text
 //! sent ─▶ answered: committed, refused or failed ─▶ finished: the cache has reached the response's revision
@@ -9,8 +9,9 @@
 //! Until a transaction is finished, its pods are assumed to be on their nodes, and stay out of the queues. Then the
 //! cache alone says what happened: a pod that it still shows as pending is queued again.
 //!
-//! A node's allocation version is unknown from the sending on, which keeps other pods off the node. A committed bind
-//! makes it known again at once. In every other case it is read from the cache when the transaction is finished.
+//! Every bind compares and increments its node's *allocation version*. Once a transaction is sent, that version is
+//! unknown, which keeps other pods off the node. If the bind commits, the new version is known at once. In every other
+//! case it is read from the cache when the transaction is finished.
 
 use super::batch::{Batch, Purpose};
 use super::cache::SchedulerCache;
@@ -30,7 +31,7 @@ pub(super) struct InFlight {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Response {
     is_committed: bool,
-    /// The revision from which on the cache shows the result.
+    /// The cache shows the result once it has reached this revision.
     visible_at: Revision,
 }
 
@@ -110,14 +111,14 @@ impl Scheduler {
         match batch.purpose {
             Purpose::Binds => {
                 self.counters.bound += batch.bound_count as u64;
-                // The transaction has found the compared version and incremented it, so the new one is known.
+                // The guard held and the write incremented the version, so the new version is known.
                 for (name, version) in &batch.node_versions {
                     if let Some(node) = cache.table.index_of(name) {
                         cache.table.set_version(node, Some(version + 1));
                     }
                 }
             }
-            // The node stays closed until the cache shows the victims and the nomination.
+            // The version stays unknown, so the node gets no pods until the cache shows the victims and the nomination.
             Purpose::Preemption { victim_count } => {
                 self.counters.preempting += 1;
                 self.counters.preempted += victim_count as u64;
@@ -149,7 +150,8 @@ impl Scheduler {
     fn finish(&mut self, cache: &mut SchedulerCache, batch: &Batch, is_committed: bool, now: Now) {
         let has_preempted = is_committed && batch.purpose != Purpose::Binds;
         for pod in &batch.pods {
-            // A pod that the cache shows as bound is not assumed any more. So this one was not bound.
+            // The cache stops assuming a pod when it sees the bind. If the pod is still assumed, it was not bound, and
+            // its room becomes free.
             if cache.forget(pod) {
                 self.queues.changed(filter::ROOM, now.ms);
             }
@@ -214,7 +216,7 @@ impl Scheduler {
             }
         }
 
-        // A version from the cache may be old, which costs only a refusal.
+        // The cache's version may be stale. That is safe, because the store then refuses the next bind.
         let busy_nodes = std::mem::take(&mut self.in_flight_by_node).into_keys();
         let lagging_nodes = std::mem::take(&mut self.version_valid_from).into_keys();
         for node in busy_nodes.chain(lagging_nodes) {
@@ -222,7 +224,7 @@ impl Scheduler {
         }
     }
 
-    /// Whether the queues know this pod, and not another one of its name.
+    /// Whether the queues know this pod, rather than a different pod with the same name.
     fn is_queued(&self, pod: &PodId) -> bool {
         self.queues.get(&pod.key).is_some_and(|waiting| waiting.created == pod.created)
     }

@@ -22,8 +22,9 @@
 //! allocation key, the second bind finds the predicted version without knowing of the change.
 //!
 //! A hard constraint that spans nodes, such as an anti-affinity in a zone, depends on the binds to all nodes. Two keys
-//! order these like a readers-writer lock. A transaction with such a pod compares the key that all binds rewrite, so it
-//! knows every earlier bind. Any other transaction compares the key that only the former rewrite, so it knows every
+//! order the binds like a readers-writer lock: every bind rewrites `ALL_BINDS`, and the bind of a pod with such a
+//! constraint also rewrites `SPANNING_BINDS`. A transaction with such a pod compares `ALL_BINDS`, so it fails if the
+//! scheduler has missed any bind. Other transactions compare `SPANNING_BINDS`, so they fail if it has missed a new
 //! anti-affinity. To avoid refusals, a transaction with such a pod is the only one in flight.
 
 // What the scheduler knows.
@@ -233,8 +234,8 @@ impl Scheduler {
 
     /// Returns the transaction that preempts the victims; `None` if anything has changed since they were selected.
     ///
-    /// `read` has the current state of those [`Scheduler::victims`] that exist, in any order. It is empty if the store
-    /// did not answer. `token` is the leader's fencing token.
+    /// `read` contains the current state of the [`Scheduler::victims`] that still exist, in any order. It is empty if
+    /// the store did not answer. `token` is the leader's fencing token.
     pub fn preempt(
         &mut self,
         cache: &mut SchedulerCache,
@@ -262,7 +263,7 @@ impl Scheduler {
                 batch.events.push(pending.failure_event(&preemption.condition));
                 batch.events.extend(victim_events);
             }
-            // The backoff gives the cache time to catch up.
+            // With no kind of change to wait for (0), the pod only backs off, which gives the cache time to catch up.
             Err(Abandoned::Stale) => self.queues.mark_unschedulable(&pending.key, 0, now.ms),
             Err(Abandoned::TooLarge) => {
                 let message = format!("{} preemption: no transaction is large enough.", preemption.condition.message);
@@ -287,7 +288,8 @@ impl Scheduler {
         std::mem::take(&mut self.events)
     }
 
-    /// The pods with a transaction in flight, and the one whose victims are being read, each with its creation.
+    /// The pods with a transaction in flight, and the pod whose victims are being read, each with its creation
+    /// revision.
     pub fn in_flight(&self) -> impl Iterator<Item = (&ObjectKey, Revision)> {
         let sent = self.in_flight.values().flat_map(|in_flight| &in_flight.batch.pods);
         let preempting = self.preemption.iter().map(|preemption| &preemption.pod);

@@ -10,7 +10,7 @@ use mechi_model::types::meta::{Condition, set_condition};
 use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::Resource as _;
 
-/// Names one pod. The creation revision tells it from other pods that have had its name.
+/// Identifies a pod. The creation revision distinguishes it from other pods that have had the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PodId {
     pub(super) key: ObjectKey,
@@ -49,12 +49,13 @@ impl PendingPod {
         self.pod.spec.priority.unwrap_or(0)
     }
 
-    /// Decides between equally good nodes. It differs between pods, so they do not all choose the same one.
+    /// The seed that breaks ties between equally good nodes. It differs between pods, so that they choose different
+    /// nodes.
     pub(super) fn seed(&self) -> u64 {
         self.stored.created as u64
     }
 
-    /// The pod's part of a bind.
+    /// The guarded write of the pod that binds it to `node`.
     pub(super) fn bind(&self, node: &str, now: Now) -> Txn {
         let scheduled =
             Condition { r#type: "PodScheduled".to_owned(), status: "True".to_owned(), ..Default::default() };

@@ -1,8 +1,8 @@
 //! Scores the feasible nodes by a pod's soft constraints, and by where the other replicas of its owner are.
 //!
 //! Each preference computes a raw score for each node, where more is better. The worst node then gets 0 points, and the
-//! best one the preference's full weight. The weights are those of Kubernetes' plugins, beside 200 points for a node's
-//! free resources.
+//! best one the preference's full weight. The weights are those of Kubernetes' plugins. For comparison, a node's free
+//! resources earn it up to 200 points.
 
 use super::cache::{ByNode, SchedulerCache};
 use super::profile::{Effect, Profile};
@@ -22,7 +22,7 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 /// The points of each of these nodes; empty if no preference tells them apart.
 pub(super) fn points(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, nodes: &[NodeIndex]) -> Vec<i64> {
     let mut points = Vec::new();
-    // A pod of a DaemonSet has one node, and must not cost a survey of all.
+    // With one node there is nothing to rank. Returning early spares each DaemonSet pod a scan of all nodes.
     if nodes.len() < 2 {
         return points;
     }
@@ -46,7 +46,8 @@ pub(super) fn points(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, n
     points
 }
 
-/// Scales scores to the range from 0 to `full_points`, and adds them. Equal scores add nothing, not even zeros.
+/// Scales scores to the range from 0 to `full_points`, and adds them to `points`. If all scores are equal, `points` is
+/// untouched, so it stays empty until some preference tells the nodes apart.
 fn add_scaled(points: &mut Vec<i64>, scores: &[i64], full_points: i64) {
     let Some(&worst) = scores.iter().min() else { return };
     let Some(&best) = scores.iter().max() else { return };
@@ -60,7 +61,7 @@ fn add_scaled(points: &mut Vec<i64>, scores: &[i64], full_points: i64) {
     }
 }
 
-/// Pods that each add a weight to their domain.
+/// Pods that each add a weight to their topology domain, such as their zone.
 struct WeightedPods<'a> {
     by_node: &'a ByNode,
     weight: i64,
@@ -82,7 +83,8 @@ fn score_pod_affinity(cache: &mut SchedulerCache, profile: &Profile, nodes: &[No
     for (term, by_node) in &cache.peers.by_term {
         let weight = match term.effect {
             Effect::Weighs(weight) => weight,
-            // Another pod's required affinity is a slight preference of this one, as in Kubernetes.
+            // If another pod requires affinity to the new pod, the new pod slightly prefers to be near it, as in
+            // Kubernetes.
             Effect::Attracts => 1,
             Effect::Repels => continue,
         };
@@ -109,7 +111,8 @@ fn score_pod_affinity(cache: &mut SchedulerCache, profile: &Profile, nodes: &[No
     Some(scores)
 }
 
-/// Prefers few pods in the domains of the soft spread constraints. `None` if the pod has no such constraint.
+/// Prefers nodes whose domains contain few of the pods that the soft spread constraints select. `None` if the pod has
+/// no such constraint.
 fn score_spread(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     let spreads = spread::count(cache, pod, profile, Strictness::Soft);
     if spreads.is_empty() {
@@ -126,7 +129,7 @@ fn score_spread(cache: &mut SchedulerCache, pod: &Pod, profile: &Profile, nodes:
     Some(counts.into_iter().map(|count| -count.unwrap_or(worst)).collect())
 }
 
-/// Prefers few pods of the same owner on the node and in its zone. `None` if there are none anywhere.
+/// Prefers the nodes and zones with the fewest pods of the same owner. `None` if the owner has no pod on any node.
 fn score_replicas(cache: &mut SchedulerCache, profile: &Profile, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     let replicas = cache.peers.by_owner.get(profile.owner.as_ref()?)?;
 
@@ -137,7 +140,8 @@ fn score_replicas(cache: &mut SchedulerCache, profile: &Profile, nodes: &[NodeIn
     let zones = cache.table.domains(ZONE);
     let by_zone = zones.sums(replicas.iter().map(|(&node, count)| (node, count.future())));
 
-    // The nodes without a zone count as one zone. Otherwise they would get all replicas that the zones keep away.
+    // The nodes without a zone count as one zone. Otherwise they would escape the penalty for a crowded zone, and
+    // attract too many replicas.
     let without_zone = by_node.iter().sum::<i64>() - by_zone.iter().sum::<i64>();
     let score = |&node: &NodeIndex| {
         let in_zone = zones.of(node).map_or(without_zone, |zone| by_zone[zone]);

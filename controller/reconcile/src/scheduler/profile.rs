@@ -1,4 +1,5 @@
-//! What the scheduler needs of a pod to place others: its requests, labels, owner, affinity terms and claims.
+//! A pod's *profile* is the part of it that affects the placement of other pods: its requests, labels, owner, affinity
+//! terms and claims.
 //!
 //! The replicas of an owner usually have equal profiles, and share one in the cache. That saves memory, and lets a
 //! selector be matched once for all of them.
@@ -58,10 +59,10 @@ pub(super) fn spec_field<'a>(pod: &'a Pod, name: &str) -> &'a Value {
 }
 
 pub(super) fn volumes(pod: &Pod) -> &[Value] {
-    spec_field(pod, "volumes").items("")
+    spec_field(pod, "volumes").as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The name of the claim behind a volume of a pod, if it has one.
+/// The name of the claim that a pod's volume uses, if any.
 pub(super) fn claim_name(pod: &Pod, volume: &Value) -> Option<String> {
     if let Some(name) = volume.at("persistentVolumeClaim.claimName").as_str() {
         return Some(name.to_owned());
@@ -157,7 +158,8 @@ impl Selector {
     }
 
     /// The selector of a term or a spread constraint, with the pod's own values of `matchLabelKeys` and
-    /// `mismatchLabelKeys`. The API adds those when it creates the pod, but a pod of an earlier version lacks them.
+    /// `mismatchLabelKeys`. The API adds those when it creates the pod, but a pod stored by an earlier version of Mechi
+    /// lacks them.
     pub(super) fn of_pods(term: &Value, own_labels: &Labels) -> Self {
         let Self(Some(mut selector)) = Self::read(&term["labelSelector"]) else { return Self(None) };
         let expressions = &mut selector.match_expressions;
@@ -189,8 +191,8 @@ impl Selector {
     }
 }
 
-// A `LabelSelector` keeps unknown fields as JSON, so it derives neither of these traits. Equal selectors must have
-// equal hashes, so the hash may leave fields out.
+// A `LabelSelector` keeps unknown fields as JSON, so it derives neither of these traits. The hash leaves some fields
+// out, which is safe: equal selectors still get equal hashes.
 impl Eq for Selector {}
 
 impl Hash for Selector {

@@ -30,7 +30,7 @@ const UNSCHEDULABLE_MS_MAX: u64 = 60_000;
 /// A pending pod.
 #[derive(Clone, Debug)]
 pub struct Waiting {
-    /// Its creation.
+    /// The revision at which it was created.
     pub created: Revision,
     /// Its priority; higher ones are scheduled first.
     pub priority: i32,
@@ -114,8 +114,8 @@ impl Queues {
         self.move_to(key, Position::Active);
     }
 
-    /// Sets a pod in flight aside until a change of one of the kinds in `helps`. If there is no such kind, or such a
-    /// change has happened since the pod was taken, it waits only for its backoff.
+    /// Sets aside a pod that is in flight, until a change of a kind in the bit set `helps` happens. If `helps` is 0, or
+    /// such a change has happened since the pod was taken, the pod waits only for its backoff.
     pub fn mark_unschedulable(&mut self, key: &ObjectKey, helps: u8, now_ms: u64) {
         let missed_changes = self.missed_changes.remove(key).unwrap_or(0);
         let Some(waiting) = self.pods.get_mut(key) else { return };

@@ -1,6 +1,7 @@
 //! Counts the pods that a topology spread constraint selects, by domain.
 //!
-//! A constraint limits the *skew*: how many more of its pods a domain may have than the emptiest one.
+//! A *domain* is a group of nodes with the same value of a label, such as a zone. A constraint limits the *skew*: how
+//! many more of the selected pods a domain may contain than the emptiest domain.
 
 use super::cache::{Count, SchedulerCache};
 use super::profile::{Profile, Selector, spec_field};
@@ -23,7 +24,7 @@ pub(super) struct Spread {
     pub(super) domains: Arc<Domains>,
     /// The pods of each domain, with the nominated ones and without the terminating ones.
     pub(super) counts: Vec<i64>,
-    /// The most pods that a domain may have before it gets this one.
+    /// The most pods that a domain may already contain and still accept the new pod.
     pub(super) count_max: i64,
 }
 
@@ -46,8 +47,8 @@ pub(super) fn constraints(pod: &Pod, strictness: Strictness) -> impl Iterator<It
         "ScheduleAnyway" => Strictness::Soft,
         _ => Strictness::Hard,
     };
-    let all = spec_field(pod, "topologySpreadConstraints").items("");
-    all.iter().filter(move |constraint| strictness_of(constraint) == strictness)
+    let all = spec_field(pod, "topologySpreadConstraints").as_array().into_iter().flatten();
+    all.filter(move |constraint| strictness_of(constraint) == strictness)
 }
 
 /// Counts the pods for each of a pod's constraints of one strictness.
@@ -94,7 +95,7 @@ fn count_one(
         .filter(|&(node, _)| is_eligible(node))
         .collect();
 
-    // A nominated pod may never come, so it does not raise the minimum.
+    // A nominated pod may never be bound, so it does not raise the minimum.
     let active_pods = domains.sums(pods.iter().map(|&(node, count)| (node, count.active.into())));
     let eligible_nodes = domains.sums(cache.table.indexes().filter(|&node| is_eligible(node)).map(|node| (node, 1)));
     let minimum = emptiest_domain(&active_pods, &eligible_nodes, constraint.int("minDomains"));
@@ -109,8 +110,8 @@ fn count_one(
     }
 }
 
-/// The number of pods in the emptiest domain that has an eligible node. If fewer than `min_domains` have one, the
-/// missing domains count as empty.
+/// The number of pods in the emptiest domain that has an eligible node. If fewer than `min_domains` domains have such a
+/// node, the missing domains count as empty.
 fn emptiest_domain(pods: &[i64], eligible_nodes: &[i64], min_domains: i64) -> i64 {
     let eligible: Vec<i64> =
         pods.iter().zip(eligible_nodes).filter(|(_, nodes)| **nodes > 0).map(|(pods, _)| *pods).collect();

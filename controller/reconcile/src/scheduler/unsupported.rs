@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 /// Fields of a pod's spec.
 const UNSUPPORTED_FIELDS: [&str; 2] = ["resourceClaims", "schedulingGroup"];
 
-/// Disks in a pod's own volumes, which only some nodes and only so many pods can have.
+/// The types of inline volumes that restrict which nodes can attach the disk, or how many pods can share it.
 const UNSUPPORTED_DISKS: [&str; 8] = [
     "awsElasticBlockStore",
     "azureDisk",
@@ -32,7 +32,7 @@ pub(super) fn not_implemented(feature: &str) -> String {
 ///
 /// # Errors
 ///
-/// A message that names the first one that it cannot.
+/// A message that names the first unsupported constraint.
 pub(super) fn check(objects: &Objects, pod: &Pod, profile: &Profile) -> Result<(), String> {
     check_fields(pod)?;
     check_disks(pod)?;
@@ -71,7 +71,7 @@ fn check_terms(pod: &Pod, profile: &Profile) -> Result<(), String> {
 
     // Each term costs a pass over the nodes.
     let node_preferences = constraints.at("spec.affinity.nodeAffinity").items(PREFERRED);
-    let term_count = profile.terms.len() + spread.items("").len() + node_preferences.len();
+    let term_count = profile.terms.len() + spread.as_array().map_or(0, Vec::len) + node_preferences.len();
     if term_count > PLACEMENT_TERMS_MAX {
         let terms = "terms of pod affinity, preferred node affinity and topology spread";
         return Err(format!("the pod has {term_count} {terms}, and may have {PLACEMENT_TERMS_MAX} at most"));
@@ -84,8 +84,8 @@ fn check_terms(pod: &Pod, profile: &Profile) -> Result<(), String> {
     }
 }
 
-/// Kubernetes copies a class's constraints into the pod when it is created. This API server does not, so the pod must
-/// have them itself.
+/// Kubernetes copies the constraints of a RuntimeClass into each new pod. Mechi's API server does not, so the pod's own
+/// spec must repeat them.
 fn check_runtime_class(objects: &Objects, pod: &Pod) -> Result<(), String> {
     let name = spec_field(pod, "runtimeClassName").as_str().unwrap_or_default();
     if name.is_empty() {
@@ -111,8 +111,8 @@ fn first_unrepeated_field(class: &Value, pod: &Pod) -> Option<&'static str> {
         return Some("scheduling.nodeSelector");
     }
 
-    let tolerations = json!(pod.spec.tolerations);
-    if !class.items("scheduling.tolerations").iter().all(|required| tolerations.items("").contains(required)) {
+    let tolerations: Vec<Value> = pod.spec.tolerations.iter().map(|toleration| json!(toleration)).collect();
+    if !class.items("scheduling.tolerations").iter().all(|required| tolerations.contains(required)) {
         return Some("scheduling.tolerations");
     }
 

@@ -1,7 +1,7 @@
 //! The scheduler's cache: nodes with their free resources, and as little as possible of each pod.
 //!
-//! A pending pod is kept as it is stored, since a bind writes all of it. Of a running pod only its node, profile,
-//! priority and start are kept.
+//! A pending pod is kept as it is stored, since a bind writes all of it. For a bound pod, the cache keeps only the
+//! node, priority, start time and *profile*: the requests, labels and other fields that affect where other pods can go.
 //!
 //! Three kinds of pods *occupy* a node:
 //!
@@ -13,7 +13,8 @@
 //!
 //! # Invariant
 //!
-//! A node's used resources and its peers are exactly those of the pods that occupy it, and no pod occupies twice.
+//! A node's used resources and its pod counts (`peers`) reflect exactly the pods that occupy it. No pod is counted
+//! twice.
 
 mod state;
 mod peers;
@@ -52,11 +53,12 @@ pub struct SchedulerCache {
     nominated: BTreeMap<ObjectKey, Reservation>,
     /// The number of bound pods of each priority.
     bound_by_priority: BTreeMap<i32, usize>,
-    /// The versions of the nodes' allocation keys, as the store had them at `revision`.
+    /// The versions of the nodes' allocation keys at `revision`. Every bind to a node increments the node's version.
     allocation_versions: BTreeMap<String, i64>,
-    /// The versions of the keys that count binds.
+    /// The versions of the keys `ALL_BINDS` and `SPANNING_BINDS`, which order binds across nodes.
     binds_versions: BTreeMap<Bytes, i64>,
-    /// The kinds of changes since they were last taken, for which the released [`CacheEvent`] has no variant.
+    /// A bit set of the kinds of changes that the scheduler has yet to take. It carries only the kinds that
+    /// [`CacheEvent`] cannot express, since a new variant would break that released enum.
     other_changes: u8,
     elections: BTreeMap<Bytes, KeyValue>,
     interner: Interner,
@@ -69,7 +71,7 @@ pub enum CacheEvent {
     Waits {
         /// Its key.
         key: ObjectKey,
-        /// Its creation.
+        /// The revision at which it was created.
         created: Revision,
         /// Its priority.
         priority: i32,
@@ -108,7 +110,7 @@ impl SchedulerCache {
         self.allocation_versions.get(node).copied().unwrap_or(0)
     }
 
-    /// The version of a key that counts binds; 0 before the first.
+    /// The version of the key `ALL_BINDS` or `SPANNING_BINDS`; 0 if no bind has written it yet.
     pub(super) fn binds_version(&self, key: &str) -> i64 {
         self.binds_versions.get(key.as_bytes()).copied().unwrap_or(0)
     }
@@ -118,7 +120,7 @@ impl SchedulerCache {
         Some(&self.pods.get(key)?.as_waiting()?.stored)
     }
 
-    /// The pending pods and their creation.
+    /// The pending pods, each with its creation revision.
     pub fn waits(&self) -> impl Iterator<Item = (&ObjectKey, Revision)> {
         self.pods.iter().filter_map(|(key, state)| Some((key, state.as_waiting()?.stored.created)))
     }
@@ -192,7 +194,8 @@ impl SchedulerCache {
         is_assumed
     }
 
-    /// Stops assuming the pod of this name, whose nomination then counts again. Returns the node that it had.
+    /// Stops assuming a pod, and reserves room on its nominated node again, if any. Returns the node on which it was
+    /// assumed.
     fn remove_assumed(&mut self, key: &ObjectKey) -> Option<Arc<str>> {
         let pod = self.assumed.remove(key)?;
         self.vacate(pod.reservation.occupant(Count::ACTIVE));
@@ -220,7 +223,7 @@ impl SchedulerCache {
         }
     }
 
-    /// Makes a pod occupy the node for which it is nominated, if it is, and occupies no node yet.
+    /// Makes a nominated pod occupy its nominated node, unless it already occupies a node.
     fn reserve_nominated(&mut self, key: &ObjectKey) {
         if self.assumed.contains_key(key) || self.nominated.contains_key(key) {
             return;

@@ -29,7 +29,8 @@ impl Objects {
         ObjectKey::parse_any(key).filter(|key| kept.contains(&key.resource()))
     }
 
-    /// Inserts an object, or with `None` removes it. Returns the kinds of changes that this is.
+    /// Inserts an object, or with `None` removes it. Returns the kinds of changes that result, as a bit set that
+    /// decides which unschedulable pods are tried again.
     pub(super) fn set(&mut self, key: ObjectKey, stored: Option<&KeyValue>) -> u8 {
         if key.resource() == "namespaces" {
             return self.set_namespace(key.name(), stored);
@@ -53,7 +54,8 @@ impl Objects {
             Some(labels) => self.namespace_labels.insert(name.to_owned(), labels),
             None => self.namespace_labels.remove(name),
         };
-        // Terms may select other pods now, which can meet an affinity or lift an anti-affinity.
+        // Affinity terms can select namespaces by label, so they may now match different pods. That can satisfy an
+        // affinity or lift an anti-affinity.
         PEERS | ROOM
     }
 
@@ -63,7 +65,7 @@ impl Objects {
         Some((stored, serde_json::from_slice(&stored.value).unwrap_or_default()))
     }
 
-    /// All objects of a resource without namespaces.
+    /// All objects of a cluster-scoped resource.
     pub(in crate::scheduler) fn all<'a>(&'a self, resource: &'a str) -> impl Iterator<Item = Value> + 'a {
         self.stored
             .range(ObjectKey::of_resource(resource, "", "")..)

@@ -1,8 +1,9 @@
 //! Counts the pods on each node by profile, by owner and by affinity term. These *peers* decide the affinities and the
 //! spread of a new pod.
 //!
-//! A selector is matched once for all pods of a profile, and the replicas of an owner are looked up, so the cost of a
-//! placement does not grow with the number of replicas.
+//! Pods with equal requests, labels, owner, terms and claims share a *profile*. A selector is matched once per profile,
+//! and an owner's replicas are found with one look-up, so the cost of a placement does not grow with the number of
+//! replicas.
 
 use crate::scheduler::profile::{Profile, Term};
 use crate::scheduler::table::NodeIndex;
@@ -52,7 +53,7 @@ impl Neg for Count {
     }
 }
 
-/// The number of some pods on each node that has any.
+/// How many pods of one group are on each node. Nodes without any have no entry.
 pub(in crate::scheduler) type ByNode = BTreeMap<NodeIndex, Count>;
 
 /// The pods on the nodes of the table. No decision may depend on the order of the hash maps, or a seed would not repeat
@@ -78,7 +79,7 @@ impl Peers {
         }
     }
 
-    /// Removes all pods of a node, since its index may go to another.
+    /// Removes all pods of a node, since its index may be reused for another node.
     pub(super) fn remove_node(&mut self, node: NodeIndex) {
         remove_from_groups(&mut self.by_profile, node);
         remove_from_groups(&mut self.by_owner, node);

@@ -28,7 +28,7 @@ pub(in crate::scheduler) enum PodState {
 pub(in crate::scheduler) struct WaitingPod {
     pub(super) stored: KeyValue,
     pub(super) priority: i32,
-    /// The room that its `nominatedNodeName` asks for.
+    /// The room to reserve on the node in its `nominatedNodeName`, if that is set.
     pub(super) nomination: Option<Reservation>,
 }
 
@@ -62,7 +62,7 @@ pub(in crate::scheduler) struct Reservation {
 pub(super) struct Occupant<'a> {
     pub(super) node: &'a str,
     pub(super) profile: &'a Arc<Profile>,
-    /// One pod, in its state.
+    /// A count of one, in the pod's state: active, terminating or nominated.
     pub(super) count: Count,
 }
 

@@ -28,7 +28,7 @@ enum Subject {
     Node(ObjectKey),
     /// One of the [`Objects`].
     Object(ObjectKey),
-    /// It may be an allocation key, an election, or a key that counts binds.
+    /// Not an object. It may be a node's allocation key, an election key, or one of the two keys that order binds.
     Coordination,
     Irrelevant,
 }
@@ -85,7 +85,7 @@ impl ReflectorCache for SchedulerCache {
         let other_changes = PEERS | STORAGE;
         *self = Self { cluster_id, revision: at, interner: staged.interner, other_changes, ..Self::default() };
 
-        // A node needs its allocation version, and a pod its node.
+        // The order matters: adding a node reads its allocation version, and adding a pod looks up its node.
         let mut events = Vec::new();
         for (key, stored) in staged.objects {
             self.objects.set(key, Some(&stored));
@@ -160,7 +160,8 @@ impl SchedulerCache {
     }
 
     fn put_pod(&mut self, key: ObjectKey, state: PodState, events: &mut Vec<CacheEvent>) {
-        // A pod that is bound, relabelled or begins to terminate may meet another pod's affinity or spread.
+        // A pod that is bound, relabelled or begins to terminate may satisfy another pod's affinity or spread
+        // constraint.
         if let Some(occupant) = state.bound_occupant()
             && Some(occupant) != self.pods.get(&key).and_then(PodState::bound_occupant)
         {

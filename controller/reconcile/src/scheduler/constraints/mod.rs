@@ -4,7 +4,7 @@
 //! each group of nodes that have the same value of a label, such as a zone. The counting is done once for each attempt.
 //! A node then costs one look-up, and preemption can ask what the answer would be without some pods of that node.
 //!
-//! A nominated pod may never come. So it can forbid a domain, but never makes one feasible.
+//! A nominated pod may never be bound. It can therefore rule a domain out, but never makes a domain feasible.
 
 use super::cache::{Count, SchedulerCache};
 use super::filter::Obstacle;
@@ -16,7 +16,7 @@ use mechi_model::types::pod::Pod;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Whether a bind to any node can decide whether this pod may be bound.
+/// Whether the pod has a hard constraint that a bind to a different node can affect.
 pub(super) fn spans_nodes(pod: &Pod, profile: &Profile, volumes: &Volumes) -> bool {
     let has_required_term = profile.terms.iter().any(|term| matches!(term.effect, Effect::Attracts | Effect::Repels));
     let has_hard_spread = spread::constraints(pod, Strictness::Hard).next().is_some();
@@ -31,10 +31,10 @@ pub(super) struct Constraints {
     checks: Vec<Check>,
 }
 
-/// Some pods of one node that are imagined to be gone.
+/// The pods of one node that preemption treats as removed, to see whether their removal would help.
 #[derive(Default)]
 pub(super) struct Absent {
-    /// What they add to the count of each check. It is empty as long as there are none.
+    /// How much these pods contribute to the count of each check. It stays empty until the first pod is added.
     by_check: Vec<i64>,
 }
 
@@ -120,7 +120,8 @@ impl Constraints {
 
         for (position, check) in self.checks.iter().enumerate() {
             let Some(domain) = check.domains.of(node) else {
-                // The node lacks the label. There is nothing to keep apart from, but nothing to join either.
+                // The node lacks the topology label, so it is in no domain. Spread and affinity require a domain, while
+                // the other rules cannot be violated outside of one.
                 match check.rule {
                     Rule::Spread { .. } => return Some(Obstacle::SpreadLabel),
                     Rule::Affinity { .. } => return Some(Obstacle::Affinity),
@@ -133,7 +134,7 @@ impl Constraints {
                 Rule::ExclusiveClaims { .. } => (count <= 0, Obstacle::ClaimInUse),
                 Rule::Spread { count_max, .. } => (count <= count_max, Obstacle::Spread),
                 Rule::Affinity { selects_itself, .. } => {
-                    (count > 0 || (selects_itself && self.has_no_companion(absent)), Obstacle::Affinity)
+                    (count > 0 || (selects_itself && self.affinity_selects_no_pod(absent)), Obstacle::Affinity)
                 }
                 Rule::AntiAffinity(_) => (count <= 0, Obstacle::AntiAffinity),
                 Rule::AntiAffinityOfOthers(_) => (count <= 0, Obstacle::AntiAffinityOfOthers),
@@ -145,8 +146,8 @@ impl Constraints {
         None
     }
 
-    /// Whether no pod in any domain meets the pod's affinity.
-    fn has_no_companion(&self, absent: &Absent) -> bool {
+    /// Whether no domain contains a pod that the affinity terms select.
+    fn affinity_selects_no_pod(&self, absent: &Absent) -> bool {
         self.checks
             .iter()
             .enumerate()
@@ -158,7 +159,7 @@ impl Constraints {
     pub(super) fn add_absent(&self, cache: &SchedulerCache, absent: &mut Absent, profile: &Profile, count: Count) {
         absent.by_check.resize(self.checks.len(), 0);
         for (check, absent_count) in self.checks.iter().zip(&mut absent.by_check) {
-            *absent_count += check.rule.matches(cache, profile) * check.rule.counted(count);
+            *absent_count += check.rule.match_count(cache, profile) * check.rule.counted(count);
         }
     }
 }
@@ -179,7 +180,7 @@ impl Check {
 
     /// Counts the pods of all profiles that the rule matches.
     fn count_pods(cache: &SchedulerCache, rule: Rule, domains: Arc<Domains>) -> Self {
-        let matching = cache.peers.by_profile.iter().filter(|(profile, _)| rule.matches(cache, profile) > 0);
+        let matching = cache.peers.by_profile.iter().filter(|(profile, _)| rule.match_count(cache, profile) > 0);
         let pods = matching.flat_map(|(_, by_node)| by_node);
         let counts = domains.sums(pods.map(|(&node, &count)| (node, rule.counted(count))));
         Self::new(rule, domains, counts)
@@ -189,20 +190,21 @@ impl Check {
 enum Rule {
     /// No pod may use any of these claims.
     ExclusiveClaims { namespace: String, claims: Vec<String> },
-    /// The domain may have at most so many of these pods.
+    /// The domain may contain at most `count_max` of the selected pods.
     Spread { selected: SelectedPods, count_max: i64 },
-    /// The domain must have a pod that all terms select. A pod that they select itself may be the first of its group,
-    /// which could otherwise never start.
+    /// The domain must contain a pod that all terms select. If there is none anywhere and the terms select the new pod
+    /// itself, the pod is allowed. Otherwise the first pod of such a group could never start.
     Affinity { terms: Vec<Arc<Term>>, selects_itself: bool },
     /// The domain must have no pod that the term selects.
     AntiAffinity(Arc<Term>),
-    /// The domain must have no pod that holds any of these terms, which select the pod.
+    /// These anti-affinity terms of other pods select the new pod. The domain must contain no pod that has one of them.
     AntiAffinityOfOthers(Vec<Arc<Term>>),
 }
 
 impl Rule {
-    /// How often the rule counts another pod: never or once, or once for each of the terms that it holds.
-    fn matches(&self, cache: &SchedulerCache, other: &Profile) -> i64 {
+    /// How many times the rule counts the pod `other`: 0 or 1, except that `AntiAffinityOfOthers` counts each matching
+    /// term.
+    fn match_count(&self, cache: &SchedulerCache, other: &Profile) -> i64 {
         match self {
             Self::ExclusiveClaims { namespace, claims } => {
                 let shares_claim = claims.iter().any(|claim| other.claims.contains(claim));
@@ -215,7 +217,8 @@ impl Rule {
         }
     }
 
-    /// How many of these matching pods count, by their states.
+    /// How many of the matching pods the rule counts. Rules differ in whether they include terminating and nominated
+    /// pods.
     fn counted(&self, count: Count) -> i64 {
         match self {
             Self::Spread { .. } => count.future(),

@@ -1,9 +1,9 @@
 //! The transaction of a preemption, which nominates a pod for a node and deletes the victims there.
 //!
-//! The scheduler's cache has too little of bound pods to write them. So the scheduler first names the victims, and its
-//! caller reads them from the store. The transaction compares the versions of the pod, of each victim, and of the
-//! node's allocation key, which it rewrites like a bind. So no victim is deleted for a pod that is not nominated, or on
-//! a node that has changed.
+//! The scheduler's cache keeps only a few fields of each bound pod, which is not enough to write the pod back. So the
+//! scheduler first names the victims, and its caller reads them from the store. The transaction compares the versions
+//! of the pod, of each victim, and of the node's allocation key, which every bind and preemption on that node rewrites.
+//! So no victim is deleted for a pod that is not nominated, or on a node that has changed.
 
 use super::pending_pod::{PendingPod, PodId};
 use crate::controllers::node::delete_with_reason;
@@ -45,7 +45,7 @@ pub(super) enum Abandoned {
 impl Preemption {
     /// Builds the transaction, and the victims' events. The caller adds the fence and the write of the allocation key.
     ///
-    /// `stored_pod` is the pod that needs the room, and `read` has the victims that exist, in any order.
+    /// `stored_pod` is the pod that needs the room, and `read` contains the victims that still exist, in any order.
     pub(super) fn txn(
         &self,
         cluster_id: u64,

@@ -1,12 +1,12 @@
 //! The nodes and their free resources: finds the nodes on which a pod fits, and the best of them.
 //!
 //! Every placement scans all nodes. To keep that fast with thousands of them, the few numbers that a scan reads are
-//! copied into columns, and what follows from labels and taints is computed once for all pods with the same
-//! constraints.
+//! copied into columns, and the checks of labels and taints are done in one *survey* of the nodes, which is reused for
+//! all pods with the same constraints.
 //!
 //! # Invariants
 //!
-//! - A node's index does not change while the node exists. Afterwards it may go to another node.
+//! - A node's index does not change while the node exists. Afterwards it may be reused for another node.
 //! - The columns agree with the rows.
 
 mod room;
@@ -55,7 +55,7 @@ pub struct Table {
 struct Row {
     node: Stored<Node>,
     room: Room,
-    /// The allocation version that the next bind compares; `None` while it is unknown.
+    /// The version of the node's allocation key, which every bind compares and increments; `None` while it is unknown.
     version: Option<i64>,
 }
 
@@ -210,9 +210,9 @@ impl Table {
         self.pick(&nodes, &[], needs, seed)
     }
 
-    /// The nodes against which there is no [`Reason`], including those that are not idle.
+    /// The nodes that no [`Reason`] rules out, including nodes that are not idle.
     pub(super) fn feasible(&mut self, spec: &PodSpec, needs: &Needs) -> Vec<NodeIndex> {
-        // Each pod of a DaemonSet has other constraints, and must not cost a survey of all nodes.
+        // Each DaemonSet pod is pinned to a different node, so it could not reuse a survey. Check only its own node.
         if let Some(name) = filter::pinned_node(spec) {
             let node = self.index_of(name).filter(|&node| self.row(node).reasons_against(spec, needs).is_empty());
             return Vec::from_iter(node);
@@ -234,7 +234,7 @@ impl Table {
         nodes
     }
 
-    /// The best of these nodes, as in [`Table::best`]. `points` is empty, or has an addition to each node's score.
+    /// The best of these nodes, as in [`Table::best`]. `points` is empty, or contains extra points for each node.
     pub(super) fn pick(&self, nodes: &[NodeIndex], points: &[i64], needs: &Needs, seed: u64) -> Option<NodeIndex> {
         assert!(points.is_empty() || points.len() == nodes.len(), "each node has its points");
         let (cpu, memory) = needs.amounts.weight();
@@ -242,7 +242,7 @@ impl Table {
         let mut best: Option<(Rank, NodeIndex)> = None;
         for (position, &node) in nodes.iter().enumerate() {
             let score = self.columns.resource_score(node, cpu, memory) + points.get(position).copied().unwrap_or(0);
-            // Most nodes lose by their score, which saves the hash.
+            // Most nodes lose on their score alone, so skip computing their tie-breaker.
             if best.is_some_and(|(best_rank, _)| score < best_rank.score) {
                 continue;
             }
@@ -286,7 +286,7 @@ struct Columns {
     memory_percentage: Vec<Percentage>,
     /// Whether the allocation version is known.
     is_idle: Vec<bool>,
-    /// A hash of the node's creation.
+    /// A hash of the node's creation revision, used to break ties.
     seed: Vec<u64>,
 }
 

@@ -1,10 +1,9 @@
-//! What follows from the nodes' labels and taints alone. A *survey* computes it for all nodes at once, and is kept
-//! until any node changes. So the replicas of a workload cost one survey together.
+//! Caches the results that depend only on the nodes' labels and taints. A *survey* computes such a result for all nodes
+//! at once, and is kept until any node changes, so all replicas of a workload share one survey.
 
 use super::{NodeIndex, Table};
 use crate::scheduler::filter::{self, keeps_out, matches_node, matches_term, untolerated};
 use crate::scheduler::profile::{PREFERRED, weight};
-use mechi_model::json::Json;
 use mechi_model::limits::SIGNATURES_MAX;
 use mechi_model::types::node::Node;
 use mechi_model::types::placement::node_affinity;
@@ -123,14 +122,14 @@ struct PreferredTerm {
 }
 
 impl PreferredTerm {
-    /// The terms of a pod that can be parsed.
+    /// A pod's preferred terms. Terms that cannot be parsed are skipped.
     fn all_of(spec: &PodSpec) -> Vec<Self> {
         let mut terms = Vec::new();
         let Some(preferred) = node_affinity(spec).and_then(|affinity| affinity.extra.get(PREFERRED)) else {
             return terms;
         };
 
-        for weighted in preferred.items("") {
+        for weighted in preferred.as_array().into_iter().flatten() {
             if let Ok(term) = NodeSelectorTerm::deserialize(&weighted["preference"]) {
                 terms.push(Self { term, weight: weight(weighted) });
             }

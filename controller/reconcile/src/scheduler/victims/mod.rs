@@ -1,8 +1,8 @@
 //! Selects a node, and the victims on it, for a pod that fits nowhere.
 //!
 //! On each node, all pods of lower priority are first taken away. Then they are put back one by one, the highest
-//! priority first, as long as the pod still fits and meets its constraints. Those that cannot be put back are the
-//! victims. Terminating pods are never put back, and cost nothing. The node with the lowest [`Cost`] wins.
+//! priority first, as long as the pending pod still fits and meets its constraints. Those that cannot be put back are
+//! the victims. Terminating pods are never put back, and cost nothing. The node with the lowest [`Cost`] wins.
 //!
 //! This follows Kubernetes' `pkg/scheduler/framework/preemption` and `plugins/defaultpreemption`, but without
 //! disruption budgets and without sampling: all nodes are considered.
@@ -159,10 +159,10 @@ impl Candidate<'_> {
     }
 }
 
-/// The bound and assumed pods below a priority, by node.
+/// The pods below a priority, by node. That includes assumed pods, whose binds the cache does not show yet.
 fn candidates_by_node(cache: &SchedulerCache, priority: i32) -> BTreeMap<&str, Vec<Candidate<'_>>> {
     let mut by_node = BTreeMap::<&str, Vec<Candidate<'_>>>::new();
-    // Most pods have the lowest priority, and must not cost a scan of all pods.
+    // Most pending pods have the lowest priority in the cluster, so avoid scanning all pods for them.
     if !cache.has_pods_below(priority) {
         return by_node;
     }

@@ -51,7 +51,7 @@ impl From<String> for Wait {
     }
 }
 
-/// The claims of a pod that can be placed.
+/// A pod's claims and their requirements on its node, when no claim forces the pod to wait.
 #[derive(Default)]
 pub(super) struct Volumes {
     claims: Vec<Claim>,
@@ -101,7 +101,8 @@ impl Volumes {
         }
         result.avoid_volume_limits(objects, &csi_drivers);
 
-        // As long as another claim still needs its node, the pod has to be placed again, on that same node.
+        // Wait for the provisioner only once every claim has a node. If a claim still needs one, the pod is placed
+        // again, and `add_claim` has restricted it to the node that was already selected.
         if result.are_ready()
             && let Some(node) = result.provisioning_node()
         {
@@ -147,7 +148,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// The node for which the volume of the last such claim is being provisioned.
+    /// The selected node of the last claim whose volume is being provisioned.
     fn provisioning_node(&self) -> Option<&str> {
         self.claims.iter().rev().find_map(|claim| match &claim.state {
             ClaimState::Provisioning(node) => Some(node.as_str()),
@@ -224,7 +225,8 @@ impl Volumes {
 
     /// The claims' part of a placement: it guards them all, and gives the node to those that wait for one.
     ///
-    /// A terminating claim is removed as soon as no bound pod uses it, so a bind must not overtake its deletion.
+    /// A terminating claim is removed as soon as no bound pod uses it, so the bind must fail if a claim's deletion has
+    /// begun since it was read.
     pub(super) fn txn(&self, node: &str) -> Txn {
         let mut txn = Txn::new();
         for Claim { stored, object, state } in &self.claims {
@@ -240,7 +242,7 @@ impl Volumes {
     }
 }
 
-/// Why a pod waits that is nominated for the node of its new volumes.
+/// The message for a nominated pod that waits for its volumes to be provisioned.
 pub(super) fn provisioning_message(node: &str) -> String {
     format!("waiting for a volume to be provisioned for node {node:?}")
 }
@@ -256,7 +258,7 @@ fn zone_terms(synonyms: [&str; 2], zones: &[&str]) -> Value {
         terms.push(json!({"matchExpressions": [{"key": label, "operator": "In", "values": zones}]}));
     }
 
-    // A node without any such label is in a cluster of one zone.
+    // A node without any zone or region label is assumed to be in a single-zone cluster, so it matches too.
     let unlabelled: Vec<Value> =
         ZONE_LABELS.as_flattened().iter().map(|label| json!({"key": label, "operator": "DoesNotExist"})).collect();
     terms.push(json!({"matchExpressions": unlabelled}));
@@ -282,7 +284,7 @@ fn usable_claim<'a>(objects: &'a Objects, namespace: &str, name: &str) -> Result
     Ok((stored, claim))
 }
 
-/// The name of a claim's volume, once the binding is complete. Before that, the name is only a wish.
+/// The name of a claim's volume, once the binding is complete. Before that, the name is only a request.
 fn bound_volume_name(claim: &Value) -> Option<&str> {
     let name = claim.text("spec.volumeName");
     let is_bound =
