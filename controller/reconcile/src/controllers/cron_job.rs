@@ -1,12 +1,13 @@
 //! The CronJob controller: creates a Job at each time of a schedule, and trims the history of finished Jobs.
 //!
-//! It **watches** CronJobs and their Jobs, and requeues a CronJob for its next time. It **writes** Jobs and the
-//! CronJob's status. If several times have passed since the last Job, only the latest gets one.
+//! It **watches** CronJobs and their Jobs, and requeues a CronJob for its next scheduled time. It **writes** Jobs and
+//! the CronJob's status. If several scheduled times have passed since the last Job, only the latest gets one.
 //!
 //! # Stale caches and crashes
 //!
-//! One [`Step`] creates the Job and stores its time as `lastScheduleTime`, so no crash starts a time twice or skips it.
-//! The step locks the CronJob, so a cache that lacks an earlier Job cannot get around the concurrency policy.
+//! One [`Step`], which is a single transaction, creates the Job and stores its time as `lastScheduleTime`, so a crash
+//! can neither repeat nor skip a run. The step fails if the cache has missed an earlier step for this CronJob, so a
+//! stale cache cannot get around the concurrency policy.
 
 use super::fields::{self, add_seconds, time_at};
 use super::job::final_condition;
@@ -21,7 +22,7 @@ use mechi_model::types::time::Time;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
 
-/// The annotation of a Job that the schedule has started, and not a user.
+/// The annotation that marks a Job as started by the schedule rather than by a user.
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
 /// Reconciles a CronJob.
@@ -75,7 +76,7 @@ fn object_reference(job: &View<'_>) -> Value {
     })
 }
 
-/// The latest time of the schedule, if it has no Job yet and its deadline has not passed. Requeues the CronJob for the
+/// The most recent scheduled time, if it has no Job yet and its deadline has not passed. Requeues the CronJob for the
 /// next time.
 fn due_time(step: &mut Step<'_>) -> Option<Time> {
     let cron_job = step.owner;
@@ -101,11 +102,12 @@ fn due_time(step: &mut Step<'_>) -> Option<Time> {
     }
 }
 
-/// Starts the Job of a time, as far as the concurrency policy allows. Returns whether it exists after this step.
+/// Starts the Job for the time `due`, if the concurrency policy allows it. Returns whether the Job exists after this
+/// step.
 fn start_job(step: &mut Step<'_>, due: Time, active: &[View<'_>]) -> bool {
     let cron_job = step.owner;
 
-    // The name has the minute, so a schedule with several times in one minute has one Job for all of them.
+    // The name contains the time in minutes, so all scheduled times within one minute share a Job.
     let name = format!("{}-{}", cron_job.name(), due.0 / 60);
     if step.cache.view_named(JOBS, cron_job.namespace(), &name).is_some_and(|job| step.controls(job.meta)) {
         return true;
@@ -118,7 +120,7 @@ fn start_job(step: &mut Step<'_>, due: Time, active: &[View<'_>]) -> bool {
             return false;
         }
         "Replace" if !active.is_empty() => {
-            // The time stays due, and a later step starts its Job.
+            // The run stays due, so a later step starts the new Job.
             delete_jobs(step, active);
             return false;
         }
@@ -134,7 +136,7 @@ fn start_job(step: &mut Step<'_>, due: Time, active: &[View<'_>]) -> bool {
     is_created
 }
 
-/// Deletes the oldest Jobs with this final condition, as far as they exceed the limit at `limit_path`.
+/// Deletes the oldest Jobs with this final condition, until their number is within the limit at `limit_path`.
 fn trim_history(step: &mut Step<'_>, jobs: &[View<'_>], condition_type: &str, limit_path: &str) {
     let mut newest_first: Vec<View<'_>> = jobs
         .iter()

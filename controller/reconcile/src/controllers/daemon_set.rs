@@ -6,9 +6,10 @@
 //!
 //! # Stale caches and crashes
 //!
-//! Each [`Step`] locks the set, so two controllers cannot both create a pod for one node. A rolling update also guards
-//! the ready pods that it counts on. Nodes are not guarded: if the cache is stale and a pod is made for a node that is
-//! gone or no longer fits, the scheduler does not bind it, and a later step deletes it.
+//! Each [`Step`] is one transaction, which fails if the cache has missed an earlier step for this set. So two
+//! controllers cannot both create a pod for one node. A rolling update also guards the ready pods that must stay
+//! available. Nodes are not guarded: if the cache is stale and a pod is made for a node that is gone or no longer fits,
+//! the scheduler does not bind it, and a later step deletes it.
 
 use super::fields;
 use super::pods::{count_or_percentage, label, replaceable_from};
@@ -81,7 +82,7 @@ pub(crate) fn surges(set: &Value) -> bool {
     count_or_percentage(set.at(MAX_SURGE), 1) > 0
 }
 
-/// How the pods of a DaemonSet lie on the nodes.
+/// How the pods of a DaemonSet are distributed over the nodes.
 #[derive(Default)]
 struct Layout<'a> {
     /// The nodes that should have a pod.
@@ -101,7 +102,7 @@ struct TargetNode<'a> {
     has_ended_pod: bool,
     /// The active pod of the newest revision that stays there.
     new_pod: Option<&'a Pod>,
-    /// The active pod of another revision that stays there. Only a surge has both.
+    /// The active pod of another revision that stays there. A node has both pods only during a surge.
     old_pod: Option<&'a Pod>,
 }
 
@@ -233,7 +234,7 @@ impl<'a> Layout<'a> {
                 continue;
             }
 
-            // A new pod that has ended must be gone before the next attempt.
+            // If the node's new pod has ended, wait until it is removed before creating another.
             if node.has_ended_pod {
                 continue;
             }
@@ -260,7 +261,7 @@ impl<'a> Layout<'a> {
         let scheduled = self.targets.iter().filter(|node| node.has_pod).count();
         let updated = self.targets.iter().filter(|node| node.new_pod.is_some() && node.old_pod.is_none()).count();
 
-        // During a surge, a node counts with its old pod.
+        // While a node has both pods, the old pod decides whether the node counts as ready and available.
         let serving: Vec<&Pod> = self.targets.iter().filter_map(|node| node.old_pod.or(node.new_pod)).collect();
         let ready = serving.iter().filter(|pod| pod.is_ready()).count();
         let available = serving.iter().filter(|pod| step.is_available(pod)).count();
@@ -277,7 +278,8 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// The set's pods by node. On each node, the pod that should stay comes first: a bound one, and of those the oldest.
+/// The set's pods by node. On each node, the pod that should stay comes first: bound pods sort before unbound ones, and
+/// older before newer.
 fn pods_by_node<'a>(step: &Step<'a>) -> BTreeMap<&'a str, Vec<&'a Pod>> {
     let mut pods = step.pods();
     pods.sort_by_key(|pod| (pod.spec.node_name.is_empty(), pod.created));
@@ -318,7 +320,7 @@ fn tolerate(template: &mut Value, key: &str, effect: &str) {
     }
 }
 
-/// A pod that is pinned to a node. Each pod of one step needs its own `position`.
+/// A pod that is pinned to a node. Its name is derived from `position`, which must differ for each pod of a step.
 fn new_pod(step: &Step<'_>, template: &Value, node_name: &str, position: usize) -> Value {
     let prefix = format!("{}-", step.owner.name());
     let mut pod = step.instantiate(template, &step.generate_pod_name(&prefix, position));

@@ -20,7 +20,7 @@ pub type Task = (Reconciler, ObjectKey);
 pub enum PlanResult {
     /// All transactions were committed, the last one at this revision; `None` if there was nothing to write.
     Written(Option<Revision>),
-    /// A guard failed, since the cache was out of date; the revision from which on a retry makes sense.
+    /// A guard failed, since the cache was out of date. A retry should wait until the cache has reached this revision.
     Refused(Revision),
     /// The store did not answer, or returned an error.
     Failed,
@@ -102,8 +102,8 @@ impl Dispatcher {
         Self { queue: Queue::default(), enabled: enabled.into_iter().collect(), leader_since_ms: None }
     }
 
-    /// Queues everything that the cache's last update affects. A review also queues the objects of the kinds that
-    /// `changes` cannot name.
+    /// Queues everything that the cache's last update affects. With `Priority::Review`, it also queues the objects of
+    /// the kinds that are cached as JSON, which `changes` does not list.
     pub fn changed(&mut self, cache: &Cache, changes: &Changes, priority: Priority) {
         triggers::route(cache, changes, priority, &mut |reconciler, key, priority| {
             if self.enabled.contains(&reconciler) {
@@ -129,7 +129,8 @@ impl Dispatcher {
         let task = self.queue.take(now.ms)?;
         let (reconciler, key) = &task;
 
-        // Nodes may have lost their connection together with the former leader. They get the time for one heartbeat.
+        // Nodes may have lost their connection together with the former leader. Give them time to send a heartbeat
+        // before any pod is evicted.
         let leader_since_ms = *self.leader_since_ms.get_or_insert(now.ms);
         let evictions_from_ms = leader_since_ms + HEARTBEAT_MS;
         let mut plan = run(&|| reconciler.reconcile(cache, key, now, evictions_from_ms));

@@ -7,8 +7,8 @@
 //! # Stale caches and crashes
 //!
 //! The write guards the budget's version. So a controller that has not seen an eviction cannot raise
-//! `disruptionsAllowed` again. One that has seen it counts the listed pod as unhealthy, even if its deletion has not
-//! arrived yet. If the expected number of pods cannot be determined, the budget allows no eviction.
+//! `disruptionsAllowed` again. A controller that has seen the eviction counts the listed pod as unhealthy, even if its
+//! deletion has not arrived yet. If the expected number of pods cannot be determined, the budget allows no eviction.
 
 use super::fields::{add_seconds, time_at};
 use super::pods::count_or_percentage;
@@ -55,7 +55,8 @@ pub(super) fn selector(budget: &Value) -> Option<LabelSelector> {
     LabelSelector::deserialize(budget["spec"].get("selector")?).ok()
 }
 
-/// Whether a budget is relative to the number of pods that their owners want. Only a number in `minAvailable` is not.
+/// Whether a budget is relative to the desired replicas of the pods' owners. Every form is, except an absolute number
+/// in `minAvailable`.
 pub(super) fn depends_on_scale(budget: &Value) -> bool {
     budget.has("spec.maxUnavailable") || budget.at("spec.minAvailable").is_string()
 }
@@ -99,7 +100,7 @@ fn pending_disruptions(step: &mut Step<'_>, pods: &[&Stored<Pod>]) -> Map<String
 
     let mut pending = Map::new();
     for pod in pods {
-        // A pod that is newer than the budget's last write only has the name of the evicted one.
+        // A pod that was created after the budget's last write is not the evicted pod, even if it has the same name.
         if pod.metadata.is_terminating() || pod.created > budget.modified {
             continue;
         }
@@ -162,7 +163,7 @@ fn total_scale(cache: &Cache, namespace: &str, pods: &[&Stored<Pod>]) -> Result<
     Ok(total.clamp(0, i32::MAX.into()))
 }
 
-/// The Deployment that controls an owner, if that is a ReplicaSet.
+/// If `owner` is a ReplicaSet, returns the Deployment that controls it.
 fn deployment_above<'a>(cache: &'a Cache, namespace: &str, owner: &OwnerReference) -> Option<&'a OwnerReference> {
     if owner.kind != "ReplicaSet" {
         return None;

@@ -1,7 +1,7 @@
 //! The endpoints controller: lists the pods of a Service in its EndpointSlices, and in the older kind Endpoints.
 //!
 //! For a Service without a selector, the user writes the Endpoints. The controller then mirrors them into slices, since
-//! kube-proxy reads only those.
+//! kube-proxy reads only slices.
 //!
 //! It **watches** Services, the pods that they select, the labels of nodes, and its own objects. It **writes**
 //! EndpointSlices and Endpoints.
@@ -35,10 +35,10 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// The label that names the controller of a slice.
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 
-/// Its value in slices that list pods.
+/// The value of [`MANAGED_BY`] in slices that list pods.
 const POD_MANAGER: &str = "endpointslice-controller.k8s.io";
 
-/// Its value in slices that mirror a user's Endpoints.
+/// The value of [`MANAGED_BY`] in slices that mirror a user's Endpoints.
 const MIRROR_MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 
 /// The fields that an endpoint of a slice has in common with an address of Endpoints.
@@ -114,7 +114,7 @@ impl Groups {
             }
         }
 
-        // An empty slice tells a Service without pods from one that has not been reconciled yet.
+        // A Service without pods gets an empty slice, so that clients can see that it has been reconciled.
         if groups.by_key.is_empty() {
             let address_type = if families.first() == Some(&"IPv6") { "IPv6" } else { "IPv4" };
             groups.by_key.insert(GroupKey { address_type, ports_text: String::new() }, Group::default());
@@ -122,7 +122,7 @@ impl Groups {
         groups
     }
 
-    /// The endpoints that a user has listed in the Endpoints of the Service's name.
+    /// The endpoints that a user has listed in the Endpoints object with the same name as the Service.
     fn of_user_endpoints(cache: &Cache, service: &Value) -> Self {
         let mut groups = Self::default();
         let Some(source) = cache.view_named(ENDPOINTS, service.namespace(), service.name()) else { return groups };
@@ -132,7 +132,7 @@ impl Groups {
 
         for subset in source.items("subsets") {
             let mut ports = subset["ports"].clone();
-            for port in ports.items_mut("") {
+            for port in ports.as_array_mut().into_iter().flatten() {
                 port.fill("name", "");
             }
 
@@ -165,7 +165,7 @@ fn address_type(address: &str) -> &'static str {
 /// A pod's addresses, the primary one first.
 fn pod_addresses(pod: &Pod) -> Vec<&str> {
     let primary = pod.status.pod_ip.as_str();
-    let listed = pod.status.extra.get("podIPs").map_or(&[][..], |list| list.items(""));
+    let listed = pod.status.extra.get("podIPs").and_then(|list| list.as_array()).map_or(&[][..], Vec::as_slice);
 
     let mut addresses = vec![primary];
     addresses.extend(listed.iter().map(|entry| entry.text("ip")).filter(|address| *address != primary));
@@ -230,8 +230,8 @@ fn sync_slices(step: &mut Step<'_>, manager: &str, groups: &Groups) {
     }
 }
 
-/// The slices that this controller has made for the Service, or for an earlier one of its name that has orphaned them.
-/// A proxy finds slices by their label, so it would send traffic to the outdated addresses of those, too.
+/// The slices that this controller has made for the Service. That includes slices orphaned by a deleted Service of the
+/// same name: proxies find slices by the Service's name, and would keep sending traffic to their outdated addresses.
 fn existing_slices<'a>(step: &Step<'a>) -> Vec<View<'a>> {
     let service = step.owner;
     step.cache
@@ -272,7 +272,8 @@ fn slice_name(service: View<'_>, group: &GroupKey, position: usize) -> String {
     format!("{}-{}", service.name(), letters(mix(fnv(identity.bytes())), 8))
 }
 
-/// The Endpoints that a Service should have. They hold only its first type of address, and no terminating pods.
+/// The Endpoints that a Service should have. They hold only addresses of its primary IP family, and no terminating
+/// pods.
 fn desired_endpoints(step: &Step<'_>, groups: &Groups) -> Value {
     let mut object = new_dependent(step, step.owner.name());
     fields::set_label(&mut object, "endpoints.kubernetes.io/managed-by", "endpoint-controller");
@@ -329,7 +330,7 @@ fn create_or_update(step: &mut Step<'_>, resource: &str, mut desired: Value) -> 
     // The cached object has all defaults, so the comparison needs them on both sides.
     rules::complete(&resources::named(resource), &mut desired);
     let mut paths = vec!["metadata.labels", "endpoints", "ports", "subsets"];
-    // Endpoints that a user or an earlier Service has left keep their owners.
+    // Take ownership only of an object without owners. A user or an earlier Service may have set other owners.
     if existing.meta.owner_references.is_empty() {
         paths.push(OWNERS);
     }

@@ -9,9 +9,9 @@
 //!
 //! # Stale caches and crashes
 //!
-//! The cache has all kinds at one revision, so an owner that is missing there is gone, and not merely late. A uid never
-//! returns, so that stays true. Each write guards the version of its object, which keeps an object that was adopted
-//! meanwhile. A finalizer is removed last, so its work goes on after a crash.
+//! The cache has all kinds at one revision, so an owner that is missing there is gone, and not merely late. Uids are
+//! never reused, so the owner cannot come back. Each write guards the version of its object, so an object that was
+//! adopted meanwhile is not deleted. A finalizer is removed last, so its work goes on after a crash.
 
 use super::fields::OWNERS;
 use super::volumes::{ephemeral_claim_name, ephemeral_volumes};
@@ -60,15 +60,15 @@ enum Progress {
     Done,
     /// This is the next step of the work.
     Step(Txn),
-    /// There is nothing to do until a trigger queues the object again.
+    /// There is nothing to do until a change of a watched object queues the object again.
     AwaitTrigger,
-    /// The finalizer waits for something that no trigger announces.
+    /// The finalizer waits for a change that does not queue the object, so it must be checked again later.
     Poll,
 }
 
 /// Finalizers.
 impl Subject<'_> {
-    /// Takes one step of the first finalizer that has one.
+    /// Plans one transaction, for the first finalizer that can make progress.
     fn run_finalizers(&self) -> Plan {
         let mut plan = Plan::default();
         for finalizer in &self.meta.finalizers {
@@ -110,15 +110,15 @@ impl Subject<'_> {
         batch(edits.take(ORPHANS_BATCH_MAX)).map_or(Progress::Done, Progress::Step)
     }
 
-    /// Waits for the dependents that block the deletion, and for the others to be deleted at least. The reconcile of
-    /// each dependent deletes it.
+    /// Waits until the dependents with `blockOwnerDeletion` are gone, and all other dependents are at least
+    /// terminating. Each dependent is deleted by its own reconcile.
     fn await_dependents(&self) -> Progress {
         for key in self.cache.any_dependents(&self.meta.uid) {
             let Some(dependent) = self.cache.any(key).and_then(Any::meta) else { continue };
 
             for reference in dependent.owner_references.iter().filter(|reference| reference.uid == self.meta.uid) {
                 // A reference may have the object's uid with another name, kind or namespace. A change of such a
-                // dependent does not queue the object.
+                // dependent does not queue the object, so the collector has to poll.
                 let names_object = self.cache.owner_key(reference, key.namespace()).as_ref() == Some(self.key);
                 if reference.block_owner_deletion {
                     return if names_object { Progress::AwaitTrigger } else { Progress::Poll };
@@ -132,7 +132,7 @@ impl Subject<'_> {
     }
 
     /// Deletes the custom resources of a CRD, and then waits for their dependents. Without the CRD, the collector could
-    /// not look up the owners of those, and would leave them alone.
+    /// not look up the owners of these dependents, and would never delete them.
     fn empty_crd(&self) -> Progress {
         if has_resources(self.cache, self.key) {
             return delete_resources(self.cache, self.key, self.now).map_or(Progress::AwaitTrigger, Progress::Step);
@@ -159,12 +159,13 @@ impl Subject<'_> {
     /// Whether a pod names the claim, or has it as an ephemeral volume.
     fn is_used_by(&self, pod: &Pod) -> bool {
         let name = self.key.name();
-        let volumes = pod.spec.extra.get("volumes").map_or(&[][..], |list| list.items(""));
+        let volumes = pod.spec.extra.get("volumes").and_then(|list| list.as_array()).map_or(&[][..], Vec::as_slice);
         if volumes.iter().any(|volume| volume.text("persistentVolumeClaim.claimName") == name) {
             return true;
         }
 
-        // A pod that is deleted in the foreground waits for its own claims. So they go once its node has stopped it.
+        // A pod that is deleted in the foreground waits for its own claims. To avoid a deadlock, it stops counting as
+        // their user once its node has stopped it.
         let has_stopped = pod.metadata.is_terminating() && pod.metadata.deletion_grace_period_seconds.unwrap_or(0) == 0;
         let is_own = self.meta.controller().is_some_and(|controller| controller.uid == pod.metadata.uid);
         is_own && !has_stopped && ephemeral_volumes(pod).any(|volume| ephemeral_claim_name(pod, volume) == name)
@@ -192,7 +193,8 @@ enum Owner {
 
 /// Owners.
 impl Subject<'_> {
-    /// Deletes the object if no owner keeps it. If some do, it removes the references to the others.
+    /// Deletes the object if all of its owners are gone or waiting for it to go. If only some are, it removes the
+    /// references to those owners.
     fn follow_owners(&self) -> Option<Txn> {
         let mut lost_uids = Vec::new();
         let mut guards = Txn::new();
@@ -215,11 +217,12 @@ impl Subject<'_> {
             self.delete(is_awaited)?
         };
 
-        // The guards are a second line of defence, so an object with too many owners for them does without.
+        // The guards are only a second line of defence, so they are left out if they do not fit into the transaction.
         Some(if txn.fits_with(&guards) { txn.and(guards) } else { txn })
     }
 
-    /// `None` if the owner's kind is unknown. As in Kubernetes, one such owner leaves the object as it is.
+    /// `None` if the owner's kind is unknown. As in Kubernetes, the collector then leaves the object alone, whatever
+    /// its other owners are.
     fn look_up_owner(&self, reference: &OwnerReference) -> Option<Owner> {
         let key = self.cache.owner_key(reference, self.key.namespace())?;
         let Some(owner) = self.cache.any(&key) else {
@@ -245,7 +248,8 @@ impl Subject<'_> {
             return self.delete_in_foreground();
         }
 
-        // A finalizer of the object may choose the policy. Its kind's default may not: a Job's would orphan its pods.
+        // With an empty policy, the object's own finalizer decides how its dependents are deleted. Without such a
+        // finalizer, the kind's default would apply, which for a Job orphans the pods. So we ask for Background.
         let has_own_policy =
             self.meta.finalizers.iter().any(|finalizer| finalizer == ORPHAN || finalizer == FOREGROUND);
         let policy = if has_own_policy { "" } else { "Background" };
@@ -255,8 +259,8 @@ impl Subject<'_> {
     fn delete_in_foreground(&self) -> Option<Txn> {
         let mut stored = self.object.to_stored(self.key)?;
 
-        // If a dependent is waiting already, the owners may form a cycle in which each waits for the next. The object
-        // breaks it: it stops blocking its own owners.
+        // If a dependent is waiting already, the owners may form a cycle in which each waits for the next. To break the
+        // cycle, this object stops blocking the deletion of its own owners.
         let mut dependents = self.cache.any_dependents(&self.meta.uid).filter_map(|key| self.cache.any(key)?.meta());
         if dependents.any(|dependent| waits_for(dependent, FOREGROUND)) {
             for reference in stored.object.items_mut(OWNERS) {

@@ -1,4 +1,5 @@
-//! A [`Dispatcher`] for the five controllers of version 0.1.0, whose enum cannot grow.
+//! A [`Dispatcher`] for only the five controllers of version 0.1.0. It is kept for compatibility: adding variants to
+//! the released enum [`Controller`] would break its users.
 
 pub use super::dispatch::PlanResult;
 

@@ -54,7 +54,8 @@ use mechi_model::kv::Txn;
 /// What a controller wants to do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Transactions to write one after the other, each with the leader's fence. A refused one ends the plan.
+    /// Transactions to write one after the other, each guarded by the leader's fencing token. If one is refused, the
+    /// rest are dropped.
     pub txns: Vec<Txn>,
     /// When to reconcile again even if nothing changes, in milliseconds of [`Now::ms`].
     pub again_ms: Option<u64>,

@@ -1,13 +1,13 @@
 //! The namespace controller: gives an active namespace its default ServiceAccount, and empties a terminating one.
 //!
 //! It **watches** namespaces and every object in them. It **writes** the ServiceAccount, deletes the contents of a
-//! terminating namespace, and at last removes the namespace's finalizer.
+//! terminating namespace, and finally removes the namespace's finalizer.
 //!
 //! # Stale caches and crashes
 //!
 //! Every creation guards the version of its namespace, so nothing is created once a namespace is terminating. A cache
-//! that shows it terminating and empty is therefore right, however old it is. The finalizer goes last, so the deletion
-//! goes on after a crash.
+//! that shows it terminating and empty is therefore right, however old it is. The finalizer is removed last, so the
+//! deletion resumes after a crash.
 
 use super::{Now, Plan};
 use mechi_model::cache::Cache;
@@ -45,7 +45,8 @@ fn create_default_account(cache: &Cache, namespace: &Namespace, now: Now) -> Opt
 
 /// Deletes some objects of a namespace. `None` if all that may be deleted now are terminating already.
 fn delete_contents(cache: &Cache, namespace: &ObjectKey, now: Now) -> Option<Txn> {
-    // The pods go first. As long as one exists, it keeps everything that it may depend on, such as its NetworkPolicy.
+    // Delete the pods first, and nothing else until they are gone: a running pod may depend on other objects, such as
+    // its NetworkPolicy.
     let mut pods = cache.any_in("pods", namespace.name()).peekable();
     if pods.peek().is_some() {
         delete_all(pods, "Background", now)
@@ -71,7 +72,7 @@ fn finalize(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
     })
 }
 
-/// A condition keeps the time that it has in the namespace, unless its status changes.
+/// Sets a condition's `lastTransitionTime`: to the stored time if its status is unchanged, and otherwise to now.
 fn set_transition_time(condition: &mut Value, namespace: &Value, now: Now) {
     let old = namespace.condition(condition.text("type"));
     if old["status"] == condition["status"] {

@@ -45,8 +45,9 @@ fn admit_service_account(cache: &Cache, pod: &mut Value) -> Result<(), String> {
     let name = account::name(pod);
     let service_account = cache.view_named(ACCOUNTS, namespace, name);
 
-    // Two kinds of accounts may be missing. The default one follows its namespace a moment later. And only an API
-    // server creates others; a store that has never had one has no priority classes either.
+    // Allow a missing account if it is `default`, which is created shortly after its namespace, or if no API server has
+    // ever run through which it could be created. An API server creates the priority classes, so we use them to detect
+    // one.
     let has_api_server = cache.keys_of(PRIORITIES).next().is_some();
     if service_account.is_none() && name != "default" && has_api_server {
         return Err(format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"));
@@ -64,8 +65,8 @@ pub(crate) fn controlled<'a>(cache: &'a Cache, owner: View<'a>) -> impl Iterator
     })
 }
 
-/// Guards the pods on which a deletion of others counts. If they are too many for a transaction, it guards none, and
-/// the controller trusts its cache.
+/// Guards the pods that remain after a deletion, which is safe only if they have not changed. If there are too many for
+/// one transaction, it guards none, and the controller trusts its cache.
 ///
 /// The guards compare versions, since a pod that terminates, fails or is no longer ready still exists.
 pub(super) fn guard_remaining(remaining: &[&Stored<Pod>]) -> Txn {
@@ -83,7 +84,8 @@ pub(super) fn guard_remaining(remaining: &[&Stored<Pod>]) -> Txn {
 pub(super) fn count_or_percentage(field: &Value, total: i64) -> i64 {
     let amount = IntOrPercent::deserialize(field).unwrap_or_default();
     let total = i32::try_from(total).unwrap_or(i32::MAX);
-    amount.of(total, true).unwrap_or(0).into()
+    let round_up = true;
+    amount.of(total, round_up).unwrap_or(0).into()
 }
 
 /// When a pod that has ended may be replaced.

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 /// The label that names the revision of a pod.
 pub(super) const REVISION_LABEL: &str = "controller-revision-hash";
 
-/// Bytes of an owner's name in the names of its revisions.
+/// The most bytes of an owner's name that are used in the names of its revisions.
 const PREFIX_BYTES_MAX: usize = 223;
 
 /// The revisions of an owner.
@@ -68,7 +68,7 @@ impl<'a> History<'a> {
         self.older.iter().copied().chain([self.newest]).find(|revision| revision.name() == name)
     }
 
-    /// Deletes the oldest revisions that are not in use, as far as they exceed `revisionHistoryLimit`.
+    /// Deletes the oldest revisions that are not in use, until at most `revisionHistoryLimit` unused revisions remain.
     pub(super) fn trim(&self, step: &mut Step<'_>, is_used: impl Fn(&Value) -> bool) {
         let limit = usize::try_from(step.owner.int("spec.revisionHistoryLimit")).unwrap_or(usize::MAX);
         let unused = self.older.iter().rev().filter(|revision| !is_used(revision) && !revision.is_terminating());
@@ -81,7 +81,7 @@ impl<'a> History<'a> {
     }
 }
 
-/// A revision's pod template, with this version's defaults.
+/// A revision's pod template, with the current defaults filled in so that it can be compared with the owner's.
 pub(super) fn template(revision: &Value) -> Value {
     let mut template = revision.at("data.spec.template").clone();
     template.set("$patch", Value::Null);
@@ -117,7 +117,8 @@ fn create(step: &mut Step<'_>, hash_label: &str, number: i64) {
     let prefix: String = owner.name().chars().take(PREFIX_BYTES_MAX).collect();
     let name = format!("{prefix}-{hash}");
     if step.cache.any(&ObjectKey::of_resource(REVISIONS, owner.namespace(), &name)).is_some() {
-        // The higher count gives the next step another hash.
+        // The name is taken. The collision count is part of the hash, so raising it gives the next step a different
+        // name.
         step.updated_owner.set("status.collisionCount", collision_count + 1);
         return;
     }

@@ -12,9 +12,9 @@
 //! # Stale caches and crashes
 //!
 //! A pod's name is its identity, and the store holds only one pod of a name. The controller never deletes a pod by
-//! force, so a successor is created only once the node has stopped the old pod, or a user has said so. Each [`Step`]
-//! locks the set, and a rolling update also guards the ready pods that it counts on. A claim is created no later than
-//! its pod, so a crash never leaves a pod without its claims.
+//! force, so a successor is created only once the node has stopped the old pod, or a user has deleted it by force. Each
+//! [`Step`] is one transaction that compares and rewrites the set, and a rolling update also guards the ready pods that
+//! must stay available. A claim is created no later than its pod, so a crash never leaves a pod without its claims.
 
 use super::fields::{self, OWNERS};
 use super::pods::{count_or_percentage, label, replaceable_from};
@@ -91,7 +91,7 @@ enum Ordinal {
     Available,
     /// Its pod is not available yet, or is being replaced.
     Pending,
-    /// The step could not create its pod, so it tries no further ones.
+    /// The step could not create its pod, so it tries no further ordinals.
     NotCreated,
 }
 
@@ -148,7 +148,7 @@ impl<'a> StatefulSet<'a> {
 
     fn create_pod(&self, step: &mut Step<'_>, ordinal: i64) -> Ordinal {
         if self.has_leaving_claim(step, ordinal) {
-            // No trigger announces that the claim is gone.
+            // The removal of the claim does not queue the set, so check again later.
             step.plan.requeue_at(step.now.ms + FINALIZER_RECHECK_MS);
             return Ordinal::Pending;
         }
@@ -168,7 +168,7 @@ impl<'a> StatefulSet<'a> {
             return Ordinal::Pending;
         }
 
-        // A pod whose claim was deleted would never be scheduled.
+        // Recreate any missing claim of an unbound pod, which could otherwise never be scheduled.
         if pod.spec.node_name.is_empty() {
             self.create_claims(step, ordinal);
         }
@@ -179,8 +179,8 @@ impl<'a> StatefulSet<'a> {
     fn scale_down(&self, step: &mut Step<'_>) -> Phase {
         let surplus = self.pods.iter().rev().filter(|(ordinal, _)| !self.desired.contains(ordinal));
         for (&ordinal, pod) in surplus {
-            // The claims are deleted first, since only their pod shows that they were scaled away. A finalizer keeps
-            // them for as long as the pod uses them.
+            // Delete the claims before the pod: once the pod is gone, nothing shows that they belong to a scaled-down
+            // ordinal. A finalizer keeps them for as long as the pod uses them.
             if self.deletes_claims("whenScaled") && !self.delete_claims(step, ordinal) {
                 return Phase::Blocked;
             }
@@ -295,8 +295,8 @@ impl StatefulSet<'_> {
         self.object.at("spec.persistentVolumeClaimRetentionPolicy")[occasion] == "Delete"
     }
 
-    /// Whether a claim of this ordinal is terminating, or will be collected with an earlier set of this name. A new pod
-    /// must wait for such a claim, since it would keep the claim from ever going.
+    /// Whether a claim of this ordinal is terminating, or will be garbage collected because it belongs to a deleted set
+    /// of the same name. A new pod must wait until such a claim is gone, since using the claim would block its removal.
     fn has_leaving_claim(&self, step: &Step<'_>, ordinal: i64) -> bool {
         self.claims(step.cache, ordinal).any(|claim| {
             let controller = claim.meta.controller();
@@ -339,7 +339,8 @@ impl StatefulSet<'_> {
         true
     }
 
-    /// Makes the set the owner of its claims exactly if the garbage collector is to delete them with it.
+    /// Makes the set own its claims if the retention policy says to delete them with the set, which the garbage
+    /// collector then does. Otherwise it releases them.
     fn sync_claim_owners(&self, step: &mut Step<'_>) {
         if self.deletes_claims("whenDeleted") {
             self.adopt_claims(step);

@@ -1,11 +1,11 @@
-//! Collects one transaction of a controller whose kind has no struct: writes of some dependents, and the owner with its
-//! new status.
+//! A *step* builds the one transaction of a reconcile. It writes the reconciled object, called the *owner*, with its
+//! new status, and some of the owner's dependents. It serves the kinds that are cached as JSON, such as Jobs.
 //!
 //! # The owner is a lock
 //!
 //! The transaction compares the owner's version, and rewrites the owner. Of two steps that were computed from the same
-//! version, only one can therefore commit. And a cache that has the owner's current version also has every dependent
-//! that the controller has ever created or deleted.
+//! version, only one can therefore commit. And a cache that has the owner's current version has also seen every
+//! creation and deletion of a dependent by this controller.
 //!
 //! # A step is bounded
 //!
@@ -131,15 +131,15 @@ impl<'a> Step<'a> {
         self.now.time >= time
     }
 
-    /// Has the owner reconciled again at a time, unless that has passed.
+    /// Schedules another reconcile of the owner at `time`, unless that time has passed.
     pub(super) fn requeue_at(&mut self, time: Time) {
         if self.now.time < time {
             self.plan.requeue_at(self.now.ms_at(time));
         }
     }
 
-    /// Whether a pod is active, and has been ready for the owner's `minReadySeconds`. If only time is missing, the
-    /// owner is reconciled again when the pod becomes available.
+    /// Whether a pod is active, and has been ready for the owner's `minReadySeconds`. If it is ready but not yet for
+    /// long enough, the owner is reconciled again when the pod becomes available.
     pub(super) fn is_available(&mut self, pod: &Pod) -> bool {
         if !pod.is_active() || !pod.is_ready() {
             return false;
@@ -175,7 +175,7 @@ impl Step<'_> {
         object
     }
 
-    /// Generates a name that no pod has. Each pod of one step needs its own `position`.
+    /// Generates an unused pod name. `position` must differ for each pod of a step, so that their names differ.
     ///
     /// The name follows from the owner's uid and version, since a controller draws no random numbers.
     pub(super) fn generate_pod_name(&self, prefix: &str, position: usize) -> String {
@@ -209,7 +209,7 @@ impl Step<'_> {
         true
     }
 
-    /// The bounds leave room for the owner, the growth of its status, and the leader's fence.
+    /// The bounds leave room for the owner, the growth of its status, and the guard on the leader's fencing token.
     fn has_room_for(&self, part: &Txn) -> bool {
         let write_count = self.txn.writes().len() + part.writes().len();
         let guard_count = self.txn.guards().len() + part.guards().len();
@@ -250,7 +250,8 @@ impl Step<'_> {
         writes::create(self.cache, resource, object, &self.owner.meta.uid, self.now).map_err(|status| status.message)
     }
 
-    /// Reports why an object cannot be created. The owner is polled, since no trigger may announce the remedy.
+    /// Reports why an object cannot be created. Also schedules a retry, since the change that removes the cause might
+    /// not queue the owner.
     fn creation_failed(&mut self, message: &str) {
         self.plan.warn("FailedCreate", format!("Error creating: {message}"));
         self.plan.requeue_at(self.now.ms + CREATE_RETRY_MS);
@@ -264,13 +265,13 @@ impl Step<'_> {
 
     /// Deletes an object. Returns `false` also if it is gone or terminating already.
     pub(super) fn delete(&mut self, key: &ObjectKey) -> bool {
-        // By default a Job would leave its pods behind.
+        // An empty policy selects the kind's default, which for a Job would leave its pods behind.
         let policy = if key.resource() == JOBS { "Background" } else { "" };
         let txn = self.cache.any(key).and_then(|object| writes::delete(key, object, policy, self.now));
         txn.is_some_and(|txn| self.add(txn))
     }
 
-    /// Creates a pod, and reports that.
+    /// Creates a pod, and records an event.
     pub(super) fn create_pod(&mut self, pod: Value) -> bool {
         let message = format!("Created pod: {}", pod.name());
         let is_created = self.create("pods", pod);
@@ -280,7 +281,7 @@ impl Step<'_> {
         is_created
     }
 
-    /// Deletes a pod, and reports that.
+    /// Deletes a pod, and records an event.
     pub(super) fn delete_pod(&mut self, pod: &Pod) -> bool {
         let is_deleted = self.delete(&pod.key());
         if is_deleted {
@@ -289,7 +290,8 @@ impl Step<'_> {
         is_deleted
     }
 
-    /// If the step deletes a ready pod, guards the other ready ones: a rolling update has counted on them.
+    /// If the step deletes a ready pod, guards the other ready pods: a rolling update allows the deletion only if they
+    /// are still ready.
     pub(super) fn guard_remaining_pods(&mut self) {
         if !self.has_writes() {
             return;

@@ -18,7 +18,7 @@ const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// The Deployment's `replicas` at the time when a ReplicaSet was last scaled.
 const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 
-/// The Deployment's `replicas` plus `maxSurge` at that time.
+/// The Deployment's `replicas` plus `maxSurge` when a ReplicaSet was last scaled.
 const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 
 /// The annotations that describe only the object that has them, and are never copied.
@@ -66,8 +66,8 @@ pub(super) fn has_inherited(set: &ReplicaSet, deployment: &Deployment) -> bool {
 
 /// Copies a Deployment's annotations to its new ReplicaSet.
 ///
-/// As in Kubernetes, the ReplicaSet keeps those that the Deployment has lost, since they may be another program's. But
-/// it drops them if it would otherwise become too large to be updated.
+/// As in Kubernetes, the ReplicaSet keeps annotations that the Deployment no longer has, since another program may have
+/// set them. But it drops them if it would otherwise become too large to be updated.
 pub(super) fn inherit(set: &mut ReplicaSet, deployment: &Deployment) {
     for (name, value) in inheritable(deployment) {
         set.metadata.annotations.insert(name.clone(), value.clone());
@@ -85,7 +85,7 @@ fn inheritable(deployment: &Deployment) -> impl Iterator<Item = (&String, &Strin
 }
 
 /// Records in a ReplicaSet the size of the Deployment for which it is scaled. That lets a later step tell a change of
-/// `replicas` from a rollout, and keep the ReplicaSet's share.
+/// `replicas` from a rollout, and scale the ReplicaSet in proportion.
 pub(super) fn record_deployment_size(set: &mut ReplicaSet, deployment: &Deployment) {
     let desired = deployment.desired_replicas();
     let (surge, _) = super::bounds(deployment);
@@ -100,7 +100,7 @@ pub(super) fn recorded_replicas(set: &ReplicaSet) -> Option<i32> {
     set.metadata.annotations.get(DESIRED_REPLICAS)?.parse().ok()
 }
 
-/// The Deployment's `replicas` plus `maxSurge` at that time. It is always positive.
+/// The Deployment's `replicas` plus `maxSurge` when a ReplicaSet was last scaled. It is always positive.
 pub(super) fn recorded_pods_max(set: &ReplicaSet) -> Option<i64> {
     let pods_max: i32 = set.metadata.annotations.get(MAX_REPLICAS)?.parse().ok()?;
     (pods_max > 0).then_some(pods_max.into())

@@ -3,14 +3,14 @@
 //!
 //! A Deployment has one ReplicaSet for each template. A rollout is a series of steps, each of which scales the new
 //! ReplicaSet up or old ones down. The controller **watches** Deployments, their ReplicaSets, ReplicaSets without a
-//! controller, and the end of their pods. It **writes** ReplicaSets, and the Deployment's status and revision. It never
-//! writes a pod.
+//! controller, and pods that stop. It **writes** ReplicaSets, and the Deployment's status and revision. It never writes
+//! a pod.
 //!
 //! # Stale caches and crashes
 //!
 //! Each step changes the ReplicaSets and the Deployment in one transaction, which guards the Deployment and every
-//! ReplicaSet whose numbers it has used. So no reader sees half a step, and of two controllers only one can take it.
-//! The sizes of the ReplicaSets are the whole state of a rollout, so it goes on after a crash.
+//! ReplicaSet whose numbers it has used. So no reader sees half a step, and if two controllers plan the same step, only
+//! one can commit it. The sizes of the ReplicaSets are the whole state of a rollout, so it goes on after a crash.
 
 mod annotations;
 mod replica_sets;
@@ -78,9 +78,10 @@ impl<'a> RolloutStep<'a> {
         Self { cache, now, deployment, sets, updated: deployment.to_object(), txn: Txn::new(), plan: Plan::default() }
     }
 
-    /// Does the first that is needed: claims ReplicaSets, creates the new one or brings it up to date, or scales.
+    /// Takes the first action that is needed: adopting or releasing ReplicaSets, creating or updating the new
+    /// ReplicaSet, or scaling.
     fn advance(&mut self) {
-        // The next step counts the ReplicaSets, with their new owners.
+        // A change of ownership ends the step, so that the next step counts the right ReplicaSets.
         self.claim_replica_sets();
         if !self.txn.is_empty() {
             return;
@@ -100,7 +101,7 @@ impl<'a> RolloutStep<'a> {
     }
 
     /// Adopts the ReplicaSets without a controller that the selector matches, and releases those that it no longer
-    /// does.
+    /// matches.
     fn claim_replica_sets(&mut self) {
         for set in self.cache.in_namespace::<ReplicaSet>(&self.deployment.metadata.namespace) {
             let Some(claimed) = replica_sets::with_new_owners(set, self.deployment) else { continue };
@@ -124,13 +125,14 @@ impl<'a> RolloutStep<'a> {
 
         let key = set.key();
         if self.cache.object(&key).is_some() {
-            // Another object has the name. The higher count gives the next step another hash.
+            // Another object has this name. The collision count is part of the hash, so raising it gives the next step
+            // a different name.
             let collision_count = self.updated.status.collision_count.get_or_insert(0);
             *collision_count = collision_count.checked_add(1).unwrap_or(0);
             return;
         }
 
-        // The size was computed from those of the other ReplicaSets.
+        // The new size was computed from the sizes of the other ReplicaSets, so they must not have changed.
         for old_set in self.sets.all() {
             self.guard_unchanged(old_set);
         }
@@ -191,7 +193,7 @@ impl<'a> RolloutStep<'a> {
         }
     }
 
-    /// Adds a write if the transaction then still has room for the Deployment. Returns whether it has.
+    /// Adds a write if that leaves room in the transaction for the Deployment. Returns whether the write was added.
     fn add_if_room(&mut self, write: Txn) -> bool {
         let has_room = self.txn.fits_with(&write.clone().and(self.write_deployment()));
         if has_room {
@@ -226,7 +228,7 @@ fn write_set(old: &Stored<ReplicaSet>, updated: &ReplicaSet) -> Txn {
     Txn::new().guard(seen(old)).put(old.key().to_string(), updated.to_stored())
 }
 
-/// Deletes the old ReplicaSets beyond `revisionHistoryLimit`, as far as they have no pods.
+/// Deletes the old ReplicaSets beyond `revisionHistoryLimit`, except those that still have pods.
 ///
 /// Each deletion guards its ReplicaSet's version, so one that a rollback has revived meanwhile stays.
 fn trim_history(sets: &ReplicaSets<'_>, deployment: &Deployment, now: Now) -> Txn {

@@ -1,4 +1,5 @@
-//! A Deployment's ReplicaSets: which one is the new one, and how it is made and kept up to date.
+//! A Deployment's ReplicaSets. The *new* ReplicaSet has the Deployment's current template, and all others are *old*.
+//! This module finds the new ReplicaSet, builds it, and keeps it up to date.
 
 use super::annotations::{self, revision};
 use mechi_model::cache::Cache;
@@ -33,7 +34,7 @@ impl<'a> ReplicaSets<'a> {
             .collect();
         sets.sort_by_key(|set| set.created);
 
-        // The template decides, and not the name: the hash in the name may collide, or come from another version.
+        // Compare templates rather than names: the hash in a name may collide, or come from another version of Mechi.
         let new_position = sets.iter().position(|set| {
             !set.metadata.is_terminating() && is_same_template(&set.spec.template, &deployment.spec.template)
         });
@@ -64,10 +65,10 @@ impl<'a> ReplicaSets<'a> {
             .any(|recorded| recorded != deployment.desired_replicas())
     }
 
-    /// The new ReplicaSet with what it takes from its Deployment beside the template: the highest revision, the
-    /// annotations, and `minReadySeconds`. `None` if it has all that.
+    /// Brings the new ReplicaSet up to date: gives it the highest revision, and the Deployment's annotations and
+    /// `minReadySeconds`. Returns `None` if nothing needs to change.
     pub(super) fn updated_new_set(&self, new: &Stored<ReplicaSet>, deployment: &Deployment) -> Option<ReplicaSet> {
-        // After a rollback, the new ReplicaSet is an older one, with its revision of that time.
+        // A rollback reuses an earlier ReplicaSet, which still has its old revision number.
         let next_revision = self.highest_old_revision().saturating_add(1);
         let has_highest_revision = revision(new) >= next_revision;
         let has_same_delay = new.spec.min_ready_seconds == deployment.spec.min_ready_seconds;
@@ -97,7 +98,8 @@ pub(super) fn size(set: &ReplicaSet) -> i64 {
     set.desired_replicas().into()
 }
 
-/// The most pods that a ReplicaSet has now or soon. One that is being scaled down counts with those that it still has.
+/// The larger of a ReplicaSet's desired and actual number of pods. Pods that it has yet to delete therefore still
+/// count.
 pub(super) fn footprint(set: &ReplicaSet) -> i64 {
     size(set).max(set.status.replicas.into())
 }
@@ -152,7 +154,7 @@ pub(super) fn new_set(
     Some(set)
 }
 
-/// A ReplicaSet as the Deployment adopts or releases it; `None` if its owners stay as they are.
+/// Returns the ReplicaSet with updated owner references if the Deployment adopts or releases it, and otherwise `None`.
 pub(super) fn with_new_owners(set: &Stored<ReplicaSet>, deployment: &Deployment) -> Option<ReplicaSet> {
     if set.metadata.is_terminating() {
         return None;
@@ -176,16 +178,17 @@ pub(super) fn with_new_owners(set: &Stored<ReplicaSet>, deployment: &Deployment)
     Some(updated)
 }
 
-/// Whether a Deployment's selector matches a ReplicaSet. An empty one, which the API refuses, matches none.
+/// Whether a Deployment's selector matches a ReplicaSet. An empty selector, which the API refuses, matches none.
 pub(in crate::controllers) fn selects(deployment: &Deployment, set: &ObjectMeta) -> bool {
     deployment.spec.selector.as_ref().is_some_and(|selector| !selector.is_empty() && selector.matches(&set.labels))
 }
 
-/// Whether a user may have changed a ReplicaSet's labels to take it out of its Deployment. Only such a one is released.
+/// Whether a user may have changed a ReplicaSet's labels to take it out of its Deployment. Only such a ReplicaSet is
+/// released.
 ///
-/// If the selector does not match the labels that [`new_set`] gives, it would not match a replacement either, and the
-/// controller would create ReplicaSets without end. And one without any labels has never been selected, but was given
-/// to the Deployment by its owner reference alone.
+/// A ReplicaSet with the labels that [`new_set`] gave it is kept: a selector that misses it would also miss its
+/// replacement, and the controller would create ReplicaSets forever. A ReplicaSet without labels is kept too: no
+/// selector ever matched it, so it belongs to the Deployment by its owner reference alone.
 fn is_relabelled(set: &ReplicaSet) -> bool {
     let labels = &set.metadata.labels;
     let is_original = labels.contains_key(HASH_LABEL) && *labels == set.spec.template.metadata.labels;
@@ -212,7 +215,7 @@ fn template_hash(template: &PodTemplateSpec, collision_count: i32) -> String {
 
 /// Whether two templates are equal, apart from the hash label.
 fn is_same_template(left: &PodTemplateSpec, right: &PodTemplateSpec) -> bool {
-    // A template may have been stored without defaults, or with those of another version.
+    // A template may have been stored without defaults, or with the defaults of another version of Mechi.
     let with_defaults = |spec: &PodSpec| {
         let mut spec = spec.clone();
         spec.fill_in();
@@ -232,7 +235,7 @@ fn is_same_template(left: &PodTemplateSpec, right: &PodTemplateSpec) -> bool {
         && labels_without_hash(left) == labels_without_hash(right)
 }
 
-/// The template to roll back to: that of the revision `number`, or with 0 that of the newest old revision.
+/// The template of the revision `number`, to roll back to. As in kubectl, 0 means the previous revision.
 pub fn undo(cache: &Cache, key: &ObjectKey, number: i64) -> Option<PodTemplateSpec> {
     let deployment = cache.get::<Deployment>(key.namespace(), key.name())?;
     let sets = ReplicaSets::of(cache, deployment);

@@ -118,20 +118,24 @@ fn update_progressing(
     let previous = Progress::stored_in(old);
     let was_complete = previous == Some(Progress::Complete);
     if was_complete && old.observed_generation >= deployment.metadata.generation {
-        // Only a new spec starts a rollout. Pods that fail after a complete one do not.
+        // Only a new spec starts a rollout. Pods that fail after a completed rollout do not.
         return;
     }
 
     if was_complete || has_advanced(old, status) {
-        // The deadline counts from the condition's last update. An equal condition would keep its old time.
+        // Restart the deadline, which counts from the condition's last update. The condition is removed first, because
+        // setting an equal condition would keep the old time.
         status.conditions.retain(|condition| condition.r#type != PROGRESSING);
         Progress::Underway.store(status, &subject, now.time);
     } else if matches!(previous, None | Some(Progress::Paused)) {
+        // The rollout is new or was resumed, so its deadline starts now.
         Progress::Underway.store(status, &subject, now.time);
     } else if previous == Some(Progress::TimedOut) {
+        // The rollout stays timed out until it advances.
         return;
     }
 
+    // The rollout is underway. If it already was and has not advanced, its old deadline still applies.
     match progress_deadline(deployment, status, now.time) {
         Some(deadline) if deadline <= now.time => Progress::TimedOut.store(status, &subject, now.time),
         Some(deadline) => plan.requeue_at(now.ms_at(deadline)),

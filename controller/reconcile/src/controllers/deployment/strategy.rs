@@ -29,11 +29,11 @@ pub fn bounds(deployment: &Deployment) -> (i32, i32) {
     }
     let Some(rolling) = &deployment.spec.strategy.rolling_update else { return (0, 1) };
 
-    // A percentage of surge is rounded up, and one of unavailable pods down.
+    // A percentage is rounded up for `maxSurge` (`true`), and down for `maxUnavailable` (`false`).
     let surge = rolling.max_surge.as_ref().and_then(|amount| amount.of(desired, true)).unwrap_or(0);
     let unavailable = rolling.max_unavailable.as_ref().and_then(|amount| amount.of(desired, false)).unwrap_or(0);
     if surge == 0 && unavailable == 0 {
-        // The rollout could never begin.
+        // The rollout could neither add nor remove a pod, so allow one unavailable pod.
         return (0, 1);
     }
     (surge, unavailable.min(desired))
@@ -101,9 +101,9 @@ fn rolling_update<'a>(sets: &ReplicaSets<'a>, limits: Limits) -> Vec<Resize<'a>>
     scale_down_old(sets, new, limits)
 }
 
-/// Scales the old ReplicaSets down, the oldest first, as far as enough pods stay available.
+/// Scales the old ReplicaSets down, the oldest first, as long as enough pods stay available.
 fn scale_down_old<'a>(sets: &ReplicaSets<'a>, new: &ReplicaSet, limits: Limits) -> Vec<Resize<'a>> {
-    // New pods that are not available yet may never be, so they make up for no old pod.
+    // New pods that are not available yet may never become so. They therefore do not allow removing any old pod.
     let new_unavailable = size(new) - available(new);
     let mut removable = sets.total_size() - new_unavailable - limits.available_min;
     if removable <= 0 {
@@ -111,14 +111,14 @@ fn scale_down_old<'a>(sets: &ReplicaSets<'a>, new: &ReplicaSet, limits: Limits) 
     }
     let mut sizes: Vec<_> = sets.old.iter().filter(|set| size(set) > 0).map(|set| (*set, size(set))).collect();
 
-    // Unavailable pods go first, since that costs no availability.
+    // Remove unavailable pods first, since that costs no availability.
     for (set, next_size) in &mut sizes {
         let removed = (*next_size - available(set)).clamp(0, removable);
         *next_size -= removed;
         removable -= removed;
     }
 
-    // Available pods go as far as there are more than the minimum.
+    // Then remove available pods, down to the minimum.
     let total_available: i64 = sets.all().map(|set| available(set)).sum();
     removable = removable.min(total_available - limits.available_min);
     for (_, next_size) in &mut sizes {
@@ -201,7 +201,7 @@ fn distribute_proportionally<'a>(
         difference -= change;
     }
 
-    // The largest takes what the rounding has left.
+    // The largest ReplicaSet absorbs the rounding error.
     if let Some(largest) = sizes.first_mut() {
         *largest += difference;
     }

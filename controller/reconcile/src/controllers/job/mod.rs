@@ -11,9 +11,9 @@
 //!
 //! # Stale caches and crashes
 //!
-//! A finalizer keeps each pod until its result is counted, so the result of a deleted pod is not lost. One [`Step`]
-//! removes the finalizer and adds the result to the status, so no crash counts a pod twice or not at all. The step also
-//! locks the Job, so two controllers cannot exceed its parallelism.
+//! A finalizer keeps each pod until its result is counted, so the result of a deleted pod is not lost. One [`Step`],
+//! which is a single transaction, removes the finalizer and adds the result to the status, so no crash counts a pod
+//! twice or not at all. The step also compares and rewrites the Job, so two controllers cannot exceed its parallelism.
 
 mod indexes;
 mod tracking;
@@ -60,7 +60,7 @@ pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         }
     });
 
-    // A step only updates its owner, so the deletion is a transaction of its own.
+    // A step can update its Job but cannot delete it, so the deletion is a separate transaction.
     if is_expired && let Some(deletion) = cache.any(key).and_then(|job| writes::delete(key, job, "Foreground", now)) {
         plan.txns.push(deletion);
     }
@@ -130,7 +130,8 @@ impl<'a> JobPods<'a> {
         job.set("status.active", self.active.len() + self.created);
         job.set("status.ready", self.active.iter().filter(|pod| pod.is_ready()).count());
         job.set("status.terminating", self.terminating);
-        // Kubernetes lists pods here between two writes. One transaction does both here.
+        // Kubernetes needs separate writes to count a pod and to remove its finalizer, and lists the pod in this field
+        // in between. We do both in one transaction, so the field is always empty.
         job.set("status.uncountedTerminatedPods", json!({}));
     }
 }
@@ -139,7 +140,7 @@ impl<'a> JobPods<'a> {
 fn wind_down(step: &mut Step<'_>, pods: &mut JobPods<'_>, outcome: Outcome) {
     pods.delete_active(|pod| match outcome {
         Outcome::Failure => step.delete_pod(pod),
-        // A pod that the success has made needless has not failed.
+        // The Job has succeeded without this pod, so its deletion must not count as a failure.
         Outcome::Success => tracking::dismiss(step, pod),
     });
 
@@ -205,7 +206,7 @@ fn set_condition(step: &mut Step<'_>, r#type: &str, holds: bool, reason: &str, m
     step.updated_owner.push("status.conditions", condition);
 }
 
-/// Removes the finalizer from the pods of a Job that is finished or terminating, and counts no more results.
+/// Removes the finalizer from the pods of a Job that is finished or terminating, without counting their results.
 fn release_pods(step: &mut Step<'_>) {
     for pod in step.pods() {
         if is_tracked(pod) && !step.edit(&pod.key(), remove_finalizer) {
@@ -214,7 +215,7 @@ fn release_pods(step: &mut Step<'_>) {
     }
 }
 
-/// Whether a finished Job is due for deletion. If that is still ahead, the Job is requeued for it.
+/// Whether a finished Job is due for deletion. If it is not due yet, it is requeued for the end of its TTL.
 fn has_outlived_ttl(step: &mut Step<'_>) -> bool {
     let job = step.owner;
     let ttl_seconds = job.at("spec.ttlSecondsAfterFinished").as_i64();

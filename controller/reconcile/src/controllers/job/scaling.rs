@@ -14,7 +14,7 @@ use mechi_model::types::time::Time;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The annotation of a pod with the earlier failures of its index.
+/// The pod annotation that says how often the pod's index has failed before.
 const INDEX_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
 
 /// Deletes surplus pods, or else creates missing ones.
@@ -25,7 +25,7 @@ pub(super) fn scale(step: &mut Step<'_>, tally: &Tally, pods: &mut JobPods<'_>) 
     // The indexes that must not get a new pod now.
     let mut busy_indexes = dismiss_surplus(step, pods, desired);
 
-    // With the replacement policy Failed, a terminating pod keeps its place until it has stopped.
+    // With the replacement policy Failed, a terminating pod counts towards the parallelism until it has stopped.
     let mut occupied = pods.active.len();
     for pod in pods.all.iter().filter(|pod| pod.metadata.is_terminating() && !tracking::has_result(job, pod)) {
         occupied += 1;
@@ -37,7 +37,7 @@ pub(super) fn scale(step: &mut Step<'_>, tally: &Tally, pods: &mut JobPods<'_>) 
         return;
     }
 
-    // Failures delay new pods: those of the same index if each index has its own limit, and otherwise all.
+    // A failure delays new pods. With `backoffLimitPerIndex` it delays only its own index, and otherwise the whole Job.
     for (index, group) in backoff_groups(job, &pods.all) {
         if backoff_end(&group).is_some_and(|end| !step.has_reached(end)) {
             let Some(index) = index else { return };
@@ -56,7 +56,8 @@ fn desired_pod_count(job: &Value, tally: &Tally, active_count: usize) -> usize {
 
     let remaining = match job.at("spec.completions").as_i64() {
         Some(completions) => completions - tally.succeeded - tally.failed_indexes.count(),
-        // The first success says that the work queue is empty. The other pods finish their items.
+        // Without `completions`, the pods share a work queue, and the first success means that it is empty. The running
+        // pods may finish, but no new ones start.
         None if tally.succeeded > 0 => active_count as i64,
         None => i64::MAX,
     };
@@ -113,7 +114,7 @@ fn backoff_end(pods: &[&Pod]) -> Option<Time> {
     Some(add_seconds(last_failure, seconds))
 }
 
-/// When a pod's last container ended. A pod that never ran counts from its creation.
+/// When a pod's last container ended. For a pod that never ran, this is its creation time.
 fn end_time(pod: &Pod) -> Option<Time> {
     let container_ends =
         container_statuses(pod).filter_map(|container| container.state.terminated.as_ref()?.finished_at);
@@ -145,7 +146,7 @@ fn create_pods(step: &mut Step<'_>, tally: &Tally, busy_indexes: &BTreeSet<i64>,
     created
 }
 
-/// The first index from `index` on that needs a pod. It skips whole intervals, since there may be millions.
+/// The first index from `index` on that needs a pod. It skips whole intervals, since there may be millions of indexes.
 fn first_free_index(tally: &Tally, busy_indexes: &BTreeSet<i64>, mut index: i64) -> i64 {
     loop {
         if let Some(last) = tally.completed_indexes.interval_end(index).or(tally.failed_indexes.interval_end(index)) {
@@ -158,11 +159,11 @@ fn first_free_index(tally: &Tally, busy_indexes: &BTreeSet<i64>, mut index: i64)
     }
 }
 
-/// A pod from the template. Each pod of one step needs its own `position`.
+/// Builds a pod from the template. Its name is derived from `position`, which must differ for each pod of a step.
 fn new_pod(step: &Step<'_>, tally: &Tally, index: Option<i64>, position: usize) -> Value {
     let job = step.owner;
 
-    // A long name is cut before the index, so that the index stays visible.
+    // A long Job name is shortened, so that the index still fits into the pod's name.
     let suffix = index.map_or("-".to_owned(), |index| format!("-{index}-"));
     let job_name: String = job.name().chars().take(NAME_BEGIN_CHARS_MAX - suffix.len()).collect();
     let prefix = format!("{job_name}{suffix}");

@@ -24,7 +24,7 @@ pub(super) struct Tally {
     pub(super) failed_indexes: Indexes,
     /// With `backoffLimitPerIndex`: the failures so far of each index that is still being tried.
     pub(super) failures_by_index: BTreeMap<i64, i64>,
-    /// Why a pod that this step has counted fails the whole Job, by a rule of `podFailurePolicy`.
+    /// The message with which the whole Job fails, if a pod counted in this step matches a FailJob rule.
     pub(super) fatal_failure: Option<String>,
 }
 

@@ -16,7 +16,7 @@ use serde_json::Value;
 /// The finalizer of a pod whose result has not been counted yet.
 const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 
-/// The annotation of a pod that its Job has stopped without a failure, and does not count.
+/// The annotation of a pod that its Job has deleted as no longer needed. Such a pod's result is not counted.
 const DISMISSED: &str = "mechi.dev/dismissed";
 
 /// The label and the annotation with a pod's completion index.
@@ -37,7 +37,8 @@ pub(super) fn remove_finalizer(pod: &mut Value) {
     writes::retain(pod, FINALIZERS, |finalizer| finalizer != FINALIZER);
 }
 
-/// Whether a pod has the finalizer, but no Job that could count it. A Job that cannot be parsed counts as the pod's.
+/// Whether a pod has the finalizer, but no Job that could count it. If the Job cannot be parsed, its uid is unknown,
+/// and it is assumed to be the pod's owner.
 pub(in crate::controllers) fn has_stray_finalizer(cache: &Cache, pod: &Pod) -> bool {
     if !is_tracked(pod) {
         return false;
@@ -49,12 +50,13 @@ pub(in crate::controllers) fn has_stray_finalizer(cache: &Cache, pod: &Pod) -> b
     job.meta().is_some_and(|meta| meta.uid != owner.uid)
 }
 
-/// Deletes a pod so that it does not count as a failure. Returns whether the step has taken the write.
+/// Deletes a pod so that it does not count as a failure. Returns whether the deletion was added to the step.
 pub(super) fn dismiss(step: &mut Step<'_>, pod: &Pod) -> bool {
     let key = pod.key();
     let Some(mut stored) = step.cache.any(&key).and_then(|pod| pod.to_stored(&key)) else { return false };
     fields::set_annotation(&mut stored.object, DISMISSED, "true");
-    let Some(deletion) = writes::delete_stored(&key, &stored, "", step.now) else { return false };
+    let default_policy = "";
+    let Some(deletion) = writes::delete_stored(&key, &stored, default_policy, step.now) else { return false };
 
     let is_deleted = step.add(deletion);
     if is_deleted {
@@ -74,7 +76,8 @@ pub(super) fn has_stopped(pod: &Pod) -> bool {
     pod.has_ended() || is_force_deleted
 }
 
-/// Whether a pod's result is known. A terminating pod has failed, unless the Job waits for its end.
+/// Whether a pod's result is known. A terminating pod counts as failed at once, unless the Job's replacement policy
+/// says to wait until it has stopped.
 pub(super) fn has_result(job: &Value, pod: &Pod) -> bool {
     let waits_for_end = job.text("spec.podReplacementPolicy") == "Failed";
     has_stopped(pod) || (pod.metadata.is_terminating() && !waits_for_end)
@@ -89,7 +92,7 @@ pub(super) fn limits_failures_per_index(job: &Value) -> bool {
     job.has("spec.backoffLimitPerIndex")
 }
 
-/// A pod's completion index; `None` if the Job has no indexes, or not this one.
+/// A pod's completion index; `None` if the Job is not indexed, or the index is missing or out of range.
 pub(super) fn index_of(job: &Value, pod: &Pod) -> Option<i64> {
     let index = pod.metadata.annotations.get(INDEX)?.parse().ok()?;
     let is_valid = is_indexed(job) && (0..job.int("spec.completions")).contains(&index);

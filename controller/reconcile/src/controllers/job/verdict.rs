@@ -1,4 +1,4 @@
-//! Decides whether a Job has succeeded or failed. If it has done both, it has failed, as in Kubernetes.
+//! Decides whether a Job has succeeded or failed. If it meets the criteria for both, failure wins, as in Kubernetes.
 
 use super::indexes::Indexes;
 use super::tally::Tally;
@@ -51,7 +51,7 @@ pub(super) struct Verdict {
     pub(super) message: String,
 }
 
-/// The Job's outcome, if that is decided. If the Job's deadline is still ahead, the Job is requeued for it.
+/// The Job's outcome, if that is decided. If the Job's deadline is still ahead, the Job is requeued for that time.
 pub(super) fn decide(step: &mut Step<'_>, tally: &Tally, active: &[&Stored<Pod>]) -> Option<Verdict> {
     find_failure(step, tally, active).or_else(|| find_success(&step.owner, tally, active))
 }
@@ -119,7 +119,7 @@ fn find_success(job: &Value, tally: &Tally, active: &[&Stored<Pod>]) -> Option<V
     None
 }
 
-/// A rule names indexes, a count, or both. With both, so many of those indexes must have succeeded.
+/// A rule names indexes, a count, or both. With both, the count says how many of the named indexes must have succeeded.
 fn meets_success_rule(job: &Value, tally: &Tally, rule: &Value) -> bool {
     let indexes = Indexes::parse(rule.text("succeededIndexes"), job.int("spec.completions"));
     let required = rule["succeededCount"].as_i64().unwrap_or(indexes.count());

@@ -32,7 +32,7 @@ pub(crate) fn allowed_stay(pod: &Pod, node: &Node) -> Stay {
 
 /// How long a pod tolerates one taint. The shortest of its matching tolerations counts, as in Kubernetes.
 fn stay_under(pod: &Pod, taint: &Taint) -> Stay {
-    // A taint without `timeAdded` counts from 1970.
+    // A taint without `timeAdded` is treated as added in 1970, so a limited toleration has already expired.
     let tainted_at = taint.time_added.unwrap_or_default();
 
     let tolerations = pod.spec.tolerations.iter().filter(|toleration| toleration.tolerates(taint));
@@ -71,13 +71,14 @@ impl NodeStep<'_> {
         }
     }
 
-    /// Evicts the pods whose tolerations have run out. Requeues the node for the next pod's time.
+    /// Evicts the pods whose tolerations have run out. Requeues the node for when the next toleration runs out.
     pub(super) fn evict_intolerant_pods(&mut self) {
         let node = self.node;
         if node.spec.taints.iter().all(|taint| taint.effect != "NoExecute") {
             return;
         }
-        // A user's own taint does not depend on heartbeats, so it needs no grace period.
+        // A new leader gives nodes a grace period to send a heartbeat. That applies only to the taints for a node that
+        // is not ready, since a user's own taint does not depend on heartbeats.
         if health::no_execute_taint(node).is_some() && self.waits_for_grace_period() {
             return;
         }

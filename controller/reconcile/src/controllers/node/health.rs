@@ -39,7 +39,7 @@ pub(super) fn ready_condition(node: &Node) -> Option<&Condition> {
     node.status.conditions.iter().find(|condition| condition.r#type == "Ready")
 }
 
-/// Whether the node has the condition Ready, with another status than True.
+/// Whether the node has the condition Ready, with a status other than True.
 pub(super) fn is_not_ready(node: &Node) -> bool {
     ready_condition(node).is_some_and(|ready| ready.status != "True")
 }
@@ -48,7 +48,8 @@ fn has_condition(node: &Node, r#type: &str, status: &str) -> bool {
     node.status.conditions.iter().any(|condition| condition.r#type == r#type && condition.status == status)
 }
 
-/// Sets the agent's conditions to Unknown. Of those that it has never reported, only Ready is added.
+/// Sets the agent's conditions to Unknown. A condition that the agent has never reported stays absent, except for
+/// Ready.
 pub(super) fn set_unknown(conditions: &mut Vec<Condition>, now: Time) {
     for r#type in AGENT_CONDITIONS {
         let old = conditions.iter().find(|condition| condition.r#type == r#type);
@@ -86,20 +87,22 @@ fn is_readiness_taint(taint: &Taint, effect: &str) -> bool {
     taint.effect == effect && (taint.key == NOT_READY || taint.key == UNREACHABLE)
 }
 
-/// Makes a node's taints follow its conditions. It never adds the NoExecute taint, which has to pass the zone's brake.
+/// Makes a node's taints follow its conditions. It never adds the NoExecute taint: that taint evicts pods, so it is
+/// added separately, at a limited rate per zone.
 pub(super) fn sync_taints(node: &mut Node, are_evictions_stopped: bool, now: Time) {
     sync_no_execute_taint(node, are_evictions_stopped);
     sync_no_schedule_taints(node, now);
 }
 
 fn sync_no_execute_taint(node: &mut Node, are_evictions_stopped: bool) {
-    // Without the taint, the pods' toleration times start anew.
+    // Removing the taint also resets the pods' `tolerationSeconds`, which count from when it was added.
     if !is_not_ready(node) || are_evictions_stopped {
         node.spec.taints.retain(|taint| !is_readiness_taint(taint, "NoExecute"));
         return;
     }
 
-    // A change between not-ready and unreachable renames the taint, so that the times go on.
+    // When a node changes between not-ready and unreachable, the taint is renamed rather than replaced, so that the
+    // pods' `tolerationSeconds` keep running.
     let key = no_execute_key(node);
     for taint in &mut node.spec.taints {
         if is_readiness_taint(taint, "NoExecute") {
@@ -112,7 +115,8 @@ fn sync_no_schedule_taints(node: &mut Node, now: Time) {
     let mut desired_keys = Vec::new();
     let mut obsolete_keys = Vec::new();
     for rule in TAINT_RULES {
-        // A new node may be registered with the taint not-ready. It keeps that until it reports.
+        // A new node may be registered with the taint not-ready. It keeps the taint until its agent reports the
+        // condition Ready.
         let is_undecided = rule.condition == "Ready" && ready_condition(node).is_none();
         if has_condition(node, rule.condition, rule.status) {
             desired_keys.push(rule.key);

@@ -1,5 +1,6 @@
 //! The node controller: marks nodes without a heartbeat as Unknown, and evicts their pods after a while, but not from
-//! many nodes at once.
+//! many nodes at once. Each zone has a *brake*: a stored record that spaces out evictions, and stops them when too many
+//! nodes are lost.
 //!
 //! It **watches** nodes, their heartbeats, the brakes of zones, and the pods of unhealthy nodes. It **writes** the
 //! conditions and taints of nodes, the brakes, and the pods that it marks as not ready or evicts. Each of these steps
@@ -11,16 +12,16 @@
 //! heartbeat, Ready=True ─▶ taints gone                    deletionTimestamp ◀───┘
 //! ```
 //!
-//! A node's heartbeat is a key. A simulated node has it under a lease of the store, so it causes no writes. For a
-//! kubelet, the API server writes the key, and removes it when the kubelet's Lease is not renewed any more. An agent
-//! that returns first writes its heartbeat and then its condition Ready; in the other order the controller would
-//! overwrite the condition.
+//! A node's heartbeat is a key. A simulated node attaches the key to a lease of the store, so renewing it causes no
+//! writes. For a kubelet, the API server writes the key, and removes it when the kubelet's Lease is not renewed any
+//! more. When a node comes back, its agent writes the heartbeat before its condition Ready; in the other order the
+//! controller would overwrite the condition.
 //!
 //! # Stale caches and crashes
 //!
-//! Every write of a node or its pods guards the node's version, and also the absence of its heartbeat if the cache has
-//! none. So a stale cache cannot harm a node that is back. The times that the controller waits for are stored, in the
-//! taint and in the zone's brake, so a new leader goes on where the last one stopped.
+//! Every write of a node or its pods guards the node's version, and also the absence of its heartbeat if the cache
+//! shows no heartbeat. So a stale cache cannot harm a node that is back. The times that the controller waits for are
+//! stored, in the taint and in the zone's brake, so a new leader goes on where the last one stopped.
 //!
 //! Conditions, taints, zones and messages follow Kubernetes' `pkg/controller/nodelifecycle`,
 //! `pkg/controller/tainteviction` and `pkg/controller/podgc`.
@@ -47,7 +48,7 @@ use zone::Zone;
 
 /// Reconciles a node, or the pods of a deleted node.
 ///
-/// No pod is evicted from a node that is not ready before `rests_until_ms`, in milliseconds of [`Now::ms`]. A new
+/// Evictions from nodes that are not ready are paused until `rests_until_ms`, in milliseconds of [`Now::ms`]. A new
 /// leader sets it one heartbeat ahead, since nodes may have lost their connection together with the former leader.
 pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now, rests_until_ms: u64) -> Plan {
     let Some(node) = cache.get::<Node>("", key.name()) else {
@@ -143,7 +144,8 @@ impl NodeStep<'_> {
         }
     }
 
-    /// Gives a node that is not ready the NoExecute taint, once it is the zone's turn to lose another node.
+    /// Gives a node that is not ready the NoExecute taint, once enough time has passed since the zone's last such
+    /// taint.
     fn add_no_execute_taint(&mut self, zone: &Zone) {
         if !health::is_not_ready(self.node) || self.waits_for_grace_period() {
             return;
@@ -172,8 +174,8 @@ impl NodeStep<'_> {
         waits
     }
 
-    /// Plans `txn` together with a write of the node. That also writes the node's allocation key, so that the store
-    /// refuses a bind which was computed from the old taints.
+    /// Plans `txn` together with a write of the node. That also writes the node's allocation key, which every bind
+    /// compares, so that the store refuses a bind which was computed from the old taints.
     fn write_node(&mut self, mut updated: Node, txn: Txn) {
         if updated.spec != self.node.spec {
             updated.metadata.generation += 1;

@@ -1,12 +1,12 @@
-//! A zone's brake: decides from the share of nodes that are not ready whether pods may be evicted, and how soon from
-//! the next node.
+//! A zone's *brake* limits evictions. It stops them if too many of the zone's nodes are not ready, and otherwise
+//! enforces a pause between one node and the next.
 //!
 //! When most nodes of a zone are lost at once, the likely cause is the network or the control plane, and
 //! evictions would only do harm.
 //!
 //! The brake is stored ([`mechi_model::keys::brake`]), and every transaction that adds a NoExecute taint compares and
-//! rewrites it. So two controllers cannot both taint a node in the same interval, and one whose cache has an old brake
-//! is refused.
+//! rewrites it. So two controllers cannot both taint a node in the same interval, and a controller whose cached brake
+//! is stale is refused.
 
 use super::health::{has_heartbeat, is_not_ready};
 use crate::controllers::Event;
@@ -74,7 +74,7 @@ pub(super) struct Zone {
 }
 
 impl Zone {
-    /// Counts the nodes of all zones.
+    /// Determines the state of a node's zone. That requires counting the nodes of all zones.
     pub(super) fn of(cache: &Cache, node: &Node) -> Self {
         let mut censuses = BTreeMap::<Location<'_>, Census>::new();
         for other in cache.all::<Node>() {
@@ -123,7 +123,7 @@ impl Zone {
         self.write(&Brake { tainted: Some(now), ..self.stored })
     }
 
-    /// The event that reports the stop or the resumption of evictions, if the brake does not have that yet.
+    /// The event that reports that evictions have stopped or resumed; `None` if the stored brake already says so.
     pub(super) fn transition_event(&self) -> Option<Event> {
         if self.stops_evictions == self.stored.stopped {
             return None;
@@ -164,7 +164,7 @@ impl<'a> Location<'a> {
     }
 }
 
-/// The numbers of a zone's nodes. A node that has never reported is in neither.
+/// How many of a zone's nodes are ready and not ready. A node that has never reported is in neither count.
 #[derive(Clone, Copy, Debug, Default)]
 struct Census {
     ready: usize,

@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 /// The condition of a ReplicaSet that cannot create its pods.
 pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
 
-/// The reason of that condition, and of its event.
+/// The reason of the condition ReplicaFailure, and of its event.
 const FAILED_CREATE: &str = "FailedCreate";
 
 /// The annotation by which users choose the pods that are deleted first.
@@ -51,7 +51,7 @@ pub fn reconcile(cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
     // The pods of a terminating ReplicaSet are left to the garbage collector.
     if !set.metadata.is_terminating() {
         if let Some(txn) = claim_pods(cache, set) {
-            // The next reconcile counts the pods, with their new owners.
+            // A change of ownership ends this reconcile, so that the next reconcile counts the right pods.
             return Plan::writing(Some(txn));
         }
 
@@ -84,14 +84,15 @@ fn controls(set: &ReplicaSet, pod: &Pod) -> bool {
     pod.metadata.controller().is_some_and(|controller| controller.uid == set.metadata.uid)
 }
 
-/// Writes the ReplicaSet with a status, guarded by its version. This is the lock of every transaction here.
+/// Writes the ReplicaSet with a status, guarded by its version. Every transaction of this controller includes this
+/// write, which makes the ReplicaSet a lock.
 fn write_set(set: &Stored<ReplicaSet>, status: ReplicaSetStatus) -> Txn {
     let mut updated = set.to_object();
     updated.status = status;
     Txn::new().guard(seen(set)).put(set.key().to_string(), updated.to_stored())
 }
 
-/// Whether a transaction can take another part, and then still the write of the ReplicaSet.
+/// Whether `part` fits into the transaction, leaving room for the write of the ReplicaSet.
 fn has_room(txn: &Txn, part: &Txn, set: &Stored<ReplicaSet>) -> bool {
     txn.fits_with(&part.clone().and(write_set(set, set.status.clone())))
 }
@@ -190,8 +191,8 @@ fn scale_up(
     }
 }
 
-/// Generates names for new pods. They follow from the ReplicaSet's version, since a controller draws no random numbers.
-/// So a name that is in use must be skipped here: every retry would fail on it again.
+/// Generates names for new pods. They are derived from the ReplicaSet's version, since a controller draws no random
+/// numbers. So a name that is in use must be skipped here: every retry would fail on it again.
 fn free_names(cache: &Cache, set: &Stored<ReplicaSet>) -> impl Iterator<Item = String> {
     let prefix = format!("{}-", set.metadata.name);
     (0..10 * REPLICA_BATCH_MAX)
@@ -321,7 +322,7 @@ fn in_deletion_order<'a>(pods: &[&'a Stored<Pod>]) -> Vec<&'a Stored<Pod>> {
     ranked
 }
 
-/// Counts the active pods. Requeues the ReplicaSet for the time at which the next one becomes available.
+/// Counts the active pods. Requeues the ReplicaSet for the time at which the next pod becomes available.
 fn compute_status(set: &ReplicaSet, active: &[&Stored<Pod>], now: Now, plan: &mut Plan) -> ReplicaSetStatus {
     let mut status = ReplicaSetStatus {
         replicas: active.len() as i32,

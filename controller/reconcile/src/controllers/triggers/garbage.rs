@@ -1,4 +1,5 @@
-//! The triggers of the garbage collector and the namespace controller, which watch objects of every kind.
+//! Decides which keys a change queues for the garbage collector and the namespace controller, which watch objects of
+//! every kind.
 
 use super::Triggers;
 use crate::controllers::reconciler::Reconciler;
@@ -34,8 +35,7 @@ impl Triggers<'_> {
         }
     }
 
-    /// A terminating owner may have waited for this change of its dependent, and a terminating CRD for this change of
-    /// its custom resource.
+    /// Queues the object's terminating owners, and its CRD if that is terminating. They may be waiting for this change.
     fn queue_waiting_owners(&mut self, change: AnyChange<'_>) {
         for state in change.old.into_iter().chain(change.new) {
             for reference in owner_references(state) {
@@ -67,9 +67,9 @@ impl Triggers<'_> {
         }
     }
 
-    /// Scans all objects in the two cases where the index of owners' uids cannot find the dependents. The uid of an
-    /// owner that could not be parsed is unknown. And a CRD lets the collector look up owners of its kind, including
-    /// those that are gone.
+    /// Scans all objects in the two cases where the index of owners' uids cannot find the dependents. First, the
+    /// changed object could not be parsed before, so its uid was unknown. Second, it is a CRD: the collector can now
+    /// look up owners of that kind, and may find that they are gone.
     fn queue_dependents_of_unknown_owners(&mut self, change: AnyChange<'_>) {
         let is_crd = change.key.resource() == DEFINITIONS && change.new.is_some();
         let was_unparsable = change.old.is_some_and(|old| old.meta().is_none());

@@ -1,4 +1,4 @@
-//! Decides which controller has to reconcile which key after a change.
+//! Decides which controller has to reconcile which key after a change. Each such rule is called a *trigger*.
 //!
 //! Nothing reconciles all objects periodically. A missing trigger therefore leaves an object stuck, while a needless
 //! one costs only a reconcile that writes nothing. So every object that a controller reads needs a trigger here, unless
@@ -28,7 +28,8 @@ pub(super) fn route(cache: &Cache, changes: &Changes, priority: Priority, enqueu
         triggers.route_untyped(change);
     }
 
-    // A review's `changes` name only the kinds that have a struct.
+    // A review checks all objects at low priority. Its `changes` list only the kinds that are cached as structs, so the
+    // kinds cached as JSON are queued here.
     if priority == Priority::Review {
         triggers.review_untyped();
         triggers.review_garbage();
@@ -53,7 +54,7 @@ impl Triggers<'_> {
         (self.enqueue)(reconciler, key, self.priority);
     }
 
-    /// Queues a key behind the changes. That suits a change which concerns many objects, and rarely affects them.
+    /// Queues a key at low priority. That suits a change which queues many objects, but rarely gives them work to do.
     fn queue_for_review(&mut self, reconciler: Reconciler, key: &ObjectKey) {
         (self.enqueue)(reconciler, key, Priority::Review);
     }

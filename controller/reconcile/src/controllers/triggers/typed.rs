@@ -1,4 +1,5 @@
-//! The triggers of the controllers whose kinds have a struct: ReplicaSets, Deployments, namespaces and nodes.
+//! Decides which keys a change queues for the kinds that are cached as structs: ReplicaSets, Deployments, namespaces
+//! and nodes.
 
 use super::Triggers;
 use crate::controllers::deployment;
@@ -30,8 +31,10 @@ impl Triggers<'_> {
         // The old state names the owner that an object has left, and the new state the one that it has joined.
         for meta in change.old.iter().chain(&change.new).filter_map(Object::meta) {
             self.queue_owners(key.namespace(), meta);
+            if meta.controller().is_some() {
+                continue;
+            }
             match key.kind {
-                _ if meta.controller().is_some() => {}
                 Kind::Pod => self.queue_adopting_replica_sets(key.namespace(), meta),
                 Kind::ReplicaSet => self.queue_adopting_deployments(key.namespace(), meta),
                 _ => {}
@@ -39,7 +42,7 @@ impl Triggers<'_> {
         }
     }
 
-    /// Queues the nodes that a change of a heartbeat or of a zone's brake concerns.
+    /// Queues the nodes affected by a change of a heartbeat, or of a zone's brake (the record that limits evictions).
     pub(super) fn route_coordination(&mut self, key: &Coord) {
         match key {
             Coord::Heartbeat(name) => self.queue(Reconciler::Node, &node_key(name)),

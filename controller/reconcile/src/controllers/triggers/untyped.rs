@@ -1,4 +1,4 @@
-//! The triggers of the controllers whose kinds have no struct, such as Jobs, Services and volumes.
+//! Decides which keys a change queues for the kinds that are cached as JSON, such as Jobs, Services and volumes.
 
 use super::Triggers;
 use crate::controllers::reconciler::Reconciler;
@@ -162,7 +162,7 @@ impl Triggers<'_> {
         }
     }
 
-    /// These controllers read only whether a node exists, and its labels and taints.
+    /// Ignores most updates of a node: the controllers queued here read only its existence, labels and taints.
     fn node_changed(&mut self, change: AnyChange<'_>) {
         let old = change.old.and_then(Any::typed::<Node>).map(|node| (&node.metadata.labels, &node.spec.taints));
         let new = change.new.and_then(Any::typed::<Node>).map(|node| (&node.metadata.labels, &node.spec.taints));
@@ -179,7 +179,8 @@ impl Triggers<'_> {
         }
     }
 
-    /// Queues the objects of a namespace whose new dependents may have been refused so far.
+    /// Queues the objects of a namespace after the namespace has changed or gained a ServiceAccount. Admission may now
+    /// allow dependents that it refused before.
     fn admission_changed(&mut self, namespace: &str) {
         for kind in RECONCILED {
             for object in self.cache.views(kind.resource, namespace) {
@@ -191,7 +192,7 @@ impl Triggers<'_> {
         }
     }
 
-    /// The pods of a Job that is gone still have its finalizer.
+    /// Queues the pods of a removed Job, so that the Job controller removes its finalizer from them.
     fn queue_pods_of_removed_job(&mut self, change: AnyChange<'_>) {
         let Some(job) = change.removed().and_then(Any::meta) else { return };
         for pod in self.cache.dependents_of(&job.uid).filter(|key| key.kind == Kind::Pod) {
@@ -202,7 +203,7 @@ impl Triggers<'_> {
     fn claim_removed(&mut self, change: AnyChange<'_>) {
         let claim = change.key;
 
-        // If the claim belonged to a pod, a new pod of the same name may have waited for the claim's name.
+        // An ephemeral claim is named after its pod. A new pod of the same name may be waiting to create its own claim.
         for owner in controllers(change).filter(|owner| owner.kind == "Pod") {
             self.queue(Reconciler::Volumes, &ObjectKey::new(Kind::Pod, claim.namespace(), &owner.name));
         }

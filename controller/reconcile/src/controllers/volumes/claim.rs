@@ -44,7 +44,8 @@ pub(super) fn reconcile(step: &mut Step<'_>) {
     }
 }
 
-/// Keeps a claim that was bound in line with its volume. The claim is lost if the volume is gone or has another claim.
+/// Keeps an already bound claim consistent with its volume. The claim becomes Lost if the volume is gone or belongs to
+/// another claim.
 fn maintain_binding(step: &mut Step<'_>) {
     let claim = step.owner;
     match step.cache.view_named(VOLUMES, "", claim.text("spec.volumeName")) {
@@ -56,7 +57,8 @@ fn maintain_binding(step: &mut Step<'_>) {
 /// The volume for a pending claim: one that is reserved for it, or else the smallest free one that suits it.
 fn best_volume<'a>(cache: &'a Cache, claim: View<'_>, waits_for_pod: bool) -> Option<View<'a>> {
     let requested_volume = claim.text("spec.volumeName");
-    // A free volume is chosen only once the node is known, unless the user has chosen it by name.
+    // If the class waits for the first pod, a free volume is chosen only once that pod's node is known, unless the user
+    // has named the volume.
     let may_take_free = !waits_for_pod || !requested_volume.is_empty();
     let is_free = |volume: &Value| !volume.has("spec.claimRef");
 
@@ -90,7 +92,8 @@ fn suits(cache: &Cache, volume: &Value, claim: &Value) -> bool {
         && is_usable_on_selected_node(cache, volume, claim)
 }
 
-/// Whether the volume's affinity admits the node of the claim's first pod. It does if either is missing.
+/// Whether the volume's affinity admits the node of the claim's first pod. Also true if there is no affinity, or no
+/// node has been selected.
 fn is_usable_on_selected_node(cache: &Cache, volume: &Value, claim: &Value) -> bool {
     let node_name = fields::annotation(claim, SELECTED_NODE);
     let affinity = volume.at("spec.nodeAffinity.required");
@@ -110,7 +113,7 @@ fn bytes_at(object: &Value, path: &str) -> i64 {
     quantities::parse(object.at(path)).map_or(0, |quantity| quantity.units())
 }
 
-/// Binds both sides, as far as they are not bound yet.
+/// Binds the claim and the volume to each other, writing only what is still missing.
 fn bind(step: &mut Step<'_>, volume: View<'_>) {
     let claim = step.owner;
     assert!(!volume.has("spec.claimRef") || is_reserved_for(&volume, claim), "{} has another claim", volume.key);
@@ -151,7 +154,8 @@ fn request_provisioning(step: &mut Step<'_>, class: &Value) {
     step.plan.report("ExternalProvisioning", message);
 }
 
-/// Gives a claim that names no class the default one, or says why the claim waits. An empty name asks for no class.
+/// Assigns the default class if `storageClassName` is unset, and otherwise reports why the claim waits. An empty string
+/// differs from unset: it explicitly asks for no class.
 fn handle_missing_class(step: &mut Step<'_>) {
     let class_name = step.owner.object.at("spec.storageClassName").as_str();
     if class_name.is_none()
@@ -169,7 +173,7 @@ fn handle_missing_class(step: &mut Step<'_>) {
     }
 }
 
-/// The newest default class. The simulated one yields to any other.
+/// The newest default class. The class of simulated nodes is chosen only if there is no other.
 fn default_class(cache: &Cache) -> Option<View<'_>> {
     let defaults =
         cache.views(STORAGE_CLASSES, "").filter(|class| fields::annotation(class, IS_DEFAULT_CLASS) == "true");

@@ -55,16 +55,17 @@ fn reconcile_volume(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Txn> {
         return writes::edit(key, object, |volume| set_phase(volume, phase, now));
     }
 
-    // Any other volume is deleted by its provisioner, which first deletes its data.
+    // Only simulated volumes are deleted here. A real volume is left to its provisioner, which first deletes its data.
     let is_reclaimed = phase == "Released" && volume.text("spec.persistentVolumeReclaimPolicy") == "Delete";
     if is_reclaimed && simulated::is_simulated(&volume) {
-        return writes::delete(key, object, "", now);
+        let default_policy = "";
+        return writes::delete(key, object, default_policy, now);
     }
     None
 }
 
-/// The phase that a volume should have: Available before its claim, and Released after it. `None` if the phase is not
-/// for this reconcile to change.
+/// The phase that a volume without a claim should have: Available if it has not been bound, and Released if its claim
+/// is gone. `None` if its claim exists or it has failed, in which case the phase is left alone.
 fn unbound_phase(cache: &Cache, volume: &Value) -> Option<&'static str> {
     let claim_ref = volume.at("spec.claimRef");
     let claim_uid = claim_ref.text("uid");
@@ -72,7 +73,8 @@ fn unbound_phase(cache: &Cache, volume: &Value) -> Option<&'static str> {
         return Some("Available");
     }
 
-    // A claim that cannot be parsed may still be the volume's. The reconcile of a claim completes its binding.
+    // If the claim exists, its own reconcile sets the volume's phase. A claim that cannot be parsed has an unknown uid,
+    // so it is assumed to be this volume's claim.
     let claim = cache.any(&ObjectKey::of_resource(CLAIMS, claim_ref.text("namespace"), claim_ref.text("name")));
     let has_claim = claim.is_some_and(|claim| claim.meta().is_none_or(|meta| meta.uid == claim_uid));
     if has_claim || volume.text("status.phase") == "Failed" {
@@ -101,7 +103,7 @@ fn claim_reference(claim: View<'_>) -> Value {
 
 /// The volumes of a pod whose claims live as long as the pod.
 pub(super) fn ephemeral_volumes(pod: &Pod) -> impl Iterator<Item = &Value> {
-    let volumes = pod.spec.extra.get("volumes").map_or(&[][..], |list| list.items(""));
+    let volumes = pod.spec.extra.get("volumes").and_then(|list| list.as_array()).map_or(&[][..], Vec::as_slice);
     volumes.iter().filter(|volume| volume.has("ephemeral"))
 }
 

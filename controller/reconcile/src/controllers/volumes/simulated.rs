@@ -1,4 +1,4 @@
-//! The storage class that simulated nodes bring along, and its provisioner. Its volumes hold no data.
+//! The default storage class of a cluster with simulated nodes, and its provisioner. Its volumes hold no data.
 
 use super::{CAPACITY, IS_DEFAULT_CLASS, REQUESTED_SIZE, claim_reference};
 use crate::controllers::Now;
