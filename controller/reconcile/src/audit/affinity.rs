@@ -1,8 +1,9 @@
-//! S15: no bind of the scheduler violates a required anti-affinity, of the bound pod or of another.
+//! Safety rule S15: the scheduler never binds a pod against a required anti-affinity, whether its own or another pod's.
 //!
 //! An anti-affinity is ignored during execution: a user may relabel pods, nodes and namespaces, or place a pod, at any
-//! time. So a bind names the revision of the scheduler's cache, and such a change after that revision excuses it. The
-//! scheduler's own binds excuse nothing, however recent.
+//! time. Each bind therefore records the revision of the scheduler's cache. A conflict is *excused* if such a change
+//! came after that revision, since the scheduler could not have seen it. A conflict between the scheduler's own binds
+//! is not excused, however close in time they are.
 
 use super::binds::allocation_stamp;
 use super::violations::Violations;
@@ -41,7 +42,7 @@ struct Bind<'a> {
 }
 
 impl AntiAffinities {
-    /// Begins with a state that is not checked.
+    /// Starts from the cache's current state, without checking that state.
     pub(super) fn begin(cache: &Cache) -> Self {
         let mut anti_affinities = Self { first_revision: cache.at(), ..Self::default() };
         for (key, pod) in cache.keys(Kind::Pod) {
@@ -142,7 +143,8 @@ impl AntiAffinities {
 }
 
 impl<'a> Bind<'a> {
-    /// `None` unless the change binds a pod, in a revision that also stamps the node's allocation key.
+    /// `None` unless the scheduler binds a pod in this change. Its binds are recognized by the cache revision that they
+    /// record in the node's allocation key.
     fn of(cache: &Cache, changes: &Changes, change: &'a Change) -> Option<Self> {
         let old = Pod::of(change.old.as_ref()?)?;
         let pod = as_running(change.new.as_ref()?)?;
@@ -159,7 +161,7 @@ impl<'a> Bind<'a> {
     }
 }
 
-/// All that an anti-affinity sees of a running pod, a node or a namespace.
+/// The parts of a running pod, a node or a namespace that can affect an anti-affinity.
 #[derive(PartialEq)]
 struct Appearance<'a> {
     created: Revision,

@@ -25,7 +25,8 @@ pub(super) fn check(cache: &Cache, overwritten: &Overwritten, changes: &Changes,
     }
 }
 
-/// The JSON that the author of a bind has left in the node's allocation key.
+/// Every bind rewrites its node's allocation key. Returns the JSON stored there, which names the bind's author, its
+/// fencing token, and the revision of its cache.
 pub(super) fn allocation_stamp(cache: &Cache, node: &str) -> Option<Value> {
     serde_json::from_slice(&cache.coord(&keys::alloc(node))?.value).ok()
 }
@@ -42,7 +43,7 @@ fn nodes_with_new_pods(changes: &Changes) -> BTreeSet<&str> {
     nodes
 }
 
-/// S2.
+/// S2: the node exists, and all of its pods fit.
 fn check_pods_fit(cache: &Cache, name: &str, violations: &mut Violations) {
     let key = ObjectKey::new(Kind::Node, "", name);
     let Some(node) = cache.get::<Node>("", name) else {
@@ -76,7 +77,8 @@ fn check_pods_fit(cache: &Cache, name: &str, violations: &mut Violations) {
     }
 }
 
-/// S3. Other writers of an allocation key, such as the node controller, leave no token in it.
+/// S3: the fencing token of a bind is the current leader's. Other writers of an allocation key, such as the node
+/// controller, leave no token in it.
 fn check_author_leads(cache: &Cache, overwritten: &Overwritten, node: &str, violations: &mut Violations) {
     let Some(stamp) = allocation_stamp(cache, node) else { return };
     let Some(token) = stamp.get("token") else { return };

@@ -46,7 +46,8 @@ pub fn incarnation(meta: &ObjectMeta) -> String {
     format!("{}/{}/{}", meta.namespace, meta.name, meta.uid)
 }
 
-/// The journals of all nodes. The lines of one node must be read in their order, but the nodes in any.
+/// The journals of all nodes. The lines of one node must be read in their order, but the lines of different nodes may
+/// be interleaved in any way.
 #[derive(Clone, Debug, Default)]
 pub struct Journals {
     /// The node on which each pod was first started.

@@ -1,6 +1,6 @@
 //! The auditor: replays the store's history, and checks the control plane's safety rules at every revision.
 //!
-//! It uses the history alone, and trusts no component. Each module opens with the rules that it decides:
+//! It uses the history alone, and trusts no component. Each module opens with the rules that it checks:
 //!
 //! | rules | subject | module |
 //! | --- | --- | --- |
@@ -114,7 +114,7 @@ impl Auditor {
         auditor
     }
 
-    /// Starts the rules that remember the history from the present state of the cache.
+    /// Resets the rules that keep state between revisions, taking the cache's current state as their starting point.
     fn take_state_as_given(&mut self) {
         self.rollouts = Rollouts::begin(&self.cache);
         self.anti_affinities = AntiAffinities::begin(&self.cache);
@@ -132,8 +132,8 @@ impl Auditor {
         self.cache.apply(Batch { events: Vec::new(), through: batch.through });
     }
 
-    /// Takes changes as given, such as those that Kubernetes allows a user and no controller: a pod that is created
-    /// with a node, for example.
+    /// Applies changes without reporting their violations. This is for changes that Kubernetes allows users but not
+    /// controllers to make, such as creating a pod that already has a node.
     pub fn accept(&mut self, batch: Batch) {
         let finding_count = self.findings.len();
         let omitted_findings = self.omitted_findings;
@@ -165,7 +165,8 @@ impl Auditor {
         self.checked_revisions += 1;
         self.checked_changes += changes.objects.len() as u64;
 
-        // The rules for controllers also run for a user's revision, since some of them remember the history.
+        // The rules for controllers also run for a user's revision, to keep their state up to date. Their violations
+        // are then discarded.
         let mut violations = self.check_rules_for_everyone(&changes);
         let controller_violations = self.check_rules_for_controllers(&overwritten, &changes);
         if !is_by_user {
@@ -230,7 +231,7 @@ impl Auditor {
         &self.findings
     }
 
-    /// The number of violations beyond that bound.
+    /// The number of violations that were dropped because they exceeded [`FINDINGS_MAX`].
     pub fn more(&self) -> usize {
         self.omitted_findings
     }

@@ -1,7 +1,8 @@
 //! S12, the rule for lost nodes. It has three parts:
 //!
 //! - A node with a heartbeat does not become Unknown.
-//! - The nodes of a zone get the NoExecute taint one at a time, and not while the zone's brake is on.
+//! - The nodes of a zone get the NoExecute taint one at a time, and not while the zone's *brake*, a stored record
+//!   that limits evictions, has stopped them.
 //! - A pod is evicted only when its toleration of a taint has expired.
 
 use super::overwritten::Overwritten;
@@ -27,7 +28,8 @@ pub(super) fn check(cache: &Cache, overwritten: &Overwritten, changes: &Changes,
 
             if let Some(taint) = no_execute_taint(node)
                 && old.is_some_and(|old| no_execute_taint(old).is_none())
-                && let Err(text) = check_turn(cache, overwritten, changes, &zone_of(node), taint.time_added)
+                && let Err(text) =
+                    check_brake_allowed_taint(cache, overwritten, changes, &zone_of(node), taint.time_added)
             {
                 violations.report("S12", &change.key, text);
             }
@@ -45,8 +47,9 @@ fn is_unknown(node: &Node) -> bool {
     node.status.conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "Unknown")
 }
 
-/// Checks that it was a zone's turn when one of its nodes got the NoExecute taint.
-fn check_turn(
+/// Checks that the zone's brake allowed a new NoExecute taint: the same revision recorded the taint in the brake,
+/// evictions were not stopped, and enough time had passed since the zone's previous taint.
+fn check_brake_allowed_taint(
     cache: &Cache,
     overwritten: &Overwritten,
     changes: &Changes,
@@ -72,7 +75,7 @@ fn check_turn(
     Ok(())
 }
 
-/// Checks that an evicted pod's time on its node was over.
+/// Checks that an evicted pod's tolerations had expired.
 fn check_eviction(cache: &Cache, pod: &Pod) -> Result<(), String> {
     let node_name = &pod.spec.node_name;
     let Some(node) = cache.get::<Node>("", node_name) else {

@@ -3,8 +3,9 @@
 //! - S0: an object can be parsed.
 //! - S1: a pod is created without a node, and never leaves the node that it is bound to.
 //! - S4: an object is created in an active namespace, and not for a terminating CRD.
-//! - S7: an object with finalizers goes only after a deletion, and a deletion is never taken back.
-//! - S8: `generation` rises exactly with the spec. `observedGeneration` never falls, and never exceeds it.
+//! - S7: an object with finalizers is marked as terminating before it is removed, and the mark is never cleared.
+//! - S8: `generation` rises if and only if the spec changes. `observedGeneration` never falls, and never exceeds
+//!   `generation`.
 //! - S14: a namespace or a CRD is removed only after all its objects.
 
 use super::violations::{Violations, created_object, earlier_state};
@@ -20,7 +21,7 @@ use mechi_model::types::pod::Pod;
 use mechi_model::types::resource::{Resource, Stored};
 use std::collections::BTreeMap;
 
-/// S0.
+/// S0: an object can be parsed.
 pub(super) fn check_parsable(change: &Change, violations: &mut Violations) {
     if let Some(Object::Broken { why, .. }) = &change.new {
         violations.report("S0", &change.key, format!("it is no object of its kind: {why}"));
@@ -50,7 +51,7 @@ pub(super) fn node_name(object: &Object) -> &str {
     Pod::of(object).map_or("", |pod| &pod.spec.node_name)
 }
 
-/// S4, for objects of any kind.
+/// S4: an object of any kind is created only in an active namespace, and not for a terminating CRD.
 pub(super) fn check_may_be_created(cache: &Cache, change: AnyChange<'_>, violations: &mut Violations) {
     if change.added().and_then(Any::meta).is_none() {
         return;
@@ -72,7 +73,7 @@ pub(super) fn check_may_be_created(cache: &Cache, change: AnyChange<'_>, violati
     }
 }
 
-/// S7, for the removal of an object of any kind.
+/// S7: an object with finalizers is removed only after it was marked as terminating.
 pub(super) fn check_finalizers_respected(change: AnyChange<'_>, violations: &mut Violations) {
     let Some(removed) = change.removed() else { return };
     let Some(meta) = removed.meta().filter(|meta| !meta.is_terminating()) else { return };
@@ -90,7 +91,7 @@ pub(super) fn check_finalizers_respected(change: AnyChange<'_>, violations: &mut
     }
 }
 
-/// S7 and S8, for the update of an object of any kind: its deletion stays, and its generation does not fall.
+/// S7 and S8, for the update of an object of any kind: it never stops terminating, and its generation does not fall.
 pub(super) fn check_never_goes_back(change: AnyChange<'_>, violations: &mut Violations) {
     if change.removed().is_some() {
         return;
@@ -125,9 +126,10 @@ pub(super) fn check_generation(change: &Change, violations: &mut Violations) {
     }
 }
 
-/// `None` for other kinds than ReplicaSets and Deployments.
+/// `None` for kinds other than ReplicaSets and Deployments.
 fn is_spec_changed(old: &Object, new: &Object) -> Option<bool> {
-    // An earlier version may have stored the object with fewer defaults. The first comparison saves the copies.
+    // An earlier version of Mechi may have stored the object with fewer defaults. The first comparison saves the
+    // copies.
     match (old, new) {
         (Object::ReplicaSet(old), Object::ReplicaSet(new)) => {
             Some(old.spec != new.spec && with_defaults(old).spec != with_defaults(new).spec)
@@ -161,7 +163,7 @@ pub(super) struct ObservedGenerations {
 
 #[derive(Debug)]
 struct Observation {
-    /// Tells the object from others of its name.
+    /// The creation revision, which distinguishes the object from others with the same name.
     created: Revision,
     generation: i64,
 }
@@ -186,7 +188,7 @@ impl ObservedGenerations {
     }
 }
 
-/// S14.
+/// S14: a namespace or a CRD is removed only after all of its objects.
 pub(super) fn check_leaves_nothing(cache: &Cache, change: AnyChange<'_>, violations: &mut Violations) {
     if change.removed().and_then(Any::meta).is_none() {
         return;

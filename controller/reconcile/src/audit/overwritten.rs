@@ -1,5 +1,5 @@
-//! The former values of the coordination keys that a revision overwrites. Its author has relied on them, but the cache
-//! no longer has them when the revision is checked.
+//! The values that election keys and zone brakes had before a revision overwrote them. The revision must be judged
+//! against these values, but the cache no longer contains them by the time it is checked.
 
 use crate::controllers::node::Brake;
 use mechi_model::cache::Cache;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 pub(super) struct Overwritten {
     /// The fencing tokens of elections, by component.
     pub(super) tokens: BTreeMap<String, Revision>,
-    /// The brakes, by zone.
+    /// The brakes, which limit evictions, by zone.
     pub(super) brakes: BTreeMap<String, Brake>,
 }
 

@@ -1,5 +1,5 @@
-//! S13: a pod is preempted only in the transaction that nominates another pod for its node. That pod has a higher
-//! priority, and a policy that allows preemption.
+//! S13: a pod is preempted only in the transaction that nominates another pod for the victim's node. The nominated pod
+//! must have a higher priority, and a policy that allows preemption.
 
 use super::violations::{Violations, disrupted_pod};
 use crate::scheduler::BY_SCHEDULER;

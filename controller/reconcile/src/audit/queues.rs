@@ -35,7 +35,8 @@ pub fn waiting(cache: &SchedulerCache, scheduler: &Scheduler) -> Vec<Finding> {
         }
     }
 
-    // Every pending pod is known to the queues, so another count means that they hold a pod which is not pending.
+    // The loop has checked that the queues know every pending pod. A higher count means that they also hold a pod which
+    // is not pending.
     let known_count: usize = queues.lengths().iter().sum();
     let pending_count = cache.waits().count();
     if known_count != pending_count {

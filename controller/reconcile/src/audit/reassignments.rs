@@ -1,8 +1,10 @@
-//! Excuses a controller whose owner has too many dependents because a user has given it one.
+//! Suppresses the violations that arise when a user assigns an extra dependent to an owner, such as a pod to a
+//! ReplicaSet.
 //!
-//! A user who writes an owner reference into an object leaves the owner's version alone. So no guard can stop a plan
-//! that the controller has made before. That plan rewrites the owner, and every later one has seen the new dependent.
-//! The excuse therefore lasts until the owner's next write, and includes it.
+//! Writing an owner reference into an object does not change the owner's version. So no guard stops a plan that the
+//! controller made just before, and the owner can end up with too many dependents. That plan rewrites the owner, so
+//! every later plan that commits has seen the new dependent. The owner is therefore *excused* up to and including its
+//! next write.
 
 use super::violations::Violations;
 use mechi_model::cache::{Any, AnyChange, Cache, Changes};
@@ -26,7 +28,8 @@ impl Reassignments {
         });
     }
 
-    /// Notes the excuses that a revision ends or begins.
+    /// Ends the excuse of each owner that a revision writes, and excuses each owner to which a user assigns a
+    /// dependent.
     pub(super) fn observe(&mut self, cache: &Cache, changes: &Changes, is_by_user: bool) {
         if self.excused_owners.is_empty() && !is_by_user {
             return;
@@ -41,7 +44,7 @@ impl Reassignments {
     }
 }
 
-/// The key of the controller that an object gets by a change, if that exists.
+/// The key of an object's new controller, if the change gives it one and that controller exists.
 fn new_controller(cache: &Cache, change: AnyChange<'_>) -> Option<ObjectKey> {
     let old = change.old.and_then(Any::meta).and_then(|meta| meta.controller());
     let new = change.new?.meta()?.controller()?;

@@ -22,7 +22,7 @@ struct Owner<'a> {
 }
 
 pub(super) fn check(cache: &Cache, changes: &Changes, violations: &mut Violations) {
-    // One revision may change many dependents of an owner, which is checked once.
+    // One revision may change many dependents of an owner. Collect the owners first, so that each is checked once.
     let mut creating_sets = BTreeSet::new();
     let mut growing_deployments = BTreeSet::new();
 
@@ -50,7 +50,7 @@ pub(super) fn check(cache: &Cache, changes: &Changes, violations: &mut Violation
     }
 }
 
-/// S4.
+/// S4: the controller of a new object exists.
 fn check_controller_exists(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta, violations: &mut Violations) {
     let Some(controller) = meta.controller() else { return };
     let Some(controller_key) = controller.key(&meta.namespace) else { return };
@@ -62,14 +62,14 @@ fn check_controller_exists(cache: &Cache, key: &ObjectKey, meta: &ObjectMeta, vi
     }
 }
 
-/// Whether a change scales a ReplicaSet up. That does not count if it only keeps pods that the ReplicaSet still has.
+/// Whether a change scales a ReplicaSet up, beyond the number of active pods that it already has.
 fn asks_for_more_pods(cache: &Cache, change: &Change) -> bool {
     let Some(set) = change.new.as_ref().and_then(ReplicaSet::of) else { return false };
     let former_size = change.old.as_ref().and_then(ReplicaSet::of).map_or(0, |old| old.desired_replicas());
     set.desired_replicas() > former_size && i64::from(set.desired_replicas()) > active_pods(cache, set)
 }
 
-/// S5.
+/// S5: a ReplicaSet that has just created pods has no more than it wants.
 fn check_no_surplus(cache: &Cache, owner: &Owner<'_>, violations: &mut Violations) {
     let set = cache.get::<ReplicaSet>(owner.namespace, owner.name);
     let Some(set) = set.filter(|set| set.metadata.uid == owner.uid) else { return };
@@ -82,7 +82,7 @@ fn check_no_surplus(cache: &Cache, owner: &Owner<'_>, violations: &mut Violation
     }
 }
 
-/// S6.
+/// S6: a Deployment that has just scaled a ReplicaSet up stays within its size plus `maxSurge`.
 fn check_surge(cache: &Cache, owner: &Owner<'_>, violations: &mut Violations) {
     let deployment = cache.get::<Deployment>(owner.namespace, owner.name);
     let Some(deployment) = deployment.filter(|deployment| deployment.metadata.uid == owner.uid) else { return };

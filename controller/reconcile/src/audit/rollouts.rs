@@ -1,12 +1,13 @@
-//! S6, for ready pods: a rollout does not delete so many pods that fewer are ready than `maxUnavailable` allows.
+//! Safety rule S6, for ready pods: a rollout's deletions never leave more pods unavailable than `maxUnavailable`
+//! allows.
 //!
 //! A single revision cannot show that. Between the decision to scale down and the deletion, other pods may fail, be
 //! evicted, or be deleted by users, and the decision rests on counts that lag.
 //!
-//! So the check keeps a [`Baseline`] for each Deployment. It takes one at each revision at which the Deployment is
-//! *settled*: all counts in the statuses are right, and no surplus pod is left. From then on, the ready pods may fall
-//! below the baseline's floor only by as many as were lost in another way. A change of the Deployment's size is no
-//! rollout, so nothing is reported from then until the Deployment is settled again.
+//! So the check keeps a [`Baseline`] for each Deployment. The baseline is renewed whenever the Deployment is *settled*:
+//! all counts in the statuses are right, and no surplus pod is left. From then on, the number of ready pods may fall
+//! below the baseline's floor only by the number of pods lost to such other causes. A change of the Deployment's size
+//! is not a rollout, so nothing is reported from then until the Deployment is settled again.
 
 use super::violations::Violations;
 use crate::controllers::deployment::bounds;
@@ -38,13 +39,13 @@ struct PodCount {
 /// How many ready pods a Deployment must keep.
 #[derive(Clone, Copy, Debug)]
 struct Baseline {
-    /// Tells the Deployment from others of its name.
+    /// The creation revision, which distinguishes the Deployment from others with the same name.
     created: Revision,
     /// The number of ready pods that must stay.
     floor: i64,
-    /// The ready pods that were lost since, other than by a ReplicaSet's deletion.
+    /// The ready pods lost since the baseline was taken, not counting those that their ReplicaSet deleted.
     lost: i64,
-    /// Whether nothing is reported until the Deployment is settled again.
+    /// Whether the baseline is invalid. Nothing is reported then, until the Deployment is settled again.
     is_void: bool,
 }
 
@@ -75,7 +76,7 @@ impl<'a> Replica<'a> {
 }
 
 impl Rollouts {
-    /// Begins with a state that is not checked.
+    /// Starts from the cache's current state, without checking that state.
     pub(super) fn begin(cache: &Cache) -> Self {
         let mut rollouts = Self::default();
         for (_, pod) in cache.keys(Kind::Pod) {
@@ -177,7 +178,8 @@ struct Census {
 
 /// The Deployments that a revision concerns, and what it has done to each.
 fn effects_by_deployment(cache: &Cache, changes: &Changes) -> BTreeMap<ObjectKey, Effect> {
-    // A ReplicaSet that deletes a pod writes itself in the same revision. No other deleter does.
+    // The ReplicaSet controller rewrites the ReplicaSet in the revision that deletes a pod. That distinguishes its
+    // deletions from all others.
     let written_sets: BTreeSet<&str> = changes
         .objects
         .iter()

@@ -1,4 +1,4 @@
-//! What the checks of one revision share: the list of their violations, and views of a change.
+//! Helpers for all of the auditor's checks: the list of violations, and functions that classify a change.
 
 use mechi_model::cache::{Change, Object};
 use mechi_model::types::pod::Pod;
@@ -24,13 +24,13 @@ impl Violations {
     }
 }
 
-/// The state that the new object had before a change. `None` if the change creates or removes it.
+/// An object's state before an update. `None` if the change creates or removes the object.
 pub(super) fn earlier_state(change: &Change) -> Option<&Object> {
     let new = change.new.as_ref()?;
     change.old.as_ref().filter(|old| old.created() == new.created())
 }
 
-/// The object that a change creates, if it does. It may replace another one of the same name.
+/// The object that a change creates, if any. It may replace an object of the same name.
 pub(super) fn created_object(change: &Change) -> Option<&Object> {
     change.new.as_ref().filter(|_| earlier_state(change).is_none())
 }

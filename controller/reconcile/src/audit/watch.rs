@@ -16,7 +16,7 @@ use std::ops::Bound;
 /// The digests of a history.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// Beyond a bound, the oldest are dropped.
+    /// The digests of each revision. The oldest are dropped beyond `HISTORY_REVISIONS_MAX`.
     revisions: BTreeMap<Revision, Digests>,
     /// The oldest revision whose digests are known.
     first_revision: Revision,
@@ -100,7 +100,8 @@ impl History {
         }
         watcher.at = list.revision;
 
-        // The list's own revision may have changed only keys outside the control plane.
+        // The list's own revision may have changed only keys outside the control plane, and then has no digests. So use
+        // the newest digests up to that revision.
         let (_, digests) = self.revisions.range(..=list.revision).next_back()?;
         (digests.state != list.digest).then(|| finding(list.revision, "a list is not what was there".to_owned()))
     }

@@ -1,7 +1,7 @@
-//! The rules for the controllers whose kinds have no struct.
+//! The safety rules for StatefulSets, Jobs, CronJobs, DaemonSets and volumes.
 //!
 //! - S4: when a pod or a scheduled Job is created, its controller exists.
-//! - S16: a StatefulSet's new pod has one of its identities, and never takes that of a pod which still exists.
+//! - S16: a StatefulSet's new pod is named after a desired ordinal, and never overwrites a pod that still exists.
 //! - S17: a Job keeps to its parallelism, with one pod for each index. A CronJob keeps to its concurrency policy.
 //! - S18: a DaemonSet has one pod on a node, or two during a surge.
 //! - S19: a volume is bound to one claim.
@@ -58,7 +58,7 @@ fn creator<'a>(cache: &Cache, change: AnyChange<'a>) -> Option<Creator<'a>> {
     let is_workload = [JOBS, CRON_JOBS, STATEFUL_SETS, DAEMON_SETS].contains(&key.resource());
     let is_by_controller = match change.key.resource() {
         "pods" => true,
-        // A user may create a Job for a CronJob at any time.
+        // A user may create a Job for a CronJob at any time, so only active Jobs that the schedule has started count.
         JOBS => cache.view(change.key).is_some_and(|job| cron_job::is_active(&job)),
         _ => false,
     };
@@ -175,7 +175,7 @@ fn check_volume_not_shared(cache: &Cache, change: AnyChange<'_>) -> Result<(), S
 
     let other_claims = cache.keys_of(CLAIMS).filter(|key| *key != claim.key).filter_map(|key| cache.view(key));
     for other in other_claims {
-        // A claim that has not changed since the volume was created means an earlier volume of that name.
+        // A claim that has not changed since the volume was created refers to an earlier volume of the same name.
         if is_bound(&other) && other.text("spec.volumeName") == volume_name && other.modified > volume.created() {
             return Err(format!("it is bound to the volume {volume_name:?}, and so is {}", other.key));
         }
@@ -183,7 +183,7 @@ fn check_volume_not_shared(cache: &Cache, change: AnyChange<'_>) -> Result<(), S
     Ok(())
 }
 
-/// The claim that an update binds, if it does.
+/// The claim that this change binds, if any.
 fn newly_bound_claim<'a>(cache: &'a Cache, change: AnyChange<'_>) -> Option<View<'a>> {
     if change.key.resource() != CLAIMS || change.added().is_some() {
         return None;
