@@ -1,11 +1,12 @@
-//! Decides which reports are combined into one event, and which are dropped by the rate limit.
+//! A *report* is one occurrence of something that a component tells users about. This module decides which reports are
+//! counted in the same Kubernetes event, and which are dropped by the rate limit.
 
 use crate::controllers::{Event, InvolvedObject};
 use mechi_model::keys::ObjectKey;
 use mechi_model::limits::{EVENT_BURST, EVENT_MESSAGES_MAX, EVENT_REFILL_MS, EVENT_SIMILAR_MS, EVENTS_KNOWN_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Identifies an event. Reports with equal keys are counted in the same one.
+/// Identifies an event. Reports with equal keys are counted in the same event.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EventKey {
     pub(super) source: Source,
@@ -24,7 +25,7 @@ pub(super) struct Source {
 }
 
 impl EventKey {
-    /// The message that the event has after a report with this one.
+    /// The message to store in the event, given the message of its latest report.
     pub(super) fn event_message(&self, reported: &str) -> String {
         match self.message {
             Some(_) => reported.to_owned(),
@@ -36,7 +37,7 @@ impl EventKey {
 /// What is remembered of recent reports. Each map has at most [`EVENTS_KNOWN_MAX`] entries.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Correlator {
-    /// By the key of the event that would combine them.
+    /// The recent messages, by the key of the event that would combine them.
     similar: BTreeMap<EventKey, SimilarMessages>,
     rate_limits: BTreeMap<Source, TokenBucket>,
 }
@@ -71,7 +72,8 @@ impl Correlator {
     }
 }
 
-/// Makes room for a key in a full map. It drops the entries that no longer matter, or all if there are none of those.
+/// Makes room for a key in a full map. It drops the entries that no longer matter, and clears the map if it is still
+/// full.
 fn make_room<K: Ord, V>(map: &mut BTreeMap<K, V>, key: &K, is_obsolete: impl Fn(&V) -> bool) {
     if map.len() < EVENTS_KNOWN_MAX || map.contains_key(key) {
         return;
@@ -112,7 +114,7 @@ impl SimilarMessages {
     }
 }
 
-/// A rate limit. Its level is measured in the time that refilling takes, so a token is [`EVENT_REFILL_MS`].
+/// A rate limit. Its level is kept in milliseconds of refill time, so one token equals [`EVENT_REFILL_MS`].
 #[derive(Clone, Copy, Debug)]
 struct TokenBucket {
     level_ms: u64,

@@ -1,7 +1,7 @@
 //! Records what the controllers and the scheduler report, as Kubernetes events.
 //!
 //! Recording is best effort: the number of events is bounded, and they are dropped before they slow anything down. As
-//! in client-go (`tools/record`), and with its numbers, repeated reports are counted in one event, many similar
+//! in client-go (`tools/record`), and with the same limits, repeated reports are counted in one event, many similar
 //! messages are combined, and an object with too many events is rate-limited.
 //!
 //! Events lie outside the prefix that caches watch, and expire with a lease of the store. As in Kubernetes' API server,
@@ -34,7 +34,7 @@ const DEFAULT_NAMESPACE: &str = "default";
 /// A request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Grant a lease with a TTL of so many milliseconds.
+    /// Grant a lease with a TTL of this many milliseconds.
     Grant(u64),
     /// Write events.
     Write(Txn),
@@ -115,7 +115,7 @@ struct KnownEvent {
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     id: LeaseId,
-    /// When its request was sent. Its TTL has not begun before that.
+    /// When the lease was requested, which is the earliest time at which its TTL can have started.
     requested_ms: u64,
 }
 
@@ -167,7 +167,7 @@ impl Recorder {
         known.event.involved_object.resource_version.clone_from(&object.resource_version);
     }
 
-    /// Has a known event written, unless it waits for that already, or too many do.
+    /// Queues a known event for writing, unless it is already queued or the queue is full.
     fn enqueue(&mut self, event_key: EventKey) {
         let known = self.known.get_mut(&event_key).expect("only known events are written");
         if known.is_waiting {
@@ -183,7 +183,8 @@ impl Recorder {
         self.waiting.push_back(event_key);
     }
 
-    /// At the bound, forgets the events whose last reports are the oldest. It takes a quarter, so that sorting is rare.
+    /// At the bound, forgets the least recently reported events. It forgets a quarter at a time, so that sorting is
+    /// rare.
     fn forget_oldest_if_full(&mut self) {
         const { assert!(EVENTS_WAITING_MAX < EVENTS_KNOWN_MAX, "some known events are not waiting") };
         if self.known.len() < EVENTS_KNOWN_MAX {
@@ -237,7 +238,8 @@ impl Recorder {
         }
         self.awaits_response = true;
 
-        // A lease is used for a while, and lasts so much longer that its last event still gets the full TTL.
+        // A lease takes new events for `EVENT_LEASE_MS`. Its TTL is longer by that time, so that even its last event
+        // lives for the full `EVENT_TTL_MS`.
         match self.lease {
             Some(lease) if now_ms < lease.requested_ms + EVENT_LEASE_MS => {
                 Some(Request::Write(self.take_batch(lease.id)))
@@ -288,8 +290,9 @@ impl Recorder {
                 }
                 return;
             }
-            // No other recorder uses these names. So some events have expired, or an earlier transaction has written
-            // them and its response was lost. Either way, the next write may replace what the store has.
+            // No other recorder uses these names. So a guard fails only if events have expired, or an earlier
+            // transaction has written them and its response was lost. Either way, the next write may replace what the
+            // store has.
             Ok(Outcome::Refused { seen, .. }) => {
                 for (event_key, seen) in batch.iter().zip(seen) {
                     self.set_modified(event_key, seen.modified);
@@ -299,7 +302,7 @@ impl Recorder {
             Err(_) => self.retry_at_ms = now_ms + RETRY_MS,
         }
 
-        // Each goes to the front of the queue, so the last goes first.
+        // Each event is pushed to the front of the queue, so iterating in reverse preserves their order.
         for event_key in batch.into_iter().rev() {
             self.retry(event_key);
         }
