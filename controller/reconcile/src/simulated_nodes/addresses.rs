@@ -3,8 +3,9 @@
 //! All are in 240.0.0.0/5, which is reserved and not routed: traffic that a real node sends to a simulated pod reaches
 //! no other machine, and no network of real pods or of Services overlaps it.
 //!
-//! An address is a hash of its object, or the next one that is free. Two fleets can draw the same address before either
-//! sees the other's write; the younger object then gets another.
+//! An object's address is derived from a hash of its key and creation revision. If that address is taken, the next free
+//! one is used. Two fleets can choose the same address before either sees the other's write; the younger object then
+//! gets a new address.
 
 use super::pod::uses_host_network;
 use mechi_model::cache::{Change, Object};
@@ -18,26 +19,27 @@ use std::net::Ipv4Addr;
 /// The first address of the network.
 const NETWORK: u32 = Ipv4Addr::new(240, 0, 0, 0).to_bits();
 
-/// The bits in which its addresses differ.
+/// The host bits of an address in the network.
 const HOST_MASK: u32 = u32::MAX >> 5;
 
 /// The creation revision of a node that is not stored yet. It is younger than every stored object.
 pub(super) const UNREGISTERED: Revision = Revision::MAX;
 
-/// The addresses in the cache, also those of other fleets, and those that this fleet has drawn.
+/// All addresses in use: those in the cache, including other fleets', and those that this fleet has chosen but not yet
+/// stored.
 ///
 /// Both maps always hold the same assignments.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Addresses {
     by_object: BTreeMap<ObjectKey, Assignment>,
-    /// The objects with each address. The oldest comes first, and may keep it.
+    /// The objects with each address. The oldest comes first, and keeps the address.
     holders: BTreeMap<Ipv4Addr, BTreeSet<Holder>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Assignment {
     address: Ipv4Addr,
-    /// The creation of the object, which tells it from others of its name.
+    /// The creation revision, which distinguishes the object from others with the same name.
     created: Revision,
 }
 
@@ -50,7 +52,7 @@ struct Holder {
 impl Addresses {
     /// Takes a change of the cache. If two objects have the same address now, it returns the younger one.
     pub(super) fn observe(&mut self, change: &Change) -> Option<ObjectKey> {
-        // An object that shows no address yet keeps the one that was drawn for it.
+        // If the object's status has no address yet, return early, so that it keeps any address already chosen for it.
         let assignment = match &change.new {
             Some(Object::Node(node)) => Assignment { address: of_node(node)?, created: node.created },
             Some(Object::Pod(pod)) if !uses_host_network(pod) => {
@@ -74,7 +76,7 @@ impl Addresses {
         self.holders.get(&address).and_then(BTreeSet::first).is_some_and(|oldest| oldest.key != *key)
     }
 
-    /// The address of an object. It draws a new one if the object has none, or an older object has the same.
+    /// The address of an object. It draws a new one if the object has none, or an older object has the same address.
     pub(super) fn assign(&mut self, key: &ObjectKey, created: Revision) -> Ipv4Addr {
         if let Some(current) = self.by_object.get(key)
             && current.created == created

@@ -15,7 +15,7 @@ use mechi_model::types::resource::Stored;
 /// What an object needs next.
 pub(super) enum NextStep {
     Nothing,
-    /// Another look at this time, in milliseconds.
+    /// Reconcile the object again at this time, in milliseconds.
     WaitUntil(u64),
     Write(Txn),
 }
@@ -44,7 +44,8 @@ impl Fleet {
         }
     }
 
-    /// Does the first that is needed: registers the node, writes its heartbeat, adopts it, or reports it as ready.
+    /// Takes the first action that is needed: registering the node, writing its heartbeat, adopting it by adding its
+    /// labels and address, or reporting it as ready.
     fn reconcile_node(&mut self, cache: &Cache, name: &str, now: Now) -> Option<Txn> {
         let stored = cache.get::<Node>("", name);
         if stored.is_some_and(|stored| node::is_real(stored)) {
@@ -81,7 +82,8 @@ impl Fleet {
         node::report_status(stored, &mut self.addresses, now.time)
     }
 
-    /// Deletes this fleet's heartbeat for a name that a real node has taken. It would hide the real node's death.
+    /// Deletes this fleet's heartbeat for a name that a real node has taken. Left in place, the heartbeat would hide
+    /// the real node's death.
     fn withdraw_heartbeat(&self, cache: &Cache, name: &str) -> Option<Txn> {
         let key = keys::heartbeat(name);
         let heartbeat = cache.coord(&key).filter(|heartbeat| self.leases.contains(&Some(heartbeat.lease)))?;
@@ -140,7 +142,7 @@ impl Fleet {
         script: &FullScript,
         now: Now,
     ) -> NextStep {
-        // An earlier process may have started the containers.
+        // An earlier process may have started the containers, so record them as running in this process's journal.
         if pod.is_running() && !self.timers.contains_key(key) {
             self.journal.record_start(key, pod);
         }

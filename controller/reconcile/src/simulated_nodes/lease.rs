@@ -1,4 +1,5 @@
-//! A simulated node's Lease object, for programs that read it. The node controller follows the node's heartbeat.
+//! A simulated node's Lease object. It exists only for outside programs: Mechi's node controller reads the node's
+//! heartbeat key instead.
 
 use crate::limits::NODE_LEASE_RENEWALS_PER_SECOND_MAX;
 use mechi_model::cache::{Cache, ReflectorCache as _};
@@ -13,7 +14,7 @@ use mechi_model::types::resource::Stored;
 use mechi_model::types::time::Time;
 use serde_json::{Value, json};
 
-/// The namespace of the nodes' Leases. Only an API server creates it; without it the nodes have none.
+/// The namespace of the nodes' Leases. Only an API server creates it; without it the nodes have no Leases.
 pub(super) const NAMESPACE: &str = "kube-node-lease";
 
 const RESOURCE: &str = "leases.coordination.k8s.io";
@@ -80,7 +81,8 @@ pub(super) fn renew(
         }
         lease = old.object.clone();
         fill_in(&mut lease, node, schedule, now);
-        write::update(&resource, "", &old, &mut lease, &no_rules).ok()??
+        let no_subresource = "";
+        write::update(&resource, no_subresource, &old, &mut lease, &no_rules).ok()??
     } else {
         let metadata = json!({"name": name, "namespace": NAMESPACE});
         lease = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": metadata});
@@ -109,6 +111,7 @@ fn fill_in(lease: &mut Value, node: &Node, schedule: RenewalSchedule, now: Time)
 
     lease.set("metadata.ownerReferences", json!([owner]));
     lease.set("spec.holderIdentity", meta.name.as_str());
+    // The Lease outlasts the interval by a third: 40 s for an interval of 30 s.
     lease.set("spec.leaseDurationSeconds", schedule.interval_seconds * 4 / 3);
     // Clients parse this field only with its microseconds.
     lease.set("spec.renewTime", now.to_string().replace('Z', ".000000Z"));

@@ -6,8 +6,8 @@
 //! confirms the deletion of pods.
 //!
 //! [`NODES_PER_LEASE`] nodes share a lease of the store for their heartbeats, since the nodes of a process end together
-//! anyway. Like a kubelet, a node registers once: a deleted node stays deleted. A fleet gives up a name that a real
-//! node has.
+//! anyway. Like a kubelet, a node registers once: a deleted node stays deleted. A fleet stops simulating a node if a
+//! real node takes its name.
 //!
 //! # Stale caches and crashes
 //!
@@ -139,7 +139,8 @@ struct SimulatedNode {
     /// The group of nodes with which it shares a lease.
     group: usize,
     is_registered: bool,
-    /// Whether it has had its labels and its address. A user may change them afterwards.
+    /// Whether the fleet has given the node its labels and address. It does so only once, so that a user can change
+    /// them afterwards.
     is_adopted: bool,
     renewals: RenewalSchedule,
 }
@@ -206,8 +207,9 @@ impl Fleet {
         }
     }
 
-    /// Ends a node as a loss of power does: it writes nothing any more. Returns the transaction that deletes its
-    /// heartbeat, since other nodes keep their shared lease alive; `None` if the fleet has no such node.
+    /// Kills a node as a power loss would: it stops writing. Its heartbeat would not expire, because it shares a lease
+    /// with other nodes, so this returns a transaction that deletes the heartbeat. Returns `None` if the fleet has no
+    /// such node.
     pub fn kill(&mut self, name: &str) -> Option<Txn> {
         let was_alive = self.nodes.remove(name).is_some();
         let was_to_return = self.outages.remove(name).is_some();
@@ -289,7 +291,8 @@ impl Fleet {
         let name = change.key.name();
         self.queue_node(name);
 
-        // The node stays queued. Its reconcile deletes the heartbeat with a guard, which the kill's transaction lacks.
+        // The transaction that `kill` returns is discarded: it has no guard, and could delete the real node's
+        // heartbeat. The node stays queued, and its reconcile deletes the heartbeat only if it belongs to this fleet.
         let is_real = matches!(&change.new, Some(Object::Node(node)) if node::is_real(node));
         if is_real && self.kill(name).is_some() {
             tracing::warn!(node = name, "a real node has this name, so it is not simulated");
@@ -386,12 +389,13 @@ impl Fleet {
         }
     }
 
-    /// Queues the objects of a refused batch again, so that one conflict does not delay the others. `conflicts` has the
-    /// keys whose guards have failed, with their revisions in the store.
+    /// Queues the objects of a refused batch again, so that one conflict does not delay the others. `conflicts`
+    /// contains the keys whose guards have failed, with their revisions in the store.
     fn retry_refused(&mut self, keys: &[ObjectKey], conflicts: &BTreeMap<&[u8], Revision>, now: Now) {
         for key in keys {
             match conflicts.get(key.to_string().as_bytes()) {
-                // The object is gone, so there is no revision to wait for. The backoff lets the cache catch up.
+                // Revision 0 means that the object is gone, so there is no revision to wait for. The backoff lets the
+                // cache catch up.
                 Some(0) => {
                     self.queue.failed(key, now.ms);
                 }
@@ -401,7 +405,7 @@ impl Fleet {
         }
     }
 
-    /// Queues a key that was taken again, at once or for when the cache has reached a revision.
+    /// Returns a key to the queue. With `from_revision`, the key waits until the cache has reached that revision.
     fn retry(&mut self, key: &ObjectKey, from_revision: Option<Revision>) {
         self.queue.add(key.clone(), Priority::Change);
         self.queue.done(key, from_revision);

@@ -31,7 +31,8 @@ const VERSION_PREFIX: &str = "mechi-fake-";
 
 /// Whether a real kubelet has reported for the node.
 pub(super) fn is_real(node: &Node) -> bool {
-    // A kubelet that has taken over a simulated node leaves its labels. But only a real kubelet has a port.
+    // A real kubelet that takes over a simulated node keeps the node's labels, so they are not conclusive. Only a real
+    // kubelet reports a port.
     let endpoints = node.status.extra.get("daemonEndpoints");
     let has_port = endpoints.is_some_and(|endpoints| endpoints.int("kubeletEndpoint.Port") != 0);
 
@@ -65,7 +66,7 @@ pub(super) fn register(
     Some(txn.put_leased(keys::heartbeat(name), "", lease))
 }
 
-/// Puts a node's heartbeat under the current lease; `None` if it is there.
+/// Attaches a node's heartbeat key to the current lease; `None` if it is attached already.
 pub(super) fn write_heartbeat(cache: &Cache, node: &Stored<Node>, lease: LeaseId) -> Option<Txn> {
     let key = keys::heartbeat(&node.metadata.name);
     if cache.coord(&key).is_some_and(|heartbeat| heartbeat.lease == lease) {
@@ -74,8 +75,8 @@ pub(super) fn write_heartbeat(cache: &Cache, node: &Stored<Node>, lease: LeaseId
     Some(Txn::new().guard(alive(node)).put_leased(key, "", lease))
 }
 
-/// Gives a node that existed before the fleet what a registration would: first the labels, and in a second write the
-/// address. `None` if it has both.
+/// Takes over a node that existed before the fleet started: one call sets its labels, and the next its address. `None`
+/// if it already has both.
 pub(super) fn adopt(node: &Stored<Node>, template: &NodeTemplate, addresses: &mut Addresses) -> Option<Txn> {
     let mut updated = node.to_object();
 
@@ -91,7 +92,8 @@ pub(super) fn adopt(node: &Stored<Node>, template: &NodeTemplate, addresses: &mu
     update(node, updated, UpdateScope::Status).ok().flatten()
 }
 
-/// Writes that a node is ready, and replaces an address that an older object has; `None` if neither is needed.
+/// Writes that a node is ready, and gives it a new address if an older object has the same address; `None` if neither
+/// is needed.
 pub(super) fn report_status(node: &Stored<Node>, addresses: &mut Addresses, now: Time) -> Option<Txn> {
     let has_duplicate = addresses::of_node(node).is_some_and(|address| addresses.is_taken(&node.key(), address));
     if node.is_ready() && !has_duplicate {
@@ -129,7 +131,7 @@ fn architecture() -> &'static str {
     }
 }
 
-/// Sets the addresses and the system in the status of a node that has its labels.
+/// Sets the addresses and the system information in a node's status. The node's labels must be set first.
 fn describe_machine(node: &mut Node, address: Ipv4Addr) {
     let entry = |r#type: &str, address| NodeAddress { r#type: r#type.to_owned(), address, ..Default::default() };
     let addresses = &mut node.status.addresses;

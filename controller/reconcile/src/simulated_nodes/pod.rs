@@ -48,7 +48,7 @@ pub(super) fn fail_for_invalid_script(pod: &Stored<Pod>, message: &str, now: Tim
     update_status(pod, |pod| fail(pod, 1, "InvalidScript", message, now))
 }
 
-/// Gives a pod another address if an older object has the same; `None` if none has.
+/// Gives a pod a new address if an older object has the same address; `None` if there is no such conflict.
 pub(super) fn replace_duplicate_address(pod: &Stored<Pod>, cache: &Cache, addresses: &mut Addresses) -> Option<Txn> {
     let address = addresses::parse(&pod.status.pod_ip)?;
     if uses_host_network(pod) || !addresses.is_taken(&pod.key(), address) {
@@ -102,13 +102,13 @@ fn start(pod: &mut Pod, script: &FullScript, now: Time) {
     pod.status.phase = "Running".to_owned();
     pod.status.start_time = Some(now);
 
-    // No scheduler has seen a pod that was created with its node.
+    // A pod that was created with `nodeName` has bypassed the scheduler, and so lacks this condition.
     if !holds(&pod.status.conditions, "PodScheduled") {
         set_pod_condition(pod, "PodScheduled", true, "", now);
     }
     set_pod_condition(pod, "Initialized", true, "", now);
 
-    // Without a delay, one write does for two stages.
+    // If there is no delay before the pod becomes ready, one write covers both stages.
     if script.stages.ready_ms == Some(0) {
         become_ready(pod, now);
     } else {
@@ -176,7 +176,7 @@ fn crash(pod: &mut Pod, exit_code: i32, now: Time) {
     set_readiness(pod, false, "ContainersNotReady", now);
 }
 
-/// Ends the containers for good, and then the sidecars, which always end well.
+/// Ends the containers for good, and then the sidecars, which always exit with code 0.
 fn stop_containers(pod: &mut Pod, exit_code: i32, now: Time) {
     for container in &mut pod.status.container_statuses {
         exit(container, exit_code, now);

@@ -31,7 +31,7 @@ pub struct Script {
 pub struct Fault {
     /// How long after the pod became ready.
     pub after_ms: u64,
-    /// The share of the pods.
+    /// The percentage of pods that have the fault.
     pub percent: u64,
 }
 
@@ -62,12 +62,12 @@ pub struct FullScript {
     pub(super) exit_code: i32,
 }
 
-/// When a pod succeeds that has no fault, and whose `restartPolicy` is Never or OnFailure.
+/// When a pod succeeds. This applies only to pods without a fault whose `restartPolicy` is Never or OnFailure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Success {
     /// Soon if a Job or Helm waits for it, and otherwise never.
     IfAwaited,
-    /// So many milliseconds after it became ready.
+    /// This many milliseconds after it became ready.
     After(u64),
     Never,
 }
@@ -85,7 +85,7 @@ impl Default for FullScript {
 }
 
 impl FullScript {
-    /// This script with the parts that the text names replaced.
+    /// Returns this script with the settings in `text` applied on top.
     ///
     /// # Errors
     ///
@@ -122,7 +122,7 @@ fn parts(text: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Script {
-    /// This script with the parts that the text names replaced.
+    /// Returns this script with the settings in `text` applied on top.
     ///
     /// # Errors
     ///

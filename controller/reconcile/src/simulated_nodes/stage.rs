@@ -19,7 +19,7 @@ const RESTART_MS_MIN: u64 = 1_000;
 /// The longest such wait.
 const RESTART_MS_MAX: u64 = 60_000;
 
-/// The time from ready to succeeded, for a pod of a Job or a hook of Helm whose script has no such time.
+/// The time from ready to succeeded for a Job's pod or a Helm hook, unless the script sets one.
 const DEFAULT_SUCCEED_MS: u64 = 100;
 
 /// The annotation of the objects that Helm waits for, such as the pods of `helm test`.
@@ -91,13 +91,15 @@ fn next_when_terminating(pod: &Pod, script: &FullScript) -> NextStage {
     }
 }
 
-/// A fault comes before a success. The restart policy has the last word on whether containers are restarted.
+/// The next stage of a ready pod. A scripted fault takes precedence over success. The restart policy can turn a failure
+/// into a crash with a restart, and the reverse.
 fn next_when_ready(pod: &Stored<Pod>, script: &FullScript) -> Option<NextStage> {
     let policy = pod.spec.restart_policy.as_str();
 
     if let Some(fault) = script.stages.fail {
         if policy == "OnFailure" {
-            // Each restart has a new chance, like each new pod of a Job.
+            // Mix the restart count into the hash input, so that each restart has a new chance to succeed, like each
+            // new pod of a Job.
             let attempt = pod.created.wrapping_add(i64::from(restarts(pod)) << 20);
             if fault.affects(attempt) {
                 return Some(Stage::Crash.after(fault.after_ms));
@@ -114,8 +116,10 @@ fn next_when_ready(pod: &Stored<Pod>, script: &FullScript) -> Option<NextStage> 
         return Some(stage.after(fault.after_ms));
     }
 
+    if !can_end(pod) {
+        return None;
+    }
     match script.success {
-        _ if !can_end(pod) => None,
         Success::After(delay_ms) => Some(Stage::Succeed.after(delay_ms)),
         Success::IfAwaited if is_awaited(pod) => Some(Stage::Succeed.after(DEFAULT_SUCCEED_MS)),
         Success::IfAwaited | Success::Never => None,
@@ -127,7 +131,8 @@ fn can_end(pod: &Pod) -> bool {
     matches!(pod.spec.restart_policy.as_str(), "Never" | "OnFailure")
 }
 
-/// Whether a Job or Helm waits for the pod's end. Other pods run on, so that a test can write their end.
+/// Whether a Job or Helm waits for the pod's end. Other pods keep running, so that a test can set their final status
+/// itself.
 fn is_awaited(pod: &Pod) -> bool {
     let controller = pod.metadata.controller();
     let is_of_job = controller.is_some_and(|owner| owner.kind == "Job" && owner.api_version.starts_with("batch/"));
