@@ -99,8 +99,8 @@
 //! request that it wants to send to the store, and receives the response and the time as arguments, so a simulation can
 //! delay, lose or repeat any of them.
 //!
-//! This crate is the stable interface. It re-exports the crates below `controller/`, which are internal.
-//! `control`, `sched` and `fake` are other names of `controllers`, `scheduler` and `simulated_nodes`.
+//! This crate is the stable interface. It re-exports the crates below `controller/`, which are internal. `control`,
+//! `sched` and `fake` are aliases of `controllers`, `scheduler` and `simulated_nodes`.
 
 #[cfg(feature = "api-server")]
 #[doc(inline)]

@@ -52,7 +52,7 @@ pub async fn run<K: Kv>(
     let last = current.revision;
     format::check(kv).await.context("find the control plane's data")?;
 
-    // A store that is followed may stay idle, so the timeout is then months long.
+    // With `follow`, the store may be idle for any length of time, so the timeout is stretched to months.
     let silence_max = if follow { AUDIT_SILENCE_MAX * 100_000 } else { AUDIT_SILENCE_MAX };
     let mut audit = Audit::begin(kv, current.cluster_id, last).await?;
     while follow || audit.through < last {
@@ -125,7 +125,8 @@ fn is_same_revision(event: &WatchEvent, next: &WatchEvent) -> bool {
     event.revision() == next.revision()
 }
 
-/// Finds the oldest revision whose state can be read. If history was compacted, a watch from the start names it.
+/// Finds the oldest revision whose state can be read. If history was compacted, a watch from the first revision fails
+/// with an error that names the oldest one left.
 async fn oldest_revision<K: Kv>(kv: &K, current: Revision) -> Result<Revision> {
     if current <= EMPTY_REVISION {
         return Ok(EMPTY_REVISION);

@@ -36,7 +36,8 @@ pub struct Controllers {
     /// The plans that have a transaction in flight, by the id of their requests.
     in_flight: BTreeMap<u64, PlanInFlight>,
     next_id: u64,
-    /// Whether the last planning stopped after [`KEYS_MAX`] keys that needed no write. More keys may be due at once.
+    /// Whether the last call of `plan` stopped after [`KEYS_MAX`] keys that needed no write. More keys may be due at
+    /// once.
     has_yielded: bool,
     events: Events,
     metrics: Arc<Metrics>,
@@ -83,7 +84,8 @@ impl Controllers {
         let started = Instant::now();
         let mut has_panicked = false;
         let (task, plan) = self.dispatcher.next_with(cache, now, |reconcile| {
-            // A reconciler changes nothing, so after its panic the other objects need not wait.
+            // A reconciler mutates no state, so its panic corrupts nothing, and the other objects can still be
+            // reconciled.
             let plan = panics::caught(COMPONENT, reconcile);
             has_panicked = plan.is_none();
             plan.unwrap_or(Plan { again_ms: Some(now.ms + PANIC_PAUSE.as_millis() as u64), ..Plan::default() })
@@ -181,7 +183,7 @@ impl Role for Controllers {
             return Some((id, first));
         }
 
-        // The replica gets its turn, since it may have to renew its lease.
+        // Return control to the replica's loop, which may have to renew its lease.
         self.has_yielded = true;
         None
     }

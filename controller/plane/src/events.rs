@@ -1,7 +1,8 @@
 //! Writes the events that the scheduler and the controllers report.
 //!
-//! Events are only for people to read, so writing them must never delay a role. Roles put them into a bounded queue,
-//! and drop them if it is full. One task takes them from there, and does the I/O for a [`Recorder`].
+//! Events are only for people to read, so writing them must never delay a *role*, that is, the scheduler or the
+//! controllers. Roles put them into a bounded queue, and drop them if it is full. One task takes them from there, and
+//! does the I/O for a [`Recorder`].
 
 use crate::clock::Clock;
 use crate::limits::EVENT_REPORTS_MAX;
@@ -34,7 +35,8 @@ impl Events {
         tokio::spawn(async move {
             loop {
                 let writer = write_events(kv.clone(), Recorder::new(&instance), &mut rx);
-                if !panics::must_restart("events", writer).await {
+                let has_panicked = panics::run_catching_panic("events", writer).await;
+                if !has_panicked {
                     return;
                 }
             }
@@ -52,7 +54,8 @@ impl Events {
     }
 }
 
-/// Sends the recorder's requests, and gives it new reports whenever it has none. Ends when the queue is closed.
+/// Sends the recorder's requests, and waits for new reports whenever there is nothing to send. Ends when the queue is
+/// closed.
 async fn write_events(kv: impl Kv, mut recorder: Recorder, queue: &mut mpsc::Receiver<Report>) {
     let clock = Clock::new();
     loop {

@@ -41,7 +41,7 @@ async fn accept_connections(listener: TcpListener, metrics: Arc<Metrics>) {
     loop {
         let Ok(permit) = permits.clone().acquire_owned().await else { return };
         let Ok((stream, _)) = listener.accept().await else {
-            // The cause may pass, for example too many open files.
+            // The cause may be temporary, such as too many open files.
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };

@@ -1,4 +1,5 @@
-//! The journal file of simulated nodes: a line of JSON for each event, written before the event takes effect.
+//! The journal file of simulated nodes: a line of JSON for each boot of a node and each start or stop of a container,
+//! written before the event takes effect.
 
 use anyhow::{Context as _, Result};
 use mechi_reconcile::audit::journals::Entry;
@@ -22,7 +23,7 @@ impl Journal {
         Ok(Self { file })
     }
 
-    /// Appends lines. They survive the end of the process, not that of the machine.
+    /// Appends lines without syncing. They survive a crash of the process, but not of the machine.
     ///
     /// # Errors
     ///

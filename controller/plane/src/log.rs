@@ -18,7 +18,7 @@ static WRITER: OnceLock<Writer> = OnceLock::new();
 ///
 /// # Errors
 ///
-/// Fails if the operating system gives no thread or no file descriptor.
+/// Fails if the writer's thread or file descriptor cannot be created.
 pub fn install(default: Level) -> io::Result<()> {
     let level = std::env::var(LEVEL_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(default);
     let writer = Writer::start(StandardError { stream: Stream::stderr()? })?;

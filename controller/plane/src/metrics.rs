@@ -1,9 +1,10 @@
-//! The program's metrics in Prometheus' text format. A metric that Kubernetes has, too, has Kubernetes' name.
+//! The program's metrics in Prometheus' text format. Metrics that also exist in Kubernetes use the same names.
 //!
 //! A table defines each metric's name, type and help. A metric is registered at its first use, with the names of the
 //! labels of that use, so a process shows only the metrics of the parts that it runs.
 //!
-//! A name that is not in the table, a use that does not fit the type, and another number of labels are bugs, and panic.
+//! Using a metric panics if its name is not in the table, if the operation does not fit its type, or if the number of
+//! labels differs from the first use. Each of these is a bug.
 
 use prometheus::core::Collector;
 use prometheus::{CounterVec, GaugeVec, HistogramOpts, HistogramVec, Opts, Registry, TextEncoder};
@@ -86,7 +87,7 @@ impl Metrics {
         counters.with_label_values(&label_values(labels)).inc_by(by);
     }
 
-    /// Sets a gauge. Also raises a counter to a count that is kept elsewhere.
+    /// Sets a gauge, or raises a counter to match a total that is counted elsewhere.
     pub fn set(&self, name: &str, labels: &[(&str, &str)], to: f64) {
         match self.family(name, labels) {
             Family::Gauge(gauges) => gauges.with_label_values(&label_values(labels)).set(to),

@@ -118,7 +118,7 @@ pub async fn ready(store: &Store, may_lead: bool, stop: &mut watch::Receiver<boo
     Ok(())
 }
 
-/// Returns the end of the message for an error of the store. It is empty unless the user lacks a right.
+/// Returns advice to append to an error of the store. It is empty unless the user lacks a permission.
 fn advice_on_rights(error: &Error) -> &'static str {
     let message = error.to_string();
     if message.contains("permission denied") || message.contains("user name is empty") {

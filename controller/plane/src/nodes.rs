@@ -1,9 +1,10 @@
 //! The command `nodes`: runs a fleet of simulated nodes on one cache.
 //!
-//! The [`Fleet`] decides what its nodes write, and batches those writes. This module does the I/O for it.
-//! Heartbeats are keys with a lease. A *group* of nodes shares one lease, which a task of its own keeps alive.
+//! The [`Fleet`] decides what its nodes write, and batches those writes. This module does the I/O for it. Heartbeats
+//! are keys with a lease. A *group* of nodes shares one lease, which a dedicated task keeps alive.
 //!
-//! Invariant: the journal has a line for each event before the transaction that makes the event visible is sent.
+//! Invariant: each start or stop of a container is written to the journal, which the auditor reads, before the
+//! transaction that makes it visible is sent.
 
 use crate::clock::Clock;
 use crate::journal::Journal;
@@ -45,7 +46,7 @@ struct Grant {
 /// Runs a fleet until `stop`, or until its journal cannot be written. The objects then stay in the store, and the
 /// heartbeats expire.
 ///
-/// `outages` names nodes that are to die. After a panic the run starts again with a new `fleet`.
+/// `outages` delivers requests to kill nodes. After a panic, the run starts again with a new fleet from `fleet`.
 pub async fn run<K: Kv>(
     kv: K,
     mut fleet: impl FnMut() -> Fleet,
@@ -56,7 +57,8 @@ pub async fn run<K: Kv>(
 ) {
     loop {
         let once = run_once(kv.clone(), fleet(), &mut journal, &mut outages, metrics.clone(), stop.clone());
-        if !panics::must_restart("nodes", once).await {
+        let has_panicked = panics::run_catching_panic("nodes", once).await;
+        if !has_panicked {
             return;
         }
     }

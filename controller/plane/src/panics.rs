@@ -1,7 +1,7 @@
 //! Keeps a panic from ending the control plane.
 //!
-//! The part that has panicked starts again with a new state. That must not hide the bug, so a hook also records the
-//! panic, and the command `test` fails with it afterwards.
+//! The part that has panicked, such as the scheduler, starts again with a new state. That must not hide the bug, so a
+//! hook also records the panic, and the command `test` fails with it afterwards.
 
 use crate::limits::PANIC_PAUSE;
 use futures_util::FutureExt as _;
@@ -37,9 +37,9 @@ pub(crate) fn caught<T>(part: &str, work: impl FnOnce() -> T) -> Option<T> {
     catch_unwind(AssertUnwindSafe(work)).inspect_err(|_| log_restart(part)).ok()
 }
 
-/// Runs a part to its end, and returns whether it has panicked. In that case it pauses first, and the caller must start
-/// the part again with a new state.
-pub(crate) async fn must_restart(part: &str, work: impl Future<Output = ()>) -> bool {
+/// Runs `work` to completion, and returns whether it panicked. After a panic it pauses before returning, and the caller
+/// must start the part again with a new state.
+pub(crate) async fn run_catching_panic(part: &str, work: impl Future<Output = ()>) -> bool {
     let has_panicked = AssertUnwindSafe(work).catch_unwind().await.is_err();
     if has_panicked {
         log_restart(part);

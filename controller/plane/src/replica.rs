@@ -1,14 +1,17 @@
-//! A replica of a component: keeps a cache, takes part in the component's election, and acts while it is the leader.
+//! A replica of a component, which is the scheduler or the controllers. It keeps a cache, takes part in the component's
+//! election, and acts while it is the leader.
 //!
 //! A [`Role`] and the elector only decide, and do no I/O. The replica runs both in one loop. Each round asks them for
 //! their next requests, sends each request in a task of its own, and waits for a response, an update of the cache or a
 //! timer.
 //!
-//! Safety does not depend on this code, since every transaction carries the leader's fence and its own guards. This
-//! code provides progress: it retries after broken connections, lost responses and lost leases.
+//! Safety does not depend on this code, since every transaction is guarded by the leader's fencing token and by the
+//! objects that it was computed from. This code provides progress: it retries after broken connections, lost responses
+//! and lost leases.
 //!
-//! Invariants: the role plans only while the lease is fresh, and only on a cache that was listed after the election. It
-//! receives no response to a request of an earlier term.
+//! Invariants: the role plans only while the lease is fresh, and only on a cache that was listed after the election.
+//! Each gain or loss of the leadership starts a new *term*, and the role receives no response to a request of an
+//! earlier term.
 
 use crate::clock::Clock;
 use crate::election::Election;
@@ -46,7 +49,8 @@ pub async fn run<K: Kv, R: Role>(
 ) {
     loop {
         let replica = run_once(kv.clone(), role(), identity.clone(), election, metrics.clone(), stop.clone());
-        if !panics::must_restart(R::COMPONENT, replica).await {
+        let has_panicked = panics::run_catching_panic(R::COMPONENT, replica).await;
+        if !has_panicked {
             return;
         }
     }
@@ -124,7 +128,7 @@ struct Replica<K: Kv, R: Role> {
 
     /// The newest revision that a response has named.
     newest_revision: Revision,
-    /// Since when the cache is behind `newest_revision`.
+    /// When the cache fell behind `newest_revision`; `None` if it is not behind.
     behind_since_ms: Option<u64>,
     /// When the election's key was last rewritten to advance the cache.
     touched_ms: u64,
@@ -275,10 +279,10 @@ impl<K: Kv, R: Role> Replica<K, R> {
         });
     }
 
-    /// Brings the cache to a revision that a response has named, if it has been behind for too long.
+    /// Makes the cache catch up with `newest_revision`, if it has been behind for too long.
     ///
     /// If that revision changed a key outside the watch, the watch would report it only after minutes. So the leader
-    /// rewrites its election's key, which every cache watches.
+    /// rewrites its election's key, which every cache watches. This *touch* produces an event at a newer revision.
     fn advance_lagging_cache(&mut self, now: Now) {
         if self.watcher.cache.at() >= self.newest_revision {
             self.behind_since_ms = None;
@@ -308,7 +312,7 @@ impl<K: Kv, R: Role> Replica<K, R> {
         self.behind_since_ms.map(|since_ms| since_ms.max(self.touched_ms) + BEHIND_MS_MAX)
     }
 
-    /// Passes an update to the role, and then those that have arrived meanwhile.
+    /// Passes an update to the role, followed by any further updates that have already arrived.
     fn on_cache_update(&mut self, update: Update<<R::Cache as ReflectorCache>::Changes>) {
         let now = self.clock.now();
         self.role.cache_updated(&mut self.watcher.cache, update.changes, update.is_list, now);
@@ -470,7 +474,7 @@ fn retry_delay(failure_count: u32) -> Duration {
     (UNKNOWN_RETRY_MIN * factor).min(UNKNOWN_RETRY_MAX)
 }
 
-/// Reads the current state of those objects that exist.
+/// Reads the current state of these objects, skipping any that do not exist.
 ///
 /// # Errors
 ///
@@ -497,7 +501,7 @@ fn with_newest_conflict(txn: &Txn, outcome: Outcome) -> Outcome {
     let failed_guards = txn.guards().iter().zip(&seen).filter(|(guard, state)| !guard.holds(state));
     let conflicts = failed_guards.map(|(_, state)| state.modified);
 
-    // A missing key has no revision, so when it was deleted is unknown.
+    // A missing key reports revision 0, which does not say when it was deleted. The store's revision must then be kept.
     let are_all_known = conflicts.clone().all(|modified| modified > 0);
     let revision = match conflicts.max() {
         Some(newest) if are_all_known => newest,

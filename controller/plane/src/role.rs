@@ -1,4 +1,5 @@
-//! The interface of a component that one of several replicas runs.
+//! A *role* is a component, the scheduler or the controllers, that runs in several replicas and acts only in the
+//! elected leader.
 //!
 //! A role does no I/O. [`crate::replica`] keeps its cache up to date, tells it when it leads, asks it for transactions,
 //! and gives it their results.
@@ -20,7 +21,7 @@ pub enum Next {
     Then(Txn),
     /// Sends the same transaction again after a delay, because its outcome is unknown.
     Again,
-    /// Lets the role plan nothing for `FAILURE_REST_MS`.
+    /// Pauses the role's planning for `FAILURE_REST_MS`.
     Rest,
 }
 
@@ -35,7 +36,7 @@ pub trait Role: Send + 'static {
     /// Returns the election's key from the cache.
     fn election(cache: &Self::Cache) -> Option<&KeyValue>;
 
-    /// Receives an update of the cache, also while another replica leads. `is_list` is false if it comes from a watch.
+    /// Receives an update of the cache, even while another replica leads. `is_list` is false if it comes from a watch.
     fn cache_updated(
         &mut self,
         cache: &mut Self::Cache,
@@ -47,7 +48,8 @@ pub trait Role: Send + 'static {
     /// Begins to lead under this fencing token. The cache is at least as new as the token.
     fn begin(&mut self, cache: &mut Self::Cache, token: Revision);
 
-    /// Ends a term: the replica has lost or gained the leadership. The transactions in flight get no responses.
+    /// Resets the role whenever the replica loses or gains the leadership. The role receives no responses to the
+    /// transactions that are still in flight.
     fn end(&mut self, cache: &mut Self::Cache);
 
     /// Returns the next transaction, if there is one.
@@ -58,8 +60,8 @@ pub trait Role: Send + 'static {
         None
     }
 
-    /// Receives those objects of [`Role::wants`] that exist, or none if the store did not answer. Returns the next
-    /// transaction.
+    /// Receives the objects that [`Role::wants`] named. Missing objects are left out, and the list is empty if the
+    /// store did not answer. Returns the next transaction.
     fn read(&mut self, _: &mut Self::Cache, _: Vec<KeyValue>, _: Now) -> Option<TxnRequest> {
         None
     }

@@ -23,11 +23,11 @@ pub struct Scheduler {
     core: Core,
     /// The fencing token, while this replica leads.
     token: Option<Revision>,
-    /// The pending pods, for the metric of their time until a bind.
+    /// The pending pods, tracked to measure how long each waits for its bind.
     pending: BTreeMap<ObjectKey, PendingPod>,
     /// Whether the role checks the core's queues.
     audits: bool,
-    /// When it last did.
+    /// When the queues were last checked.
     audited_ms: Option<u64>,
     events: Events,
     metrics: Arc<Metrics>,
@@ -81,7 +81,7 @@ impl Scheduler {
         }
     }
 
-    /// Records since when each pod is pending.
+    /// Records when each pod was first seen pending.
     fn track_pending(&mut self, events: &[CacheEvent], now: Now) {
         for event in events {
             match event {
@@ -100,7 +100,7 @@ impl Scheduler {
         }
     }
 
-    /// Measures how long the pods were pending that the committed transaction `id` has bound.
+    /// For each pod that the committed transaction `id` has bound, records how long it was pending.
     fn observe_binds(&self, id: u64, now: Now) {
         for key in self.core.binds(id) {
             if let Some(pod) = self.pending.get(key) {

@@ -1,4 +1,4 @@
-//! The flag `--controllers`, in the form of kube-controller-manager's.
+//! The flag `--controllers`, with the same syntax as in kube-controller-manager.
 
 use mechi_reconcile::controllers::reconciler::Reconciler;
 
@@ -15,7 +15,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Whether a controller runs. A list that only leaves some out selects all others.
+    /// Whether a controller runs. A list that contains only exclusions selects all other controllers.
     pub fn has(&self, name: &str) -> bool {
         let is_included = self.controllers.iter().any(|item| item == "*" || item == name);
         let has_only_exclusions = self.controllers.iter().all(|item| item.starts_with('-'));

@@ -86,7 +86,7 @@ impl Store {
         self.check_credentials()
     }
 
-    /// Sets the missing options. `variable` looks a name up without its prefix.
+    /// Sets the missing options. `variable` looks a name up without the prefix `ETCDCTL_`.
     fn read_variables(&mut self, variable: impl Fn(&str) -> Option<String>) -> Result<(), String> {
         if self.endpoints.is_empty() {
             let endpoints = variable("ENDPOINTS").unwrap_or_else(|| DEFAULT_ENDPOINT.to_owned());
@@ -170,7 +170,7 @@ impl Store {
 
     /// Returns the options for one endpoint, without a certificate and without a user.
     fn anonymous_at(&self, endpoint: &str) -> Self {
-        // A certificate implies TLS, so without it TLS has to be asked for.
+        // A client certificate implies TLS. Since we drop the certificate, we must ask for TLS explicitly.
         let insecure_transport = if self.cert.is_some() { Some(false) } else { self.insecure_transport };
         let endpoints = vec![endpoint.to_owned()];
         Self { endpoints, insecure_transport, cert: None, key: None, user: None, ..self.clone() }

@@ -23,7 +23,7 @@ pub(crate) struct Watcher<K: Kv, M: ReflectorCache> {
     state: State<K>,
     /// No request is sent before this time, because the last one has failed.
     retry_at: Instant,
-    /// When the watch was opened, or the store was last heard on it or probed.
+    /// When the watch was last opened, received a batch, or was checked by `probe_cluster`.
     received_at: Instant,
     /// Whether the store has stopped answering. An outage is logged only once.
     is_disconnected: bool,
@@ -48,7 +48,8 @@ enum Response<K: Kv> {
 /// An update of the cache.
 pub(crate) struct Update<C> {
     pub(crate) changes: C,
-    /// Whether it comes from a list: then unchanged objects may need a review, too.
+    /// Whether the update comes from a list rather than a watch. After a list, unchanged objects may need reconciling
+    /// too.
     pub(crate) is_list: bool,
 }
 
@@ -69,7 +70,7 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
         }
     }
 
-    /// Whether the cache is complete.
+    /// Whether the list has finished, so that the cache is complete and follows the store by watching.
     pub(crate) fn is_watching(&self) -> bool {
         self.reflector.is_watching()
     }
@@ -224,8 +225,8 @@ impl<K: Kv, M: ReflectorCache + Default> Watcher<K, M> {
         self.metrics.add("mechi_control_relists_total", &[("copy", self.name), ("cause", cause)], 1.0);
     }
 
-    /// Checks the cluster's id after a long silence: if another cluster answers at the same address, the watch stays
-    /// silent.
+    /// Checks the cluster's id after a long silence. If another cluster has taken over the address, the watch may stay
+    /// silent instead of failing.
     async fn probe_cluster(&mut self) {
         let range = Range { key: ROOT.into(), end: prefix_end(ROOT).into(), limit: 1, revision: 0 };
         let response = self.kv.range(range).await;

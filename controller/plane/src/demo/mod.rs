@@ -30,7 +30,7 @@ use view::{Progress, View};
 const NAMESPACE: &str = "default";
 const NAME: &str = "web";
 
-/// An unknown field in a manifest of this file is a mistake, and is refused.
+/// Parse this file's manifests strictly, so that a misspelled field is an error.
 const IS_STRICT: bool = true;
 
 /// The longest time between two checks that the processes still run.
@@ -93,7 +93,7 @@ async fn demonstrate(demo: &Demo, stop: &mut watch::Receiver<bool>) -> Result<bo
     }
     let follow = false;
     let report = audit::run(&kv, follow, stop, &mut std::io::stdout()).await?;
-    // The audit was the store's last use.
+    // Nothing needs the store after the audit. Dropping it kills its process.
     drop(store);
     Ok(report.violations == 0)
 }
@@ -114,7 +114,7 @@ fn store_program(demo: &Demo, own_program: &Path) -> Result<PathBuf> {
     Ok(beside)
 }
 
-/// Returns the store's flags. They are those that mechi and etcd have in common.
+/// Returns the store's flags, using only flags that both mechi and etcd accept.
 fn store_args(folder: &Path, client_port: u16, peer_port: u16) -> Vec<String> {
     let client_url = format!("http://127.0.0.1:{client_port}");
     let peer_url = format!("http://127.0.0.1:{peer_port}");
@@ -182,7 +182,8 @@ async fn roll_out(
 
     let mut created_at: Option<Instant> = None;
     loop {
-        // The Deployment waits for the nodes and the leaders, so that its time does not include their start.
+        // Create the Deployment only once the nodes and leaders are up, so that the measured time excludes their
+        // startup.
         let progress = Progress::read(&watcher.cache, NAMESPACE, NAME);
         let is_cluster_ready = progress.nodes_ready == demo.nodes as usize && progress.has_leaders();
         if created_at.is_none() && is_cluster_ready {

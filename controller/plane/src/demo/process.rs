@@ -41,7 +41,7 @@ impl Process {
     ///
     /// # Errors
     ///
-    /// The error has the exit status and the end of the log.
+    /// The error contains the exit status and the end of the log.
     pub(super) fn check_running(&mut self) -> Result<()> {
         let Some(child) = &mut self.child else { return Ok(()) };
         let Ok(Some(status)) = child.try_wait() else { return Ok(()) };
@@ -108,7 +108,7 @@ impl Drop for Folder {
     }
 }
 
-/// Finds different ports of loopback that are free now.
+/// Finds `N` distinct loopback ports that are free now.
 pub(super) fn free_ports<const N: usize>() -> Result<[u16; N]> {
     // All listeners stay open until the end, so that no port is given twice.
     let mut listeners = Vec::new();

@@ -32,7 +32,7 @@ pub(super) struct Progress {
     bound: usize,
     running: usize,
     ready: usize,
-    /// The number in the Deployment's status.
+    /// The number of available replicas in the Deployment's status.
     available: usize,
 
     scheduler_leader: String,
@@ -103,7 +103,7 @@ impl View {
         Self { started: Instant::now(), is_terminal, desired, last_shown: None, line_count: 0 }
     }
 
-    /// Prints a line that stays.
+    /// Prints a line that later updates do not overwrite.
     pub(super) fn print(&mut self, text: &str) {
         let _ = writeln!(std::io::stdout(), "{text}");
         self.line_count = 0;
