@@ -1,15 +1,17 @@
 //! One backup: a full copy of the state, and the changes after it.
 //!
-//! A listing, a restore and the retention all need to know which states a backup restores, and should not have to read
-//! it for that. So the name of each object says what it holds (see [`super::layout`]), and a [`Backup`] is computed
-//! from the names in one folder alone.
+//! Listings, restores and retention all need to know which states a backup can restore, without downloading it. The
+//! name of each object therefore describes its content (see [`super::layout`]), and a [`Backup`] is computed only from
+//! the names in its folder.
 //!
-//! Objects of changes may overlap, because a deposed leader still writes some, and because small ones are combined. The
-//! *chain* is the fewest objects that lead from the full copy as far as possible without a gap. A restore reads the
-//! full copy and the chain. The other objects up to the chain's end are *redundant*.
+//! An *object of changes* contains a range of raft entries. These ranges may overlap, because a deposed leader may
+//! still write objects, and because small objects are combined into larger ones. The *chain* is the shortest sequence
+//! of objects that continues the full copy as far as possible without a gap. A restore reads the full copy and the
+//! chain. The other objects up to the chain's end are *redundant*.
 //!
-//! Objects never change, so a leader records what it has found out in empty objects, the *marks*: that a backup is
-//! proven, that it or one of its objects is damaged, or that the cluster's history has forked.
+//! Objects never change, so a leader records its findings in the names of empty objects, called *marks*. A mark says
+//! that a backup is proven, that the backup or one of its objects is damaged, or that the cluster's history has forked,
+//! as when a second copy of the cluster runs from copied data directories.
 
 use super::layout::{BAD_PREFIX, FORK_PREFIX, Object, Point, base_name, is_own_name};
 use super::limits::LISTINGS_MAX;
@@ -41,8 +43,8 @@ pub struct Backup {
     pub flaw: Option<String>,
     /// Whether the states from `start` to `end` can be restored, as far as is known. A flaw may lie after them.
     pub is_restorable: bool,
-    /// The names of the backups that its writer has found to be of another history. It has its own name here if two
-    /// copies of the cluster have written to it.
+    /// The names of the backups that this backup's writer found to belong to a different history. The list contains
+    /// this backup's own name if two copies of the cluster have written to it.
     pub forks: Vec<String>,
     /// Bytes of the full copy.
     pub full_bytes: u64,
@@ -123,7 +125,8 @@ impl Backup {
         })
     }
 
-    /// Reads the objects that are marked as damaged, and lists the backup without the marks of those that are intact.
+    /// Rereads the objects that are marked as damaged, and lists the backup again, ignoring the mark of every object
+    /// that turns out to be intact.
     ///
     /// An intact object may still have failed in a replay. So `is_marked` stays set, and a restore prefers other
     /// backups.
@@ -229,7 +232,7 @@ impl Backup {
             }
         }
 
-        // Chunks beyond the manifest's count are foreign.
+        // Chunks beyond the manifest's count are not part of this backup.
         let chunk_count = self.chunk_count();
         self.full.retain(|listed| !matches!(listed.object, Object::Chunk(position) if position >= chunk_count));
         usable_changes
@@ -251,8 +254,9 @@ impl Backup {
 
         candidates.sort_by_key(|listed| listed.object.indexes().start);
         let mut remaining = candidates.as_slice();
-        // The time of `self.end` never goes back. `reached` has the time of its own object instead, so that the objects
-        // of an idle cluster still extend the chain after a clock was ahead.
+        // `reached` differs from `self.end` only in its time: it has the time of the last chained object, while the
+        // time of `self.end` never decreases. An idle cluster's objects advance only the time, so a comparison with
+        // `self.end` would reject them after a clock that ran ahead was corrected.
         let mut reached = start;
 
         loop {
@@ -273,8 +277,8 @@ impl Backup {
         }
     }
 
-    /// In a backup with two writers, the first entry that may be of either history. The histories have parted no later
-    /// than where their objects begin to overlap.
+    /// If two copies of the cluster have written to this backup, returns the first entry that could come from either
+    /// copy. This is where their objects begin to overlap.
     fn first_doubtful_index(&self, start: Point) -> Option<Index> {
         if !self.has_two_writers() {
             return None;
@@ -290,7 +294,8 @@ impl Backup {
 
     fn flaw_of_full_copy(&self) -> Option<Flaw> {
         if self.start.is_none() {
-            // Without a proof, the backup is only unfinished.
+            // A mark of a proof shows that the manifest once existed. Without such a mark, the backup is merely
+            // unfinished.
             return self.proven.map(|_| Flaw::ManifestMissing);
         }
 
@@ -339,13 +344,13 @@ impl Backup {
         self.forks.iter().any(|name| name == self.name())
     }
 
-    /// Whether it has marks of damage, which a good read would disprove. In a backup with two writers, the same marks
-    /// name the other writer's objects instead.
+    /// Whether the backup has marks of damage, which a successful read could disprove. A backup with two writers is
+    /// excluded, because its `bad-` marks identify the other writer's objects rather than damage.
     pub(super) fn has_damage_marks(&self) -> bool {
         (self.is_marked || !self.bad_objects.is_empty()) && !self.has_two_writers()
     }
 
-    /// Whether its folder has nothing of Mechi's.
+    /// Whether the folder contains no object that Mechi has written.
     pub fn is_empty(&self) -> bool {
         *self == Self { folder: self.folder.clone(), ..Self::default() }
     }
@@ -423,8 +428,8 @@ impl Backup {
         let mut own = target.list(folder)?.objects;
         own.retain(|info| is_own_name(&info.name));
 
-        // The proofs go first, then the manifest, then the rest. So an interruption leaves a backup that is whole or
-        // unfinished, and never one that seems to be damaged.
+        // Remove the marks of proofs first, then the manifest, then the rest (the empty prefix). An interruption then
+        // leaves a backup that looks whole or unfinished, but never damaged.
         for prefix in ["proven-", "full-", ""] {
             let doomed = own.extract_if(.., |info| info.name.starts_with(prefix));
             let paths: Vec<_> = doomed.map(|info| format!("{folder}/{}", info.name)).collect();

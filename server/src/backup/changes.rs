@@ -1,4 +1,4 @@
-//! The content of an object of changes: committed entries, as the WAL has them (docs/reference/formats.md).
+//! Encodes the objects of changes, in which a backup stores committed raft entries (docs/reference/formats.md).
 //!
 //! Each entry is its term, its kind, the length of its data, and the data. The indexes are in the object's name.
 

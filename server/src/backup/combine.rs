@@ -1,7 +1,8 @@
 //! Combines small objects of changes into larger ones.
 //!
-//! The shipper writes an object every few seconds, however little has changed, and each object slows down listings and
-//! restores. So the leader replaces runs of small objects, and their number follows the bytes and not the seconds.
+//! A backup gains an object with the newest raft entries every few seconds, however little has changed, and each object
+//! slows down listings and restores. The leader therefore merges runs of small objects, so that the number of objects
+//! grows with the amount of data rather than with time.
 //!
 //! A combined object is written and read back before its parts are removed. The backup is therefore whole at every
 //! step, and an interruption leaves only redundant objects.
@@ -51,7 +52,8 @@ impl Draft {
 }
 
 impl Combiner {
-    /// Combines the objects of a proven listing once there are enough. Returns the bytes that it has written.
+    /// Combines the small objects of `backup`, which must just have been proven, once enough of them have accumulated.
+    /// Returns the number of bytes written.
     pub(super) fn run(&mut self, target: &Target, backup: &Backup, after_read: AfterRead<'_>) -> Result<u64> {
         let is_growable = |listed: &Listed| {
             let indexes = listed.object.indexes();
@@ -76,6 +78,7 @@ impl Combiner {
         }
 
         let paths: Vec<_> = pass.replaced.iter().map(|object| object.path(&backup.folder)).collect();
+        // The count stays set only if the removal fails.
         self.unremoved_count = paths.len();
         target.remove(&paths)?;
         self.unremoved_count = 0;
@@ -125,7 +128,7 @@ fn write_verified(target: &Target, path: &str, content: &[u8]) -> Result<u64> {
         Err(error) => error,
     };
 
-    // A restore would prefer the faulty object to its parts.
+    // Remove the faulty object, because a restore would choose it over the intact objects that it was to replace.
     target.remove(&[path.to_owned()])?;
     bail!("{path} was not read back: {cause:#}")
 }

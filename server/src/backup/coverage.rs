@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 /// Revisions that no backup restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// The first of them.
+    /// The first missing revision.
     pub first: i64,
-    /// The last of them.
+    /// The last missing revision.
     pub last: i64,
-    /// The times before and after them, in milliseconds since 1970.
+    /// The times of the states just before and just after the gap, in milliseconds since 1970.
     pub between_ms: (i64, i64),
 }
 
@@ -62,7 +62,7 @@ pub fn gaps(backups: &[Backup]) -> Vec<Gap> {
             spans.push(Span { start, end: backup.end });
         }
     }
-    // An empty span behind the last state lets the loop below find a gap at the end, too.
+    // Add an empty span after the last state, so that the loop below also finds a gap at the end.
     spans.push(Span { start: Point { revision: last.revision + 1, ..last }, end: last });
     spans.sort_by_key(|span| span.start.revision);
 

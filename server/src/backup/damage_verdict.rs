@@ -1,8 +1,9 @@
-//! When a leader records damage, and when it takes the record back.
+//! Decides when a leader marks a backup as damaged, and when it removes such marks again.
 //!
-//! A mark keeps a backup from replacing older ones, and raises alerts. But a target may answer wrongly for a while, so
-//! one observation is only a suspicion. The leader marks what it sees again a round later, and removes the marks of a
-//! backup that passes a whole proof.
+//! A mark is an empty object in the backup's folder. It raises alerts, and prevents the backup from replacing older
+//! ones. A target may return wrong responses for a while, so a single observation is only a suspicion: the leader marks
+//! damage only if it sees it again at least one round of proofs later. It removes the marks if the backup later passes
+//! a complete proof.
 
 use super::chain::{Backup, DamageLocation};
 use super::layout::Object;
@@ -123,7 +124,8 @@ impl Retrial {
         proof.advance(target, &self.unmarked, None, after_read)?;
         drop(proof);
 
-        // Without the marks of the objects, the mark `damaged` would condemn the whole backup. So it goes first.
+        // Remove the mark `damaged` first. If it were left without the marks that name the damaged objects, the whole
+        // backup would count as unrestorable.
         let folder = &self.marked.folder;
         target.remove(&[Object::Damaged.path(folder)])?;
 

@@ -1,7 +1,7 @@
 //! A directory as a target: a local disk or a shared mount.
 //!
-//! An absent mount must not fill the disk below it. So the directory itself is never created, a member remembers on
-//! which mount it was, and writes leave a part of every file system free.
+//! If the mount disappears, backups must not fill the disk that holds the mount point. So Mechi never creates the
+//! directory itself, a member records which mount the directory was on, and writes always leave some space free.
 
 use super::limits::{DISK_RESERVE_BYTES_MAX, NAMES_MAX, OBJECT_BYTES_MAX};
 use super::target::{Listing, ObjectInfo, Objects};
@@ -52,7 +52,7 @@ impl Directory {
             );
         }
 
-        // Backups go on while the member's own disk is full. The next call tries again.
+        // Ignore a failure, so that backups continue while the member's own disk is full. The next call tries again.
         let _ = write_mount_note(note, root, mount);
         Ok(())
     }
@@ -79,7 +79,7 @@ impl Objects for Directory {
         self.check_present()?;
         check_room(self.disk.root(), bytes.len() as u64)?;
 
-        // Two members may write the same object, so the temporary name has the time.
+        // Two members may write the same object at once, so the current time makes the temporary name unique.
         let temporary = format!("{path}.{:x}.part", jiff::Timestamp::now().as_nanosecond());
         if let Err(error) = self.write_atomically(path, &temporary, &bytes) {
             let _ = self.disk.unlink(&temporary);
@@ -141,7 +141,7 @@ impl Objects for Directory {
     }
 }
 
-/// Fails unless the file system of `folder` keeps its reserve after `bytes` more.
+/// Fails if writing `bytes` would leave less than the reserved free space on the file system of `folder`.
 pub(super) fn check_room(folder: &Path, bytes: u64) -> Result<()> {
     let (total, free) = disk_bytes(folder).with_context(|| format!("query the free space of {}", folder.display()))?;
     // Some network file systems report no size.

@@ -5,8 +5,8 @@
 //! piece    length (4) | LZ4 block, encrypted with AES-GCM or followed by a CRC
 //! ```
 //!
-//! Each piece is bound to the object's path, its header and its position, so no object or piece passes in another's
-//! place.
+//! The tag or CRC of each piece also covers the object's path, the header and the piece's position. A renamed object or
+//! a misplaced piece therefore fails the check.
 
 use super::key::Key;
 use super::limits::OBJECT_BYTES_MAX;
@@ -25,7 +25,7 @@ const IS_ENCRYPTED_AT: usize = 5;
 const LENGTH_AT: usize = 8;
 const SALT_AT: usize = 12;
 
-/// Bytes of a piece before compression; small, so that the thread gives way often.
+/// The size of a piece before compression. It is small, so that the thread can often yield to other work.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// What is wrong with an object. The text continues a sentence that begins with the object's path.

@@ -1,4 +1,4 @@
-//! The changes of keys that a backup has, for `mechictl history` and `mechictl undo`.
+//! Extracts the history of key changes from a backup, for `mechictl history` and `mechictl undo`.
 //!
 //! A restored snapshot would not do: it has no times or authors, and lacks what the cluster had compacted by then. The
 //! output is JSON, one object on each line: first the span of the backup, then the changes in the order of their
@@ -26,7 +26,7 @@ pub struct Recorder {
     pub until: i64,
     /// Whether values are wanted; otherwise each is empty.
     pub has_values: bool,
-    /// Takes the lines.
+    /// Where the JSON lines are written.
     pub out: Box<dyn Write>,
 }
 
@@ -56,7 +56,8 @@ impl Recorder {
     }
 }
 
-/// Replays the backup that has the last changes up to `recorder.until`, with scratch files in `scratch`.
+/// Writes the history by replaying the backup that reaches closest to `recorder.until`. Temporary files go into the
+/// folder `scratch`.
 ///
 /// # Errors
 ///

@@ -49,11 +49,12 @@ impl Key {
         readings.iter().flatten().find_map(|bytes| Self::from_exact(bytes))
     }
 
-    /// Takes raw bytes, which a line end may follow.
+    /// Parses a key of raw bytes, optionally followed by a line ending.
     fn from_binary(bytes: &[u8]) -> Option<Self> {
         let (key, rest) = bytes.split_at_checked(KEY_BYTES)?;
 
-        // The line end of a shorter text must not become part of a key.
+        // Reject text here. Otherwise a text key that is too short could reach the right length through its line
+        // ending.
         let is_text = key.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
         if is_text || !matches!(rest, b"" | b"\n" | b"\r\n") {
             return None;
@@ -83,6 +84,7 @@ impl Key {
 /// itself in place of its file.
 fn describe_read(path: &Path) -> String {
     let name = path.as_os_str().as_encoded_bytes();
+    // Any name of 32 bytes, plus a line ending of up to two, parses as a raw key. Hide only hex and base64.
     if name.len() > KEY_BYTES + 2 && Key::parse(name).is_some() {
         "read the key file, whose name looks like a key: name a file that holds it".to_owned()
     } else {

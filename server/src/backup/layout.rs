@@ -23,7 +23,7 @@ use mechi_core::types::Index;
 use std::fmt;
 use std::ops::Range;
 
-/// What the folder of a cluster has in place of a key's id.
+/// Takes the place of the key id in the name of a cluster's folder if the backups are not encrypted.
 const PLAIN: &str = "plain";
 
 /// Begins the mark of a damaged object. The name of that object follows.
@@ -39,7 +39,7 @@ pub struct Cluster {
     pub id: u64,
     /// Tells clusters apart that were founded with the same flags.
     pub founding: u32,
-    /// The id of the key. Another key begins another folder, so that one key restores a whole backup.
+    /// The id of the encryption key. Each key gets its own folder, so that restoring a backup never needs two keys.
     pub key: Option<u32>,
 }
 
@@ -140,7 +140,7 @@ pub fn base_name(folder: &str) -> &str {
 pub struct Point {
     /// The last applied entry.
     pub index: Index,
-    /// A time at which the cluster had acknowledged nothing later, in milliseconds since 1970.
+    /// A time at which this state included every write that the cluster had acknowledged, in milliseconds since 1970.
     pub time_ms: i64,
     /// The newest revision.
     pub revision: i64,
@@ -203,7 +203,7 @@ impl Object {
         format!("{BAD_PREFIX}{}", self.name())
     }
 
-    /// The state that its name has.
+    /// The state that is recorded in the object's name, if any.
     pub(super) fn point(&self) -> Option<Point> {
         match *self {
             Self::Full(point, _) | Self::Changes(point, _) | Self::Proven(point) => Some(point),

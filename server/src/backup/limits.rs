@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
-/// Bytes of applied entries that a member keeps in memory for backups, and at most an eighth of `--memory-limit`. Older
-/// ones are dropped; a backup that lacks them ends there, unless they are in the spool.
+/// The size of the *tap*, the buffer of applied entries that a member keeps in memory for backups. It is also limited
+/// to an eighth of `--memory-limit`. A full tap drops its oldest entries. A backup that still needs them cannot be
+/// continued, unless they were saved in the *spool*, the overflow queue on disk.
 pub(super) const TAP_BYTES_MAX: u64 = 128 << 20;
 
-/// Further bytes that the tap keeps during a burst, until the spool has them.
+/// How far the tap may exceed its size during a burst, while entries wait to be written to the spool.
 pub(super) const TAP_SLACK_BYTES_MAX: u64 = 16 << 20;
 
-/// The spool takes so many times the bytes of the tap; then the tap overflows.
+/// The size of the spool, as a multiple of the tap's size. Once the spool is full, the tap overflows.
 pub(super) const SPOOL_TAPS_MAX: u64 = 8;
 
 /// Bytes at which the spool begins its next file, so that it frees the disk as the target catches up.
 pub(super) const SPOOL_FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// Entries that are taken from the tap under one lock, for which apply may wait.
+/// How many entries a reader copies from the tap before it releases the lock, which apply also needs.
 pub(super) const TAP_SLICE_ENTRIES_MAX: usize = 128;
 
 /// Bytes of entries at which an object of changes ends; the rest goes into the next one.
@@ -37,27 +38,28 @@ pub(super) const READ_AHEAD_MEMBER_MAX: ReadAhead = ReadAhead { objects: 16, byt
 /// What `mechi backup` fetches ahead of its replay.
 pub(super) const READ_AHEAD_COMMAND_MAX: ReadAhead = ReadAhead { objects: 64, bytes: 64 << 20 };
 
-/// New objects of changes at which the leader combines the small ones.
+/// The leader combines small objects of changes once this many new objects have accumulated.
 pub(super) const UNCOMBINED_OBJECTS_MAX: usize = 200;
 
 /// Stored bytes of an object that is still combined with others; a larger one is never written again.
 pub(super) const SMALL_OBJECT_BYTES_MAX: u64 = 256 << 10;
 
-/// Overlapping objects of an older backup that a pass compares with its chain, from its end; a restore checks all.
+/// How many of an older backup's last redundant objects the leader checks for entries of a different history. A restore
+/// checks all of them.
 pub(super) const COMPARED_OBJECTS_MAX: usize = 8;
 
 /// Names in one folder of a target; the listing of a larger folder fails.
 pub(super) const NAMES_MAX: usize = 1_000_000;
 
-/// Objects of changes at which the next backup begins, however young this one is.
+/// A new backup begins once the current backup has this many objects of changes, however young it is.
 pub(super) const CHANGES_OBJECTS_MAX: usize = 50_000;
 
-/// The next backup also begins when the changes are larger than the full copy and than this, so that a restore stays
+/// A new backup also begins once the changes exceed both this size and the size of the full copy. This keeps restores
 /// short.
 pub(super) const CHANGES_TOTAL_BYTES_MIN: u64 = 256 << 20;
 
-/// Listings of a backup that seems to lack objects: the leader may write or combine some meanwhile, or a response may
-/// be wrong.
+/// How often a backup is listed while objects seem to be missing. The leader may have been writing or combining objects
+/// during a listing, or the target's response may have been wrong.
 pub(super) const LISTINGS_MAX: usize = 3;
 
 /// Bytes of a key file; a larger one is refused.
@@ -72,7 +74,7 @@ pub(super) const REPLAY_VALUES_BYTES_MAX: u64 = 32 << 20;
 /// Bytes of an error response of S3 that are searched for its code.
 pub(super) const ERROR_BYTES_MAX: usize = 64 << 10;
 
-/// Characters of the message of such a response that are shown.
+/// How many characters of an S3 error message are shown.
 pub(super) const ERROR_CHARACTERS_MAX: usize = 600;
 
 /// Idle connections to S3; the oldest is closed.
@@ -81,7 +83,7 @@ pub(super) const IDLE_CONNECTIONS_MAX: usize = READ_AHEAD_COMMAND_MAX.objects;
 /// Removals that are sent to S3 at once; further ones wait.
 pub(super) const REMOVALS_AT_ONCE_MAX: usize = 10;
 
-/// Repetitions of a request that S3 does not answer, or not validly; then it fails.
+/// How often a request is retried if S3 sends no response, or an invalid one.
 pub(super) const RETRIES_MAX: usize = 4;
 
 /// How long a command repeats a request while S3 throttles, or has stopped answering; then it fails.
@@ -93,17 +95,17 @@ pub(super) const REQUEST_PAUSE_MAX: Duration = Duration::from_secs(4);
 /// How long S3 may be silent, or throttle a member; then the request fails.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// A request to S3 gets a further second for each so many bytes that it sends.
+/// The slowest expected upload. The timeout of a request to S3 is extended by its upload time at this rate.
 pub(super) const SEND_BYTES_PER_SECOND_MIN: usize = 128 << 10;
 
-/// How long an idle connection to S3 is used again.
+/// How long a connection to S3 may be idle and still be reused.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// The pause after a failure doubles up to this time.
 pub(super) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// The pause after a damaged backup doubles up to this time, so that full copies do not fill a target that damages all
-/// of them.
+/// The pause before a damaged backup is replaced doubles up to this time. Otherwise a target that damages every backup
+/// would quickly fill up with full copies.
 pub(super) const DAMAGE_PAUSE_MAX: Duration = Duration::from_secs(3600);
 
 /// How long a member that stops waits for its last changes to reach the target.
@@ -115,17 +117,18 @@ pub(super) const CLOCK_SKEW_MS_MAX: i64 = 60_000;
 /// Time between two proofs, and between two objects of an idle cluster, however long `--backup-interval` is.
 pub(super) const ROUND_MAX: Duration = Duration::from_secs(600);
 
-/// Kinds of damage that a leader has seen once; beyond that, it forgets one.
+/// How many unconfirmed observations of damage a leader remembers. A further one displaces one of them.
 pub(super) const SUSPECTS_MAX: usize = 64;
 
-/// Proofs of a marked backup in one term; then its marks stay until the next term.
+/// How often in one term a leader retries the proof of a backup that is marked as damaged.
 pub(super) const RETRIALS_MAX: u32 = 3;
 
-/// Jumps ahead between the times of backups that retention takes for wrong clocks; further ones count as downtime.
+/// How many unusually long intervals between backups retention attributes to wrong clocks. It counts further ones as
+/// downtime.
 pub(super) const CLOCK_JUMPS_MAX: usize = 3;
 
 /// Milliseconds by which a request may be dated before an earlier one; beyond that, their times contradict each other.
 pub(super) const REQUEST_DISORDER_MS_MAX: i64 = 1_000;
 
-/// Milliseconds by which the time in the name of an object may be off, since it may lag behind its entries.
+/// The tolerance for the time in an object's name, which may be earlier than the times of the object's entries.
 pub(super) const POINT_DISORDER_MS_MAX: i64 = 120_000;

@@ -2,8 +2,9 @@
 //!
 //! The leader lists the backups as a restore would, so its metrics and its retention see what a restore would see.
 //!
-//! A full target refuses even an empty mark. So a mark is first kept in memory, where the leader's listings include it
-//! at once, and is written when the target takes it.
+//! A mark is an empty object whose name records a finding, such as damage or a fork of the cluster's history. A full
+//! target refuses even empty objects. So the leader keeps each mark in memory, includes it in its own listings at once,
+//! and writes it when the target accepts writes.
 
 use super::chain::Backup;
 use super::coverage;
@@ -21,13 +22,13 @@ pub(super) struct Survey {
     pub(super) backups: Vec<Backup>,
     /// The folders to which this leader has written changes.
     pub(super) own_folders: BTreeSet<String>,
-    /// Counts the refreshes, so that the older backups take turns.
+    /// Counts the refreshes, and thereby selects the older backup that is listed next.
     rotation: usize,
     /// The folders whose newest state has changed since the last search for forks.
     changed_folders: BTreeSet<String>,
     /// For each folder, the marks that the target has not taken yet.
     pending_marks: BTreeMap<String, Vec<String>>,
-    /// For each folder, when a listing first had its complete full copy.
+    /// For each folder, when this leader first saw a complete full copy in it.
     complete_since: BTreeMap<String, Instant>,
 }
 
@@ -38,7 +39,7 @@ struct Mark {
 }
 
 impl Survey {
-    /// Lists the target again, and returns the backups that have got a flaw since the last listing.
+    /// Lists the target again, and returns the backups in which a flaw has appeared since the last listing.
     ///
     /// Old backups rarely change, so each call lists only one of them, in rotation, beside `current` and all newer
     /// ones. Without a `current`, it lists all.
@@ -85,7 +86,7 @@ impl Survey {
         self.backups.iter().find(|backup| backup.folder == folder)
     }
 
-    /// For how long a backup has been complete at least, whatever the wall clocks say.
+    /// A lower bound on how long a backup has been complete, measured with the monotonic clock.
     pub(super) fn known_for(&self, backup: &Backup) -> Duration {
         self.complete_since.get(&backup.folder).map_or(Duration::ZERO, Instant::elapsed)
     }
@@ -95,7 +96,8 @@ impl Survey {
         self.get(folder).is_some_and(Backup::has_two_writers)
     }
 
-    /// Marks the backups that have a state which this member has not had, and returns the names of the new ones.
+    /// Marks as forked each backup with a state that contradicts `tap`, this member's recently applied entries. Returns
+    /// the names of the newly marked backups.
     ///
     /// The mark of such a fork goes into `current`, the folder that this leader writes to. But if this leader has also
     /// written to the forked backup, that one has two writers, and gets the mark itself.

@@ -17,11 +17,11 @@
 //!
 //! The modules, in reading order:
 //! - the target: `key`, `envelope` (the bytes of an object), [`target`] with `directory` and `s3`, [`probe`];
-//! - what it holds: [`layout`] (names), [`chain`] (one folder), [`coverage`] (all of a cluster), `changes`;
-//! - reading: `scratch` and `replay` (a state outside a member), `proof`, `timeline` (what a time means), [`restore`],
-//!   [`undone_changes`], [`history`];
-//! - writing: `tap` and `spool` (the applied entries), `shipper`, `combine`, `recheck`, `survey`, `verdict` (when
-//!   damage counts), `retention`, `schedule`.
+//! - its content: [`layout`] (names), [`chain`] (one backup), [`coverage`] (all backups of a cluster), `changes`;
+//! - reading: `scratch_store` and `replay` (a state outside a member), `proof`, `timeline` (maps a time to a state),
+//!   [`restore`], [`undone_changes`], [`history`];
+//! - writing: `recent_entries` (the tap), `spool`, `shipper`, `combine`, `recheck`, `listing`, `damage_verdict`,
+//!   `retention`, `schedule`.
 
 pub mod chain;
 mod changes;
@@ -76,16 +76,16 @@ use target::{Target, User};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// The tap may take the memory limit divided by this.
+/// The tap may use 1/n of the memory limit.
 const TAP_MEMORY_DIVISOR: u64 = 8;
 
-/// The state of a proof may take the memory limit divided by this.
+/// The replayed state of a proof may use 1/n of the memory limit.
 const PROOF_MEMORY_DIVISOR: u64 = 4;
 
 /// How often an idle thread checks whether its member leads.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The length of a round, in units of `--backup-interval`.
+/// The length of a round (the time between two proofs), in units of `--backup-interval`.
 const ROUND_INTERVALS: u32 = 12;
 
 /// The pause before a read or a listing that has shown damage is repeated.
@@ -124,7 +124,7 @@ impl Setup {
     }
 }
 
-/// What backups need of their member.
+/// The parts of a member that the backup threads use.
 pub struct Source {
     /// The settings.
     pub setup: Arc<Setup>,
@@ -247,7 +247,8 @@ impl Shared {
 
 /// An object seems to be missing, or not to be what was written.
 ///
-/// Only this error counts against a backup. Any other one says that the target or this member has failed.
+/// Only this error is evidence that a backup is damaged. Any other error means that the target or this member has
+/// failed.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Damage(String);

@@ -1,8 +1,8 @@
-//! Reads a backup and replays it. A leader's proofs, `verify` and `restore` all go this way.
+//! Reads a backup and replays it, for a leader's proofs and for the commands `verify` and `restore`.
 //!
-//! That a write to the target has succeeded does not show that the backup restores. A [`Proof`] therefore does what a
-//! restore does: it loads the full copy, applies the changes, and compares the state with the digests in the objects'
-//! names. It keeps its replay, so a leader's next round reads only the new objects.
+//! A successful write to the target does not show that the backup can be restored. A [`Proof`] therefore performs a
+//! restore: it loads the full copy, applies the changes, and compares the state with the digests in the objects' names.
+//! It keeps the replayed state, so that a leader's next proof needs to read only the new objects.
 //!
 //! A replay that outgrows its [`Budget`] is dropped. The proof then goes on, and checks only the sums of the objects.
 
@@ -56,7 +56,7 @@ impl Proof {
             Err(error) => Err(error.downcast::<OverBudget>()?),
         };
 
-        // A replay that was dropped has left chunks unread, and their sums must still be checked.
+        // If the replay was dropped, some chunks are still unread. Read them to verify their checksums.
         for records in chunks {
             records?;
         }
@@ -108,7 +108,7 @@ impl Proof {
             self.point = self.point.max(end);
             self.checked.insert(listed);
 
-            // The next object is not needed, and may be damaged.
+            // Stop before the next object: it is not needed, so damage in it must not fail the replay.
             if stop == Some(Stop::After(end.index)) {
                 return check_no_other_history(target, backup, &entries);
             }
@@ -116,7 +116,8 @@ impl Proof {
         Ok(())
     }
 
-    /// Applies the entries of an object, if there still is a replay. Returns the index at which that has stopped.
+    /// Applies the entries of an object, unless the replay was dropped. If the replay reaches `stop`, returns the index
+    /// of the entry at which it stopped.
     fn apply(
         &mut self,
         backup: &Backup,
@@ -171,7 +172,8 @@ fn decode_manifest(content: &[u8], path: &str, point: Point, chunk_count: u64) -
     Ok(manifest)
 }
 
-/// Fails if a redundant object has other entries in place of the last two of `entries`, where a replay has stopped.
+/// Checks that the backup contains only one history at the point where a replay has stopped. Fails if an overlapping
+/// object has a different version of either of the last two `entries`.
 ///
 /// The digest in that object's name would show this too, but the replay stops before it gets there.
 fn check_no_other_history(target: &Target, backup: &Backup, entries: &[Entry]) -> Result<()> {

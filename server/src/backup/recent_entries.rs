@@ -1,8 +1,9 @@
-//! The newest applied entries, in bounded memory.
+//! The *tap*: a bounded buffer of the most recently applied entries, from which backups are written.
 //!
-//! Apply must never wait for a target. So it only copies each entry into a ring, and the ring drops its oldest entries
-//! when it is full. The entries that an open backup still lacks, and that only the ring has, are its *backlog*. When
-//! the backlog takes half of the ring, the spool moves it to the disk.
+//! Apply must never wait for a backup target. So it only copies each entry into a ring, which drops its oldest entries
+//! when it is full. A backup is *open* while this member appends entries to it. The *backlog* consists of the entries
+//! that an open backup still needs and that exist only in the ring. When the backlog fills half of the ring, a thread
+//! copies it to the *spool*, a queue on disk.
 //!
 //! Followers keep a tap too, so that a new leader can continue its predecessor's backup. The ring also has the digest
 //! after each entry, by which a leader tells whether a backup is of its own history.
@@ -29,7 +30,7 @@ pub struct Tap {
 #[derive(Default)]
 struct Ring {
     slots: VecDeque<Slot>,
-    /// The memory of all entries that were ever added.
+    /// The total size in memory of all entries ever added, including dropped ones.
     added_bytes: u64,
     /// The member's state.
     newest: Point,
@@ -170,7 +171,8 @@ impl Tap {
         self.ring.lock().copied = index;
     }
 
-    /// Whether this member has proven a backup whose restore replays no entry up to `index`.
+    /// Whether this member has proven a backup whose full copy includes the entry `index`, so that a restore does not
+    /// need to replay that entry.
     pub fn has_copied(&self, index: Index) -> bool {
         self.ring.lock().copied >= index
     }
@@ -191,7 +193,7 @@ impl Tap {
         self.ring.lock().position(index + 1).is_some()
     }
 
-    /// Whether this member is known not to have passed through a state.
+    /// Whether `point` cannot be part of this member's history: it is ahead of the member, or its digest differs.
     pub(super) fn contradicts(&self, point: Point) -> bool {
         let ring = self.ring.lock();
         if point.index > ring.newest.index {
@@ -209,7 +211,7 @@ impl Tap {
         Some(Encoded { content: changes::encode(&entries), first: after + 1, end })
     }
 
-    /// Returns the entries of that object, and the state after them.
+    /// Collects the entries for [`Tap::encode_object`], and returns them with the state after the last one.
     fn collect_object(&self, after: Index, until: Index) -> Option<(Vec<Entry>, Point)> {
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -222,7 +224,8 @@ impl Tap {
                 bytes += memory_bytes(&slot.entry) as usize;
                 entries.push(slot.entry.clone());
 
-                // An object's name has the state after it, so it can end only where that is known.
+                // An object's name records the state after its last entry, so it can end only at an entry whose
+                // resulting state is known.
                 let Some(end) = slot.state_after else { continue };
                 if end.index >= until || bytes >= CHANGES_BYTES_MAX {
                     return Some((entries, end));
@@ -240,7 +243,7 @@ fn point_of(state: &State) -> Point {
     Point { index: state.applied_index, time_ms: 0, revision: state.mvcc.revision(), digest: state.chain_digest }
 }
 
-/// The memory that an entry takes. The ring may have twice the slots that it uses.
+/// The memory that an entry uses. The slot is counted twice, because the ring's capacity may be twice its length.
 fn memory_bytes(entry: &Entry) -> u64 {
     (entry.data.len() + 2 * size_of::<Slot>()) as u64
 }

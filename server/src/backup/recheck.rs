@@ -1,7 +1,7 @@
 //! Reads the objects of proven backups again, since a target may damage them later.
 //!
-//! A proof reads each object once. A [`Recheck`] then walks through the objects in a circle, and reads a small share of
-//! them in each round, so that it never delays the next proof by much.
+//! A proof reads each object only once. A [`Recheck`] then cycles through the objects. It reads a small share of them
+//! with each periodic proof (a *round*), so that it never delays the next proof by much.
 
 use super::Damage;
 use super::chain::{Backup, Listed};
@@ -13,10 +13,10 @@ use anyhow::Result;
 use mechi_core::types::Index;
 use mechi_core::types::entry::Entry;
 
-/// An object counts as at least so many bytes, for the cost of its request.
+/// Each object is charged at least this many bytes, to account for the cost of its request.
 const REQUEST_BYTES: u64 = 4 << 10;
 
-/// A round may read so many bytes, however small the backup is.
+/// A round may read this many bytes, however small the backup is.
 const ROUND_BYTES_MIN: u64 = 8 * REQUEST_BYTES;
 
 /// A position in the objects of some backups.
@@ -33,11 +33,11 @@ pub(super) struct Recheck {
 }
 
 impl Recheck {
-    /// Reads the next objects of `backups`, so that each backup takes `rounds` calls.
+    /// Reads the next objects of `backups`, at a pace that covers one backup in about `rounds` calls.
     ///
     /// # Errors
     ///
-    /// Those of [`Backup::read`]. The next call continues behind the object that has failed.
+    /// The errors of [`Backup::read`]. The next call continues after the object that failed.
     pub(super) fn run(
         &mut self,
         target: &Target,
@@ -61,7 +61,7 @@ impl Recheck {
         }
 
         for (listed, read) in due.iter().zip(backup.read(target, &due)) {
-            // An object that cannot be read must not keep the others from their turn.
+            // Advance before checking the result, so that an unreadable object does not block the objects after it.
             self.last_read = Some(listed.object);
             read?;
             after_read()?;
@@ -98,10 +98,11 @@ fn cost_bytes(listed: &Listed) -> u64 {
     listed.bytes.max(REQUEST_BYTES)
 }
 
-/// Finds, among the last redundant objects, one whose last entry differs from that in the chain.
+/// Looks for a redundant object whose last entry differs from the entry that a restore would read at that index. Only
+/// the newest redundant objects are compared.
 ///
-/// Another copy of the cluster has then written one of the two. The tap would show that by its digests, but it may have
-/// dropped them.
+/// A difference means that a second copy of the cluster has written to the backup. The leader normally detects this
+/// with the digests of its recent entries, but those may not reach back far enough.
 pub(super) fn find_other_history(target: &Target, backup: &Backup) -> Result<Option<Object>> {
     let with_entries = backup.redundant.iter().filter(|listed| !listed.object.indexes().is_empty());
     for &redundant in with_entries.rev().take(COMPARED_OBJECTS_MAX) {

@@ -72,10 +72,10 @@ pub(super) enum Stop {
     After(Index),
 }
 
-/// What a replay has reached, apart from its records.
+/// The result of a replay, without the keys and values themselves.
 #[derive(Clone)]
 pub(super) struct Outcome {
-    /// The state beside keys and values.
+    /// All of the state except keys and values.
     pub(super) meta: StateMeta,
     /// The number of keys.
     pub(super) keys: u64,
@@ -96,7 +96,7 @@ pub(super) struct Replay {
     memory_bytes: u64,
     /// The resident bytes that could not leave memory at the last eviction.
     floor_bytes: u64,
-    /// Gets the changes of keys, while their values are in memory.
+    /// Receives the changes of keys after each entry, before their values are evicted.
     pub(super) recorder: Option<Recorder>,
 }
 
@@ -156,7 +156,7 @@ impl Replay {
         Self::load(budget, &manifest, std::iter::empty())
     }
 
-    /// Applies the entries that are new, without their requests about keys and their compactions.
+    /// Applies the entries that are not yet applied, skipping puts, deletes, transactions and compactions.
     pub(super) fn apply_without_keys(&mut self, entries: &[Entry]) -> Result<()> {
         let applied = self.state.applied_index;
         for entry in entries.iter().filter(|entry| entry.index > applied) {
@@ -191,6 +191,7 @@ impl Replay {
         stop: Option<Stop>,
     ) -> Result<Option<Index>> {
         let applied = self.state.applied_index;
+        // Splitting a batch into single commands changes the chain digest, so later waypoints cannot be checked.
         let mut is_digest_valid = true;
 
         for entry in entries.iter().filter(|entry| entry.index > applied) {
@@ -257,7 +258,8 @@ impl Replay {
         let windows = self.state.windows.clone();
 
         for command in commands {
-            // A reset also compacts, which cannot be taken back. So the replay stops before it.
+            // A cluster reset that raises the revision also compacts, which cannot be undone. So stop before applying
+            // it.
             let is_at_revision = self.state.mvcc.revision() == revision;
             if is_at_revision && bumps_revision(&command) {
                 return Ok(true);
@@ -286,7 +288,7 @@ impl Replay {
                 return Ok(true);
             }
 
-            // A request about keys that has written no revision has changed nothing.
+            // A request about keys that wrote no revision changed nothing, so the saved outcome is still valid.
             if is_about_keys {
                 self.saved_outcome = outcome_before;
             }
@@ -352,7 +354,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Ends the replay; returns the state beside keys and values, and the records.
+    /// Ends the replay, and returns the state's metadata and its records.
     pub(super) fn finish(mut self) -> Result<(StateMeta, Records)> {
         self.free_memory()?;
         let checkpoint = self.catalog.checkpoint(&self.scratch, StateMeta::default(), self.state.mvcc.tally())?;
@@ -367,7 +369,7 @@ impl Replay {
 pub(super) struct Records {
     checkpoint: Checkpoint,
     scratch: Scratch,
-    /// Records after this one are left out.
+    /// Records after this revision are left out.
     revision: i64,
 }
 
@@ -419,7 +421,8 @@ fn check_memory(needed: u64, allowed: u64) -> Result<()> {
     Ok(())
 }
 
-/// Tells a failure of the scratch files, which says nothing about the backup, from damage.
+/// Classifies an error of the core. An I/O error comes from the scratch files and says nothing about the backup, so it
+/// becomes [`OverBudget`]. Any other error is [`Damage`].
 fn classify(error: Fatal) -> anyhow::Error {
     match error {
         Fatal::Io { .. } => OverBudget(error.to_string()).into(),

@@ -38,7 +38,8 @@ pub fn clusters(target: &Target, wanted: Option<&str>) -> Result<Vec<Cluster>> {
     Ok(found)
 }
 
-/// Returns the only one of `clusters`. If one cluster has folders for several keys, it takes that of the target's key.
+/// Checks that all folders in `clusters` belong to one cluster, and returns the folder that matches the target's
+/// encryption key.
 ///
 /// # Errors
 ///
@@ -86,7 +87,7 @@ fn names(clusters: &[Cluster]) -> String {
     clusters.iter().map(Cluster::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Chooses the backup that has `moment`, or else the newest state.
+/// Chooses the backup that covers `moment`. Without a `moment`, chooses the backup with the newest state.
 ///
 /// It never takes an older state in place of a damaged one, and never chooses between two histories.
 pub fn choose(backups: &[Backup], moment: Option<Moment>) -> Result<&Backup> {
@@ -98,7 +99,8 @@ pub fn choose(backups: &[Backup], moment: Option<Moment>) -> Result<&Backup> {
 }
 
 fn choose_for_moment(backups: &[Backup], moment: Moment) -> Result<&Backup> {
-    // The state at a revision lasts until the next one is written, so the backup that reaches furthest is the best.
+    // Leases and users can change without a new revision, and a restore wants the last state at its revision. So prefer
+    // the backup that reaches furthest.
     let candidates = backups.iter().filter(|backup| covers(backup, moment));
     let chosen = candidates.max_by_key(|backup| (backup.is_restorable, backup.end.index, !backup.is_marked));
 
@@ -179,8 +181,8 @@ pub(super) fn describe_spans(backups: &[Backup]) -> String {
     text
 }
 
-/// Runs `read`. If that misses an object which the leader has combined with others meanwhile, runs it again with a new
-/// listing.
+/// Runs `read`, and retries it with a fresh listing if it fails on an object that the leader has meanwhile combined
+/// into a larger one.
 pub(super) fn with_relisting<T>(
     target: &Target,
     backup: &Backup,
@@ -203,7 +205,7 @@ pub(super) fn with_relisting<T>(
 
 /// The state at a moment of a backup.
 pub struct Restored {
-    /// The state beside keys and values.
+    /// All of the state except keys and values.
     pub meta: StateMeta,
     /// The number of its keys.
     pub keys: u64,
@@ -211,8 +213,10 @@ pub struct Restored {
 }
 
 impl Restored {
-    /// Replays a backup up to `moment`, or to its end, with scratch files in `scratch`. A revision lasts until the next
-    /// one is written, and a time until the first request that was received after it. The times of all `backups` count.
+    /// Replays a backup up to `moment`, or to its end, with scratch files in `scratch`.
+    ///
+    /// A revision selects the last state before the next revision was written. A time selects the state before the
+    /// first request that was received after that time, and is checked against the times in all `backups`.
     ///
     /// # Errors
     ///
@@ -265,7 +269,8 @@ impl Restored {
     }
 }
 
-/// Describes a contradiction, with the revisions that the time could mean. `proof` is at the beginning of `backup`.
+/// Explains to the operator that contradictory timestamps make the requested time ambiguous, and names the revisions
+/// that it could mean. `proof` must be at the beginning of `backup`.
 fn explain(
     target: &Target,
     backup: &Backup,

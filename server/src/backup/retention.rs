@@ -57,7 +57,8 @@ impl Retention<'_> {
             return true;
         }
 
-        // A backup is no older than those before it. A date in the future is wrong, and would keep them for ever.
+        // A backup cannot have begun before its predecessors, so take the latest of their dates and its own. Ignore a
+        // predecessor's date in the future: it is wrong, and would prevent expiry.
         let earlier_ms = dates_ms(&backups[..position]).filter(|date_ms| *date_ms <= self.now_ms);
         let own_ms = backup.start.map(|start| start.time_ms);
         let began_ms = earlier_ms.chain(own_ms).max().unwrap_or(self.now_ms);
@@ -73,7 +74,7 @@ impl Retention<'_> {
         let last = backups.iter().rfind(|backup| backup.start.is_some());
         let watched_ms = last.map_or(0, |last| milliseconds((self.known_for)(last)));
 
-        // A date after that of a later backup counts as the later one's.
+        // Walk backwards in time, and clamp each date to the date of the following backup, so that no step is negative.
         let mut later_ms = self.now_ms.saturating_sub(watched_ms);
         let mut steps_ms = Vec::new();
         for date_ms in dates_ms(backups).rev() {
@@ -96,7 +97,8 @@ impl Retention<'_> {
     }
 }
 
-/// The backups that never had a complete full copy, except those that may have the only mark of a fork.
+/// The backups that never had a complete full copy. Forked backups are left out, because removing one could remove the
+/// only record of the fork.
 pub(super) fn unfinished(backups: &[Backup]) -> impl Iterator<Item = &Backup> {
     let forked = coverage::forked(backups);
     let incomplete = backups.iter().filter(|backup| backup.start.is_none() && backup.proven.is_none());

@@ -1,6 +1,7 @@
-//! The store of a replay: one file without a name for each generation, so that nothing is left after a crash.
+//! The store for replaying a backup. Each generation is an unlinked file, so that nothing is left after a crash.
 //!
-//! It is not sled, since all stores of a process share one lock there, and a replay must not hold up its member.
+//! It does not use sled, because all sled databases in a process share one lock, and a replay must not delay the
+//! member's own database.
 
 use super::directory::check_room;
 use mechi_core::outcome::Fatal;
@@ -18,7 +19,7 @@ use std::path::{Path, PathBuf};
 /// Scratch files in a folder. Every error is [`Fatal::Io`], which says nothing about the backup.
 pub(super) struct Scratch {
     folder: PathBuf,
-    /// Bytes that stay free beyond the disk's reserve.
+    /// How many bytes to leave free on the disk, in addition to the reserve that `check_room` keeps.
     spare_bytes: u64,
     generations: RefCell<BTreeMap<u64, GenerationFile>>,
     checkpoint: RefCell<Option<Vec<u8>>>,

@@ -1,15 +1,15 @@
 //! The thread that appends the applied entries to the open backups.
 //!
-//! The schedule *opens* a backup at some point. From then on the shipper writes the entries after that point as objects
-//! of changes: once in each `--backup-interval`, and sooner if they fill an object. It takes them from the tap, or from
-//! the spool if the tap has dropped them. If both lack an entry, it closes the backup, and the schedule begins a new
-//! one.
+//! The schedule thread *opens* a backup at a given state. From then on the shipper writes the later entries to it as
+//! objects: once per `--backup-interval`, and sooner if they fill an object. It takes the entries from the *tap*, a
+//! buffer in memory, or from the *spool*, the tap's overflow on disk. If an entry is in neither, the shipper closes the
+//! backup, and the schedule begins a new one.
 //!
 //! Two backups are open from the beginning of a full copy until its proof, so that the older one stays current
 //! meanwhile.
 //!
-//! Invariant: the time in an object's name is one at which the cluster had acknowledged no later entry. So an object
-//! gets a new time only if a quorum has confirmed that, and otherwise repeats the time of the object before it.
+//! Invariant: at the time in an object's name, the cluster had acknowledged no entry beyond the end of that object. An
+//! object gets the current time only if a quorum confirms this. Otherwise it repeats the previous object's time.
 
 use super::changes::Encoded;
 use super::layout::{Object, Point};
@@ -89,7 +89,7 @@ impl Shipper {
         }
     }
 
-    /// Whether the thread has yet to try that for some backup.
+    /// Whether a requested flush has not yet been attempted for some backup.
     pub(super) fn is_flush_pending(&self) -> bool {
         self.backups.lock().values().any(|backup| backup.is_flush_requested)
     }
@@ -139,7 +139,8 @@ pub(super) fn run(shared: &Shared) {
     }
 }
 
-/// Whether it is time to write to a backup. After a failure, a full object waits for the interval, too.
+/// Whether it is time to write to a backup. Enough entries for a full object trigger an early write, unless the last
+/// attempt failed.
 fn is_due(shared: &Shared, backup: &OpenBackup) -> bool {
     let interval = shared.source.setup.config.interval;
     let has_interval_passed = backup.last_attempt.is_none_or(|attempt| attempt.elapsed() >= interval);
@@ -150,7 +151,8 @@ fn is_due(shared: &Shared, backup: &OpenBackup) -> bool {
     !backup.is_failing && shared.source.tap.fills_object_after(backup.end.index)
 }
 
-/// Ships to one backup, records and reports the result, and closes the backup if it can get no more.
+/// Ships the new entries to one backup and reports the result. Closes the backup if this was the final attempt, or if
+/// entries that it needs are lost.
 fn attempt(shared: &Shared, target: &Target, folder: &str, mut backup: OpenBackup, is_final: bool) {
     backup.last_attempt = Some(Instant::now());
     let result = catch_panic(|| ship(shared, target, folder, &mut backup, is_final));
@@ -222,7 +224,7 @@ fn ship(shared: &Shared, target: &Target, folder: &str, backup: &mut OpenBackup,
 
 /// Returns a time up to which this member has applied all acknowledged entries; `None` without a quorum.
 fn confirm_time(shared: &Shared) -> Option<i64> {
-    // The time is taken first. Only a majority can then confirm that no other leader had acknowledged more by then.
+    // Read the clock before catching up. Every entry acknowledged by that time, under any leader, is then applied.
     let time_ms = now_ms();
     shared.catch_up().ok()?;
     Some(time_ms)

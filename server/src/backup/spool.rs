@@ -1,8 +1,9 @@
-//! A queue on disk for the entries that a target has yet to take.
+//! A queue on disk for entries that have not yet been written to the backup target.
 //!
-//! When a target is slow or absent, the entries that it lacks pile up in the tap, which would soon drop them and so end
-//! the backup. Once they take half of the tap, the spool's thread encodes them as objects of changes, and appends these
-//! to files in the data directory. The shipper reads them from there.
+//! When a target is slow or absent, unwritten entries pile up in the *tap*, the buffer of applied entries in memory.
+//! The tap would soon drop them, and the backup could not be continued. So once they fill half of the tap, the spool's
+//! thread encodes them as backup objects, and appends these to files in the data directory. The thread that writes to
+//! the target reads them from there.
 //!
 //! The files are unlinked, so a crash leaves nothing behind. The system frees a file when its last object is released.
 
@@ -22,7 +23,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The pause after an object has found no room.
+/// The pause after a failure to spool an object, which usually means that there is no room.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The objects that wait on disk.
@@ -88,7 +89,7 @@ impl Spool {
 
         let bytes_max = tap.bytes_max * SPOOL_TAPS_MAX;
         ensure!(used_bytes < bytes_max, "{} MiB wait on the disk", used_bytes >> 20);
-        // The member's own files come first, so the disk must have room for a whole spool.
+        // Require free space for a whole spool, so that spooling does not crowd out the member's own files.
         check_room(&folder, bytes_max)?;
 
         let Some(Encoded { content, first, end }) = tap.encode_object(after, tap.newest().index) else { return Ok(()) };

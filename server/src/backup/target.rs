@@ -1,7 +1,8 @@
 //! The place where backups are kept: a directory or a bucket.
 //!
-//! Both only store bytes, behind the trait `Objects`. A [`Target`] adds what they have in common. It seals and opens
-//! objects, bounds the rate, fetches ahead, and asks twice where one wrong response would do harm. All calls block.
+//! Both only store bytes, through the trait `Objects`. A [`Target`] adds the shared logic. It *seals* objects
+//! (compresses them, and encrypts or checksums them), limits the transfer rate, fetches ahead, and repeats a request
+//! where a single wrong response would do harm. All calls block.
 
 use super::directory::Directory;
 use super::key::Key;
@@ -18,12 +19,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 thread_local! {
-    /// When this thread may move its next object. Each thread has the whole rate, so changes never wait for a full
-    /// copy.
+    /// When this thread may transfer its next object. The rate limit applies to each thread separately, so that writing
+    /// a full copy never delays the writing of changes.
     static NEXT_TURN: Cell<Instant> = Cell::new(Instant::now());
 }
 
-/// The program that uses a target, which decides how long it waits for one that throttles.
+/// The program that uses a target. This determines how long requests are retried while the target throttles them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum User {
     /// A member that makes backups.
@@ -46,7 +47,8 @@ pub(super) struct ObjectInfo {
     pub(super) bytes: u64,
 }
 
-/// Stores bytes under paths with slashes. An absent store is an error in each call, and never seems empty.
+/// Stores bytes under slash-separated paths. If the store is unreachable, calls must fail rather than report it as
+/// empty.
 pub(super) trait Objects: Send + Sync {
     /// Writes an object, atomically and durably.
     fn put(&self, path: &str, bytes: Vec<u8>) -> Result<()>;
@@ -97,7 +99,7 @@ impl Target {
         Ok(Self { objects, key, bytes_per_second: u64::MAX, read_ahead: READ_AHEAD_COMMAND_MAX })
     }
 
-    /// The same target for a member: at a bounded rate, and with less memory.
+    /// Returns a copy of this target for use in a member, with a rate limit and a smaller read-ahead.
     pub(super) fn paced(&self, bytes_per_second: u64) -> Self {
         Self { bytes_per_second, read_ahead: READ_AHEAD_MEMBER_MAX, ..self.clone() }
     }
@@ -178,7 +180,7 @@ impl Target {
         let sealed = sealed.ok_or_else(|| Damage(format!("{path} is missing")))?;
         let raw = envelope::open(path, sealed, self.key.as_ref()).map_err(|why| Damage(format!("{path} {why}")))?;
 
-        // Unpacked bytes count, since they are the measure of a replay's work.
+        // Charge the unpacked size to the rate limit, since it determines how much work a replay does.
         self.wait_for_turn(raw.len() as u64);
         Ok(raw)
     }
@@ -191,8 +193,8 @@ impl Target {
         self.objects.list_name_by_name(folder)
     }
 
-    /// The folders that either of two listings has. If a wrong response hid one, a restore would take an older backup
-    /// for the newest, and a leader would number its next backup too low.
+    /// Lists the folders twice, and returns the union. If a wrong response omitted a folder, a restore would mistake an
+    /// older backup for the newest, and a leader would give its next backup too low a number.
     pub(super) fn folders(&self, parent: &str) -> Result<BTreeSet<String>> {
         let mut folders = BTreeSet::from_iter(self.list(parent)?.folders);
         folders.extend(self.list(parent)?.folders);
@@ -203,7 +205,8 @@ impl Target {
         self.objects.remove(paths).context("remove objects")
     }
 
-    /// Sleeps until the rate allows this thread's next object, and charges `bytes` to the one after it.
+    /// Sleeps until the rate limit allows this transfer, and then delays the thread's next transfer according to
+    /// `bytes`.
     fn wait_for_turn(&self, bytes: u64) {
         thread::sleep(NEXT_TURN.get().saturating_duration_since(Instant::now()));
 

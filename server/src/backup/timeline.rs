@@ -1,10 +1,11 @@
-//! Finds the entry at which a time ends, or refuses a time that the clocks of the members disagree on.
+//! Maps the time of a point-in-time restore to a raft entry, or finds that the members' clocks make it ambiguous.
 //!
-//! The order of the entries is certain, and their times are not: each is by the clock of the member that received the
-//! request. The names of objects add the leader's clock. A time is clear only if all these stamps, in the order of the
-//! entries, pass it once. Which clock was wrong cannot be told, so otherwise the operator must choose a revision.
+//! The order of the entries is certain, but their times are not: each comes from the clock of the member that received
+//! the request. The name of a backup object adds a *point*: a state, dated by the leader's clock. The wanted time is
+//! unambiguous only if these times, taken in log order, cross it just once. Otherwise there is no way to tell which
+//! clock was wrong, and the operator must choose a revision.
 //!
-//! A *stamp* is the time of a request, or that in the name of an object. It is *due* if it is not after the wanted
+//! In this file, a *stamp* is the time of a request or of a point. A stamp is *due* if it is at or before the wanted
 //! time, and *later* otherwise.
 
 use super::Damage;
@@ -63,9 +64,9 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug)]
 struct Stamp {
     time_ms: i64,
-    /// By how much it may be off although its clock was right.
+    /// How far the time may be off even if the clock was right.
     margin_ms: i64,
-    /// The states around it, which are the same for a point.
+    /// The states before and after the request. For a point, both are the point's own state.
     before: State,
     after: State,
 }
@@ -85,8 +86,8 @@ impl Stamp {
         self.time_ms.saturating_sub(self.margin_ms)
     }
 
-    /// Whether the entries up to it were received by `time_ms`, if its clock was right. A point is dated before its
-    /// last entries are known.
+    /// Whether all entries up to this stamp were received by `time_ms`, assuming that its clock was right. A point
+    /// needs its margin here, because it may include entries that arrived after its time was taken.
     fn vouches_for(&self, time_ms: i64) -> bool {
         let is_point = self.before == self.after;
         self.time_ms.saturating_add(if is_point { self.margin_ms } else { 0 }) <= time_ms
@@ -107,11 +108,11 @@ pub(super) struct Timeline {
     index: Index,
     /// The stamp with the latest time so far.
     highest: Option<Stamp>,
-    /// The first later stamp.
+    /// The first stamp that is after the wanted time.
     first_later: Option<Stamp>,
-    /// The first later stamp of a request.
+    /// The first stamp of a request that is after the wanted time.
     first_later_request: Option<Stamp>,
-    /// Whether a due request comes before that one.
+    /// Whether a due request precedes `first_later_request`.
     has_due_request: bool,
     /// What makes the time unclear so far.
     contradiction: Option<Contradiction>,
@@ -134,7 +135,8 @@ pub(super) fn find(
         return Ok(timeline.finish());
     }
 
-    // Only the date of the full copy says that its content is due. The backup before it has the times of that content.
+    // No request in this backup is due, so only the date of the full copy suggests that the copy's content is due.
+    // Check this against the previous backup, which has the times of the requests that the copy contains.
     let start = backup.start.unwrap_or_default();
     let reaches_here =
         |older: &&Backup| older.is_restorable && older.start < backup.start && older.end.time_ms >= time_ms;
@@ -176,7 +178,8 @@ fn scan(
     });
 
     match read {
-        // The wanted state does not need that object. The points still stand for the times after it.
+        // The damaged object lies after the wanted time, so the restore does not need it. The remaining times are still
+        // checked through the points, which come from the objects' names.
         Err(error) if error.is::<Damage>() && timeline.first_later.is_some() => {}
         read => read?,
     }
@@ -188,7 +191,7 @@ impl Timeline {
     pub(super) fn new(backups: &[Backup], index: Index, wanted_ms: i64) -> Self {
         let mut points = BTreeSet::new();
         for backup in backups {
-            // A backup that has lost its full copy still shows how late it was.
+            // The points of a backup that has lost its full copy are still valid evidence of time.
             let Some(start) = backup.start.or(backup.proven) else { continue };
 
             // An object that was written without a quorum, or in a backlog, repeats an earlier time. So only the first
@@ -310,7 +313,8 @@ impl Timeline {
     }
 }
 
-/// Whether a restore has the effect of a command. A member that only starts with a wrong clock makes no time unclear.
+/// Whether a command's effect is part of a restored state. The times of other commands are ignored, so that merely
+/// starting a member with a wrong clock does not make a time ambiguous.
 fn is_restored(command: &Command) -> bool {
     !matches!(command.request, Some(Request::MemberPublish(_) | Request::FeatureLevel(_) | Request::TokenGrant(_)))
 }

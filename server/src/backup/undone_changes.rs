@@ -13,7 +13,8 @@ use mechi_text::quote::quote;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// The state beside keys at the end of a backup. It reads the changes, but no chunk.
+/// Computes the state at the end of a backup, without keys and values. This needs the manifest and the changes, but no
+/// chunks.
 pub fn last_state(target: &Target, backup: &Backup, scratch: &Path) -> Result<StateMeta> {
     let manifest = proof::read_manifest(target, backup)?;
     let mut replay = Replay::without_keys(&Budget::unbounded(scratch), manifest)?;

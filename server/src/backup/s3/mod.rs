@@ -73,7 +73,8 @@ impl Bucket {
         Ok(self.stored_prefix.get_or_init(|| prefix))
     }
 
-    /// The prefix as it is given, unless 0.2.0 has left backups under its escaped form, such as `a%7Eb` for `a~b`.
+    /// Returns the prefix as the operator gave it, unless backups exist under its escaped form (`a%7Eb` for `a~b`),
+    /// which is where Mechi 0.2.0 wrote them.
     fn find_stored_prefix(&self) -> Result<Path> {
         let escaped = Path::from(self.prefix.as_str());
         let given = match Path::parse(&self.prefix) {
@@ -84,7 +85,8 @@ impl Bucket {
         match self.list_below(&escaped, None) {
             Ok(listing) if listing.folders.is_empty() => Ok(given),
             Ok(_) => Ok(escaped),
-            // A policy may allow only the given prefix. Wrong credentials fail there, too.
+            // Either the bucket's policy allows only the given prefix, or the credentials are wrong. Listing the given
+            // prefix tells the two cases apart.
             Err(error) if is_forbidden(&error) => {
                 self.list_below(&given, None)?;
                 Ok(given)
@@ -179,7 +181,8 @@ impl Objects for Bucket {
                 Ok::<_, Error>(())
             };
 
-            // A repetition leaves out what is gone, or it would never get past a server that throttles.
+            // Retry only the objects that are not yet deleted. A server that throttles might never accept the whole
+            // batch at once.
             let delete_remaining = || {
                 let paths = remaining.lock().clone();
                 try_join_all(paths.into_iter().map(&delete))
@@ -191,7 +194,7 @@ impl Objects for Bucket {
 }
 
 impl Drop for Bucket {
-    /// A runtime that is just dropped inside another one panics.
+    /// Shuts the runtime down explicitly, because dropping it inside another runtime would panic.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -199,7 +202,7 @@ impl Drop for Bucket {
     }
 }
 
-/// Only this code of S3 says that an object is absent; the status 404 has other causes too.
+/// Whether S3 reports that the object is absent. This needs the code `NoSuchKey`, since a 404 has other causes too.
 fn is_missing(error: &Error) -> bool {
     matches!(error, Error::NotFound { .. }) && error.to_string().contains("404 Not Found: NoSuchKey")
 }
@@ -208,7 +211,7 @@ fn is_forbidden(error: &anyhow::Error) -> bool {
     error.to_string().contains("403 Forbidden")
 }
 
-/// Keeps only the text of an error of object_store, which has its causes already.
+/// Reduces an error of object_store to its message, which already includes its causes.
 fn flatten_error(error: Error) -> anyhow::Error {
     anyhow!("{}", error.to_string().trim_start_matches("Generic S3 error: "))
 }

@@ -1,4 +1,4 @@
-//! Repeats a request after a failure that may pass. Each attempt is a new request, with a new signature.
+//! Retries a request to S3 after a transient failure. Each attempt is a new request, with a new signature.
 
 use crate::backup::limits::{COMMAND_WAIT_MAX, REQUEST_PAUSE_MAX, RETRIES_MAX, SILENCE_MAX};
 use crate::backup::target::User;
@@ -28,12 +28,12 @@ pub(super) enum Transient {
     Invalid(&'static str),
 }
 
-/// Whether the providers ask a client to repeat a request after this status and this code of S3.
+/// Whether this HTTP status and S3 error code mean that the client should retry later.
 pub(super) fn is_busy(status: StatusCode, code: Option<&str>) -> bool {
     match status.as_u16() {
         400 => code == Some("RequestTimeout"),
         408 | 409 | 429 => true,
-        // The server lacks a feature, the protocol's version, or space.
+        // A retry cannot help if the server lacks a feature (501), the HTTP version (505), or space (507).
         501 | 505 | 507 => false,
         _ => status.is_server_error(),
     }
@@ -110,7 +110,7 @@ fn transient(error: &object_store::Error) -> Option<&Transient> {
     std::iter::successors(Some(outermost), |&error| error.source()).find_map(|error| error.downcast_ref())
 }
 
-/// Between a half of `pause` and all of it, so that requests which have failed together do not return together.
+/// Returns a time between half of `pause` and all of it, so that requests that failed together do not retry together.
 fn with_jitter(pause: Duration) -> Duration {
     let thousandths = jiff::Timestamp::now().subsec_microsecond().unsigned_abs() % 1000;
     pause / 2 + pause / 2 * thousandths / 1000

@@ -27,7 +27,7 @@ const CREDENTIALS: [&[&str]; 5] = [
     &["AWS_EC2_METADATA_SERVICE_ENDPOINT"],
 ];
 
-/// The other variables that object_store gets. It knows more, which have no effect on Mechi's requests.
+/// The other variables that are passed to object_store. It accepts more, but those would not affect Mechi's requests.
 const PASSED: [&str; 15] = [
     "AWS_SESSION_TOKEN",
     "AWS_TOKEN",
@@ -54,7 +54,8 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// A store that sends the `Content-MD5` of `bytes`. Object Lock demands a checksum, and this one is widely known.
+    /// Returns a store that sends the `Content-MD5` of `bytes`. Object Lock requires a checksum on uploads, and MD5 is
+    /// widely supported.
     ///
     /// AWS refuses the header unless the signature covers it, and object_store signs further headers only if they are
     /// the defaults of a store. Building a store sends nothing.
@@ -97,7 +98,7 @@ impl Variables {
         names.iter().find_map(|name| self.get(name))
     }
 
-    /// Whether a variable has this value, in any case.
+    /// Whether a variable has this value, ignoring case.
     fn equals(&self, name: &str, wanted: &str) -> bool {
         self.get(name).is_some_and(|value| value.eq_ignore_ascii_case(wanted))
     }
@@ -139,7 +140,8 @@ pub(super) fn client(bucket: &str, variables: impl Iterator<Item = (String, Stri
         .with_http_connector(transport(&variables)?);
     let store = builder.clone().build().map_err(super::flatten_error)?;
 
-    // A directory bucket has no Object Lock, and each further store would open a session of its own.
+    // S3 Express needs no `Content-MD5`, since it has no Object Lock. A store per upload would also open a new session
+    // each time.
     let upload_builder = if is_express { None } else { Some(builder.with_credentials(store.credentials().clone())) };
     Ok(Client { store, upload_builder })
 }
@@ -215,7 +217,8 @@ fn with_bucket(endpoint: &str, bucket: &str) -> Option<String> {
     Some(endpoint.replacen("://", &format!("://{bucket}."), 1))
 }
 
-/// Fails unless the variable `name` has a plain URL that uses TLS, or leads to this machine, or HTTP is allowed.
+/// Checks that `value`, from the variable `name`, is an HTTP or HTTPS URL without a user, query or fragment.
+/// Unencrypted HTTP is accepted only if the host is this machine or `allows_http` is set.
 fn check_endpoint(name: &str, value: &str, allows_http: bool) -> Result<()> {
     let has_extras = value.contains(['@', '?', '#']);
     let uri = if has_extras { None } else { value.parse::<Uri>().ok() };

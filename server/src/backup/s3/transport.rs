@@ -35,7 +35,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends requests over HTTP/1.1, and keeps its connections. It follows no redirect.
 ///
-/// Requests arrive here signed, so it adds only the `Host` that was signed, and a proxy's credentials.
+/// Requests are already signed when they arrive here. The transport adds only the `Host` header, spelled as it was
+/// signed, and the credentials for a proxy.
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
     tls: Arc<ClientConfig>,
@@ -74,7 +75,8 @@ impl Transport {
         Ok(Self { tls: Arc::new(tls), proxies: Arc::new(proxies), idle: Arc::default() })
     }
 
-    /// The proxy for a URL. This machine and the services that give it credentials are reached directly.
+    /// The proxy for a URL. Requests to this machine and to the cloud's metadata services (link-local addresses and
+    /// `fd00:ec2::/32`) never use a proxy.
     fn proxy(&self, uri: &Uri) -> Option<Intercept> {
         let host = uri.host()?;
         let is_metadata = match host.trim_matches(['[', ']']).parse() {
@@ -214,7 +216,7 @@ fn interpret(response: Response<Vec<u8>>, is_listing: bool, secrets: &[String]) 
         return Err(Transient::Unanswered(format!("status {status} without a code of S3, as from a proxy")));
     }
 
-    // object_store would drop the body of a redirect.
+    // object_store would discard the explanation in a redirect's body, so report the redirect as a bad request.
     if status.is_redirection() {
         text = format!("a redirect with status {}, which is not followed: {text}", status.as_u16());
         head.status = StatusCode::BAD_REQUEST;
@@ -294,7 +296,8 @@ fn secrets(request: &HttpRequest) -> Vec<String> {
     let encryption_key = header("x-amz-server-side-encryption-customer-key");
     let key_id = authorization.and_then(|text| value_after(text, "Credential=", '/'));
 
-    // The key's id is a part of the authorization, so it must be hidden after that.
+    // Secrets are redacted in this order. The key id comes last: it is part of the authorization header, which would no
+    // longer match once the id was redacted.
     let secrets = [authorization, identity_token, session_token, encryption_key, key_id];
     secrets.into_iter().flatten().map(str::to_owned).collect()
 }

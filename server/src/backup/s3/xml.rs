@@ -13,8 +13,8 @@ pub(super) fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     Some(text)
 }
 
-/// Fails unless a page is a listing, and either the last page or one that leads to the next. object_store would take
-/// any other document for an empty listing, and a page without a token for the last.
+/// Checks that a response is a listing, and that it has a continuation token if it is truncated. object_store would
+/// mistake any other document for an empty listing, and a truncated page without a token for the last page.
 pub(super) fn check_listing(page: &str) -> Result<(), &'static str> {
     let is_truncated = element(page, "IsTruncated").map(|value| value.trim().eq_ignore_ascii_case("true"));
     if is_truncated.is_none() && !page.contains("<ListBucketResult") {
@@ -28,7 +28,8 @@ pub(super) fn check_listing(page: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// A listing without the names that object_store fails on, such as `a//b`. Mechi gives no such name.
+/// Removes the *foreign* names from a listing: names such as `a//b`, which object_store cannot parse and Mechi never
+/// creates.
 pub(super) fn without_foreign_names(listing: &str) -> String {
     let object_path: fn(&str) -> Option<&str> = |item| element(item, "Key");
     let folder_path: fn(&str) -> Option<&str> = |item| element(item, "Prefix")?.strip_suffix('/');
@@ -62,8 +63,8 @@ fn is_foreign(path: &str) -> bool {
     matches!(name, "" | "." | "..") || name.contains(|letter: char| letter == '&' || letter.is_control())
 }
 
-/// The server's explanation of an error, in one line and without `secrets`. The rest of the response may repeat the
-/// request with its credentials.
+/// Extracts the server's explanation of an error as one line, with `secrets` redacted. The rest of the response is left
+/// out, because it may repeat the request with its credentials.
 pub(super) fn explanation(response: &str, secrets: &[String]) -> String {
     let parts: Vec<_> = ["Code", "Message", "Details"].iter().filter_map(|name| element(response, name)).collect();
     let mut text = parts.join(": ");

@@ -54,12 +54,12 @@ impl Leadership<'_> {
         Ok(backups.iter().map(|backup| backup.newest.index).max())
     }
 
-    /// Opens the newest complete backup, if it has no flaw, is of this member's history, and the tap has all that it
-    /// lacks.
+    /// Continues the newest complete backup. This requires that it has no flaw, that it belongs to this member's
+    /// history, and that all entries after its end are still in the tap, the buffer of recently applied entries.
     fn resume(&self) -> Result<Option<String>> {
         let Some(backup) = self.newest_complete()? else { return Ok(None) };
 
-        // The tap can judge the backup's end only when this member has applied all that is committed.
+        // Apply all committed entries first. Otherwise a backup that is merely ahead of this member would look forked.
         self.shared.catch_up()?;
         let tap = &self.shared.source.tap;
         if backup.flaw.is_some() || tap.contradicts(backup.end) || !tap.has_all_after(backup.end.index) {
@@ -89,7 +89,7 @@ impl Leadership<'_> {
         self.close_unproven();
         let folder = self.cluster.next_folder(&self.target, self.shared.source.member)?;
 
-        // A backup that cannot be listed keeps the new one from being proven, but not from being written.
+        // Write the new backup even if the existing ones cannot be listed. It just cannot be proven until they can.
         let is_listed = self.refresh(None).is_ok();
         let time_ms = now_ms();
         self.shared.catch_up()?;
@@ -97,7 +97,8 @@ impl Leadership<'_> {
             self.mark_forks(&folder)?;
         }
 
-        // The changes begin before the snapshot, which may take longer than the tap reaches back.
+        // Start shipping changes before taking the snapshot. The full copy may take so long that the tap would drop
+        // entries that the backup needs.
         let before_snapshot = Point { time_ms, ..self.shared.source.tap.newest() };
         self.shared.shipper.open(&folder, before_snapshot);
 
@@ -131,7 +132,8 @@ impl Leadership<'_> {
             source.metrics.mechi.backup_copied_ratio.set(position as f64 / chunk_count as f64);
         }
 
-        // The older backup must reach this one's beginning, since no later leader continues it.
+        // Bring the previous backup up to the start of the new one now, to leave no gap between them. Once the new
+        // manifest exists, no later leader will continue the previous backup.
         self.flush_changes(folder)?;
 
         let revision = manifest.meta.revision;

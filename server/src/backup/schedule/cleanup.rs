@@ -1,7 +1,8 @@
-//! Removes the backups that are expired or unfinished, and writes the pending marks.
+//! Removes expired and unfinished backups, and writes the pending marks (empty objects that record the leader's
+//! findings about a backup).
 //!
-//! A full target takes the marks only after the removals, so these come first. A target that forbids removals must get
-//! the marks too, so they are written even if a removal has failed.
+//! The removals come first, because a full target has no room for the marks before them. The marks are written even if
+//! a removal fails, because a target may forbid removals altogether.
 
 use super::Leadership;
 use crate::backup::chain::Backup;
@@ -52,7 +53,8 @@ impl Leadership<'_> {
         self.refresh(None)
     }
 
-    /// Removes the parts of full copies that were given up, even the newest: they may be all that fills the target.
+    /// Removes the remains of abandoned full copies. This includes the newest backup, since such remains alone may have
+    /// filled the target.
     fn remove_unfinished(&self) -> Result<()> {
         let is_abandoned = |backup: &&Backup| !self.shared.shipper.is_open(&backup.folder);
         let abandoned = Vec::from_iter(retention::unfinished(&self.survey.backups).filter(is_abandoned));
@@ -60,7 +62,8 @@ impl Leadership<'_> {
             return Ok(());
         }
 
-        // A majority confirms that no successor had begun one of them when they were listed.
+        // An unfinished backup could be the work in progress of a newer leader. Catching up through a majority reveals
+        // such a leader, and `remove` then refuses.
         self.shared.catch_up()?;
         self.remove(&abandoned)
     }

@@ -1,4 +1,5 @@
-//! The work after each proof: combining small objects, rereading older backups, and retrying those that are marked.
+//! The work after each proof: combining small objects, rereading older backups, and proving backups again that are
+//! marked as damaged. A proof and this work make up one *round*.
 //!
 //! None of it is needed for the current backup to restore. So its failures are reported, and leave the proof valid.
 
@@ -9,10 +10,10 @@ use crate::backup::layout::fork_mark;
 use crate::backup::recheck::find_other_history;
 use anyhow::Result;
 
-/// The cleanup runs at least once in so many rounds.
+/// The maximum number of rounds between two cleanups.
 const CLEANUP_ROUNDS: u64 = 60;
 
-/// One older backup is read again in so many rounds.
+/// The rereading of one older backup is spread over this many rounds.
 const OLDER_RECHECK_ROUNDS: u64 = 3 * RECHECK_ROUNDS;
 
 impl Leadership<'_> {
@@ -24,7 +25,7 @@ impl Leadership<'_> {
 
         match combined {
             Ok(bytes) => self.shared.source.metrics.mechi.backup_written_bytes_total.inc_by(bytes),
-            // The next proof reads everything, and so finds the damage.
+            // Discard the proof's progress, so that the next proof rereads the whole backup and finds the damage.
             Err(error) if error.is::<Damage>() => current.proof = None,
             Err(error) => self.report_if_leading(&error, "small objects of the backup cannot be combined now"),
         }
@@ -47,12 +48,13 @@ impl Leadership<'_> {
         }
     }
 
-    /// Rereads the next objects of the older backups. When it begins one of them, it also checks that for two writers.
+    /// Rereads the next objects of the older backups. On moving to another backup, also checks whether two copies of
+    /// the cluster have written to it.
     fn recheck_older(&mut self, current: &mut Current) -> Result<()> {
         let is_older = |backup: &&Backup| backup.is_restorable && backup.folder != current.folder;
         let older: Vec<&Backup> = self.survey.backups.iter().filter(is_older).collect();
 
-        // The callback borrows `self`, so the position is taken out meanwhile.
+        // The callback borrows `self`, so move `older_recheck` out of `self` during the call.
         let mut recheck = std::mem::take(&mut self.older_recheck);
         let read = recheck.run(&self.target, &older, OLDER_RECHECK_ROUNDS, &|| self.ensure_still_open(&current.folder));
         let begun = recheck.take_begun().and_then(|folder| self.survey.get(&folder).cloned());
@@ -91,7 +93,7 @@ impl Leadership<'_> {
     fn retry_marked(&mut self, current: &mut Current) -> Result<()> {
         let Some(retrial) = self.retrials.next(&self.target, &self.survey.backups)? else { return Ok(()) };
 
-        // The member has memory for one replay only.
+        // The member has memory for only one replay, so drop the replay of the current backup.
         current.proof = None;
         let budget = self.proof_budget(&retrial.marked);
         retrial.prove_and_unmark(&self.target, &budget, &|| self.ensure_still_open(&current.folder))?;

@@ -3,13 +3,15 @@
 //! It works in rounds. Each round has three steps:
 //!
 //! 1. If there is no current backup, or if that has ended or grown too large, it continues the newest backup on the
-//!    target or begins a new one (`begin`). The shipper then appends the changes.
+//!    target or begins a new one (`begin`). Another thread, the *shipper*, then appends new entries to the backup for
+//!    as long as the backup is *open*.
 //! 2. It proves what is new in the current backup.
 //! 3. It looks after the target: it combines small objects and rereads older backups (`maintain`), and removes those
 //!    that have expired (`cleanup`).
 //!
-//! All that it knows lives in a `Leadership`, which ends with the term. The next leader starts from what the target
-//! has.
+//! The thread records damage and forks of the cluster's history in *marks*, which are empty objects in a backup's
+//! folder. The rest of its state lives in a `Leadership`, and is dropped when the term ends. The next leader starts
+//! from the content of the target.
 //!
 //! Invariant: the last proven backup keeps getting changes until a newer one is proven. So a new backup that turns out
 //! to be damaged leaves no gap.
@@ -33,7 +35,7 @@ use anyhow::{Result, ensure};
 use mechi_core::types::Index;
 use std::time::{Duration, Instant};
 
-/// The current backup is read again in so many rounds.
+/// The rereading of the current backup's proven objects is spread over this many rounds.
 const RECHECK_ROUNDS: u64 = 60;
 
 /// Runs until the member stops.
@@ -41,7 +43,7 @@ pub(super) fn run(shared: &Shared) {
     let config = &shared.source.setup.config;
     let target = shared.source.setup.target.paced(config.bytes_per_second);
 
-    // An operator learns of a wrong target before this member leads.
+    // Test the target now, so that the operator sees a misconfiguration before this member becomes the leader.
     if let Err(error) = catch_panic(|| target.list("")) {
         shared.report(&error, "the target of backups cannot be read");
     }
@@ -51,13 +53,14 @@ pub(super) fn run(shared: &Shared) {
         let Some(cluster) = own_cluster(shared) else { continue };
         Leadership::new(shared, target.clone(), term, cluster).run();
 
-        // The next leader reports these.
+        // Reset the gauges that only the leader keeps up to date.
         shared.source.metrics.mechi.backup_gap_revisions.set(0);
         shared.source.metrics.mechi.backup_forked.set(0);
     }
 }
 
-/// The folder of this member's cluster; `None` until a member has published its URLs, which completes its identity.
+/// Identifies the cluster's folder on the target. Returns `None` until some member has published its client URLs,
+/// because the cluster's identity is incomplete before then.
 fn own_cluster(shared: &Shared) -> Option<Cluster> {
     let state = shared.source.state.upgrade()?;
     let state = state.read();
@@ -75,22 +78,24 @@ struct Leadership<'a> {
     target: Target,
     term: u64,
     cluster: Cluster,
+    /// The latest listing of the backups, and the marks that are not yet written.
     survey: Survey,
 
-    /// Whether it has tried to continue the newest backup. It does so only at the beginning of the term.
+    /// Whether this leader has tried to continue the newest backup, which it does only at the start of its term.
     has_tried_resume: bool,
     current: Option<Current>,
-    /// The folder of the last backup that it has proven.
+    /// The folder of the last backup that this leader has proven.
     last_proven: Option<String>,
     /// The number of backups in a row that were damaged.
     damaged_in_a_row: u32,
     /// The damage that was seen once in the current backup.
     suspicions: Suspicions,
 
-    /// The position in the other backups, which are older unless a copy of the cluster has written them.
+    /// How far the rereading of all backups other than the current one has come.
     older_recheck: Recheck,
-    /// The damage that was seen once in those.
+    /// The damage that was seen once in those other backups.
     older_suspicions: Suspicions,
+    /// The attempts to prove backups again that are marked as damaged.
     retrials: Retrials,
 }
 
@@ -102,9 +107,9 @@ struct Current {
     proof: Option<Proof>,
     /// The number of rounds in which it was proven.
     proven_rounds: u64,
-    /// Whether the cleanup has run since this backup began, and since the marks of an older one last changed.
+    /// Whether the cleanup has run for this backup. Reset when an older backup's marks change, so that it runs again.
     is_cleaned_up: bool,
-    /// Whether the next backup is due. Until that has its full copy, this one is proven as before.
+    /// Whether a new backup is due. Proofs of this backup continue until the new full copy is complete.
     is_outgrown: bool,
     recheck: Recheck,
     combiner: Combiner,
@@ -155,7 +160,8 @@ impl<'a> Leadership<'a> {
         if error.is::<Damage>() {
             if !self.suspicions.confirms(error, round) {
                 self.shared.report(error, "the backup seems to be damaged, and will be read again");
-                // A replay is of no use after an error, and a new proof reads everything.
+                // The replayed state is unusable after an error. Drop it, so that the next round rereads the whole
+                // backup.
                 if let Some(current) = &mut self.current {
                     current.proof = None;
                 }
@@ -172,15 +178,15 @@ impl<'a> Leadership<'a> {
 
         self.shared.report(error, "a backup cannot be made or proven now");
         *failures_in_a_row += 1;
-        // A full target takes the next backup only after this.
+        // The target may be full. Clean up now, so that the next attempt has room.
         self.clean_up_after_failure();
 
         let pause = backoff(interval, *failures_in_a_row).min(RETRY_PAUSE_MAX);
         if self.current.is_some() { pause.min(round) } else { pause }
     }
 
-    /// Sleeps for `pause`, unless the term ends, the shipper closes the current backup, or a downgrade proceeds beyond
-    /// `downgraded_at`.
+    /// Sleeps for `pause`. Wakes early if the term ends, if the shipper closes the current backup, or if a downgrade
+    /// has raised [`Self::downgraded_at`] above the given value.
     fn wait(&self, pause: Duration, downgraded_at: Index) {
         let began = Instant::now();
         while began.elapsed() < pause {
@@ -249,6 +255,7 @@ impl<'a> Leadership<'a> {
             tracing::info!(backup = folder, revision = point.revision, "the backup is proven");
             self.last_proven = Some(folder.clone());
         } else {
+            // Reset the backoff only from the second proof on: a target may damage every backup soon after its first.
             self.damaged_in_a_row = 0;
         }
         current.proven_rounds += 1;
@@ -256,6 +263,7 @@ impl<'a> Leadership<'a> {
         self.record_proof(&backup, point)?;
 
         self.maintain(current, &backup);
+        // Let the member know which entries a restore no longer has to replay, because the full copy includes them.
         self.shared.source.tap.set_copied(backup.start.unwrap_or_default().index);
         current.is_outgrown = self.is_outgrown(&backup);
         Ok(())
@@ -270,7 +278,7 @@ impl<'a> Leadership<'a> {
         }
         let had_dropped_replay = current.proof.as_ref().is_some_and(|proof| proof.replay.is_err());
 
-        // A new proof reads everything. One that goes on rereads a share of the earlier objects.
+        // A new proof reads every object. A continued proof reads only new objects, so reread some earlier ones too.
         if current.proof.is_none() {
             current.proof = Some(Proof::begin(&self.target, backup, &self.proof_budget(backup), &after_read)?);
         } else {
@@ -293,7 +301,7 @@ impl<'a> Leadership<'a> {
     fn proof_budget(&self, backup: &Backup) -> Budget {
         Budget {
             folder: self.shared.scratch_folder(),
-            // The member needs as much for its next snapshot.
+            // Leave room for the member's next snapshot, which is about as large as the full copy.
             spare_bytes: backup.full_bytes,
             memory_bytes: self.shared.source.setup.memory_limit / PROOF_MEMORY_DIVISOR,
         }
@@ -308,7 +316,7 @@ impl<'a> Leadership<'a> {
 
         let earlier: Vec<_> = backup.proofs.iter().map(|proof| proof.path(&backup.folder)).collect();
         if let Err(error) = self.target.remove(&earlier) {
-            // A target may forbid removals.
+            // This is not a failure, since a target may forbid removals.
             tracing::debug!(error = format!("{error:#}"), "earlier proofs stay on the target");
         }
         Ok(())
@@ -320,7 +328,8 @@ impl<'a> Leadership<'a> {
         let age = Duration::from_millis((now_ms() - start.time_ms).unsigned_abs());
 
         let is_old = age.as_millis() >= self.shared.source.setup.config.full_interval.as_millis();
-        // The older version would continue this backup, fail to prove it, and mark it as damaged.
+        // After a downgrade, the older version of Mechi could not replay the entries from before it. It would continue
+        // this backup, fail to prove it, and mark it as damaged.
         let predates_downgrade = start.index < self.downgraded_at();
         let has_many_objects = backup.changes.len() + backup.redundant.len() >= CHANGES_OBJECTS_MAX;
         let has_large_changes = backup.changes_bytes > backup.full_bytes.max(CHANGES_TOTAL_BYTES_MIN);
@@ -328,10 +337,10 @@ impl<'a> Leadership<'a> {
         is_old || predates_downgrade || has_many_objects || has_large_changes
     }
 
-    /// Marks the object that a [`Damage`] names, and returns whether the damage counts.
+    /// Marks the object that a [`Damage`] names. Returns `false` if the damage should be disregarded.
     ///
-    /// It does not count if a restore no longer needs that object, as after a deposed leader has combined it with
-    /// others, or if the backup cannot be listed.
+    /// Damage is disregarded if the backup cannot be listed, or if a restore no longer needs the object, for example
+    /// because a deposed leader has combined it with others.
     fn mark_damage(&mut self, error: &anyhow::Error) -> bool {
         let Some(DamageLocation { folder, object }) = error.downcast_ref() else { return true };
         let Ok(backup) = Backup::list(&self.target, folder) else { return false };
@@ -356,8 +365,9 @@ impl<'a> Leadership<'a> {
         self.survey.mark(&folder, Object::Damaged.name());
     }
 
-    /// Writes no more changes to a backup. Only the last proven one stays open, if that is another.
+    /// Stops appending changes to `folder`, and to every other backup except the last proven one.
     fn close(&mut self, folder: &str) {
+        // `close_unproven` spares the last proven backup, so `folder` must lose that status first.
         if self.last_proven.as_deref() == Some(folder) {
             self.last_proven = None;
         }
@@ -390,7 +400,8 @@ impl<'a> Leadership<'a> {
         Ok(())
     }
 
-    /// Marks the backups of other histories in `folder`, and returns whether there are new ones.
+    /// Writes a mark into `folder` for each backup that belongs to a different history. Returns whether it found any
+    /// new such backup.
     fn mark_forks(&mut self, folder: &str) -> Result<bool> {
         let others = self.survey.mark_forks(&self.shared.source.tap, folder);
         if others.is_empty() {
@@ -441,7 +452,7 @@ impl<'a> Leadership<'a> {
     }
 }
 
-/// The pause after so many failures in a row. It doubles with each.
+/// The pause after this many consecutive failures. It starts at `interval`, and doubles with each further failure.
 fn backoff(interval: Duration, failures: u32) -> Duration {
     interval.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)))
 }
