@@ -1,8 +1,10 @@
 //! The disk space that a takeover may use, and what it leaves free for the member and for etcd.
 //!
-//! The takeover's files have a budget that follows from the data. A start is refused unless the disk has that budget,
-//! and beside it what the new member needs to accept writes. A preparation is optional, and etcd goes on using its
-//! disk. So it is only made if room for etcd's growth is left too, and that is checked again before each write.
+//! The takeover's files get a budget that depends on the size of the data. The *switch* from etcd to Mechi is refused
+//! unless the disk has room for that budget, plus the space that the new member needs to accept writes.
+//!
+//! A *preparation* converts the data ahead of the switch, while etcd may still be using the disk. It is optional, so it
+//! is made only if it also leaves room for etcd to grow. This is checked again before each write.
 
 use super::directory::{Directory, STATES};
 use super::limits::{ETCD_GROWTH_BYTES, ETCD_SEGMENTS, FIXED_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, SPACE_FACTOR};
@@ -60,7 +62,7 @@ impl Budget {
     /// The disk lacks that space. The message has the needed and the free bytes.
     pub(super) fn beside_etcd(&self) -> Result<Self> {
         let wal_growth = if has_own_wal_disk(&self.directory)? { 0 } else { ETCD_SEGMENTS * wal::SEGMENT_BYTES };
-        // A defragmentation copies all data.
+        // etcd may be defragmented, which temporarily needs room for a second copy of its data.
         let database_growth = self.data.bytes.max(ETCD_GROWTH_BYTES);
         let reserve = self.reserve.max(wal_growth) + database_growth;
 
@@ -69,15 +71,18 @@ impl Budget {
         Ok(budget)
     }
 
-    /// Whether the preparation may get the records that it is `lacking`. If not, a new one without its garbage fits.
+    /// Whether there is room to add the `lacking` records to the preparation. If not, the caller starts a new
+    /// preparation, which is smaller because it omits the records that etcd has compacted since.
     pub(super) fn allows_extension(&self, lacking: Tally) -> Result<bool> {
         let growth = file_bytes(lacking);
-        // During the switch, only the free space counts, because a new preparation would prolong the pause.
+        // During the switch, ignore the budget and check only the free space: starting over would pause writes for
+        // longer.
         let is_within = !self.is_beside_etcd || self.used() + growth <= self.bytes();
         Ok(is_within && self.free()? >= growth + self.reserve)
     }
 
-    /// Checks that these records can be written without taking etcd's space, which other programs may have reduced.
+    /// Checks that writing these records leaves etcd's reserve free. Other programs may have used space since the last
+    /// check.
     pub(super) fn check_write(&self, records: Tally) -> Result<()> {
         ensure!(
             !self.is_beside_etcd || self.free()? >= file_bytes(records) + self.reserve,
@@ -120,8 +125,8 @@ impl Budget {
     }
 }
 
-/// The free bytes with which a member that has `live` bytes of data starts and accepts writes, on a disk of `total`
-/// bytes: for its ballast, its WAL, and its next snapshot.
+/// How much free space a member needs for its ballast, its WAL and its next snapshot, if it has `live` bytes of data on
+/// a disk of `total` bytes.
 fn member_needs(total: u64, live: u64) -> u64 {
     // A file system without a size reports 0.
     let total = Some(total).filter(|total| *total > 0);

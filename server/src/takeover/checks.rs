@@ -1,7 +1,7 @@
-//! The refusals of a takeover.
+//! The checks that can refuse a takeover.
 //!
-//! A start, `mechi prepare` and `mechi config` all call these functions, so what the last two predict is what a start
-//! does.
+//! A starting member, `mechi prepare` and `mechi config` all call these functions, so the two commands correctly
+//! predict whether a start would be refused.
 
 use super::budget::Budget;
 use super::decide::{Log, Stage, Standing};
@@ -20,8 +20,8 @@ use mechi_etcd::directory::DATABASE;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 
-/// Checks the flags against the data directory without reading data, so etcd may run. Returns the warnings; `None` if
-/// the directory is not etcd's.
+/// Checks the flags against the data directory. It reads no data, so it is safe while etcd runs. Returns the warnings,
+/// or `None` if the directory is not etcd's.
 ///
 /// # Errors
 ///
@@ -59,7 +59,7 @@ pub fn check(config: &Config) -> Result<Option<Vec<String>>> {
     Ok(Some(warnings))
 }
 
-/// The refusal of a fenced directory into which etcd's files were moved back.
+/// The error message for a directory into which etcd's files were moved back after the takeover had moved them aside.
 pub(super) fn put_back(config: &Config) -> String {
     let shown = config.data_dir.display();
     format!(
@@ -74,7 +74,7 @@ pub(super) fn check_other_start(config: &Config, directory: &Directory) -> Resul
     folder::refuse_foreign(&directory.disk)
 }
 
-/// Refuses to begin an empty cluster where the files show that the operator means existing data.
+/// Refuses to start an empty cluster if the files suggest that the operator meant to start on existing data.
 fn refuse_empty_start(config: &Config, directory: &Directory) -> Result<()> {
     let shown = config.data_dir.display();
     // Opening the member reports what is wrong with a directory that is not blank.
@@ -106,7 +106,7 @@ pub(super) fn check_flags(config: &Config, directory: &Directory) -> Result<()> 
     directory.check()
 }
 
-/// Checks that this machine has the addresses of the listeners. Their ports may be etcd's.
+/// Checks that the listen addresses belong to this machine. It binds port 0, since etcd may still hold the real ports.
 fn check_addresses(config: &Config) -> Result<()> {
     let Config { listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls, .. } = config;
     let listened = [listen_client_urls, listen_client_http_urls, listen_metrics_urls, listen_peer_urls];
@@ -118,7 +118,8 @@ fn check_addresses(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Refuses now what the member would refuse once etcd can no longer return. Returns the budget of the switch.
+/// Runs the new member's startup checks early, while going back to etcd is still possible. Returns the disk budget for
+/// the switch to Mechi.
 pub(super) fn check_member(config: &Config, directory: &Directory, stopped: &Stopped) -> Result<Budget> {
     let own = first_standing(stopped);
     let meta = &stopped.meta;
@@ -148,7 +149,8 @@ pub(super) fn check_member(config: &Config, directory: &Directory, stopped: &Sto
     Budget::of_switch(directory, stopped.tally)
 }
 
-/// Checks that the member with this `standing` can follow the `chosen` log without losing data unnoticed.
+/// Checks that a member can adopt the `chosen` log without silently losing data. `standing` is the member's published
+/// summary of its own log and progress.
 pub(super) fn check_decision(standing: &Standing, chosen: &Log) -> Result<()> {
     let own = &standing.log;
     ensure!(
@@ -170,7 +172,9 @@ pub(super) fn check_decision(standing: &Standing, chosen: &Log) -> Result<()> {
 
     let revision = own.revision();
     let chosen_revision = chosen.revision();
-    // The others may need a fenced member, and the data of an unfit one proves nothing.
+    // Two kinds of members follow even if their own revision is higher. A fenced member has already locked etcd out,
+    // and the others may need it for their quorum. An unfit member's log is not trusted, so its revision proves
+    // nothing.
     let must_follow = matches!(standing.stage, Stage::Unfit | Stage::Fenced);
     ensure!(
         revision <= chosen_revision || must_follow,

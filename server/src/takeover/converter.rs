@@ -1,10 +1,12 @@
-//! Makes the states of a takeover from the preparation.
+//! Converts etcd's data into a *state*, the snapshot from which a Mechi member can start. It builds on the
+//! *preparation*: the records that were converted in advance.
 //!
 //! Every conversion takes one path: it checks that the preparation *fits*, which means that its records are the
 //! beginning of the wanted state, and then writes only the later records. A preparation that is damaged, does not fit
 //! or takes too much space is *set aside*: it is deleted, and a new one is made if the conversion needs it.
 //!
-//! Every call blocks.
+//! Every call blocks. Some calls are allowed only before the *fence*, the step that locks etcd out of the directory,
+//! because from then on the other members rely on this member's states.
 
 use super::budget::Budget;
 use super::directory::{Directory, EVIDENCE, STATES, state_file};
@@ -35,7 +37,7 @@ pub(super) struct Converter {
 #[derive(Clone, Copy)]
 pub(super) struct Work<'a> {
     pub(super) budget: &'a Budget,
-    /// Gets the number of converted records, and that of all records to convert.
+    /// Called with the number of records converted so far, and the total.
     pub(super) progress: &'a dyn Fn(u64, u64),
 }
 
@@ -76,8 +78,8 @@ impl Converter {
         Prepared::discard(&self.directory.disk)
     }
 
-    /// Runs a conversion, and removes the preparation and all states if it fails: half of them would only take space.
-    /// A cancelled one leaves the earlier preparation usable.
+    /// Runs a conversion. If it fails, removes the preparation and all states, since incomplete files would only waste
+    /// space. If it was cancelled, keeps them, since the earlier preparation is still usable.
     pub(super) fn undo_on_error(&self, conversion: impl FnOnce() -> Result<()>) -> Result<()> {
         let Err(why) = conversion() else { return Ok(()) };
         if !self.is_cancelled.load(Relaxed) {
@@ -86,7 +88,7 @@ impl Converter {
         Err(why)
     }
 
-    /// Anchors a preparation whose records up to revision `through` are known to be those of etcd's database.
+    /// Records the preparation's anchor. The caller must know that its records up to revision `through` equal etcd's.
     pub(super) fn anchor(&self, stopped: &Stopped, through: i64) -> Result<()> {
         let Some(entry) = stopped.anchor(through) else { return Ok(()) };
         prepared::set_anchor(&self.directory.disk, stopped.member, entry)
@@ -224,7 +226,8 @@ impl Converter {
         Prepared::discard(&self.directory.disk)
     }
 
-    /// A function that passes a member's records after some revision to a sink, while the budget lasts.
+    /// Returns a function that passes the member's records after a given revision to a sink. The function fails if the
+    /// disk budget runs out or the conversion is cancelled.
     fn source(&self, stopped: &Stopped, work: Work<'_>) -> impl FnOnce(Revision, Sink<'_>) -> Result<()> {
         move |after, sink: Sink<'_>| {
             let all = wanted(stopped).after(after).len();

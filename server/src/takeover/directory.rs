@@ -1,7 +1,9 @@
-//! The files of a takeover: the fence with its record, etcd's files moved aside, and the converted states.
+//! The files of a takeover: the fence, etcd's files that are moved aside, and the *states* (snapshots that were
+//! converted from etcd's data).
 //!
-//! The *fence* is a file whose name keeps etcd from starting. Its content, the [`Record`], is the member's standing.
-//! The directory goes through these stages:
+//! The *fence* is a file whose mere presence keeps etcd from starting. It contains a [`Record`] with the member's
+//! *standing*: the summary of its log and its votes that it publishes to the others. The directory goes through these
+//! stages:
 //!
 //! | stage | the record | `member/` |
 //! | --- | --- | --- |
@@ -38,10 +40,12 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The folder for etcd's files, in the data directory and in that of `--wal-dir`.
+/// The name of the folder to which etcd's files are moved. There is one in the data directory, and one in a separate
+/// `--wal-dir`.
 pub(super) const KEPT: &str = "etcd-backup";
 
-/// The folder of the converted states: chunks of snapshots, the preparation, and two files for each state.
+/// The folder of the states. It contains their chunks, a manifest and a list of records for each state, and the
+/// *preparation*: the records that were converted in advance.
 pub(super) const STATES: &str = "unfinished-takeover";
 
 /// The file in [`STATES`] that says which members had equal keys under etcd.
@@ -62,7 +66,7 @@ pub(super) fn fence_file() -> &'static str {
 pub(super) struct Record {
     /// `None` while etcd's files are being moved.
     pub(super) standing: Option<Standing>,
-    /// Whether the member's own files were complete once.
+    /// Whether the installation of Mechi's own files has finished. They may have been removed since.
     pub(super) is_installed: bool,
 }
 
@@ -95,7 +99,7 @@ pub(super) fn state_file(state: u64) -> String {
     format!("{state:016x}.state")
 }
 
-/// The name of the list of a state's records, without the garbage in its chunks.
+/// The name of the file that lists a state's records. The chunks may also contain compacted records, which it omits.
 pub(super) fn retained_file(state: u64) -> String {
     format!("{state:016x}.records")
 }
@@ -124,7 +128,7 @@ impl Directory {
         Ok(self.has(DATABASE)? && !folder::is_own(&self.disk)?)
     }
 
-    /// The folder of `--wal-dir`, unless that is the usual one, which moves with `member/`.
+    /// The folder of `--wal-dir`; `None` if the WAL is in its default place, where it moves together with `member/`.
     fn separate_wal(&self) -> Option<PathBuf> {
         let folder = self.disk.resolve(WAL_DIR);
         if wal_pair::place(&folder) == wal_pair::place(&self.path(WAL)) { None } else { Some(folder) }
@@ -146,7 +150,7 @@ impl Directory {
         [self.disk.root().to_owned()].into_iter().chain(self.separate_wal())
     }
 
-    /// Keeps a second takeover out, without making a file.
+    /// Locks the data directory against a second takeover. It locks the folder itself, so it creates no file.
     pub(super) fn lock(&self) -> Result<File> {
         let shown = self.disk.root().display();
         let folder = File::open(self.disk.root()).with_context(|| format!("open data directory {shown}"))?;
@@ -171,7 +175,7 @@ impl Directory {
         self.check_movable()?;
         self.check_writable()?;
 
-        // The record of an earlier takeover is overwritten.
+        // The fence may overwrite the record of an earlier takeover, but nothing else that has its name.
         let fence = self.path(fence_file());
         let is_free = !is_there(&fence)? || self.record()?.is_some();
         ensure!(is_free, "a takeover needs the name {}: move that away", fence.display());
@@ -187,7 +191,7 @@ impl Directory {
             member.display()
         );
 
-        // After the next boot, a mount within `member/` would hide the member's own files.
+        // A mount inside `member/` would return at the next reboot, and hide the files that Mechi has put there.
         let inside = fs::read_dir(&member)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
         for path in inside.into_iter().chain([self.path(DATABASE)]) {
             ensure!(
@@ -216,7 +220,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Reads the fence, unless `member/` has been replaced by a restore of etcd since that takeover ended.
+    /// Reads the fence's record. Returns `None` if the record is obsolete, because its takeover has finished and
+    /// `member/` has since been replaced with a restored etcd snapshot.
     pub(super) fn current_record(&self) -> Result<Option<Record>> {
         let Some(record) = self.record()? else { return Ok(None) };
         let is_replaced = record.is_installed && self.is_etcds()? && self.is_restored_after(&record);
@@ -235,7 +240,7 @@ impl Directory {
         found.is_restored && !is_taken_over
     }
 
-    /// Renames a file or folder to its name with the first free number; returns the new path.
+    /// Renames a file or folder to `NAME.1`, `NAME.2` or the next unused number, and returns the new path.
     fn set_aside(&self, path: &Path) -> Result<PathBuf> {
         let mut number = 1;
         while is_there(&path.with_extension(number.to_string()))? {
@@ -288,7 +293,8 @@ impl Directory {
 
         self.store(&Record::default())?;
 
-        // An etcd that already waits for the lock of its database is past the fence, and must find no WAL.
+        // An etcd that is already waiting for its database lock has passed its check for the fence file. Move the WAL
+        // away, so that such an etcd cannot continue the log.
         if let Some(wal) = self.separate_wal() {
             folder::ensure(&self.disk, &wal.join(KEPT), "the folder")?;
             self.move_wal(&wal, &wal.join(KEPT))?;
@@ -300,7 +306,8 @@ impl Directory {
         self.store(&Record::unfinished(standing))
     }
 
-    /// Undoes an interrupted [`Self::fence`]. No other member has heard of it.
+    /// Undoes an interrupted [`Self::fence`]. This is safe, because a member publishes its fence only once it is
+    /// complete.
     pub(super) fn unfence(&self) -> Result<()> {
         if self.has(&join(KEPT, MEMBER))? {
             self.move_names(&self.path(KEPT), self.disk.root(), [MEMBER.to_owned()])?;
@@ -311,7 +318,7 @@ impl Directory {
             remove_empty_folder(&wal.join(KEPT))?;
         }
 
-        // Without its files, etcd or this program would begin an empty member.
+        // Keep the fence unless etcd's files are back. Without them, etcd or Mechi would start as an empty member.
         ensure!(
             self.has(DATABASE)? && folder::has_etcd_wal(&wal)?,
             "an interrupted takeover has moved etcd's files to {KEPT}, and they are not found: start with the \
@@ -379,7 +386,7 @@ impl Directory {
     ) -> Result<()> {
         self.remove_evidence()?;
 
-        // The identity is the last of the member's files, so with it the others are complete.
+        // The identity file is written last, so if it exists, all other files are complete.
         if !self.has(identity::PATH)? {
             self.make_member_folders()?;
             let base = if standing.holds(log.state) {
@@ -395,8 +402,8 @@ impl Directory {
             create::begin(&self.disk, &ids.identity, &ids.members, base, log.term)?;
         }
 
-        // etcd ignores --initial-advertise-peer-urls after its first start, so the flag may be outdated. The member
-        // records it as already advertised, so that it does not publish it as a move.
+        // etcd ignores --initial-advertise-peer-urls after its first start, so the flag may be outdated. Record its
+        // URLs as already advertised. Otherwise the member would conclude that it has moved, and publish them.
         let urls: String = config.advertise_peer_urls.iter().map(|url| format!("{url}\n")).collect();
         disk::write_atomic(&self.disk, ADVERTISED, urls.as_bytes())?;
 
@@ -466,7 +473,7 @@ fn remove_empty_folder(folder: &Path) -> Result<()> {
     }
 }
 
-/// Whether a path is a symbolic link or a mount point, also one of the same file system.
+/// Whether a path is a symbolic link or a mount point, including a bind mount within one file system.
 fn is_elsewhere(path: &Path) -> Result<bool> {
     let metadata = fs::symlink_metadata(path)?;
     let parent = fs::metadata(path.parent().unwrap_or(path))?;
@@ -475,7 +482,7 @@ fn is_elsewhere(path: &Path) -> Result<bool> {
     let status = statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty());
     let is_mount_root = status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT));
 
-    // Only folders are compared: in an overlay, a file has the device of its layer.
+    // Compare devices only for folders. In an overlay file system, a file's device can differ without any mount.
     let is_on_other_device = metadata.is_dir() && metadata.dev() != parent.dev();
     Ok(metadata.is_symlink() || is_mount_root || is_on_other_device)
 }

@@ -1,8 +1,11 @@
-//! Finds out whether other members have had this one's data, and keeps what cannot be found out again.
+//! Compares this member's data with the other members', to detect whether they had diverged under etcd.
 //!
-//! Keys are compared by their history, and users and leases by the manifests of the states. Both are on the disks. But
-//! once etcd has compacted the history, only the hashes of the running etcds show that their keys were equal, and those
-//! are gone as soon as a majority is replaced. So that result is on the disk too, and a member may restart at any time.
+//! Keys are compared through their revision history. Users, roles, leases and alarms (the *items*) are compared through
+//! the manifests of the converted snapshots. Both comparisons can be repeated after a restart.
+//!
+//! Once etcd has compacted the history, however, only the hashes that the running etcds report can show that their keys
+//! are equal. These hashes are unavailable after the etcds have been replaced, so the result of comparing them is
+//! stored on disk.
 
 use super::decide::{Stage, Standing};
 use super::directory::{self, Directory, EVIDENCE, STATES};
@@ -33,7 +36,7 @@ fn finder(own: &Standing) -> (u64, u64, (Term, Index)) {
     (own.cluster, own.log.member, own.log.last)
 }
 
-/// The members that an earlier process has found to be equal; none if the file is missing, damaged or void.
+/// Loads the ids of the members whose key hashes were equal. The list is empty if the file is missing, damaged or void.
 pub(super) fn load(directory: &Directory, own: &Standing) -> Vec<u64> {
     let text = std::fs::read_to_string(directory.path(&join(STATES, EVIDENCE))).unwrap_or_default();
     match directory::decode::<Stored>(&text) {
@@ -42,20 +45,20 @@ pub(super) fn load(directory: &Directory, own: &Standing) -> Vec<u64> {
     }
 }
 
-/// Writes the members that `own` knows to be equal; durable when it returns.
+/// Durably stores the ids of the members whose key hashes were equal.
 pub(super) fn store(directory: &Directory, own: &Standing) -> Result<()> {
     let text = directory::encode(NOTICE, &Stored { found_by: finder(own), etcds: own.evidence.etcds.clone() })?;
     folder::ensure(&directory.disk, &directory.path(STATES), "the folder")?;
     Ok(disk::write_atomic(&directory.disk, &join(STATES, EVIDENCE), text.as_bytes())?)
 }
 
-/// Compares this member's history with the committed keys of the older logs that it has not seen yet.
+/// For each voter with an older log, checks once whether this member's history contains that voter's committed keys.
 pub(super) async fn compare_keys(own: &mut Standing, others: &[Standing], stopped: &Arc<Stopped>) -> Result<()> {
     own.evidence.compared.retain(|state, _| others.iter().any(|other| other.log.state == *state));
 
     for other in others {
         let log = &other.log;
-        let is_older_voter = other.counts() && log.last < own.log.last;
+        let is_older_voter = other.can_vote() && log.last < own.log.last;
         if !is_older_voter || own.evidence.compared.contains_key(&log.state) {
             continue;
         }
@@ -73,15 +76,15 @@ pub(super) async fn compare_keys(own: &mut Standing, others: &[Standing], stoppe
     Ok(())
 }
 
-/// The revision and the sum of a member's live keys after its committed entries, if its standing tells them.
+/// The revision and the content sum after a member's committed entries, if the member has published them.
 fn committed_keys(standing: &Standing) -> Option<(i64, u64)> {
     // Version 0.2.0 publishes only the keys after its last entry.
     let is_all_committed = standing.log.commit == standing.log.last_index();
     standing.evidence.committed.or(is_all_committed.then_some(standing.log.keys))
 }
 
-/// Compares this member's users, roles, leases and alarms with those of the logs that are no newer, once their members
-/// can send their states.
+/// Compares this member's items with those of each voter whose log is not newer. A voter is compared once it has
+/// converted its data, and so can send a manifest.
 pub(super) async fn compare_items(
     own: &mut Standing,
     heard: &Heard,
@@ -94,7 +97,7 @@ pub(super) async fn compare_items(
 
     for (url, other) in answers() {
         let is_no_newer = other.cluster == own.cluster && other.log.last <= own.log.last;
-        let can_send_state = other.counts() && other.stage >= Stage::Converted && other.decided.is_none();
+        let can_send_state = other.can_vote() && other.stage >= Stage::Converted && other.decided.is_none();
         let is_comparable = is_no_newer && can_send_state;
         if !is_comparable || own.evidence.matched.contains_key(&other.log.state) {
             continue;

@@ -1,8 +1,8 @@
-//! Copies the chosen state from a member that holds it.
+//! Copies the chosen *state*, the snapshot from which the new cluster starts, from a member that holds it.
 //!
-//! Writes are paused meanwhile, so a member fetches as little as it can. If its own preparation is the beginning of
-//! that state, it fetches only the later chunks, and writes the state from both. Otherwise it fetches all chunks. The
-//! state's manifest is written last, so a state counts as present only when it is complete.
+//! Writes are paused meanwhile, so a member fetches as little as it can. If the records that it has converted in
+//! advance (its *preparation*) are a prefix of the state, it fetches only the later chunks. Otherwise it fetches all
+//! chunks. The manifest is written last, so a state is considered present only when it is complete.
 
 use super::converter::Converter;
 use super::directory::{Directory, STATES, retained_file, state_file};
@@ -33,7 +33,8 @@ impl Fetch<'_> {
         let manifest_bytes = self.asker.file(self.url, &manifest_name).await?;
         let manifest = Manifest::decode(&manifest_bytes, &manifest_name)?;
 
-        // Version 0.2.0 has no list of records, and no garbage in its chunks.
+        // A peer of version 0.2.0 serves no list of records. Its chunks contain no compacted records, so the tally in
+        // its manifest can be used instead.
         let list_name = retained_file(state);
         let list_bytes = self.asker.file(self.url, &list_name).await.ok();
         let retained = list_bytes.as_deref().map(prepared::decode);

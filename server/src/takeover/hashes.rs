@@ -1,7 +1,7 @@
 //! Asks the members that still run etcd for their HashKV, on their peer URLs.
 //!
-//! A member that waits for long can no longer compare its own keys with theirs, since they compact. So it finds out at
-//! its start which of them agree with each other.
+//! A replaced member may wait a long time for the others, and meanwhile they compact the revisions at which it could
+//! compare its keys with theirs. So, as soon as it starts, it finds out which of them agree with each other.
 
 use super::decide::Log;
 use super::limits::{ASK_INTERVAL, HASH_ATTEMPTS_MAX, HASH_PAUSE, HASH_TIME_MAX};
@@ -18,7 +18,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use tokio::time::{sleep, timeout};
 
-/// The revision that asks etcd for the hash of its newest one.
+/// In a HashKV request, this value means the newest revision.
 pub(super) const NEWEST_REVISION: i64 = 0;
 
 /// One etcd's response to HashKV.
@@ -27,7 +27,7 @@ pub(super) struct Hash {
     /// The newest revision of that etcd.
     pub(super) newest: i64,
     pub(super) value: u64,
-    /// The compaction from which the hash counts.
+    /// The revision of the last compaction. Hashes are comparable only if it is equal.
     pub(super) compact_revision: i64,
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn agreeing(asker: &Asker, cluster: u64, log: &Log, heard: &Mut
         let etcds = running_etcds();
         let mut hashes = ask_all(asker, cluster, &etcds, NEWEST_REVISION).await;
 
-        // A member that lacks the last writes for good must not pass, so all need the highest revision.
+        // Compare at the highest revision. At a lower one, a member that has lost the latest writes would still match.
         let highest = hashes.values().map(|hash| hash.newest).max().unwrap_or(0);
         if hashes.values().any(|hash| hash.newest != highest) {
             hashes = ask_all(asker, cluster, &etcds, highest).await;

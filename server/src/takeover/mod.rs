@@ -100,7 +100,7 @@ struct Files {
 /// What a member knows while it agrees with the others on a log.
 struct Agreement {
     own: Standing,
-    /// `None` if the member has started behind its fence, and so has only its recorded standing.
+    /// `None` if the directory was already fenced at startup. The member then has only its recorded standing.
     files: Option<Files>,
     asker: Asker,
     heard: Arc<Mutex<Heard>>,
@@ -170,7 +170,7 @@ impl<'a> Takeover<'a> {
         let log = self.agree(&mut agreement, &published, &service.client_hold).await?;
         self.install(&agreement.own, &log)?;
 
-        // Freeing a large index takes a part of a second.
+        // Freeing a large index can take a noticeable fraction of a second, so do it on another thread.
         let files = agreement.files.take();
         spawn_blocking(move || drop(files));
         service.stop(tls).await;
@@ -226,7 +226,7 @@ impl<'a> Takeover<'a> {
             let step = decide::next(&agreement.own, &others);
             match &step {
                 Step::Wait => self.wait(agreement, &heard, prepares_at, client_hold).await?,
-                // Before the fence, a standing is not durable.
+                // There is nothing to record: a standing is kept only in memory until the fence.
                 Step::Confirm if self.recorded.is_none() => {}
                 Step::Convert => self.convert(agreement.unfenced_files(), agreement.own.log.state).await?,
                 Step::Accept(vote) => {
@@ -260,8 +260,9 @@ impl<'a> Takeover<'a> {
         evidence::compare_items(own, heard, asker, &files.stopped, &wal_dir).await
     }
 
-    /// Waits for a moment, and says why. A member that has no majority by `prepares_at` expects a long wait: it lets
-    /// its clients go to other members, and uses the time to prepare.
+    /// Sleeps briefly, and reports what the member is waiting for. If there is no majority by `prepares_at`, the wait
+    /// is probably long. The member then closes its clients' connections, so that they try other members, and uses the
+    /// time to prepare.
     async fn wait(
         &self,
         agreement: &mut Agreement,
@@ -270,7 +271,7 @@ impl<'a> Takeover<'a> {
         client_hold: &CancellationToken,
     ) -> Result<()> {
         let own = &agreement.own;
-        let is_unprepared = own.counts() && own.stage == Stage::Read && !agreement.has_prepared;
+        let is_unprepared = own.can_vote() && own.stage == Stage::Read && !agreement.has_prepared;
 
         if own.stage <= Stage::Read && Instant::now() >= prepares_at {
             client_hold.cancel();
@@ -280,8 +281,8 @@ impl<'a> Takeover<'a> {
             }
         }
 
-        // An operator replaces the next member once this one says that it waits. So it says that only after it has
-        // prepared and compared, and after a peer has had the time to answer.
+        // The report that this member is waiting tells the operator to replace the next member. So delay that report
+        // until the preparation and the comparison of hashes are done, and at least one peer has been polled.
         if !is_unprepared && !heard.is_empty() {
             let has_etcd_majority = hashes::running(&own.log, heard).len() >= own.log.quorum();
             if agreement.hash_comparison.is_some() && has_etcd_majority {
@@ -328,7 +329,8 @@ impl<'a> Takeover<'a> {
         Ok(Files { stopped, budget, audit })
     }
 
-    /// Ends a member whose preparation has turned out to differ from etcd's database, unless it is fenced.
+    /// Fails if the background comparison has found that the preparation differs from etcd's database. A fenced member
+    /// continues, since it can no longer go back.
     fn check_audit(&self, files: &mut Files) -> Result<()> {
         let Some(difference) = files.audit.as_mut().and_then(|audit| audit.try_recv().ok()) else { return Ok(()) };
         if self.recorded.is_some() {
@@ -355,8 +357,8 @@ impl<'a> Takeover<'a> {
         }
     }
 
-    /// Brings the preparation of a waiting member up to date, and writes its state. This is optional, since the member
-    /// may go back to etcd: after a failure it only waits.
+    /// Brings the preparation of a waiting member up to date, and writes its state. A failure is only logged, because
+    /// the data can still be converted during the switch.
     async fn prepare(&self, files: &Files, state: u64) -> Result<()> {
         let converter = self.converter.clone();
         let report = self.report.clone();
@@ -379,7 +381,7 @@ impl<'a> Takeover<'a> {
         Ok(())
     }
 
-    /// Writes this member's state for the switch, unless it is here.
+    /// Writes this member's state for the switch, unless the state is already on disk.
     async fn convert(&self, files: &Files, state: u64) -> Result<()> {
         let converter = self.converter.clone();
         let report = self.report.clone();
@@ -523,7 +525,8 @@ fn other_standings(own: &Standing, heard: &Heard) -> Result<Vec<Standing>> {
              members of that cluster first. {REPLACE}"
         );
 
-        // A member without a vote of its own follows a decision only after the check above, which needs `started`.
+        // Ignore a decision that comes without `started`, because the check above could not rule out that this
+        // directory is an old copy. A member that has voted itself is exempt.
         let is_checked = standing.decided.is_none() || started.is_some() || own.accepted.is_some();
         if is_checked && standing.log.member != id {
             others.insert(standing.log.member, standing.clone());

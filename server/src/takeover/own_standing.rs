@@ -1,4 +1,5 @@
-//! Turns etcd's files into the standing that a member publishes, and the chosen log into the ids of the new member.
+//! Builds a member's *standing*, the summary of its log that it publishes during a takeover, from etcd's files. Also
+//! derives the new member's identity from the log that the members have chosen.
 
 use super::decide::{Evidence, Log, Seat, Stage, Standing};
 use crate::etcd_files::stopped_member::{Stopped, state_id};
@@ -35,7 +36,7 @@ pub(super) fn bootstrap(own: &Standing, log: &Log) -> Bootstrap {
     let identity = Identity {
         cluster_id: own.cluster,
         member_id: own.log.member,
-        // etcd's files do not have the token that the ids were made of.
+        // etcd does not store the cluster token from which it derived the ids.
         token: String::new(),
         voters: log.voters().collect(),
     };

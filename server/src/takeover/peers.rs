@@ -1,4 +1,5 @@
-//! Asks the other members for their standings and for the files of their states, over HTTP on their peer URLs.
+//! Fetches from the other members, over HTTP on their peer URLs, their *standings* (summaries of their logs and their
+//! progress) and the files of their *states* (converted snapshots).
 //!
 //! Members send each other no messages. Each one publishes its standing (see [`super::routes`]) and polls the others,
 //! so a lost or late response only delays a step. Polling is fast while writes may be paused, and slow otherwise.
@@ -29,7 +30,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// The path of a member's [`Answer`]; below it are the files of its states.
 pub(super) const PATH: &str = "/mechi/takeover";
 
-/// The host in the requests of members. A web page cannot make a browser send it to this port.
+/// The `Host` header that members send. A web page cannot make a browser send this value to the peer port, so requiring
+/// it keeps browsers out.
 pub(super) const HOST: &str = "peer";
 
 /// The path at which a waiting member tells the id of its process.
@@ -39,7 +41,8 @@ pub(super) const PROCESS_PATH: &str = "/mechi/takeover-process";
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Answer {
     pub(super) standing: Standing,
-    /// The members that have run as Mechi; known only to one that has opened its own files.
+    /// The members that have run as Mechi. `None` until the responding member has finished its takeover and opened its
+    /// data.
     pub(super) started: Option<Vec<u64>>,
 }
 
@@ -115,6 +118,7 @@ impl Asker {
         loop {
             let answer = self.ask(&peer.url, &mut known_program).await;
 
+            // Poll quickly while either side is switching, or while the peer is about to publish its standing.
             let is_urgent = match &answer {
                 Ok(answer) => is_switching(&answer.standing) || published.lock().as_ref().is_some_and(is_switching),
                 Err(why) => *why == NoAnswer::StillReading,
@@ -129,8 +133,8 @@ impl Asker {
         }
     }
 
-    /// Refuses a directory whose member the others look for elsewhere. It may be a copy, which would call the members
-    /// of its original.
+    /// Refuses the takeover if this member's registered peer URL does not lead to this process. The data directory may
+    /// then be a copy, which must not contact the members of the original cluster.
     pub(super) async fn refuse_copy(&self, log: &Log) -> Result<()> {
         const ADVICE: &str = "If this is a copy, it must not reach its original: rehearse with a cluster that is \
             restored from a snapshot. If the member has moved, start etcd here, and run `etcdctl member update` first";

@@ -55,11 +55,13 @@ impl Report {
     async fn answer(self, request: Request, next: Next) -> Response {
         let route = request.uri().path().split('/').nth(1).unwrap_or_default().to_owned();
         if !["health", "livez", "readyz", "metrics"].contains(&route.as_str()) {
-            // A failing body closes the connection. Clients of the gateway stay with an endpoint that responds at all.
+            // Close the connection, by means of a failing body. After any HTTP response, even an error, a client of the
+            // JSON gateway would keep using this endpoint.
             return Body::from_stream(stream::iter([Err::<Bytes, _>(io::Error::other("not served"))])).into_response();
         }
 
-        // This is kubeadm's liveness probe from before etcd had `/livez`.
+        // `/health?serializable=true` is the liveness probe that kubeadm used before etcd had `/livez`. It must
+        // succeed, or the kubelet would restart the waiting member.
         let query = request.uri().query().unwrap_or_default();
         let is_liveness = query.split('&').any(|pair| pair == "serializable=true");
 

@@ -1,8 +1,9 @@
 //! Reads etcd's files at a start.
 //!
-//! Reading the whole database would make the pause grow with the data. So if the preparation has an
-//! [anchor](crate::etcd_files::anchor), a start reads only what has changed since. That would miss damage in the older
-//! records of etcd's database, so a thread compares them later: the *audit*.
+//! Writes may be paused while a member starts, and reading etcd's whole database would make that pause grow with the
+//! data. So if the records that were converted in advance (the *preparation*) have an
+//! [anchor](crate::etcd_files::anchor), the member reads only what has changed since. This would miss damage in the
+//! older records of etcd's database, so a thread compares them later: the *audit*.
 
 use super::converter::Converter;
 use super::directory::{Directory, KEPT};
@@ -58,8 +59,8 @@ fn while_opening<T>(converter: &Converter, verify: Verify, work: impl FnOnce() -
     })
 }
 
-/// Starts the audit: a thread compares each record with etcd's database, which stays open when the fence moves it.
-/// The thread logs its result, and also sends a difference to the returned receiver.
+/// Starts the audit thread, which compares each record with etcd's database. The file is already open, so the takeover
+/// can move it meanwhile. The thread logs its result, and sends any difference to the returned receiver.
 pub(super) fn audit(stopped: Arc<Stopped>) -> Result<oneshot::Receiver<anyhow::Error>> {
     let (found, difference) = oneshot::channel();
     let audit = move || {
@@ -72,7 +73,7 @@ pub(super) fn audit(stopped: Arc<Stopped>) -> Result<oneshot::Receiver<anyhow::E
                     "etcd's database was damaged or replaced after the preparation. A takeover keeps the prepared \
                      records: do not delete {KEPT} before you know why"
                 );
-                // The receiver is gone after the switch.
+                // The receiver is gone if the takeover has already finished.
                 drop(found.send(anyhow!("etcd's database differs from the preparation: {why:#}")));
             }
         }

@@ -1,7 +1,8 @@
-//! Prepares a takeover beside the running etcd: all checks of a start, and the conversion of the data so far.
+//! Implements `mechi prepare`, which runs while etcd is still serving. It performs all checks of a takeover, and
+//! converts the existing data in advance. The converted data is called the *preparation*.
 //!
-//! etcd changes its database in place, so a snapshot stands in for that. Its WAL is only appended to, and is read as it
-//! is.
+//! etcd modifies its database in place, so this module reads a snapshot instead. It reads the WAL directly, since etcd
+//! only appends to it.
 
 use super::budget::Budget;
 use super::checks::{check_flags, check_member};
@@ -50,8 +51,9 @@ pub async fn prepare(config: &Config, file: &Path, report: &dyn Fn(&str)) -> Res
         bail!("a start would not count this member, since {obstacle}");
     }
 
-    // A wrong snapshot must be refused before it replaces an earlier preparation. At the revision of a compaction, the
-    // index may have that compaction's hash instead, so only the result is compared then.
+    // Compare now, so that a wrong snapshot is refused before it replaces an earlier preparation. Skip this if etcd is
+    // compacted up to its newest revision, where the index may return the hash that was saved by the compaction. `make`
+    // compares the finished preparation in either case.
     if hash.newest != hash.compact_revision {
         compare(stopped.keys(), hash)?;
     }
@@ -99,7 +101,7 @@ fn check_directory(config: &Config, directory: &Directory) -> Result<()> {
 fn check_member_and_space(config: &Config, directory: &Directory, stopped: &Stopped) -> Result<Budget> {
     let budget = check_member(config, directory, stopped).and_then(|budget| budget.beside_etcd());
     if budget.is_err() {
-        // An earlier preparation must not keep the space that etcd lacks.
+        // If the disk is short of space, remove any earlier preparation to give its space back to etcd.
         let lacks_space = Budget::of_switch(directory, stopped.tally).and_then(|budget| budget.beside_etcd()).is_err();
         if lacks_space {
             directory.remove_states()?;
@@ -121,7 +123,7 @@ fn estimate_pause(made: &Made, read_time: Duration) -> String {
     )
 }
 
-/// The files of a running etcd, with the hash that it has told before they were read.
+/// The data of a running etcd, with the hash that etcd reported just before the data was read.
 struct Running {
     stopped: Stopped,
     hash: Hash,
@@ -151,7 +153,7 @@ fn make(converter: &Converter, stopped: &Stopped, hash: Hash, budget: &Budget, r
     converter.prepare(stopped, hash.newest, Work { budget, progress: &progress })?;
     converter.close()?;
 
-    // Each new chunk was read back when it was written.
+    // `Verify::Changed` is enough here, because each new chunk was read back when it was written.
     report("checks the result");
     let began = Instant::now();
     converter.open(Verify::Changed)?;
@@ -166,8 +168,8 @@ fn make(converter: &Converter, stopped: &Stopped, hash: Hash, budget: &Budget, r
     Ok(Made { keys: mvcc.live_keys(), open_time, index_time })
 }
 
-/// The user of the process that has locked etcd's database, or else the owner of that file. The owner of the directory
-/// may be another one, since etcd can write there by its group.
+/// The user of the process that has locked etcd's database, or else the owner of that file. The directory's owner would
+/// be unreliable, since etcd may have access only through its group.
 fn etcds_user(directory: &Directory) -> Result<u32> {
     let database = directory.path(DATABASE).metadata().context("look at etcd's database")?;
     Ok(user_of_lock_holder(&database).unwrap_or(database.uid()))
@@ -175,7 +177,7 @@ fn etcds_user(directory: &Directory) -> Result<u32> {
 
 /// The effective user of the process that has locked a file, as far as `/proc` shows it.
 fn user_of_lock_holder(file: &fs::Metadata) -> Option<u32> {
-    // A line of this list is like `1: FLOCK  ADVISORY  WRITE 4242 fd:01:1234 0 EOF`, with a process, device and inode.
+    // Each line names a process id and a `device:inode`, as in `1: FLOCK ADVISORY WRITE 4242 fd:01:1234 0 EOF`.
     let locks = fs::read_to_string("/proc/locks").ok()?;
     let file_id = format!("{:02x}:{:02x}:{}", major(file.dev() as _), minor(file.dev() as _), file.ino());
     let process = locks.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
@@ -233,7 +235,7 @@ async fn read(asker: &Asker, directory: &Directory, file: &Path) -> Result<Runni
     }
 }
 
-/// Reads the files, and checks that they reach the revision of `hash` and have its compaction.
+/// Reads the files, and checks that they reach the revision of `hash` and have the same compaction revision.
 fn read_once(snapshot: Database, data_dir: &Path, wal_dir: &Path, hash: Hash) -> Result<Running> {
     let began = Instant::now();
     let stopped = Stopped::read_beside(snapshot, data_dir, wal_dir)?;

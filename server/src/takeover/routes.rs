@@ -15,7 +15,8 @@ use http::{HeaderMap, StatusCode, header};
 use std::path::PathBuf;
 use tokio::task::spawn_blocking;
 
-/// The routes during a takeover. Requests of etcd get 404, because etcd would take 403 for its own removal.
+/// The peer routes during a takeover. Requests from etcd members get 404 rather than 403, which etcd would interpret as
+/// its own removal from the cluster.
 pub(super) fn router(directory: &Directory, published: Published) -> Router {
     let standing = move || async move {
         let standing = published.lock().clone();
@@ -32,10 +33,11 @@ pub(super) fn router(directory: &Directory, published: Published) -> Router {
         .route(PATH, get(standing))
         .route(PROCESS_PATH, get(|| async { peer_info::PROCESS.to_string() }))
         .route(&format!("{PATH}/{{name}}"), get(file))
+        // This status tells a probing member that the data directory here is still etcd's.
         .route(peer_info::PATH, get(|| async { StatusCode::from_u16(IS_ETCDS).expect("it has three digits") }))
 }
 
-/// Reads a file of a state for a peer.
+/// Reads one file of a converted snapshot for a peer.
 async fn read_file(folder: PathBuf, name: String, headers: HeaderMap) -> Result<Vec<u8>, StatusCode> {
     let is_plain_name = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
     let is_from_member = headers.get(header::HOST).is_some_and(|host| host == HOST);
@@ -49,7 +51,8 @@ async fn read_file(folder: PathBuf, name: String, headers: HeaderMap) -> Result<
     }
 }
 
-/// The peer route of a member that has taken over from etcd, where late members learn the decision.
+/// The peer route that a member keeps serving after its takeover. Members that are replaced later learn from it which
+/// log was chosen.
 pub fn announce(config: &Config, current: &CurrentMember) -> Router {
     let directory = Directory::new(config);
     let standing = directory.record().ok().flatten().and_then(|record| record.standing);

@@ -1,4 +1,5 @@
-//! What a member serves during its takeover: its standing to peers, and health and metrics to operators.
+//! The listeners of a member during its takeover. They serve the member's progress to peers, and health and metrics to
+//! operators.
 
 use super::directory::Directory;
 use super::limits::{CLOSE_TIME_MAX, HOLD_TIME_MAX};
@@ -22,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 pub(super) struct Service {
     /// The tasks that end with the takeover.
     pub(super) background: JoinSet<()>,
-    /// The listeners hold the connections of gRPC clients until this is cancelled. A client backs off longer after each
-    /// connection that fails, which would prolong the pause.
+    /// The listeners keep gRPC connections waiting until this is cancelled. Refusing them would make clients back off
+    /// further with each attempt, and so reconnect late after the takeover.
     pub(super) client_hold: CancellationToken,
     listeners: Listeners,
 }
@@ -38,7 +39,8 @@ impl Service {
         report: &Report,
     ) -> Result<Self> {
         let mut listeners = Listeners::bind(config, tls)?;
-        let metrics = Arc::new(Metrics::new(config, 0));
+        let unknown_member_id = 0;
+        let metrics = Arc::new(Metrics::new(config, unknown_member_id));
         let shared = http::Shared::new(CurrentMember::default().for_http(), metrics.clone(), config);
         report.set("reads etcd's files".into());
         if let Some(client_tls) = &tls.clients {

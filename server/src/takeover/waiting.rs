@@ -1,4 +1,4 @@
-//! Says what a waiting member waits for, and what it knows of each peer.
+//! Describes for the operator what a member is waiting for during a takeover, and the status of each peer.
 
 use super::decide::{Stage, Standing};
 use super::peers::Heard;
@@ -25,16 +25,16 @@ pub(super) fn describe(own: &Standing, obstacle: Option<&str>, heard: &Heard) ->
     let missing = own.log.quorum().saturating_sub(agreeing.len());
     let awaited = match obstacle {
         Some(obstacle) => format!("waits for the voters to take over, and does not count, since {obstacle}"),
-        None if !own.counts() => "waits for the voters to take over".to_owned(),
+        None if !own.can_vote() => "waits for the voters to take over".to_owned(),
         None if missing == 0 => "waits for a majority of the voters to convert their data and choose a log".to_owned(),
         None => format!("waits for {missing} more of the {} voters to run mechi", own.log.voters().count()),
     };
     format!("{awaited}: {}", peers.join("; "))
 }
 
-/// Why the `other` member does not help this one to a majority; `None` if it does.
+/// Why the `other` member cannot be part of this member's majority; `None` if it can.
 fn reason_not_to_count(own: &Standing, other: &Standing) -> Option<&'static str> {
-    let has_same_keys = other.agrees_with(own);
+    let has_same_keys = other.keys_agree_with(own);
     let are_both_doubtful = other.evidence.is_doubtful && own.evidence.is_doubtful;
 
     if other.cluster != own.cluster {
@@ -49,9 +49,9 @@ fn reason_not_to_count(own: &Standing, other: &Standing) -> Option<&'static str>
         Some("it has other data at the same log position")
     } else if other.evidence.is_doubtful && has_same_keys == Some(false) {
         Some("it has had other keys")
-    } else if other.evidence.is_doubtful && other.has_items_of(own) == Some(false) {
+    } else if other.evidence.is_doubtful && other.items_agree_with(own) == Some(false) {
         Some("it has had other users, roles, leases or alarms")
-    } else if !other.counts() {
+    } else if !other.can_vote() {
         Some("it waits, and does not count")
     } else if are_both_doubtful && has_same_keys.is_none() {
         Some("its keys are not compared with this member's, as after a compaction")

@@ -1,8 +1,10 @@
-//! The next step of a member, as a pure function of its own standing and of what it has heard of the others.
+//! Decides a member's next step in a takeover. The step is a pure function of the members' *standings*: the summary of
+//! its log and its progress that each member publishes.
 //!
 //! The cluster must begin with one log that has every committed entry, and with data that has not diverged. So a member
-//! first has its data *confirmed* by a majority, then converts it once a majority has read etcd's files, and fences
-//! once a majority has converted.
+//! has its data *confirmed*, by comparing it with the data of a majority. Once a majority has read etcd's files, the
+//! member converts its data into a *state*, a snapshot in Mechi's format. Once a majority has converted, the member
+//! *fences* its data directory: it locks etcd out for good, so that its log can no longer change.
 //!
 //! The fenced voters then choose one log by single-decree Paxos. They send no requests: each publishes its durable
 //! standing and reads the others', which may be old. docs/internals/takeover.md has the argument.
@@ -28,18 +30,21 @@ pub(super) struct Standing {
     pub(super) evidence: Evidence,
 }
 
-/// What a member knows about its data and that of the others. Version 0.2.0 has none, and counts as confirmed.
+/// The results of comparing a member's data with that of the other members. Keys are compared separately from *items*:
+/// users, roles, leases and alarms. A member of version 0.2.0 publishes no evidence, and is treated as confirmed.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Evidence {
-    /// Whether no majority is known to have had the member's keys, users and leases. A doubtful log is not chosen.
+    /// True until the member's keys and items are confirmed. The log of a doubtful member is never chosen.
     pub(super) is_doubtful: bool,
-    /// The revision and the sum of its live keys after its committed entries.
+    /// The revision and the content sum after the member's committed entries.
     pub(super) committed: Option<(i64, u64)>,
-    /// By the state of each older log: whether this member has had that log's committed keys; `None` if it cannot tell.
+    /// The comparison of keys with each older log, indexed by the hash [`Log::state`]. The value says whether this
+    /// member once had the same keys as that log has at its commit index, or is `None` if this member cannot tell.
     pub(super) compared: BTreeMap<u64, Option<bool>>,
-    /// A majority of the voters that had equal keys while they ran etcd.
+    /// The ids of a majority of voters that reported equal key hashes while they still ran etcd; otherwise empty.
     pub(super) etcds: Vec<u64>,
-    /// By the state of each log that is no newer: whether this member has had its users, roles, leases and alarms.
+    /// The comparison of items with each log that is not newer than this member's, indexed by the hash [`Log::state`].
+    /// The value says whether the items match.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) matched: BTreeMap<u64, bool>,
     /// The users, roles and leases that this member's uncommitted entries may have changed.
@@ -56,7 +61,7 @@ impl Evidence {
 /// How far a member has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Stage {
-    /// Its log does not count; it only follows a decision.
+    /// Its log cannot be chosen, and it does not vote. It only follows the others' decision.
     #[default]
     Unfit,
     /// It has read etcd's files.
@@ -67,7 +72,7 @@ pub(super) enum Stage {
     Fenced,
 }
 
-/// The end of one member's log.
+/// A summary of one member's raft log under etcd, and of the data that the log leads to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Log {
     pub(super) member: u64,
@@ -79,7 +84,7 @@ pub(super) struct Log {
     pub(super) commit: Index,
     /// The member's current term; in a vote, the term in which the cluster begins.
     pub(super) term: Term,
-    /// The revision and the sum of the live keys after the last entry.
+    /// The revision and the content sum after the last entry.
     pub(super) keys: (i64, u64),
     /// The hash of the whole state after that entry.
     pub(super) state: u64,
@@ -94,7 +99,7 @@ pub(super) struct Seat {
     pub(super) is_learner: bool,
 }
 
-/// An attempt to choose; only its owner proposes a log in it.
+/// A Paxos ballot: one attempt to choose a log. Only the ballot's owner may propose in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Ballot {
     pub(super) round: u64,
@@ -112,7 +117,7 @@ pub(super) struct Vote {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Step {
     Wait,
-    /// Stop being doubtful: a majority has had this member's data.
+    /// Clear `is_doubtful`, because this member's data is known to match a majority's.
     Confirm,
     Convert,
     Fence,
@@ -129,13 +134,13 @@ pub(super) fn next(own: &Standing, others: &[Standing]) -> Step {
     if let Some(log) = of_same_cluster().find_map(|other| other.decided.clone()) {
         return Step::Decide(log);
     }
-    if !own.counts() {
+    if !own.can_vote() {
         return Step::Wait;
     }
 
     // Only voters with the same member list form a majority together.
     let mut voters: Vec<&Standing> =
-        of_same_cluster().filter(|other| other.counts() && other.log.has_members_of(&own.log)).collect();
+        of_same_cluster().filter(|other| other.can_vote() && other.log.has_members_of(&own.log)).collect();
     voters.push(own);
 
     if own.evidence.is_doubtful && can_confirm(own, &voters) {
@@ -156,8 +161,8 @@ pub(super) fn next(own: &Standing, others: &[Standing]) -> Step {
 /// Whether both the keys of `own`, and its users, roles, leases and alarms, are confirmed.
 fn can_confirm(own: &Standing, voters: &[&Standing]) -> bool {
     let had_majority_hash = voters.iter().any(|voter| voter.evidence.etcds.contains(&own.log.member));
-    let are_keys_confirmed = had_majority_hash || is_confirmed_by(Standing::agrees_with, own, voters);
-    are_keys_confirmed && is_confirmed_by(Standing::has_items_of, own, voters)
+    let are_keys_confirmed = had_majority_hash || is_confirmed_by(Standing::keys_agree_with, own, voters);
+    are_keys_confirmed && is_confirmed_by(Standing::items_agree_with, own, voters)
 }
 
 /// Whether a `comparison` finds `own` equal to a majority, or to a voter that is confirmed itself.
@@ -211,7 +216,8 @@ fn choose(own: &Standing, fenced: &[&Standing]) -> Step {
         return Step::Promise(ballot);
     }
 
-    // The owner's vote in that ballot is its proposal. Accept it, or as the owner make it.
+    // The ballot's owner proposes a log by voting for it. If there is such a vote, accept it. Otherwise, if this member
+    // is the owner, propose a log.
     let newest_vote = votes.iter().copied().max_by_key(|vote| vote.ballot);
     if let Some(proposal) = newest_vote.filter(|vote| vote.ballot == ballot) {
         if own.accepted.as_ref() != Some(proposal) {
@@ -258,12 +264,12 @@ fn propose(promisers: Vec<&Standing>, newest_vote: Option<&Vote>, quorum: usize)
 
 impl Standing {
     /// Whether the member is a voter whose log may be chosen.
-    pub(super) fn counts(&self) -> bool {
+    pub(super) fn can_vote(&self) -> bool {
         self.stage != Stage::Unfit && self.log.voters().any(|id| id == self.log.member)
     }
 
-    /// Whether both have had the same keys; `None` if neither can tell.
-    pub(super) fn agrees_with(&self, other: &Self) -> Option<bool> {
+    /// Whether the keys of the two members are consistent with each other; `None` if neither member can tell.
+    pub(super) fn keys_agree_with(&self, other: &Self) -> Option<bool> {
         if self.log.last == other.log.last {
             return Some(self.log.keys == other.log.keys);
         }
@@ -274,8 +280,9 @@ impl Standing {
         own_finding.or(other_finding)
     }
 
-    /// Whether both have had the same users, roles, leases and alarms; `None` until the newer one has compared them.
-    pub(super) fn has_items_of(&self, other: &Self) -> Option<bool> {
+    /// Whether the users, roles, leases and alarms of the two members are consistent with each other; `None` until the
+    /// member with the newer log has compared them.
+    pub(super) fn items_agree_with(&self, other: &Self) -> Option<bool> {
         let own_finding = self.evidence.matched.get(&other.log.state);
         let other_finding = other.evidence.matched.get(&self.log.state);
         own_finding.or(other_finding).copied()

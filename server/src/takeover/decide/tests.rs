@@ -292,7 +292,7 @@ impl World {
         let Some(log) = self.decided.clone().or_else(|| durable().find_map(|it| it.decided.clone())) else {
             return Ok(());
         };
-        let holders = durable().filter(|it| it.counts() && it.holds(log.state)).count();
+        let holders = durable().filter(|it| it.can_vote() && it.holds(log.state)).count();
         let failures = [
             (durable().flat_map(|it| &it.decided).any(|other| *other != log), "two logs are decided"),
             (!self.states[log.state as usize].starts_with(&self.committed), "a committed entry is lost"),
@@ -365,11 +365,12 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Result<Outcome, &'static str> {
         world.check()?;
     }
     let all: Vec<_> = world.nodes.values().flat_map(|node| &node.live).collect();
-    let sound = || all.iter().filter(|it| it.counts() && !world.has_diverged(it.log.member));
+    let sound = || all.iter().filter(|it| it.can_vote() && !world.has_diverged(it.log.member));
     let agreeing = |log: &Log| sound().filter(|it| it.log.has_members_of(log)).count();
     let can_decide = all.iter().any(|it| agreeing(&it.log) >= it.log.quorum());
     let has_decided = all.iter().all(|it| it.decided.is_some());
-    let is_changing = all.iter().any(|it| !it.counts() || !it.log.has_members_of(&all[0].log) || divergence.is_some());
+    let is_changing =
+        all.iter().any(|it| !it.can_vote() || !it.log.has_members_of(&all[0].log) || divergence.is_some());
     match has_decided {
         false if can_decide => Err("a majority waits forever"),
         false if !is_changing => Err("members wait although no change of members was under way"),

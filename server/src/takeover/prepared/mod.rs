@@ -1,9 +1,9 @@
 //! A preparation: etcd's records up to some revision, as a snapshot's chunks and as a database.
 //!
-//! Converting all data during the switch would pause writes for long. But records never change, and a compaction only
-//! removes some. So a later state is the prepared records and the newer ones, and the switch writes only the newer
-//! ones. The records that etcd has compacted since stay in the files as *garbage*, which the member drops when it loads
-//! its index.
+//! Converting all data during the switch from etcd to Mechi would pause writes for a long time. But records never
+//! change, and a compaction only removes some. So any later state of etcd consists of prepared records followed by
+//! newer records, and the switch has to write only the newer ones. Prepared records that etcd has since compacted stay
+//! in the files as *garbage*, which the member drops when it loads its index.
 //!
 //! Invariants: a preparation has only committed records. Its manifest is written after its chunks and its database,
 //! and [`Prepared::open`] refuses one whose parts differ. It is used for a state only after [`Prepared::fit`] has
@@ -40,7 +40,7 @@ pub(super) const STORE: &str = "store";
 /// Bytes of a record's summary in the file of a state's records.
 const SUMMARY_BYTES: usize = 21;
 
-/// The state of etcd that a conversion has to give.
+/// The state of etcd that a conversion must reproduce.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted<'a> {
     pub(super) meta: &'a StateMeta,
@@ -62,12 +62,12 @@ impl<'a> Wanted<'a> {
 /// Takes records in the order of their revisions.
 pub(super) type Sink<'a> = &'a mut dyn FnMut(Vec<Entry>) -> Result<()>;
 
-/// The chunks that [`Prepared::open`] reads. Each value also has a copy in the database, and the member's scrubber
-/// checks both after the switch.
+/// Which chunks [`Prepared::open`] verifies. Skipping some is safe, because the database has a second copy of each
+/// value, and the member's scrubber checks both copies after the switch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verify {
     All,
-    /// Those that were written after the manifest, or have another length than it says.
+    /// Only chunks that were modified after the manifest, or whose length differs from the manifest's.
     Changed,
 }
 
@@ -77,7 +77,7 @@ pub(super) struct Prepared {
     chunks: Vec<Chunk>,
     store: SledStore,
     catalog: Catalog,
-    /// The heads of all records, ascending.
+    /// The heads (keys and metadata, without values) of all records, in revision order.
     heads: Vec<Head>,
 }
 
@@ -119,7 +119,8 @@ impl Prepared {
         }
     }
 
-    /// Removes the preparation on this disk, which must be closed. Its chunks stay, since a state may have them, too.
+    /// Removes the preparation on this disk, which must be closed. Its chunks stay, since a converted state may share
+    /// them.
     pub(super) fn discard(disk: &RealDisk) -> Result<()> {
         for name in [MANIFEST, STORE] {
             let removal = own_files::remove(disk, Folder::Takeover, STATES, name);
@@ -128,7 +129,8 @@ impl Prepared {
         Ok(())
     }
 
-    /// Removes the states of earlier processes. Never after the fence.
+    /// Removes the states that earlier processes have converted. Must not be called once etcd is locked out of the
+    /// directory, because other members may then ask for these states.
     pub(super) fn remove_other_files(&self) -> Result<()> {
         let others = [MANIFEST, STORE, EVIDENCE].map(String::from);
         let kept = BTreeSet::from_iter(self.chunks.iter().map(Chunk::name).chain(others));
@@ -155,8 +157,8 @@ impl Prepared {
 
     /// Checks that these records are the beginning of the `wanted` state, apart from garbage.
     ///
-    /// Returns the tombstones that must follow them. Where etcd has compacted the deletion of a key, the state has no
-    /// record that replaces the prepared one, and that key would come back to life.
+    /// Returns the tombstones that must be appended to them. If etcd has deleted a prepared key and then compacted the
+    /// deletion, no record of the state supersedes the prepared one. Without a tombstone, the key would reappear.
     ///
     /// # Errors
     ///
@@ -165,11 +167,12 @@ impl Prepared {
         let last = self.last();
         let Comparison { orphaned_keys, kept_bytes, garbage_bytes } = self.compare(wanted)?;
 
-        // The tombstones get the last revision. They are garbage themselves only if that is below the compaction.
+        // The added tombstones get the last prepared revision. It must be below the compaction revision, so that the
+        // member drops them as garbage.
         ensure!(orphaned_keys.is_empty() || last.main < wanted.meta.compact_revision, "it has keys that etcd lacks");
         ensure!(garbage_bytes <= GARBAGE_BYTES_MAX.max(3 * kept_bytes), "etcd has compacted most of it since");
 
-        // They also take the next positions within that revision, so these must be free.
+        // The tombstones take the next sub-revisions of that revision, so no later record may use those.
         let is_last_whole = wanted.after(last).iter().all(|later| later.revision.main > last.main);
         ensure!(orphaned_keys.is_empty() || is_last_whole, "it has only a part of revision {last}");
 
@@ -196,7 +199,8 @@ impl Prepared {
             let key = record.key();
             let is_within_compaction = at.main <= compact_revision;
 
-            // Only a successor at or below the compaction makes a record garbage.
+            // If the state lacks this key's previous version, a compaction must have removed it. That is possible only
+            // if this record, which superseded it, is at or below the compaction revision.
             let replaces_garbage = !found.orphaned_keys.is_empty() && found.orphaned_keys.remove(key);
             ensure!(!replaces_garbage || is_within_compaction, "etcd lacks the version that revision {at} replaces");
 
@@ -208,7 +212,8 @@ impl Prepared {
                 continue;
             }
 
-            // The state lacks this record. A compaction removes no version of a key while it keeps an earlier one.
+            // The state lacks this record, so it must have been compacted. That is impossible if an earlier version of
+            // the key was kept.
             ensure!(is_within_compaction && !kept_keys.contains(key), "its revision {at} is not etcd's");
             found.garbage_bytes += u64::from(summary.wire_len);
             if !summary.tombstone {
@@ -220,7 +225,8 @@ impl Prepared {
         Ok(found)
     }
 
-    /// Adds the state's records up to revision `through`, which must be committed. `source` has those after a revision.
+    /// Adds the state's records up to revision `through`, which must be committed. `source` passes the records after a
+    /// given revision to a sink.
     pub(super) fn extend(
         &mut self,
         wanted: Wanted<'_>,
@@ -292,7 +298,7 @@ pub(super) fn anchor(disk: &RealDisk) -> Option<Anchor> {
     Anchor::of(&snapshot::read_manifest(disk, &join(STATES, MANIFEST)).ok()?)
 }
 
-/// Records that the preparation on this disk is known to have this `member`'s records, up to its WAL's `entry`.
+/// Records that the preparation on this disk contains all of `member`'s changes up to `entry` of etcd's WAL.
 pub(super) fn set_anchor(disk: &RealDisk, member: u64, entry: Mark) -> Result<()> {
     let path = join(STATES, MANIFEST);
     let mut manifest = snapshot::read_manifest(disk, &path)?;
@@ -344,7 +350,8 @@ fn write_chunks(
     source: impl FnOnce(Revision, Sink<'_>) -> Result<()>,
     mut on_written: impl FnMut(&[Entry]) -> Result<()>,
 ) -> Result<Manifest> {
-    let mut builder = Builder::new(disk.clone(), STATES, 0, wanted.meta.clone(), None);
+    let no_author = 0;
+    let mut builder = Builder::new(disk.clone(), STATES, no_author, wanted.meta.clone(), None);
     on_written(&tombstones)?;
     builder.add(tombstones)?;
 
@@ -364,7 +371,7 @@ fn write_chunks(
     })?;
     ensure!(missing.is_empty(), "{} records have changed since they were read", missing.len());
 
-    // The builder writes a manifest that has only the new chunks.
+    // The builder writes a manifest that lists only the new chunks. Delete that file, and add the earlier chunks.
     builder.end()?;
     let mut manifest = builder.finish()?;
     disk::remove(disk, &join(STATES, &manifest.name()))?;
