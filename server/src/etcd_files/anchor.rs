@@ -1,8 +1,9 @@
-//! The entry of etcd's WAL up to which a preparation has all changes.
+//! The anchor of a *preparation*, the data that a takeover converts in advance. The preparation contains all changes up
+//! to this entry of etcd's WAL.
 //!
-//! Within one cluster, two logs with the same term at an index are equal up to there. But a restore begins a new log
-//! with the same ids, which soon reaches the same terms and indexes. So an entry is also known by the CRC of its
-//! request, in which etcd puts an id with the time.
+//! Within one cluster, two logs with the same term at an index are equal up to that index. But restoring a snapshot
+//! begins a new log with the same cluster and member ids, which soon reaches the same terms and indexes. So an entry is
+//! also identified by the CRC of its request, which differs because etcd includes a time-based request id.
 
 use mechi_core::snapshot::manifest::Manifest;
 use mechi_core::types::{Index, Term};
@@ -10,7 +11,7 @@ use mechi_etcd::wal;
 use mechi_proto::etcdfilepb::Entry;
 use mechi_proto::etcdserverpb::Member;
 
-/// Identifies an entry that has a request.
+/// Identifies an entry of etcd's WAL that contains a request. It is unrelated to the marks in Mechi's own WAL.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     /// Its index.
@@ -22,14 +23,15 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// The mark of an entry; `None` for one without a request, which another log may have too.
+    /// The mark of an entry; `None` if the entry has no request, since an unrelated log could contain an identical
+    /// entry.
     pub(super) fn of(entry: &Entry) -> Option<Self> {
         let is_request = entry.r#type == wal::REQUEST && !entry.data.is_empty();
         is_request.then(|| Self { index: entry.index, term: entry.term, crc: crc32c::crc32c(&entry.data) })
     }
 }
 
-/// What a preparation records of the member that it was compared with.
+/// The etcd member, and the position in its WAL, against which a preparation was verified.
 #[derive(Clone, Debug, Default)]
 pub struct Anchor {
     /// The id of the cluster.
@@ -40,7 +42,7 @@ pub struct Anchor {
     pub entry: Mark,
     /// The revision of the preparation's last record.
     pub revision: i64,
-    /// The compaction whose garbage the preparation lacks.
+    /// etcd's compaction revision when the preparation was made. Records that it had removed may be missing.
     pub compact_revision: i64,
     /// The members at that time.
     pub members: Vec<Member>,
@@ -49,7 +51,7 @@ pub struct Anchor {
 }
 
 impl Anchor {
-    /// Reads the anchor in a preparation's manifest; `None` if it has none, like every one of version 0.3.0.
+    /// Reads the anchor in a preparation's manifest; `None` if there is none. Version 0.3.0 wrote no anchors.
     pub fn of(manifest: &Manifest) -> Option<Self> {
         let Manifest { meta, author, chunks, .. } = manifest;
         let crc = u32::try_from(meta.chain_digest).ok()?;
@@ -70,7 +72,7 @@ impl Anchor {
 
     /// Anchors a preparation's manifest at an `entry` of this `member`.
     ///
-    /// A manifest has no fields for an anchor, so four others hold it. An `author` of 0 means that there is no anchor.
+    /// A manifest has no fields for an anchor, so four existing fields are reused. An `author` of 0 means no anchor.
     pub fn set(manifest: &mut Manifest, member: u64, entry: Mark) {
         manifest.author = member;
         manifest.meta.applied_index = entry.index;
@@ -78,8 +80,8 @@ impl Anchor {
         manifest.meta.chain_digest = entry.crc.into();
     }
 
-    /// Whether a member's WAL continues the preparation. `marks` are of the entries that it has without a gap up to its
-    /// end, ascending.
+    /// Whether the WAL of this cluster and member contains the anchor's entry. `marks` must be ascending, and must come
+    /// from a range of entries that extends to the WAL's end without a gap.
     pub fn is_in(&self, cluster: u64, member: u64, marks: &[Mark]) -> bool {
         let is_same_member = cluster == self.cluster && member == self.member;
         let found = marks.binary_search_by_key(&self.entry.index, |mark| mark.index);

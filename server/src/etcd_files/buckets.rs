@@ -1,4 +1,4 @@
-//! The state beside keys and values, as the buckets of etcd's database.
+//! Encodes all state other than keys and values (leases, alarms, users, members) as buckets of etcd's database.
 
 use super::members;
 use mechi_etcd::schema::{self, Revision, auth, meta};
@@ -10,13 +10,13 @@ use serde_json::json;
 /// The keys and values of one bucket, ascending.
 pub(super) type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// The oldest version of the storage, so that etcd 3.6 opens the database too. etcd 3.5 does not look at it.
+/// The oldest storage version, so that etcd 3.6 can open the database too. etcd 3.5 ignores the field.
 const STORAGE_VERSION: &[u8] = b"3.6.0";
 
 /// What etcd writes for a removed member.
 const REMOVED: &[u8] = b"removed";
 
-/// Mechi's own bucket, with the quota rules by their numbers. etcd keeps it, and does not read it.
+/// Mechi's own bucket, which holds the quota rules, keyed by their position. etcd preserves it without reading it.
 pub(super) const QUOTA_RULES: &[u8] = b"quotaRules";
 
 /// A bucket, ready to be written.
@@ -27,7 +27,7 @@ pub(super) struct Bucket {
 
 /// Encodes all buckets but that of the keys.
 pub(super) fn encode(state: &StateMeta) -> Vec<Bucket> {
-    // In etcd, the revision is 1 until the first user or role.
+    // etcd's auth revision is 1 until the first user or role is added.
     let no_auth = AuthState { revision: 1, ..AuthState::default() };
     let auth = state.auth.as_ref().unwrap_or(&no_auth);
 
@@ -36,7 +36,7 @@ pub(super) fn encode(state: &StateMeta) -> Vec<Bucket> {
         Bucket { name: schema::AUTH, entries: auth_status(auth) },
         Bucket { name: schema::AUTH_ROLES, entries: roles(auth) },
         Bucket { name: schema::AUTH_USERS, entries: users(auth) },
-        // The cluster's version is left out: with a lower one than its own, etcd would refuse the database.
+        // Leave out the cluster version: an etcd that is older than the recorded version would refuse the database.
         Bucket { name: schema::CLUSTER, entries: Vec::new() },
         Bucket { name: schema::LEASE, entries: leases(state) },
         Bucket { name: schema::MEMBERS, entries: listed_members(state) },
@@ -83,7 +83,7 @@ fn leases(state: &StateMeta) -> Entries {
 }
 
 fn listed_members(state: &StateMeta) -> Entries {
-    // The state has a removed member until that has left raft's configuration.
+    // A removed member stays in `members` until it has left raft's configuration, so filter it out.
     let listed = state.members.iter().filter(|member| !state.members_removed.contains(&member.id));
     listed.map(|member| (member_key(member.id), members::encode(member, state))).collect()
 }

@@ -1,7 +1,8 @@
-//! Compares what two members of etcd store beside keys: users, roles, leases and alarms.
+//! Compares the *items* of two etcd members: their users, roles, leases and alarms.
 //!
-//! These have no history, and the two logs seldom end at one entry. So the member with the newer log compares each
-//! item by itself, and excuses those that an entry after the other's commit index may have changed.
+//! Unlike keys, items have no history, so they cannot be compared at a common revision. And the two logs rarely end at
+//! the same entry. The member with the newer log therefore compares the current items one by one, and ignores
+//! (*excuses*) any item that may have been changed by an entry after the other member's commit index.
 
 use super::limits::{OPEN_ITEMS_MAX, OPEN_NAME_BYTES_MAX};
 use super::requests::{LoggedStep, Step};
@@ -15,16 +16,16 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// Each etcd raises a short TTL to a minimum that follows from its own election timeout. No such minimum is above this
-/// number of seconds, so all TTLs up to it count as equal.
+/// etcd raises a short TTL to a minimum that depends on the member's election timeout, so members may store different
+/// TTLs for one lease. This is the highest possible minimum, in seconds. All TTLs up to it are treated as equal.
 const LEAST_TTL_HIGHEST: i64 = 75;
 
-/// One thing that a member stores beside keys.
+/// A piece of state, other than a key, that is compared as a unit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Item {
-    /// A user with its roles. Not its password: under etcd 3.4, each member has hashed that with its own salt.
+    /// A user with its roles. The password is excluded, because under etcd 3.4 each member hashed it with its own salt.
     User(String),
-    /// Stands for every user among changed items, since the deletion of a role changes all that have it.
+    /// In a set of changed items, stands for all users. Deleting a role changes every user who has that role.
     AllUsers,
     /// A role with its permissions.
     Role(String),
@@ -69,7 +70,7 @@ pub fn difference(own: &StateMeta, wal_dir: &Path, older: &Older<'_>) -> Result<
     Ok(differing.pop_first())
 }
 
-/// The items that these uncommitted entries may change, as far as a member can publish them.
+/// The items that these uncommitted entries may change, truncated to the limits on what a member publishes.
 pub(super) fn open(steps: &[LoggedStep]) -> Vec<Item> {
     let is_short = |item: &Item| match item {
         Item::User(name) | Item::Role(name) => name.len() <= OPEN_NAME_BYTES_MAX,
@@ -143,7 +144,7 @@ fn changed_by(step: &Step) -> Vec<Item> {
     match step.request() {
         Some(Request::LeaseGrant(grant)) => vec![Item::Lease(grant.id)],
         Some(Request::LeaseRevoke(revoke)) => vec![Item::Lease(revoke.id)],
-        // Listing the alarms is an entry too.
+        // Action 0 (GET) only lists the alarms, although etcd logs it too.
         Some(Request::Alarm(alarm)) if alarm.action != 0 => vec![Item::Alarms],
         Some(Request::AuthEnable(_) | Request::AuthDisable(_)) => vec![Item::Authentication],
         Some(Request::UserAdd(request)) => user(&request.name),

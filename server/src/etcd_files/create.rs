@@ -1,8 +1,8 @@
 //! Makes a member's data directory with a first snapshot.
 //!
-//! Everything is written to a temporary folder and renamed at the end, so a data directory holds a complete member or
-//! none. The WAL of `--wal-dir` is written in place, so the next attempt removes what an interrupted one has left
-//! there.
+//! Everything is written to a temporary folder that is renamed at the end, so a data directory holds either a complete
+//! member or none. A separate `--wal-dir` is the exception: it is written in place, and the next attempt removes what
+//! an interrupted attempt has left there.
 
 use super::database::Content;
 use crate::failpoint::failpoint;
@@ -23,7 +23,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-/// What a new file system has in its root.
+/// A newly formatted file system has this folder in its root, and should still count as empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Where a new member's files go.
@@ -52,13 +52,14 @@ impl Place {
         Ok(())
     }
 
-    /// The folder of `--wal-dir`, if it has no WAL but that of an unfinished import into this data directory.
+    /// Returns the folder of `--wal-dir` if it was left behind by an unfinished import into this data directory.
     fn leftover_wal(&self) -> Result<Option<RealDisk>> {
         let Some(wal) = self.wal_dir.as_ref().filter(|folder| folder.is_dir()).map(RealDisk::new) else {
             return Ok(None);
         };
 
-        // The first start of a finished member writes the path of the data directory itself into the file `pair`.
+        // The WAL's file `pair` names its data directory. An import writes the path of the temporary folder there, and
+        // the member's first start replaces it with the real path.
         let unfinished = Path::new(&wal_pair::place(&self.data_dir)).join(folder::UNFINISHED);
         let is_of_unfinished = match wal_pair::Tie::read(&wal, "") {
             Ok(Some(tie)) => Path::new(&tie.other) == unfinished,
@@ -82,7 +83,8 @@ impl Place {
 
     /// Removes what an unfinished import has written.
     fn remove_leftovers(&self) -> Result<()> {
-        // The file that proves whose the WAL is goes last, so that an interrupted removal can be repeated.
+        // Remove the file `pair` last. It identifies the WAL as a leftover, which a retry needs if this removal is
+        // interrupted.
         if let Some(wal) = self.leftover_wal()? {
             remove_wal_files(&wal, |name| name != wal_pair::FILE)?;
             remove_wal_files(&wal, |name| name == wal_pair::FILE)?;
@@ -171,7 +173,8 @@ fn remove_wal_files(wal: &RealDisk, wanted: impl Fn(&str) -> bool) -> Result<()>
     Ok(())
 }
 
-/// Completes a member's directory whose snapshot, if it has one, ends at `base`. The identity is written last.
+/// Writes the WAL, the list of founders and finally the identity of a new member. `base` is the last entry in the
+/// member's snapshot, if it has one.
 pub fn begin(
     disk: &RealDisk,
     identity: &Identity,
@@ -179,7 +182,7 @@ pub fn begin(
     base: Option<(Index, Term)>,
     term: Term,
 ) -> Result<()> {
-    // The WAL of an interrupted attempt already begins at the snapshot.
+    // If an interrupted attempt has left a WAL, that WAL begins at the snapshot and must be opened from there.
     let begun = if wal_pair::has_log(disk, WAL_DIR)? { base } else { None };
     let (mut log, _) = Wal::open(disk.clone(), WAL_DIR, WalOptions::default(), begun)?;
 
@@ -191,7 +194,8 @@ pub fn begin(
     log.mark()?;
     drop(log);
 
-    wal_pair::tie(disk, true)?;
+    let is_first_start = true;
+    wal_pair::tie(disk, is_first_start)?;
     founders::store(disk, identity.cluster_id, members)?;
     failpoint!("takeover_mid_install");
     identity.store(disk)

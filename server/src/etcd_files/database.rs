@@ -1,10 +1,10 @@
 //! Reads etcd's database as the state of a member.
 //!
-//! A database may be larger than memory. So its values stay in the file, and each pass over the changes reads them
-//! again. Only the key index is in memory, and the changes that the WAL adds.
+//! A database may be larger than memory. So its values stay in the file, and each pass over the records reads them
+//! again. Memory holds only the key index and the changes that were replayed from the WAL.
 //!
-//! A [`Content`] is read first, then gets the entries of the WAL, and is then finished. Only a finished one gives out
-//! its changes.
+//! A [`Content`] is used in three steps: read the database, apply the entries of the WAL, and call `finish`. Its
+//! changes can be iterated only after that.
 
 use super::buckets::QUOTA_RULES;
 use super::members::Members;
@@ -24,7 +24,8 @@ use mechi_proto::mechi::v1::QuotaRule;
 use mechi_proto::mechipb::StateMeta;
 use std::collections::BTreeMap;
 
-/// The position at which every imported cluster begins. The source's would differ between members with equal data.
+/// The log position at which every imported cluster begins. The source's own position cannot be used, because it may
+/// differ between members that have equal data.
 const FIRST: Position = Position { term: 1, index: 1 };
 
 /// The place of an entry in a log. The greater of two is the more up to date, by raft's rule.
@@ -52,7 +53,8 @@ pub struct Content {
     /// The version of the source's cluster; empty if it does not say.
     pub(super) version_text: String,
     pub(super) stored: Stored,
-    /// The quota rules. They are not in `state`, since etcd has applied the requests of its WAL without them.
+    /// The quota rules. They are kept out of `state`, because etcd did not enforce them, so they must not affect the
+    /// replay of its WAL.
     quota_rules: Vec<QuotaRule>,
     /// The changes after those of the database; [`Content::finish`] gathers them.
     later: Vec<entry::Entry>,
@@ -72,7 +74,7 @@ pub(super) struct Stored {
     keys: Bucket,
     /// The newest revision.
     pub(super) revision: i64,
-    /// The state beside keys and members.
+    /// All of the state except keys and members.
     meta: StateMeta,
 }
 
@@ -128,7 +130,7 @@ impl Content {
         })
     }
 
-    /// Gives a content [without keys](Self::without_keys) these records of its database, which are ascending.
+    /// Adds the keys to a content that was read [without them](Self::without_keys). `records` must be ascending.
     pub(super) fn load_keys(&mut self, records: Vec<entry::Head>) -> Result<()> {
         self.state = self.stored.state_with(records.into_iter())?;
         Ok(())
@@ -168,10 +170,10 @@ impl Content {
         Ok(database.get(keys, &key)?.as_deref().map(Record::from_wire))
     }
 
-    /// Ends the changes, and removes what is compacted.
+    /// Collects the changes from the WAL, and removes compacted revisions. No entry may be applied afterwards.
     ///
-    /// A `bump` above 0 raises the newest revision by that much, and compacts all older ones. Clients that know later
-    /// revisions than a backup must then read everything again.
+    /// A `bump` above 0 raises the newest revision by that much, and compacts all older ones. This forces clients to
+    /// reload if they have seen revisions that the restored data lacks.
     pub(super) fn finish(&mut self, bump: i64) -> Result<()> {
         let mvcc = &mut self.state.mvcc;
         let later = mvcc.changes(self.stored.revision + 1);
@@ -187,7 +189,7 @@ impl Content {
         Ok(())
     }
 
-    /// The state beside keys and values for a new cluster, which has no id and no members yet.
+    /// The state without keys and values for a new cluster, which has no id and no members yet.
     pub(super) fn meta(&self) -> StateMeta {
         let StateMeta { revision, compact_revision, content_sum, mut leases, alarms, mut auth, .. } =
             self.state.to_meta();
@@ -229,7 +231,7 @@ impl Content {
         self.changes_from(0, |entry| self.state.mvcc.holds(entry.record.key(), entry.revision), add)
     }
 
-    /// Like [`Content::changes`], but passes all that `is_wanted`, and reads no revision of the database before `main`.
+    /// Like [`Content::changes`], but filters with `is_wanted`, and skips the database's revisions before `main`.
     pub(super) fn changes_from(
         &self,
         main: i64,
@@ -265,7 +267,7 @@ impl Stored {
         changes.finish()
     }
 
-    /// The summary of the database's own record in the place of this one; `None` if it has none.
+    /// Looks up the database's record at the revision of `record`, and returns its summary, if it exists.
     pub(super) fn find(&self, record: entry::Summary) -> Result<Option<entry::Summary>> {
         let entry::Summary { revision, tombstone, .. } = record;
         let key = schema::Revision { main: revision.main, sub: revision.sub.into(), tombstone }.encode();
@@ -283,7 +285,7 @@ impl Stored {
         let mut changes = Changes::new(self.database.entries(&self.keys), seen);
         let state = self.state_with(changes.by_ref().map(|entry| entry::Head::from(entry).without_value()));
 
-        // A read error is reported first, since to the restore it looked like the end of the changes.
+        // Check for a read error first. It ends the iteration early, which may have caused any error in `state`.
         changes.finish()?;
         state.context("it is damaged")
     }

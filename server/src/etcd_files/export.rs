@@ -1,4 +1,4 @@
-//! A state as etcd's snapshot, made part by part as a client or a file takes it.
+//! Streams a state as a snapshot in etcd's format, part by part, to a client or a file.
 //!
 //! A snapshot is a bbolt database, and then its checksum. The database begins with its meta pages, which say how large
 //! it is, and it may not fit into memory. So an export makes two passes. The first only measures the pages, from the
@@ -84,14 +84,14 @@ impl<E: Iterator<Item = Result<Entry>>> Export<E> {
         }
     }
 
-    /// Writes the snapshot to a file that only its owner can read. The file gets its name once it is durable and was
-    /// read back. `progress` gets the bytes that are written, and those of the whole database.
+    /// Writes the snapshot to a file that only its owner can read. The file gets its final name once it has been synced
+    /// and verified. `progress` is called with the bytes written so far, and the total.
     pub fn save(mut self, path: &Path, progress: impl FnMut(u64, u64)) -> Result<()> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(".part");
         let temporary = Path::new(&temporary);
 
-        // An old file would keep its permissions.
+        // Remove any leftover file rather than reuse it, because the mode below applies only to a new file.
         let _ = fs::remove_file(temporary);
         let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temporary);
         let mut file = created.with_context(|| format!("create {}", temporary.display()))?;

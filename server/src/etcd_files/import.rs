@@ -1,8 +1,8 @@
-//! Turns a source into the first state of a new cluster, or refuses it: an import does not guess.
+//! Turns a *source* (a snapshot, database or data directory of etcd) into the initial state of a new cluster.
 //!
 //! An import can lose acknowledged writes that are only in the WAL or only on other members. It can also start a second
-//! cluster beside members that still run. Wherever the files do not rule that out, it refuses, and names the flag with
-//! which the operator accepts the risk. What is accepted becomes a note in its output.
+//! cluster while old members are still running. Unless the files rule these risks out, the import is refused, and the
+//! error names the flag with which the operator can accept the risk. Accepted losses are noted in the output.
 
 use super::database::{Content, Position};
 use super::members::Members;
@@ -31,7 +31,7 @@ pub struct Wanted {
     pub members: usize,
     /// The number by which the revision is raised.
     pub bump: i64,
-    /// Whether the database is enough: requests that are only in the WAL are lost.
+    /// Whether to import only the database, and lose the requests that are only in the WAL.
     pub without_wal: bool,
     /// Whether a file may lack its checksum.
     pub without_sum: bool,
@@ -92,10 +92,10 @@ impl Import {
         Ok(Self { content, notes, fingerprint, _lock: lock })
     }
 
-    /// The state beside keys and values with which `members` begin.
+    /// The initial state of the new cluster of `members`, without keys and values.
     ///
-    /// `founded` is the id that their cluster would have if it began empty. The id in the result also depends on all of
-    /// the data.
+    /// `founded` is the id that the cluster would have if it began empty. The actual id also depends on the data, so
+    /// that members that imported different data cannot form a cluster.
     pub fn first_state(&self, founded: u64, members: Vec<Member>) -> StateMeta {
         let voters = members.iter().map(|member| member.id).collect();
         StateMeta {
@@ -217,7 +217,7 @@ fn read_tail(wanted: &Wanted, content: &Content, installed: Index) -> Result<Tai
         .and_then(|tail| tail.reaching(installed))
         .with_context(|| format!("read the WAL in {}", folder.display()))?;
 
-    // If the directory also has a WAL of its own, that shows which member it belongs to.
+    // If the data directory contains a WAL too, check that both WALs were written by the same member.
     if wanted.wal_dir.is_some()
         && let Ok(own_wal) = wal::read(&usual_folder, Index::MAX, &mut |_| {})
     {

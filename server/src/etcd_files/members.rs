@@ -1,4 +1,5 @@
-//! The members of the cluster that a source comes from, in etcd's JSON and with etcd's rules for their changes.
+//! The member list in etcd's files (the *source* of an import or takeover): its JSON encoding, and etcd's rules for
+//! changing it.
 
 use anyhow::{Context, Result};
 use mechi_core::limits::PREDECESSORS_MAX;
@@ -9,12 +10,12 @@ use mechi_proto::mechipb::{Predecessor, StateMeta};
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The field of an exported member that has the cluster's id. etcd ignores it, and a restore by etcd drops it with the
-/// members, so no snapshot of another cluster inherits it.
+/// An extra JSON field in which Mechi stores the cluster id with each exported member. etcd ignores the field. When
+/// etcd restores the snapshot, it replaces the members, so the restored cluster does not inherit the id.
 const CLUSTER_ID: &str = "mechiClusterID";
 
-/// The field that has the ids of the clusters which this one has replaced. A restored cluster must stop their members
-/// as well.
+/// An extra JSON field with the ids of the clusters that the exported cluster has replaced. A cluster that is restored
+/// from the export needs them to stop any surviving members of those clusters.
 const PREDECESSORS: &str = "mechiPredecessors";
 
 /// The members of a source.
@@ -81,8 +82,8 @@ impl Members {
 
     /// Applies a change, unless etcd rejects it (`ValidateConfigurationChange` in its `membership/cluster.go`).
     ///
-    /// etcd also rejects learners beyond its `--max-learners`, which its files do not record. Such a learner is listed
-    /// here.
+    /// etcd also rejects learners beyond its `--max-learners`. Its files do not record that limit, so this function
+    /// accepts them.
     pub(super) fn change(&mut self, change: &ConfChange) -> Result<()> {
         let id = change.member_id;
         let kind = Kind::try_from(change.kind)?;
@@ -146,7 +147,8 @@ impl Members {
         self.listed.values().filter(|member| member.is_learner).map(|member| member.id).collect()
     }
 
-    /// The cluster and those before it, as its successor remembers them, oldest first.
+    /// The predecessors of a cluster that is imported from this one: the earlier clusters, oldest first, and then this
+    /// one.
     pub(super) fn predecessors(&self) -> Vec<Predecessor> {
         let imported =
             |cluster_id, members| Predecessor { cluster_id, members, is_imported: true, ..Predecessor::default() };

@@ -32,5 +32,6 @@ mod wal_witness;
 
 pub use records::{Exports, Records};
 
-/// The revision bump for a cluster that is restored from older data, so that clients that know later revisions notice.
+/// How far the revision is raised when a cluster is restored from older data. The jump lets clients that have seen
+/// later revisions notice the restore.
 pub const RESTORE_BUMP: i64 = 1_000_000_000;

@@ -1,4 +1,5 @@
-//! The records of a member's state, for an export. They come from memory and the database, and no file is written.
+//! Supplies a member's records to an *export*, a snapshot in etcd's format. The records are read from memory and from
+//! the database, without a temporary file.
 //!
 //! An export must show one state, although writes go on while a client reads it. So it first lists the summaries of
 //! that state's records, and opens a view that keeps later compactions from removing them. The values are loaded part
@@ -78,7 +79,7 @@ impl Exports {
 /// The records of one state in revision order. Each is checked against its CRC in the index.
 pub struct Records {
     reads: Reads,
-    /// Keeps the records that later compactions make garbage.
+    /// Prevents later compactions from removing the records.
     view: View,
     /// The summaries of all records, ascending.
     versions: Arc<Vec<Summary>>,
@@ -94,7 +95,8 @@ pub struct Records {
 impl Records {
     /// Loads the next part of the records; none at the end.
     fn load(&mut self) -> Result<Vec<Entry>> {
-        // A view is given up while its client reads nothing. Without a compaction meanwhile, all is still there.
+        // The view expires if the client stops reading for a while. Reopen it: the records are still there unless a
+        // compaction has run meanwhile, which the check below detects.
         if self.view.touch().is_err() {
             self.view = self.reads.views.open(self.view.revision);
         }
@@ -125,7 +127,7 @@ impl Records {
     }
 }
 
-/// The first of `versions`, as many as are loaded at once.
+/// The prefix of `versions` that is small enough to be loaded at once.
 fn first_part(versions: &[Summary]) -> &[Summary] {
     let mut count = 0;
     let mut bytes = 0;

@@ -1,8 +1,8 @@
-//! Gives each request of etcd's WAL the outcome that etcd gives it.
+//! Replays the requests in etcd's WAL, with the same outcomes that they have in etcd.
 //!
-//! etcd writes a request to its WAL first, and checks alarms and permissions when it applies it. So its WAL also has
-//! the requests that it has refused. A member of Mechi checks NOSPACE before the WAL, and has other rules for
-//! permissions. So this module decides these two by etcd's rules, and the core's apply does the rest.
+//! etcd logs a request first, and checks alarms and permissions only when it applies it. So its WAL also contains
+//! refused requests. Mechi checks NOSPACE before logging, and has different rules for permissions. This module
+//! therefore checks alarms and permissions by etcd's rules, and passes the accepted requests to the core's apply.
 //!
 //! Where the releases of etcd decide differently, and the files do not tell which one ran, the replay fails.
 
@@ -30,7 +30,7 @@ use ring::digest::{SHA256, digest};
 /// The version of etcd whose rules these are.
 const VERSION: Version = Version { major: 3, minor: 7 };
 
-/// etcd raises a shorter TTL to so many seconds, if its `--election-timeout` is the default.
+/// etcd's minimum lease TTL in seconds, with the default `--election-timeout`.
 const LEAST_TTL: i64 = 2;
 
 /// The length of bcrypt's salt.
@@ -63,7 +63,7 @@ impl Verdict {
 ///
 /// The outcome of an entry is not known, or a member cannot hold it.
 pub(super) fn replay(content: &mut Content, steps: Vec<LoggedStep>) -> Result<()> {
-    // A new cluster may take requests before it has agreed on its version.
+    // Look ahead for the cluster version, because a new cluster may log requests before the entry that sets it.
     for logged in &steps {
         if let Step::Version(text) = &logged.step {
             content.version_text.clone_from(text);
@@ -188,8 +188,8 @@ fn always_checked_part(txn: &TxnRequest) -> TxnRequest {
 fn run(content: &mut Content, request: Request, etcd_index: Index) -> Result<()> {
     let Some(request) = translate(&content.state, request, etcd_index)? else { return Ok(()) };
 
-    // The core makes a response only for the proposer. That of a request for keys would load values, and says nothing
-    // that matters here.
+    // The core builds a response only if `answer_to` is the proposer. For requests about keys, name no member (id 0):
+    // their responses would load values, and are not needed here.
     let is_for_keys = matches!(request, Request::Put(_) | Request::DeleteRange(_) | Request::Txn(_));
     let answer_to = if is_for_keys { AnswerTo { member: 0, boot: 0 } } else { PROPOSER };
 
@@ -236,8 +236,8 @@ fn takes_password(state: &State, name: &str) -> bool {
 
 /// The bcrypt hash of a user's password; `None` if it is malformed, for which etcd refuses the request.
 ///
-/// etcd 3.4 logged the password itself. Its salt is made from the entry, so that every member that imports it gets
-/// the same hash.
+/// etcd 3.4 logged the plaintext password instead of a hash. It is hashed here with a salt derived from the entry, so
+/// that all members compute the same hash.
 fn hash(hashed: &str, password: &str, name: &str, index: Index) -> Result<Option<String>> {
     if !hashed.is_empty() || password.is_empty() {
         return STANDARD.decode(hashed).ok().map(String::from_utf8).transpose().context("the hash of a password");

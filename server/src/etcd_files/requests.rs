@@ -23,7 +23,7 @@ pub(super) enum Step {
     /// The members agree on the cluster's version.
     Version(String),
     /// A client writes a key of the v2 API.
-    OldWrite,
+    V2Write,
     /// Nothing that an import keeps.
     Nothing,
 }
@@ -48,7 +48,7 @@ impl Step {
             other => bail!("its type {other} is not known"),
         }
 
-        // The entry does not say which API its request is of.
+        // The entry does not say whether it holds a v3 or a v2 request, so try both.
         match etcdfilepb::Request::decode(entry.data.clone()) {
             Ok(request) => Ok(Self::from_v3(request)),
             Err(error) => match OldRequest::decode(entry.data.clone()) {
@@ -89,7 +89,7 @@ impl Step {
             return Ok(Self::Version(request.value.clone()));
         }
         if request.path.starts_with("/1/") && matches!(request.method.as_str(), "PUT" | "POST") {
-            return Ok(Self::OldWrite);
+            return Ok(Self::V2Write);
         }
 
         let hex_id = request.path.strip_prefix("/0/members/").and_then(|rest| rest.strip_suffix("/attributes"));
@@ -107,7 +107,7 @@ impl Step {
     }
 }
 
-/// The request that is set; `None` for one that changes nothing here.
+/// Extracts whichever request field is set; `None` for a request that does not affect the imported state.
 fn client_request(request: etcdfilepb::Request) -> Option<Request> {
     // All fields are named, so that a new one cannot be overlooked.
     let etcdfilepb::Request {

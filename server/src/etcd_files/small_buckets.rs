@@ -1,4 +1,4 @@
-//! Reads the buckets of etcd's database beside that of the keys: leases, alarms, users, members and the metadata.
+//! Reads all buckets of etcd's database other than `key`: leases, alarms, users, members and metadata.
 
 use super::buckets::Entries;
 use super::limits::SMALL_BUCKETS_BYTES_MAX;
@@ -39,14 +39,14 @@ impl SmallBuckets {
         Ok(Self { by_name })
     }
 
-    /// The state beside keys and members. Its leases count as granted at `grant_index`.
+    /// Decodes all state except keys and members. Every lease is recorded as granted at `grant_index`.
     pub(super) fn state(&self, grant_index: Index) -> Result<StateMeta> {
         let mut leases = Vec::new();
         for lease in self.decode::<etcdfilepb::Lease>(schema::LEASE)? {
             leases.push(Lease { id: lease.id, ttl: lease.ttl, remaining_ttl: lease.remaining_ttl, grant_index });
         }
 
-        // etcd finishes an interrupted compaction when it starts.
+        // Treat a scheduled compaction as finished, because etcd would finish it at its next start.
         let compact_revision = self.compaction(meta::COMPACTION)?.max(self.compaction(meta::FINISHED_COMPACTION)?);
 
         let alarms = self.entries(schema::ALARM).map(|(key, _)| AlarmMember::decode(key));

@@ -30,7 +30,8 @@ pub(super) enum Kind {
     },
     /// A data directory.
     Directory {
-        /// The index of its `member/snap/db`, which the WAL must reach. A received snapshot may be ahead of both.
+        /// The applied index of `member/snap/db`, which the WAL must reach. The opened database may be ahead of this
+        /// index, if it is a snapshot that etcd had received but not yet installed.
         installed: Index,
     },
 }

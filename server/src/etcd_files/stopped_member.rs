@@ -1,8 +1,8 @@
-//! A stopped member of etcd, read to the end of its log with its ids and its position, for a takeover.
+//! Reads a stopped member of etcd for a takeover: its ids, its log position, and its state at the end of its log.
 //!
-//! The members of a takeover first agree on one of their logs, and need each one's final state for that. So this module
-//! applies the uncommitted entries too, and keeps a summary of the state before them. A member whose state must not be
-//! chosen is still read, and says why in [`Stopped::obstacle`].
+//! In a takeover, the members choose one of their logs, and continue from the state at its end. So this module applies
+//! the uncommitted entries too, and keeps a summary of the state before them. If a member's state must not be chosen,
+//! it is still read, and [`Stopped::obstacle`] gives the reason.
 
 use super::anchor::Mark;
 use super::compare_buckets::{self, Item};
@@ -38,13 +38,13 @@ pub struct Stopped {
     pub term: Term,
     /// The last entry that it knows to be committed.
     pub commit: Index,
-    /// The state beside keys and values, at the term and index of its last entry.
+    /// The state after its last entry, without keys and values.
     pub meta: StateMeta,
     /// The tally of its keys with their history.
     pub tally: Tally,
-    /// The summaries of the records of its keys with their history, ascending.
+    /// A summary of every record that is not compacted, in revision order.
     pub retained: Vec<Summary>,
-    /// The revision and the sum of the live keys after the committed entries.
+    /// The revision and the content sum after the committed entries.
     pub committed: (i64, u64),
     /// Whether it has keys of the v2 API, which the state lacks.
     pub has_v2_keys: bool,
@@ -53,9 +53,9 @@ pub struct Stopped {
     /// The users, roles and leases that its uncommitted entries may have changed.
     pub open_items: Vec<Item>,
     content: Content,
-    /// The only record of each key that `content` lacks, ascending; see [`super::incremental`].
+    /// The records of the unchanged keys that [`super::incremental`] leaves out of `content`: one per key, ascending.
     settled: Vec<Summary>,
-    /// The marks of the entries that were read, ascending.
+    /// The index, term and CRC of each request that was read from the WAL, ascending.
     marks: Vec<Mark>,
 }
 
@@ -64,8 +64,8 @@ pub struct Stopped {
 enum Obstacle {
     #[error("its WAL cannot be applied ({0:#}): start etcd here, and stop it with SIGTERM")]
     Unappliable(anyhow::Error),
-    /// etcd can stop after it has applied an entry and before it has logged it. But an old copy of the WAL looks the
-    /// same, and may lack acknowledged entries.
+    /// This can be harmless, since etcd may stop between applying an entry and logging it. But an outdated copy of the
+    /// WAL looks the same, and may lack acknowledged entries.
     #[error(
         "its WAL ends at entry {wal_last}, before the database's entry {installed}: if it is a copy, copy it again; \
          otherwise start etcd here until it is healthy"
@@ -90,6 +90,7 @@ impl Stopped {
 
     /// Reads a member that runs, with a snapshot of its cluster in place of its database.
     pub fn read_beside(snapshot: Database, data_dir: &Path, wal_dir: &Path) -> Result<Self> {
+        // The snapshot is not this member's own database, so there is no index (0) that its WAL must reach.
         Self::read_with(snapshot, 0, data_dir, wal_dir)
     }
 
@@ -122,7 +123,8 @@ impl Stopped {
         let committed = (content.state.mvcc.revision(), content.state.mvcc.content_sum().wrapping_add(settled_sum));
         let replayed = replayed.and_then(|()| replay(&mut content, uncommitted));
         let has_v2_keys = has_v2_keys(data_dir, last_v2_write).context("read the files *.snap")?;
-        content.finish(0)?;
+        let revision_bump = 0;
+        content.finish(revision_bump)?;
 
         let mut meta = continued_meta(&content, &members, member, last);
         meta.content_sum = meta.content_sum.wrapping_add(settled_sum);
@@ -160,10 +162,11 @@ impl Stopped {
         revision
     }
 
-    /// The entry at which a preparation with the records up to revision `through` is anchored; `None` if the next
-    /// start must read all files.
+    /// The anchor for a *preparation* (records converted in advance) that reaches revision `through`. Returns `None` if
+    /// it cannot be anchored, in which case the next start must read all files.
     pub fn anchor(&self, through: i64) -> Option<Mark> {
-        // The entries that have made the database's revisions are not known, and a later compaction may be uncommitted.
+        // `through` must not be below the database's revision, since only later revisions can be mapped to WAL entries.
+        // Nor may it be below the compaction revision, since that compaction may be uncommitted.
         let is_after_database = through >= self.content.stored.revision.max(self.meta.compact_revision);
         let is_fit = self.obstacle.is_none() && !self.has_v2_keys;
         if !is_after_database || !is_fit {
@@ -193,7 +196,7 @@ impl Stopped {
                     ensure!(*record == entry.summary(), "its revision {wanted} is missing or has other content");
                     equal += 1;
                 }
-                // etcd removes the garbage of a compaction in the background.
+                // An extra record is harmless if it is compacted, because etcd deletes such records in the background.
                 None => ensure!(at.main <= self.meta.compact_revision, "it has the additional revision {at}"),
             }
             Ok(())
@@ -202,8 +205,8 @@ impl Stopped {
         Ok(equal)
     }
 
-    /// Whether this member's keys at some revision were those in another member's [`Stopped::committed`]. Returns
-    /// `None` if that revision is compacted.
+    /// Whether this member had the content sum `sum` at `revision`. The pair is another member's
+    /// [`Stopped::committed`]. Returns `None` if the revision is compacted.
     pub fn has_had(&self, (revision, sum): (i64, u64)) -> Option<bool> {
         let mvcc = &self.content.state.mvcc;
         if revision >= mvcc.revision() {
@@ -236,7 +239,7 @@ impl Stopped {
     }
 }
 
-/// The state beside keys and values with which the cluster of `members` continues after the entry `last`.
+/// The state, without keys and values, with which the cluster of `members` continues after the entry `last`.
 fn continued_meta(content: &Content, members: &Members, own_id: u64, last: Position) -> StateMeta {
     let mut meta = StateMeta {
         applied_term: last.term,
@@ -246,14 +249,14 @@ fn continued_meta(content: &Content, members: &Members, own_id: u64, last: Posit
         members: members.listed.values().cloned().collect(),
         members_removed: members.removed.iter().copied().collect(),
         conf_state: Some(ConfState { voters: members.voters(), learners: members.learners(), ..ConfState::default() }),
-        // It is the same cluster.
+        // A takeover continues the cluster rather than replacing it.
         predecessors: Vec::new(),
-        // A takeover of a copy must not found the same cluster.
+        // Random and nonzero, so that a takeover of copied directories can be told apart from the original.
         founding: RandomState::new().hash_one(own_id) as u32 | 1,
         ..content.meta()
     };
 
-    // Clients could not renew their leases during the switch, so each gets its whole TTL again.
+    // Clients cannot renew leases during the takeover, so restore each lease's full TTL, which 0 stands for.
     for lease in &mut meta.leases {
         lease.remaining_ttl = 0;
     }

@@ -1,9 +1,9 @@
-//! The entries that a database lacks, from a WAL that is shown to continue it.
+//! Reads the *tail* of etcd's WAL: the entries that are not yet applied to its database.
 //!
-//! Applying the WAL of another member or cluster would give a state that never existed. But a database names neither
-//! its member nor its cluster, and clusters with equal flags have equal ids. So the WAL is compared with the database
-//! in all that both record: the last entry's index and term, the newest change of a key (see `wal_witness`), and the
-//! members.
+//! Applying the WAL of another member or cluster would give a state that never existed. Ids cannot rule this out: a
+//! database records neither its member id nor its cluster id, and clusters with equal flags have equal ids anyway. So
+//! this module compares everything that both the WAL and the database record: the index and term of the last applied
+//! entry, the newest change of a key (see `wal_witness`), and the member list.
 
 use super::anchor::{Anchor, Mark};
 use super::database::{Content, Position, Version};
@@ -28,7 +28,7 @@ const WITHOUT_TERM: Version = Version { major: 3, minor: 4 };
 pub(super) struct Tail {
     /// The member that wrote it.
     pub(super) member: u64,
-    /// The last entry. Among the members of a majority, the one with the highest has every committed entry.
+    /// The position of the last entry. In any majority, the member with the highest position has every committed entry.
     pub(super) last: Position,
     /// The last index in the WAL itself; the database may be ahead of it.
     pub(super) wal_last: Index,
@@ -44,16 +44,18 @@ pub(super) struct Tail {
     pub(super) members: Members,
     /// The members after all entries.
     pub(super) members_at_end: Members,
-    /// Whether these are the members that etcd would start with. If not, they are the database's.
+    /// Whether `members` is known to be the list that etcd would start with. If not, it is based on the database's
+    /// list, which may be outdated.
     pub(super) are_members_certain: bool,
 
     /// The last entry that writes a key of the v2 API.
     pub(super) last_v2_write: Option<Index>,
-    /// The entries with a request that were read, ascending. No entry is missing between them and the end.
+    /// The index, term and CRC of each request that was read, ascending, and without gaps up to the end of the WAL.
     pub(super) marks: Vec<Mark>,
 }
 
-/// Gets the index and the step of each entry, in the order of writing. The step is `None` if it cannot be decoded.
+/// Called with the index and the decoded content of each entry, in the order of writing. The content is `None` if it
+/// cannot be decoded.
 pub(super) type Observer<'a> = &'a mut dyn FnMut(Index, Option<&Step>);
 
 /// A summary of the entries that the database has applied. They are read one by one, and not kept.
@@ -77,14 +79,14 @@ impl Applied {
             Some(step @ (Step::ConfChange(_) | Step::Publish(_))) => {
                 self.member_steps.push(LoggedStep { index: entry.index, step });
             }
-            Some(Step::OldWrite) => self.last_v2_write = self.last_v2_write.max(Some(entry.index)),
+            Some(Step::V2Write) => self.last_v2_write = self.last_v2_write.max(Some(entry.index)),
             _ => {}
         }
     }
 }
 
 impl Tail {
-    /// Reads the WAL of `data_dir`, which is in `folder`. It needs no key of `content`.
+    /// Reads the WAL in `folder`, which belongs to `data_dir`. The keys of `content` need not be loaded yet.
     ///
     /// # Errors
     ///
@@ -93,7 +95,8 @@ impl Tail {
         Self::read_from(None, data_dir, folder, content, ending, &mut |_, _| {})
     }
 
-    /// Like [`Tail::read`]. With an `anchor`, it skips the segments before that, and takes the members from there.
+    /// Like [`Tail::read`]. With an `anchor`, it skips the earlier WAL segments, and uses the anchor's member list in
+    /// their place.
     pub(super) fn read_from(
         anchor: Option<&Anchor>,
         data_dir: &Path,
@@ -102,7 +105,7 @@ impl Tail {
         ending: Ending,
         observe: Observer<'_>,
     ) -> Result<Self> {
-        // Pass over the entries that the database has, and check that they are the ones that have made it.
+        // Scan the entries that the database has already applied, and check that they are consistent with it.
         let index = content.applied.index;
         let from = anchor.map_or(0, |anchor| anchor.entry.index.min(index));
         let witness = Witness::new(content)?;
@@ -116,7 +119,7 @@ impl Tail {
         let database_end = Position { term: trusted_term(content, &wal), index };
         check_continues(&wal, database_end, &witness)?;
 
-        // Decode the entries that it lacks.
+        // Decode the entries that the database lacks.
         for entry in &wal.entries {
             add_mark(&mut marks, entry);
         }
@@ -125,7 +128,7 @@ impl Tail {
         for logged in &committed {
             observe(logged.index, Some(&logged.step));
         }
-        let later_v2_write = committed.iter().rfind(|logged| matches!(logged.step, Step::OldWrite));
+        let later_v2_write = committed.iter().rfind(|logged| matches!(logged.step, Step::V2Write));
         let last_v2_write = later_v2_write.map(|logged| logged.index).or(last_v2_write);
         let committed_count = committed.partition_point(|logged| logged.index <= wal.commit);
         let mut uncommitted = committed.split_off(committed_count);
@@ -147,7 +150,7 @@ impl Tail {
         }
         let members_at_end = members_after(members.clone(), &uncommitted)?;
 
-        // A restore by etcd 3.4 leaves the former members in the database.
+        // After a restore by etcd 3.4, the database still lists the old members, so it may not know the WAL's owner.
         let is_restored_member = database_end.term == 0 && members_at_end.knows(member);
         ensure!(is_in_database || is_restored_member, "{}, which has no such member", describe_foreign(&wal));
 
@@ -191,9 +194,10 @@ pub(super) fn request_count(steps: &[LoggedStep]) -> usize {
     steps.iter().filter(|logged| logged.step.request().is_some()).count()
 }
 
-/// The term of the database's last entry; 0 if the stored one says nothing.
+/// The term of the database's last entry; 0 if the stored term cannot be trusted.
 ///
-/// etcd 3.4 stores no term, and its restore leaves that of a later version's snapshot.
+/// etcd 3.4 does not store the term. If it restores a snapshot from a later version, that snapshot's term stays in the
+/// database.
 fn trusted_term(content: &Content, wal: &Wal) -> Term {
     let is_just_restored = wal.is_restored && wal.term_at(content.applied.index) == Some(wal::RESTORE_TERM);
     if is_just_restored || content.version() == WITHOUT_TERM { 0 } else { content.applied.term }
@@ -264,7 +268,8 @@ fn members_before_3_6(
         base_index = index;
     }
 
-    // Only the database shows that a learner was rejected for `--max-learners`.
+    // Skip added learners that the database does not know. etcd rejected them because of `--max-learners`, which the
+    // WAL does not show.
     applied.retain(|logged| match &logged.step {
         Step::ConfChange(change) => change.kind != Kind::AddLearner as i32 || content.members.knows(change.member_id),
         _ => true,
@@ -283,7 +288,7 @@ fn members_after(mut members: Members, steps: &[LoggedStep]) -> Result<Members> 
         match step {
             Step::ConfChange(change) => members.change(change).with_context(|| format!("decode entry {index}"))?,
             Step::Publish(member) => members.publish(member),
-            Step::Request(_) | Step::Version(_) | Step::OldWrite | Step::Nothing => {}
+            Step::Request(_) | Step::Version(_) | Step::V2Write | Step::Nothing => {}
         }
     }
     Ok(members)

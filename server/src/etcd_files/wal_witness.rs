@@ -1,7 +1,7 @@
-//! Tests whether a WAL has the request that made a database's newest revision.
+//! Checks that etcd's WAL contains the request that wrote the newest revision in its database.
 //!
-//! If the WAL belongs to the database, one of the entries that the database has applied made that revision, unless the
-//! WAL begins later. The test errs towards agreement: it refuses only a WAL that must have the request, and does not.
+//! If the WAL belongs to the database, one of its applied entries wrote that revision, unless that entry has been
+//! trimmed. The check is lenient: it fails only if the request is missing although it cannot have been trimmed.
 
 use super::database::Content;
 use super::requests::Step;
@@ -19,11 +19,11 @@ pub(super) struct Witness {
     newest_put: Option<Record>,
     /// Whether no key was ever written to the database.
     is_blank: bool,
-    /// Whether the database refuses no put for an alarm or a permission.
+    /// Whether there are no alarms and authentication is off, so that etcd refuses no put for these reasons.
     accepts_all_puts: bool,
     /// Whether some entry can have made the newest revision.
     is_found: bool,
-    /// The last entry that must have made a revision. The newest revision is by this entry or a later one.
+    /// The last entry that certainly wrote a revision. The newest revision was written by this entry or a later one.
     certain_write: Option<Index>,
 }
 
@@ -62,7 +62,7 @@ impl Witness {
             }
             Some(Request::Txn(txn)) => self.is_found |= self.matches_txn(txn),
             Some(Request::DeleteRange(_) | Request::LeaseRevoke(_)) => self.is_found |= self.matches_deletion(),
-            // Earlier puts may have been refused.
+            // An alarm or authentication may have been active until this entry, so earlier puts may have been refused.
             Some(Request::Alarm(_) | Request::AuthDisable(_)) => self.certain_write = None,
             _ => {}
         }

@@ -1,15 +1,16 @@
-//! Reads a stopped member of etcd from a preparation and from what has changed since, without reading the older data.
+//! Reads a stopped member of etcd without reading most of its database. It starts from a *preparation*, the records
+//! that a takeover has converted in advance, and reads only what has changed since.
 //!
-//! The preparation had the member's records when its WAL ended at the [`Anchor`]. If the WAL still has that entry, the
-//! database has changed only by the entries after it. These add records above the preparation's, which are read from
-//! the database. They also remove some by compactions, which is known from the records themselves, with one exception:
-//! a key whose deletion is compacted has left no trace. But an entry must have named that key or its lease. So only
-//! the records of such *touched* keys are looked up in the database.
+//! The preparation matched the member's records when the WAL ended at the [`Anchor`]. If the WAL still contains that
+//! entry, only later entries have changed the database. They have added newer records, which are read from the
+//! database. They may also have compacted records away. Which ones can be computed from the remaining records, with one
+//! exception: if a key was deleted and the deletion was compacted, no record shows it. But then a later entry must have
+//! named the key or its lease. So only such *touched* keys have to be looked up in the database.
 //!
-//! A key with one record that no entry has touched is *settled*. No entry of the WAL depends on it and no compaction
-//! changes it, so it needs no place in the index. It only counts in the sums and in the list of records.
+//! An untouched key with a single record is *settled*. No later entry depends on it and no compaction changes it, so it
+//! is left out of the key index. It contributes only to the checksums and to the list of records.
 //!
-//! Each error means that the argument does not apply. The caller then reads all files.
+//! Any error means that this shortcut cannot be used. The caller then reads all files.
 
 use super::anchor::Anchor;
 use super::database::Content;
@@ -29,7 +30,7 @@ use mechi_proto::mechipb::command::Request;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 
-/// What a member's files have after an anchor.
+/// The changes in a member's files since an anchor.
 pub struct Since {
     content: Content,
     /// The index that the WAL must reach.
@@ -43,7 +44,8 @@ pub struct Since {
 }
 
 impl Since {
-    /// Reads the WAL from the anchor's segment on, and of the database the small buckets and the later records.
+    /// Reads the WAL from the segment that contains the anchor. From the database, it reads everything except the key
+    /// records that the preparation already covers.
     pub fn read(anchor: &Anchor, data_dir: &Path, wal_dir: &Path) -> Result<Self> {
         let (database, installed) = stopped_member::open(data_dir)?;
         let content = Content::without_keys(database, &mut Seen::default())?;
@@ -74,7 +76,7 @@ impl Since {
         Ok(Self { content, installed, tail, touched, revision: anchor.revision, later })
     }
 
-    /// Completes the member with the heads of the `prepared` records, which are ascending.
+    /// Combines these changes with the `prepared` records, which must be ascending, into the member's full state.
     pub fn onto(self, prepared: &[Head], data_dir: &Path) -> Result<Stopped> {
         let Self { mut content, installed, tail, touched, revision, later } = self;
         let last = prepared.last().map_or(0, |head| head.summary.revision.main);
@@ -142,7 +144,7 @@ fn split(
     for (key, head) in newest {
         let revision = head.summary.revision.main;
         let may_have_vanished = if head.summary.tombstone {
-            // Only some releases of etcd keep the tombstones of the compaction's own revision.
+            // Tombstones at exactly the compaction revision are kept by some releases of etcd and removed by others.
             revision == compact_revision
         } else {
             compact_revision > last_prepared && touched.has(head)
@@ -159,7 +161,7 @@ fn split(
     Ok((indexed, settled))
 }
 
-/// The keys that have several records, a later one or a tombstone, or that an entry has touched.
+/// The keys that are not settled: they have several records, a record in `later` or a tombstone, or were touched.
 fn unsettled_keys<'a>(prepared: &'a [Head], later: &'a [Head], touched: &Touched) -> HashSet<&'a [u8]> {
     let mut unsettled: HashSet<&[u8]> = later.iter().map(|head| head.record.key()).collect();
 
@@ -178,9 +180,10 @@ fn unsettled_keys<'a>(prepared: &'a [Head], later: &'a [Head], touched: &Touched
 #[derive(Default)]
 struct Touched {
     keys: HashSet<Vec<u8>>,
-    /// Ranges that do not overlap: the first key of each, and the key before which it ends, if it does.
+    /// Disjoint ranges, from the first key to the exclusive end. `None` is an open end.
     ranges: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// A revoke deletes the keys of its lease, and a put needs the permission for them.
+    /// The leases whose keys are touched: a revoke deletes these keys, and a put with the lease checks the user's
+    /// permission for them.
     leases: HashSet<i64>,
     /// The memory of the keys, ranges and leases.
     bytes: usize,
@@ -191,8 +194,9 @@ impl Touched {
     fn add(&mut self, step: Option<&Step>, member: u64) -> Result<()> {
         match step.context("it cannot be decoded")? {
             Step::ConfChange(_) => bail!("it changes the members"),
-            Step::OldWrite => bail!("it writes a key of the v2 API"),
-            // Each start of etcd publishes its name. While it was stopped, its database may have been replaced.
+            Step::V2Write => bail!("it writes a key of the v2 API"),
+            // etcd publishes its name at each start, so this entry shows a restart. Its database may have been replaced
+            // while it was stopped.
             Step::Publish(published) if published.id == member => bail!("etcd has restarted"),
             Step::Publish(_) | Step::Version(_) | Step::Nothing => {}
             Step::Request(command) => match &command.request {
@@ -261,7 +265,7 @@ impl Touched {
         self.ranges.insert(first, end);
     }
 
-    /// The first key of the range that has this key.
+    /// The first key of the range that contains `key`.
     fn range_with(&self, key: &[u8]) -> Option<&[u8]> {
         let up_to_key = (std::ops::Bound::Unbounded, std::ops::Bound::Included(key));
         let (first, end) = self.ranges.range::<[u8], _>(up_to_key).next_back()?;

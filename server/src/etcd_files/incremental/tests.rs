@@ -146,7 +146,7 @@ fn a_restart_of_this_member_or_an_unknown_entry_ends_the_argument() {
     let mut touched = Touched::default();
 
     assert!(touched.add(Some(&publish(2)), 1).is_ok());
-    for step in [Some(publish(1)), Some(Step::ConfChange(Default::default())), Some(Step::OldWrite), None] {
+    for step in [Some(publish(1)), Some(Step::ConfChange(Default::default())), Some(Step::V2Write), None] {
         assert!(touched.add(step.as_ref(), 1).is_err(), "{step:?}");
     }
 }
