@@ -25,9 +25,10 @@ use std::sync::Arc;
 pub(super) async fn decide(config: &Config, tls: &Sides) -> Result<Config> {
     let Some(newcomer) = Newcomer::find(config)? else { return Ok(config.clone()) };
     let current = CurrentMember::default();
-    let metrics = Arc::new(Metrics::new(config, 0));
+    let unknown_member_id = 0;
+    let metrics = Arc::new(Metrics::new(config, unknown_member_id));
 
-    // A member that may found a cluster tells its peers which one.
+    // If this member may found a cluster, it publishes the id that the cluster would have.
     let mut founding = Router::new();
     if let Some(cluster) = newcomer.cluster_to_found() {
         current.set_blank();

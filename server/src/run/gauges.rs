@@ -33,7 +33,8 @@ struct Refresher {
     handle: MemberHandle,
     pending: Pending,
 
-    // The member's values at the last update. The counters outlive the member, so they get only the increases.
+    // The member's values at the last update. Its totals restart at zero when it is reopened, but the metrics must keep
+    // counting, so each update adds only the increase.
     last_events_sent: u64,
     last_leases_expired: u64,
     last_leader: Option<MemberId>,

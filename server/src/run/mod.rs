@@ -70,13 +70,14 @@ async fn run_member(config: &Config, mut signals: Signals) -> Result<()> {
     };
     let backups = backup::Setup::load(config)?;
 
-    // This check must come before the peers are asked, and before `--auto-tls` writes into the data directory.
+    // Inspect the data directory first: before the peers are contacted, and before `--auto-tls` writes into it.
     let takeover = Takeover::find(config)?;
     let tls = Sides::load(config)?;
     recover::check_flags(config)?;
 
     if let Some(takeover) = takeover {
-        // The takeover reports readiness while it waits for the others, or a service manager would restart it.
+        // Report readiness as soon as the takeover waits for the other members. Otherwise the service manager would
+        // time out and restart this process.
         let report_ready = notify::tell(notify::READY);
         let Some(taken_over) = signals.unless_stopped(takeover.run(&tls, report_ready)).await else { return Ok(()) };
         taken_over?;

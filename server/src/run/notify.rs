@@ -25,7 +25,7 @@ pub fn is_service() -> bool {
 }
 
 fn socket() -> Option<OsString> {
-    // A member of `mechi local` inherits the socket, but the service is its parent.
+    // A member of `mechi local` inherits the variable, but must not report: the managed service is its parent process.
     if var_os(FOLLOWS_PARENT).is_some() {
         return None;
     }
@@ -36,7 +36,7 @@ fn socket() -> Option<OsString> {
 pub(super) async fn tell(state: &'static str) {
     let Some(socket) = socket() else { return };
 
-    // Sending may block, which a thread that serves must not.
+    // Sending may block, so keep it off the threads that serve requests.
     let sending = tokio::task::spawn_blocking(move || send(&socket, state));
     let Ok(joined) = tokio::time::timeout(NOTIFY_MAX, sending).await else {
         tracing::warn!(state, "the service manager does not listen");

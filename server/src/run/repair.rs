@@ -17,11 +17,12 @@ use std::sync::Arc;
 /// Repairs the member and restarts the program, if the `error` of its start is damage. It returns `Ok` only if a stop
 /// signal has interrupted the repair.
 ///
-/// The peer and metrics URLs must be served with `current` already.
+/// The caller must already be serving the peer and metrics URLs through `current`.
 ///
 /// # Errors
 ///
-/// `error` itself if it is no damage. Otherwise the repair or the restart has failed.
+/// Returns `error` unchanged if it was not caused by damage. Any other error means that the repair or the restart
+/// failed.
 pub(super) async fn if_damaged(
     error: Error,
     config: &Config,
@@ -49,7 +50,8 @@ pub(super) async fn without_identity(error: Error, config: &Config, tls: &Sides,
     }
 
     let current = CurrentMember::default();
-    let metrics = Arc::new(Metrics::new(config, 0));
+    let unknown_member_id = 0;
+    let metrics = Arc::new(Metrics::new(config, unknown_member_id));
     let shared = http::Shared::new(current.for_http(), metrics.clone(), config);
     let mut listeners = Listeners::bind(config, tls)?;
     listeners.serve_peers(&shared, &Router::new(), &Router::new(), current.peer_router());

@@ -1,8 +1,8 @@
 //! Handles the signals of the process.
 //!
-//! The first SIGTERM or SIGINT asks the member to stop in order. That stop may hang on a disk, a client or the runtime
-//! itself. So the signals have a thread and a runtime of their own, and that thread *cuts the stop off*: it ends the
-//! process at a second signal, or after [`STOP_TIME_MAX`]. SIGHUP reopens the log files.
+//! The first SIGTERM or SIGINT asks the member to stop gracefully. That stop may hang on a disk, a client or the
+//! runtime itself. So signals are handled on a separate thread with its own runtime, which can *cut the stop off*: it
+//! ends the process at a second signal, or after [`STOP_TIME_MAX`]. SIGHUP reopens the log files.
 
 use crate::fatal::ESSENTIAL;
 use crate::limits::STOP_TIME_MAX;

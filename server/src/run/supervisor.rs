@@ -1,8 +1,9 @@
 //! Opens the member, serves it, stops it, and opens it again if needed.
 //!
-//! A running member cannot replace its own state, as it must after it has received a snapshot or has diverged. It asks
-//! to be *reopened* instead: the [`Supervisor`] stops it, prepares the data directory, and opens it as a start would.
-//! The listeners and metrics outlive that. Clients keep their connections, and their calls are refused meanwhile.
+//! A member must replace its state after it has received a snapshot or has diverged, but it cannot do so while it runs.
+//! It asks to be *reopened* instead: the [`Supervisor`] stops it, prepares the data directory, and opens it as at
+//! startup. The listeners and metrics stay alive, so clients keep their connections, although their calls are refused
+//! meanwhile.
 
 use super::frontend::{Calls, Frontend};
 use super::signals::Signals;
@@ -113,7 +114,8 @@ impl<'a> Supervisor<'a> {
     pub(super) async fn run(mut self) -> Result<()> {
         let config = self.config;
         let is_blank = recovery::is_blank(&config.data_dir)?;
-        // A founder counts as new until a majority has confirmed that, even if it has been restarted meanwhile.
+        // A founder is a member that starts a new cluster. It remains one, even across restarts, until a majority has
+        // confirmed that the cluster is new.
         let is_founder = if is_blank { !config.joins } else { Note::Unconfirmed.is_in(&config.data_dir)? };
         if is_blank || is_founder {
             self.frontend.current.set_blank();
@@ -152,7 +154,7 @@ impl<'a> Supervisor<'a> {
 
     /// Opens the member, serves it, and stops it. Returns why it has stopped.
     async fn run_one_opening(&mut self) -> Result<End> {
-        // This opening also fulfils all earlier requests to reopen.
+        // Discard pending requests to reopen, since this opening satisfies them.
         while self.reopens.try_recv().is_ok() {}
         self.frontend.current.set_starting();
 
@@ -224,7 +226,8 @@ impl<'a> Supervisor<'a> {
         };
 
         if let Err(error) = settled {
-            // A lost database also fails the proposals of the start. The request to reopen then names the real cause.
+            // The error may only be a symptom, for example of a lost database. If the member has asked to be reopened,
+            // that request has the real cause.
             return match self.reopens.try_recv() {
                 Ok(why) => Ok(Some(End::Reopen(why))),
                 Err(_) => Err(error.context("begin the cluster")),
@@ -264,7 +267,7 @@ impl<'a> Supervisor<'a> {
         }
 
         if matches!(end, End::Reopen(why) if why.loses_writes()) {
-            // A write that the member acknowledged from now on would be lost.
+            // Stop accepting writes, because any write acknowledged from now on would be lost.
             member.pending.stop();
         } else if member.reaches_others() {
             self.signals.set_awaited("another leader");
@@ -312,7 +315,8 @@ impl<'a> Supervisor<'a> {
 
     /// Records in the data directory that the member no longer belongs to its cluster, and tells the operator.
     async fn record_removal(&mut self, removal: Removal) -> Result<()> {
-        // Without the note, the members of a replaced cluster could form a quorum at their next start.
+        // Leave a file that prevents the next start. Otherwise the members of a replaced cluster could form a quorum
+        // again.
         let why = Reopen::Removed(removal);
         Note::Removed.write(&self.config.data_dir, &why.to_string())?;
 
@@ -370,7 +374,8 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Whether the program was restarted for a hang only a short while ago. The database's content may be the cause.
+    /// Whether the program was restarted for a hang only a short while ago. A second hang suggests that the database's
+    /// content is the cause, so the caller rebuilds it.
     fn hangs_again(&self) -> bool {
         restart::follows_hang() && self.began.elapsed() <= STORE_HANGS_AGAIN_TIME
     }
