@@ -24,7 +24,8 @@ static IS_ALLOWED: AtomicBool = AtomicBool::new(false);
 
 /// Lets the environment and HTTP set failpoints.
 ///
-/// Only the program `mechi-failpoints` calls this. So the tests can link `mechi` with the same build of this crate.
+/// Only the program `mechi-failpoints` calls this. Because it is a runtime switch, the tests can build `mechi` from the
+/// same compiled crate without exposing failpoints in it.
 pub fn allow() {
     IS_ALLOWED.store(true, Relaxed);
 }

@@ -93,8 +93,8 @@ pub fn hit(name: &'static str) -> Option<String> {
     returned
 }
 
-/// Whether this thread is panicking at a failpoint. The runtime survives a task's panic, but a simulated crash must end
-/// the process.
+/// Whether this thread is running a failpoint's action. The panic handler uses this to end the process at a simulated
+/// crash, even in a task whose panic the runtime would otherwise survive.
 pub fn is_hit() -> bool {
     HIT.get()
 }
