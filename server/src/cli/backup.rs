@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 /// Time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The warning for a restore that cannot determine which changes, other than those of keys, it undoes.
 const UNLISTED: &str = "later changes of users, roles and authentication are undone, and cannot be listed";
 
 const EXAMPLES: &str = "\
@@ -210,7 +211,8 @@ impl Source {
         Ok(backups)
     }
 
-    /// The backups as a reader finds them: an object that is marked as damaged counts if it can be read.
+    /// Lists the backups, and rereads the objects that the leader has marked as damaged, so that intact ones can be
+    /// used.
     fn reexamined_backups(&self, target: &Target, cluster: &Cluster) -> Result<Vec<Backup>> {
         self.backups(target, cluster)?.iter().map(|backup| backup.reexamine(target)).collect()
     }
@@ -309,7 +311,7 @@ fn verify_each(source: &Source, target: &Target, backups: &[Backup]) -> Result<(
     Ok(())
 }
 
-/// A folder of backups that the given key cannot read.
+/// A folder of backups that are encrypted with a different key than the given one.
 struct OtherKey {
     /// The last state that its objects name.
     newest: Point,
@@ -417,7 +419,8 @@ impl Restore {
         self.initial_cluster.as_ref().is_some_and(|members| members.as_encoded_bytes().contains(&b','))
     }
 
-    /// The folder of the temporary snapshot file. An import removes this folder, but opens its source first.
+    /// The folder of the temporary snapshot file. The import deletes this folder, which is safe because it has opened
+    /// the file by then.
     fn unfinished_folder(&self) -> PathBuf {
         Path::new(self.data_dir.as_deref().unwrap_or_default()).join(folder::UNFINISHED)
     }

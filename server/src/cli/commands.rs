@@ -163,7 +163,7 @@ fn help(args: &[OsString]) -> ExitCode {
     run(&[args, &["--help".into()]].concat())
 }
 
-/// Invalid UTF-8 becomes the replacement character, which is refused in every value.
+/// Converts the arguments to strings. Invalid UTF-8 becomes U+FFFD, which the flag parser then rejects.
 fn texts(args: &[OsString]) -> Vec<String> {
     args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect()
 }

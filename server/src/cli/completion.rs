@@ -25,7 +25,8 @@ pub(super) fn run(args: &[OsString], mut program: Command) -> ExitCode {
     std::io::stdout().write_all(&script).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-/// A command with those flags of a member that take effect. clap never parses them: they follow Go's rules.
+/// Describes a member's effective flags as a clap command, for completion only. The flags are parsed elsewhere, by Go's
+/// rules.
 pub(super) fn member_flags() -> Command {
     let flags = FLAGS.iter().filter(|flag| flag.effect == Effect::Acts && flag.group != Group::Hidden);
     let args = flags.map(|flag| {

@@ -69,7 +69,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
 
 /// Writes to standard output, and returns `code` unless that fails.
 fn print(text: &str, code: ExitCode) -> ExitCode {
-    // A reader that closed the pipe has seen enough.
+    // A closed pipe is not an error: a reader such as `head` may stop early.
     match io::stdout().lock().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => ExitCode::FAILURE,
         _ => code,
@@ -111,7 +111,8 @@ fn split_format(args: &[String]) -> Result<(Format, Vec<String>), String> {
             continue;
         }
 
-        // The next word may be this flag's value, and must then not be taken for `-w`.
+        // Pass a flag's separate value on together with the flag, so that a value of `-w` is not mistaken for the
+        // option.
         flags.push(arg.clone());
         let needs_value = value.is_none() && table::find(name).is_some_and(|flag| flag.target().kind != Kind::Bool);
         if needs_value && let Some(next) = args.next() {
@@ -160,7 +161,7 @@ impl Shown {
 
         match takeover::check(config) {
             Ok(Some(warnings)) => self.warnings.extend(warnings),
-            // The directory is not etcd's, so --initial-cluster counts unless the member has data already.
+            // This is not a takeover from etcd, so a first start would need a valid --initial-cluster.
             Ok(None) => {
                 if let Err(why) = &config.initial_cluster {
                     self.errors.push(format!("{why} (this matters at a member's first start only)"));

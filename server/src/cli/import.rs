@@ -145,7 +145,8 @@ fn config(arguments: &Arguments) -> Result<Config> {
         }
     }
 
-    // A member with such a URL is refused without certificates, which an import does not need.
+    // The configuration rejects an https peer URL without TLS settings. An import opens no connection, so add a flag
+    // that merely satisfies this check.
     if urls.contains("https://") {
         flags.push("--peer-auto-tls".into());
     }

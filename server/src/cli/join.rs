@@ -156,7 +156,7 @@ impl<'a> CommandLine<'a> {
         let token = Token::parse(token)?;
         ensure!(url.is_secure() || token.authorities.is_empty(), "the token's cluster uses TLS, and {url} does not");
 
-        // This connection shows at which address the cluster reaches this machine.
+        // The local address of this connection becomes the member's default address.
         let socket = mechi_net::Connector::new(JOIN_TIMEOUT)
             .connect(url.host(), url.port())
             .await
@@ -278,7 +278,7 @@ pub(super) fn member_action(args: &[String], env: &[(String, String)]) -> Result
         return Ok(action::action(args, env));
     };
 
-    // A data directory that cannot be read counts as not joined here. The start then reports it.
+    // Treat an unreadable data directory as not joined. The member reports the error when it starts.
     let folder = reading.flags.data_dir().join(FOLDER);
     let defaults = if folder.is_dir() { stored_flags(&folder)? } else { Defaults::new() };
     Ok(action::action_with(args, env, &defaults))

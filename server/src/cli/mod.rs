@@ -25,6 +25,7 @@ use std::process::ExitCode;
 /// The program without its allocator; returns the process's exit code. `version` is `VERSION+COMMIT`.
 pub fn main(version: &'static str) -> ExitCode {
     crate::config::help::Build::set(version);
+    // The memory limit is not known yet (0). A member configures the allocator again once it has read its flags.
     allocator::configure(0);
     restore_process_name();
 
@@ -34,15 +35,15 @@ pub fn main(version: &'static str) -> ExitCode {
     code
 }
 
-/// Gives the process its name back if it has executed `/proc/self/exe`, as after an upgrade of its file. Linux names it
-/// `exe` then, which `pgrep` and the journal would show.
+/// Restores the process name after a restart through `/proc/self/exe`, which is used when an upgrade has replaced the
+/// binary. Linux then names the process `exe`, and `pgrep` and the journal would show that name.
 fn restore_process_name() {
     const NAME: &str = "/proc/self/comm";
     let program = std::path::PathBuf::from(std::env::args_os().next().unwrap_or_default());
     if let Some(name) = program.file_name()
         && std::fs::read(NAME).is_ok_and(|current| current == b"exe\n")
     {
-        // The member works under any name.
+        // Ignore a failure, since the name is only cosmetic.
         let _ = std::fs::write(NAME, name.as_encoded_bytes());
     }
 }

@@ -1,8 +1,8 @@
 //! The checks of a start that need only the configuration and the files that it names.
 //!
-//! A start runs these checks first, and `mechi config` and `mechi prepare` run the same ones, so their predictions are
-//! right. A takeover runs them before its fence, while the member can still go back to etcd. Each check calls the code
-//! that the start uses.
+//! A starting member runs these checks first. `mechi config` and `mechi prepare` run them too, to predict whether a
+//! start would succeed. In a takeover, they run while the member can still go back to etcd. Each check calls the same
+//! code that the member later uses.
 
 use crate::auth::jwt::Jwt;
 use crate::backup::Setup;

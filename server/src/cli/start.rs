@@ -14,7 +14,7 @@ use std::process::ExitCode;
 /// etcd's exit code for a malformed flag.
 pub(super) const USAGE: u8 = 2;
 
-/// The exit code under a service manager of a start that would only be refused again: `EX_CONFIG` of sysexits.h.
+/// The exit code that tells a service manager that a restart would fail again: `EX_CONFIG` of sysexits.h.
 const FINAL: u8 = 78;
 
 /// Does what a member's flags ask for; returns the process's exit code.
@@ -79,12 +79,13 @@ fn refused(reasons: &[String]) -> ExitCode {
         tracing::error!(error = reason, "failed to verify flags");
     }
 
-    // A certificate or a config file may still come, as from an issuer or with a late mount.
+    // An error about a file may be temporary: a certificate may not be issued yet, or a volume not yet mounted.
     let may_be_temporary = reasons.iter().any(|reason| reason.contains("-file") || reason.starts_with("open "));
     if may_be_temporary { ExitCode::FAILURE } else { final_refusal() }
 }
 
-/// Tells a service manager not to restart the member. For other callers, every refusal has the exit code 1.
+/// The exit code for a permanent refusal. It tells a service manager not to restart the member; without a service
+/// manager, it is 1 like any other failure.
 fn final_refusal() -> ExitCode {
     if run::notify::is_service() { ExitCode::from(FINAL) } else { ExitCode::FAILURE }
 }
@@ -106,7 +107,7 @@ fn run_member(config: &Config) -> ExitCode {
     }
 
     let code = run::run(config);
-    // With `--auto-join`, the next start of a removed member joins again.
+    // A removal is permanent, so a restart would be useless. The exception is `--auto-join`, which joins again.
     let is_removed = !config.auto_join && Note::Removed.is_in(&config.data_dir).unwrap_or(false);
     if code == ExitCode::FAILURE && is_removed { final_refusal() } else { code }
 }

@@ -25,7 +25,7 @@ impl Action {
     ///
     /// # Errors
     ///
-    /// The flags would not start a member. Of a text with the usage, the error has only the first line.
+    /// The flags would not start a member. For a usage or help text, the error contains only the first line.
     pub(super) fn into_config(self) -> anyhow::Result<(Config, Vec<Notice>)> {
         match self {
             Self::Run(config, notices) => Ok((*config, notices)),

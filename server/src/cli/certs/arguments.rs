@@ -92,7 +92,7 @@ pub(super) enum Form {
     Json,
 }
 
-/// A name that is also the name of a folder, and a common name.
+/// Parses the name of a member or client. It must be valid both as a folder name and as a certificate's common name.
 fn name(text: &str) -> Result<String, String> {
     if text.is_empty() || text.starts_with('.') || text.contains(|c: char| c == '/' || c.is_control()) {
         return Err("it must not be empty, begin with a dot, or contain a slash or a control character".to_owned());

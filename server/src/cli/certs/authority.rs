@@ -1,7 +1,7 @@
 //! The two CAs of a folder, and their successors during a rotation.
 //!
-//! The files alone say how far a rotation has come: the folder `ca/next` appears with its first step, the file `signs`
-//! in it with the second, and the folder goes with the third. Each of these changes is atomic.
+//! The phase of a rotation is recorded only in the files. The first step creates the folder `ca/next`, the second
+//! creates the file `signs` in it, and the third removes the folder. Each of these changes is atomic.
 
 use crate::tls::issue::certificate::{Certificate, Period, Role, ca_certificate};
 use crate::tls::issue::files;
@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use rcgen::{Issuer, KeyPair, PublicKeyData};
 use std::path::{Path, PathBuf};
 
-/// The folder of both CAs, within that of all certificates.
+/// The subfolder of the certificate directory that holds both CAs.
 pub(super) const FOLDER: &str = "ca";
 
 /// The folder of the new CAs during a rotation.
@@ -93,7 +93,7 @@ impl Ca {
         }
     }
 
-    /// The file with its certificate, here and in the folders of members and clients.
+    /// The name of the CA's certificate file, both in `ca/` and in the folders of members and clients.
     pub(super) fn file(self) -> &'static str {
         match self {
             Self::Members => "members-ca.crt",
@@ -123,7 +123,7 @@ impl Ca {
     }
 }
 
-/// The two CAs of a folder that sign.
+/// The two CAs that currently sign certificates.
 pub(super) struct Authorities {
     members: Authority,
     clients: Authority,
@@ -208,7 +208,8 @@ impl Authority {
         self.trusted.iter().any(|ca| certificate.is_signed_by(ca))
     }
 
-    /// Whether `ca` is one of the trusted CAs, perhaps before a renewal.
+    /// Whether `ca` is one of the trusted CAs. It compares public keys, so a certificate from before a renewal matches
+    /// too.
     pub(super) fn includes(&self, ca: &Certificate) -> bool {
         self.trusted.iter().any(|trusted| trusted.public_key == ca.public_key)
     }
@@ -221,7 +222,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Signs the certificate of a public key; returns it as PEM. It may end after the CA, which can be renewed.
+    /// Issues a certificate for a public key, and returns it as PEM. The certificate may expire after the CA, since the
+    /// CA can be renewed.
     ///
     /// # Errors
     ///
@@ -241,14 +243,14 @@ impl Authority {
         Ok(params.signed_by(key, &self.issuer)?.pem())
     }
 
-    /// Signs a certificate for `key` that has the name and the hosts of `old`, and is valid for as long from now.
+    /// Issues a certificate for `key` with the same name, hosts and length of validity as `old`, starting now.
     pub(super) fn sign_again(&self, old: &Certificate, role: Role, key: &impl PublicKeyData) -> Result<String> {
         let name = old.common_name.as_deref().unwrap_or_default();
         self.sign(role, name, &old.hosts, old.period.again(), key)
     }
 
-    /// Renews the CA's own certificate, for as long as it was valid before. Since key and name stay the same, all
-    /// certificates that it signed stay valid, also for programs that have the old one.
+    /// Renews the CA's own certificate with the same length of validity. The key and the name do not change, so issued
+    /// certificates verify against both the old and the new CA certificate.
     ///
     /// # Errors
     ///
@@ -273,7 +275,7 @@ fn read_bundle(paths: &[PathBuf]) -> Result<String> {
         pems.push(pem);
     }
 
-    // The last step of a rotation makes the old file equal to the new one.
+    // The last step of a rotation overwrites the old CA with the new one, so the same certificate may appear twice.
     pems.dedup();
     Ok(pems.concat())
 }

@@ -31,7 +31,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// What a command has done. Each `until` is the end of the new certificates, in seconds since 1970.
+/// What a command has done. Each `until` is the expiry time of the new certificates, in seconds since 1970.
 enum Done {
     /// The folder has its CAs.
     Made { folder: PathBuf, until: u64 },
@@ -58,7 +58,7 @@ impl Done {
 /// The folder of a new member or client.
 struct Added {
     folder: PathBuf,
-    /// The end of its certificates, or that of their CAs if that is earlier.
+    /// When its certificates or their CAs expire, whichever is earlier.
     until: u64,
 }
 

@@ -1,7 +1,8 @@
 //! `mechi certs renew`: new certificates for the same keys.
 //!
-//! Since the keys stay, a server that reads certificate and key during a renewal always finds a matching pair, and the
-//! private keys of the holders need not be on this machine. If one file fails, the others are still renewed.
+//! The keys do not change. So a server that reloads during a renewal always finds a matching certificate and key, and
+//! the private keys of the *holders* (members and clients) need not be on this machine. If one file fails, the others
+//! are still renewed.
 
 use super::authority::{Authorities, Authority};
 use super::holder::{CertificateFile, Holder, StaleCopy};
@@ -11,14 +12,14 @@ use anyhow::{Result, ensure};
 use rcgen::{PublicKeyData, SubjectPublicKeyInfo};
 use std::path::{Path, PathBuf};
 
-/// How long before its end a CA is renewed: all members and clients need the new certificate by then.
+/// How many days before its expiry a CA is renewed. This leaves time to deploy it to all members and clients.
 const CA_DAYS_AHEAD: u32 = 365;
 
 /// Which certificates to renew.
 #[derive(Clone, Copy)]
 pub(super) enum Due {
     All,
-    /// Those that end within so many seconds.
+    /// The certificates that expire within this many seconds.
     Within(u64),
 }
 
@@ -31,7 +32,7 @@ impl Due {
     }
 }
 
-/// What has happened to a file without an error.
+/// What happened to a file that was processed successfully.
 #[derive(Clone, Copy)]
 pub(super) enum Change {
     Replaced,
@@ -53,7 +54,7 @@ pub(super) struct Renewal {
 #[derive(Debug, PartialEq)]
 pub(super) struct Valid {
     pub(super) path: PathBuf,
-    /// The certificate's end, in seconds since 1970.
+    /// When the certificate expires, in seconds since 1970.
     pub(super) until: u64,
 }
 
@@ -88,7 +89,7 @@ pub(super) fn renew(folder: &Path, due: Due) -> Result<Renewal> {
 }
 
 fn renew_ca(authority: &Authority, due: Due) -> Result<Change> {
-    // A CA that is valid for a short time is renewed in the last half of it.
+    // A short-lived CA would always be due, so renew it only in the second half of its validity.
     let period = authority.certificate.period;
     let ahead_seconds = seconds(CA_DAYS_AHEAD).min(period.length() / 2);
     if !due.includes(period) && !period.ends_within(ahead_seconds) {
@@ -128,7 +129,7 @@ impl Renewal {
         }
     }
 
-    /// Records what has happened to a file. The end of its certificate is read back from it.
+    /// Records what has happened to a file, with the expiry time that is read back from it.
     pub(super) fn record(&mut self, path: PathBuf, change: Result<Change>) {
         let read_back = change.and_then(|change| Ok((change, Certificate::read(&path)?.period.until)));
         match read_back {

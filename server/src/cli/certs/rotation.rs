@@ -1,7 +1,7 @@
 //! `mechi certs rotate`: replaces both CAs in three steps, between which the operator deploys the folders.
 //!
-//! After each step, the files of any holder work with those of the step before. A step that was interrupted can be
-//! repeated.
+//! The *holders* of certificates, members and clients, can be updated one at a time, because the files of each step are
+//! compatible with those of the previous step. An interrupted step can be repeated.
 
 use super::authority::{self, Authorities, Authority, Phase};
 use super::holder::{CertificateFile, Holder, StaleCopy};
@@ -40,7 +40,7 @@ pub(super) fn command(folder: &Path, name: &str) -> String {
 ///
 /// # Errors
 ///
-/// It is not this step's turn, or the CAs are damaged or were made by another program.
+/// The step is out of order, or the CAs are damaged or were made by another program.
 pub(super) fn rotate(folder: &Path, step: Step) -> Result<Renewal> {
     let authorities = Authorities::read(folder)?;
     let holders = Holder::list_all(folder)?;
@@ -66,7 +66,7 @@ pub(super) fn rotate(folder: &Path, step: Step) -> Result<Renewal> {
     Ok(outcome)
 }
 
-/// Checks that a step may run, and makes its change in the folder of the CAs. A repeated step has made that already.
+/// Checks that a step may run, and makes its change in the CAs' folder, unless an earlier attempt has already made it.
 fn change_authorities(folder: &Path, step: Step, authorities: &Authorities, holders: &[Holder]) -> Result<()> {
     let phase = Phase::of(folder)?;
     match (step, phase) {
@@ -100,7 +100,8 @@ fn describe_next_step(folder: &Path, phase: Phase) -> String {
     format!("once all machines have the files of `{last}`, the next step is {}", command(folder, next))
 }
 
-/// Fails if a rotation would lock out a holder, or those that it trusts.
+/// Fails if a holder's certificate comes from an unknown CA, or if a holder trusts an unknown CA. A rotation would
+/// break the connections that depend on that CA.
 fn check_none_locked_out(holders: &[Holder], authorities: &Authorities) -> Result<()> {
     let is_own = |ca: &Certificate| authorities.both().iter().any(|authority| authority.includes(ca));
 
@@ -144,7 +145,7 @@ fn check_all_reissued(folder: &Path, holders: &[Holder], authorities: &Authoriti
     Ok(())
 }
 
-/// Replaces a certificate by one of the new CA, unless it is one already.
+/// Reissues a certificate from the new CA, unless the new CA has already signed it.
 fn reissue(authority: &Authority, file: &CertificateFile) -> Result<Change> {
     let old = Certificate::read(&file.path)?;
     if old.is_signed_by(&authority.certificate) {
@@ -152,12 +153,14 @@ fn reissue(authority: &Authority, file: &CertificateFile) -> Result<Change> {
     }
     ensure!(authority.trusts(&old), "neither the old nor the new CA has signed it");
 
-    // A key that lies beside those of the CAs may have been stolen with them, so it is replaced too.
+    // If the holder's private key is in this directory, it may have been stolen together with the CAs' keys, so replace
+    // it too.
     let key_path = file.path.with_extension("key");
     let pem = if key_path.try_exists()? {
         let key = KeyPair::generate()?;
         let pem = authority.sign_again(&old, file.role, &key)?;
-        // The key is written first. After a crash, the old certificate makes the repeated step replace both.
+        // Write the key first. If a crash follows, the certificate is still the old one, so repeating the step replaces
+        // both files.
         files::replace(&key_path, &key.serialize_pem())?;
         pem
     } else {

@@ -178,7 +178,7 @@ fn connection_flags(urls_flag: &str, file_flags: [&str; 3], folder: &Path, membe
     flags
 }
 
-/// Flags on a line each, which a shell reads as one line.
+/// Formats flags one per line, joined by the shell's line continuations.
 fn shell_lines(flags: &[String]) -> String {
     let flags: Vec<String> = flags.iter().map(|flag| format!("  {}", mechi_text::quote::shell_word(flag))).collect();
     format!("{}\n", flags.join(" \\\n"))

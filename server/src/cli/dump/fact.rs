@@ -1,4 +1,5 @@
-//! How a dump is printed: facts, each a kind and named values, as lines for a person or as JSON objects.
+//! The output of `mechi dump`. It consists of *facts*, each with a kind and named values. A fact is printed as a JSON
+//! object, or as a line that is indented to one of four levels: `head`, `part`, `detail` and `within`.
 
 use serde_json::{Map, Value, json};
 use std::io::{Result, Write};

@@ -1,4 +1,4 @@
-//! The newest version of each key among records in revision order.
+//! Collects the newest version of each key from records in revision order, for `mechi dump --keys`.
 
 use super::arguments::Arguments;
 use super::fact::Out;
@@ -8,7 +8,7 @@ use mechi_core::store::entry::Entry;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// The keys that live after all records so far.
+/// The keys that exist after the records that were added so far.
 #[derive(Default)]
 pub(super) struct Keys {
     newest: BTreeMap<Vec<u8>, Version>,

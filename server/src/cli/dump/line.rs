@@ -1,4 +1,4 @@
-//! One command of the log, or one key, in one line of bounded length.
+//! Formats a command from the WAL, or a key, as one line of bounded length.
 
 use mechi_proto::etcdserverpb as pb;
 use mechi_proto::mechipb::{Command, command::Request};
@@ -203,7 +203,7 @@ fn list<T>(all: &[T], show: impl Fn(&T) -> String) -> String {
     shown.join(", ")
 }
 
-/// Shows the name of an option after a blank, if it is set.
+/// Returns a space and the option's name if the option is set, and otherwise nothing.
 fn flag(is_set: bool, name: &str) -> String {
     if is_set { format!(" {name}") } else { String::new() }
 }

@@ -1,8 +1,8 @@
 //! Prints the WAL, segment by segment, and whether a member could open it.
 //!
-//! Invalid bytes are damage only if recovery needs them. In the torn tail, or in a part that the WAL has abandoned,
-//! they are harmless. So the WAL is first judged as a start would judge it, and the walk over the segments then tells
-//! these places apart.
+//! Invalid bytes are damage only if recovery needs them. They are harmless in the torn tail, or in a part that the WAL
+//! has abandoned. So the dump first *judges* the WAL: it runs the checks of a starting member, which find these
+//! regions. It then uses the result to classify the invalid bytes in each segment.
 
 use super::arguments::Arguments;
 use super::disk::{ReadOnly, WAL_FOLDER};
@@ -41,7 +41,7 @@ pub(super) fn dump(
     };
     if segments.is_empty() {
         out.head("log", &[("found", "none".into())])?;
-        // If the file `vouched` names a segment, that one is reported as missing.
+        // The file `vouched` records the last durable position. If it names a segment, report that segment as missing.
         let newest = inspect::said(disk, WAL_FOLDER).ok().filter(|said| said.segment > 0);
         let file = newest.map_or(WAL_FOLDER.to_owned(), |said| path(said.segment));
         return Ok(out.damage(&file, None, "the log is missing")?);
@@ -171,12 +171,12 @@ enum Region {
 }
 
 impl Walk<'_> {
-    /// The region that a position is in. Without a judged WAL, every position counts as a part of it.
+    /// The region that contains a position. If the WAL is too damaged to be judged, every position is [`Region::Log`].
     fn region(&self, at: Position) -> Region {
         let Some(judged) = self.judged else { return Region::Log };
         let Some((_, limit)) = judged.segments.iter().find(|(id, _)| *id == at.segment) else { return Region::GivenUp };
 
-        // A segment has a limit if the WAL continues in another one from there.
+        // `limit` is the offset at which the WAL leaves this segment for the next one. The last segment has none.
         match limit {
             Some(limit) if at.offset >= *limit => Region::GivenUp,
             None if at >= judged.vouched => Region::Tail,
@@ -184,8 +184,8 @@ impl Walk<'_> {
         }
     }
 
-    /// Reports a segment that is too short, or that continues another one from a position which that lacks. `all` are
-    /// the segments that exist.
+    /// Reports damage if a segment is truncated, or if the position from which it continues its predecessor does not
+    /// exist. `all` lists the existing segments.
     fn check_ends(&mut self, segment: &SeenSegment, all: &[u64]) -> Result<()> {
         if segment.bytes < segment.made_bytes {
             let what = format!("the file was made with {} bytes, and ends here", segment.made_bytes);
@@ -223,7 +223,7 @@ impl Walk<'_> {
         }
         self.out.head("segment", &fields)?;
 
-        // Each batch must begin where the one before it ends, and have that one's sum.
+        // Each batch must begin where the previous batch ends, and must record the previous batch's checksum.
         let mut expected_offset = 0;
         let mut last_sum: Option<u32> = None;
         for batch in &segment.batches {
@@ -357,7 +357,7 @@ impl Walk<'_> {
 
     fn print_command(&mut self, index: Index, command: &Command) -> Result<()> {
         let mut fields: Vec<Field> = vec![("index", json!(index)), ("does", line::command(command).into())];
-        // The line is cut where it is long; a program that compares logs needs all of it.
+        // The readable form is truncated, so add the whole command for programs that compare logs.
         if self.out.is_json() {
             fields.push(("message", line::hex(&command.encode_to_vec()).into()));
         }

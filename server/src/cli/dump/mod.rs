@@ -1,7 +1,7 @@
 //! `mechi dump`: prints the contents of a stopped member's files and the location of any damage. It writes nothing.
 //!
-//! A dump is most needed when files are damaged. So damage is a fact in its output, after which it goes on, and only
-//! sets the exit code. An error ends it only if it cannot continue, as when a member runs on the files.
+//! A dump is most needed when files are damaged. So it reports damage in its output and in its exit code, and carries
+//! on. It stops with an error only if it cannot continue, for example because a member is running on the files.
 
 mod arguments;
 mod disk;
@@ -70,7 +70,8 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
     }
     small::dump(&disk, out)?;
 
-    // The WAL and the snapshots are each judged by the other. The errors of these reads are reported in their sections.
+    // Checking the WAL needs the newest snapshot, and checking the snapshots needs the WAL's record of them. Errors are
+    // ignored here, because the dumps below report them.
     let recorded = inspect::recorded_snapshot(&disk, WAL_FOLDER).ok().flatten();
     let newest = snapshot::newest_verified(&disk, "snap").map_or(None, |(newest, _)| newest);
 
@@ -100,7 +101,7 @@ fn check_wal_belongs(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> R
     let wal_tie = read_tie(disk, WAL_FOLDER, out)?;
     let is_tie_damaged = out.damages() > damages_before;
 
-    // A folder that cannot be listed is reported with the WAL.
+    // If the folder cannot be listed, assume that it has a WAL. The dump of the WAL reports the error.
     if !wal_pair::has_log(disk, WAL_FOLDER).unwrap_or(true) {
         if let Some(Tie { other: last, .. }) = data_tie
             && last != wal_place

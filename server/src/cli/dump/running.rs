@@ -1,5 +1,5 @@
-//! Whether a member runs on a data directory, found out without taking its lock: a member that starts at this very
-//! moment would otherwise fail because the lock is held.
+//! Finds out whether a member is running on a data directory, without taking the directory's lock. Taking it even
+//! briefly would make a member fail that starts at that moment.
 
 use anyhow::{Context, Result};
 use rustix::fs::{fstat, fstatfs, major, minor};
@@ -29,13 +29,13 @@ pub(super) fn holder(path: &Path) -> Result<Option<String>> {
 
     let table = fs::read_to_string(TABLE).with_context(|| format!("read {TABLE}, to see whether a member runs"))?;
     Ok(held(&table, device(path), metadata.ino()).map(|pid| match pid {
-        // In a container the holder may be outside.
+        // The pid is unknown, for example because the holder is outside this container.
         0 | u32::MAX => "its lock is held".to_owned(),
         pid => format!("process {pid} holds its lock"),
     }))
 }
 
-/// Asks with `F_GETLK`. On macOS, unlike on Linux, that also reports a flock, but names no process for it.
+/// Tests the lock with `F_GETLK`. On macOS, unlike on Linux, this also detects a flock, although without its pid.
 fn is_locked_by_fcntl(path: &Path) -> std::io::Result<bool> {
     let lock = fcntl_getlk(fs::File::open(path)?, &FlockType::WriteLock.into())?;
     Ok(lock.is_some())
@@ -50,13 +50,14 @@ fn parse_device(text: &str, radix: u32) -> Option<Device> {
     Some((u32::from_str_radix(major, radix).ok()?, u32::from_str_radix(minor, radix).ok()?))
 }
 
-/// The device under which the table lists a lock on `path`: that of its mount.
+/// The device of the mount that contains `path`. The kernel's table lists locks under this device.
 fn device(path: &Path) -> Option<Device> {
     let file = fs::File::open(path).ok()?;
     device_by_stat(&file).or_else(|| device_by_mount(&file))
 }
 
-/// The device by `stat`, on the file systems where that is known to be the mount's. On Btrfs and overlayfs it is not.
+/// Gets the device from `stat`, but only on file systems where `stat` is known to report the mount's device. Btrfs and
+/// overlayfs report a different one.
 fn device_by_stat(file: &fs::File) -> Option<Device> {
     const EXT4: i128 = 0xef53;
     const XFS: i128 = 0x5846_5342;
@@ -67,23 +68,24 @@ fn device_by_stat(file: &fs::File) -> Option<Device> {
     matches!(file_system, EXT4 | XFS | TMPFS).then(|| (major(device), minor(device)))
 }
 
-/// The device by the table of mounts; `None` for a mount of another namespace, as below `/proc/PID/root`.
+/// Gets the device from the mount table; `None` for a mount in another namespace, such as below `/proc/PID/root`.
 fn device_by_mount(file: &fs::File) -> Option<Device> {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())).ok()?;
     let mount = info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim();
 
     let mounts = fs::read("/proc/self/mountinfo").ok()?;
     String::from_utf8_lossy(&mounts).lines().find_map(|line| {
-        // `36 35 8:1 / /var/lib rw - ext4 /dev/sda1 rw`
+        // A line has the mount id, its parent's id and the device: `36 35 8:1 / /var/lib rw - ext4 /dev/sda1 rw`.
         let mut fields = line.split(' ');
         if fields.next()? == mount { parse_device(fields.nth(1)?, 10) } else { None }
     })
 }
 
-/// The process that holds an exclusive flock on this inode. Where a device is unknown, the inode alone decides.
+/// The pid that holds an exclusive flock on this inode. If the device is unknown, only the inode is compared.
 fn held(table: &str, device: Option<Device>, inode: u64) -> Option<u32> {
     table.lines().find_map(|line| {
-        // `1: FLOCK  ADVISORY  WRITE 4711 08:01:1234 0 EOF`; one that waits has `->` behind the number.
+        // A holder's line is `1: FLOCK ADVISORY WRITE 4711 08:01:1234 0 EOF`. A waiter's line has `->` after the first
+        // field, and so does not match.
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, "FLOCK", _, "WRITE", pid, place, ..] = fields[..] else { return None };
         let (lock_device, lock_inode) = place.rsplit_once(':')?;

@@ -1,4 +1,4 @@
-//! Checks the small files beside log and snapshots.
+//! Checks a member's small metadata files: `identity`, `founders` and `advertised`.
 
 use super::disk::ReadOnly;
 use super::fact::Out;
@@ -26,7 +26,8 @@ pub(super) fn dump(disk: &ReadOnly, out: &mut Out) -> Result<()> {
         )?;
     }
 
-    // Directories of early versions have neither file, and none has `advertised` before its member has served.
+    // Early versions wrote neither `founders` nor `advertised`. If `advertised` exists, the directory is recent enough
+    // to need `founders`. `advertised` itself is optional, since it is written only once the member serves.
     let founders_presence = if disk.resolve("advertised").exists() { Presence::Required } else { Presence::Optional };
     let cluster_id = identity.map(|identity| identity.cluster_id);
     check(disk, "founders", founders_presence, out, |bytes| founders::decode(bytes, cluster_id))?;

@@ -39,7 +39,7 @@ pub(super) fn dump(
 
     let named_chunks = print_manifests(disk, &names, out)?;
 
-    // These are left over from a snapshot that was not finished or not yet removed, or belong to a damaged manifest.
+    // A chunk that no manifest names is from an unfinished or partly removed snapshot, or its manifest is damaged.
     for name in names.iter().filter(|name| disk::own_files::is_chunk(name) && !named_chunks.contains(*name)) {
         let path = join(FOLDER, name);
         out.head("chunk", &[("file", path.clone().into()), ("note", "no manifest names it".into())])?;
@@ -126,7 +126,7 @@ fn print_snapshot(disk: &ReadOnly, path: &str, manifest: &Manifest, out: &mut Ou
     Ok(())
 }
 
-/// Prints the state beside keys and values.
+/// Prints a summary of the state other than keys and values.
 pub(super) fn print_state(meta: &StateMeta, out: &mut Out) -> Result<()> {
     let members: Vec<_> =
         meta.members.iter().map(|member| format!("{:x} {}", member.id, member.name.escape_debug())).collect();

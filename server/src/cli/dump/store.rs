@@ -57,7 +57,8 @@ fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
         return Ok(());
     }
 
-    // The copy is opened without a folder of snapshots, so that they cannot hide its damage.
+    // Name a snapshot folder that does not exist ("none"), so that the store cannot hide damage by falling back on the
+    // snapshots.
     let copy = TemporaryFolder::create()?;
     copy_own(path, &copy.path, Folder::Database, out).with_context(|| format!("copy {} to read it", path.display()))?;
     let store = SledStore::new(RealDisk::new(&copy.path), ".", "none");
@@ -66,7 +67,7 @@ fn dump(path: &Path, arguments: &Arguments, out: &mut Out) -> Result<()> {
     let _ = store.close();
 
     match printed {
-        // The database is rebuilt from the WAL and the snapshots: nothing is lost with it.
+        // Report an error of the database as damage, under the original's path rather than the copy's, and continue.
         Err(error) if error.is::<Fatal>() => {
             let about_original = error.to_string().replace(&*copy.path.to_string_lossy(), &path.to_string_lossy());
             out.damage(&name, None, &about_original)?;
@@ -114,7 +115,7 @@ fn print_contents(store: &SledStore, arguments: &Arguments, out: &mut Out) -> Re
         let mut records: u64 = 0;
         // A kill may have left a generation that sled cannot open; the next start removes it anyway.
         let _ = visit_unsealed(store, id, &mut |entry| {
-            // Older records are copies of an unfinished merge.
+            // Skip older records: they are duplicates that an unfinished merge has written.
             if entry.revision.main >= first_new_revision {
                 records += 1;
                 revision = entry.revision.main;
@@ -155,6 +156,7 @@ fn print_sealed(
     snapshots::print_state(&checkpoint.meta, out)?;
     snapshots::print_tally(&checkpoint.tally, out)?;
 
+    // The keys are not needed, but reading them checks them against the checkpoint's tally.
     checkpoint.read_keys(store, &mut |_| Ok(()))?;
     for generation in &checkpoint.generations {
         out.part(

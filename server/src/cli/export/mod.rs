@@ -1,7 +1,8 @@
 //! `mechi export`: writes a snapshot in etcd's format from the data directory of a stopped member, which it only reads.
 //!
-//! sled writes when it opens a database, and released versions had other formats. So the state comes from the durable
-//! base, snapshot and WAL, which is replayed into a scratch database. If those are damaged, it is salvaged.
+//! The member's database is not opened, because sled writes when it opens one, and because its format differs between
+//! releases. Instead, the newest snapshot and the WAL are replayed into a scratch database. If they are damaged, the
+//! state is salvaged from whatever intact copies remain.
 
 mod arguments;
 mod losses;
@@ -80,7 +81,7 @@ fn check_data_dir(data_dir: &Path) -> Result<()> {
 /// Writes the snapshot `file`, and closes the scratch database.
 fn save(state: State, database: Database, file: &Path) -> Result<()> {
     let database = Arc::new(database);
-    // A failure of the scratch database ends the export with its error, so the callback for failures does nothing.
+    // The failure callback can do nothing, because the export itself returns any error of the scratch database.
     let reads = Reads::new(Arc::new(state.into()), database.clone(), Arc::default(), 0, Arc::new(|_| ()));
 
     let mut reported_at = Instant::now();

@@ -1,8 +1,8 @@
 //! Computes the state of a stopped member from its files, which it only reads.
 //!
-//! The usual way is that of a start without a database: the newest intact snapshot, and the WAL after it. If these are
-//! damaged, a salvage looks for another copy of each record. If even that leaves gaps, the operator must accept them
-//! with `--allow-loss`.
+//! Normally it loads the newest intact snapshot and replays the WAL after it, like a member that has lost its database.
+//! If these files are damaged, a *salvage* searches all files for an intact copy of each record. If gaps remain, the
+//! operator must accept them with `--allow-loss`.
 
 use super::arguments::Arguments;
 use super::losses;
@@ -49,7 +49,8 @@ pub(super) fn read(
 
     let databases = DatabaseFiles::all(&arguments.data_dir, scratch_dir).context(UNREADABLE)?;
     let database = DatabaseFiles::fullest(&databases);
-    // The versions without this database had no file `vouched` either.
+    // Early versions wrote no file `vouched`, so its absence need not be damage. A WAL tag, or a database in the
+    // current format, shows that the directory is from a version that writes it.
     let has_had_vouched = wal_tag::is_in(disk, "").context(UNREADABLE)? || !database.generations().is_empty();
     let member = Damaged { disk, wal: WAL, snapshots: SNAP, has_had_vouched, member_id, cluster_id, voters: &voters };
     let evidence = Evidence::read(&member, &databases, Reading::Confirmed).context(UNREADABLE)?;
@@ -72,7 +73,7 @@ pub(super) fn read(
     reader.read(&mut salvage, notes)
 }
 
-/// Reads the member's ids. If their file is missing or damaged, they are 0, which a salvage takes for unknown.
+/// Reads the member's ids. If their file is missing or damaged, returns ids of 0, which a salvage treats as unknown.
 fn read_identity(data_dir: &Path, notes: &mut Vec<String>) -> Result<Identity> {
     let bytes = fs::read(data_dir.join(identity::PATH)).map_err(anyhow::Error::from);
     match bytes.and_then(|bytes| Identity::decode(&bytes)) {
@@ -178,7 +179,8 @@ impl Reader<'_> {
     fn replay(&self, mut state: State, mut catalog: Catalog, mut wal: Recovered) -> Result<Replayed, Fatal> {
         state.found(self.voters.iter().copied().map(MemberId));
 
-        // The commit index is recorded late, so a kill leaves acknowledged writes above it.
+        // The WAL's commit index lags, so after a kill there may be acknowledged writes above it. By default, apply all
+        // entries.
         let commit = wal.hard_state.commit.max(state.applied_index);
         let last = wal.last_index;
         if !self.arguments.only_committed {
@@ -241,7 +243,7 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
         let wal_tie = Tie::read(disk, WAL)?;
         let ties_fit = Tie::fits(data_tie.as_ref(), wal_tie.as_ref(), &wal_pair::place(&arguments.data_dir));
 
-        // A WAL without a file `pair` was in the data directory.
+        // A separate WAL directory always has a file `pair`. Without one, accept only the WAL in the default place.
         let usual_path = arguments.data_dir.join("member").join(WAL);
         let is_in_place = wal_tie.is_some() || wal_pair::place(&wal_path) == wal_pair::place(&usual_path);
         ensure!(ties_fit && is_in_place, "the WAL in {wal_dir} is not that of data directory {data_dir}");

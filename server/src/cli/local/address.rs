@@ -8,15 +8,15 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 use tokio_util::either::Either;
 
-/// How long a member may take to answer a question.
+/// The timeout of an HTTP request to a member.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The address of one listener. It is displayed as a URL.
 pub enum Address {
     /// A port of 127.0.0.1.
     Port(u16),
-    /// A socket in the working directory, which is the cluster's folder. An absolute path might exceed the 107 bytes of
-    /// a socket's address, and would lead a copy of the folder to the original's members.
+    /// A Unix socket, relative to the working directory, which is the cluster's folder. An absolute path might exceed
+    /// the limit of 107 bytes, and would make the members in a copied folder connect to the original cluster.
     Socket(String),
 }
 

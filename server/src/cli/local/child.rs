@@ -1,4 +1,4 @@
-//! One member's process: started in a process group of its own, asked over its client port, stopped by signal.
+//! Starts, probes and stops the process of one member of `mechi local`.
 
 use super::address::Address;
 use super::plan::Plan;
@@ -14,6 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use tokio::time::Instant;
 
+/// How many lines of its log are shown for a member that has ended without logging an error.
+const SHOWN_LOG_LINES: usize = 5;
+
 /// A member of a local cluster.
 pub struct Member {
     /// `m1` and so on.
@@ -22,7 +25,7 @@ pub struct Member {
     pub endpoint: String,
     /// Its data directory.
     pub data_dir: PathBuf,
-    /// Where its log lines go, all starts one after the other.
+    /// Its log file, to which each start appends.
     pub log: PathBuf,
     /// Consecutive starts after which the member never served.
     pub failures: u32,
@@ -33,9 +36,9 @@ pub struct Member {
     /// Where it listens for the other members.
     pub peer: Address,
     client: Address,
-    /// Whether it joins the others if it has no data, instead of founding a cluster with them.
+    /// What the member does if it has no data: join the existing cluster (true), or found a new one (false).
     pub joins: bool,
-    /// The flags that say who it is, which an import takes too.
+    /// The flags that identify the member. `mechi import` takes the same ones.
     identity: Vec<String>,
     /// Its other flags.
     args: Vec<String>,
@@ -43,7 +46,7 @@ pub struct Member {
 }
 
 impl Member {
-    /// Describes member `n`, counted from 0.
+    /// Configures member `n`, counted from 0, without starting it.
     pub fn new(plan: &Plan, n: usize, dir: &Path, has_sockets: bool, flags: &[String]) -> Self {
         let name = |n: usize| format!("m{}", n + 1);
         let address = |port, socket| if has_sockets { Address::Socket(socket) } else { Address::Port(port) };
@@ -114,7 +117,7 @@ impl Member {
         let last_line = lines.last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
         match last_line.as_ref().and_then(|line| line["error"].as_str()) {
             Some(error) => error.to_owned(),
-            None => lines[lines.len().saturating_sub(5)..].join("\n"),
+            None => lines[lines.len().saturating_sub(SHOWN_LOG_LINES)..].join("\n"),
         }
     }
 
@@ -141,10 +144,11 @@ impl Member {
         }
         command.args(&self.args);
 
-        // Ctrl-C goes to the whole foreground group: members in it would stop all at once, the leader too.
+        // Use a separate process group. Ctrl-C signals the whole foreground group, and would otherwise stop all members
+        // at once instead of the leader last.
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
 
-        // Variables that configure a single member must not reach each of several.
+        // `ETCD_*` variables are meant for a single member, and would give all members the same name or ports.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
             command.env_remove(name);
         }
@@ -156,7 +160,7 @@ impl Member {
         Ok(())
     }
 
-    /// Looks whether the process has ended; returns its status once.
+    /// Polls the process. Returns its exit status in the first call after it has ended, and otherwise `None`.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         let Some(process) = &mut self.process else { return Ok(None) };
         let status = process.try_wait().with_context(|| format!("poll {}", self.name))?;
@@ -166,7 +170,7 @@ impl Member {
         Ok(status)
     }
 
-    /// Whether the process runs, as far as [`Member::ended`] has looked.
+    /// Whether the process was still running at the last call of [`Member::ended`].
     pub fn runs(&self) -> bool {
         self.process.is_some()
     }
@@ -175,12 +179,12 @@ impl Member {
     pub fn signal(&self, signal: Signal) {
         let pid = self.process.as_ref().and_then(|process| i32::try_from(process.id()).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
-            // It may have ended meanwhile; it is not reaped yet, so no other process has its pid.
+            // The pid cannot have been reused: even if the process has ended, it has not been reaped yet.
             let _ = kill_process(pid, signal);
         }
     }
 
-    /// Its list of members as JSON, if it serves clients: `/health` returns 200.
+    /// Returns the member list as JSON, if the member's `/health` shows that it serves clients.
     pub async fn member_list_if_serving(&self) -> Option<String> {
         self.client.get("/health").await?;
         self.peer.get("/members").await
@@ -192,11 +196,12 @@ impl Member {
     }
 }
 
-/// In a member's process: asks the system for SIGTERM when the process that started it ends, however it does.
+/// Called in a member's process. If `mechi local` has started it, arranges for a SIGTERM when that parent exits, even
+/// by a crash.
 pub fn follow_parent() {
     let Ok(parent) = std::env::var(FOLLOWS_PARENT) else { return };
 
-    // If this fails, the member only outlives its parent.
+    // A failure is tolerable: at worst, the member outlives its parent.
     let _ = crate::platform::terminate_with_parent();
 
     let current_parent = rustix::process::getppid().map(|pid| pid.as_raw_nonzero().get().to_string());

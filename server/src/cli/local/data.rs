@@ -1,4 +1,4 @@
-//! The data of a local cluster's members: whether it must exist, and its restore from a snapshot.
+//! Detects members of a local cluster that have lost their data, and restores a new local cluster from a snapshot.
 
 use super::child::Member;
 use super::plan::Plan;
@@ -6,7 +6,8 @@ use anyhow::{Context, Result, bail, ensure};
 use std::fs::{self, File};
 use std::path::Path;
 
-/// Marks a folder whose members have had data. From then on a member without data can only join the others.
+/// The file that marks the cluster as founded. Once it exists, a member without data must join the others rather than
+/// start a new cluster.
 const FOUNDED: &str = "founded";
 
 pub(super) fn mark_founded(dir: &Path) -> Result<()> {
@@ -19,7 +20,7 @@ pub(super) fn mark_founded(dir: &Path) -> Result<()> {
 ///
 /// # Errors
 ///
-/// The cluster was founded, and so many members have lost their data that the others are no majority.
+/// The cluster was founded, but the members that still have their data are not a majority.
 pub(super) fn is_founded(dir: &Path, members: &[Member]) -> Result<bool> {
     if !dir.join(FOUNDED).try_exists().with_context(|| format!("list {}", dir.display()))? {
         return Ok(false);
@@ -37,7 +38,7 @@ pub(super) fn is_founded(dir: &Path, members: &[Member]) -> Result<bool> {
 
 /// Gives every member of a new cluster the keys of a snapshot. After a failure the folder is as it was.
 pub(super) fn restore(dir: &Path, members: &[Member], snapshot: &Path) -> Result<()> {
-    // Members that a kill leaves without data must not found a cluster of their own.
+    // Mark first. If the restore is killed halfway, the members without data must not found an empty cluster later.
     mark_founded(dir)?;
 
     let Err(error) = members.iter().try_for_each(|member| member.import(snapshot)) else { return Ok(()) };

@@ -60,7 +60,7 @@ async fn run_cluster(arguments: &Arguments) -> Result<()> {
     ran.and(stopped)
 }
 
-/// Describes the members, and makes the folder ready for their start.
+/// Configures the members without starting them, and prepares the folder.
 fn prepare_members(arguments: &Arguments, folder: &Folder) -> Result<Vec<Member>> {
     let plan = Plan::find_or_make(&folder.path, arguments)?;
     let flags = member_flags(arguments, plan.members.len());
@@ -83,7 +83,7 @@ fn prepare_members(arguments: &Arguments, folder: &Folder) -> Result<Vec<Member>
 
 /// Waits until standard input ends, as it does when the parent exits.
 async fn end_of_input() {
-    // This read has a thread of its own, because the runtime would wait at its exit for a read that it had started.
+    // Read on a plain thread. With tokio's stdin, the runtime could not shut down until the blocking read returned.
     let (tx, rx) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
@@ -118,7 +118,8 @@ impl Folder {
         };
 
         if is_temporary || !path.exists() {
-            // A temporary folder that exists already belongs to another user or program.
+            // A temporary folder must be new, since an existing one would belong to another user or program. A
+            // non-recursive create fails if the folder exists.
             let made = DirBuilder::new().mode(0o700).recursive(!is_temporary).create(&path);
             made.with_context(|| format!("create {}", path.display()))?;
         }
@@ -189,8 +190,8 @@ impl Cluster {
         }
     }
 
-    /// Whether a majority serves, and no member is still starting. A new cluster needs all members for its founding,
-    /// and an existing one does not wait for those that have failed.
+    /// Whether a majority serves, and no member is still starting. A new cluster waits for all members. An existing
+    /// cluster does not wait for members that have failed.
     fn is_ready(&self) -> bool {
         let is_settled = |member: &Member| member.has_served || (member.joins && member.failures > 0);
         self.members.iter().all(is_settled) && self.is_majority(|member| member.has_served)
@@ -200,7 +201,8 @@ impl Cluster {
         2 * self.members.iter().filter(|member| counts(member)).count() > self.members.len()
     }
 
-    /// Reports a member that exited, and restarts it with backoff. A majority goes on without one that keeps failing.
+    /// Reports member `n` if it has exited, and restarts it with backoff. Repeated failures are tolerated as long as
+    /// the cluster is founded and a majority works.
     ///
     /// # Errors
     ///
@@ -245,7 +247,7 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// The member is of another cluster than one that serves already.
+    /// The member belongs to a different cluster than the members that are already serving.
     async fn poll_service(&mut self, n: usize) -> Result<()> {
         let member = &self.members[n];
         if member.has_served || !member.runs() {

@@ -11,7 +11,7 @@ use std::io::{ErrorKind, Read};
 use std::net::TcpListener;
 use std::path::Path;
 
-/// The file that makes a folder a local cluster's.
+/// The file that stores the plan. It also identifies a folder as that of a local cluster.
 const FILE: &str = "mechi-local.json";
 
 /// Ports of each member: for clients and for peers.
@@ -92,6 +92,7 @@ impl Plan {
     fn make(arguments: &Arguments) -> Result<Self> {
         let count = arguments.members.unwrap_or(MEMBERS);
         let members = match arguments.base_port.unwrap_or(BASE_PORT) {
+            // `--base-port 0` asks for any free ports.
             0 => free_ports(count)?,
             base => consecutive_ports(base, count)
                 .with_context(|| format!("--base-port {base} leaves no room for the ports of {count} members"))?,
