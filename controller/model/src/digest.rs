@@ -20,7 +20,7 @@ pub fn mix(mut number: u64) -> u64 {
     number ^ (number >> 31)
 }
 
-/// Writes a number's lowest `count` digits to base 27, the lowest first.
+/// Formats the lowest `count` digits of a number in base 27, least significant digit first.
 ///
 /// The alphabet is that of Kubernetes' `k8s.io/apimachinery/pkg/util/rand`. It has no vowels, so that generated names
 /// contain no words.

@@ -23,7 +23,7 @@ const RETRY_MS: u64 = 200;
 /// A request to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Grant a lease with a TTL of so many milliseconds.
+    /// Grant a lease with a TTL of this many milliseconds.
     Grant(u64),
     /// Renew the lease.
     KeepAlive(LeaseId),
@@ -90,7 +90,7 @@ struct Lease {
 }
 
 impl Elector {
-    /// Takes part in a component's election; `identity` is stored in the election's key.
+    /// Creates a candidate for a component's election. If it wins, `identity` becomes the value of the election key.
     pub fn new(component: &str, identity: &str, ttl_ms: u64) -> Self {
         Self {
             component: component.to_owned(),
@@ -156,7 +156,7 @@ impl Elector {
         Some(request)
     }
 
-    /// The transaction that creates the election's key, unless another replica has it.
+    /// Builds the transaction that creates the election key if it does not exist.
     fn campaign(&self, lease: LeaseId) -> Txn {
         let key = keys::election(&self.component);
         Txn::new().guard(Guard::Absent { key: key.clone().into() }).put_leased(key, self.identity.clone(), lease)
@@ -173,7 +173,7 @@ impl Elector {
         self.is_waiting = false;
         match answer {
             Ok(id) => self.lease = Some(Lease { id, renewed_ms: asked_ms, due_ms: asked_ms + self.period_ms }),
-            // The store may have granted a lease all the same. That lease has no key, and expires.
+            // The store may have granted a lease despite the error. No key is attached to it, so we let it expire.
             Err(_) => self.rest_until_ms = now_ms + RETRY_MS,
         }
     }
@@ -184,7 +184,7 @@ impl Elector {
         let Some(lease) = &mut self.lease else { return };
 
         match answer {
-            // The store may have renewed the lease at any time since the request, so the earliest time counts.
+            // The store renewed the lease at some point after we sent the request. To be safe, assume the earliest.
             Ok(()) => {
                 lease.renewed_ms = asked_ms;
                 lease.due_ms = asked_ms + self.period_ms;
@@ -214,7 +214,7 @@ impl Elector {
         match (self.token, own_key) {
             // The election was won, but the response was lost.
             (None, Some(key)) => self.token = Some(key.created),
-            // The cache is at least as new as the token, and the key is gone or another replica's.
+            // The cache is recent enough to contain our key, but the key is gone or belongs to another replica.
             (Some(token), None) if at >= token => self.token = None,
             _ => {}
         }

@@ -1,4 +1,5 @@
-//! The steps by which a finalizer empties a CRD or a namespace. The garbage collector and the API server share them.
+//! Deletes the contents of a terminating CRD or namespace, step by step. Used by the garbage collector and the API
+//! server.
 //!
 //! Each step is one transaction that is computed from a cache, and guards the objects that it changes. The caller
 //! repeats the steps until no object is left, and then removes the finalizer.
@@ -14,8 +15,8 @@ use crate::rules::resources::{DEFINITIONS, find_builtin};
 use crate::types::meta::ObjectMeta;
 use crate::writes::{delete, edit, retain};
 
-/// Builds the next step of each terminating CRD, for an API server that runs without controllers. It does not collect
-/// the dependents of the custom resources.
+/// Builds the next cleanup transaction for each terminating CRD, for an API server that runs without controllers.
+/// Objects that the custom resources own are not deleted.
 pub fn empty_crds(cache: &Cache, now: Now) -> Vec<Txn> {
     let mut steps = Vec::new();
     for (key, crd) in cache.any_in(DEFINITIONS, "") {
@@ -36,7 +37,8 @@ pub fn empty_crds(cache: &Cache, now: Now) -> Vec<Txn> {
 
 /// Whether a CRD has custom resources.
 ///
-/// A CRD with the name of a built-in resource has none, because the objects under those keys are not its own.
+/// Always false for a CRD that is named like a built-in resource: the objects stored under that name are built-in
+/// objects, and must not be deleted with the CRD.
 pub fn has_resources(cache: &Cache, crd: &ObjectKey) -> bool {
     find_builtin(crd.name()).is_none() && cache.keys_of(crd.name()).next().is_some()
 }
@@ -54,7 +56,8 @@ pub fn waits_for(meta: &ObjectMeta, finalizer: &str) -> bool {
 
 /// Builds the transaction that deletes the next batch of these objects; `None` if it would change no object.
 ///
-/// An object that waits for its dependents is deleted again, so that the policy `Background` ends its wait.
+/// `policy` is the propagation policy, or empty for the default. Terminating objects are skipped unless they are
+/// waiting for their dependents: deleting them again with the policy `Background` ends the wait.
 pub fn delete_all<'a>(objects: impl Iterator<Item = (&'a ObjectKey, Any<'a>)>, policy: &str, now: Now) -> Option<Txn> {
     let waits_for_dependents = |meta: &ObjectMeta| waits_for(meta, FOREGROUND) || waits_for(meta, ORPHAN);
     let needs_deletion = |meta: &ObjectMeta| !meta.is_terminating() || waits_for_dependents(meta);
@@ -64,7 +67,7 @@ pub fn delete_all<'a>(objects: impl Iterator<Item = (&'a ObjectKey, Any<'a>)>, p
     batch(deletions.take(EMPTY_BATCH_MAX))
 }
 
-/// Joins the first transactions, as many as fit into one.
+/// Merges transactions in order, until the next one would exceed the store's limits for a single transaction.
 pub fn batch(mut parts: impl Iterator<Item = Txn>) -> Option<Txn> {
     let mut txn = parts.next()?;
     for part in parts {

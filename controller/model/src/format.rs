@@ -1,12 +1,13 @@
-//! The format of the stored data. A key names it, so that no version works on data that it does not understand.
+//! Versioning of the stored data. The format number is stored in the *format key*, so that a program can refuse data
+//! that it does not understand.
 //!
 //! | format | where objects are | uids |
 //! | --- | --- | --- |
 //! | 1 | `/registry/`, which Kubernetes uses, too; there is no format key | computed from cluster, key and revision |
 //! | 2 | `/mechi-control/` | stored with the objects |
 //!
-//! Versions that know only the first format do not read the format key, so it cannot stop them. [`claim`] therefore
-//! writes their two election keys without a lease. Those keys never expire, and no old replica becomes the leader.
+//! Programs that know only format 1 do not read the format key, so they have to be stopped in another way: [`claim`]
+//! occupies their two election keys. It attaches no lease, so the keys never expire and no old replica becomes leader.
 
 use crate::keys::{FORMAT, election};
 use crate::kv::{Error, Guard, Kv, Outcome, Txn, get};
@@ -23,7 +24,7 @@ const OWN: &str = env!("CARGO_PKG_VERSION");
 /// The components with an election.
 pub(crate) const COMPONENTS: [&str; 2] = ["controllers", "scheduler"];
 
-/// The value of the first format's elections, for users who look for the leader there.
+/// The value that we write to the election keys of format 1. It explains to a user why there is no leader.
 pub(crate) const NOTICE: &str =
     "no replica of this version: a newer mechi-control keeps its data under /mechi-control/";
 
@@ -53,14 +54,14 @@ pub enum Refusal {
     /// A migration was interrupted, or is still running.
     #[error("a migration of the control plane's data has not finished: run `mechi-control migrate` again")]
     Migrating,
-    /// A replica is the leader that must be stopped first.
+    /// A replica is currently the leader, and must be stopped first.
     #[error("replica {identity:?} of {whose} mechi-control leads the {component}: stop it first")]
     Leads {
         /// The component.
         component: &'static str,
         /// The replica's name.
         identity: String,
-        /// Whether it is of an older or of this version.
+        /// The replica's version, as worded in the message: "an older" or "this".
         whose: &'static str,
     },
     /// The store returned an error.
@@ -143,7 +144,7 @@ pub async fn claim<K: Kv>(kv: &K) -> Result<(), Refusal> {
 
         match kv.txn(&txn).await {
             Ok(Outcome::Committed(_)) => return Ok(()),
-            // Another replica did the same, or the response was lost: check again.
+            // Another replica claimed the store concurrently, or the response was lost. Check again.
             Ok(Outcome::Refused { .. }) | Err(Error::Unknown(_)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -151,7 +152,7 @@ pub async fn claim<K: Kv>(kv: &K) -> Result<(), Refusal> {
     Err(Error::Unavailable("the format key changes each time it is looked at".to_owned()).into())
 }
 
-/// Adds writes that take the first format's elections, as far as they are free.
+/// Adds writes that occupy each vacant election key of format 1.
 ///
 /// # Errors
 ///
@@ -163,7 +164,7 @@ pub(crate) async fn hold_old_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Tx
     Ok(txn)
 }
 
-/// Adds writes that take this format's elections, so that no replica acts until they are deleted.
+/// Adds writes that occupy the current format's election keys. No replica can lead until the keys are deleted.
 ///
 /// # Errors
 ///
@@ -175,7 +176,8 @@ pub(crate) async fn hold_elections<K: Kv>(kv: &K, mut txn: Txn) -> Result<Txn, R
     Ok(txn)
 }
 
-/// Adds the write that takes one election without a lease. `whose` names the version of a leader in the refusal.
+/// Adds a write that occupies an election key, without a lease. If a replica holds the key, this fails with
+/// [`Refusal::Leads`], which includes `whose` to describe the replica's version.
 async fn hold<K: Kv>(
     kv: &K,
     txn: Txn,

@@ -1,7 +1,7 @@
 //! Uids: each identifies one object for its whole life, and is stored with it.
 //!
-//! A uid must not depend on where the object is stored: after a restore the cluster's id is another one, after a
-//! migration the key and the creation revision are, and the objects are still the same.
+//! A uid must not depend on where the object is stored. A restore changes the cluster id, and a migration changes the
+//! key and the creation revision, but the object must keep its identity in both cases.
 
 use crate::digest::{fnv, mix};
 use crate::kv::Revision;
@@ -43,8 +43,8 @@ pub fn assumed(key: &[u8], created: Revision) -> String {
     computed(0, key, created)
 }
 
-/// The uid of an object of the first format, which did not store uids. The first half is a hash of the cluster's id and
-/// the key, and the second half is the creation revision.
+/// Computes the uid of an object from storage format 1, which did not store uids. The first half is a hash of the
+/// cluster id and the key, and the second half is the creation revision.
 #[doc(hidden)]
 pub fn computed(cluster_id: u64, key: &[u8], created: Revision) -> String {
     let hashed_bytes = cluster_id.to_le_bytes().into_iter().chain(key.iter().copied());

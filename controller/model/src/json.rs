@@ -10,10 +10,10 @@ pub trait Json {
     /// The value at a path; null if it is missing.
     fn at(&self, path: &str) -> &Value;
 
-    /// The value at a path, for changes.
+    /// A mutable reference to the value at a path.
     fn at_mut(&mut self, path: &str) -> Option<&mut Value>;
 
-    /// Sets a value, and creates the objects above it. Null, and so `None`, removes the value.
+    /// Sets a value, creating any missing parent objects. Passing null or `None` removes the value.
     fn set(&mut self, path: &str, value: impl Into<Value>);
 
     /// The string at a path.
@@ -41,7 +41,7 @@ pub trait Json {
         self.at(path).as_array().map_or(&[], Vec::as_slice)
     }
 
-    /// The items of the list at a path, for changes.
+    /// The items of the list at a path, as a mutable slice.
     fn items_mut(&mut self, path: &str) -> &mut [Value] {
         self.at_mut(path).and_then(Value::as_array_mut).map_or(&mut [], Vec::as_mut_slice)
     }
@@ -56,7 +56,37 @@ pub trait Json {
         self.at(path).as_object().into_iter().flatten()
     }
 
-    /// Sets a value unless there is one.
+    /// This value as a string.
+    fn as_text(&self) -> &str {
+        self.text("")
+    }
+
+    /// This value as an integer.
+    fn as_int(&self) -> i64 {
+        self.int("")
+    }
+
+    /// The items of this list.
+    fn as_items(&self) -> &[Value] {
+        self.items("")
+    }
+
+    /// The items of this list, as a mutable slice.
+    fn as_items_mut(&mut self) -> &mut [Value] {
+        self.items_mut("")
+    }
+
+    /// The strings in this list.
+    fn as_texts(&self) -> Vec<&str> {
+        self.texts("")
+    }
+
+    /// The names and values of this object.
+    fn as_entries(&self) -> impl Iterator<Item = (&String, &Value)> {
+        self.entries("")
+    }
+
+    /// Sets the value at a path if it is missing or null.
     fn fill(&mut self, path: &str, default: impl Into<Value>) {
         if !self.has(path) {
             self.set(path, default);
@@ -70,7 +100,7 @@ pub trait Json {
         self.set(path, items);
     }
 
-    /// Copies the value at a path from another object. If that object lacks the value, this one loses it.
+    /// Copies the value at a path from `from`. If it is missing in `from`, it is removed from `self`.
     fn copy(&mut self, path: &str, from: &Value) {
         self.set(path, from.at(path).clone());
     }

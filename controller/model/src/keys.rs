@@ -8,7 +8,7 @@
 //! /mechi-control/_coord/election/<component>   under a lease; its creation revision is the fencing token
 //! /mechi-control/_coord/node/<name>            a node's heartbeat: under a lease, or kept by the API for a kubelet
 //! /mechi-control/_coord/presence/…             the last sign of life of a kubelet or an API server
-//! /mechi-control/_coord/alloc/<name>           a node's allocation key: its version counts binds and changes of the node
+//! /mechi-control/_coord/alloc/<name>           a node's allocation key: rewritten by each bind and node change
 //! /mechi-control/_coord/binds/<which>          their versions count the scheduler's transactions with binds
 //! /mechi-control/_coord/brake/<region>:<zone>  a zone's brake: whether and when pods are evicted
 //! /mechi-control-events/<namespace>/<name>     under a lease, outside the prefix that caches watch
@@ -30,20 +30,22 @@ pub const EVENTS: &str = "/mechi-control-events/";
 /// The key with the format of the stored data.
 pub const FORMAT: &str = "/mechi-control/_coord/format";
 
-/// Tells the auditor that a user made a write: an API client's transaction on a pod, ReplicaSet, Job, claim, namespace
-/// or CRD also rewrites this key. Users may do what controllers must not, such as exceed the replicas of an owner.
+/// The API server rewrites this key whenever a client changes a pod, ReplicaSet, Job, claim, namespace or CRD. This
+/// lets the auditor tell users' writes from controllers' writes. Users may do things that controllers must not, such as
+/// creating more pods than their owner asks for.
 #[doc(hidden)]
 pub const BY_USER: &str = "/mechi-control/_coord/by-user";
 
-/// Every transaction with binds rewrites this key.
+/// Every transaction that binds pods to nodes rewrites this key.
 #[doc(hidden)]
 pub const ALL_BINDS: &str = "/mechi-control/_coord/binds/all";
 
-/// A transaction also rewrites this key if it binds a pod whose hard constraints span nodes.
+/// A transaction also rewrites this key if it binds a pod whose hard constraints involve pods on other nodes.
 #[doc(hidden)]
 pub const SPANNING_BINDS: &str = "/mechi-control/_coord/binds/spanning";
 
-/// The first character in the path of an *other* object, whose kind [`Kind`] lacks. It sorts behind every valid name.
+/// Marks the path of an *other* object: an object whose kind has no [`Kind`] variant, such as a Secret. As the first
+/// character of the path, it makes these objects sort after all valid names.
 const OTHER: char = char::MAX;
 
 /// The prefix of the keys by which the components coordinate. They hold no objects.
@@ -144,7 +146,7 @@ pub struct ObjectKey {
     path: Arc<str>,
 }
 
-/// The parts of the path of an object whose kind [`Kind`] lacks.
+/// The parsed path of an object whose kind has no [`Kind`] variant.
 struct OtherPath<'a> {
     namespace: &'a str,
     resource: &'a str,
@@ -173,7 +175,7 @@ impl ObjectKey {
         Self::parse(key).or_else(|| Self::parse_other(key))
     }
 
-    /// Parses the key of an object whose kind [`Kind`] lacks.
+    /// Parses the key of an object whose kind has no [`Kind`] variant.
     fn parse_other(key: &[u8]) -> Option<Self> {
         let (resource, path) = split_resource(key)?;
         let (namespace, name) = path.split_once('/').unwrap_or(("", path));
@@ -186,12 +188,12 @@ impl ObjectKey {
         Some(Self::of_resource(resource, namespace, name)).filter(Self::is_other)
     }
 
-    /// A lower bound for a namespace's objects of the kinds that [`Kind`] lacks.
+    /// A key that sorts directly before all other-kind objects (see [`OTHER`]) of a namespace.
     pub(crate) fn below_others(namespace: &str) -> Self {
         Self { kind: Kind::Namespace, path: format!("{OTHER}{namespace}/").into() }
     }
 
-    /// Whether [`Kind`] lacks the object's kind.
+    /// Whether the object's kind has no [`Kind`] variant.
     #[doc(hidden)]
     pub fn is_other(&self) -> bool {
         self.other_path().is_some()
@@ -290,7 +292,7 @@ pub fn alloc(node: &str) -> String {
     format!("{COORD}alloc/{node}")
 }
 
-/// The key of a zone's brake.
+/// The key of a zone's brake, which limits the eviction of pods from the zone's failed nodes.
 pub fn brake(zone: &str) -> String {
     format!("{COORD}brake/{zone}")
 }

@@ -1,6 +1,6 @@
 //! Every bound of the control plane.
 
-/// Guards of a transaction, and also its writes: etcd's default limit of operations.
+/// The maximum number of guards, and separately of writes, in a transaction. This is etcd's default limit.
 pub const TXN_OPERATIONS_MAX: usize = 128;
 
 /// Bytes of a transaction: etcd's default limit of a request, less its framing.
@@ -9,8 +9,8 @@ pub const TXN_BYTES_MAX: usize = 1_400_000;
 /// Revisions in one batch of a watch on the store in memory.
 pub const WATCH_BATCH_REVISIONS_MAX: usize = 1_000;
 
-/// Bytes of an object that the API accepts: controllers write two of them in one transaction, a Deployment with a
-/// ReplicaSet, or a ReplicaSet with a pod.
+/// The largest object that the API accepts, in bytes. Two objects must fit into one transaction, because controllers
+/// write a Deployment together with a ReplicaSet, or a ReplicaSet together with a pod.
 pub const OBJECT_BYTES_MAX: usize = 640 << 10;
 
 /// Bytes that a controller may add to two objects in one transaction: owners, labels, conditions, keys.
@@ -18,7 +18,7 @@ pub const OBJECTS_APART_BYTES_MAX: usize = 64 << 10;
 
 const _: () = assert!(2 * OBJECT_BYTES_MAX + OBJECTS_APART_BYTES_MAX <= TXN_BYTES_MAX);
 
-/// Bytes of an object that is parsed: etcd's limit of a request, since other programs may have written it.
+/// The largest object that we parse, in bytes. Other programs may store objects up to etcd's request limit.
 pub const READ_BYTES_MAX: usize = 1_572_864;
 
 /// Characters of a generated name before the five random ones, as in Kubernetes.
@@ -51,7 +51,7 @@ pub(crate) const VALIDATION_ERRORS_MAX: usize = 10_000;
 /// Attempts of an operation that conflicts with others, or whose outcome is unknown.
 pub const TRIES_MAX: usize = 16;
 
-/// Unparsable objects that a list logs by name; of the others it logs the number.
+/// Unparsable objects that a list logs by name. Any further ones are only counted.
 pub const UNREADABLE_NAMED_MAX: usize = 10;
 
 /// Objects that a migration moves in one transaction.
@@ -60,22 +60,22 @@ pub const MIGRATE_BATCH_MAX: usize = 20;
 /// Passes of a migration over objects that other programs changed meanwhile.
 pub const MIGRATE_ROUNDS_MAX: usize = 100;
 
-/// Keys of a page of the API's lists.
+/// Keys per page when the API lists objects.
 pub const API_PAGE: usize = 500;
 
-/// Keys of a page of a reflector's list, initially.
+/// The initial number of keys per page when a reflector lists the store to fill its cache.
 pub const LIST_PAGE: usize = 1_000;
 
-/// Keys of a page of a reflector's list after compactions.
+/// A reflector doubles its page size whenever a compaction interrupts its list, up to this many keys.
 pub const LIST_PAGE_MAX: usize = 16_000;
 
 /// Pods that a ReplicaSet creates or deletes in one transaction.
 pub const REPLICA_BATCH_MAX: usize = 100;
 
-/// A scale-down or a rolling update also guards the pods that stay, if there are at most so many.
+/// A scale-down or a rolling update also guards the remaining pods, if there are at most this many.
 pub const KEPT_GUARDS_MAX: usize = 60;
 
-/// Days that the search for a schedule's next or last time covers: 29 February comes at least every eight years.
+/// Days to search for a cron schedule's next or previous time. The rarest date, 29 February, can be eight years away.
 pub(crate) const SCHEDULE_DAYS_MAX: i64 = 8 * 366;
 
 /// Objects of a terminating namespace that one transaction deletes.
@@ -87,15 +87,15 @@ pub const ORPHANS_BATCH_MAX: usize = 50;
 /// Old ReplicaSets that one transaction deletes.
 pub const HISTORY_BATCH_MAX: usize = 20;
 
-/// Guards of a Deployment's step beyond which ReplicaSets without pods are not guarded.
+/// Once a Deployment's transaction has this many guards, ReplicaSets without pods are no longer guarded.
 pub const HISTORY_GUARDS_MAX: usize = 100;
 
-/// Pods that one transaction binds. It has a guard for each pod, one for each node, one for the binds of
-/// other transactions, and the fence.
+/// Pods that one transaction binds to nodes. Its guards must fit into [`TXN_OPERATIONS_MAX`]: one per pod, one per
+/// node, one against concurrent binds, and one for the leader's fencing token.
 pub const BINDS_MAX: usize = 63;
 
-/// Pods that one transaction preempts. It also has the guards and writes of the preemptor, the node's allocation key,
-/// and the fence.
+/// Pods that one transaction preempts. This leaves room for the operations on the preempting pod, the node's allocation
+/// key and the leader's fencing token.
 pub const VICTIMS_MAX: usize = 100;
 
 /// Transactions in flight of a scheduler or a fleet.
@@ -105,16 +105,16 @@ pub const IN_FLIGHT_MAX: usize = 8;
 #[deprecated(note = "renamed to `IN_FLIGHT_MAX`")]
 pub const FLIGHTS_MAX: usize = IN_FLIGHT_MAX;
 
-/// Distinct pod specs whose feasible nodes are cached; beyond, the cache is cleared.
+/// Distinct pod specs whose feasible nodes the scheduler caches. The cache is cleared when it exceeds this size.
 pub const SIGNATURES_MAX: usize = 256;
 
-/// Interned names and requirements beyond which unused ones are dropped.
+/// Once more than this many names and requirements are interned, the unused ones are dropped.
 pub const INTERNED_MAX: usize = 10_000;
 
 /// Pods that one transaction evicts, or marks as not ready.
 pub const EVICT_BATCH_MAX: usize = 50;
 
-/// Seconds between two nodes of a zone that get the NoExecute taint.
+/// Seconds to wait after tainting a node with NoExecute, before tainting another node in the same zone.
 pub const EVICTION_SECONDS_MIN: i64 = 10;
 
 /// Evictions in a zone stop once this percentage of its nodes is not ready.
@@ -144,7 +144,7 @@ pub const EVENT_TTL_MS: u64 = 3_600_000;
 /// For how long new events get the same lease.
 pub const EVENT_LEASE_MS: u64 = 60_000;
 
-/// One event combines the messages with the same object and reason once so many of them differ.
+/// Once this many different messages share an object and a reason, they are combined into one event.
 pub const EVENT_MESSAGES_MAX: usize = 10;
 
 /// For how long messages are combined after the last one with the same object and reason.
@@ -178,7 +178,8 @@ pub const NODES_PER_LEASE: usize = 42;
 /// The longest time in a simulated pod's script: a day.
 pub const SCRIPT_DELAY_MS_MAX: u64 = 86_400_000;
 
-/// Bytes of an object on which no built-in controller acts: a transaction's limit, less its guards.
+/// The size limit for objects that no built-in controller writes. Such an object may fill a whole transaction, except
+/// for the room that the guards need.
 #[doc(hidden)]
 pub const STORED_BYTES_MAX: usize = 1_390_000;
 
@@ -189,11 +190,12 @@ pub const FIELD_ERRORS_MAX: usize = 100;
 /// Bytes of one name in the path of a field in a message; the rest is cut.
 pub(crate) const PATH_NAME_BYTES_MAX: usize = 512;
 
-/// Bytes that defaults add to an object; with more it could not be stored, and is refused before they are set.
+/// Bytes that defaults may add to an object. An object that would grow more could not be stored, so it is refused
+/// before its defaults are filled in.
 pub(crate) const DEFAULTS_BYTES_MAX: usize = STORED_BYTES_MAX;
 
-/// Fields of a schema that are tried for a default, over all parts of an object; an object with more is refused.
+/// Schema fields that may be checked for a default, summed over a whole object. An object that needs more is refused.
 pub(crate) const DEFAULTS_STEPS_MAX: usize = 5_000_000;
 
-/// Bytes that the marks of a deletion may add to an object of the largest size.
+/// Bytes by which a terminating object may exceed the size limit, so that its deletion timestamp and finalizers fit.
 pub(crate) const DELETION_BYTES_MAX: usize = 4 << 10;

@@ -1,18 +1,18 @@
 //! The work queue, which decides when a controller reconciles which key.
 //!
-//! A key stands for an object that needs a look, and not for an event. So the queue holds each key once, however often
-//! its object changes. A waiting key is in one of three sets:
+//! A key names an object that needs reconciling, rather than a single event. The queue therefore holds each key once,
+//! no matter how often its object changes. A waiting key is in one of three sets:
 //!
 //! - *Ready* keys are taken by priority, and then in the order of their arrival.
 //! - *Delayed* keys wait for a time: the reconciler asked for a later review, or it failed and backs off.
-//! - *Gated* keys wait until the cache has the revision that their reconciler wrote last. Without this gate the
+//! - *Gated* keys wait until the cache reaches their *gate*: the revision of the reconciler's last write. Otherwise the
 //!   reconciler would not see its own write, and would build a transaction that the store must refuse.
 //!
 //! # Invariants
 //!
 //! - Only one worker has a key at a time.
 //! - A key that is added while a worker has it is returned once more afterwards, however often it was added.
-//! - A key's entry names the one set that holds the key. A key that a worker has is neither ready nor gated.
+//! - A key is in at most one set, which its entry records. A key that a worker has taken is neither ready nor gated.
 
 use crate::kv::Revision;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,7 @@ pub enum Priority {
 /// ```
 #[derive(Clone, Debug)]
 pub struct Queue<K> {
-    /// The state of every key that waits, is taken, or has a closed gate.
+    /// The state of every key that is queued, is taken by a worker, or has a gate that the cache has not reached yet.
     entries: BTreeMap<K, Entry>,
     /// The ready keys, by priority and arrival number.
     ready: BTreeMap<(Priority, u64), K>,
@@ -66,7 +66,8 @@ pub struct Queue<K> {
     gated: BTreeSet<(Revision, K)>,
     /// The delayed keys, by the time when they are due.
     delayed: BTreeSet<(u64, K)>,
-    /// Keys that were not queued again, by their gate. Their entries stay until the gate opens, in case they are added.
+    /// Finished keys whose gate the cache has not reached yet, ordered by gate. We keep their entries until then, so
+    /// that the gate still applies if a key is added again.
     closed_gates: BTreeSet<(Revision, K)>,
     /// How many keys have become ready so far.
     arrivals: u64,
@@ -135,7 +136,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         }
     }
 
-    /// Queues a key for a time, unless it is already queued for an earlier one.
+    /// Schedules a key for `due_ms`, unless it is already queued or scheduled earlier.
     pub fn add_at(&mut self, key: K, due_ms: u64) {
         let entry = self.entries.entry(key.clone()).or_default();
         match entry.position {
@@ -151,7 +152,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         self.delayed.insert((due_ms, key));
     }
 
-    /// Notes that the cache has reached a revision, and makes the keys ready that waited for it.
+    /// Records that the cache has reached a revision. Keys that were waiting for this revision become ready.
     pub fn reached(&mut self, at: Revision) {
         self.cache_revision = self.cache_revision.max(at);
 
@@ -184,7 +185,8 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         Some(key)
     }
 
-    /// Notes that a worker has reconciled a key. Its next turn waits until the cache has the revision that it wrote.
+    /// Records that a worker has reconciled a key. If the worker `wrote` a revision, the key is not handed out again
+    /// until the cache reaches that revision.
     ///
     /// # Panics
     ///
@@ -244,7 +246,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
         self.entries.is_empty()
     }
 
-    /// Queues the delayed keys whose time has come for a review.
+    /// Queues all delayed keys that are due, with [`Priority::Review`].
     fn release_due(&mut self, now_ms: u64) {
         while self.next_due_ms().is_some_and(|due_ms| due_ms <= now_ms) {
             let (_, key) = self.delayed.pop_first().expect("the set has a first item");
@@ -295,7 +297,7 @@ impl<K: Clone + Ord + Hash> Queue<K> {
     }
 }
 
-/// The wait after so many failures in a row. It doubles each time.
+/// The delay after this many consecutive failures. It doubles with each failure.
 ///
 /// The jitter is a hash and not a random number, so that a simulation can repeat it.
 fn backoff_ms<K: Hash>(key: &K, failures: u32) -> u64 {

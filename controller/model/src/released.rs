@@ -1,5 +1,5 @@
-//! Methods under their names of version 0.1.0, so that programs written against it still compile. The compiler's
-//! warning names the new method. Renamed types have aliases beside them.
+//! Deprecated method names from version 0.1.0, kept so that existing programs still compile. The deprecation warning
+//! gives the new name. Aliases for renamed types are defined next to the types.
 
 use crate::cache::{Cache, Cached, Object, Reflector, ReflectorCache, Request};
 use crate::elect::{self, Elector};
@@ -10,7 +10,7 @@ use crate::types::pod::Pod;
 use crate::types::resource::Stored;
 use crate::types::workload::{Deployment, ReplicaSet};
 
-/// Defines deprecated methods. The text names the new method.
+/// Defines deprecated methods. The string before each method is the name of its replacement.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! renamed {

@@ -13,8 +13,9 @@ use crate::rules::{self, delete as deletion};
 use crate::types::node::Namespace;
 use serde_json::{Value, json};
 
-/// Builds the creation of an object that has its name and namespace. The object gets the same defaults and validation
-/// as a user's. `cause` is the uid of the object for which the controller creates it.
+/// Builds the transaction that creates an object, with the same defaults and validation as for a user's request. The
+/// object must already have a name and a namespace. `cause` is the uid of the object being reconciled, from which the
+/// new uid is derived.
 ///
 /// # Errors
 ///
@@ -25,18 +26,19 @@ pub fn create(cache: &Cache, resource: &str, mut object: Value, cause: &str, now
     object.set("kind", &*resource.kind);
     rules::complete(&resource, &mut object);
 
-    // An object that is created again after a deletion gets another uid, because the cache's revision has grown.
+    // The uid depends on the cache's revision, so an object that is deleted and recreated gets a different uid.
     let uid = derived(cause, cache.at(), now.time, &resource.key(object.namespace(), object.name()));
     let namespace = cache.get::<Namespace>("", object.namespace()).map(write::Namespace::of);
     let change = write::create(&resource, &mut object, &uid, now.time, namespace, &|_, _| Vec::new())?;
 
-    // If a pod comes with a node, the template's author has chosen it. The auditor must not take that for a bind.
+    // If a new pod already has a node, a user chose it in the pod template. Mark the write as a user's, so that the
+    // auditor does not judge it as a decision of the scheduler.
     let is_placed_by_user = resource.kind == "Pod" && object.has("spec.nodeName");
     let txn = change.txn(&resource, object)?;
     Ok(if is_placed_by_user { txn.put(BY_USER, "") } else { txn })
 }
 
-/// Builds an update without validation, so that the garbage collector can also release an invalid object.
+/// Builds an update without validation, so that the garbage collector can remove finalizers even from invalid objects.
 ///
 /// Returns `None` if nothing changes, or if the object cannot be parsed or has become too large.
 pub fn edit(key: &ObjectKey, object: Any<'_>, change: impl FnOnce(&mut Value)) -> Option<Txn> {
@@ -51,8 +53,8 @@ pub fn edit(key: &ObjectKey, object: Any<'_>, change: impl FnOnce(&mut Value)) -
     Change::of(&resource, &old, &new).txn(&resource, new).ok()
 }
 
-/// Builds the deletion of a cached object; `None` if nothing changes. An empty `policy` leaves the propagation policy
-/// to the object.
+/// Builds the deletion of a cached object; `None` if nothing changes. `policy` is the propagation policy, or empty for
+/// the object's default.
 ///
 /// An object that cannot be parsed is removed at once, since its finalizers are unknown.
 pub fn delete(key: &ObjectKey, object: Any<'_>, policy: &str, now: Now) -> Option<Txn> {

@@ -1,7 +1,7 @@
-//! The cache's lookups that work for every kind, with or without a struct.
+//! Cache lookups that work for every kind of object, whether or not the kind has a Rust struct in [`crate::types`].
 //!
-//! They name a kind by its `resource` as in the store's keys, such as `pods` or `jobs.batch`. The `namespace` is empty
-//! for a kind that has none.
+//! The lookups identify a kind by its `resource`, as it appears in the store's keys: `pods` or `jobs.batch`. The
+//! `namespace` is empty for a cluster-scoped kind.
 
 use super::{Any, AnyChange, Cache, Changes, Entry, View};
 use crate::keys::{Kind, ObjectKey};
@@ -53,7 +53,7 @@ impl Cache {
 
     /// The keys of a kind in all namespaces.
     pub fn keys_of<'a>(&'a self, resource: &str) -> impl Iterator<Item = &'a ObjectKey> + use<'a> {
-        // One of the two is empty: only the kinds without a struct are in the index.
+        // Only kinds without a struct are indexed in `by_resource`, so at most one of these iterators yields keys.
         let with_struct = Kind::of_resource(resource).into_iter().flat_map(|kind| self.keys(kind)).map(|(key, _)| key);
         let without_struct = self.by_resource.get(resource);
         with_struct.chain(without_struct)
@@ -98,7 +98,7 @@ impl Cache {
         with_struct.chain(without_struct)
     }
 
-    /// The key of the owner that an object in this namespace names.
+    /// Resolves an owner reference to the owner's key. `namespace` is the namespace of the dependent object.
     ///
     /// Returns `None` if the owner's kind or version is not served, or if the owner needs a namespace and the object
     /// has none.

@@ -25,11 +25,12 @@ pub(super) struct Entry {
     form: Form<Object, Box<Unparsed>>,
     /// The object's size in the store.
     bytes: usize,
-    /// The whole object with its defaults, once a view has asked for it. `None` if it cannot be parsed.
+    /// The whole object with its defaults, built for the first [`View`]. Holds `None` if the object cannot be parsed.
     json: OnceLock<Option<Value>>,
 }
 
-/// How an object is kept. The form is private, so that no other code can work for one form and fail for the other.
+/// Whether an object is kept as a struct or as bytes. This is private, so that other modules have to use methods that
+/// handle both forms.
 #[derive(Clone, Copy, Debug)]
 enum Form<S, U> {
     Struct(S),
@@ -193,12 +194,12 @@ pub struct AnyChange<'a> {
 }
 
 impl<'a> AnyChange<'a> {
-    /// The old object, unless it lives on in the new one.
+    /// The old object if it was deleted, or replaced by another object of the same name. `None` for a plain update.
     pub fn removed(&self) -> Option<Any<'a>> {
         self.old.filter(|old| self.new.is_none_or(|new| new.created() != old.created()))
     }
 
-    /// The new object, unless it is a later state of the old one.
+    /// The new object if it was just created, possibly replacing an object of the same name. `None` for a plain update.
     pub fn added(&self) -> Option<Any<'a>> {
         self.new.filter(|new| self.old.is_none_or(|old| old.created() != new.created()))
     }
@@ -249,7 +250,7 @@ impl<'a> Any<'a> {
             Form::Unparsed(Unparsed { item, .. }) => (serde_json::from_slice(&item.value).ok()?, item.lease),
         };
 
-        // Another program may have stored the object with other names than its key has. The key decides.
+        // Another program may have stored metadata that disagrees with the key. The key takes precedence.
         object.set("metadata.name", key.name());
         object.set("metadata.namespace", Some(key.namespace()).filter(|namespace| !namespace.is_empty()));
         Some(Stored { object, modified: self.modified(), lease })

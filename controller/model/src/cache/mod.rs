@@ -1,12 +1,12 @@
 //! A local copy of all objects at one revision, with the indexes that reconcilers need.
 //!
-//! A reconciler reads many objects for each decision, and a read from the store for each would be slow and would mix
-//! revisions. So a [`Reflector`] keeps one [`Cache`] up to date for all reconcilers of a process. The cache may lag
-//! behind the store. That is safe, because each transaction guards what it was computed from.
+//! A reconciler reads many objects for each decision. Reading them from the store would be slow and would mix
+//! revisions, so a [`Reflector`] keeps one [`Cache`] up to date for all reconcilers of a process. The cache may lag
+//! behind the store. This is safe, because a transaction commits only if the objects that it guards are unchanged.
 //!
 //! # Invariants
 //!
-//! - The cache has all changes of a revision or none.
+//! - The changes of one revision are applied to the cache atomically.
 //! - An object is in the indexes exactly as long as it is in the cache.
 //! - An object is identified by its key and its creation revision. An object that has replaced another of the same name
 //!   is a different one.
@@ -51,11 +51,11 @@ pub struct Change {
 pub struct Changes {
     /// The changed objects whose kind is a [`Kind`].
     pub objects: Vec<Change>,
-    /// The changed coordination keys: elections, heartbeats, allocations, brakes.
+    /// The changed coordination keys, which hold the control plane's own state, such as elections and heartbeats.
     pub coords: Vec<Coord>,
 }
 
-/// A changed object of a kind that [`Kind`] lacks.
+/// A change to an object of an *other* kind: a kind without a struct or a [`Kind`] variant, such as Secret.
 #[derive(Clone, Debug)]
 struct OtherChange {
     key: ObjectKey,
@@ -94,11 +94,12 @@ pub struct Cache {
     at: Revision,
     entries: BTreeMap<ObjectKey, Arc<Entry>>,
     coords: BTreeMap<Bytes, KeyValue>,
-    /// The last update's changes of other kinds. [`Changes`] is a released struct, and cannot get a field for them.
+    /// The objects of other kinds that the last update changed. They are kept here because adding a field to the public
+    /// [`Changes`] would break its users.
     other_changes: Vec<OtherChange>,
     /// Objects by the uid of each of their owners.
     by_owner: Index,
-    /// Objects of other kinds by their resource. In `entries` they are sorted by their namespace first.
+    /// Objects of other kinds, by resource. `entries` cannot serve this lookup, as it sorts them by namespace first.
     by_resource: Index,
     /// Pods by the node that they are bound to.
     by_node: Index,
@@ -134,7 +135,8 @@ impl Cache {
     fn structs_from(&self, first: ObjectKey) -> impl Iterator<Item = (&ObjectKey, &Object)> {
         let kind = first.kind;
         let of_kind = self.entries.range(first..).take_while(move |(key, _)| key.kind == kind);
-        // The objects of other kinds follow the namespaces under the same `kind`, and have no struct.
+        // Keys of other kinds use `Kind::Namespace` as a placeholder, and sort after the real namespaces. They have no
+        // struct, so we stop at the first entry without one.
         of_kind.map_while(|(key, entry)| Some((key, entry.object()?)))
     }
 
@@ -186,7 +188,7 @@ impl Cache {
         self.by_node.get(node).filter_map(|key| self.object(key).and_then(Pod::of))
     }
 
-    /// A coordination key: an election, a heartbeat, an allocation or a brake.
+    /// Looks up a coordination key, such as an election or a heartbeat. [`Coord`] lists all types.
     pub fn coord(&self, key: &str) -> Option<&KeyValue> {
         self.coords.get(key.as_bytes())
     }

@@ -1,4 +1,4 @@
-//! [`Object`], which holds the struct of any kind that has one.
+//! [`Object`], an enum over the five kinds that are parsed into Rust structs.
 
 use crate::keys::Kind;
 use crate::kv::{KeyValue, Revision};
@@ -31,8 +31,8 @@ pub trait Cached: Resource {
     fn of(object: &Object) -> Option<&Stored<Self>>;
 }
 
-/// Writes the code that is the same for each variant of [`Object`]. A variant, its struct and its [`Kind`] share a
-/// name.
+/// Implements [`Cached`] for each struct, and the methods of [`Object`] that match on all variants. This relies on a
+/// variant, its struct and its [`Kind`] having the same name.
 macro_rules! cached {
     ($($type:ident),*) => {
         $(impl Cached for $type {

@@ -39,7 +39,7 @@ pub trait ReflectorCache {
     /// Replaces the contents by a finished list of this revision.
     fn replace(&mut self, staged: Self::Staged, cluster_id: u64, at: Revision) -> Self::Changes;
 
-    /// Applies events of a watch. Events that the cache has already are ignored.
+    /// Applies the events of a watch, ignoring any that were already applied.
     fn apply(&mut self, batch: Batch) -> Self::Changes;
 }
 
@@ -96,7 +96,7 @@ pub struct Reflector<M: ReflectorCache> {
     state: State<M::Staged>,
     /// The number of keys in a page.
     page_size: usize,
-    /// The newest revision that the cache has had. No list may be older.
+    /// The highest revision that the cache has reached. A list at an older revision is rejected.
     newest_revision: Revision,
     relists: u64,
 }

@@ -1,4 +1,4 @@
-//! Changes the cache and its indexes, after a list or a batch of a watch, and reports what has changed.
+//! Applies a finished list or a batch of watch events to the cache and its indexes, and reports the changes.
 
 use super::entry::Entry;
 use super::{Any, Cache, Change, Changes, OtherChange, ReflectorCache};
@@ -53,7 +53,8 @@ impl ReflectorCache for Cache {
         let is_same_cluster = cluster_id == self.cluster_id;
         let is_unchanged = |cached: Option<Revision>, listed: Revision| is_same_cluster && cached == Some(listed);
 
-        // The listed keys are struck from these two maps. The keys that remain were deleted.
+        // Start with all cached keys, and remove each key that the list contains. The remaining keys have been deleted
+        // from the store.
         let mut unlisted_objects: BTreeMap<ObjectKey, Revision> =
             self.everything().map(|(key, object)| (key.clone(), object.modified())).collect();
         let mut unlisted_coords: BTreeMap<Bytes, Revision> =
@@ -134,7 +135,7 @@ impl Cache {
         }
     }
 
-    /// Applies [`Index::insert`] or [`Index::remove`] to each place where an object belongs.
+    /// Calls `update`, which is [`Index::insert`] or [`Index::remove`], for each index entry of an object.
     fn update_indexes(&mut self, key: &ObjectKey, object: Any<'_>, update: fn(&mut Index, &str, &ObjectKey)) {
         if let Some(meta) = object.meta() {
             for owner in &meta.owner_references {
@@ -151,7 +152,7 @@ impl Cache {
         }
     }
 
-    /// Stores a coordination key. The cache ignores keys that it cannot name.
+    /// Stores a coordination key, such as an election or a heartbeat. Ignores keys that [`Coord`] cannot parse.
     fn put_coord(&mut self, item: KeyValue, changes: &mut Changes) {
         if let Some(coord) = Coord::parse(&item.key) {
             self.coords.insert(item.key.clone(), item);
@@ -167,7 +168,7 @@ impl Cache {
     }
 }
 
-/// The keys of objects by a value, such as their node. No set is empty.
+/// A secondary index: maps a value, such as a node name, to the keys of the matching objects. Empty sets are removed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Index(BTreeMap<String, BTreeSet<ObjectKey>>);
 

@@ -1,4 +1,4 @@
-//! Builds the transaction that creates, updates or deletes a typed object that was read.
+//! Builds the transactions that create, update and delete typed objects.
 //!
 //! The rules and the guards are those of the API server: this module converts the object to JSON and calls them. It is
 //! stricter than the API server in three points:
@@ -30,7 +30,7 @@ pub use crate::rules::delete::ORPHAN;
 
 /// What differs between kinds when an object is created, updated or deleted.
 pub trait Rules: Resource + Defaults + Validate {
-    /// Clears the status, which a new object must not bring along.
+    /// Clears the status, which clients may not set when they create an object.
     fn clear_status(&mut self);
 
     /// The name of [`Rules::clear_status`] in version 0.1.0.
@@ -45,7 +45,7 @@ pub trait Rules: Resource + Defaults + Validate {
     /// Takes over the other object's status, since an update of the spec must not change it.
     fn keep_status(&mut self, other: &Self);
 
-    /// A rule for new objects of this kind alone.
+    /// Applies this kind's additional validation for new objects, if any.
     fn check_new(&self) -> Option<FieldError> {
         None
     }
@@ -133,25 +133,25 @@ impl Rules for Node {
     /// Keeps the status, because a node registers its capacity there.
     fn clear_status(&mut self) {}
 
-    /// Rewrites the node's allocation key, so that binds which were computed from an older state of the node are
-    /// refused.
+    /// Rewrites the node's allocation key. The scheduler guards this key when it binds a pod to the node, so the store
+    /// will refuse a binding that was computed from an older state of the node.
     fn add_related_writes(&self, txn: Txn) -> Txn {
         write::change_allocation(txn, &self.metadata.name)
     }
 }
 
-/// The served resource of a struct's kind.
+/// Looks up the API resource for the kind of `T`.
 fn served<T: Resource>() -> Arc<Served> {
     resources::named(&T::KIND.qualified())
 }
 
-/// A stored struct in the form that the rules take.
+/// Converts a stored struct to JSON, which the shared write rules operate on.
 fn stored_json<T: Resource>(old: &Stored<T>) -> write::Stored {
     write::Stored { object: to_json(&**old), modified: old.modified, lease: 0 }
 }
 
-/// Refuses the node names and priority classes that only the API server can handle. An update may keep those that the
-/// old object has.
+/// The typed client's additional validation: rejects a node name, and a priority class that is not built in. Values
+/// that are unchanged from the old object are allowed.
 fn typed_rules(new: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let is_newly_set = |path: &str| {
         let value = new.text(path);
@@ -183,7 +183,8 @@ pub struct Owner {
     pub created: Revision,
 }
 
-/// Adds guards that the owners which an object names still exist. Without `existing` it only checks their kinds.
+/// Adds a guard for each owner of an object, so that the transaction fails if the owner has been deleted. `existing`
+/// contains the owners that were found in the store. If it is `None`, only the owners' kinds are validated.
 ///
 /// # Errors
 ///
@@ -210,8 +211,8 @@ fn guard_owners(key: &ObjectKey, meta: &ObjectMeta, existing: Option<&[Owner]>, 
 
 /// Builds the transaction that creates an object; also returns the object as it will be stored.
 ///
-/// `uid` must be unique; [`crate::identity::random_uid`] draws one. `namespace` is the object's namespace, if its kind
-/// has namespaces. `owners` are the existing ones among the owners in its metadata.
+/// `uid` must be unique, see [`crate::identity::random_uid`]. `namespace` is the object's namespace, if its kind is
+/// namespaced. `owners` contains each owner from the object's owner references that was found in the store.
 ///
 /// # Errors
 ///
@@ -384,8 +385,8 @@ pub fn seen<T: Resource>(object: &Stored<T>) -> Guard {
     Guard::Seen { key: object.key().to_string().into(), modified: object.modified }
 }
 
-/// Generates a name: the prefix `begin`, cut to the length that Kubernetes allows, and five letters that are a hash of
-/// a number.
+/// Generates a name from the prefix `begin`, truncated to the length that Kubernetes allows, and a five-character hash
+/// of `number`.
 pub fn generated(begin: &str, number: u64) -> String {
     let prefix: String = begin.chars().take(NAME_BEGIN_CHARS_MAX).collect();
     let hash = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ (number >> 29);

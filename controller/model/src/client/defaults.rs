@@ -24,15 +24,16 @@ fn change_as_json<T: Field>(typed: &mut T, change: impl FnOnce(&mut Value)) {
     let mut value = serde_json::to_value(&*typed).expect("objects have text as keys");
     change(&mut value);
 
-    // This fails only if `extra` repeats a known field with another type. Validation still sees such a value.
+    // This fails only if `extra`, the struct's map of unknown fields, contains a known field with the wrong type. The
+    // struct then stays unchanged, so that validation can report the field.
     if let Ok(changed) = serde_json::from_value(value) {
         *typed = changed;
     }
 }
 
-/// Gives a message, such as `v1.Pod`, its defaults.
+/// Fills in the defaults of a value. `message` is the name of its type in Kubernetes' schema, such as `v1.Pod`.
 fn fill(message: &str, value: &mut Value) {
-    // The schema would rewrite the metadata and the status in Go's form, so they are set aside.
+    // `decode::complete` also normalizes values as Go would. Take out the metadata and status to keep them unchanged.
     let metadata = value.get_mut("metadata").map(Value::take);
     let status = value.get_mut("status").map(Value::take);
     decode::complete(builtin::schema(message), value);
@@ -58,7 +59,8 @@ defaults! {
         fill("v1.Pod", pod);
         prepare::admit_pod(pod);
     };
-    // A spec gets the defaults of a whole pod, such as requests for its limits, so that it equals a stored pod's spec.
+    // Some defaults apply only to whole pods, such as copying limits to requests. Wrap the spec in a pod, so that the
+    // result equals the spec of a stored pod.
     PodSpec: |spec| {
         let mut pod = Value::from_iter([("spec", spec.take())]);
         fill("v1.Pod", &mut pod);

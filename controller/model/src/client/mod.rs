@@ -108,7 +108,7 @@ enum Commit {
 pub fn read<T: Rules>(json: &[u8], strict: bool) -> Result<T, Status> {
     let object: T = fields::read(json).map_err(|why| Status::unreadable(T::KIND, &why))?;
 
-    // The struct keeps the fields that it does not know as they are, so they are checked on the JSON.
+    // Parsing does not check fields that the struct does not declare, so check their types in the raw JSON.
     let value: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
     if let Some(why) = fields::type_error::<T>(&value) {
         return Err(Status::unreadable(T::KIND, &why));
@@ -188,7 +188,7 @@ impl<K: Kv> Api<K> {
         let namespace_key = ObjectKey::new(Kind::Namespace, "", &object.meta().namespace);
         let parse = |item: &KeyValue| Stored::parse(item).map_err(|why| Status::unreadable(T::KIND, &why));
 
-        // All attempts use one uid: it tells whether an attempt whose response was lost has created the object.
+        // All attempts use the same uid. If a response is lost, the uid lets us recognize the object that we created.
         let uid = identity::random_uid();
         for _ in 0..TRIES_MAX {
             let namespace = self.find::<Namespace>(&namespace_key).await?;
@@ -250,8 +250,8 @@ impl<K: Kv> Api<K> {
     ///
     /// # Errors
     ///
-    /// Fails if the object does not exist, or if the new one is invalid. If the new object has a `resourceVersion` or a
-    /// uid, it also fails unless the stored object has the same.
+    /// Fails if the object does not exist, or if the new one is invalid. Also fails if the new object specifies a
+    /// `resourceVersion` or a uid that differs from the stored object's.
     pub async fn replace<T: Rules>(&self, object: T, scope: UpdateScope) -> Result<Stored<T>, Status> {
         let given = object.meta();
         let overwrite = |current: &mut T| {
@@ -368,7 +368,8 @@ fn deletion_of<T: Rules>(key: &ObjectKey, item: &KeyValue, how: &Deletion, now: 
     Ok(Some(change::delete_unreadable::<T>(key, item.modified)))
 }
 
-/// Converts an error of the store. A final refusal is reported as a request that is too large, its usual cause.
+/// Converts a store error to a status. [`Error::Refused`] is reported as "too large", because an oversized request is
+/// its usual cause.
 fn store_failed(error: Error) -> Status {
     match error {
         Error::Refused(why) => Status::too_large(why),

@@ -36,7 +36,7 @@ fn grouped(kind: Kind) -> String {
     format!("{}{group}", kind.name())
 }
 
-/// An object's resource and name, as most messages have them: `deployments.apps "web"`.
+/// Formats an object's resource and name for an error message: `deployments.apps "web"`.
 fn described(key: &ObjectKey) -> String {
     format!("{} {:?}", key.kind.qualified(), key.name())
 }

@@ -16,10 +16,10 @@ pub trait Validate: Resource {
     /// Validates the object.
     fn check(&self) -> Vec<FieldError>;
 
-    /// Validates what an update of this kind may change.
+    /// Adds an error for each field that differs from the old object although an update may not change it.
     fn check_kept(&self, _: &Self, _: &mut Vec<FieldError>) {}
 
-    /// Validates an update of `old` to this object. It may keep the errors that `old` has.
+    /// Validates an update from `old` to this object. Validation errors that `old` already had are tolerated.
     fn check_update(&self, old: &Self) -> Vec<FieldError> {
         let mut errors = self.check();
         if !errors.is_empty() {
@@ -47,7 +47,8 @@ fn check_metadata_changes(new: &ObjectMeta, old: &ObjectMeta, errors: &mut Vec<F
         errors.push(FieldError::invalid("metadata.creationTimestamp", "null", IMMUTABLE));
     }
 
-    // An update of the new object to itself changes nothing, so its errors are not caused by the change.
+    // We want only the errors that the change itself causes. Validating the new metadata against itself yields all
+    // other errors, which we subtract.
     let new = json!({"metadata": new});
     let old = json!({"metadata": old});
     let with_change = validate_metadata(Name::Subdomain, &new, Some(&old));
@@ -62,7 +63,7 @@ fn completed(resource: &resources::Resource, typed: &impl Resource) -> Value {
     object
 }
 
-/// The error for a pod's priority class, unless it is a built-in one. The typed client cannot look up other classes.
+/// Returns an error if a pod names a priority class that is not built in. The typed client cannot look up such classes.
 pub(super) fn unknown_priority_class(name: &str) -> Option<FieldError> {
     if name.is_empty() || PRIORITY_CLASSES.iter().any(|(builtin, _)| *builtin == name) {
         return None;

@@ -1,4 +1,4 @@
-//! The store behind etcd's API: Mechi or etcd.
+//! Implements [`Kv`] with a client of etcd's API, connected to Mechi or etcd.
 
 use super::{
     Batch, Error, Guard, KeyState, KeyValue, Kv, LeaseId, Outcome, Page, Range, Revision, Txn, Watch, WatchEvent, Write,
@@ -38,8 +38,8 @@ pub struct EtcdWatch {
 }
 
 impl Etcd {
-    /// Uses this client, which should require servers with a leader
-    /// ([`Config::require_leader`](mechi_client::Config::require_leader)).
+    /// Wraps a client. The client should set [`Config::require_leader`](mechi_client::Config::require_leader), so that
+    /// its requests fail on a server that has lost its leader.
     pub fn new(client: Client) -> Self {
         Self { client }
     }
@@ -122,7 +122,7 @@ fn txn_request(txn: &Txn) -> mechi_client::Txn {
     request
 }
 
-/// The state of a guarded key, from the read of a refused transaction.
+/// Extracts the state of a guarded key from one of the reads that a refused transaction returns.
 fn key_state(read: pb::ResponseOp) -> KeyState {
     let Some(Response::ResponseRange(range)) = read.response else { return KeyState::default() };
     let item = range.kvs.into_iter().next().map(key_value);
@@ -192,8 +192,8 @@ impl Watch for EtcdWatch {
         };
         let batch = batch.map_err(failed)?;
 
-        // Before etcd 3.5.8 a response to a progress request, which has watch id -1, may be ahead of events that were
-        // not sent yet.
+        // Ignore responses to progress requests, which have watch id -1. Before etcd 3.5.8, they could report a
+        // revision whose events had not been sent yet.
         let is_progress = batch.is_progress() && batch.0.watch_id != -1;
         let header_revision = batch.revision();
         let events: Vec<WatchEvent> = batch.0.events.into_iter().filter_map(event).collect();

@@ -50,7 +50,7 @@ pub enum Guard {
         /// The object's key.
         key: Bytes,
     },
-    /// The key has this version. Prevents two binds from taking the same free resources of a node.
+    /// The key has this version. The scheduler uses it to avoid giving the same free resources of a node to two pods.
     Version {
         /// The key.
         key: Bytes,

@@ -1,4 +1,4 @@
-//! The store in memory behind the same trait as a real one, for tests.
+//! Implements [`Kv`] on top of the in-memory store, for tests.
 
 use super::memory::Memory;
 use super::{Batch, Error, Kv, LeaseId, Outcome, Page, Range, Revision, Txn, Watch};
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// A store in memory that tasks can share. Its leases follow the real clock, and expire at the next request.
+/// An in-memory store that tasks can share. Leases use the real clock, but expiry is only checked on each request.
 ///
 /// # Examples
 ///

@@ -3,9 +3,9 @@
 //! It is for tests and simulations, which must be deterministic: it has no clock and no threads, and receives the time
 //! as an argument.
 //!
-//! Each key has a history of versions in the order of their revisions. A read at a revision takes the last version up
-//! to that revision. A watch follows a second index, from each revision to the keys that it changed. A compaction keeps
-//! exactly what reads and watches from the compact revision on need.
+//! Each key has a history of versions, ordered by revision. A read at a revision returns the last version at or before
+//! it. Watches use a second index, which maps each revision to the keys that it changed. Compaction keeps only the data
+//! needed to read or watch at the compact revision or later.
 
 use super::{Batch, Error, KeyState, KeyValue, LeaseId, Outcome, Page, Range, Revision, Txn, WatchEvent, Write};
 use bytes::Bytes;
@@ -183,7 +183,7 @@ impl Memory {
         }
     }
 
-    /// Detaches a key from its old lease, and attaches it to its new one. No lease has the id 0.
+    /// Detaches a key from its old lease, and attaches it to the new lease. Either id may be 0, which means no lease.
     fn move_to_lease(&mut self, key: &Bytes, old: LeaseId, new: LeaseId) {
         if let Some(lease) = self.leases.get_mut(&old) {
             lease.keys.remove(key);

@@ -79,7 +79,7 @@ pub struct Page {
 /// The outcome of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// All writes were applied, as this revision.
+    /// All writes were applied at this revision.
     Committed(Revision),
     /// A guard failed, and nothing was written.
     Refused {

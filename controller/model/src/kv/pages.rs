@@ -17,7 +17,7 @@ pub(crate) async fn get<K: Kv>(kv: &K, key: &str) -> Result<Option<KeyValue>, Er
     Ok(page.items.into_iter().next())
 }
 
-/// Reads all keys of a prefix, [`API_PAGE`] at a time. All pages are of the revision of the first one.
+/// Reads all keys with a prefix, [`API_PAGE`] at a time. Later pages are read at the revision of the first page.
 pub(crate) struct Pages<'a, K> {
     kv: &'a K,
     range: Range,

@@ -74,7 +74,7 @@ impl Txn {
     /// Adds a guard, unless the transaction already has the same one.
     pub fn guard(mut self, guard: Guard) -> Self {
         if !self.guards.contains(&guard) {
-            // A request has the key twice: in the comparison, and in the read that follows a refusal.
+            // The key is sent twice: in the comparison, and in the read that reports its state if a guard fails.
             self.bytes += guard.key().len() * 2 + WRAPPING_BYTES;
             self.guards.push(guard);
         }

@@ -1,7 +1,7 @@
-//! Reads the first format of the data.
+//! Reads data in format 1, the original storage format.
 //!
-//! Its root is also Kubernetes'. Kubernetes stores every object with a uid and the first format never did, which tells
-//! their objects apart.
+//! Format 1 keeps its objects under `/registry/`, as Kubernetes does. We tell them apart by the uid: Kubernetes stores
+//! one in every object, while format 1 never does.
 
 use crate::keys::{self, Kind, ObjectKey};
 use crate::kv::{Error, KeyValue, Kv, Pages};
@@ -22,12 +22,12 @@ pub(crate) fn election(component: &str) -> String {
     format!("{ROOT}_coord/election/{component}")
 }
 
-/// A node's allocation key.
+/// A node's allocation key, which the scheduler rewrites when it binds pods to the node.
 pub(super) fn alloc(node: &str) -> String {
     format!("{ROOT}_coord/alloc/{node}")
 }
 
-/// The key of a zone's brake.
+/// The key of a zone's brake, which limits pod evictions.
 pub(super) fn brake(zone: &str) -> String {
     format!("{ROOT}_coord/brake/{zone}")
 }
@@ -60,7 +60,7 @@ pub(super) struct OldData {
 enum Origin {
     Own(Fields),
     Foreign,
-    /// The value is no object, for this reason.
+    /// The value is not a valid object. Contains the reason.
     Unreadable(String),
 }
 
@@ -84,7 +84,7 @@ fn origin(value: &[u8]) -> Origin {
     if has_uid { Origin::Foreign } else { Origin::Own(fields) }
 }
 
-/// The name of an object of the first format; `None` if the key is not an object's.
+/// Converts a key of format 1 to the current format. Returns `None` if it is not the key of an object.
 fn new_key(old: &[u8]) -> Option<ObjectKey> {
     let rest = old.strip_prefix(ROOT.as_bytes())?;
     ObjectKey::parse(&[keys::ROOT.as_bytes(), rest].concat())
@@ -138,7 +138,7 @@ pub(super) async fn read<K: Kv>(kv: &K) -> Result<OldData, Error> {
 }
 
 impl OldData {
-    /// Files a key as an own object, as a foreign one, or as unreadable.
+    /// Classifies a stored value as our own object, another program's object or unreadable, and records it.
     fn add(&mut self, item: KeyValue) {
         match (origin(&item.value), new_key(&item.key)) {
             (Origin::Own(fields), Some(key)) => self.objects.push(OldObject { key, item, fields }),

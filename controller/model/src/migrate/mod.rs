@@ -1,7 +1,7 @@
 //! Migrates the data of the first format to this version's keys. Objects keep their uids.
 //!
-//! A migration has too many objects for one transaction, may be interrupted anywhere, and may meet replicas of both
-//! versions. It takes three steps:
+//! The objects do not fit into one transaction. A migration may also be interrupted at any point, and replicas of both
+//! versions may be running. It therefore takes three steps:
 //!
 //! 1. Take the elections of both formats and mark the store as migrating. From then on no replica of any version acts.
 //! 2. Move the objects in batches.
@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //!
-//! - An object is under its old key or under its new one, never both: one transaction writes one and deletes the other.
+//! - An object is never stored under both keys: the transaction that writes the new key also deletes the old key.
 //! - Each step starts from what the store holds, so the next migration finishes an interrupted one.
 //! - Objects of other programs under the old root, mostly Kubernetes', are never written.
 
@@ -48,7 +48,7 @@ pub struct Report {
 /// The component whose election fences the writes of a migration.
 const FENCING_COMPONENT: &str = COMPONENTS[0];
 
-/// Migrates a store's data. `tell` receives a line for each object.
+/// Migrates a store's data. Calls `tell` with a progress message for each object.
 ///
 /// # Errors
 ///
@@ -97,7 +97,8 @@ async fn take_elections<K: Kv>(kv: &K) -> Result<Revision, Refusal> {
         let txn = txn.guard(marker_unchanged).put(FORMAT, format::marker(true));
 
         match kv.txn(&txn).await {
-            // An interrupted migration may have created the election's key, so the token is read from that key.
+            // The token is the election key's creation revision. We have to read it, because an earlier, interrupted
+            // migration may have created the key.
             Ok(Outcome::Committed(_)) => {
                 if let Some(election) = get(kv, &election(FENCING_COMPONENT)).await? {
                     return Ok(election.created);
@@ -187,7 +188,7 @@ impl<K: Kv> Migration<'_, K> {
         Ok(())
     }
 
-    /// Moves the brakes of all zones.
+    /// Moves each zone's brake, the key that limits pod evictions.
     async fn move_brakes(&self) -> Result<(), Refusal> {
         let prefix = first_format::brake("");
         let mut pages = Pages::new(self.kv, &prefix);
@@ -200,7 +201,7 @@ impl<K: Kv> Migration<'_, K> {
         Ok(())
     }
 
-    /// Deletes the old allocation keys that did not go with a moved node.
+    /// Deletes the scheduler's remaining per-node allocation keys. Most were already deleted when their nodes moved.
     async fn delete_allocation_keys(&self) -> Result<(), Refusal> {
         let mut pages = Pages::new(self.kv, &first_format::alloc(""));
         while let Some(page) = pages.next().await? {

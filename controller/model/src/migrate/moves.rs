@@ -1,4 +1,4 @@
-//! Builds the transactions that give objects of the first format their new keys, with their old uids.
+//! Builds the transactions that move objects from their keys in storage format 1 to their new keys, keeping their uids.
 
 use super::first_format::{self, Fields, OldData, OldObject};
 use crate::identity::computed;
@@ -22,14 +22,15 @@ pub(super) struct Move {
     pub(super) txn: Txn,
 }
 
-/// The objects under this version's root.
+/// The objects that are already stored in the current format.
 #[derive(Default)]
 pub(super) struct Migrated {
     keys: BTreeSet<ObjectKey>,
     references: References,
 }
 
-/// Builds the moves of all objects. An object whose new key is in use stays, and is added to `left` with the reason.
+/// Plans a move for each object. If an object's new key is already in use, the object is not moved, and is recorded in
+/// `left` with the reason.
 pub(super) fn plan(mut old: OldData, migrated: Migrated, left: &mut BTreeMap<String, String>) -> Vec<Move> {
     let mut references = migrated.references;
     for object in &old.objects {
@@ -88,8 +89,9 @@ fn add_references(references: &mut References, namespace: &str, object: &Fields)
 
 /// The uid that an object had in the first format.
 ///
-/// That format computed uids from the cluster's id, which a restore changes. Dependents then still have the uid from
-/// before the restore. It is recognised by the creation revision, and kept so that the dependents keep their owner.
+/// Format 1 computed uids from the cluster id, so a restore changed them, while dependents kept referring to the old
+/// uid. We recognize such a reference by the creation revision in its second half. We then keep the referenced uid, so
+/// that the dependents do not lose their owner.
 fn original_uid(cluster_id: u64, object: &OldObject, references: &References) -> String {
     let computed = computed(cluster_id, &object.item.key, object.item.created);
     let Some(referenced) = references.get(&object.key) else { return computed };
@@ -120,7 +122,7 @@ fn move_node_keys(txn: Txn, node: &str, heartbeat: Option<KeyValue>) -> Txn {
     let txn = txn.put(keys::alloc(node), "{}").delete(first_format::alloc(node));
     let Some(heartbeat) = heartbeat else { return txn };
 
-    // The heartbeat keeps its lease, because the agent of the older version continues to renew it.
+    // The heartbeat keeps its lease, because the node still runs the older version and continues to renew that lease.
     txn.guard(Guard::Seen { key: heartbeat.key.clone(), modified: heartbeat.modified })
         .put_leased(keys::heartbeat(node), heartbeat.value, heartbeat.lease)
         .delete(heartbeat.key)

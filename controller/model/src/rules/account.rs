@@ -1,5 +1,5 @@
-//! Gives a new pod its ServiceAccount: the name, a volume with a token, the CA and the namespace, and the account's
-//! secrets for pulling images.
+//! Applies a ServiceAccount to a new pod. The pod gets the account's name, its image pull secrets, and a volume that
+//! contains a token, the CA certificate and the namespace.
 
 use crate::digest::{fnv, letters, mix};
 use crate::json::Json;
@@ -10,7 +10,7 @@ const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 const VOLUME_PREFIX: &str = "kube-api-access-";
 
-/// The life of a mounted token, as in Kubernetes. The kubelet replaces the token before its end.
+/// The lifetime of a mounted token, as in Kubernetes. The kubelet replaces the token before it expires.
 const TOKEN_SECONDS: i64 = 3_607;
 
 /// The annotation of a *mirror pod*: the object that shows a static pod, which a kubelet runs from a file.
@@ -28,7 +28,7 @@ pub fn is_mirror(pod: &Value) -> bool {
 
 /// Admits a new pod. This is deterministic and idempotent, and leaves a mirror pod as it is.
 ///
-/// `account` is the ServiceAccount that [`name`] names. `None` counts as an account without settings.
+/// `account` is the pod's ServiceAccount, see [`name`]. `None` is treated as an account with default settings.
 pub fn admit(pod: &mut Value, account: Option<&Value>) {
     if is_mirror(pod) {
         return;
@@ -50,7 +50,8 @@ pub fn admit(pod: &mut Value, account: Option<&Value>) {
     }
 }
 
-/// Mounts the token's volume in each container that has nothing at its path, and adds the volume if one needs it.
+/// Mounts the token volume in each container that does not already use [`MOUNT_PATH`]. If any mount was added, also
+/// adds the volume to the pod.
 fn mount_token(pod: &mut Value) {
     let mut volume_names = pod.items("spec.volumes").iter().map(|volume| volume.text("name"));
     let existing_name = volume_names.find(|name| name.starts_with(VOLUME_PREFIX)).map(str::to_owned);
@@ -73,7 +74,7 @@ fn mount_token(pod: &mut Value) {
     }
 }
 
-/// Kubernetes draws the suffix at random. Here it is a hash, so that a simulation can repeat it.
+/// Names the token volume. Kubernetes uses a random suffix, but we hash the pod's name to keep simulations repeatable.
 fn new_volume_name(pod: &Value) -> String {
     let pod_name = if pod.name().is_empty() { pod.text("metadata.generateName") } else { pod.name() };
     format!("{VOLUME_PREFIX}{}", letters(mix(fnv(pod_name.bytes())), 5))

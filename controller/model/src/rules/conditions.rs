@@ -17,7 +17,8 @@ pub fn set(object: &mut Value, mut new: Value, now: Time) {
     }
 }
 
-/// Sets how many evictions a PodDisruptionBudget allows, with its condition. `failure` is why they cannot be counted.
+/// Sets the number of evictions that a PodDisruptionBudget allows, and its `DisruptionAllowed` condition. `failure` is
+/// the error message if the number could not be computed.
 pub fn allow_disruptions(budget: &mut Value, allowed: i64, failure: Option<&str>, now: Time) {
     let (status, reason) = match failure {
         Some(_) => ("False", "SyncFailed"),

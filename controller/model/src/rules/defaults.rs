@@ -1,7 +1,8 @@
 //! The defaults of built-in kinds that their schemas do not state.
 //!
-//! Most of them are constants, which stand in the table `defaults.txt`. A default that depends on other fields is a
-//! function here, which the table names. Each function receives the value of the field at which the table names it.
+//! Most defaults are constants, listed in the table `defaults.txt`. A default that depends on other fields is computed
+//! by a function in this file. The table attaches the function to a field, and the function receives that field's
+//! value. A *message* is one of Kubernetes' API types, such as `v1.Probe`.
 
 use super::quantities;
 use super::resources::RBAC;
@@ -48,7 +49,7 @@ enum Rule {
     Function(Function),
 }
 
-/// The value of a field that has none.
+/// A constant default for an unset field.
 struct Constant {
     value: Value,
     condition: Option<Condition>,
@@ -56,7 +57,7 @@ struct Constant {
     is_empty_unset: bool,
 }
 
-/// A constant applies only if another field of the message has this text.
+/// Restricts a constant default to messages whose field at `path` equals `text`.
 struct Condition {
     path: &'static str,
     text: &'static str,
@@ -96,7 +97,7 @@ pub fn fill_message(name: &str, part: &mut Value) {
     apply(TABLE.of_message(name), part);
 }
 
-/// Applies the rows of a message to it, and to the messages within it.
+/// Applies the table rows for a message, and recursively the rows for its nested messages.
 fn apply(rows: &[Row<Rule>], message: &mut Value) {
     if !message.is_object() {
         return;
@@ -123,7 +124,7 @@ fn apply(rows: &[Row<Rule>], message: &mut Value) {
     }
 }
 
-/// The defaults that a pod's spec gets, and a template's does not.
+/// Fills in the defaults that apply to the spec of a pod, but not of a pod template.
 fn pod_only(spec: &mut Value) {
     let is_on_host_network = spec.is("hostNetwork");
     for list in ["initContainers", "containers"] {
@@ -135,7 +136,8 @@ fn pod_only(spec: &mut Value) {
         }
     }
 
-    // A pod with limits of its own requests what its containers request together, or else its limits.
+    // If there are pod-level limits, each pod-level request defaults to the containers' total request. If no container
+    // requests the resource, it defaults to the limit.
     if spec.has("resources.limits") {
         for name in ["cpu", "memory"] {
             if let Some(requested) = quantities::requested_by_containers(spec, name) {
@@ -160,7 +162,7 @@ fn host_ports(container: &mut Value) {
     }
 }
 
-/// Requests the limit of each resource that has no request.
+/// Defaults the request for each resource to its limit.
 pub fn request_limits(container: &mut Value) {
     let Some(limits) = container.at("resources.limits").as_object() else { return };
 
@@ -194,7 +196,7 @@ fn pull_policy(image: &str) -> &'static str {
         _ => (name_and_tag, digest.is_empty()),
     };
 
-    // Kubernetes finds no tag in a name that it cannot parse.
+    // If Kubernetes cannot parse the image name, it does not assume the tag `latest`.
     if is_latest && is_image_name(name) { "Always" } else { "IfNotPresent" }
 }
 
@@ -211,7 +213,7 @@ fn is_image_name(name: &str) -> bool {
     path.len() <= PATH_BYTES_MAX && path.split('/').all(is_image_path_component)
 }
 
-/// A component has lower-case letters and digits. Between them may stand a dot, one or two underscores, or hyphens.
+/// A path component consists of lower-case letters and digits, separated by a dot, one or two underscores, or hyphens.
 fn is_image_path_component(component: &str) -> bool {
     let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_separator = |text: &str| matches!(text, "." | "_" | "__") || text.bytes().all(|byte| byte == b'-');
@@ -224,7 +226,7 @@ fn is_image_path_component(component: &str) -> bool {
 fn thousandths(amounts: &mut Value) {
     let Some(amounts) = amounts.as_object_mut() else { return };
     for amount in amounts.values_mut() {
-        if amount.text("").ends_with(['n', 'u'])
+        if amount.as_text().ends_with(['n', 'u'])
             && let Some(exact) = quantities::parse(amount)
         {
             *amount = Quantity::thousandths(exact.milli()).canonical().into();
@@ -234,7 +236,7 @@ fn thousandths(amounts: &mut Value) {
 
 /// A volume without a source is an `emptyDir`.
 fn empty_dir(volume: &mut Value) {
-    if volume.entries("").all(|(name, _)| name == "name") {
+    if volume.as_entries().all(|(name, _)| name == "name") {
         volume.set("emptyDir", json!({}));
     }
 }
@@ -255,7 +257,7 @@ pub(super) fn is_external(spec: &Value) -> bool {
     }
 }
 
-/// A service has the traffic policies that its type uses, and no settings for an affinity that it lacks.
+/// Fills in the traffic policies for a service's type, and drops the session affinity settings if affinity is off.
 fn traffic(spec: &mut Value) {
     if spec["sessionAffinity"] == "None" {
         spec.set("sessionAffinityConfig", Value::Null);
@@ -295,7 +297,7 @@ fn node(node: &mut Value) {
 }
 
 fn claim_kinds(templates: &mut Value) {
-    for claim in templates.items_mut("") {
+    for claim in templates.as_items_mut() {
         claim.set("apiVersion", "v1");
         claim.set("kind", "PersistentVolumeClaim");
     }

@@ -1,8 +1,9 @@
 //! Builds the transactions that delete objects.
 //!
-//! A deletion first marks the object as terminating, and gives it the finalizer of its propagation policy. If nothing
-//! holds the marked object, the same transaction removes it. Otherwise the object stays until an update removes its
-//! last finalizer, or until a deletion without a grace period follows the stop of a pod.
+//! A deletion first marks the object as terminating, and adds the finalizer for its propagation policy. If the object
+//! has neither finalizers nor a grace period, the same transaction removes it. Otherwise it stays until an update
+//! removes its last finalizer. A running pod also stays until it is deleted again without a grace period, which its
+//! node does after stopping it.
 
 use super::resources::Resource;
 use super::status::{Result, Status};
@@ -12,7 +13,7 @@ use crate::json::Json;
 use crate::types::time::Time;
 use serde_json::Value;
 
-/// The finalizer of an object whose dependents stay: the garbage collector first removes them from their owner.
+/// The finalizer that makes the garbage collector detach an object's dependents, so that they outlive the object.
 pub const ORPHAN: &str = "orphan";
 
 /// The finalizer of an owner that waits for its dependents.
@@ -23,8 +24,8 @@ pub const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 /// Builds the deletion of an object under `DeleteOptions`.
 ///
-/// Returns the object with the marks of its deletion, and the write. There is no write if the object is terminating
-/// already and nothing changes.
+/// Returns the object, marked as terminating, and the change to write. There is no change if the object was already
+/// terminating and the options have no further effect.
 ///
 /// # Errors
 ///
@@ -79,7 +80,8 @@ pub fn mark(kind: &str, object: &mut Value, options: &Value, now: Time) -> Resul
     }
 
     if is_first_deletion {
-        // The controllers of Deployments and ReplicaSets would take a new generation for a new spec.
+        // Deployments and ReplicaSets keep their generation: their controllers would mistake an increase for a new
+        // spec.
         if object.has("metadata.generation") && !matches!(kind, "Deployment" | "ReplicaSet") {
             object.set("metadata.generation", object.int("metadata.generation") + 1);
         }
@@ -90,8 +92,8 @@ pub fn mark(kind: &str, object: &mut Value, options: &Value, now: Time) -> Resul
     Ok(())
 }
 
-/// Whether a later deletion may choose another propagation policy. It may not while a pod keeps its grace period, or
-/// while a namespace is being emptied.
+/// Whether deleting a terminating object again may change its propagation policy. This is not allowed for a namespace
+/// that is being emptied, nor for a pod in its grace period unless the deletion shortens that period.
 fn may_change_policy(kind: &str, object: &Value, options: &Value) -> bool {
     let grace = object.int(GRACE);
     let shortens_grace = options["gracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < grace);
@@ -100,7 +102,7 @@ fn may_change_policy(kind: &str, object: &Value, options: &Value) -> bool {
     !keeps_grace && !is_being_emptied
 }
 
-/// Sets the grace period, and the time when it ends. That time never moves into the future.
+/// Sets the grace period and the time when it ends. An existing deadline is never postponed.
 fn set_deadline(kind: &str, object: &mut Value, grace: i64, now: Time) {
     let mut deadline = Time(now.0.saturating_add(grace));
     if let Ok(earlier) = object.text("metadata.deletionTimestamp").parse::<Time>() {
@@ -112,7 +114,8 @@ fn set_deadline(kind: &str, object: &mut Value, grace: i64, now: Time) {
     object.set(GRACE, shows_grace.then_some(grace));
 }
 
-/// The finalizer of the propagation policy. The options decide, else the finalizer that the object has, else its kind.
+/// Returns the finalizer for the propagation policy. The policy is taken from the options, then from the object's
+/// existing finalizers, and finally from the default for its kind.
 fn policy_finalizer(kind: &str, object: &Value, options: &Value) -> Result<Option<&'static str>> {
     match (options.text("propagationPolicy"), options["orphanDependents"].as_bool()) {
         ("Orphan", _) | ("", Some(true)) => Ok(Some(ORPHAN)),
@@ -129,7 +132,7 @@ fn policy_finalizer(kind: &str, object: &Value, options: &Value) -> Result<Optio
     }
 }
 
-/// Adds the finalizer `wanted`, and removes the others of `replaced`. A finalizer that stays keeps its position.
+/// Adds the finalizer `wanted`, and removes all other finalizers listed in `replaced`. The order is preserved.
 fn set_finalizer(object: &mut Value, wanted: Option<&str>, replaced: &[&str]) {
     let mut finalizers = object.texts(FINALIZERS);
     finalizers.retain(|name| wanted == Some(name) || !replaced.contains(name));
@@ -145,7 +148,7 @@ fn set_finalizer(object: &mut Value, wanted: Option<&str>, replaced: &[&str]) {
     }
 }
 
-/// The seconds that a pod gets to stop. The options decide, else the pod's spec.
+/// The number of seconds that a pod is given to stop. The delete options override the pod's spec.
 fn grace_seconds(pod: &Value, options: &Value) -> i64 {
     let has_containers_to_stop =
         pod.has("spec.nodeName") && !matches!(pod.text("status.phase"), "Succeeded" | "Failed");

@@ -2,13 +2,13 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-/// The addresses of services, unless the API server's options name others.
+/// The default network for service addresses. The API server's options can override it.
 pub const SERVICE_NETWORK: &str = "10.0.0.0/16";
 
-/// The addresses of pods on real nodes. Each node gets a /24, and the first is kept for [`RELAY`].
+/// The network for pod addresses on real nodes. Each node gets a /24. The first /24 is reserved for [`RELAY`].
 pub const POD_NETWORK: &str = "10.244.0.0/16";
 
-/// Where each node of `mechi-control node` passes connections on to the API.
+/// Each node started by `mechi-control node` listens on this address, and forwards connections to the API server.
 pub const RELAY: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(10, 244, 0, 1), 10_443);
 
 /// The ClusterTrustBundle in which the API server publishes its CA.

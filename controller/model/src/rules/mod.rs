@@ -13,8 +13,9 @@
 //! | validate | `validate`, `names` |
 //! | build the guarded transaction | `write`, `delete` |
 //!
-//! `status` and `field_error` have the errors, and `table` reads the text files of defaults and validation. `fixed`,
-//! `conditions`, `quantities` and `schedule` hold what the API server and the controllers must agree on.
+//! `status` and `field_error` define the errors. `table` parses the text files that list defaults and validation rules.
+//! `fixed`, `conditions`, `quantities` and `schedule` contain constants and logic that the API server and the
+//! controllers share.
 
 pub mod field_error;
 pub mod fixed;
@@ -43,16 +44,16 @@ use serde_json::Value;
 /// The path of an object's finalizers.
 pub const FINALIZERS: &str = "metadata.finalizers";
 
-/// The path of the seconds for which a terminating pod may still run.
+/// The path of a terminating object's grace period, in seconds.
 pub const GRACE: &str = "metadata.deletionGracePeriodSeconds";
 
-/// Gives an object its defaults, and the form in which Go writes it. Idempotent.
+/// Fills in an object's defaults, and adds or drops empty fields as Go's JSON encoder would. Idempotent.
 pub fn complete(resource: &Resource, object: &mut Value) {
     schema::decode::complete(resource.schema(), object);
     defaults::fill(resource.builtin_kind(), object);
 }
 
-/// Like [`complete`], for an object from the store, which a built-in controller may have written.
+/// Like [`complete`], for an object read from the store. Also adds the pod fields that our own controllers leave out.
 pub fn complete_stored(resource: &Resource, object: &mut Value) {
     complete(resource, object);
     if resource.builtin_kind() == "Pod" {

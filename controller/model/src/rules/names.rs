@@ -26,7 +26,7 @@ const VALUE: &str = "a valid label must be an empty string or consist of alphanu
     and must start and end with an alphanumeric character (e.g. 'MyValue',  or 'my_value',  or '12345', regex used \
     for validation is '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
 
-/// Whether a text is not empty, begins and ends with an alphanumeric byte, and has only those and `punctuation`.
+/// Whether a text consists of alphanumeric bytes and `punctuation`, and begins and ends with an alphanumeric byte.
 fn is_word(text: &str, is_alphanumeric: fn(&u8) -> bool, punctuation: &[u8]) -> bool {
     let bytes = text.as_bytes();
     bytes.first().is_some_and(is_alphanumeric)
@@ -57,7 +57,7 @@ pub fn label(path: &str, name: &str, errors: &mut Vec<FieldError>) {
     }
 }
 
-/// Validates an RFC 1123 subdomain: any other object's name.
+/// Validates an RFC 1123 subdomain, the format of most object names.
 pub fn subdomain(path: &str, name: &str, errors: &mut Vec<FieldError>) {
     if name.len() > SUBDOMAIN_MAX {
         errors.push(invalid(path, name, &format!("must be no more than {SUBDOMAIN_MAX} bytes")));

@@ -1,8 +1,9 @@
-//! Checks pods against the Pod Security Standards that a namespace's labels name, in their latest version.
+//! Checks pods against the latest Pod Security Standards, at the level that their namespace's labels select.
 //!
-//! The label `enforce` refuses new pods. The label `warn` only warns, and also covers the templates of workloads, whose
-//! pods a controller creates later and out of the user's sight. Pods that exist are never removed: a stricter `enforce`
-//! is answered with warnings that name them.
+//! The label `enforce` rejects new pods that violate its level. The label `warn` only produces warnings. It also
+//! applies to the pod templates of workloads, because the user would not see a warning about a pod that a controller
+//! creates later. Existing pods are never removed: if `enforce` is tightened, the response warns about the pods that
+//! violate it.
 
 use crate::json::Json;
 use serde_json::Value;
@@ -30,7 +31,7 @@ const SELINUX_TYPES: &str = "container_t container_init_t container_kvm_t contai
 const VOLUME_FIELDS: &str =
     "name configMap csi downwardAPI emptyDir ephemeral image persistentVolumeClaim projected secret";
 
-/// The places of a container where the kubelet connects to an address.
+/// The container fields that can make the kubelet connect to an address.
 const HANDLERS: [&str; 5] =
     ["livenessProbe", "readinessProbe", "startupProbe", "lifecycle.postStart", "lifecycle.preStop"];
 
@@ -91,7 +92,7 @@ struct Rule {
     violation: &'static str,
     /// Whether a pod's spec breaks the rule.
     is_broken: fn(&Value) -> bool,
-    /// What the rule asks for, if the name of the violation does not tell.
+    /// Explains what the rule requires, if `violation` does not make it obvious.
     hint: Option<&'static str>,
 }
 
@@ -227,7 +228,7 @@ fn all_contexts(spec: &Value) -> impl Iterator<Item = &Value> {
     container_contexts(spec).chain([&spec["securityContext"]])
 }
 
-/// Whether a container is left without a setting: neither its own context nor the pod's has it.
+/// Whether any container lacks a setting in its own security context, and does not inherit it from the pod either.
 fn any_container_lacks(spec: &Value, setting: &str) -> bool {
     !spec["securityContext"].has(setting) && container_contexts(spec).any(|context| !context.has(setting))
 }
@@ -278,7 +279,7 @@ fn sets_selinux_label(spec: &Value) -> bool {
     let mut options = all_contexts(spec).flat_map(|context| context.entries("seLinuxOptions"));
     options.any(|(name, value)| match name.as_str() {
         "level" => false,
-        "type" => !is_among(SELINUX_TYPES, value.text("")),
+        "type" => !is_among(SELINUX_TYPES, value.as_text()),
         _ => true,
     })
 }
@@ -312,7 +313,7 @@ fn unmasks_proc(spec: &Value) -> bool {
 }
 
 fn has_restricted_volume(spec: &Value) -> bool {
-    spec.items("volumes").iter().flat_map(|volume| volume.entries("")).any(|(name, _)| !is_among(VOLUME_FIELDS, name))
+    spec.items("volumes").iter().flat_map(|volume| volume.as_entries()).any(|(name, _)| !is_among(VOLUME_FIELDS, name))
 }
 
 fn may_run_as_root(spec: &Value) -> bool {

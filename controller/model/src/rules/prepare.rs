@@ -1,4 +1,5 @@
-//! What a write adds to an object beyond its defaults, as Kubernetes' strategies and admission plugins do.
+//! Makes the changes to a written object that go beyond its defaults, like Kubernetes' strategies and admission
+//! plugins.
 
 use super::FINALIZERS;
 use super::defaults::{self, NAMESPACE_FINALIZER, NOT_READY, PRIORITY_CLASSES, TOLERATION_SECONDS, UNREACHABLE};
@@ -50,7 +51,7 @@ pub fn prepare(kind: &str, new: &mut Value, old: Option<&Value>) {
         _ => {}
     }
 
-    // A generated name is known only now, and a webhook may have added parts that lack their defaults.
+    // Fill in the defaults again: some depend on the generated name, and a webhook may have added new parts.
     defaults::fill(kind, new);
 }
 
@@ -69,8 +70,8 @@ fn keep_only_secret_names(account: &mut Value) {
 /// Moves a Secret's `stringData` into its `data`.
 fn encode_string_data(secret: &mut Value) {
     let string_data = secret.at_mut("stringData").map(Value::take).unwrap_or_default();
-    for (name, text) in string_data.entries("") {
-        secret["data"][name] = BASE64_STANDARD.encode(text.text("")).into();
+    for (name, text) in string_data.as_entries() {
+        secret["data"][name] = BASE64_STANDARD.encode(text.as_text()).into();
     }
     secret.set("stringData", Value::Null);
 }
@@ -87,26 +88,26 @@ fn select_own_pods(job: &mut Value) {
     fill_label(job, "spec.selector.matchLabels", "batch.kubernetes.io/controller-uid", &uid);
 }
 
-/// Adds a label unless the map has it. [`Json::fill`] would take the dots in its name for a path.
+/// Adds a label if it is missing. We cannot use [`Json::fill`], which would treat dots in the name as path separators.
 fn fill_label(object: &mut Value, map_path: &str, name: &str, value: &Value) {
     let mut labels = object.at(map_path).as_object().cloned().unwrap_or_default();
     labels.entry(name).or_insert_with(|| value.clone());
     object.set(map_path, labels);
 }
 
-/// Keeps the annotation that counts the changes of a DaemonSet's template.
+/// Updates the annotation that counts the changes to a DaemonSet's template.
 fn count_templates(new: &mut Value, old: Option<&Value>) {
     const ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
     let annotations = old.unwrap_or(new).at("metadata.annotations");
-    let mut count = annotations[ANNOTATION].text("").parse::<i64>().unwrap_or(1).max(1);
+    let mut count = annotations[ANNOTATION].as_text().parse::<i64>().unwrap_or(1).max(1);
     if old.is_some_and(|old| old.at("spec.template") != new.at("spec.template")) {
         count = count.saturating_add(1);
     }
     new["metadata"]["annotations"][ANNOTATION] = count.to_string().into();
 }
 
-/// Gives a claim both forms of its data source. `old` is null for a new claim.
+/// Keeps a claim's `dataSource` and its newer equivalent `dataSourceRef` in sync. `old` is null for a new claim.
 fn match_data_sources(claim: &mut Value, old: &Value) {
     const OLDER_FORM: &str = "spec.dataSource";
     const NEWER_FORM: &str = "spec.dataSourceRef";
@@ -118,7 +119,7 @@ fn match_data_sources(claim: &mut Value, old: &Value) {
         claim.set(OLDER_FORM, Value::Null);
     }
 
-    // A claim that was stored with only one form stays so, since its spec is immutable.
+    // If the stored claim has only one of the two fields, do not add the other: a claim's spec is immutable.
     if old.has(OLDER_FORM) != old.has(NEWER_FORM) {
         return;
     }
@@ -171,14 +172,15 @@ fn node_ports(service_spec: &Value) -> HashSet<i64> {
     service_spec.items("ports").iter().filter_map(|port| port["nodePort"].as_i64()).collect()
 }
 
-/// Gives a pod the priority of a built-in class, and its tolerations of lost nodes. Idempotent.
+/// Sets a pod's priority from a built-in class, and adds the default tolerations for failed nodes. Idempotent.
 pub fn admit_pod(pod: &mut Value) {
     let class = PRIORITY_CLASSES.iter().find(|(name, _)| *name == pod.text("spec.priorityClassName"));
     pod.fill("spec.priority", class.map_or(0, |(_, priority)| *priority));
     tolerate_lost_nodes(pod);
 }
 
-/// Adds the pod's own values of `matchLabelKeys` and `mismatchLabelKeys` to the selectors beside them.
+/// Expands `matchLabelKeys` and `mismatchLabelKeys` in a pod's affinity terms and spread constraints: each key is added
+/// to the term's label selector, with the value of the pod's own label.
 fn select_by_label_keys(pod: &mut Value) {
     if !pod.has("spec.affinity") && !pod.has("spec.topologySpreadConstraints") {
         return;
@@ -206,7 +208,8 @@ fn add_label_requirements(term: &mut Value, labels: &Value) {
     let mut requirements = term.items("labelSelector.matchExpressions").to_vec();
     for (list, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
         for key in term.texts(list) {
-            // Validation will refuse a value that is too long. Until then, a copy for each key must not multiply it.
+            // Skip an overlong value, which validation will reject anyway. Copying it for each key could use a lot of
+            // memory.
             if let Some(value) = labels[key].as_str()
                 && value.len() <= WORD_MAX
             {
@@ -251,7 +254,7 @@ fn tolerate_lost_nodes(pod: &mut Value) {
 
 /// A pod is `Guaranteed` if it requests exactly its limits of CPU and memory, and `BestEffort` if it names neither.
 fn quality_of_service(pod: &Value) -> &'static str {
-    // The resources of the whole pod count instead of those of its containers.
+    // Pod-level resources, if set, take precedence over the containers' resources.
     let consumers: Vec<&Value> = if pod.has("spec.resources.requests") || pod.has("spec.resources.limits") {
         vec![&pod["spec"]]
     } else {

@@ -4,7 +4,7 @@ use super::defaults::PRIORITY_CLASSES;
 use crate::json::Json;
 use serde_json::Value;
 
-/// Takes the class that the pod names, or the default class.
+/// Sets a pod's priority and preemption policy from the class that it names, or else from the global default class.
 ///
 /// # Errors
 ///
@@ -13,7 +13,8 @@ pub fn admit<'a>(pod: &mut Value, mut classes: impl Iterator<Item = &'a Value>) 
     let name = pod.text("spec.priorityClassName");
     let class = classes.find(|class| class.name() == name || (name.is_empty() && class.is("globalDefault")));
     let Some(class) = class else {
-        // A store that no API server has used lacks even the built-in classes.
+        // The API server creates the built-in classes, so they are missing if none has run yet. Accept their names
+        // anyway.
         let is_builtin = PRIORITY_CLASSES.iter().any(|(builtin, _)| *builtin == name);
         if name.is_empty() || is_builtin {
             return Ok(());

@@ -12,7 +12,7 @@ pub fn parse(amount: &Value) -> Option<Quantity> {
     }
 }
 
-/// The most that a pod's containers request of a resource at one time; `None` if none requests it.
+/// The peak amount of a resource that a pod's containers request simultaneously. `None` if no container requests it.
 ///
 /// Containers start in their order. An init container ends before the next one starts, unless it is a sidecar.
 pub(super) fn requested_by_containers(spec: &Value, resource: &str) -> Option<Quantity> {

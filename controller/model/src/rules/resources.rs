@@ -22,7 +22,7 @@ pub struct Resource {
     pub singular: String,
     pub kind: String,
     pub is_namespaced: bool,
-    /// Whether its objects are questions, such as a TokenReview, which the server answers and does not store.
+    /// Whether this is a review, such as TokenReview: the server answers the submitted object instead of storing it.
     pub is_review: bool,
     pub short_names: Vec<String>,
     pub categories: Vec<String>,
@@ -36,13 +36,13 @@ pub struct Resource {
 pub struct Custom {
     /// The CRD.
     pub definition: Arc<Value>,
-    /// The definition's last change.
+    /// The revision of the CRD's last change.
     pub modified: Revision,
     /// This version's entry in the definition.
     pub version: Value,
 }
 
-// The built-in resources that controllers name, as in the store's keys.
+// The built-in resources that controllers use, named as in the store's keys.
 pub const ACCOUNTS: &str = "serviceaccounts";
 pub const AUTOSCALERS: &str = "horizontalpodautoscalers.autoscaling";
 pub const BUDGETS: &str = "poddisruptionbudgets.policy";
@@ -73,7 +73,7 @@ pub fn find_builtin(qualified: &str) -> Option<Arc<Resource>> {
     BUILTIN.iter().find(|resource| resource.plural == plural && resource.group == group).cloned()
 }
 
-/// A built-in resource that the code names.
+/// Like [`find_builtin`], for a hard-coded name.
 ///
 /// # Panics
 ///
@@ -82,15 +82,15 @@ pub fn named(qualified: &str) -> Arc<Resource> {
     find_builtin(qualified).expect("the table has the resources that the code names")
 }
 
-/// The names under which a CRD is served. They differ from those in its spec if another CRD had one of them first.
+/// The names under which a CRD is served. They differ from the names in its spec if those conflict with another CRD.
 fn accepted_names(definition: &Value) -> &Value {
     let is_accepted = !definition.text("status.acceptedNames.kind").is_empty();
     definition.at(if is_accepted { "status.acceptedNames" } else { "spec.names" })
 }
 
 impl Resource {
-    /// The resource of a stored object. For a custom resource the result can only name keys, which is enough to delete
-    /// the object.
+    /// The resource of a stored object. For a custom resource, this returns a placeholder that can only build keys,
+    /// which is enough to delete the object.
     pub fn of_key(key: &ObjectKey) -> Arc<Self> {
         let plural = key.qualified();
         let is_namespaced = !key.namespace().is_empty();
@@ -154,7 +154,8 @@ impl Resource {
         if self.group.is_empty() { self.plural.clone() } else { format!("{}.{}", self.plural, self.group) }
     }
 
-    /// The kind of a built-in resource. It is empty for a custom one, which may have the same kind.
+    /// The kind of a built-in resource. Empty for a custom resource, so that it is never mistaken for a built-in kind
+    /// of the same name.
     pub fn builtin_kind(&self) -> &str {
         if self.custom.is_some() { "" } else { &self.kind }
     }
@@ -210,7 +211,7 @@ impl Resource {
     pub fn prefix(&self, namespace: &str) -> String {
         let all = match Kind::of_name(self.builtin_kind()) {
             Some(kind) => kind.prefix(),
-            // Both groups of events have the same objects.
+            // Events are served in both `v1` and `events.k8s.io/v1`, but stored only once.
             None if self.builtin_kind() == "Event" => EVENTS.to_owned(),
             None => format!("{ROOT}{}/", self.qualified()),
         };

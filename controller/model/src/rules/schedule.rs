@@ -1,23 +1,23 @@
-//! The schedule of a CronJob, and the times that it names.
+//! Parses the schedule of a CronJob, and computes the times when it runs.
 //!
-//! A schedule speaks of local time, which skips or repeats an hour when the clocks change. So the search never converts
-//! a local time to UTC. It walks through UTC in quarters of an hour, in which no zone changes its offset, and matches
-//! the local time of each. A skipped local time is then never named, and a repeated one is named twice. The
-//! crate `croner` treats both cases differently, and has no `@every`.
+//! A schedule is given in local time, which skips or repeats an hour when the clocks change. We therefore never convert
+//! a local time to UTC. Instead, we step through UTC in quarter hours, within which a zone's offset is constant, and
+//! match the local time of each step against the schedule. A skipped local time thus never matches, and a repeated one
+//! matches twice. We cannot use the crate `croner`, which handles both cases differently and lacks `@every`.
 
 use crate::limits::SCHEDULE_DAYS_MAX;
 use crate::types::time::{DAY_SECONDS, Date, Time};
 use mechi_text::duration;
 use std::ops::RangeInclusive;
 
-/// Every zone's offset from UTC is a multiple of so many seconds, and changes only at such a multiple.
+/// A quarter hour. Every zone's UTC offset is a multiple of it, and changes only on a quarter-hour boundary.
 const QUARTER_SECONDS: i64 = 900;
 
 /// When a CronJob runs.
 pub enum Schedule {
-    /// At the times that five fields name, such as `*/20 9-17 * * mon-fri`.
+    /// At the times that match five cron fields, such as `*/20 9-17 * * mon-fri`.
     Fields(Fields),
-    /// With so many seconds between two runs.
+    /// At a fixed interval, in seconds.
     Every(i64),
 }
 
@@ -31,7 +31,7 @@ pub struct Fields {
     weekdays: NumberSet,
 }
 
-/// The numbers that one field names.
+/// The numbers that one field matches.
 #[derive(Clone, Copy, Default)]
 struct NumberSet {
     /// A bit for each number.
@@ -44,7 +44,7 @@ struct NumberSet {
 struct FieldSyntax {
     label: &'static str,
     numbers: RangeInclusive<u32>,
-    /// The names of the numbers, from the first on.
+    /// Names that can be used instead of the numbers, in ascending order and separated by spaces.
     names: &'static str,
 }
 
@@ -82,7 +82,7 @@ impl Schedule {
         Fields::parse(fields).map(Self::Fields)
     }
 
-    /// Returns the last time after `since` and up to `now`, and the first time after `now`.
+    /// Returns the latest scheduled time in the interval `(since, now]`, and the first scheduled time after `now`.
     pub fn around(&self, since: Time, now: Time, zone: &Zone) -> (Option<Time>, Option<Time>) {
         match self {
             Self::Every(period) => {
@@ -116,7 +116,7 @@ impl Fields {
         })
     }
 
-    /// The named times after `after` and up to `until`, in order.
+    /// The scheduled times in the interval `(after, until]`, in order.
     fn times(self, after: Time, until: Time, zone: &Zone) -> impl DoubleEndedIterator<Item = Time> {
         let quarters = after.0.div_euclid(QUARTER_SECONDS)..=until.0.div_euclid(QUARTER_SECONDS);
         quarters
@@ -124,30 +124,30 @@ impl Fields {
             .filter(move |time| after < *time && *time <= until)
     }
 
-    /// The named times in the quarter of an hour from `begin` on.
+    /// The scheduled times in the quarter hour that starts at the Unix time `begin`.
     fn times_in_quarter(self, begin: i64, zone: &Zone) -> impl DoubleEndedIterator<Item = Time> + use<> {
         let local = begin + zone.offset(begin);
         let local_hour = local.rem_euclid(DAY_SECONDS) / 3_600;
-        let is_named_hour = self.hours.contains(local_hour) && self.names_day(local.div_euclid(DAY_SECONDS));
+        let hour_matches = self.hours.contains(local_hour) && self.matches_day(local.div_euclid(DAY_SECONDS));
 
-        let minutes = if is_named_hour { 0..QUARTER_SECONDS / 60 } else { 0..0 };
+        let minutes = if hour_matches { 0..QUARTER_SECONDS / 60 } else { 0..0 };
         minutes
             .filter(move |minute| self.minutes.contains((local / 60 + minute).rem_euclid(60)))
             .map(move |minute| Time(begin + 60 * minute))
     }
 
-    fn names_day(self, days_since_1970: i64) -> bool {
+    fn matches_day(self, days_since_1970: i64) -> bool {
         let date = Date::from_days(days_since_1970);
         // 1970 began on a Thursday.
         let weekday = (days_since_1970 + 4).rem_euclid(7);
 
         // By cron's rule, one match suffices if both the day of the month and the day of the week are restricted.
-        let is_named_day = if self.days.is_wildcard || self.weekdays.is_wildcard {
+        let day_matches = if self.days.is_wildcard || self.weekdays.is_wildcard {
             self.days.contains(date.day) && self.weekdays.contains(weekday)
         } else {
             self.days.contains(date.day) || self.weekdays.contains(weekday)
         };
-        is_named_day && self.months.contains(date.month)
+        day_matches && self.months.contains(date.month)
     }
 }
 

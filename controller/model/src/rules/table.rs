@@ -1,4 +1,5 @@
-//! Tables of rules for the fields of Kubernetes' messages. Defaults and validation each have one.
+//! Parses tables of rules for the fields of Kubernetes' *messages*, that is, its API types such as `v1.Container`.
+//! There is one table for defaults and one for validation.
 //!
 //! Most of Kubernetes' rules concern one field, and a line of text states them more clearly than code. A table is
 //! written like this:
@@ -8,12 +9,12 @@
 //! A B: FIELD RULE; FIELD RULE  rules of the messages A and B; indented lines continue the entry
 //! ```
 //!
-//! A field is a path such as `template.spec`, or `.` for the message itself. Rules apply in the table's order. After
-//! them, the messages within the fields get their own rules. A field without a rule moves that step to its place in the
-//! order, and the rule `skip` omits it.
+//! FIELD is a path such as `template.spec`, or `.` for the message itself. A message's rules apply in the order of the
+//! table, followed by the rules of its nested messages. Listing a FIELD without a RULE visits the nested message at
+//! that point instead. The rule `skip` prevents the visit.
 //!
-//! A table is read once. It is then *linked* with the generated list of messages, so that each message has rows for its
-//! own rules, and rows that lead only into those fields where further rules apply.
+//! A table is parsed once, and then *linked* against the generated message definitions. This yields a list of rows for
+//! each message: one row per rule, and one row per field whose nested message has rules to apply.
 
 use mechi_kubernetes::{Field, Message};
 use serde_json::Value;
@@ -56,7 +57,7 @@ struct Entry {
     clauses: Vec<Clause>,
 }
 
-/// A field with its rule, as the text has them between two semicolons.
+/// One `FIELD RULE` pair from the table's text.
 #[derive(Clone, Copy)]
 struct Clause {
     path: &'static str,
@@ -85,8 +86,8 @@ impl<R> Table<R> {
         table
     }
 
-    /// The rows of a kind in an object's API version, or else in the kind's last version. A kind that the table does
-    /// not name has none.
+    /// The rows for a kind in the object's API version, falling back to the version that sorts last. Empty if the table
+    /// does not mention the kind.
     pub(super) fn of_kind(&self, kind: &str, object: &Value) -> &[Row<R>] {
         let Some(versions) = self.kinds.get(kind) else { return &[] };
         let of_object = object["apiVersion"].as_str().and_then(|version| versions.get(version));
@@ -103,7 +104,7 @@ impl<R> Table<R> {
         if let Some(rows) = self.messages.get(name) {
             return rows.clone();
         }
-        // The schema of a CRD contains itself. Empty rows end that recursion.
+        // A message can contain itself, as a CRD's schema does. Insert an empty placeholder to stop the recursion.
         self.messages.insert(name.to_owned(), Rows::from([]));
 
         let message = Message::named(name).unwrap_or_else(|| panic!("{name} is no message"));

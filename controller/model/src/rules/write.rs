@@ -1,14 +1,14 @@
 //! Builds the transactions that create and update objects.
 //!
-//! The caller has read the old object, the namespace and the CRD, perhaps from a stale cache. Each transaction guards
-//! all that it was computed from, so the store refuses it if one of them has changed since.
+//! The caller has read the old object, the namespace and the CRD, possibly from a stale cache. Each transaction guards
+//! the objects that it was computed from, so the store refuses it if any of them has changed since.
 //!
 //! # Invariants
 //!
 //! - No object is created in a terminating namespace, or for a terminating CRD.
 //! - No update overwrites a state that its author has not seen.
-//! - A write that changes which pods fit on a node, or puts a pod there, also rewrites that node's allocation key. The
-//!   store then refuses the scheduler's binds that are in flight for that node.
+//! - A write that assigns a pod to a node, or changes which pods fit there, also rewrites the node's *allocation key*.
+//!   The scheduler guards this key, so the store refuses bindings that were computed before the write.
 
 use super::prepare::prepare;
 use super::resources::{self, DEFINITIONS, RBAC, Resource};
@@ -56,7 +56,8 @@ impl Namespace {
 /// The caller's own validation. It receives the new object, and in an update also the old one.
 pub type MoreRules<'a> = &'a (dyn Fn(&Value, Option<&Value>) -> Vec<FieldError> + Sync);
 
-/// A write that lacks only the object's bytes, because a webhook may still have to convert it to its stored version.
+/// A prepared write, without the object's value. The value is supplied later, to [`Change::txn`], because a webhook may
+/// first have to convert the object to its storage version.
 pub struct Change {
     /// The guards, and the writes of other keys.
     txn: Txn,
@@ -67,7 +68,7 @@ pub struct Change {
 }
 
 impl Change {
-    /// Replaces an object that was read, or removes it if it is terminating and nothing holds it.
+    /// Replaces an object that was read. Removes it instead if it is terminating and no longer held, see [`is_held`].
     pub fn of(resource: &Resource, old: &Stored, new: &Value) -> Self {
         let key = key_of(resource, new);
         let removes = new.is_terminating() && !is_held(resource, new);
@@ -103,18 +104,18 @@ impl Change {
     }
 }
 
-/// Whether an update of a node changes which pods fit on it. Heartbeats and annotations do not, and are too frequent to
-/// refuse binds for them.
+/// Whether an update of a node changes which pods fit on it. Heartbeats and annotations do not. They change often, so
+/// invalidating the scheduler's pending bindings each time would be costly.
 fn affects_scheduling(old: &Value, new: &Value) -> bool {
     ["spec", "metadata.labels", "status.allocatable"].iter().any(|path| old.at(path) != new.at(path))
 }
 
 fn check_size(resource: &Resource, object: &Value, bytes: usize) -> Result<()> {
-    // Controllers write two objects of these kinds in one transaction.
+    // Kinds with a Rust struct have a lower limit, because controllers write two such objects in one transaction.
     let has_struct = Kind::of_name(resource.builtin_kind()).is_some();
     let bytes_max = if has_struct { OBJECT_BYTES_MAX } else { STORED_BYTES_MAX };
 
-    // The marks of a deletion may exceed the limit, so that an object of any accepted size can be deleted.
+    // Deletion adds a timestamp and finalizers. Allow room for them, so that even the largest object can be deleted.
     let allowance = if object.is_terminating() { DELETION_BYTES_MAX } else { 0 };
     if bytes > bytes_max + allowance {
         let message = format!("{:?} has {bytes} bytes, and may have {bytes_max} at most", object.name());
@@ -123,8 +124,8 @@ fn check_size(resource: &Resource, object: &Value, bytes: usize) -> Result<()> {
     Ok(())
 }
 
-/// Builds the creation of an object that has its name and its defaults. The object gets what the server adds, and is
-/// validated.
+/// Prepares the creation of an object: adds the fields that the server sets, and validates the result. The object must
+/// already have its name and its defaults.
 ///
 /// `namespace` is `None` if the object's namespace does not exist, or if its kind has none.
 ///
@@ -191,8 +192,8 @@ fn guard_definition(resource: &Resource, object: &Value) -> Result<Txn> {
     Ok(unchanged(resources::named(DEFINITIONS).key("", custom.definition.name()), custom.modified))
 }
 
-/// Builds the update of an object; `None` if nothing changes. The new state gets what the server adds, and is
-/// validated. An update that removes the last finalizer of a terminating object removes the object.
+/// Prepares the update of an object: adds the fields that the server sets, and validates the result. Returns `None` if
+/// nothing changes. Removing the last finalizer of a terminating object removes the object.
 ///
 /// Both states must have their defaults. For the subresource `status`, both may lack them.
 ///
@@ -242,7 +243,7 @@ fn node_of_pod<'a>(resource: &Resource, object: &'a Value) -> Option<&'a str> {
     if resource.builtin_kind() == "Pod" { object.at("spec.nodeName").as_str() } else { None }
 }
 
-/// Whether `metadata.generation` counts the changes of its objects.
+/// Whether the resource's objects have a `metadata.generation`.
 fn has_generation(resource: &Resource) -> bool {
     match &*resource.group {
         "" => matches!(&*resource.kind, "Pod" | "PodTemplate" | "ReplicationController"),
@@ -254,10 +255,10 @@ fn has_generation(resource: &Resource) -> bool {
 /// The fields whose change makes a new generation. The status is among them unless it is a subresource.
 fn desired_state<'a>(resource: &Resource, object: &'a Value) -> impl Iterator<Item = (&'a String, &'a Value)> {
     let ignored: &[&str] = if resource.has("status") { &["metadata", "status"] } else { &["metadata"] };
-    object.entries("").filter(move |(name, _)| !ignored.contains(&name.as_str()))
+    object.as_entries().filter(move |(name, _)| !ignored.contains(&name.as_str()))
 }
 
-/// Whether a terminating object has to stay.
+/// Whether a finalizer or a pod's grace period prevents the removal of a terminating object.
 pub fn is_held(resource: &Resource, object: &Value) -> bool {
     let has_finalizers = !object.items(FINALIZERS).is_empty();
     let is_stopping_pod = resource.builtin_kind() == "Pod" && object.int(GRACE) > 0;
@@ -270,7 +271,7 @@ fn key_of(resource: &Resource, object: &Value) -> String {
     resource.key(object.namespace(), object.name())
 }
 
-/// A transaction that holds if a key has not changed since this revision; with 0, if it does not exist.
+/// A transaction with a guard that the key was last modified at this revision. Revision 0 means that it must not exist.
 pub fn unchanged(key: String, modified: Revision) -> Txn {
     Txn::new().guard(Guard::Seen { key: key.into(), modified })
 }

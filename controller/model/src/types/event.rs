@@ -4,6 +4,7 @@ use super::meta::ObjectMeta;
 use super::object::object;
 use super::time::Time;
 
+// The brackets after a struct's name list the fields that Kubernetes defines, but that the struct keeps unparsed.
 object! {
     /// An event about an object.
     Event ["action", "eventTime", "related", "reportingComponent", "reportingInstance", "series"] {

@@ -1,7 +1,8 @@
 //! Parses objects, and finds the fields that have the wrong type, are unknown, or have no effect here.
 //!
-//! serde's errors name a position in the text, and serde never sees the fields that a struct keeps in `extra`. So this
-//! module walks the JSON along the struct's [`Shape`], and reports paths and messages as Kubernetes does.
+//! serde reports errors by their position in the text, and does not check the undeclared fields that a struct keeps in
+//! its `extra` map. This module therefore walks the JSON along the struct's [`Shape`], a description of its field
+//! types, and reports errors as Kubernetes does. An *inert* field is one that Kubernetes knows but our structs ignore.
 
 use super::inert;
 use super::object::{Field, ObjectShape, Plain, Shape};
@@ -30,8 +31,8 @@ pub type Stray = IneffectiveField;
 ///
 /// # Errors
 ///
-/// Fails on too many bytes, on invalid JSON, and on a value of the wrong type. The last has Go's message with the
-/// field's path.
+/// Fails if the input is too large, is invalid JSON, or contains a value of the wrong type. A type error is reported
+/// with Go's message, which includes the field's path.
 pub fn read<T: Field>(json: &[u8]) -> Result<T, String> {
     if json.len() > READ_BYTES_MAX {
         return Err(format!("the object has {} bytes, and may have {READ_BYTES_MAX} at most", json.len()));
@@ -41,7 +42,7 @@ pub fn read<T: Field>(json: &[u8]) -> Result<T, String> {
         Err(error) => error,
     };
 
-    // Only a field of the struct can have caused the error, so the fields without effect are not searched.
+    // Find the field that serde rejected. serde only checks the fields that the struct declares, so skip all others.
     let mut value: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
     if let Some(go_error) = TypeCheck::root(struct_field).first_error(&value, T::shape()) {
         return Err(go_error);
@@ -250,7 +251,8 @@ fn collect_ineffective(value: &Value, shape: Shape, path: &str, depth: usize, fo
                     let is_unknown = !object.inert.contains(&name.as_str());
                     found.push(IneffectiveField { path: path.clone(), is_unknown });
                 }
-                // The shape of an inert field lists all that Kubernetes knows, so only unknown fields are found in it.
+                // Also descend into inert fields. Their shapes declare every field that Kubernetes knows, so anything
+                // that we find inside them is an unknown field.
                 if let Some(field_shape) = struct_or_inert_field(object, name) {
                     collect_ineffective(field, field_shape, &path, depth + 1, found);
                 }

@@ -1,10 +1,10 @@
-//! The types of Kubernetes' fields that are stored here without effect.
+//! The types of *inert* fields: fields that Kubernetes defines, and that our structs store but do not interpret.
 //!
-//! A later version may support such a field, so its value must have Kubernetes' type already now. `tests/oracle.rs`
-//! compares this table with Kubernetes' own schema in both directions.
+//! A later version may start to parse such a field, so we must not store a value of the wrong type in it.
+//! `tests/oracle.rs` compares this table with Kubernetes' own schema in both directions.
 //!
-//! The table is not derived from the API server's schemas: those are loaded at run time, and a released [`Shape`]
-//! consists of plain function pointers.
+//! The table cannot be derived from the API server's schemas. They are loaded at run time, while the public type
+//! [`Shape`] consists of static function pointers.
 
 use super::object::{Field, ObjectShape, Plain, Shape};
 use super::quantity::Quantity;
@@ -69,7 +69,7 @@ macro_rules! shapes {
     )*};
 }
 
-/// Defines [`shape_of`] for the fields without effect of the types in this crate.
+/// Defines [`shape_of`] from a list of our structs and their inert fields.
 macro_rules! inert {
     ($($name:ident { $($field:ident: $type:tt),* $(,)? })*) => {
         /// The shape of a field without effect; `None` if the object has no such field.

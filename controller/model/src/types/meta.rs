@@ -7,6 +7,7 @@ use crate::keys::{self, Kind, ObjectKey};
 use crate::kv::Revision;
 use std::collections::BTreeMap;
 
+// The brackets after a struct's name list the fields that Kubernetes defines, but that the struct keeps unparsed.
 object! {
     /// An object's metadata.
     ///
@@ -90,7 +91,7 @@ impl ObjectMeta {
 }
 
 impl OwnerReference {
-    /// The owner's key, for an object in this namespace; `None` if the owner's kind is no [`Kind`].
+    /// The owner's key, given the dependent's namespace. `None` if the owner's kind has no [`Kind`] variant.
     pub fn key(&self, namespace: &str) -> Option<ObjectKey> {
         Some(ObjectKey::new(self.known_kind()?, namespace, &self.name))
     }
@@ -106,8 +107,8 @@ impl OwnerReference {
         self.api_version.split_once('/').map_or("", |(group, _)| group)
     }
 
-    /// The creation revision in an owner's uid of version 0.1.0; `None` if the uid is not of this owner in this
-    /// cluster.
+    /// Extracts the owner's creation revision from a uid that version 0.1.0 computed. Returns `None` if the uid does
+    /// not belong to this owner in this cluster.
     #[deprecated(note = "a uid says nothing of the owner's creation: look the owner up")]
     #[allow(deprecated, reason = "one deprecated item serves the other")]
     pub fn created(&self, cluster_id: u64, namespace: &str) -> Option<Revision> {

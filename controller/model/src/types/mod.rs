@@ -1,4 +1,4 @@
-//! Kubernetes' objects as structs, with the fields that have an effect here.
+//! Kubernetes' objects as Rust structs. The structs declare only the fields that the control plane uses.
 //!
 //! | modules | content |
 //! | --- | --- |

@@ -5,6 +5,7 @@ use super::object::object;
 use super::pod::Resources;
 use super::time::Time;
 
+// The brackets after a struct's name list the fields that Kubernetes defines, but that the struct keeps unparsed.
 object! {
     /// A node.
     Node [] {
@@ -36,7 +37,7 @@ object! {
         value: String = "value",
         /// NoSchedule, PreferNoSchedule or NoExecute.
         effect: String = "effect",
-        /// Since when.
+        /// When the taint was added.
         time_added: Option<Time> = "timeAdded",
     }
 
@@ -49,7 +50,7 @@ object! {
         capacity: Resources = "capacity",
         /// The part of the capacity that pods may use.
         allocatable: Resources = "allocatable",
-        /// The conditions, with Ready.
+        /// The conditions, including Ready.
         conditions: Vec<Condition> = "conditions",
         /// The addresses.
         addresses: Vec<NodeAddress> = "addresses",

@@ -1,23 +1,24 @@
 //! The macro `object!`, which defines the struct of a Kubernetes object from a list of fields.
 //!
-//! A struct has only the fields that the control plane uses, and a controller that rewrites an object must not lose the
-//! others. So each struct keeps them in its field `extra`, and writes them back. Its [`ObjectShape`] tells which of
-//! them are *inert* (Kubernetes has them) and which are *unknown*. [`super::fields`] reports both.
+//! A struct declares only the fields that the control plane uses, but a controller that rewrites an object must not
+//! lose any field. Each struct therefore keeps the undeclared fields in its map `extra`, and writes them back. An
+//! undeclared field is *inert* if Kubernetes defines it, and *unknown* otherwise. The struct's [`ObjectShape`] lists
+//! the inert fields, and [`super::fields`] reports both sorts.
 //!
-//! A released struct cannot get a new field. So the scheduler and the nodes read some inert fields from `extra`, such
-//! as `volumes` and `podAffinity`.
+//! Adding a field to a public struct would break its users. The scheduler and the nodes therefore read some inert
+//! fields directly from `extra`, such as `volumes` and `podAffinity`.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Fields of an object without effect here.
+/// The fields of an object that its struct does not declare.
 pub type Extra = serde_json::Map<String, serde_json::Value>;
 
 /// The JSON form of a type.
 #[derive(Clone, Copy, Debug)]
 pub enum Shape {
-    /// A value without parts.
+    /// A scalar.
     Plain(Plain),
     /// A list.
     List(fn() -> Shape),
@@ -29,7 +30,7 @@ pub enum Shape {
     Any,
 }
 
-/// The type of a value without parts.
+/// The type of a scalar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plain {
     /// Text.

@@ -44,7 +44,7 @@ pub fn matches_term(term: &NodeSelectorTerm, node: &Node) -> bool {
 
 /// The requirements in a term's `matchFields`.
 fn field_requirements(term: &NodeSelectorTerm) -> &[Value] {
-    term.extra.get("matchFields").map_or(&[], |requirements| requirements.items(""))
+    term.extra.get("matchFields").map_or(&[], |requirements| requirements.as_items())
 }
 
 fn matches_field(requirement: &Value, node: &Node) -> bool {
@@ -56,7 +56,7 @@ fn matches_field(requirement: &Value, node: &Node) -> bool {
     }
 }
 
-/// The name of the only node that a pod's affinity can match, as for the pods of a DaemonSet.
+/// If a pod's node affinity pins it to a single node by name, returns that name. DaemonSets place their pods this way.
 pub fn pinned_node(spec: &PodSpec) -> Option<&str> {
     let (first_term, other_terms) = required_selector(spec)?.node_selector_terms.split_first()?;
     let name = node_pinned_by(first_term)?;

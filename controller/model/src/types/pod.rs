@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 /// Amounts by the name of the resource.
 pub type Resources = BTreeMap<String, Quantity>;
 
+// The brackets after a struct's name list the fields that Kubernetes defines, but that the struct keeps unparsed.
 object! {
     /// A pod.
     Pod [] {
@@ -41,7 +42,7 @@ object! {
         restart_policy: String = "restartPolicy",
         /// The default grace period in seconds.
         termination_grace_period_seconds: Option<i64> = "terminationGracePeriodSeconds",
-        /// The node; only a bind sets it.
+        /// The node that the scheduler has bound the pod to; empty until then.
         node_name: String = "nodeName",
         /// Labels that the node must have.
         node_selector: BTreeMap<String, String> = "nodeSelector",
@@ -57,7 +58,7 @@ object! {
         preemption_policy: String = "preemptionPolicy",
         /// The scheduler that binds it.
         scheduler_name: String = "schedulerName",
-        /// The pod is not scheduled while there are any.
+        /// The pod is not scheduled until all of these gates are removed.
         scheduling_gates: Vec<SchedulingGate> = "schedulingGates",
     }
 
@@ -302,7 +303,7 @@ impl Pod {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
     }
 
-    /// Whether it counts for its owner: it has not ended and is not terminating.
+    /// Whether the pod counts towards its owner's replicas: it has not ended and is not terminating.
     pub fn is_active(&self) -> bool {
         !self.has_ended() && !self.metadata.is_terminating()
     }
@@ -331,7 +332,7 @@ impl Pod {
 }
 
 impl Toleration {
-    /// Whether it tolerates a taint. An empty effect or key matches every one.
+    /// Whether this toleration covers a taint. An empty effect matches all effects, and an empty key all keys.
     pub fn tolerates(&self, taint: &super::node::Taint) -> bool {
         let matches_effect = self.effect.is_empty() || self.effect == taint.effect;
         let matches_key = self.key.is_empty() || self.key == taint.key;

@@ -1,4 +1,5 @@
-//! Kubernetes' quantities, such as `500m`, `2`, `1.5Gi` and `1e3`: exact, and written as they were read.
+//! Kubernetes' quantities, such as `500m`, `2`, `1.5Gi` and `1e3`. They use integer arithmetic, and keep their original
+//! text.
 
 use crate::limits::QUANTITY_DIGITS_MAX;
 use serde::de::{self, Deserializer, Visitor};
@@ -169,7 +170,7 @@ impl Scale {
     }
 }
 
-/// A non-negative rational number. Its parts saturate far beyond the largest quantity.
+/// A non-negative rational number. Numerator and denominator saturate instead of overflowing.
 struct Ratio {
     numerator: u128,
     denominator: u128,
@@ -185,7 +186,7 @@ impl Ratio {
         Self { numerator, denominator: 1 }
     }
 
-    /// Multiplies by `base` to the `power`. Each step cancels a factor if it can, so that the parts stay small.
+    /// Multiplies by `base` raised to `power`. Cancels common factors on the way, to keep the numbers small.
     fn times(mut self, base: u128, power: i32) -> Self {
         let (growing, shrinking) = if power > 0 {
             (&mut self.numerator, &mut self.denominator)

@@ -21,7 +21,7 @@ pub trait Resource: Field + Send + Sync + 'static {
     /// The metadata.
     fn meta(&self) -> &ObjectMeta;
 
-    /// The metadata, for changes.
+    /// A mutable reference to the metadata.
     fn meta_mut(&mut self) -> &mut ObjectMeta;
 
     /// Sets `apiVersion` and `kind`.
@@ -132,7 +132,7 @@ impl<T> Deref for Stored<T> {
 }
 
 impl<T: Resource> Stored<T> {
-    /// Parses a stored object, and sets its resource version. The cluster's id is ignored: no uid depends on it.
+    /// Parses a stored object, and sets its resource version. `_cluster_id` is unused, and kept for compatibility.
     ///
     /// # Errors
     ///
@@ -141,7 +141,7 @@ impl<T: Resource> Stored<T> {
         Self::parse(from)
     }
 
-    /// [`Stored::read`] without the argument that its released signature keeps.
+    /// Like [`Stored::read`], without the unused argument.
     pub(crate) fn parse(item: &KeyValue) -> Result<Self, String> {
         let mut object: T = fields::read(&item.value)?;
 
@@ -154,7 +154,7 @@ impl<T: Resource> Stored<T> {
         Ok(Self { object: Arc::new(object), created: item.created, modified: item.modified })
     }
 
-    /// A clone of the object, for changes.
+    /// An owned copy of the object, which the caller can modify.
     pub fn to_object(&self) -> T {
         self.object.clone_object()
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 /// Labels by name.
 pub type Labels = BTreeMap<String, String>;
 
+// The brackets after a struct's name list the fields that Kubernetes defines, but that the struct keeps unparsed.
 object! {
     /// Matches labels that meet all of `matchLabels` and `matchExpressions`.
     ///

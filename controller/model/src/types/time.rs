@@ -51,7 +51,7 @@ pub(crate) struct Date {
 }
 
 impl Date {
-    /// The date that lies so many days after 1 January 1970.
+    /// The date that is `days` days after 1 January 1970.
     pub(crate) fn from_days(days: i64) -> Self {
         let days = days + DAYS_BEFORE_1970;
         let era = days.div_euclid(ERA_DAYS);
@@ -105,7 +105,7 @@ fn parse_date(text: &str) -> Option<Date> {
     let day = parse_number(parts.next()?, 2, 1..=31)?;
     let date = Date { year, month, day };
 
-    // A day that its month lacks comes back as a day of the next month.
+    // A nonexistent date, such as 30 February, rolls over into the next month when converted to days and back.
     let exists = Date::from_days(date.to_days()) == date;
     exists.then_some(date)
 }
@@ -134,7 +134,7 @@ fn parse_zone(text: &str) -> Option<i64> {
     Some(if text.starts_with('+') { seconds } else { -seconds })
 }
 
-/// Parses a number of exactly so many digits.
+/// Parses a number of exactly `digit_count` digits, which must be within `range`.
 fn parse_number(text: &str, digit_count: usize, range: RangeInclusive<i64>) -> Option<i64> {
     if text.len() != digit_count || !text.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;

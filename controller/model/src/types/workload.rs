@@ -6,6 +6,7 @@ use super::percent::IntOrPercent;
 use super::pod::PodSpec;
 use super::selector::LabelSelector;
 
+// The brackets after a struct's name list the fields that Kubernetes defines, but that the struct keeps unparsed.
 object! {
     /// A ReplicaSet: a number of pods from one template.
     ReplicaSet [] {
@@ -123,7 +124,7 @@ object! {
         unavailable_replicas: i32 = "unavailableReplicas",
         /// The conditions: Progressing, Available, ReplicaFailure.
         conditions: Vec<Condition> = "conditions",
-        /// How often the name of a new ReplicaSet was in use.
+        /// The number of times that the name generated for a new ReplicaSet was already taken.
         collision_count: Option<i32> = "collisionCount",
     }
 }

@@ -1,4 +1,4 @@
-//! The schemas of Kubernetes' own kinds, made from the generated table when they are first needed.
+//! The schemas of Kubernetes' built-in types. Each is built on first use from the generated table of protobuf messages.
 //!
 //! Two keywords are Mechi's own, and are not published: [`GO_TYPE`] and [`GO_ZERO`].
 
@@ -12,18 +12,18 @@ use std::sync::{LazyLock, OnceLock};
 /// The name of the type in Go.
 pub const GO_TYPE: &str = "x-go-type";
 
-/// What Go's encoder does with a field that has no value: `written` as zero, or `omitted` even if it is zero. A field
-/// without this keyword is written if it was given.
+/// How Go's encoder treats an empty field. `written` means that a missing field is written as its zero value, and
+/// `omitted` means that a zero value is left out. A field without this keyword is written only if it was given.
 pub const GO_ZERO: &str = "x-go-zero";
 
-/// The types that JSON has as one value.
+/// The types with a custom JSON encoding, which does not consist of their protobuf fields.
 const SCALARS: [&str; 6] = ["Time", "MicroTime", "Quantity", "IntOrString", "FieldsV1", "RawExtension"];
 
 /// A cell for each type's schema, which is filled on first use. Most programs need few of them.
 static SCHEMAS: LazyLock<HashMap<&str, OnceLock<Value>>> =
     LazyLock::new(|| Message::names().chain(SCALARS).map(|name| (name, OnceLock::new())).collect());
 
-/// The schema of a message that the code or the table of resources names.
+/// Like [`message()`], for a name that is known to exist.
 ///
 /// # Panics
 ///

@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 const GO_BASE64: GeneralPurpose =
     GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
-/// Removes unknown fields and nulls, and returns the paths of the first unknown fields.
+/// Removes unknown fields and nulls. Returns the paths of up to [`FIELD_ERRORS_MAX`] unknown fields.
 ///
 /// In a list or a map of a built-in type, a null becomes the zero value instead. YAML reads `KEY:` as such a null.
 ///
@@ -45,8 +45,8 @@ pub fn prune_custom(schema: Schema<'_>, object: &mut Value) -> Result<(), String
     pruned.map(drop)
 }
 
-/// Prunes one value. `outer_struct` is the innermost Go struct around it, and is empty in a custom resource's own
-/// fields.
+/// Prunes one value. `outer_struct` names the innermost Go struct that contains the value. It is empty for fields that
+/// a CRD defines.
 fn prune_value(
     schema: Schema<'_>,
     value: &mut Value,
@@ -59,7 +59,7 @@ fn prune_value(
         own_type => own_type,
     };
 
-    // No Go type decodes the own fields of a custom resource. Their types are left to validation.
+    // Kubernetes does not decode the fields that a CRD defines into Go types. Validation checks their types later.
     if !go_struct.is_empty() {
         check_type(schema, value, path, outer_struct)?;
         canonicalize(schema, value, path)?;
@@ -112,7 +112,8 @@ fn prune_fields(
 
 /// The schema of a field with this value; `None` if the field is unknown.
 fn field_schema<'a>(parent: Schema<'a>, name: &str, value: &Value) -> Option<Schema<'a>> {
-    // In a CRD these two keywords hold a schema or something else, so the table of messages has no type for them.
+    // In a CRD's schema, these keywords may hold a nested schema, but also a list or a boolean. The generated table
+    // therefore gives them no type, and we decide by the value.
     let may_hold_schema = matches!(name, "items" | "additionalProperties") && parent.text(GO_TYPE) == "JSONSchemaProps";
     if may_hold_schema && value.is_object() {
         return Some(builtin::schema("apiextensions.k8s.io/v1.JSONSchemaProps"));
@@ -193,12 +194,12 @@ fn parse_time(text: &str) -> Result<Time, String> {
     text.parse::<Time>().map_err(|error| error.to_string())
 }
 
-/// The digits behind the seconds of a time.
+/// The digits of a timestamp's fractional seconds.
 fn fraction_of(time: &str) -> &str {
     time.split_once('.').and_then(|(_, rest)| rest.split(['Z', '+', '-']).next()).unwrap_or_default()
 }
 
-/// Writes a time with six digits of the fraction in `text`. Go's clients read a `MicroTime` in no other form.
+/// Formats `time` with the fractional seconds from `text`, padded or cut to the six digits that Go clients require.
 fn micro_time(time: Time, text: &str) -> String {
     time.to_string().replace('Z', &format!(".{:0<6.6}Z", fraction_of(text)))
 }
@@ -232,7 +233,7 @@ fn complete_fields(schema: Schema<'_>, fields: &mut Map<String, Value>) {
         {
             *value = default.clone();
         }
-        // The name spares most fields the lookup of their schema.
+        // Check the name first, to avoid a schema lookup for most fields.
         if name.ends_with("Time") && schema.field_or_any(name).text(GO_TYPE) == "MicroTime" {
             repair_micro_time(value);
         }
@@ -244,7 +245,7 @@ fn complete_fields(schema: Schema<'_>, fields: &mut Map<String, Value>) {
     });
 
     for (name, value) in fields {
-        // The managers' sets of fields are large, and have nothing to complete.
+        // Skip `fieldsV1` in `managedFields`, which is large and has no defaults.
         if (value.is_object() || value.is_array()) && name != "fieldsV1" {
             complete(schema.field_or_any(name), value);
         }
@@ -259,7 +260,7 @@ fn add_unset_fields(schema: Schema<'_>, fields: &mut Map<String, Value>) {
             continue;
         }
 
-        // Go cannot tell a zero that it would omit from a missing value.
+        // For an `omitempty` field, Go cannot distinguish a zero value from a missing one.
         let is_unset = fields.get(name).is_none_or(|value| is_zero(value) && field[GO_ZERO] == "omitted");
         if is_unset {
             fields.insert(name.clone(), default.cloned().unwrap_or_else(|| zero(Schema::new(field))));
@@ -267,7 +268,7 @@ fn add_unset_fields(schema: Schema<'_>, fields: &mut Map<String, Value>) {
     }
 }
 
-/// Gives a `MicroTime` its six digits. Version 0.2.0 stored it with any number of them.
+/// Normalizes a `MicroTime` to six fractional digits. Version 0.2.0 stored any number of digits.
 fn repair_micro_time(value: &mut Value) {
     if let Some(text) = value.as_str()
         && let Ok(time) = text.parse()

@@ -1,8 +1,8 @@
 //! Bounds what defaults add to an object, before anything is allocated.
 //!
-//! A default is copied into every item of a list, and may have items with defaults itself. So a small CRD and a small
-//! object can together fill the memory. This module takes the same walk as [`super::decode::complete`], and only
-//! counts.
+//! A default is copied into every item of a list, and may itself contain a list whose items get defaults. A small CRD
+//! and a small object could thus exhaust the memory. This module traverses an object like [`super::decode::complete`],
+//! but only counts the bytes that would be added.
 
 use super::builtin::GO_ZERO;
 use super::decode::{default_of_null, zero};
@@ -28,7 +28,7 @@ pub fn check(schema: Schema<'_>, object: &Value) -> Result<usize, String> {
 #[derive(Default)]
 struct Growth {
     bytes: usize,
-    /// The fields of schemas that were tried for a default.
+    /// The number of schema fields checked for a default so far.
     steps: usize,
 }
 
@@ -86,7 +86,7 @@ impl Growth {
         }
     }
 
-    /// Counts a default, and the defaults that it gets in turn.
+    /// Counts the bytes of a default, and recursively of the defaults for its own fields.
     fn add(&mut self, name_bytes: usize, schema: Schema<'_>, default: &Value) -> Result<(), String> {
         self.bytes += name_bytes + size(default);
         if self.bytes > DEFAULTS_BYTES_MAX {

@@ -39,7 +39,7 @@ impl<'a> Schema<'a> {
         self.own.get(keyword).unwrap_or_else(|| &self.target[keyword])
     }
 
-    /// The value of a keyword as a string; empty if it is none.
+    /// The value of a keyword as a string. Empty if it is missing or not a string.
     pub fn text(self, keyword: &str) -> &'a str {
         self.get(keyword).as_str().unwrap_or_default()
     }
@@ -62,12 +62,12 @@ impl<'a> Schema<'a> {
             return Some(Self::new(additional));
         }
 
-        // A schema that allows no fields keeps them, too, so that validation can refuse them.
+        // If the schema allows no fields at all, keep unknown fields so that validation can report them.
         let keeps_unknown = additional == true || self.get(PRESERVE) == true || self.allows_no_fields();
         keeps_unknown.then(Self::any)
     }
 
-    /// Whether every field of the value is an error of validation. Usually an unknown field is pruned.
+    /// Whether the schema forbids all fields. Any field is then a validation error, instead of being pruned as unknown.
     pub fn allows_no_fields(self) -> bool {
         self.get("additionalProperties") == false && self.get("properties").is_null()
     }
@@ -107,7 +107,7 @@ impl<'a> Schema<'a> {
         }
     }
 
-    /// The key fields of an item of this list. One that the item lacks counts with its default.
+    /// The key fields of an item of this list. If the item lacks a key field, the field's default is used.
     fn key_fields(self, item: &Value) -> Option<Value> {
         let mut fields = Map::new();
         for name in self.get("x-kubernetes-list-map-keys").as_array()?.iter().filter_map(Value::as_str) {
@@ -120,7 +120,7 @@ impl<'a> Schema<'a> {
     }
 }
 
-/// The path of a value, for messages. Each step links to its parent, so that a walk builds no text without an error.
+/// The path of a value, for error messages. Each step links to its parent, so a string is only built for an error.
 #[derive(Clone, Copy)]
 pub enum Path<'a> {
     Root(&'a str),
@@ -147,7 +147,7 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// A text for a message, with an ellipsis in place of what exceeds `bytes_max`.
+/// Truncates a text to `bytes_max` bytes for an error message, and appends an ellipsis if it was longer.
 pub fn cut(text: &str, bytes_max: usize) -> Cow<'_, str> {
     if text.len() <= bytes_max {
         return text.into();

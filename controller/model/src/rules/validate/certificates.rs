@@ -1,4 +1,4 @@
-//! The rules of certificate requests and trust bundles, apart from their X.509, which the API server parses.
+//! Validates certificate requests and trust bundles. Their X.509 content is checked separately by the API server.
 
 use super::place::{Check, Place};
 use crate::json::Json;
@@ -6,6 +6,8 @@ use crate::rules::names::{self, passes};
 use crate::rules::table::by_name;
 use serde_json::Value;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] =
     by_name!(signer_name not_legacy_signer key_usage one_verdict kept_verdicts bundle_name);
 
@@ -41,7 +43,7 @@ fn key_usage(place: &Place<'_>) {
 }
 
 fn has_type(conditions: &Value, name: &str) -> bool {
-    conditions.items("").iter().any(|condition| condition["type"] == name)
+    conditions.as_items().iter().any(|condition| condition["type"] == name)
 }
 
 fn one_verdict(conditions: &Place<'_>) {
@@ -49,7 +51,7 @@ fn one_verdict(conditions: &Place<'_>) {
     conditions.must(!has_both, "Approved and Denied conditions are mutually exclusive");
 }
 
-/// An update takes back neither a verdict nor a certificate.
+/// An update may not remove an Approved, Denied or Failed condition, nor change an issued certificate.
 fn kept_verdicts(status: &Place<'_>) {
     let conditions = status.field("conditions");
     for name in ["Approved", "Denied", "Failed"] {
@@ -64,7 +66,7 @@ fn kept_verdicts(status: &Place<'_>) {
     }
 }
 
-/// The name of a signer's bundle begins with that signer, with colons for slashes.
+/// If a bundle has a signer, its name must begin with the signer's name, with slashes replaced by colons.
 fn bundle_name(bundle: &Place<'_>) {
     let prefix = match bundle.at("spec.signerName").as_str() {
         Some(signer) => format!("{}:", signer.replace('/', ":")),

@@ -8,6 +8,8 @@ use crate::rules::defaults::PRIORITY_CLASSES;
 use crate::rules::table::by_name;
 use crate::rules::{FieldError, names};
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] =
     by_name!(node_update security_levels provisioner parameters priority_class lease_strategy);
 
@@ -20,9 +22,9 @@ fn node_update(spec: &Place<'_>) {
     }
 }
 
-/// The labels by which a namespace chooses its Pod Security Standards name known levels.
+/// A namespace's Pod Security labels must specify known levels.
 fn security_levels(labels: &Place<'_>) {
-    for (name, level) in labels.each_entry("") {
+    for (name, level) in labels.each_own_entry() {
         if let Some("enforce" | "audit" | "warn") = name.strip_prefix("pod-security.kubernetes.io/") {
             let is_known = matches!(level.str(), "privileged" | "baseline" | "restricted");
             level.must(is_known, "must be one of privileged, baseline, restricted");
@@ -34,23 +36,23 @@ fn provisioner(name: &Place<'_>) {
     name.check(&name.str().to_lowercase(), names::qualified);
 }
 
-/// The parameters of a class have names, and are neither too many nor too large.
+/// The parameters of a class must have non-empty names, and stay within the limits on their number and total size.
 fn parameters(parameters: &Place<'_>) {
     let has_empty_name = parameters.get("").is_some();
     parameters.with_value(&"".into()).must(!has_empty_name, "field can not be empty.");
 
-    let count = parameters.entries("").count();
+    let count = parameters.as_entries().count();
     if count > PARAMETERS_MAX {
         parameters.fail(|path| FieldError::too_many(path, count, PARAMETERS_MAX));
     }
 
-    let bytes: usize = parameters.entries("").map(|(name, value)| name.len() + value.text("").len()).sum();
+    let bytes: usize = parameters.as_entries().map(|(name, value)| name.len() + value.as_text().len()).sum();
     if bytes > PARAMETERS_BYTES_MAX {
         parameters.fail(|path| FieldError::too_long(path, PARAMETERS_BYTES_MAX));
     }
 }
 
-/// Only the built-in classes have the prefix `system-`, and the highest priorities.
+/// The prefix `system-` and the highest priorities are reserved for the built-in classes.
 fn priority_class(class: &Place<'_>) {
     if class.name().starts_with("system-") {
         let is_builtin = PRIORITY_CLASSES.iter().any(|(name, value)| class.name() == *name && class["value"] == *value);
@@ -63,7 +65,7 @@ fn priority_class(class: &Place<'_>) {
     }
 }
 
-/// A strategy is Kubernetes' own, or has the domain of the program that implements it.
+/// A Lease's strategy must be the built-in one, or a custom name with a domain prefix.
 fn lease_strategy(strategy: &Place<'_>) {
     if strategy.str().contains('/') {
         formats::qualified(strategy);

@@ -1,4 +1,4 @@
-//! The rules within one container: its variables, the fields of the pod that it reads, and its security context.
+//! Validates a single container: its environment variables, its use of the downward API, and its security context.
 
 use super::formats::consists_of;
 use super::place::{Check, Place};
@@ -7,12 +7,14 @@ use crate::json::Json;
 use crate::rules::table::by_name;
 use crate::rules::{names, quantities};
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     variable_name variable_source variables_source variable_field file_field resource_field header_name
     privilege_escalation trimmed windows_user
 };
 
-/// The fields of a pod that a variable can hold.
+/// The pod fields that the downward API can expose as an environment variable.
 const VARIABLE_FIELDS: &[&str] = &[
     "metadata.name",
     "metadata.namespace",
@@ -25,11 +27,11 @@ const VARIABLE_FIELDS: &[&str] = &[
     "status.podIPs",
 ];
 
-/// The fields of a pod that a file in a volume can hold.
+/// The pod fields that the downward API can expose as a file in a volume.
 const FILE_FIELDS: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
 
-/// The amounts of a container that a variable or a file can hold, apart from huge pages.
+/// The requests and limits that the downward API can expose, in addition to huge pages.
 const RESOURCE_FIELDS: &[&str] = &[
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -68,7 +70,7 @@ fn one_source(source: &Place<'_>, fields: &[&str]) {
 }
 
 fn variable_field(path: &Place<'_>) {
-    // `spec.host` is the oldest name of `spec.nodeName`. It is accepted, but no error lists it.
+    // `spec.host` is a legacy alias of `spec.nodeName`. It is accepted, but errors do not list it as supported.
     if path.str() != "spec.host" {
         downward_field(path, VARIABLE_FIELDS);
     }
@@ -89,7 +91,7 @@ fn downward_field(path: &Place<'_>, supported: &[&str]) {
     }
 }
 
-/// A request or a limit that the kubelet passes on, and the unit in which it does so.
+/// Validates a `resourceFieldRef`: the request or limit to expose, and the divisor that sets its unit.
 fn resource_field(selector: &Place<'_>) {
     let resource = selector.field("resource");
     let name = resource.str().strip_prefix("limits.").or(resource.str().strip_prefix("requests.")).unwrap_or_default();
@@ -110,7 +112,7 @@ fn header_name(name: &Place<'_>) {
     name.must(consists_of(name.str(), "-"), "a valid HTTP header must consist of alphanumeric characters or '-'");
 }
 
-/// A container that forbids the escalation of privileges has none of the rights that imply it.
+/// A container that disables privilege escalation must not be privileged or add `CAP_SYS_ADMIN`.
 fn privilege_escalation(context: &Place<'_>) {
     if context["allowPrivilegeEscalation"] != false {
         return;

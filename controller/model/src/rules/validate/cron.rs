@@ -4,9 +4,11 @@ use super::place::{Check, Place};
 use crate::rules::schedule::{Schedule, Zone};
 use crate::rules::table::by_name;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(cron_job_name schedule time_zone);
 
-/// The names of its jobs have eleven more characters, and must be valid labels.
+/// A job's name is its CronJob's name plus 11 characters, and must fit into the 63 characters of a label.
 fn cron_job_name(name: &Place<'_>) {
     name.must(name.str().len() <= 52, "must be no more than 52 characters");
 }

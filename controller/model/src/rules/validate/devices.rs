@@ -1,4 +1,4 @@
-//! The rules of claims for devices that concern several fields.
+//! Validates resource claims for devices.
 
 use super::formats::consists_of;
 use super::place::{Check, Place};
@@ -7,9 +7,11 @@ use crate::rules::names::{self, WORD_MAX, passes};
 use crate::rules::table::by_name;
 use std::collections::HashSet;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(request_names attribute_name);
 
-/// Constraints and configurations name requests of their claim, as `request` or as `request/subrequest`.
+/// Constraints and configurations must refer to existing requests of their claim, as `request` or `request/subrequest`.
 fn request_names(claim: &Place<'_>) {
     let mut requests = HashSet::new();
     let mut subrequests = HashSet::new();

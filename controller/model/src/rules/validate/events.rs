@@ -1,9 +1,11 @@
-//! The rules of events. Errors name the fields of `v1` also for `events.k8s.io/v1`, as those of Kubernetes do.
+//! Validates events. As in Kubernetes, errors use the field names of `v1` even for an `events.k8s.io/v1` event.
 
 use super::place::{Check, Place};
 use crate::json::Json;
 use crate::rules::table::by_name;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(event recorded_event);
 
 /// The fields of an event that have two names: first the one in `v1`, then the one in `events.k8s.io/v1`.
@@ -17,7 +19,7 @@ pub const EVENT_FIELDS: [(&str, &str); 7] = [
     ("count", "deprecatedCount"),
 ];
 
-/// A field of an event of either version, under its path in `v1`.
+/// Looks up a field by its `v1` name in an event of either version. Errors are reported under the `v1` name.
 fn v1_field<'a>(event: &'a Place<'a>, v1_name: &'a str) -> Place<'a> {
     let own_name = match EVENT_FIELDS.iter().find(|(name, _)| *name == v1_name) {
         Some((_, newer_name)) if event["apiVersion"] != "v1" => newer_name,
@@ -32,7 +34,7 @@ fn event(event: &Place<'_>) {
 
     let involved = v1_field(event, "involvedObject");
     let is_in_right_namespace = match involved.text("namespace") {
-        // Events about objects without a namespace are kept in one of these two.
+        // An event about a cluster-scoped object belongs in `default`. Newer clients may also use `kube-system`.
         "" => event.namespace() == "default" || (has_event_time && event.namespace() == "kube-system"),
         namespace => has_event_time || namespace == event.namespace(),
     };
@@ -44,7 +46,7 @@ fn event(event: &Place<'_>) {
     for (name, bytes_max) in [("reportingInstance", 128), ("action", 128), ("reason", 128), ("message", 1024)] {
         let text = v1_field(event, name);
         if text.str().is_empty() && name != "message" {
-            text.required("");
+            text.report_missing();
         }
         if text.str().len() > bytes_max {
             text.with_value(&"".into()).invalid(&format!("can have at most {bytes_max} characters"));
@@ -57,7 +59,7 @@ fn recorded_event(event: &Place<'_>) {
     if event.report.is_update { only_series_changes(event) } else { new_recorded_event(event) }
 }
 
-/// A new event has a known type, and none of the older fields.
+/// A new event must have a known type, and must not set the deprecated fields.
 fn new_recorded_event(event: &Place<'_>) {
     event.field("type").must(matches!(event.text("type"), "Normal" | "Warning"), "must be Normal or Warning");
 
@@ -73,7 +75,7 @@ fn only_series_changes(event: &Place<'_>) {
         event.field(name).immutable();
     }
 
-    // Kubernetes reports `reportingController` under that name, and the other renamed fields under those of `v1`.
+    // Kubernetes reports renamed fields under their `v1` names, except for `reportingController`, checked above.
     for (v1_name, newer_name) in EVENT_FIELDS {
         if newer_name != "reportingController" {
             v1_field(event, v1_name).must(!event.field(newer_name).is_changed(), "field is immutable");

@@ -7,6 +7,8 @@ use crate::rules::quantities;
 use crate::rules::table::by_name;
 use std::net::{IpAddr, Ipv4Addr};
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     label subdomain subdomain_prefix qualified label_value path_segment config_key domain_path port port_name
     port_or_name id mode share percent_at_most_100 no_backsteps descending file_path absolute ip cidr amount
@@ -15,7 +17,7 @@ pub(super) const CHECKS: &[(&str, Check)] = by_name! {
 
 const NOT_NEGATIVE: &str = "must be greater than or equal to 0";
 
-/// Whether a text is not empty, and has only letters, digits and these other characters.
+/// Whether a text is non-empty and contains only ASCII letters, digits and the characters in `others`.
 pub(super) fn consists_of(text: &str, others: &str) -> bool {
     !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c))
 }
@@ -28,7 +30,7 @@ pub(super) fn subdomain(place: &Place<'_>) {
     place.check(place.str(), names::subdomain);
 }
 
-/// Makes a name of a prefix, so that the rules of names apply to it. Unlike a name, a prefix may end with a hyphen.
+/// Turns a name prefix into a sample name for validation. Unlike a name, a prefix may end with a hyphen.
 pub(super) fn name_from_prefix(prefix: &str) -> String {
     match prefix.strip_suffix('-') {
         Some(rest) if !rest.is_empty() => format!("{rest}a"),
@@ -73,7 +75,7 @@ fn domain_path(place: &Place<'_>) {
 }
 
 pub(super) fn range(place: &Place<'_>, min: i64, max: Option<i64>) {
-    let number = place.int("");
+    let number = place.as_int();
     match max {
         Some(max) if !(min..=max).contains(&number) => {
             place.invalid(&format!("must be between {min} and {max}, inclusive"));
@@ -102,18 +104,18 @@ fn port_or_name(place: &Place<'_>) {
     if place.is_string() { port_name(place) } else { port(place) }
 }
 
-/// The number of a user or a group.
+/// A user id or a group id.
 fn id(place: &Place<'_>) {
     range(place, 0, Some(i32::MAX.into()));
 }
 
 fn mode(place: &Place<'_>) {
-    place.must((0..=0o777).contains(&place.int("")), "must be a number between 0 and 0777 (octal), both inclusive");
+    place.must((0..=0o777).contains(&place.as_int()), "must be a number between 0 and 0777 (octal), both inclusive");
 }
 
 /// The number in a *share*, which is an integer or a percentage; 0 if it is malformed.
 pub(super) fn share_of(value: &serde_json::Value) -> i64 {
-    value.text("").strip_suffix('%').and_then(|digits| digits.parse().ok()).unwrap_or(value.int(""))
+    value.as_text().strip_suffix('%').and_then(|digits| digits.parse().ok()).unwrap_or(value.as_int())
 }
 
 /// A number or a percentage.

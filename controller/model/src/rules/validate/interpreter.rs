@@ -1,14 +1,17 @@
-//! The words of the tables of validation, and the walk that applies them to an object.
+//! Parses the small language of the validation tables `pods.txt` and `kinds.txt`, and applies their rules to an object.
 //!
-//! A rule is a list of words, perhaps followed by the quoted detail of its error. The words apply from left to right.
-//! An absent value passes all of them but `required`, `immutable` and `frozen`.
+//! A rule belongs to a field of a *message*, an API type such as `v1.Container`. It is a list of words, optionally
+//! followed by an error detail in quotes. The words are applied from left to right, and "the rest" below means the
+//! words that follow. An absent value passes every word except `required`, `immutable` and `frozen`.
 //!
 //! | word | meaning |
 //! | --- | --- |
 //! | `if=PATH`, `unless=PATH` | the rest applies only if another field of the message is set, or is not |
 //! | `if=PATH:A,B` | the same for a field that has one of these values |
-//! | `new`, `nonempty`, `each` | the rest applies to a new object, to a text that is not empty, to each item |
-//! | `at=PATH` | the errors of the rest name another field of the message, as those of Kubernetes do |
+//! | `new` | the rest applies only when an object is created |
+//! | `nonempty` | the rest applies only to a non-empty string |
+//! | `each` | the rest applies to each item of a list |
+//! | `at=PATH` | the rest reports its errors at another field of the message, to match Kubernetes |
 //! | `required` | the value is not absent, empty or zero |
 //! | `forbidden`, `invalid` | the value is absent; these differ in the type of the error |
 //! | `enum`, `=A,B` | one of the values that the schema lists, or of these |
@@ -16,8 +19,8 @@
 //! | `items<=N`, `bytes<=N` | a list or a text of at most this size |
 //! | `<=PATH` | a number that is at most that of another field |
 //! | `unique`, `unique=A,B` | no two items are equal, or are equal in these fields |
-//! | `one=A,B`, `one=*` | exactly one of these fields is set, or of all but `name` |
-//! | `immutable`, `frozen` | an update keeps the value; the error is Invalid, or Forbidden |
+//! | `one=A,B`, `one=*` | exactly one of these fields is set; `*` means all fields except `name` |
+//! | `immutable`, `frozen` | an update must not change the value; the error is Invalid or Forbidden, respectively |
 //! | any other | a function of that name |
 
 use super::place::{Check, Place};
@@ -60,7 +63,7 @@ type Names = Vec<&'static str>;
 
 struct Rule {
     words: Vec<Word>,
-    /// The detail of the rule's error, for the words that have none of their own.
+    /// The error detail, used by words that have no fixed message.
     detail: String,
 }
 
@@ -81,7 +84,7 @@ enum Word {
 /// A condition on another field of the message.
 struct Condition {
     path: &'static str,
-    /// The values that count; without any, every value does.
+    /// The values that satisfy the condition. If empty, the field only has to be set.
     values: Names,
     is_negated: bool,
 }
@@ -114,7 +117,7 @@ fn apply_row(row: &Row<Rule>, message: &Place<'_>) {
     match (&row.step, field.value) {
         (Step::Rule(rule), _) => rule.apply(&rule.words, message, &field),
         (Step::Within(rows), Value::Array(_)) => {
-            for item in field.each("") {
+            for item in field.each_item() {
                 apply_rows(rows, &item);
             }
         }
@@ -169,7 +172,7 @@ impl Rule {
             // The remaining words skip an absent value.
             Word::Each | Word::At(_) | Word::Test(_) if place.is_null() => true,
             Word::Each => {
-                for item in place.each("") {
+                for item in place.each_item() {
                     self.apply(rest, message, &item);
                 }
                 return;
@@ -181,7 +184,7 @@ impl Rule {
             Word::Test(test) => {
                 test.apply(message, place, &self.detail);
                 // A list that is too long is not checked further.
-                !matches!(test, Test::ItemsMax(max) if place.items("").len() > *max)
+                !matches!(test, Test::ItemsMax(max) if place.as_items().len() > *max)
             }
         };
 
@@ -191,7 +194,7 @@ impl Rule {
     }
 }
 
-/// The detail of a rule that quotes none, such as "must be specified when `type` is 'Local'".
+/// Generates the error detail for a rule without a quoted detail, such as "must be specified when `type` is 'Local'".
 fn detail_from_conditions(words: &[Word]) -> String {
     let mut conditions = Vec::new();
     for word in words {
@@ -241,7 +244,7 @@ impl Condition {
             value if self.values.is_empty() => !value.is_null(),
             Value::Bool(true) => self.values.contains(&"true"),
             Value::Bool(false) => self.values.contains(&"false"),
-            value => self.values.contains(&value.text("")),
+            value => self.values.contains(&value.as_text()),
         };
         is_met != self.is_negated
     }
@@ -293,7 +296,7 @@ impl Test {
             Self::Enum(supported) => place.one_of(supported),
             Self::Range { min, max } => formats::range(place, *min, *max),
             Self::ItemsMax(max) => {
-                let count = place.items("").len();
+                let count = place.as_items().len();
                 if count > *max {
                     place.fail(|path| FieldError::too_many(path, count, *max));
                 }
@@ -304,7 +307,7 @@ impl Test {
                 }
             }
             Self::AtMostField(other) => {
-                if place.int("") > message.int(other) {
+                if place.as_int() > message.int(other) {
                     place.invalid(&format!("cannot be greater than {other}"));
                 }
             }
@@ -323,13 +326,13 @@ fn is_empty(value: &Value) -> bool {
     value.is_null() || value == "" || value == 0 || value.as_array().is_some_and(Vec::is_empty)
 }
 
-/// Reports the items that equal an earlier one in these fields. An item whose first field is empty does not count.
+/// Reports each item that equals an earlier item in all `fields`. Skips items in which the first of `fields` is empty.
 fn unique(list: &Place<'_>, fields: &[&str]) {
     // The error names the field if there is only one, and otherwise the item.
     let reported_path = if let [only] = fields { only } else { "" };
 
     let mut seen = HashSet::new();
-    for item in list.each("") {
+    for item in list.each_item() {
         if !is_empty(item.at(fields[0])) {
             let key: Vec<&Value> = fields.iter().map(|field| item.value.at(field)).collect();
             item.field(reported_path).must_be_unique(&mut seen, key);
@@ -337,10 +340,10 @@ fn unique(list: &Place<'_>, fields: &[&str]) {
     }
 }
 
-/// Checks that a message has exactly one of these fields. `noun` says in the errors what such a field is.
+/// Checks that exactly one of `fields` is set. `noun` describes the fields in error messages.
 fn exactly_one(message: &Place<'_>, fields: &[&str], noun: &str) {
     let is_choice = |name: &str| if fields == ["*"] { name != "name" } else { fields.contains(&name) };
-    let mut chosen = message.entries("").filter(|(name, value)| is_choice(name) && !value.is_null());
+    let mut chosen = message.as_entries().filter(|(name, value)| is_choice(name) && !value.is_null());
 
     if chosen.next().is_none() {
         message.required(&format!("must specify a {noun}"));

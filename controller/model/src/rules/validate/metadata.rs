@@ -7,6 +7,8 @@ use crate::rules::names;
 use crate::rules::table::by_name;
 use std::collections::HashSet;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(labels annotations finalizer);
 
 /// The form of an object's name.
@@ -48,19 +50,19 @@ pub(super) fn check(meta: &Place<'_>, form: Name) {
 }
 
 pub(super) fn labels(labels: &Place<'_>) {
-    for (name, value) in labels.entries("") {
+    for (name, value) in labels.as_entries() {
         labels.check(name, names::qualified);
-        labels.check(value.text(""), names::value);
+        labels.check(value.as_text(), names::value);
     }
 }
 
 fn annotations(annotations: &Place<'_>) {
-    let pairs = annotations.entries("").map(|(name, value)| (name.as_str(), value.text("")));
+    let pairs = annotations.as_entries().map(|(name, value)| (name.as_str(), value.as_text()));
     annotations.check("", |path, _, errors| names::annotation_pairs(path, pairs, errors));
 }
 
 fn owners(owners: &Place<'_>) {
-    for owner in owners.each("") {
+    for owner in owners.each_item() {
         for field in ["apiVersion", "kind", "name", "uid"] {
             if owner.text(field).is_empty() {
                 owner.field(field).required("must not be empty");
@@ -75,12 +77,12 @@ fn owners(owners: &Place<'_>) {
         owner.must(!is_event, "/v1, Kind=Event is disallowed from being an owner");
     }
 
-    let controller_count = owners.items("").iter().filter(|owner| owner.is("controller")).count();
+    let controller_count = owners.as_items().iter().filter(|owner| owner.is("controller")).count();
     owners.must(controller_count <= 1, "Only one reference can have Controller set to true");
 }
 
 fn finalizers(list: &Place<'_>, was_terminating: bool) {
-    let finalizers = list.texts("");
+    let finalizers = list.as_texts();
     for name in &finalizers {
         list.check(name, names::qualified);
     }
@@ -89,14 +91,14 @@ fn finalizers(list: &Place<'_>, was_terminating: bool) {
     }
 
     if was_terminating {
-        let old_finalizers: HashSet<&str> = list.old.texts("").into_iter().collect();
+        let old_finalizers: HashSet<&str> = list.old.as_texts().into_iter().collect();
         if let Some(new) = finalizers.iter().find(|name| !old_finalizers.contains(*name)) {
             list.forbidden(&format!("no new finalizers can be added if the object is being deleted, found {new:?}"));
         }
     }
 }
 
-/// Most built-in kinds want a domain in the names of other programs' finalizers.
+/// Most built-in kinds require a domain prefix on all finalizers except the standard ones.
 fn finalizer(place: &Place<'_>) {
     let is_valid = place.str().contains('/') || matches!(place.str(), "kubernetes" | "orphan" | "foregroundDeletion");
     place.must(is_valid, "name is neither a standard finalizer name nor is it fully qualified");

@@ -1,8 +1,8 @@
 //! Validates objects of the built-in kinds, and the metadata of all objects.
 //!
-//! The rules stand in the tables `pods.txt` and `kinds.txt`. `interpreter` defines the words of those tables, and walks
-//! an object along them. A rule that needs more than those words is a function in one of the other modules, which the
-//! table names. Each such function receives a `Place`: a value that knows its path, and collects errors.
+//! The rules are listed in the tables `pods.txt` and `kinds.txt`. `interpreter` defines their language, and applies
+//! them to an object. A rule that this language cannot express is a function in one of the other modules, which the
+//! table refers to by name. Each such function receives a `Place`: a value with its path, on which it reports errors.
 //!
 //! An update may keep the errors that the old object has. Otherwise a rule that is newer than an object would block
 //! every update of it, even the removal of a finalizer.
@@ -49,7 +49,8 @@ pub fn validate(resource: &Resource, subresource: &str, new: &Value, old: Option
         return errors;
     }
 
-    // The list is cut at the bound, so a new error could hide behind old ones. Only finalizers may be removed then.
+    // The error list was truncated, so we cannot tell whether the update adds a new error. Allow the update only if it
+    // does nothing but remove finalizers.
     if errors.len() >= VALIDATION_ERRORS_MAX {
         return if only_loses_finalizers(new, old) { Vec::new() } else { errors };
     }
@@ -60,7 +61,8 @@ pub fn validate(resource: &Resource, subresource: &str, new: &Value, old: Option
 
 /// Validates only what an update changes.
 pub fn validate_changes(kind: &str, new: &Value, old: &Value) -> Vec<FieldError> {
-    // An update of the new object to itself changes nothing, so its errors are not caused by the change.
+    // We want only the errors that the change itself causes. Validating the new object against itself yields all other
+    // errors, which we subtract.
     let with_change = Report::collect(kind, "", new, Some(old), interpreter::check_object);
     let without_change = Report::collect(kind, "", new, Some(new), interpreter::check_object);
     without(with_change, &without_change)
@@ -93,7 +95,7 @@ fn name_form(resource: &Resource) -> Name {
 
 /// Whether an update does nothing but remove finalizers.
 fn only_loses_finalizers(new: &Value, old: &Value) -> bool {
-    // The search for each finalizer continues behind the previous one, so their order must stay, too.
+    // The searches share one iterator, so this checks that the new list is a subsequence of the old list.
     let mut old_finalizers = old.items(FINALIZERS).iter();
     let adds_none = new.items(FINALIZERS).iter().all(|kept| old_finalizers.any(|finalizer| finalizer == kept));
 
@@ -101,7 +103,8 @@ fn only_loses_finalizers(new: &Value, old: &Value) -> bool {
     adds_none && without_fields(new, &ignored) == without_fields(old, &ignored)
 }
 
-/// Removes one error for each equal one in `known`. Positions in lists do not count, since an update may move an item.
+/// Subtracts the `known` errors from `errors`. Each known error cancels at most one equal error. List indexes in paths
+/// are ignored, since an update may move an item.
 pub fn without(errors: Vec<FieldError>, known: &[FieldError]) -> Vec<FieldError> {
     let mut known_counts: HashMap<String, usize> = HashMap::new();
     for error in known {

@@ -9,6 +9,8 @@ use serde_json::Value;
 use std::collections::HashSet;
 use std::net::IpAddr;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     service service_update external_ip external_name padded_cidr one_per_family ingress_class_annotation ingress_host
     not_an_address ingress_path port_range peer exceptions subset port_names slice_addresses kept_networks exact_cidr
@@ -29,7 +31,7 @@ fn service_ports(spec: &Place<'_>) {
     let mut node_ports = HashSet::new();
     for port in spec.each("ports") {
         if needs_names && !port.has("name") {
-            port.field("name").required("");
+            port.field("name").report_missing();
         }
 
         let protocol = port.value.text("protocol");
@@ -42,7 +44,7 @@ fn service_ports(spec: &Place<'_>) {
         if spec["type"] == "ClusterIP" {
             node_port.forbidden("may not be used when `type` is 'ClusterIP'");
         } else {
-            node_port.must_be_unique(&mut node_ports, (node_port.int(""), protocol));
+            node_port.must_be_unique(&mut node_ports, (node_port.as_int(), protocol));
         }
     }
 }
@@ -54,15 +56,15 @@ fn cluster_ips(spec: &Place<'_>) {
     }
     addresses.must(addresses.is_null() || addresses[0] == spec["clusterIP"], "first value must match `clusterIP`");
 
-    match addresses.each("").next() {
+    match addresses.each_item().next() {
         // The service is headless.
         Some(first) if first.str() == "None" => {
-            addresses.must(addresses.items("").len() == 1, "'None' must be the first and only value");
+            addresses.must(addresses.as_items().len() == 1, "'None' must be the first and only value");
             let needs_address = matches!(spec.text("type"), "NodePort" | "LoadBalancer");
             first.must(!needs_address, "may not be set to 'None' for this type of service");
         }
         _ => {
-            for address in addresses.each("") {
+            for address in addresses.each_item() {
                 formats::ip(&address);
             }
             one_per_family(&addresses);
@@ -70,7 +72,7 @@ fn cluster_ips(spec: &Place<'_>) {
     }
 }
 
-/// An update keeps the address, the class and the port for health checks, as long as the service has a use for them.
+/// An update must not change the cluster IP, load balancer class or health check port while the service still uses it.
 fn service_update(spec: &Place<'_>) {
     let has_cluster_ip = |spec: &Value| spec["type"] != "ExternalName" && spec.has("clusterIP");
     if has_cluster_ip(spec) && has_cluster_ip(spec.old) && spec.field("clusterIP").is_changed() {
@@ -116,8 +118,8 @@ fn padded_cidr(place: &Place<'_>) {
 
 /// A list of addresses or networks has at most one of IPv4 and one of IPv6.
 fn one_per_family(list: &Place<'_>) {
-    let v6_count = list.items("").iter().filter(|address| address.text("").contains(':')).count();
-    let v4_count = list.items("").len() - v6_count;
+    let v6_count = list.as_items().iter().filter(|address| address.as_text().contains(':')).count();
+    let v4_count = list.as_items().len() - v6_count;
     list.must(v4_count <= 1 && v6_count <= 1, "may specify no more than one for each IP family");
 }
 
@@ -129,15 +131,15 @@ fn subset(subset: &Place<'_>) {
     let needs_names = subset.items("ports").len() > 1;
     for port in subset.each("ports") {
         if needs_names && !port.has("name") {
-            port.field("name").required("");
+            port.field("name").report_missing();
         }
     }
 }
 
-/// The ports of a slice have different names. Unlike with the word `unique`, the empty name counts, too.
+/// The ports of an EndpointSlice must have distinct names. The tables' `unique` rule would allow several empty names.
 fn port_names(ports: &Place<'_>) {
     let mut seen = HashSet::new();
-    for port in ports.each("") {
+    for port in ports.each_item() {
         port.field("name").must_be_unique(&mut seen, port.value.text("name"));
     }
 }
@@ -145,7 +147,7 @@ fn port_names(ports: &Place<'_>) {
 /// The addresses of an EndpointSlice are of its `addressType`.
 fn slice_addresses(addresses: &Place<'_>) {
     let address_type = addresses.root().text("addressType");
-    for address in addresses.each("") {
+    for address in addresses.each_item() {
         match address_type {
             "FQDN" => slice_domain(&address),
             "IPv4" | "IPv6" => slice_ip(addresses, &address, address_type),
@@ -173,16 +175,16 @@ fn slice_ip(addresses: &Place<'_>, address: &Place<'_>, family: &str) {
     }
 }
 
-/// An update may only add the network of the other family.
+/// An update may append a network to `cidrs`, but must not change or remove an existing one.
 fn kept_networks(spec: &Place<'_>) {
     let networks = spec.field("cidrs");
-    networks.must(networks.items("").len() >= networks.old.items("").len(), "field is immutable");
-    for (network, old) in networks.each("").zip(networks.old.items("")) {
+    networks.must(networks.as_items().len() >= networks.old.as_items().len(), "field is immutable");
+    for (network, old) in networks.each_item().zip(networks.old.as_items()) {
         network.must(*network == *old, "field is immutable");
     }
 }
 
-/// Newer fields want a network in its canonical form, without the bits of a host.
+/// A network must be in canonical form, with all host bits zero. Kubernetes requires this only in its newer fields.
 fn exact_cidr(place: &Place<'_>) {
     let is_exact = parse_cidr(place.str()).is_some_and(|Cidr { address, prefix_bits }| {
         let host_bits = left_aligned(address).checked_shl(prefix_bits).unwrap_or(0);
@@ -191,7 +193,7 @@ fn exact_cidr(place: &Place<'_>) {
     place.must(is_exact, CIDR);
 }
 
-/// An address of either family as a number whose highest bit is the address's first.
+/// Converts an address to 128 bits. An IPv4 address fills the highest 32, so that prefixes work alike in both families.
 fn left_aligned(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
@@ -242,7 +244,7 @@ fn port_range(range: &Place<'_>) {
         return;
     }
     match range["port"].as_i64() {
-        Some(first) => end.must(end.int("") >= first, "must be greater than or equal to `port`"),
+        Some(first) => end.must(end.as_int() >= first, "must be greater than or equal to `port`"),
         None => end.invalid("may only be specified when `port` is a number"),
     }
 }

@@ -1,7 +1,7 @@
 //! [`Place`], a value within the object that is validated.
 //!
-//! A rule steps from place to place, and reports an error at the place that is wrong. Each place links to its parent,
-//! and its path becomes a text only for an error, so a valid object costs no allocation for paths.
+//! A validation rule navigates from a place to its fields and items, and reports an error on the place that is invalid.
+//! Each place links to its parent, and its path is only formatted for an error, so a valid object allocates no paths.
 
 use crate::json::{Json, shown};
 use crate::limits::VALIDATION_ERRORS_MAX;
@@ -12,10 +12,10 @@ use std::collections::HashSet;
 use std::hash::Hash;
 use std::ops::Deref;
 
-/// A function that a table names.
+/// A validation function, which the rule tables refer to by name.
 pub(super) type Check = fn(&Place<'_>);
 
-/// The validation of one object.
+/// The context and the collected errors of one object's validation.
 pub(super) struct Report<'a> {
     pub(super) kind: &'a str,
     pub(super) subresource: &'a str,
@@ -27,7 +27,8 @@ pub(super) struct Report<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
     pub(super) value: &'a Value,
-    /// The value before an update. In a new object, and within a list or a map, it is the value itself.
+    /// The value before the update. Equal to `value` for a new object, and inside list items and map entries, which are
+    /// not matched with their old versions.
     pub(super) old: &'a Value,
     pub(super) report: &'a Report<'a>,
     parent: Option<&'a Place<'a>>,
@@ -68,7 +69,7 @@ impl Deref for Place<'_> {
     }
 }
 
-/// Steps to other places. As in [`Json`], the empty path names this place's own value.
+/// Navigation to other places. As in [`Json`], the empty path refers to this place's own value.
 impl<'a> Place<'a> {
     /// The field at a path.
     pub(super) fn field(&'a self, path: &'a str) -> Self {
@@ -91,8 +92,23 @@ impl<'a> Place<'a> {
         self.child(path, Subscript::Key(key), &self.value.at(path)[key])
     }
 
-    /// This place with another value. Rules use it to check a map's key, to keep a secret out of a message, and where
-    /// Kubernetes' message shows another value than the field's.
+    /// The items of this list.
+    pub(super) fn each_item(&'a self) -> impl Iterator<Item = Self> {
+        self.each("")
+    }
+
+    /// The keys and values of this map.
+    pub(super) fn each_own_entry(&'a self) -> impl Iterator<Item = (&'a str, Self)> {
+        self.each_entry("")
+    }
+
+    /// One value of this map.
+    pub(super) fn own_key(&'a self, key: &'a str) -> Self {
+        self.key("", key)
+    }
+
+    /// Returns a place with the same path but a different value. Rules use this to validate a map key, or to control
+    /// the value that an error shows: to hide a secret, or to match Kubernetes' message.
     pub(super) fn with_value(&self, value: &'a Value) -> Self {
         Self { value, ..*self }
     }
@@ -106,7 +122,7 @@ impl<'a> Place<'a> {
         self.parent.map_or(self.value, Place::root)
     }
 
-    /// The value as a string; empty if it is none.
+    /// The value as a string. Empty if it is not a string.
     pub(super) fn str(&self) -> &'a str {
         self.value.as_str().unwrap_or_default()
     }
@@ -117,7 +133,7 @@ impl<'a> Place<'a> {
     }
 }
 
-/// Reports of errors. Most are named after the type of Kubernetes' error.
+/// Error reporting. Most methods are named after the type of Kubernetes error that they report.
 impl Place<'_> {
     /// Reports an error. The function receives this place's path.
     pub(super) fn fail(&self, error: impl FnOnce(String) -> FieldError) {
@@ -141,6 +157,11 @@ impl Place<'_> {
 
     pub(super) fn required(&self, detail: &str) {
         self.fail(|path| FieldError::required(path, detail));
+    }
+
+    /// Reports that a required value is missing, without further detail.
+    pub(super) fn report_missing(&self) {
+        self.required("");
     }
 
     pub(super) fn invalid(&self, detail: &str) {

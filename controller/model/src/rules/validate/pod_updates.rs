@@ -7,6 +7,8 @@ use crate::rules::table::by_name;
 use serde_json::Value;
 use std::collections::HashSet;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(pod_update);
 
 const IMMUTABLE: &str = "pod updates may not change fields other than `spec.containers[*].image`,\
@@ -20,14 +22,14 @@ fn pod_update(spec: &Place<'_>) {
 
     deadline_only_shrinks(spec);
     tolerations_only_grow(spec);
-    gates_only_go(spec);
+    gates_only_shrink(spec);
     let mut mutable = vec!["activeDeadlineSeconds", "tolerations", "schedulingGates"];
 
     if spec.report.subresource == "binding" && !spec.old.has("nodeName") {
         mutable.push("nodeName");
     }
 
-    // The scheduler has not looked at a pod with gates, so it may still get further constraints on its node.
+    // A pod with scheduling gates has not been scheduled yet, so its node constraints may still be tightened.
     if !spec.old.items("schedulingGates").is_empty() {
         node_selector_only_grows(spec);
         node_affinity_only_narrows(spec);
@@ -42,14 +44,14 @@ fn pod_update(spec: &Place<'_>) {
 fn deadline_only_shrinks(spec: &Place<'_>) {
     let deadline = spec.field("activeDeadlineSeconds");
     if !deadline.old.is_null() {
-        let is_not_later = !deadline.is_null() && deadline.int("") <= deadline.old.int("");
+        let is_not_later = !deadline.is_null() && deadline.as_int() <= deadline.old.as_int();
         deadline.must(is_not_later, "must be less than or equal to previous value");
     }
 }
 
 fn tolerations_only_grow(spec: &Place<'_>) {
     let without_seconds = |list: &Value| -> HashSet<Value> {
-        list.items("").iter().map(|toleration| without_fields(toleration, &["tolerationSeconds"])).collect()
+        list.as_items().iter().map(|toleration| without_fields(toleration, &["tolerationSeconds"])).collect()
     };
 
     let tolerations = spec.field("tolerations");
@@ -58,7 +60,7 @@ fn tolerations_only_grow(spec: &Place<'_>) {
     }
 }
 
-fn gates_only_go(spec: &Place<'_>) {
+fn gates_only_shrink(spec: &Place<'_>) {
     let old_gates: HashSet<&Value> = spec.old.items("schedulingGates").iter().collect();
     for gate in spec.each("schedulingGates") {
         if !old_gates.contains(gate.value) {
@@ -69,15 +71,16 @@ fn gates_only_go(spec: &Place<'_>) {
 
 fn node_selector_only_grows(spec: &Place<'_>) {
     let selector = spec.field("nodeSelector");
-    let keeps_labels = selector.old.entries("").all(|(key, value)| selector[key] == *value);
+    let keeps_labels = selector.old.as_entries().all(|(key, value)| selector[key] == *value);
     selector.must(keeps_labels, "only additions to spec.nodeSelector are allowed (no mutations or deletions)");
 }
 
-/// A node must match any one term, so a further term would widen the choice. A further requirement narrows it.
+/// An update may add requirements to existing terms, but no new terms. Terms are alternatives, so a new term would
+/// allow more nodes.
 fn node_affinity_only_narrows(spec: &Place<'_>) {
     let terms = spec.field("affinity.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms");
-    let new_terms = terms.items("");
-    let old_terms = terms.old.items("");
+    let new_terms = terms.as_items();
+    let old_terms = terms.old.as_items();
     if old_terms.is_empty() {
         return;
     }
@@ -91,7 +94,8 @@ fn node_affinity_only_narrows(spec: &Place<'_>) {
 
 /// A pod's spec without its images and the `mutable` fields.
 fn immutable_part(spec: &Value, mutable: &[&str]) -> Value {
-    // A controller may have stored the pod without what admission adds. That must not count as a change.
+    // A controller may have stored the pod without the fields that admission adds. Add them before comparing, so that
+    // they do not look like a change.
     let mut pod = Value::from_iter([("spec", spec.clone())]);
     prepare::admit_pod(&mut pod);
     prepare::complete_pod(&mut pod);
@@ -108,7 +112,7 @@ pub(super) fn spec_without(spec: &Value, paths: &[&str], container_field: &str) 
         }
     }
 
-    // An affinity that has lost its only part must equal a missing one.
+    // If `affinity` is now empty, remove it, so that the spec compares equal to a spec without affinity.
     if rest.entries("affinity").next().is_none() {
         rest.set("affinity", Value::Null);
     }

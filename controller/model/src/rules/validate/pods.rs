@@ -11,6 +11,8 @@ use crate::rules::table::by_name;
 use serde_json::Value;
 use std::collections::HashSet;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     pod_only pod_annotations containers host_ports host_namespaces operating_system search_domains sysctl_name
 };
@@ -42,7 +44,7 @@ pub(super) fn all_containers<'a>(spec: &'a Place<'a>) -> impl Iterator<Item = Pl
     spec.each("containers").chain(spec.each("initContainers"))
 }
 
-/// The rules that a pod has, and a template does not.
+/// The rules that apply to a pod, but not to a pod template.
 fn pod_only(pod: &Place<'_>) {
     let spec = pod.field("spec");
     for container in all_containers(&spec) {
@@ -50,7 +52,7 @@ fn pod_only(pod: &Place<'_>) {
     }
     for volume in spec.each("volumes") {
         if volume.has("image") && !volume.has("image.reference") {
-            volume.field("image.reference").required("");
+            volume.field("image.reference").report_missing();
         }
     }
 
@@ -59,7 +61,7 @@ fn pod_only(pod: &Place<'_>) {
 }
 
 fn pod_annotations(annotations: &Place<'_>) {
-    let cost = annotations.key("", "controller.kubernetes.io/pod-deletion-cost");
+    let cost = annotations.own_key("controller.kubernetes.io/pod-deletion-cost");
     if cost.is_null() {
         return;
     }
@@ -67,7 +69,7 @@ fn pod_annotations(annotations: &Place<'_>) {
     cost.must(!has_plus_or_leading_zero && cost.str().parse::<i32>().is_ok(), "must be a 32bit integer");
 }
 
-/// The rules of containers that depend on their list or on their pod.
+/// The container rules that depend on the other containers or on the pod's spec.
 fn containers(spec: &Place<'_>) {
     for list in ["containers", "initContainers"] {
         if spec.items(list).len() > CONTAINERS_MAX {
@@ -135,14 +137,15 @@ fn host_ports(spec: &Place<'_>) {
         take_host_ports(&container, spec.is("hostNetwork"), &mut taken);
     }
 
-    // Init containers run one after the other.
+    // Init containers run one at a time, so their ports cannot conflict with each other.
     for container in spec.each("initContainers") {
-        take_host_ports(&container, false, &mut HashSet::new());
+        let must_match_container_port = false;
+        take_host_ports(&container, must_match_container_port, &mut HashSet::new());
     }
 }
 
 /// Adds a container's host ports to `taken`, each with its address and protocol.
-fn take_host_ports(container: &Place<'_>, is_on_host_network: bool, taken: &mut HashSet<[Value; 3]>) {
+fn take_host_ports(container: &Place<'_>, must_match_container_port: bool, taken: &mut HashSet<[Value; 3]>) {
     for port in container.each("ports") {
         let host_port = port.field("hostPort");
         if host_port.is_null() {
@@ -150,14 +153,14 @@ fn take_host_ports(container: &Place<'_>, is_on_host_network: bool, taken: &mut 
         }
 
         host_port.must_be_unique(taken, ["hostPort", "hostIP", "protocol"].map(|field| port[field].clone()));
-        if is_on_host_network {
+        if must_match_container_port {
             let detail = "must match `containerPort` when `hostNetwork` is true";
             host_port.must(*host_port.value == port["containerPort"], detail);
         }
     }
 }
 
-/// What a pod shares with its host must fit together.
+/// The kernel namespaces that a pod shares with its host must be compatible with its other settings.
 fn host_namespaces(spec: &Place<'_>) {
     let has_own_users = spec["hostUsers"] == false;
     for field in ["hostNetwork", "hostPID", "hostIPC"] {
@@ -201,7 +204,7 @@ fn host_processes(spec: &Place<'_>) {
     spec.field("hostNetwork").must(spec.is("hostNetwork"), detail);
 }
 
-/// A pod sets no sysctl of a kernel namespace that it shares with the host.
+/// A pod must not set a sysctl in a kernel namespace that it shares with the host.
 fn sysctls_of_own_namespaces(spec: &Place<'_>) {
     const IPC_PREFIXES: [&str; 4] = ["kernel.sem", "kernel.shm", "kernel.msg", "fs.mqueue."];
 
@@ -215,7 +218,7 @@ fn sysctls_of_own_namespaces(spec: &Place<'_>) {
     }
 }
 
-/// A pod that names its operating system has no field of the other one.
+/// A Linux pod must not set Windows-only fields, and vice versa.
 fn operating_system(spec: &Place<'_>) {
     let system = spec.text("os.name");
     let (pod_fields, context_fields): (&[&str], &[&str]) = match system {
@@ -233,16 +236,16 @@ fn operating_system(spec: &Place<'_>) {
 }
 
 fn search_domains(domains: &Place<'_>) {
-    // Each domain counts with a space behind it, which the last one does not have.
-    let bytes: usize = domains.items("").iter().map(|domain| domain.text("").len() + 1).sum();
+    // Count a separating space after each domain. The last domain needs none, so the limit is one byte higher.
+    let bytes: usize = domains.as_items().iter().map(|domain| domain.as_text().len() + 1).sum();
     domains.must(bytes <= 2_048 + 1, "must not have more than 2048 characters (including spaces) in the search list");
 
-    for domain in domains.each("") {
+    for domain in domains.each_item() {
         domain.must(is_search_domain(domain.str()), "must be a lowercase RFC 1123 subdomain, which may have '_'");
     }
 }
 
-/// Unlike in a subdomain, a label may begin with an underscore, and have more of them within.
+/// A search domain is like a subdomain, except that its labels may begin with or contain underscores.
 fn is_search_domain(domain: &str) -> bool {
     if domain == "." {
         return true;

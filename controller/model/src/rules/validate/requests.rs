@@ -7,6 +7,8 @@ use crate::rules::quantities;
 use crate::rules::table::by_name;
 use serde_json::json;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] =
     by_name!(amounts container_amounts container_resource requests_and_limits pod_resources overhead);
 
@@ -18,14 +20,14 @@ fn is_extended(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/")
 }
 
-/// No amount in a map is negative, and those of pods and of extended resources are whole numbers.
+/// Amounts must not be negative. Amounts of `pods` and of extended resources must also be whole numbers.
 fn amounts(amounts: &Place<'_>) {
-    for (name, amount) in amounts.each_entry("") {
+    for (name, amount) in amounts.each_own_entry() {
         formats::amount(&amount);
 
         let is_counted = name == "pods" || is_extended(name);
         if is_counted && let Some(quantity) = quantities::parse(&amount) {
-            // The thousandths of a huge amount saturate, and say nothing about its fraction.
+            // `milli()` saturates at `i64::MAX`. We cannot tell whether such a huge amount is whole, so we accept it.
             amount.must(quantity.milli() % 1_000 == 0 || quantity.milli() == i64::MAX, "must be an integer");
         }
     }
@@ -35,7 +37,7 @@ fn amounts(amounts: &Place<'_>) {
 fn container_amounts(map: &Place<'_>) {
     amounts(map);
 
-    for (name, amount) in map.each_entry("") {
+    for (name, amount) in map.each_own_entry() {
         container_resource(&amount.with_value(&name.into()));
 
         if let Some(page_size) = name.strip_prefix(HUGE_PAGES) {
@@ -59,12 +61,12 @@ fn container_resource(place: &Place<'_>) {
     }
 }
 
-/// No request exceeds its limit. A resource that a node cannot overcommit is requested at exactly its limit.
+/// A request must not exceed its limit. For a resource that cannot be overcommitted, it must equal the limit.
 fn requests_and_limits(resources: &Place<'_>) {
     let requests = resources.field("requests");
     let limits = resources.field("limits");
 
-    for (name, amount) in requests.entries("") {
+    for (name, amount) in requests.as_entries() {
         let must_equal_limit = is_extended(name) || name.starts_with(HUGE_PAGES);
         let Some(limit) = quantities::parse(&limits[name]) else {
             if must_equal_limit {
@@ -81,7 +83,7 @@ fn requests_and_limits(resources: &Place<'_>) {
         }
     }
 
-    let names = || requests.entries("").chain(limits.entries("")).map(|(name, _)| name);
+    let names = || requests.as_entries().chain(limits.as_entries()).map(|(name, _)| name);
     let has_huge_pages = names().any(|name| name.starts_with(HUGE_PAGES));
     let has_cpu_or_memory = names().any(|name| name == "cpu" || name == "memory");
     if has_huge_pages && !has_cpu_or_memory {
@@ -89,7 +91,7 @@ fn requests_and_limits(resources: &Place<'_>) {
     }
 }
 
-/// The resources of a whole pod cover those of its containers.
+/// Pod-level resources must be of a supported type, and large enough for the containers' requests and limits.
 fn pod_resources(spec: &Place<'_>) {
     if spec.has("resources.claims") {
         spec.field("resources.claims").forbidden("claims may not be set for Resources at pod-level");
@@ -125,7 +127,7 @@ fn pod_limit_covers_containers(spec: &Place<'_>, resource: &str) {
     }
 }
 
-/// The overhead that a RuntimeClass adds to its pods has the rules of a container's limits.
+/// The pod overhead of a RuntimeClass is validated like a container's limits.
 fn overhead(overhead: &Place<'_>) {
     let as_resources = json!({"limits": overhead["podFixed"]});
     let resources = overhead.with_value(&as_resources);

@@ -4,6 +4,8 @@ use super::place::{Check, Place};
 use crate::json::Json;
 use crate::rules::table::by_name;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(resources_or_urls same_role subject_namespace);
 
 fn resources_or_urls(rule: &Place<'_>) {
@@ -23,6 +25,6 @@ fn same_role(reference: &Place<'_>) {
 
 fn subject_namespace(subject: &Place<'_>) {
     if subject["kind"] == "ServiceAccount" && !subject.has("namespace") {
-        subject.field("namespace").required("");
+        subject.field("namespace").report_missing();
     }
 }

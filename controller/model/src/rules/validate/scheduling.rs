@@ -7,11 +7,13 @@ use crate::rules::names;
 use crate::rules::table::by_name;
 use std::collections::HashSet;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] =
     by_name!(toleration label_values_of_term node_requirement node_field label_keys);
 
 fn toleration(toleration: &Place<'_>) {
-    // Kubernetes reports a wrong value at the operator.
+    // Kubernetes reports an invalid `value` under the path of `operator`.
     let operator = toleration.field("operator");
     if operator.str() == "Exists" {
         let detail = "value must be empty when `operator` is 'Exists'";
@@ -28,7 +30,7 @@ fn toleration(toleration: &Place<'_>) {
     }
 }
 
-/// The values of a term are valid labels. Kubernetes demands that only of required terms, and not of preferred ones.
+/// A node selector term must contain valid label values. Kubernetes checks required terms only, not preferred terms.
 fn label_values_of_term(term: &Place<'_>) {
     for requirement in term.each("matchExpressions") {
         for value in requirement.each("values") {
@@ -42,7 +44,7 @@ fn node_requirement(requirement: &Place<'_>) {
     formats::qualified(&requirement.field("key"));
 
     let values = requirement.field("values");
-    let count = values.items("").len();
+    let count = values.as_items().len();
     match requirement.text("operator") {
         "In" | "NotIn" if count == 0 => values.required("must be specified when `operator` is 'In' or 'NotIn'"),
         "Exists" | "DoesNotExist" if count > 0 => {
@@ -63,17 +65,18 @@ fn node_field(requirement: &Place<'_>) {
     operator.must(matches!(operator.str(), "In" | "NotIn"), "not a valid selector operator");
 
     let values = requirement.field("values");
-    if values.items("").len() != 1 {
+    if values.as_items().len() != 1 {
         values.required("must be only one value when `operator` is 'In' or 'NotIn' for node field selector");
     }
-    for name in values.each("") {
+    for name in values.each_item() {
         formats::subdomain(&name);
     }
 }
 
-/// A key of `matchLabelKeys` is in neither the selector nor `mismatchLabelKeys`.
+/// A key in `matchLabelKeys` must not also appear in the selector or in `mismatchLabelKeys`.
 ///
-/// The creation of a pod adds each such key to the selector before validation. So only a second occurrence is an error.
+/// When a pod is created, the server itself adds each such key to the selector before validation. A key is therefore
+/// only an error if it appears in the selector twice.
 fn label_keys(term: &Place<'_>) {
     if !term.has("matchLabelKeys") {
         return;

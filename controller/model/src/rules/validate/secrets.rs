@@ -1,4 +1,4 @@
-//! The rules of Secrets and ConfigMaps. No error shows one of their values.
+//! Validates Secrets and ConfigMaps. Error messages never include their values.
 
 use super::formats;
 use super::place::{Check, Place};
@@ -10,9 +10,11 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Map, Value};
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name!(data secret_type);
 
-/// The keys are valid and differ, the values are not too large together, and an immutable object keeps them.
+/// Keys must be valid and distinct, the values must fit the total size limit, and an immutable object must not change.
 fn data(object: &Place<'_>) {
     let mut bytes = 0;
     for field in ["data", "binaryData"] {
@@ -42,13 +44,13 @@ fn data(object: &Place<'_>) {
     }
 }
 
-/// A Secret has the keys that its type promises.
+/// A Secret must contain the keys that its type requires.
 fn secret_type(secret: &Place<'_>) {
     match secret.text("type") {
         "kubernetes.io/tls" => require_keys(secret, &["tls.crt", "tls.key"]),
         "kubernetes.io/dockercfg" => require_json(secret, ".dockercfg"),
         "kubernetes.io/dockerconfigjson" => require_json(secret, ".dockerconfigjson"),
-        // One of the two suffices.
+        // Either a username or a password is enough. If both are missing, both are reported.
         "kubernetes.io/basic-auth" if !secret.has("data.username") && !secret.has("data.password") => {
             require_keys(secret, &["username", "password"]);
         }
@@ -64,7 +66,7 @@ fn require_keys(secret: &Place<'_>, keys: &[&str]) {
     for key in keys {
         let entry = secret.key("data", key);
         if entry.is_null() {
-            entry.required("");
+            entry.report_missing();
         }
     }
 }
@@ -72,7 +74,7 @@ fn require_keys(secret: &Place<'_>, keys: &[&str]) {
 fn require_json(secret: &Place<'_>, key: &str) {
     let entry = secret.key("data", key);
     if entry.is_null() {
-        entry.required("");
+        entry.report_missing();
         return;
     }
 
@@ -83,6 +85,6 @@ fn require_json(secret: &Place<'_>, key: &str) {
 
 fn require_text(entry: &Place<'_>) {
     if entry.str().is_empty() {
-        entry.required("");
+        entry.report_missing();
     }
 }

@@ -9,13 +9,15 @@ use crate::rules::{names, quantities};
 use serde_json::Value;
 use std::collections::{HashMap, HashSet};
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     mounts projections only_labels_and_annotations driver_name secret_reference iscsi_name flex_options no_slash
     azure_disk host_and_port_pairs access_modes claim_size data_source data_sources claim_update volume_source capacity
     inline_volume kept_drivers
 };
 
-/// The source of a pod's volume, as far as the rules of containers depend on it.
+/// The type of a pod's volume. Only the types that matter for validating containers are distinguished.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Claim,
@@ -26,7 +28,8 @@ enum Source {
 /// The volumes of a pod by their names.
 type Volumes<'a> = HashMap<&'a str, Source>;
 
-/// Mounts, devices and files of variables name volumes of the pod, and do not collide.
+/// Volume mounts, devices and `fileKeyRef` variables must refer to volumes of the pod, and their paths must not
+/// collide.
 fn mounts(spec: &Place<'_>) {
     let volumes = volumes_of(spec);
     for container in all_containers(spec) {
@@ -103,8 +106,8 @@ fn mounts_and_devices(container: &Place<'_>, volumes: &Volumes<'_>) {
 /// Each source of a projected volume has one type, and no two sources write the same file.
 fn projections(sources: &Place<'_>) {
     let mut paths = HashSet::new();
-    for source in sources.each("") {
-        if source.entries("").count() > 1 {
+    for source in sources.each_item() {
+        if source.as_entries().count() > 1 {
             source.forbidden("may not specify more than 1 volume type per source");
         }
 
@@ -119,7 +122,7 @@ fn projections(sources: &Place<'_>) {
 }
 
 fn only_labels_and_annotations(meta: &Place<'_>) {
-    for (name, value) in meta.entries("") {
+    for (name, value) in meta.as_entries() {
         if !value.is_null() && name != "labels" && name != "annotations" {
             meta.field(name).forbidden("cannot be set");
         }
@@ -133,7 +136,7 @@ fn driver_name(place: &Place<'_>) {
 fn secret_reference(reference: &Place<'_>) {
     let check_required = |name: &str, check: Check| {
         let field = reference.field(name);
-        if field.is_null() { field.required("") } else { check(&field) }
+        if field.is_null() { field.report_missing() } else { check(&field) }
     };
     check_required("name", formats::subdomain);
     check_required("namespace", formats::label);
@@ -161,7 +164,7 @@ fn is_iscsi_qualified_name(text: &str) -> bool {
 }
 
 fn flex_options(options: &Place<'_>) {
-    for (key, option) in options.each_entry("") {
+    for (key, option) in options.each_own_entry() {
         // The leading dot lets one comparison match a domain and its subdomains.
         let domain = format!(".{}", key.split('/').next().unwrap_or_default().to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
@@ -189,16 +192,16 @@ fn host_and_port_pairs(place: &Place<'_>) {
 }
 
 fn access_modes(modes: &Place<'_>) {
-    let all = modes.texts("");
+    let all = modes.as_texts();
     if all.contains(&"ReadWriteOncePod") && all.iter().any(|mode| *mode != "ReadWriteOncePod") {
         modes.forbidden("may not use ReadWriteOncePod with other access modes");
     }
 }
 
 fn claim_size(resources: &Place<'_>) {
-    let size = resources.key("", "storage");
+    let size = resources.own_key("storage");
     match resources.at("requests.storage") {
-        Value::Null => size.required(""),
+        Value::Null => size.report_missing(),
         amount => formats::positive_amount(&size.with_value(amount)),
     }
 }
@@ -206,7 +209,7 @@ fn claim_size(resources: &Place<'_>) {
 fn data_source(source: &Place<'_>) {
     for field in ["name", "kind"] {
         if source.text(field).is_empty() {
-            source.field(field).required("");
+            source.field(field).report_missing();
         }
     }
 
@@ -218,7 +221,7 @@ fn data_source(source: &Place<'_>) {
     }
 }
 
-/// A claim that has both forms of its data source names the same object in them.
+/// If a claim sets both `dataSource` and `dataSourceRef`, they must refer to the same object.
 fn data_sources(spec: &Place<'_>) {
     let older = spec.field("dataSource");
     let newer = &spec["dataSourceRef"];
@@ -231,7 +234,7 @@ fn data_sources(spec: &Place<'_>) {
     older.must(is_same_object, "must match dataSourceRef");
 }
 
-/// An update of a claim may name its volume and its class once. A bound claim may also be resized.
+/// An update may set a claim's volume name and storage class if they were unset. A bound claim may also be resized.
 fn claim_update(spec: &Place<'_>) {
     const SIZE: &str = "resources.requests.storage";
     if !spec.is_changed() {
@@ -262,7 +265,7 @@ fn claim_update(spec: &Place<'_>) {
     }
 }
 
-/// The fields of a persistent volume's spec that are no source of it.
+/// Every field of a persistent volume's spec is a volume source, such as `nfs` or `csi`, except for these.
 const NON_SOURCE_FIELDS: [&str; 9] = [
     "capacity",
     "accessModes",
@@ -275,9 +278,9 @@ const NON_SOURCE_FIELDS: [&str; 9] = [
     "volumeAttributesClassName",
 ];
 
-/// A persistent volume has one source, and keeps it.
+/// A persistent volume must have exactly one source, which an update must not change.
 fn volume_source(spec: &Place<'_>) {
-    let mut sources = spec.entries("").filter(|(name, _)| !NON_SOURCE_FIELDS.contains(&name.as_str()));
+    let mut sources = spec.as_entries().filter(|(name, _)| !NON_SOURCE_FIELDS.contains(&name.as_str()));
     if sources.next().is_none() {
         spec.required("must specify a volume type");
     }
@@ -316,7 +319,7 @@ fn volume_update(spec: &Place<'_>) {
 }
 
 fn capacity(capacity: &Place<'_>) {
-    for (name, amount) in capacity.each_entry("") {
+    for (name, amount) in capacity.each_own_entry() {
         capacity.with_value(&name.into()).one_of(&["storage"]);
         formats::positive_amount(&amount);
     }
@@ -341,14 +344,14 @@ fn inline_volume(spec: &Place<'_>) {
     volume_source(spec);
 }
 
-/// An update of a CSINode may add and remove drivers. Of a driver that stays, it may change only `allocatable`.
+/// An update of a CSINode may add and remove drivers. In an existing driver, only `allocatable` may change.
 fn kept_drivers(drivers: &Place<'_>) {
     if !drivers.is_changed() {
         return;
     }
 
-    let old_drivers: HashMap<&str, &Value> = drivers.old.items("").iter().map(|old| (old.text("name"), old)).collect();
-    for driver in drivers.items("") {
+    let old_drivers: HashMap<&str, &Value> = drivers.old.as_items().iter().map(|old| (old.text("name"), old)).collect();
+    for driver in drivers.as_items() {
         if let Some(old) = old_drivers.get(driver.text("name")) {
             let is_kept = without_fields(old, &["allocatable"]) == without_fields(driver, &["allocatable"]);
             drivers.with_value(driver).must(is_kept, "field is immutable");

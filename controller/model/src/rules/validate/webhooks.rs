@@ -8,6 +8,8 @@ use crate::rules::table::by_name;
 use serde_json::Value;
 use std::collections::HashSet;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] =
     by_name!(webhook_name review_versions webhook_url webhook_path wildcard_alone wildcard_resources);
 
@@ -17,10 +19,10 @@ fn webhook_name(name: &Place<'_>) {
 }
 
 fn review_versions(versions: &Place<'_>) {
-    let has_known = versions.items("").iter().any(|version| version == "v1" || version == "v1beta1");
+    let has_known = versions.as_items().iter().any(|version| version == "v1" || version == "v1beta1");
     versions.must(has_known, "must include at least one of v1, v1beta1");
 
-    for version in versions.each("") {
+    for version in versions.each_item() {
         version.must(!version.str().starts_with(|c: char| c.is_ascii_digit()), "must start with a letter");
     }
 }
@@ -55,14 +57,15 @@ fn webhook_path(place: &Place<'_>) {
 }
 
 fn wildcard_alone(list: &Place<'_>) {
-    if list.texts("").contains(&"*") {
-        list.must(list.items("").len() == 1, "if '*' is present, must not specify other values");
+    if list.as_texts().contains(&"*") {
+        list.must(list.as_items().len() == 1, "if '*' is present, must not specify other values");
     }
 }
 
-/// No resource follows a wildcard that covers it. As in Kubernetes, a resource may stand before such a wildcard.
+/// A resource must not be listed after a wildcard that covers it. As in Kubernetes, it may be listed before the
+/// wildcard.
 fn wildcard_resources(list: &Place<'_>) {
-    let resources = list.texts("");
+    let resources = list.as_texts();
     if resources.contains(&"*/*") {
         list.must(resources.len() == 1, "if '*/*' is present, must not specify other resources");
     }
@@ -73,7 +76,7 @@ fn wildcard_resources(list: &Place<'_>) {
     }
 
     let mut earlier = HashSet::new();
-    for item in list.each("") {
+    for item in list.each_item() {
         let Some((resource, subresource)) = item.str().split_once('/') else { continue };
         let is_covered = earlier.contains(&(resource, "*")) || earlier.contains(&("*", subresource));
         item.must(!is_covered, "an earlier resource with a wildcard covers it");

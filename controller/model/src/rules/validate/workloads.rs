@@ -11,6 +11,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
+/// The checks that the rule tables (`pods.txt`, `kinds.txt`) attach to fields by name. Each receives its field as a
+/// [`Place`]: a JSON value with its path, on which the check reports errors.
 pub(super) const CHECKS: &[(&str, Check)] = by_name! {
     not_empty_selector selects_template selects_by_labels progress_deadline makes_progress surges_or_replaces not_zero
     stateful_set_update generated_selector indexed_name job_update job_restart_policy failure_rules exit_codes
@@ -48,7 +50,7 @@ fn selects_by_labels(spec: &Place<'_>) {
 
 fn progress_deadline(spec: &Place<'_>) {
     let seconds = spec.field("progressDeadlineSeconds");
-    seconds.must(seconds.int("") > spec.int("minReadySeconds"), "must be greater than minReadySeconds");
+    seconds.must(seconds.as_int() > spec.int("minReadySeconds"), "must be greater than minReadySeconds");
 }
 
 /// A Deployment's rolling update must be allowed to add a pod or to remove one.
@@ -91,7 +93,7 @@ fn stateful_set_update(spec: &Place<'_>) {
     }
 }
 
-/// Unless its author takes the responsibility, a job selects only its own pods.
+/// Unless `manualSelector` is set, a job must use the generated labels and selector, which match only its own pods.
 fn generated_selector(job: &Place<'_>) {
     if job.is("spec.manualSelector") {
         return;
@@ -111,7 +113,7 @@ fn generated_selector(job: &Place<'_>) {
     selector.must(selects(&selector, &generated), "`selector` not auto-generated");
 }
 
-/// The pods of an indexed job have its name and their index as their host name.
+/// The pods of an indexed job get the host name `<job name>-<index>`, which must be a valid DNS label.
 fn indexed_name(job: &Place<'_>) {
     let completions = job.int("spec.completions");
     if job.text("spec.completionMode") == "Indexed" && completions > 0 {
@@ -134,7 +136,7 @@ fn job_update(spec: &Place<'_>) {
         return;
     }
 
-    // A suspended job that never ran may still be placed and sized.
+    // A suspended job that has never run may still change its node constraints and resources.
     let has_never_run = spec.old.is("suspend") && !spec.root().has("status.startTime");
     let is_allowed = has_never_run && without_placement(&template) == without_placement(template.old);
     if !is_allowed {
@@ -183,11 +185,11 @@ fn failure_rules(spec: &Place<'_>) {
 fn exit_codes(requirement: &Place<'_>) {
     let codes = requirement.field("values");
     if requirement["operator"] == "In" {
-        for code in codes.each("") {
+        for code in codes.each_item() {
             code.must(*code != 0, "must not be 0 for the In operator");
         }
     }
-    codes.must(codes.items("").is_sorted_by_key(|code| code.int("")), "must be ordered");
+    codes.must(codes.as_items().is_sorted_by_key(|code| code.as_int()), "must be ordered");
 }
 
 fn success_rules(spec: &Place<'_>) {
@@ -201,7 +203,7 @@ fn success_rules(spec: &Place<'_>) {
         };
 
         let count = rule.field("succeededCount");
-        count.must(count.int("") <= index_count, "must be less than or equal to the number of indexes");
+        count.must(count.as_int() <= index_count, "must be less than or equal to the number of indexes");
     }
 }
 
@@ -230,9 +232,9 @@ fn count_indexes(text: &str, end: i64) -> Option<i64> {
 
 fn replica_bounds(spec: &Place<'_>) {
     let max = spec.field("maxReplicas");
-    max.must(max.int("") >= spec.int("minReplicas"), "must be greater than or equal to `minReplicas`");
+    max.must(max.as_int() >= spec.int("minReplicas"), "must be greater than or equal to `minReplicas`");
 
-    // Without pods, only a metric that comes from elsewhere can scale the target up again.
+    // With zero replicas there are no pod metrics, so scaling up again requires an Object or External metric.
     let needs_no_pod = |metric: &Value| matches!(metric.text("type"), "Object" | "External");
     if spec["minReplicas"] == 0 && !spec.items("metrics").iter().any(needs_no_pod) {
         let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
