@@ -3,8 +3,8 @@
 //! A thread that wakes for a request often waits some milliseconds for the scheduler's next tick, even if the running
 //! thread has a low priority. So a long computation works in short *turns*, and yields the processor after each one.
 //!
-//! On a busy machine, that alone would starve the computation: each yield can cost it a whole time slice. So after a
-//! few long waits in a row, it takes a turn as long as those waits together.
+//! On a busy machine, frequent yields would starve the computation, because each can cost it a whole time slice. After
+//! a few consecutive long waits, it therefore gets one long turn that makes up for the time it has waited.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 const TURN_MIN: Duration = Duration::from_micros(100);
 const TURN_MAX: Duration = Duration::from_millis(20);
 
-/// Requests give the processor back within this time. A longer wait means that the machine is busy.
+/// If a yield only lets requests run, it returns within this time. A longer wait means that the machine is busy.
 const WAIT_FOR_REQUESTS: Duration = Duration::from_millis(1);
 
-/// So many long waits in a row earn a long turn. If one did, two computations would lengthen each other's turns for
-/// ever.
+/// The number of consecutive long waits after which a thread gets a long turn. If a single wait were enough, two
+/// computations would keep each other's turns long: each long turn causes a long wait for the other thread.
 const LONG_WAITS: u32 = 3;
 
 thread_local! {
@@ -25,7 +25,7 @@ thread_local! {
     static IS_GIVING_WAY: Cell<bool> = const { Cell::new(true) };
 }
 
-/// A thread's long waits in a row.
+/// The number and total duration of a thread's consecutive long waits.
 #[derive(Clone, Copy, Default)]
 struct Waits {
     count: u32,
@@ -69,7 +69,8 @@ pub fn give_way() {
 
 /// Turns [`give_way()`] on or off for this thread; at first it is on.
 ///
-/// Among many short requests on a saturated CPU, a thread that yields gets much less than its fair share.
+/// Turning it off helps on a CPU that is saturated with short requests, where a yielding thread gets much less than its
+/// fair share.
 pub fn set_giving_way(is_on: bool) {
     IS_GIVING_WAY.set(is_on);
 }

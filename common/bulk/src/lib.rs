@@ -1,6 +1,6 @@
 //! Keeps large computations and writes from delaying the requests on the same machine.
 //!
-//! [`give_way()`] shares the processor with them, and [`Steps`] shares the disk.
+//! [`give_way()`] yields the processor during a long computation, and [`Steps`] syncs a large file in small steps.
 
 mod give_way;
 mod limits;

@@ -1,4 +1,4 @@
 //! The bound of large I/O.
 
-/// Bytes between two syncs of a large file; steps grow no further.
+/// The adaptive step size, the number of bytes written to a large file between two syncs, grows up to this limit.
 pub(crate) const STEP_BYTES_MAX: usize = 4 << 20;

@@ -1,7 +1,8 @@
 //! Writes large files without delaying the WAL on the same disk.
 //!
-//! An fsync of the WAL waits for all that the disk is writing. So a large file is synced in small steps, and only one
-//! file on a disk syncs at a time. Each sync has a fixed cost, so the steps grow on a disk with slow fsyncs.
+//! An fsync of the WAL has to wait for all other writes in progress on the disk. We therefore sync a large file after
+//! each small *step*, and let only one file per disk sync at a time. Each sync has a fixed cost, so we use larger steps
+//! on a disk with slow fsyncs.
 
 use crate::limits::STEP_BYTES_MAX;
 use std::fs::File;
@@ -13,10 +14,10 @@ use std::time::{Duration, Instant};
 
 const STEP_BYTES_MIN: usize = crate::PIECE_BYTES;
 
-/// The steps grow until they allow this rate.
+/// The target write rate. Steps grow until one step per sync reaches it.
 const BYTES_PER_SECOND: f64 = 100e6;
 
-/// The steps of the large files on one disk.
+/// Paces the writes of all large files on one disk.
 #[derive(Debug)]
 pub struct Steps {
     step_bytes: AtomicUsize,
@@ -31,7 +32,8 @@ impl Default for Steps {
 }
 
 impl Steps {
-    /// Writes `data` at `offset`, and calls `sync` at the end of each step. The caller syncs the rest.
+    /// Writes `data` at `offset`, and calls `sync` after each complete step. The caller must sync the final partial
+    /// step.
     ///
     /// A step has at least `step_bytes_min` bytes. Steps are counted from the start of the file, so many small writes
     /// cause the same syncs as one large write.
@@ -56,7 +58,7 @@ impl Steps {
         Ok(())
     }
 
-    /// Syncs, and adapts the size of the next step to the time that this took.
+    /// Syncs, and adapts the step size to the duration of the sync.
     fn end_step<E>(&self, step_bytes: usize, sync: impl Fn() -> Result<(), E>) -> Result<(), E> {
         let _only_sync = self.syncing.lock().unwrap_or_else(PoisonError::into_inner);
         let start = Instant::now();

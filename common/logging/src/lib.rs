@@ -1,4 +1,4 @@
-//! A bounded queue of log lines and the thread that writes them: a thread that logs never waits for the log's reader.
+//! A bounded queue of log lines with a writer thread, so that logging never blocks on a slow output.
 //!
 //! A write to a pipe or a file can block for any time. So each output has a thread, which takes all waiting lines as
 //! one batch, and writes them without holding the lock. When the queue is full, further lines are dropped, and the
@@ -6,9 +6,8 @@
 //!
 //! Invariant: lines are written in the order in which they were pushed, and each line that is lost is counted.
 //!
-//! The crate `tracing-appender` has such a queue as well, but does not fit. Its bound counts lines instead of bytes,
-//! its full queue loses the newest line, and its shutdown may print to standard output, which blocks when that is the
-//! log.
+//! We cannot use the similar queue of the crate `tracing-appender`. It bounds lines instead of bytes, and drops the
+//! newest line when it is full. Its shutdown may also print to standard output, which hangs if that stream is blocked.
 
 pub mod limits;
 mod stream;
@@ -22,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-/// What a writer's thread writes to; it may block.
+/// The destination of log lines. Its methods run on the writer thread, and may block.
 pub trait Output: Send + 'static {
     /// Writes one line, with its line feed.
     ///
@@ -31,7 +30,7 @@ pub trait Output: Send + 'static {
     /// After any error, the line counts as dropped.
     fn write(&mut self, line: &[u8]) -> io::Result<()>;
 
-    /// Makes the line that reports how many were dropped.
+    /// Formats a log line that reports the number of dropped lines.
     fn report(&self, dropped: u64) -> Vec<u8>;
 
     /// Opens the output's file again, if it has one.
@@ -70,7 +69,7 @@ struct Batch {
     bytes: usize,
     /// The number of lines after `lines` that were dropped.
     dropped: u64,
-    /// The newest line, if it came when the queue was full. It follows the report of the dropped lines.
+    /// The most recent line that arrived while the queue was full. It is written after the report of dropped lines.
     newest: Option<Arc<[u8]>>,
     /// Whether to open the output's file again first.
     reopens: bool,
@@ -81,7 +80,7 @@ impl Batch {
         self.lines.is_empty() && !self.reopens
     }
 
-    /// Whether a line may be added to `lines`. The first line always may, however large it is.
+    /// Whether a line may be added to `lines`. An empty batch accepts a line of any size.
     fn has_room_for(&self, line: &[u8]) -> bool {
         let fits = self.lines.is_empty() || self.bytes + line.len() <= QUEUE_BYTES_MAX;
         // A small line must not overtake a larger one that did not fit.
@@ -139,7 +138,7 @@ impl Writer {
         self.0.dropped.load(Relaxed)
     }
 
-    /// Waits until the lines that were pushed before are written, at most until `deadline`; returns whether they are.
+    /// Waits until all previously pushed lines are written. Returns false if `deadline` passes first.
     pub fn flush(&self, deadline: Instant) -> bool {
         let mut queue = self.0.queue.lock();
         let last_batch = if queue.waiting.is_empty() { queue.taken } else { queue.taken + 1 };
@@ -153,8 +152,7 @@ impl Writer {
     }
 }
 
-/// Waits at the end of a process until these writers have written their lines, for at most [`FLUSH_MAX`] in all.
-/// Returns whether they have.
+/// Flushes all writers before the process exits. Returns false if this takes longer than [`FLUSH_MAX`] in total.
 pub fn flush(writers: &[Writer]) -> bool {
     let deadline = Instant::now() + FLUSH_MAX;
 
@@ -178,7 +176,7 @@ impl Shared {
                 self.write_line(&mut output, &line, &mut unreported);
             }
 
-            // The report stands where the dropped lines would. If it fails too, the next batch repeats it.
+            // Write the report in place of the dropped lines. If this write fails, we retry it with the next batch.
             unreported += batch.dropped;
             if unreported > 0 && output.write(&output.report(unreported)).is_ok() {
                 unreported = 0;
@@ -203,7 +201,7 @@ impl Shared {
         std::mem::take(&mut queue.waiting)
     }
 
-    /// Writes a line, or counts it as dropped and `unreported`.
+    /// Writes a line. On failure, counts the line as dropped and increments `unreported`.
     fn write_line(&self, output: &mut impl Output, line: &[u8], unreported: &mut u64) {
         if output.write(line).is_err() {
             self.dropped.fetch_add(1, Relaxed);

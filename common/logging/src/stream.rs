@@ -1,4 +1,4 @@
-//! A file or a standard stream that takes whole lines.
+//! Writes log lines to a file or a standard stream.
 
 use crate::limits::WRITE_RETRY;
 use std::fs::File;

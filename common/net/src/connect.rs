@@ -1,8 +1,8 @@
-//! Connects to the first address of a name that accepts.
+//! Connects to a host name, using whichever of its addresses accepts the connection first.
 //!
-//! A name can have dead addresses, and an attempt on one takes a whole timeout. So the attempts overlap, as in RFC 8305
-//! (Happy Eyeballs), sections 4 and 5: the next one starts as soon as one fails or is slow, and the first to succeed
-//! wins.
+//! Some addresses of a host may be dead, and trying them in sequence would cost a whole timeout each. The attempts
+//! therefore overlap, as in RFC 8305 (Happy Eyeballs), sections 4 and 5. A new attempt starts as soon as an earlier
+//! attempt fails or is slow, and the first to succeed wins.
 
 use crate::limits::{ADDRESSES_MAX, FALLBACK_DELAY, LOOKUP_TIMEOUT};
 use crate::lookup;
@@ -21,7 +21,8 @@ pub struct Connector {
     pub lookup_timeout: Duration,
     /// How long each address may take to accept.
     pub connect_timeout: Duration,
-    /// The local address of connections to its family. It is ignored if this machine lacks it, as behind NAT.
+    /// The local address to bind when connecting to an address of the same IP family. It is ignored if it does not
+    /// belong to this machine, for example behind NAT.
     pub source: Option<IpAddr>,
 }
 
@@ -43,7 +44,7 @@ impl Connector {
         self.race(addresses?).await
     }
 
-    /// Like [`Connector::connect`], for `HOST:PORT`. An IPv6 address stands in brackets.
+    /// Like [`Connector::connect`], for `HOST:PORT`. An IPv6 address must be in brackets.
     pub async fn connect_to(&self, authority: &str) -> io::Result<TcpStream> {
         let invalid = || io::Error::other(format!("{authority} is not HOST:PORT"));
         let (host, port) = authority.rsplit_once(':').ok_or_else(invalid)?;
@@ -51,7 +52,7 @@ impl Connector {
         self.connect(host.trim_matches(['[', ']']), port).await
     }
 
-    /// Starts the next attempt whenever one fails, or after [`FALLBACK_DELAY`]. Slow attempts go on.
+    /// Tries the addresses concurrently, starting a new attempt after each failure or after [`FALLBACK_DELAY`].
     async fn race(&self, addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
         let tries_all = addresses.len() <= ADDRESSES_MAX;
         let mut untried = alternate(addresses).take(ADDRESSES_MAX);
@@ -75,7 +76,8 @@ impl Connector {
             }
         }
 
-        // A refusal must not hide an address at which a server may listen.
+        // Callers take `ConnectionRefused` as proof that no server is running. So report the least conclusive failure,
+        // and never report a refusal if some addresses were not tried.
         Err(match failures.into_iter().max_by_key(Failure::doubt) {
             Some(Failure { error, .. }) if tries_all => error,
             Some(Failure { error, .. }) => {
@@ -110,7 +112,7 @@ fn bind_if_local(socket: &TcpSocket, source: IpAddr) -> io::Result<()> {
     }
 }
 
-/// Takes IPv4 and IPv6 in turns, so that a dead family costs one delay however many addresses it has.
+/// Interleaves IPv4 and IPv6 addresses, so that we try the second family early if the first is unreachable.
 fn alternate(addresses: Vec<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
     let first_is_ipv4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
     let (mut due, mut other): (VecDeque<_>, VecDeque<_>) =
@@ -129,7 +131,7 @@ struct Failure {
     error: io::Error,
 }
 
-/// How much doubt a failure leaves that no server listens, from the least to the most.
+/// Whether a server might still be listening despite a failed attempt, ordered from least to most likely.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Doubt {
     /// The address does not exist.

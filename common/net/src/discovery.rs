@@ -1,4 +1,4 @@
-//! Asks DNS for what the system's resolver does not tell: a cluster's SRV records, and all names of an address.
+//! Direct DNS queries for data that the system resolver does not provide: SRV records, and all names of an address.
 //!
 //! All functions here block.
 
@@ -10,10 +10,10 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
-/// A name server as `ADDRESS:PORT`, which replaces the system's.
+/// The environment variable that overrides the system's name servers, in the form `ADDRESS:PORT`.
 const SERVER_VARIABLE: &str = "MECHI_NAME_SERVER";
 
-/// How long a name server may take; then the next one is asked.
+/// How long to wait for a name server before trying the next.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often each name server is asked.
@@ -53,9 +53,9 @@ pub fn urls(service: &str, suffix: &str, domain: &str) -> Result<Vec<String>> {
     Err(format!("DNS has no SRV record {with_tls}.{domain} or {without_tls}.{domain}").into())
 }
 
-/// Returns the host names of an address: those in `/etc/hosts`, or else its PTR records. If that fails, it has none.
+/// Returns the host names of an address, from `/etc/hosts` or else from its PTR records. Empty if the lookup fails.
 ///
-/// The C library returns only one name, and a pod in Kubernetes has one for each of its services.
+/// We cannot use the C library, which returns only one name: a Kubernetes pod has a name for each of its services.
 pub fn names_of(address: IpAddr) -> Vec<String> {
     let names = names_in_hosts_file(address);
     if !names.is_empty() {
@@ -78,7 +78,7 @@ fn names_in_hosts_file(address: IpAddr) -> Vec<String> {
     names
 }
 
-/// The name of an address's PTR records: its bytes, or for IPv6 its half bytes, from the last to the first.
+/// The DNS name for a reverse lookup: the address's bytes (IPv4) or nibbles (IPv6) in reverse order.
 fn reverse_name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
@@ -115,7 +115,7 @@ impl Resolver {
         })
     }
 
-    /// The names that `name` can stand for: itself, and unless it ends with a dot, itself in each search domain.
+    /// The names to try for `name`: first `name` itself, then, unless it ends with a dot, `name` in each search domain.
     fn complete(&self, name: &str) -> Vec<String> {
         let mut candidates = vec![name.to_owned()];
         if !name.ends_with('.') {
@@ -145,7 +145,7 @@ fn ask(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<String>> {
     query.questions.push(Question::new(Name::new(name)?, kind.into(), CLASS::IN.into(), false));
     let sent = query.build_bytes_vec()?;
 
-    // A truncated answer is repeated over TCP, since a partial list of members would bootstrap a different cluster.
+    // If the answer is truncated, repeat the query over TCP. A partial member list would bootstrap a different cluster.
     let mut received = over_udp(server, &sent)?;
     if simple_dns::header_buffer::has_flags(&received, PacketFlag::TRUNCATION)? {
         received = over_tcp(server, &sent)?;
@@ -176,7 +176,7 @@ fn over_udp(server: SocketAddr, query: &[u8]) -> Result<Vec<u8>> {
 
     let mut answer = vec![0; u16::MAX.into()];
     let received_bytes = socket.recv(&mut answer)?;
-    // The caller reads the header's flags without a check of the length, so a shorter answer is padded.
+    // Keep at least a whole header, padded with zeros, because the caller reads its flags without checking the length.
     answer.truncate(received_bytes.max(HEADER_BYTES));
     Ok(answer)
 }
@@ -185,7 +185,7 @@ fn over_tcp(server: SocketAddr, query: &[u8]) -> Result<Vec<u8>> {
     let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
 
-    // Over TCP, two bytes with the length precede each message.
+    // Over TCP, each message has a two-byte length prefix.
     let query_length = u16::try_from(query.len())?.to_be_bytes();
     stream.write_all(&[&query_length, query].concat())?;
 

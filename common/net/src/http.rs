@@ -1,4 +1,4 @@
-//! One HTTP/1.1 request on a connection of its own.
+//! A minimal HTTP/1.1 client that sends one request per connection.
 
 use bytes::Bytes;
 use http::Request;
@@ -23,7 +23,7 @@ pub fn request(host: &str, path: &str) -> Builder {
 ///
 /// # Errors
 ///
-/// Fails if the connection does, or if the response's body has more than `bytes_max`.
+/// Fails on a connection error, or if the response body exceeds `bytes_max`.
 pub async fn send(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     mut request: Builder,
@@ -43,11 +43,12 @@ pub async fn send(
     };
     tokio::pin!(response);
 
-    // The connection makes progress only while it is polled. Its end is not awaited, since etcd may keep it open.
+    // The connection makes progress only while it is polled. We return as soon as the response is complete, since etcd
+    // may keep the connection open.
     tokio::select! {
         biased;
         connection_result = connection => match (response.await, connection_result) {
-            // The connection's error has the cause, such as a TLS alert.
+            // If both failed, prefer the connection's error, which names the cause, such as a TLS alert.
             (Err(_), Err(cause)) => Err(cause.into()),
             (result, _) => result,
         },

@@ -1,4 +1,4 @@
-//! Looks up names and opens TCP connections, also where name servers are slow or some addresses are dead.
+//! Resolves host names and opens TCP connections, tolerating slow name servers and dead addresses.
 //!
 //! In reading order: `connect`, `lookup`, [`limits`]; then [`discovery`] (SRV and PTR records) and [`http`].
 

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-/// The default time that a caller waits for a lookup, which then goes on without it. A dead name server costs the
-/// system's resolver 5 s for each search domain.
+/// The default time to wait for a DNS lookup. On a timeout, the lookup continues in the background. The value is high
+/// because the system resolver waits 5 s per search domain for a dead name server.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Names that are looked up at once, each on a thread; the lookup of a further name fails.
+/// The maximum number of concurrent lookups, each of which uses a thread. Further lookups fail.
 pub const LOOKUPS_MAX: usize = 256;
 
-/// An answer is used again for this many times the duration of its lookup. The system's resolver does not tell the
-/// TTL; this way the connections of one task share a slow lookup, and a fast name server is asked each time.
+/// An answer is cached for the duration of its lookup multiplied by this factor, since the system resolver does not
+/// report the TTL. Consecutive connections thus share a slow lookup, while a fast name server is asked every time.
 pub const ANSWER_REUSE_FACTOR: u32 = 2;
 
-/// The longest time for which an answer is used again.
+/// The longest time for which an answer is cached.
 pub const ANSWER_REUSE_MAX: Duration = Duration::from_secs(30);
 
-/// Addresses of one name that are tried; further ones are not.
+/// The maximum number of addresses to try for one name.
 pub const ADDRESSES_MAX: usize = 64;
 
-/// How long an address is tried alone; then the next one is tried beside it (RFC 8305, 5).
+/// How long to wait for a connection attempt before trying the next address in parallel (RFC 8305, section 5).
 pub const FALLBACK_DELAY: Duration = Duration::from_millis(250);

@@ -1,7 +1,7 @@
-//! Asks the system's resolver, once for all callers that want a name at the same time.
+//! Resolves host names with the system resolver. Concurrent callers for the same name share one lookup.
 //!
-//! A lookup cannot be canceled, so each one runs on a thread of its own. On the runtime's blocking pool, a dead name
-//! server would take the threads that read files, and delay the end of the program.
+//! A lookup cannot be canceled, so each runs on a dedicated thread. On the runtime's blocking pool, lookups against a
+//! dead name server would occupy the threads needed for file I/O, and would delay the program's exit.
 
 use crate::limits::{ANSWER_REUSE_FACTOR, ANSWER_REUSE_MAX, LOOKUPS_MAX};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ static LOOKUPS: Lookups = Lookups::new();
 ///
 /// # Errors
 ///
-/// Fails if the resolver does, or if [`LOOKUPS_MAX`] other names are being looked up.
+/// Fails if the resolver returns an error, or if [`LOOKUPS_MAX`] other names are being looked up.
 pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
@@ -52,7 +52,7 @@ impl Answer {
     fn new(addresses: io::Result<Vec<SocketAddr>>, start: Instant) -> Self {
         let reuse = match addresses {
             Ok(_) => (start.elapsed() * ANSWER_REUSE_FACTOR).min(ANSWER_REUSE_MAX),
-            // A name without an address may get one at any moment.
+            // Do not cache failures: the name may get an address at any moment.
             Err(_) => Duration::ZERO,
         };
         Self { addresses: addresses.map_err(|error| error.to_string()), fresh_until: Instant::now() + reuse }

@@ -1,4 +1,4 @@
-//! Parses a certificate into what the rules need to know of it.
+//! Parses an X.509 certificate into the fields that we need for verification.
 //!
 //! x509-parser does the reading. It is more lenient than Go's parser, so this module refuses what Go refuses.
 
@@ -11,7 +11,7 @@ use x509_parser::asn1_rs::{Any, Tag};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::x509::{X509Name, X509Version};
 
-// The OIDs of two attributes of a name, and of three hashes, in DER.
+// The DER-encoded OIDs of the name attributes and hash functions that we use.
 const COMMON_NAME: &[u8] = b"\x55\x04\x03";
 const ORGANIZATION: &[u8] = b"\x55\x04\x0a";
 const SHA_256: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x01";
@@ -23,13 +23,13 @@ const SHA_512: &[u8] = b"\x60\x86\x48\x01\x65\x03\x04\x02\x03";
 pub struct Certificate {
     /// The whole certificate.
     pub der: CertificateDer<'static>,
-    /// The subject, for people.
+    /// The subject, in human-readable form.
     pub subject: String,
-    /// The issuer, for people.
+    /// The issuer, in human-readable form.
     pub issuer: String,
-    /// The content of the serial number's DER.
+    /// The serial number, as the content bytes of its DER integer.
     pub serial: Vec<u8>,
-    /// The last common name of the subject, which etcd and Kubernetes take for the user; empty without one.
+    /// The subject's last common name, which etcd and Kubernetes use as the user name. Empty if there is none.
     pub common_name: String,
     /// The organizations of the subject.
     pub organizations: Vec<String>,
@@ -54,7 +54,7 @@ pub struct Certificate {
     pub(crate) extensions: Extensions,
 }
 
-/// The end of a connection that shows a certificate.
+/// The side of a TLS connection that presents a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
     /// The end that listens.
@@ -113,7 +113,7 @@ impl Certificate {
 
 impl fmt::Display for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The subject comes from the network, and must not begin a line of a log.
+        // The subject is untrusted. Escape it, so that a line break in it cannot forge a log line.
         write!(f, "the certificate {:?}", self.subject)
     }
 }
@@ -136,7 +136,7 @@ struct Attributes {
 }
 
 impl Attributes {
-    /// Fails if any attribute, also one of another type, is no valid string.
+    /// Reads the attributes of a name. Fails if any attribute is not a valid string, even an attribute that we ignore.
     fn read(name: &X509Name<'_>) -> Result<Self, &'static str> {
         let mut attributes = Self::default();
         for attribute in name.iter_attributes() {
@@ -165,7 +165,7 @@ fn decode_string(value: &Any<'_>) -> Option<String> {
     }
 }
 
-/// Decodes one character from each byte, if all bytes are allowed.
+/// Decodes Latin-1, which has one byte per character. Returns `None` if any byte is not allowed.
 fn latin1(bytes: &[u8], is_allowed: fn(&u8) -> bool) -> Option<String> {
     if !bytes.iter().all(is_allowed) {
         return None;
@@ -173,7 +173,7 @@ fn latin1(bytes: &[u8], is_allowed: fn(&u8) -> bool) -> Option<String> {
     Some(bytes.iter().copied().map(char::from).collect())
 }
 
-/// Decodes one character from each two bytes. A terminating NUL is dropped.
+/// Decodes UCS-2, which has two bytes per character. A terminating NUL is dropped.
 fn ucs2(bytes: &[u8]) -> Option<String> {
     let bytes = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes);
     let (units, []) = bytes.as_chunks::<2>() else { return None };

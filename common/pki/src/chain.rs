@@ -1,11 +1,11 @@
-//! Finds a chain from a certificate to a trusted one, and says why there is none.
+//! Verifies a certificate by building a chain to a trusted certificate, or explains why no valid chain exists.
 //!
-//! The rules are those of Go's `crypto/x509`. A trusted certificate may be a root, an intermediate or the leaf itself,
-//! and its dates and constraints count like those of any other.
+//! We follow the rules of Go's `crypto/x509`. A trusted certificate may be a root, an intermediate or the leaf itself.
+//! Its validity period and constraints are enforced like any other certificate's.
 //!
-//! A CA can have several certificates, of which only some lead to a valid chain. So this is a depth-first search. It
-//! checks each link as it adds it, and checks what CAs impose on those below them once a chain is complete. A chain is
-//! a list that starts with the leaf.
+//! A CA can have several certificates, of which only some lead to a valid chain, so we use a depth-first search. A
+//! chain is a list that starts with the leaf. Each signer is checked when it is appended. Constraints that a CA places
+//! on all certificates below it are checked once the chain is complete.
 
 use crate::limits::SIGNERS_MAX;
 use crate::{Certificate, Usage, file, policy};
@@ -36,7 +36,7 @@ impl Roots {
     }
 }
 
-/// Why a certificate is not accepted. Each variant has a whole sentence.
+/// Why a certificate is not accepted. Each variant contains a complete error message.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// No trusted certificate has the issuer's name.
@@ -50,7 +50,7 @@ pub enum Refusal {
     Invalid(String),
 }
 
-/// rustls shows an error of a verifier in this form.
+/// rustls prints a verifier's error with `Debug`, so make it as readable as `Display`.
 impl fmt::Debug for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -58,7 +58,7 @@ impl fmt::Debug for Refusal {
 }
 
 impl Refusal {
-    /// Of the refusals for two candidates, the one that helps most: that of the candidate which got further.
+    /// Picks the more helpful of two refusals, which is the refusal for the signer that passed more checks.
     fn or_better(self, later: Self) -> Self {
         match (&self, &later) {
             (Self::Invalid(_), _) | (Self::BadSignature(_), Self::UnknownIssuer(_)) => self,
@@ -103,7 +103,8 @@ impl<'a> Search<'a> {
         Err(refusal)
     }
 
-    /// The certificates with the name of the chain's last issuer, the trusted ones first. A chain has no holder twice.
+    /// The candidates for the next link: all certificates whose subject is the issuer of the chain's last certificate,
+    /// trusted certificates first. A CA that is already in the chain is skipped, to avoid cycles.
     fn possible_signers(&self, chain: &[&'a Certificate]) -> Vec<Signer<'a>> {
         let issuer = &chain[chain.len() - 1].issuer_der;
         let trusted = self.roots.iter().map(|certificate| Signer { certificate, is_trusted: true });
@@ -141,7 +142,7 @@ fn check_signature(child: &Certificate, signer: &Certificate) -> Result<(), Refu
     Ok(())
 }
 
-/// Checks that a signer may stand above so many `intermediates`.
+/// Checks that a signer may act as a CA, given the number of intermediate CAs between it and the leaf.
 fn check_may_sign(signer: Signer<'_>, intermediates: usize, now: i64) -> Result<(), Refusal> {
     let Signer { certificate, is_trusted } = signer;
     certificate.check_signer(now)?;
@@ -159,7 +160,7 @@ fn check_may_sign(signer: Signer<'_>, intermediates: usize, now: i64) -> Result<
     Ok(())
 }
 
-/// Checks what the CAs of a complete chain impose on all certificates below them.
+/// Checks the rules that span a whole chain: extended key usages, name constraints and policies.
 fn check_complete_chain(chain: &[&Certificate], usage: Usage) -> Result<(), Refusal> {
     for (position, certificate) in chain.iter().enumerate() {
         if certificate.extensions.excluded_usages.contains(&usage) {
@@ -179,7 +180,8 @@ fn check_complete_chain(chain: &[&Certificate], usage: Usage) -> Result<(), Refu
 }
 
 impl Certificate {
-    /// Checks that it may sign certificates at the Unix time `now`, if it is trusted.
+    /// Checks that this certificate may sign other certificates at the Unix time `now`. Does not check that it is
+    /// trusted.
     pub fn check_signer(&self, now: i64) -> Result<(), Refusal> {
         if self.is_version_3 && !self.extensions.is_ca {
             return invalid(format!("{self} is no CA: it lacks CA:TRUE"));
@@ -190,7 +192,7 @@ impl Certificate {
         self.check_alone(now)
     }
 
-    /// Checks the rules that hold for every certificate of a chain, whatever the others say.
+    /// Checks the rules that do not depend on the rest of the chain.
     fn check_alone(&self, now: i64) -> Result<(), Refusal> {
         if let Some(oid) = &self.extensions.unknown_critical {
             return invalid(format!("{self} has the critical extension {oid}, which is not understood"));
@@ -208,7 +210,7 @@ impl Certificate {
         self.key.check_supported().map_err(|reason| Refusal::Invalid(format!("{self}: {reason}")))
     }
 
-    /// Whether both are for the same holder, as the certificates of a cross-signed CA are.
+    /// Whether two certificates identify the same entity, as the certificates of a cross-signed CA do.
     fn has_same_holder(&self, other: &Self) -> bool {
         self.subject_der == other.subject_der
             && self.key_der == other.key_der

@@ -1,6 +1,6 @@
-//! Splits DER into its elements, for private keys and for the extensions whose details decide a verdict.
+//! A minimal DER reader, for keys and for the certificate extensions that we parse ourselves.
 //!
-//! An element is a tag, a length, and so many bytes of content. The content of a sequence is more elements.
+//! A DER element consists of a tag, the length of its content, and the content. A sequence contains further elements.
 
 pub(crate) const INTEGER: u8 = 0x02;
 pub(crate) const BIT_STRING: u8 = 0x03;
@@ -19,7 +19,7 @@ pub(crate) const fn implicit(number: u8) -> u8 {
     0x80 | number
 }
 
-/// Reads elements one after the other. A method that finds no such element as it wants returns `None`.
+/// Reads elements in order. Its methods return `None` if the next element is malformed or has an unexpected tag.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -77,7 +77,8 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Splits off a length. Below 128, it is one byte. Otherwise that byte says how many bytes the length has.
+/// Splits off a length. A length below 128 is a single byte. Otherwise the first byte is 0x80 plus the number of length
+/// bytes that follow.
 fn split_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (&first, rest) = bytes.split_first()?;
     match first {

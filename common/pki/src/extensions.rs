@@ -28,9 +28,9 @@ pub(crate) struct Extensions {
     pub(crate) is_ca: bool,
     /// How many intermediate CAs may follow this one.
     pub(crate) path_length: Option<u32>,
-    /// Whether it has key usages, and `keyCertSign` is not among them.
+    /// Whether the certificate lists key usages, but not `keyCertSign`.
     pub(crate) lacks_cert_sign: bool,
-    /// The usages that its extended key usages exclude.
+    /// The TLS roles that the certificate's extended key usage does not allow.
     pub(crate) excluded_usages: Vec<Usage>,
     /// Its alternative names.
     pub(crate) names: Vec<Name>,
@@ -40,7 +40,7 @@ pub(crate) struct Extensions {
     pub(crate) unknown_critical: Option<String>,
 }
 
-/// Whether the rules take all of an extension into account.
+/// Whether our verification handles the whole content of an extension.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Support {
     Understood,
@@ -88,7 +88,7 @@ impl Extensions {
 
             SUBJECT_ALTERNATIVE_NAME => {
                 self.names = names::read(value)?;
-                // It has only names of other kinds, such as directory names.
+                // The extension contains only name types that we do not support, such as directory names.
                 if self.names.is_empty() {
                     return Some(Support::NotUnderstood);
                 }
@@ -107,7 +107,7 @@ impl Extensions {
 
             // It only says where revocation lists are published.
             CRL_DISTRIBUTION_POINTS => {}
-            // RFC 5280 forbids these to be critical.
+            // RFC 5280 forbids marking these extensions as critical.
             SUBJECT_KEY_IDENTIFIER | AUTHORITY_KEY_IDENTIFIER | AUTHORITY_INFORMATION_ACCESS if extension.critical => {
                 return None;
             }

@@ -1,4 +1,4 @@
-//! Finds certificates and keys in the bytes of a file, which is PEM or DER. Each error names the file's mistake.
+//! Extracts certificates and keys from a PEM or DER file. The errors explain what is wrong with the file.
 
 use crate::der::{Reader, SEQUENCE};
 use crate::{Certificate, PrivateKey, PublicKey};
@@ -12,9 +12,9 @@ const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
 const DASHES: &str = "-----";
 
-/// The end of the labels of certificates.
+/// The suffix of all PEM labels for certificates.
 pub const CERTIFICATE: &str = "CERTIFICATE";
-/// The end of the labels of private keys.
+/// The suffix of all PEM labels for private keys, such as `RSA PRIVATE KEY`.
 pub const PRIVATE_KEY: &str = "PRIVATE KEY";
 const PUBLIC_KEY: &str = "PUBLIC KEY";
 const REVOCATION_LIST: &str = "CRL";
@@ -28,14 +28,14 @@ pub struct Block {
     is_encrypted: bool,
 }
 
-/// The complete blocks of a PEM file. As in Go, all else is skipped: other text, and blocks that are cut or damaged.
+/// Returns the complete blocks of a PEM file. Like Go, it skips other text, and truncated or damaged blocks.
 pub fn blocks(bytes: &[u8]) -> Vec<Block> {
     let text = String::from_utf8_lossy(bytes);
 
     let mut blocks = Vec::new();
     let mut open: Option<OpenBlock<'_>> = None;
     for line in text.split(['\n', '\r']) {
-        // Some editors begin a file with a byte order mark, and a bundle is several such files.
+        // Some editors start a file with a byte order mark. In a bundle of concatenated files, it can start any line.
         let line = line.trim_start_matches('\u{feff}').trim_ascii_end();
 
         if let Some(rest) = line.strip_prefix(BEGIN) {
@@ -64,7 +64,7 @@ impl<'a> OpenBlock<'a> {
     }
 
     fn add_line(&mut self, line: &str) {
-        // Headers such as `Proc-Type: 4,ENCRYPTED` stand before the content.
+        // Headers such as `Proc-Type: 4,ENCRYPTED` precede the content.
         let is_header = self.base64.is_empty() && line.contains(':');
         if is_header {
             self.is_encrypted |= line.contains("ENCRYPTED");
@@ -73,7 +73,8 @@ impl<'a> OpenBlock<'a> {
         }
     }
 
-    /// Takes what follows `END` on the last line. Returns `None` if that has another label, or the content is damaged.
+    /// Finishes the block, given the rest of its `END` line. Returns `None` if the labels differ or the base64 is
+    /// invalid.
     fn close(self, after_end: &str) -> Option<Block> {
         if after_end.strip_suffix(DASHES) != Some(self.label) {
             return None;
@@ -103,7 +104,7 @@ fn parse_certificate(block: &Block) -> Result<Certificate, String> {
     }
 }
 
-/// The first private key. Its content tells its format, since tools do not agree on the labels.
+/// Reads the first private key. The format is detected from the content, since tools use the labels inconsistently.
 pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, String> {
     let block = &find(bytes, &[PRIVATE_KEY], "private key")?[0];
     if block.label.starts_with("OPENSSH") {
@@ -115,7 +116,7 @@ pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, String> {
     PrivateKey::parse(&block.der)
 }
 
-/// The first public key, which may be that of a certificate.
+/// Reads the first public key, either from a key block or from a certificate.
 pub fn public_key(bytes: &[u8]) -> Result<PublicKey, String> {
     let der = &find(bytes, &[PUBLIC_KEY, CERTIFICATE], "public key")?[0].der;
     let key = PublicKey::from_spki(der)
@@ -132,9 +133,9 @@ pub fn revocation_lists(bytes: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     Ok(find(bytes, &[REVOCATION_LIST], "revocation list")?.into_iter().map(|block| block.der).collect())
 }
 
-/// The blocks whose labels have one of these ends, or the whole file if it is DER. There is at least one.
+/// Returns the PEM blocks whose label ends with one of `label_ends`. A DER file is returned as a single block.
 ///
-/// `wanted` names their kind in an error.
+/// Fails if there is no such block. `wanted` describes the expected content in the error message.
 fn find(bytes: &[u8], label_ends: &[&str], wanted: &str) -> Result<Vec<Block>, String> {
     let is_wanted = |block: &Block| label_ends.iter().any(|end| block.label.ends_with(end));
     let (found, others): (Vec<Block>, Vec<Block>) = blocks(bytes).into_iter().partition(is_wanted);
@@ -183,7 +184,7 @@ fn describe_kind(block: &Block) -> Option<&'static str> {
 fn foreign_format(bytes: &[u8], pem_blocks: &[Block]) -> Option<&'static str> {
     /// The content of PKCS #12 begins with its version, 3.
     const PKCS12_START: &[u8] = &[2, 1, 3];
-    /// The content of PKCS #7 begins with the OID of its type, which lies below 1.2.840.113549.1.7.
+    /// The content of PKCS #7 begins with the OID of its type, which has the prefix 1.2.840.113549.1.7.
     const PKCS7_START: &[u8] = &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 7];
     /// This is `-----BEGIN` in base64.
     const BASE64_PEM_START: &[u8] = b"LS0tLS1CRUdJT";

@@ -1,4 +1,4 @@
-//! Connects certificates and keys to rustls' handshakes.
+//! Adapts our certificate verification and private keys to the traits that rustls uses in a handshake.
 
 use crate::{Algorithm, Certificate, Hash, PrivateKey, PublicKey, Refusal, Roots, Usage};
 use std::fmt;
@@ -14,7 +14,7 @@ use tokio_rustls::rustls::{
     SignatureScheme,
 };
 
-/// The signatures of handshakes, in order of preference.
+/// The signature schemes that we support in handshakes, in order of preference.
 const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
     (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256)),
     (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384)),
@@ -30,8 +30,8 @@ const SCHEMES: [(SignatureScheme, Algorithm); 10] = [
 
 /// Decides whether the certificates of the other end are accepted.
 pub trait Check: fmt::Debug + Send + Sync {
-    /// Checks a leaf and the certificates that came with it. `host` is the name that a server was called by, and `None`
-    /// for a client; `now` is Unix time in seconds.
+    /// Checks a leaf and the certificates that came with it. When verifying a server, `host` is the name that we
+    /// connected to. When verifying a client, it is `None`. `now` is Unix time in seconds.
     fn check(
         &self,
         leaf: &Certificate,
@@ -49,7 +49,7 @@ impl Check for Roots {
         host: Option<&ServerName<'_>>,
         now: i64,
     ) -> Result<(), Error> {
-        // The commonest refusal has an alert of its own, which tells the other end what to do.
+        // Expiry is the most common failure. Report it separately, so that the peer gets the specific TLS alert for it.
         if now > leaf.not_after {
             return Err(CertificateError::ExpiredContext {
                 time: unix_time(now),
@@ -75,7 +75,7 @@ fn unix_time(seconds: i64) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_secs(seconds.try_into().unwrap_or(0)))
 }
 
-/// rustls chooses the alert for the other end by the variant.
+/// The error variant determines which TLS alert rustls sends to the peer.
 impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {
         Self::InvalidCertificate(match refusal {
@@ -86,7 +86,7 @@ impl From<Refusal> for Error {
     }
 }
 
-/// rustls' verifier of servers and of clients: the other end must pass a [`Check`], and prove that it has its key.
+/// A rustls verifier for servers and clients. The peer must pass a [`Check`], and prove that it owns the private key.
 #[derive(Debug)]
 pub struct Verifier {
     check: Arc<dyn Check>,
@@ -101,7 +101,7 @@ impl Verifier {
         Self { check, hints: Vec::new(), requires_certificate: true }
     }
 
-    /// Names these CAs to clients, so that one with several certificates can choose.
+    /// Advertises these CAs to clients, so that a client with several certificates can choose the right one.
     pub fn naming(mut self, roots: &Roots) -> Self {
         self.hints = roots.0.iter().map(hint_for).collect();
         self
@@ -127,9 +127,10 @@ impl Verifier {
     }
 }
 
-/// The name that makes a client choose a certificate which this trusted one accepts.
+/// The CA name to advertise to clients for a trusted certificate.
 fn hint_for(trusted: &Certificate) -> DistinguishedName {
-    // A client chooses by the issuer. If a leaf itself is trusted, the client has to show that very leaf.
+    // A client picks a certificate whose issuer was advertised. If we trust a leaf directly, we must therefore
+    // advertise the leaf's issuer instead of its subject.
     let is_pinned_leaf = trusted.is_version_3 && !trusted.extensions.is_ca;
     let name = if is_pinned_leaf { &trusted.issuer_der } else { &trusted.subject_der };
     name.clone().into()
@@ -239,7 +240,7 @@ fn verify_signature(
     Ok(HandshakeSignatureValid::assertion())
 }
 
-/// The chain and the key that rustls presents. Returns `None` if the key is not that of the first certificate.
+/// Combines a chain and its private key for rustls. Returns `None` if the key does not match the first certificate.
 pub fn certified_key(chain: &[Certificate], key: PrivateKey) -> Option<CertifiedKey> {
     if chain.first()?.key != *key.public() {
         return None;

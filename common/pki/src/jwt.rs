@@ -105,7 +105,7 @@ impl Keys {
     ///
     /// # Errors
     ///
-    /// The error names the keys as etcd's `--auth-token` does.
+    /// Error messages call the keys `pub-key` and `priv-key`, after the options of etcd's `--auth-token`.
     pub fn new(method: &str, private: Option<&[u8]>, public: Option<&[u8]>) -> Result<Self, String> {
         let key = match Method::find(method) {
             Some(Method::Hmac(algorithm)) => Key::read_secret(algorithm, private)?,
@@ -128,7 +128,7 @@ impl Keys {
         let (message, signature) = token.rsplit_once('.')?;
         let (header, claims) = message.split_once('.')?;
 
-        // The signature is checked first, so that no JSON of an unknown sender is parsed.
+        // Check the signature first, so that we never parse JSON from an unauthenticated sender.
         let signature = BASE64.decode(signature).ok()?;
         if !self.key.verifies(message.as_bytes(), &signature) {
             return None;

@@ -1,7 +1,8 @@
-//! Certificates and keys for all programs of Mechi, judged as Go judges them, and so as etcd and Kubernetes do.
+//! Certificates and keys for all of Mechi's programs. We verify them by Go's rules, to match etcd and Kubernetes.
 //!
-//! rustls' own verifier follows the rules of the web. It refuses much of what OpenSSL makes by default, and it trusts a
-//! root whatever its dates and constraints say. The deliberate differences from Go are in `docs/operate/tls.md`.
+//! We cannot use rustls' own verifier, which follows the rules of the Web PKI. It rejects many certificates that
+//! OpenSSL creates by default, and ignores the validity period and constraints of roots. Our deliberate differences
+//! from Go are listed in `docs/operate/tls.md`.
 //!
 //! | question | where |
 //! | --- | --- |

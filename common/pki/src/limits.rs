@@ -1,11 +1,12 @@
-//! Every bound on certificates and keys. rustls bounds a chain from the network, and the callers bound their files.
+//! Bounds on certificates and keys. rustls limits the size of a received chain, and callers limit the size of files.
 
 use std::ops::RangeInclusive;
 
-/// Candidates for a signer that are tried for one chain, as in Go; then the search ends.
+/// The maximum number of candidate signers to try while building one chain, as in Go.
 pub const SIGNERS_MAX: usize = 100;
 
-/// Comparisons of names with the name constraints of one CA; with more, the chain is refused.
+/// The maximum number of comparisons between a certificate's names and a CA's name constraints. A chain that needs more
+/// is refused.
 pub const NAME_COMPARISONS_MAX: usize = 250_000;
 
 /// Bits of an RSA key. A shorter one is weak, and a longer one makes each handshake expensive.

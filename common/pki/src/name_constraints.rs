@@ -1,7 +1,7 @@
 //! Name constraints (RFC 5280, section 4.2.1.10): which alternative names the certificates below a CA may have.
 //!
-//! A CA lists permitted and excluded *subtrees*, each for one kind of name. A name must lie in no excluded subtree. If
-//! there are permitted subtrees of its kind, it must also lie in one of those.
+//! A CA lists permitted and excluded *subtrees*, such as a domain or a network, each for one kind of name. A name must
+//! not be in any excluded subtree. If the CA lists permitted subtrees for its kind, it must be in at least one of them.
 
 use crate::der::{Reader, SEQUENCE, explicit};
 use crate::limits::NAME_COMPARISONS_MAX;
@@ -31,7 +31,7 @@ enum Subtree {
 }
 
 impl Constraints {
-    /// Reads the extension. Returns `None` if it is invalid, which it also is if it has no subtree.
+    /// Reads the extension. Returns `None` if it is malformed or lists no subtrees.
     pub(crate) fn read(mut extension: Reader<'_>) -> Option<Self> {
         let mut fields = extension.enter(SEQUENCE)?;
         let permitted = fields.enter(explicit(0)).unwrap_or_default();
@@ -87,7 +87,7 @@ impl Subtree {
         )
     }
 
-    /// Whether all that the name stands for lies in the subtree.
+    /// Whether the name is in the subtree. For a wildcard, every name that it matches must be in the subtree.
     fn contains(&self, name: &Name) -> bool {
         match (self, name) {
             (Self::Dns(domain), Name::Dns(name)) => is_within(name, domain),
@@ -103,7 +103,7 @@ impl Subtree {
         }
     }
 
-    /// Whether anything that the name stands for lies in the subtree: `*.example.com` overlaps `secret.example.com`.
+    /// Like `contains`, but for a wildcard a single match is enough: `*.example.com` overlaps `secret.example.com`.
     fn overlaps(&self, name: &Name) -> bool {
         if let (Self::Dns(domain), Name::Dns(wildcard)) = (self, name)
             && wildcard.starts_with('*')
@@ -131,7 +131,7 @@ fn is_comparable(name: &Name) -> bool {
     }
 }
 
-/// Whether a name is the domain, or lies below it. A domain with a leading dot has only the names below it.
+/// Whether `name` is `domain` or one of its subdomains. A `domain` with a leading dot matches only subdomains.
 fn is_within(name: &str, domain: &str) -> bool {
     let Some(head_length) = name.len().checked_sub(domain.len()) else { return false };
     let (head, tail) = name.split_at(head_length);
@@ -147,7 +147,7 @@ fn have_same_parent(left: &str, right: &str) -> bool {
     }
 }
 
-/// Whether a mailbox is the one that the constraint names, or lies in the domain that it names.
+/// Whether a mailbox matches a constraint, which is either a single mailbox or a domain.
 fn is_mailbox_within(mailbox: &str, constraint: &str) -> bool {
     let Some((user, domain)) = mailbox.rsplit_once('@') else { return false };
     match constraint.rsplit_once('@') {
@@ -160,7 +160,7 @@ fn is_in_network(address: &[u8], network: &[u8], mask: &[u8]) -> bool {
     address.len() == mask.len() && (0..mask.len()).all(|at| address[at] & mask[at] == network[at] & mask[at])
 }
 
-/// Reads a list of subtrees. It skips those of other kinds, and notes that in `has_unknown_kind`.
+/// Reads a list of subtrees. A subtree for an unsupported kind of name is skipped, and sets `has_unknown_kind`.
 fn read_subtrees(mut list: Reader<'_>, has_unknown_kind: &mut bool) -> Option<Vec<Subtree>> {
     let mut subtrees = Vec::new();
     while !list.is_empty() {
@@ -191,7 +191,7 @@ fn read_network(bytes: &[u8]) -> Option<Subtree> {
     }
     let (address, mask) = bytes.split_at(bytes.len() / 2);
 
-    // A mask has all its ones before its zeros.
+    // A valid mask consists of one bits followed by zero bits.
     let mut padded = [0; 16];
     padded[..mask.len()].copy_from_slice(mask);
     let bits = u128::from_be_bytes(padded);

@@ -5,7 +5,7 @@ use crate::der::{Reader, SEQUENCE, implicit};
 use std::fmt;
 use std::net::IpAddr;
 
-// The tags of the four kinds of names that count (`GeneralName` in RFC 5280).
+// The DER tags of the four kinds of names that we support (`GeneralName` in RFC 5280).
 pub(crate) const EMAIL: u8 = implicit(1);
 pub(crate) const DNS: u8 = implicit(2);
 pub(crate) const URI: u8 = implicit(6);
@@ -30,7 +30,7 @@ impl fmt::Display for Name {
 }
 
 impl Certificate {
-    /// Whether it is for this host name or address. The common name does not count.
+    /// Whether the certificate is valid for this host name or address. The common name is ignored.
     pub fn is_for(&self, host: &str) -> bool {
         let without_brackets = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
         match without_brackets.parse::<IpAddr>() {
@@ -70,7 +70,7 @@ fn matches(pattern: &str, host: &str) -> bool {
     let host_without_root = host.strip_suffix('.').unwrap_or(host);
     let wildcard_parent = pattern.strip_prefix("*.");
 
-    // A name that is no valid host name matches only itself.
+    // If either side is not a valid host name, compare them literally, without wildcards.
     if !is_host_name(host_without_root) || !is_host_name(wildcard_parent.unwrap_or(pattern)) {
         return !host_without_root.is_empty() && pattern.eq_ignore_ascii_case(host);
     }
@@ -91,7 +91,7 @@ pub(crate) fn parent_domain(name: &str) -> Option<&str> {
     name.split_once('.').map(|(_, parent)| parent)
 }
 
-/// Reads the extension with the alternative names, and skips those of other kinds. Returns `None` if it is invalid.
+/// Reads the subject alternative names, skipping unsupported kinds. Returns `None` if the extension is invalid.
 pub(crate) fn read(mut extension: Reader<'_>) -> Option<Vec<Name>> {
     let mut list = extension.enter(SEQUENCE)?;
 
@@ -121,7 +121,7 @@ pub(crate) fn ascii(bytes: &[u8]) -> Option<String> {
     String::from_utf8(bytes.to_vec()).ok().filter(|text| text.is_ascii())
 }
 
-/// Whether a name is empty, or has only labels of visible characters. This allows more than a host name does.
+/// Whether a name is empty or consists of labels of visible ASCII characters. More lenient than `is_host_name`.
 pub(crate) fn is_domain(name: &str) -> bool {
     let is_label = |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic());
     name.is_empty() || name.split('.').all(is_label)

@@ -1,10 +1,10 @@
 //! Certificate policies (RFC 5280, section 6.1).
 //!
-//! Mechi asks for no particular policy. So policies refuse a chain only if one of its CAs requires a policy, and none
-//! is valid all the way down to the leaf.
+//! Mechi does not require any particular policy. A chain therefore fails this check only if one of its certificates
+//! requires an explicit policy, and no policy is valid all the way down to the leaf.
 //!
-//! The check walks from the root to the leaf, and carries the set of policies that the next certificate may claim. The
-//! RFC builds a tree instead, which is needed only to tell which of the root's policies the leaf's ones stand for.
+//! The check walks from the root to the leaf, and tracks the set of policies that the next certificate may claim. The
+//! RFC builds a tree instead, in order to trace each policy of the leaf back to the root. We do not need that.
 
 use crate::Certificate;
 use crate::der::{INTEGER, OID, Reader, SEQUENCE, implicit, saturating_number};
@@ -20,22 +20,22 @@ pub(crate) struct Policies {
     claimed: BTreeSet<Vec<u8>>,
     mappings: Vec<Mapping>,
 
-    // Each of these restrictions begins after so many more certificates.
+    // For each restriction, the number of further certificates after which it takes effect.
     require_explicit: Option<usize>,
     inhibit_mapping: Option<usize>,
     inhibit_any: Option<usize>,
 }
 
-/// A policy of the issuer that has another OID in the certificates below.
+/// Maps a policy of the issuer to the OID that the certificates below use for it.
 #[derive(Clone, Debug)]
 struct Mapping {
     issuer_policy: Vec<u8>,
     subject_policy: Vec<u8>,
 }
 
-/// Whether a chain, from the leaf to the root, has a valid policy if it needs one.
+/// Whether a chain, ordered from the leaf to the root, meets its policy requirements.
 pub(crate) fn are_met(chain: &[&Certificate]) -> bool {
-    // What the trusted certificate says about policies does not count.
+    // The policy extensions of the trusted certificate are ignored.
     let [leaf, intermediates @ .., _trusted] = chain else { return true };
 
     let mut walk = Walk::new(chain.len());
@@ -45,10 +45,11 @@ pub(crate) fn are_met(chain: &[&Certificate]) -> bool {
         }
     }
 
-    // The leaf itself takes the last step of the countdown.
+    // The leaf also decrements the countdown, so a value of 1 here means that it reaches zero.
     let policies = &leaf.extensions.policies;
     let needs_policy = walk.until_explicit_required <= 1 || policies.require_explicit == Some(0);
-    !needs_policy || !walk.valid_policies(policies, false).is_empty()
+    let is_self_issued_ca = false;
+    !needs_policy || !walk.valid_policies(policies, is_self_issued_ca).is_empty()
 }
 
 /// The state between two certificates, on the way down from the root.
@@ -73,10 +74,11 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Passes an intermediate CA. Returns false if its mappings are invalid.
+    /// Advances the walk over an intermediate CA. Returns false if its mappings are invalid.
     fn pass(&mut self, intermediate: &'a Certificate) -> bool {
         let policies = &intermediate.extensions.policies;
-        // A CA issues a certificate to itself when it changes its key. Such a certificate is not counted.
+        // A CA issues a certificate to itself when it changes its key. Such a certificate does not advance the
+        // countdowns.
         let is_self_issued = intermediate.subject_der == intermediate.issuer_der;
 
         let valid = self.valid_policies(policies, is_self_issued);
@@ -93,7 +95,7 @@ impl<'a> Walk<'a> {
         true
     }
 
-    /// The policies that the next certificate claims, and that it may claim.
+    /// Returns the subset of a certificate's claimed policies that the chain above it allows.
     fn valid_policies(&self, policies: &'a Policies, is_self_issued: bool) -> BTreeSet<&'a [u8]> {
         let expects_any = self.expected.contains(ANY);
         let named = policies.claimed.iter().map(Vec::as_slice).filter(|policy| *policy != ANY);

@@ -1,7 +1,7 @@
 //! Reads private keys in PKCS #1, PKCS #8 and SEC 1, and signs with them.
 //!
-//! ring signs with the keys that it supports. RustCrypto's crates take the others that Go accepts: P-521, and unusual
-//! RSA keys.
+//! We sign with the crate `ring` where possible. Go also accepts P-521 and some unusual RSA keys that `ring` does not
+//! support, so we use RustCrypto's crates for them.
 
 use crate::der::{self, INTEGER, OCTET_STRING, OID, Reader, SEQUENCE, explicit};
 use crate::public_key::{ECDSA, ED25519, RSA, UNSUPPORTED};
@@ -26,7 +26,8 @@ enum Signer {
     Rsa(RsaKeyPair),
     /// A key whose size, exponent or number of primes ring refuses.
     UnusualRsa(rsa::PrivateKey),
-    /// ring ties the form of the signature to the key, so there is one key for each form.
+    /// A `ring` key pair produces only one signature encoding, so we keep one for DER and one for the fixed-length
+    /// form.
     Ecdsa {
         der: EcdsaKeyPair,
         fixed: EcdsaKeyPair,
@@ -126,7 +127,7 @@ impl PrivateKey {
         Ok(Self::new(public, Signer::UnusualRsa(numbers.into_key()?)))
     }
 
-    /// Reads an `ECPrivateKey` (RFC 5915). PKCS #8 names the curve outside of it, in `outer_curve`.
+    /// Reads an `ECPrivateKey` (RFC 5915). If the key is wrapped in PKCS #8, `outer_curve` is the wrapper's curve OID.
     fn from_sec1(der: &[u8], outer_curve: Option<&[u8]>) -> Result<Self, String> {
         let mut fields = Reader::new(der).enter(SEQUENCE).ok_or(DAMAGED)?;
         let _version = fields.take(INTEGER).ok_or(DAMAGED)?;
@@ -134,7 +135,7 @@ impl PrivateKey {
         let inner_curve = fields.enter(explicit(0)).and_then(|mut parameters| parameters.take(OID));
         let curve = outer_curve.or(inner_curve).and_then(Curve::from_oid).ok_or(UNSUPPORTED)?;
 
-        // Tools differ in whether they keep leading zeros.
+        // Some tools strip or add leading zeros, so normalize the secret to the curve's length.
         let significant = der::without_zeros(secret);
         let padding_bytes = curve.bytes().checked_sub(significant.len()).ok_or(DAMAGED)?;
         let mut secret = vec![0; padding_bytes];
@@ -145,24 +146,26 @@ impl PrivateKey {
 
     /// Computes the public point from the secret, since a file may omit the point or compress it.
     fn from_ecdsa_secret(curve: Curve, secret: &[u8]) -> Option<Self> {
+        const COMPRESS: bool = false;
+
         let (point, signer) = match curve {
             Curve::P256 => {
                 let key = p256::ecdsa::SigningKey::from_slice(secret).ok()?;
-                let point = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+                let point = key.verifying_key().to_sec1_point(COMPRESS).as_bytes().to_vec();
                 let der = ring_key(&sig::ECDSA_P256_SHA256_ASN1_SIGNING, secret, &point)?;
                 let fixed = ring_key(&sig::ECDSA_P256_SHA256_FIXED_SIGNING, secret, &point)?;
                 (point, Signer::Ecdsa { der, fixed })
             }
             Curve::P384 => {
                 let key = p384::ecdsa::SigningKey::from_slice(secret).ok()?;
-                let point = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+                let point = key.verifying_key().to_sec1_point(COMPRESS).as_bytes().to_vec();
                 let der = ring_key(&sig::ECDSA_P384_SHA384_ASN1_SIGNING, secret, &point)?;
                 let fixed = ring_key(&sig::ECDSA_P384_SHA384_FIXED_SIGNING, secret, &point)?;
                 (point, Signer::Ecdsa { der, fixed })
             }
             Curve::P521 => {
                 let key = p521::ecdsa::SigningKey::from_slice(secret).ok()?;
-                let point = key.verifying_key().to_sec1_point(false).as_bytes().to_vec();
+                let point = key.verifying_key().to_sec1_point(COMPRESS).as_bytes().to_vec();
                 (point, Signer::P521(key))
             }
         };
@@ -221,14 +224,15 @@ impl<'a> RsaNumbers<'a> {
             primes: vec![fields.unsigned()?, fields.unsigned()?],
         };
 
-        // Three numbers for the Chinese remainder theorem follow. They can be computed from the others.
+        // Skip the three precomputed values for the Chinese remainder theorem. They can be derived from the numbers
+        // above.
         for _ in 0..3 {
             fields.take(INTEGER);
         }
         Some(numbers)
     }
 
-    /// Reads the optional last field, which has the primes after the second.
+    /// Reads the optional last field, which lists the additional primes of a multi-prime key.
     fn read_other_primes(&mut self, mut fields: Reader<'a>) -> Option<()> {
         let mut others = fields.enter(SEQUENCE).unwrap_or_default();
         while let Some(mut other) = others.enter(SEQUENCE) {
@@ -252,15 +256,16 @@ impl<'a> RsaNumbers<'a> {
         .map_err(|reason| format!("{DAMAGED}: {reason}"))
     }
 
-    /// The modulus is the product of the primes. So its size bounds their number, and the work that a damaged key
-    /// causes.
+    /// Whether the sizes of all numbers are consistent with the modulus, which is the product of the primes. Checking
+    /// this first limits the computation that a damaged key can cause.
     fn have_plausible_sizes(&self) -> bool {
         let modulus_bytes = self.modulus.len();
         let fits = |number: &[u8]| (1..=modulus_bytes).contains(&number.len());
         let all_fit =
             fits(self.public_exponent) && fits(self.private_exponent) && self.primes.iter().all(|prime| fits(prime));
 
-        // Each prime adds all its bytes but the first to the product. A prime of one byte counts as one.
+        // A prime of n bytes lengthens the product by at least n - 1 bytes. We count at least one byte per prime, so
+        // that the number of primes is bounded too.
         let product_bytes: usize = self.primes.iter().map(|prime| prime.len().max(2) - 1).sum();
         all_fit && product_bytes < modulus_bytes
     }

@@ -1,7 +1,7 @@
 //! Reads public keys, and verifies signatures with them.
 //!
-//! ring verifies the combinations that it supports. RustCrypto's crates take the others that Go accepts: P-521, and
-//! SHA-512 with the smaller curves.
+//! We verify with the crate `ring` where possible. Go also accepts P-521, and SHA-512 with the smaller curves, which
+//! `ring` does not support. We use RustCrypto's crates for these cases.
 
 use crate::der::{NULL, OID, Reader, SEQUENCE};
 use crate::limits::RSA_BITS;
@@ -14,7 +14,7 @@ pub(crate) const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
 pub(crate) const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
 pub(crate) const ED25519: &[u8] = b"\x2b\x65\x70";
 
-/// Why a key of another kind is refused.
+/// The error message for an unsupported type of key.
 pub(crate) const UNSUPPORTED: &str = "the key is none of RSA, ECDSA with P-256, P-384 or P-521, and Ed25519";
 
 /// A public key.
@@ -31,7 +31,7 @@ pub enum PublicKey {
     Ecdsa(Curve, Vec<u8>),
     /// Ed25519.
     Ed25519(Vec<u8>),
-    /// Another kind, which verifies nothing.
+    /// An unsupported type of key. Every verification with it fails.
     Unsupported,
 }
 
@@ -91,7 +91,7 @@ impl Curve {
         }
     }
 
-    /// The hash that TLS 1.3 and tokens use with it.
+    /// The hash that TLS 1.3 and JSON Web Tokens use with this curve.
     pub(crate) fn hash(self) -> Hash {
         match self {
             Self::P256 => Hash::Sha256,
@@ -100,7 +100,7 @@ impl Curve {
         }
     }
 
-    /// Whether a point is the byte 4 and both coordinates.
+    /// Whether a point is in uncompressed form: the byte 4, followed by both coordinates.
     fn is_uncompressed(self, point: &[u8]) -> bool {
         point.len() == 1 + 2 * self.bytes() && point[0] == 4
     }
@@ -118,7 +118,7 @@ impl Hash {
 }
 
 impl PublicKey {
-    /// Whether `signature` is this key's, over `message`.
+    /// Whether `signature` is a valid signature of `message` by this key.
     pub fn verifies(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
         match (self, algorithm) {
             (Self::Rsa { modulus, exponent }, _) => {
@@ -185,7 +185,7 @@ fn check_rsa_size(modulus: &[u8]) -> Result<(), String> {
     let leading_zeros = modulus.first().map_or(0, |first| first.leading_zeros() as usize);
     let bits = modulus.len() * 8 - leading_zeros;
 
-    // Some old tools make keys that are a bit short of their nominal size.
+    // Some old tools generate keys a few bits shorter than their nominal size, so round up to whole bytes.
     if !RSA_BITS.contains(&bits.next_multiple_of(8)) {
         return Err(format!("the RSA key has {bits} bits, and needs {} to {}", RSA_BITS.start(), RSA_BITS.end()));
     }

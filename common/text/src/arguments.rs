@@ -1,6 +1,7 @@
 //! Parses a command line with clap, after tidying the values of its list flags.
 //!
-//! Templates often write a list with spaces, quotes or a trailing comma. clap would take those for parts of the items.
+//! Deployment templates often generate lists with spaces, quotes or a trailing comma. clap would keep the spaces and
+//! quotes, and would read an empty last item.
 
 use clap::{Command, Parser};
 use std::ffi::OsString;
@@ -20,7 +21,7 @@ pub fn parse<T: Parser>() -> T {
 fn tidy(command: &Command, mut arguments: Vec<OsString>) -> Vec<OsString> {
     let mut follows_list_flag = false;
     for argument in arguments.iter_mut().take_while(|argument| *argument != "--") {
-        // An argument that is not UTF-8 counts as empty here, and so stays as it is.
+        // An argument that is not UTF-8 is treated as empty, which matches neither case below and leaves it unchanged.
         let text = argument.to_str().unwrap_or_default().to_owned();
 
         if follows_list_flag && !text.is_empty() {

@@ -44,7 +44,7 @@ fn parse_terms(text: &str) -> Result<i64, Error<'_>> {
     let (sign, mut rest) = split_sign(text);
     match rest {
         "" => return Err(Error::Invalid),
-        // Only zero needs no unit.
+        // Zero is the only duration that may omit its unit.
         "0" => return Ok(0),
         _ => {}
     }
@@ -62,7 +62,7 @@ fn parse_terms(text: &str) -> Result<i64, Error<'_>> {
     i64::try_from(signed).map_err(|_| Error::Invalid)
 }
 
-/// Splits a text before its first character that `is_end`.
+/// Splits a text before the first character for which `is_end` returns true.
 fn split_where(text: &str, is_end: impl Fn(char) -> bool) -> (&str, &str) {
     text.split_at(text.find(is_end).unwrap_or(text.len()))
 }

@@ -1,9 +1,9 @@
-//! Decodes a text file in the encodings that editors save it in, and refuses the others with advice.
+//! Decodes a text file from UTF-8 or UTF-16. For any other encoding, the error tells the user to save it as UTF-8.
 
-/// What is wrong with a file, and the line, counted from 1.
+/// An error in a text file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flaw {
-    /// The line.
+    /// The line number, starting at 1.
     pub line: usize,
     /// What is wrong there.
     pub reason: String,
@@ -16,7 +16,7 @@ impl Flaw {
     }
 }
 
-/// Reads a file's bytes: UTF-8, or UTF-16 if a byte order mark says so, as etcd reads its config file.
+/// Decodes a file as UTF-8, or as UTF-16 if it starts with that byte order mark. etcd reads its config file this way.
 ///
 /// # Errors
 ///
@@ -29,7 +29,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, Flaw> {
         _ => utf8(bytes)?,
     };
 
-    // UTF-16 without a byte order mark, and UTF-32, are full of NUL bytes.
+    // A NUL character suggests UTF-32, or UTF-16 without a byte order mark. Both can decode without an error above.
     if let Some((before, _)) = text.split_once('\0') {
         return Err(flaw_after(before.as_bytes(), "a NUL character"));
     }
@@ -47,7 +47,8 @@ fn utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<String, Flaw> {
     let (pairs, odd_byte) = bytes.as_chunks::<2>();
     let units: Vec<u16> = pairs.iter().copied().map(read_unit).collect();
 
-    // Half of a surrogate pair decodes to the replacement character. An odd byte at the end counts as one, too.
+    // An unpaired surrogate decodes to the replacement character. We also append this character for a leftover byte, so
+    // that one search finds both errors.
     let mut text = String::from_utf16_lossy(&units);
     if !odd_byte.is_empty() {
         text.push(char::REPLACEMENT_CHARACTER);
@@ -59,7 +60,7 @@ fn utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<String, Flaw> {
     Ok(text)
 }
 
-/// The flaw of a character that follows the text `before`.
+/// Builds the error for a bad character. `before` is all text that precedes it, and determines the line number.
 fn flaw_after(before: &[u8], what: &str) -> Flaw {
     let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
     Flaw::new(line, format!("{what}: save the file as UTF-8"))

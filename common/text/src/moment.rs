@@ -1,4 +1,4 @@
-//! A moment in the history of a store: a revision, a time, or a duration ago.
+//! Parses a point in a store's history, given as a revision, a timestamp or a relative time such as `90m ago`.
 
 use super::duration;
 
@@ -48,7 +48,7 @@ pub fn time(ms: i64) -> String {
     }
 }
 
-/// Parses one of Go's durations into nanoseconds. Unlike in Go, whole days may stand in front.
+/// Parses a Go duration into nanoseconds. Unlike in Go, it may start with a number of days, as in `2d12h`.
 fn parse_duration_with_days(text: &str) -> Option<i64> {
     const DAY_NANOS: i64 = 86_400_000_000_000;
 

@@ -77,7 +77,7 @@ fn split_base_prefix(text: &str) -> (u32, &str) {
     }
 }
 
-/// Returns `None` unless each underscore stands between two digits, or between the prefix and the first digit.
+/// Removes the underscores. Returns `None` unless each is between two digits, or directly after the base prefix.
 fn remove_underscores(digits: &str, has_prefix: bool) -> Option<String> {
     let is_misplaced = digits.ends_with('_') || digits.contains("__") || (digits.starts_with('_') && !has_prefix);
     if is_misplaced { None } else { Some(digits.replace('_', "")) }

@@ -42,12 +42,12 @@ fn write_escaped(out: &mut String, letter: char) -> fmt::Result {
 
 /// Whether Go prints the character unescaped: letters, marks, numbers, punctuation, symbols and the ASCII space.
 fn is_printable(letter: char) -> bool {
-    // Rust has the same table, but shows it only through `escape_debug`. That also escapes quotes, and marks at the
-    // start of a string, so the character is put behind another one.
+    // Rust classifies characters as Go does, but only exposes this through `escape_debug`. That method also escapes
+    // single quotes, which we handle separately, and a combining mark at the start of a string, so we prepend an `a`.
     letter == '\'' || format!("a{letter}").escape_debug().nth(1) == Some(letter)
 }
 
-/// Quotes bytes as `%#q` does: between back quotes if those can hold them, and otherwise as [`quote`] does.
+/// Quotes bytes like Go's `%#q`: in backquotes if nothing needs escaping, and otherwise like [`quote`].
 pub fn backquoted(bytes: &[u8]) -> String {
     let needs_escape = |letter: char| letter == '`' || letter == '\u{feff}' || (letter.is_control() && letter != '\t');
     match std::str::from_utf8(bytes) {
@@ -79,7 +79,8 @@ pub fn unquote(quoted: &[u8]) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Takes what follows a backslash from `rest`, and appends its value to `out`. Returns `None` if it is invalid.
+/// Consumes an escape sequence, without its backslash, from `rest`, and appends its value to `out`. Returns `None` if
+/// the sequence is invalid.
 fn read_escape(rest: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
     // An octal escape has no letter before its digits.
     if rest.first()?.is_ascii_digit() {

@@ -1,8 +1,9 @@
-//! Numbers of bytes with units.
+//! Parses and formats byte sizes, such as `512MiB`.
 
+/// The binary units, largest first, each with its power of two.
 const UNITS: [(u32, &str); 4] = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
 
-/// The digits after the point that count; further ones are less than a byte of the largest unit.
+/// The number of decimal places that we parse. Further digits amount to less than a byte, even in the largest unit.
 const SIGNIFICANT_FRACTION_DIGITS: usize = 15;
 
 /// Reads a number of bytes, such as `4096`, `1.5GiB` or `1GB`. A fraction of a byte is dropped.
@@ -11,7 +12,7 @@ const SIGNIFICANT_FRACTION_DIGITS: usize = 15;
 ///
 /// # Errors
 ///
-/// A sentence that names the accepted forms.
+/// The error message lists the accepted forms.
 pub fn parse_bytes(value: &str) -> Result<u64, String> {
     let malformed = || "must be a number of bytes such as 1073741824, 512MiB or 2GiB".to_owned();
     let number_end = value.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(value.len());
@@ -19,7 +20,7 @@ pub fn parse_bytes(value: &str) -> Result<u64, String> {
     let unit_bytes = unit_bytes(unit).ok_or_else(malformed)?;
 
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
-    // Without a unit, `1.5` and `1.000` are more likely slips than numbers of bytes.
+    // Reject a decimal point without a unit: `1.5` or `1.000` is more likely a typo than a number of bytes.
     if fraction.contains('.') || (unit_bytes == 1 && number.contains('.')) {
         return Err(malformed());
     }
@@ -27,7 +28,7 @@ pub fn parse_bytes(value: &str) -> Result<u64, String> {
     let (Ok(whole), Ok(numerator)) = (whole.parse::<u64>(), fraction.parse::<u128>()) else { return Err(malformed()) };
 
     let bytes = u128::from(whole) * unit_bytes + numerator * unit_bytes / 10_u128.pow(fraction.len() as u32);
-    // To most flags, 0 means no limit.
+    // Do not round a positive size down to 0, which most flags interpret as "no limit".
     if bytes == 0 && numerator > 0 {
         return Err("must not be less than one byte".to_owned());
     }
@@ -54,12 +55,13 @@ pub fn shown_bytes(bytes: u64) -> String {
     unit.map_or(bytes.to_string(), |(shift, name)| format!("{}{name}", bytes >> shift))
 }
 
-/// Formats bytes with three digits, such as `1.50MiB`.
+/// Formats bytes with about three significant digits, such as `1.50MiB`.
 pub fn rounded_bytes(bytes: u64) -> String {
     let unit = UNITS.into_iter().find(|(shift, _)| bytes >> shift > 0);
     unit.map_or(format!("{bytes}B"), |(shift, name)| {
         let number = bytes as f64 / (1_u64 << shift) as f64;
-        format!("{number:.*}{name}", usize::from(number < 100.0) + usize::from(number < 10.0))
+        let decimal_places = usize::from(number < 100.0) + usize::from(number < 10.0);
+        format!("{number:.decimal_places$}{name}")
     })
 }
 

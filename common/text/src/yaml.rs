@@ -1,8 +1,8 @@
 //! Parses YAML into a tree that keeps each scalar as it was written, with its line.
 //!
-//! `1.10` is not yet a number here, because only the caller knows whether its key wants a number or a text.
+//! Scalars are not converted, because only the caller knows whether a value such as `1.10` is a number or a string.
 //!
-//! Aliases are expanded. A small file could so become a huge tree, which is why each document has [`Bounds`].
+//! Aliases are expanded, so a small file could produce a huge tree. [`Bounds`] limits its size.
 
 use crate::encoding::Flaw;
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput, Tag};
@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 pub struct Bounds {
     /// Levels of nesting.
     pub depth: usize,
-    /// Values, those of aliases counted each time.
+    /// The total number of values, including every copy made by expanding an alias.
     pub values: usize,
-    /// Bytes that anchors and aliases copy in all.
+    /// The total number of bytes copied for anchors and aliases.
     pub copied_bytes: usize,
     /// Whether a scalar may have a tag other than those of strings, numbers, booleans and null.
     pub other_tags: bool,
@@ -101,7 +101,7 @@ impl Node {
     }
 }
 
-/// What a value counts beyond its text, so that empty ones count too.
+/// The bytes that we add to the size of every value, so that copies of empty values also count towards the bound.
 const SEPARATOR_BYTES: usize = 2;
 
 /// The size of a node with everything in it.
@@ -164,7 +164,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Builds the node that begins with `event`, and that lies within `depth` lists and mappings.
+    /// Builds the node that begins with `event`. `depth` is the number of lists and mappings that enclose it.
     fn node(&mut self, event: Event<'a>, line: usize, depth: usize) -> Result<Node, Flaw> {
         self.check_depth(depth, line)?;
         let (value, anchor) = match event {
@@ -186,7 +186,8 @@ impl<'a> Builder<'a> {
 
     /// Copies the value of an anchor, if the copy stays within the bounds.
     fn expand_alias(&mut self, anchor: usize, line: usize, depth: usize) -> Result<Node, Flaw> {
-        // The parser refuses unknown anchors, so a missing one belongs to a value that is not complete yet.
+        // The parser has already rejected unknown anchors. If the anchor is missing here, we are still building its
+        // value, so the alias is recursive.
         let Some(size) = self.anchors.get(&anchor).map(Node::size) else {
             return Err(Flaw::new(line, "an alias of a value that it is part of"));
         };
@@ -202,7 +203,7 @@ impl<'a> Builder<'a> {
             return Ok(Value::Scalar { text, plain: style == ScalarStyle::Plain, binary: false });
         };
 
-        // A tag overrides the quotes in deciding whether the scalar may mean something other than its text.
+        // If a scalar has a tag, the tag decides whether it is a string, regardless of its quotes.
         let core_tag = if tag.is_yaml_core_schema() { Some(tag.suffix.as_str()) } else { None };
         let plain = match core_tag {
             Some("int" | "float" | "bool" | "null") => true,
@@ -276,7 +277,8 @@ impl<'a> Builder<'a> {
 
 /// The entries that the merge key `<<` brings in, from one mapping or from a list of them.
 ///
-/// In a list, the first mapping wins. A later entry overrides an earlier one, so the mappings are taken in reverse.
+/// In a list, YAML gives precedence to the first mapping. Our callers let later entries override earlier entries, so we
+/// emit the mappings in reverse order.
 fn merged_entries(node: Node) -> Result<Vec<Entry>, Flaw> {
     let line = node.line;
     let mappings = match node.value {

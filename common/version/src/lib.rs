@@ -56,12 +56,13 @@ fn packaged_commit(package: &Path) -> Option<String> {
 
 /// The commit of the checkout. Adds the files that change with it to `git_files`.
 fn checked_out_commit(package: &Path, git_files: &mut Vec<String>) -> Option<String> {
-    // The programs are one level below the top. Deeper down, they are a copy in another project's repository.
+    // Our programs' packages are directly below the repository root. At any other depth, the source is vendored into
+    // another project's repository, whose commit would be misleading.
     if rev_parse(package, &["--show-cdup"])? != "../" {
         return None;
     }
 
-    // A packed branch has no file until its next commit, but that commit also extends the reflog.
+    // Watch the reflog too: a branch in `packed-refs` has no file of its own to watch, but a commit extends the reflog.
     let branch = rev_parse(package, &["--symbolic-full-name", "HEAD"])?;
     for name in ["HEAD", "logs/HEAD", &branch] {
         let file = package.join(rev_parse(package, &["--git-path", name])?);
