@@ -1,4 +1,5 @@
-//! Messages that hold a password or a token print `(hidden)` in its place.
+//! `Debug` implementations for messages that contain a password or a token. They print `(hidden)` instead of the
+//! secret.
 
 use crate::mechi::v1::JoinTokenResponse;
 use crate::{authpb, etcdserverpb as pb};

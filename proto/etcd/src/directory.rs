@@ -20,7 +20,7 @@ pub const WAL: &str = "member/wal";
 /// The suffix of a received snapshot that has not replaced the database yet; the stem is its index in hexadecimal.
 const RECEIVED: &str = ".snap.db";
 
-/// Keeps etcd from opening a database until the result is dropped. Other readers may do the same meanwhile.
+/// Takes a shared lock on a database, which keeps etcd from opening it until the returned file is dropped.
 ///
 /// # Errors
 ///
@@ -34,7 +34,7 @@ pub fn lock(database: &Path) -> io::Result<File> {
     }
 }
 
-/// Finds the newest snapshot that the member of a data directory has received and not installed, with its index.
+/// Finds the newest snapshot that etcd has received but not yet installed. Returns its raft index and its path.
 pub fn received(data_dir: &Path) -> io::Result<Option<(u64, PathBuf)>> {
     let mut newest = None;
     for entry in fs::read_dir(snap_folder(data_dir))? {
@@ -46,8 +46,8 @@ pub fn received(data_dir: &Path) -> io::Result<Option<(u64, PathBuf)>> {
     Ok(newest)
 }
 
-/// Reads the store of the API before v3, which has the members, from the newest intact file `*.snap` with one of
-/// these indexes. Returns its index and its JSON.
+/// Reads etcd's v2 store, which contains the member list. Uses the newest intact `*.snap` file whose raft index is in
+/// `indexes`, and returns that index and the store's JSON.
 pub fn old_store(data_dir: &Path, indexes: RangeInclusive<u64>) -> io::Result<Option<(u64, Vec<u8>)>> {
     let mut newest: Option<(u64, Vec<u8>)> = None;
     for entry in fs::read_dir(snap_folder(data_dir))? {
@@ -97,17 +97,17 @@ fn snap_index(path: &Path) -> Option<u64> {
     u64::from_str_radix(index, 16).ok()
 }
 
-/// Whether a client has written a key to the etcd of this database and of this WAL, if it has one.
+/// Whether a client has written any key to an etcd, judging by its database and, if given, its WAL.
 ///
 /// # Errors
 ///
-/// The answer is unknown, because that etcd runs or its files cannot be read.
+/// Fails if the answer is unknown, because etcd is running or its files cannot be read.
 pub fn has_writes(database: &Path, wal_folder: Option<&Path>) -> Result<bool, Error> {
     let opened = lock(database).map_err(Error::Io).and_then(|_lock| snapshot::open(database));
     let database_has_writes = match opened {
         Ok((database, _)) => has_keys(&database)?,
         Err(Error::Io(error)) if error.kind() == ErrorKind::NotFound => false,
-        // etcd ended before it had made the database, and so before it served.
+        // A damaged database without a WAL means that etcd stopped while creating it, before serving any client.
         Err(Error::Damaged(_)) if wal_folder.is_none() => false,
         Err(error) => return Err(error),
     };
@@ -125,7 +125,7 @@ fn has_keys(database: &Database) -> Result<bool, Error> {
 
 fn wal_has_writes(folder: &Path) -> Result<bool, Error> {
     let mut found = false;
-    // With the highest index, every entry goes to the callback, and none is kept in memory.
+    // Entries up to the given index are passed to the callback instead of being collected. `u64::MAX` covers them all.
     wal::read(folder, u64::MAX, &mut |entry| found |= may_write_key(entry))?;
     Ok(found)
 }

@@ -1,4 +1,4 @@
-//! Reads and writes etcd's own files, through which data comes from etcd and goes back to it.
+//! Reads and writes etcd's file formats, for moving data from etcd to Mechi and back.
 //!
 //! In reading order:
 //!

@@ -1,15 +1,16 @@
-//! The bounds of databases that are read and written, and of WALs that are read.
+//! Bounds for reading and writing etcd's databases, and for reading its WAL.
 
-/// Levels of a tree; more are taken for damage.
+/// The maximum depth of a B+ tree. A deeper tree is treated as damaged.
 pub(crate) const LEVELS_MAX: usize = 64;
 
 /// Elements in one page, whose header has 16 bits for their number.
 pub(crate) const ELEMENTS_MAX: usize = u16::MAX as usize;
 
-/// A page that is written may leave 1/n of its room empty. An emptier one takes another element, and overflows.
+/// The writer closes a page only if at most `1 / EMPTY_SHARE_MAX` of it is empty. Otherwise it adds the next element
+/// even though it does not fit, and extends the page with overflow pages.
 pub(crate) const EMPTY_SHARE_MAX: usize = 8;
 
-/// A page of this size does not overflow further for another element, however much of its room stays empty.
+/// Once a page and its overflow pages hold this many bytes, the writer stops extending it to fill empty space.
 pub(crate) const SHARED_BYTES_MAX: usize = 64 << 10;
 
 /// Segments of a WAL; more are refused. etcd keeps five unless `--max-wals` says otherwise.
@@ -21,6 +22,6 @@ pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// Bytes of a file `*.snap`, which is read at once; a larger one is skipped.
 pub(crate) const SNAP_BYTES_MAX: u64 = 256 << 20;
 
-/// Bytes of the entries that a database lacks, which stay in memory; more are refused. etcd writes its database ten
-/// times a second, so they are usually few.
+/// The total size of the WAL entries that are newer than etcd's database, which we hold in memory. A WAL with more is
+/// refused. etcd commits its database ten times a second, so there are usually few such entries.
 pub const TAIL_BYTES_MAX: u64 = 1 << 30;

@@ -2,13 +2,13 @@
 
 /// Every change, by its revision.
 pub const KEY: &[u8] = b"key";
-/// Single facts, by the names in [`meta`].
+/// Database metadata, under the keys listed in [`meta`].
 pub const META: &[u8] = b"meta";
 /// Leases, by their id (8 bytes, big-endian).
 pub const LEASE: &[u8] = b"lease";
-/// Alarms: the key is the message, and the value empty.
+/// Alarms. Each key is an encoded alarm, and its value is empty.
 pub const ALARM: &[u8] = b"alarm";
-/// What all members agreed on: the cluster's version.
+/// Cluster-wide settings, such as [`CLUSTER_VERSION`].
 pub const CLUSTER: &[u8] = b"cluster";
 /// Members as JSON, by their id (hexadecimal).
 pub const MEMBERS: &[u8] = b"members";
@@ -33,11 +33,11 @@ pub mod meta {
     pub const STORAGE_VERSION: &[u8] = b"storageVersion";
     /// The revision of the last compaction, in the form of a [revision](super::Revision).
     pub const COMPACTION: &[u8] = b"scheduledCompactRev";
-    /// The revision of the last compaction whose old revisions are removed, in the same form.
+    /// The revision of the last compaction that finished removing old revisions, encoded like [`COMPACTION`].
     pub const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 }
 
-/// The key of the bucket `cluster` that has the version of the oldest member as text, with 0 as its third number.
+/// The key in the bucket `cluster` that stores the lowest etcd version of all members, as the text `MAJOR.MINOR.0`.
 pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 
 /// The keys of the bucket `auth`.
@@ -63,13 +63,13 @@ pub struct Revision {
 const SEPARATOR: u8 = b'_';
 const TOMBSTONE: u8 = b't';
 
-/// Bytes of a key without the mark of a tombstone.
+/// The length of a key without the tombstone suffix.
 const REVISION_BYTES: usize = 17;
 
 impl Revision {
     /// Decodes a key; `None` if it has another form.
     pub fn decode(key: &[u8]) -> Option<Self> {
-        // The last byte of `sub` may equal the mark, so the length decides.
+        // The last byte of `sub` may happen to be `t`, so we also check the length to recognize a tombstone.
         let (tombstone, key) = match key {
             [revision @ .., TOMBSTONE] if revision.len() == REVISION_BYTES => (true, revision),
             revision => (false, revision),

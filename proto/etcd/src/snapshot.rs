@@ -1,4 +1,4 @@
-//! A snapshot file: a database, and behind it the SHA-256 of all its bytes.
+//! etcd's snapshot file: a bbolt database, followed by its SHA-256 checksum.
 
 use crate::database::{Database, Entry, Seen};
 use crate::schema::{self, Revision, meta};
@@ -14,12 +14,12 @@ use std::path::Path;
 /// Bytes of the checksum.
 pub const SUM_BYTES: usize = SHA256_OUTPUT_LEN;
 
-/// A database consists of whole sectors. So a file has a checksum if [`SUM_BYTES`] follow its last whole sector.
+/// A database's length is a multiple of this. A file thus has a checksum if the remainder is [`SUM_BYTES`].
 const SECTOR_BYTES: u64 = 512;
 
 const READ_BYTES: usize = mechi_bulk::PIECE_BYTES;
 
-/// A processor without instructions for SHA-256 hashes this in 0.1 ms.
+/// Bytes to hash between two chances to yield the processor. This takes about 0.1 ms without hardware support.
 const HASH_PIECE_BYTES: usize = 32 << 10;
 
 /// The checksum of a snapshot's bytes so far.
@@ -47,8 +47,8 @@ impl Sum {
     }
 }
 
-/// Opens the database in a file, and verifies the checksum if there is one. Returns the database, and whether there is.
-/// A file from a data directory has none.
+/// Opens the database in a file, and verifies its checksum if it has one. Returns the database, and whether the file
+/// had a checksum. A database copied from etcd's data directory has no checksum.
 ///
 /// # Errors
 ///
@@ -71,7 +71,7 @@ impl Check {
         Ok(Self { file: File::open(path)?, sum: Sum::default(), summed_bytes: 0 })
     }
 
-    /// Reads the file's new bytes, except the last ones, which may be the checksum.
+    /// Hashes the bytes appended since the last call, except for the final [`SUM_BYTES`], which may be the checksum.
     pub fn catch_up(&mut self) -> io::Result<()> {
         let end = self.file.metadata()?.len().saturating_sub(SUM_BYTES as u64);
         let mut buffer = vec![0; READ_BYTES];
@@ -86,7 +86,7 @@ impl Check {
         Ok(())
     }
 
-    /// Ends the check of the complete file, with the result of [`open`].
+    /// Finishes the check once the file is complete. Returns the same result as [`open`].
     pub fn finish(mut self) -> Result<(Database, bool), Error> {
         let has_sum = self.file.metadata()?.len() % SECTOR_BYTES == SUM_BYTES as u64;
         if has_sum {
@@ -103,16 +103,16 @@ impl Check {
     }
 }
 
-/// What a snapshot holds, in etcd's words.
+/// A summary of a snapshot, with the figures that etcd's `snapshot status` reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// CRC-32C over all buckets with their keys and values.
     pub hash: u32,
-    /// The newest revision with a change that is kept.
+    /// The highest revision among the stored changes.
     pub revision: i64,
     /// Keys that exist.
     pub total_keys: u64,
-    /// Everything in all buckets, which etcd 3.5 takes for the number of keys.
+    /// The number of entries in all buckets. etcd 3.5 reports this as the number of keys.
     pub total_entries: u64,
     /// Bytes of the database.
     pub total_bytes: u64,
@@ -126,7 +126,7 @@ pub struct Status {
 ///
 /// # Errors
 ///
-/// Those of [`open`]; also a damaged page, a malformed change, or an impossible length.
+/// Fails like [`open`], and also on a damaged page, a malformed change, or an impossible file length.
 pub fn status(path: &Path) -> Result<Status, Error> {
     let (database, has_sum) = open(path)?;
     let mut status = Status {

@@ -1,8 +1,8 @@
 //! The messages of Kubernetes' API, and decoders for their protobuf, CBOR and YAML.
 //!
-//! Mechi handles Kubernetes' objects as JSON, and has no generated struct for them. All that it knows about their
-//! fields stands in one table, `messages.txt`, which is generated from Kubernetes' Go sources. [`Message`] and
-//! [`Field`] read that table. The protobuf decoder follows it, and the control plane makes its schemas from it.
+//! Mechi handles Kubernetes' objects as JSON, without generated structs. Their fields are described by one table,
+//! `messages.txt`, which is generated from Kubernetes' Go sources. [`Message`] and [`Field`] give access to the table.
+//! It drives the protobuf decoder, and the control plane builds its schemas from it.
 
 pub mod limits;
 mod protobuf;
@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 /// The prefix of the messages that all groups share, such as `ObjectMeta`.
 pub const META: &str = "meta.k8s.io/v1";
 
-/// The line of each message behind its name. The first lines of the file describe the form of a line.
+/// Maps each message name to the rest of its line in `messages.txt`. The file's header describes the line format.
 static MESSAGES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
     let lines = include_str!("messages.txt").lines().filter(|line| !line.starts_with('#'));
     lines.map(|line| line.split_once(' ').unwrap_or((line, ""))).collect()
@@ -26,7 +26,7 @@ static MESSAGES: LazyLock<HashMap<&str, &str>> = LazyLock::new(|| {
 /// A struct of the API.
 #[derive(Clone, Copy, Debug)]
 pub struct Message {
-    /// Its line of the table: perhaps a flag, and then a word for each field.
+    /// The message's line in the table: an optional flag (`atomic` or `kind`), followed by one word per field.
     line: &'static str,
 }
 
@@ -35,7 +35,7 @@ pub struct Message {
 pub struct Field {
     /// Its number in protobuf.
     pub number: u32,
-    /// Its name in JSON. Without one, the field's own fields belong to the message.
+    /// Its name in JSON. Empty for an embedded message, whose fields appear directly in the parent.
     pub name: &'static str,
     /// How many values it has, and when JSON leaves it out.
     pub form: Form,
@@ -76,7 +76,7 @@ impl Message {
         self.line.starts_with("atomic")
     }
 
-    /// Whether its JSON also has `apiVersion` and `kind`, which protobuf has in the envelope.
+    /// Whether its JSON includes `apiVersion` and `kind`. Protobuf stores them outside the message, in an envelope.
     pub fn has_kind(self) -> bool {
         self.line.starts_with("kind")
     }

@@ -1,8 +1,8 @@
 //! Turns an object in Kubernetes' protobuf into the JSON that its API would serve.
 //!
-//! Protobuf's wire format has only the numbers of fields. Their names and types come from the table of messages. A few
-//! types, such as times and quantities, are messages on the wire and single values in JSON. A field that the table
-//! lacks is kept as `unknownField` with its number, so that an object of a newer Kubernetes can still be shown.
+//! Protobuf's wire format identifies fields only by number, so we look up their names and types in `messages.txt`. A
+//! few types, such as times and quantities, are messages on the wire but scalars in JSON. A field that is missing from
+//! the table is kept as `unknownField<number>`, so that objects from a newer Kubernetes can still be shown.
 
 use crate::limits::PROTOBUF_DEPTH_MAX;
 use crate::{Form, META, Message};
@@ -24,7 +24,8 @@ const MALFORMED: &str = "malformed protobuf";
 pub fn decode(envelope: &[u8]) -> Result<Value, String> {
     let envelope = Envelope::parse(envelope).ok_or(MALFORMED)?;
 
-    // The options of a request carry the API version of its resource, although all groups share their messages.
+    // Request options such as `DeleteOptions` are sent with the API version of their resource, but are defined only in
+    // the shared meta group. Fall back to that group.
     let name = format!("{}.{}", envelope.api_version, envelope.kind);
     let message = Message::named(&name).or_else(|| Message::named(&format!("{META}.{}", envelope.kind)));
     let message = message.ok_or_else(|| format!("unknown kind {name:?}"))?;
@@ -54,7 +55,7 @@ impl<'a> Envelope<'a> {
     }
 }
 
-/// One field on the wire. It has an integer or bytes, and the other one is zero or empty.
+/// One field on the wire. A varint is stored in `integer`, and any other value in `bytes`.
 #[derive(Clone, Copy, Default)]
 struct WireField<'a> {
     number: u32,
@@ -81,7 +82,8 @@ impl<'a> WireField<'a> {
         Some(fields)
     }
 
-    /// One field of the message in this field. By protobuf's rules the last occurrence wins, and a missing one is zero.
+    /// Parses this field as a message, and returns its field `number`. As protobuf specifies, the last occurrence wins,
+    /// and a missing field is zero.
     fn field(self, number: u32) -> Option<Self> {
         Some(self.fields()?.into_iter().rfind(|field| field.number == number).unwrap_or_default())
     }
@@ -104,7 +106,7 @@ fn decode_message(message: Message, wire: WireField<'_>, depth: usize) -> Option
     let known_fields: Vec<_> = message.fields().collect();
     let mut object = Map::new();
     for field in wire.fields()? {
-        // An unknown field may be a list, so each occurrence with bytes is kept.
+        // An unknown field may be repeated, so we collect its values in a list, unless it is a plain integer.
         let unknown_name = format!("unknownField{}", field.number);
         let (name, form, kind) = match known_fields.iter().find(|known| known.number == field.number) {
             Some(known) => (known.name, known.form, known.kind),
@@ -169,7 +171,7 @@ fn decode_value(kind: &str, wire: WireField<'_>, depth: usize) -> Option<Value> 
                 decode_value(SCHEMA, schema, depth)?
             }
         }
-        // A CRD may use these two only with a schema, and not with a list.
+        // These types hold a schema or a list, but a valid CRD never uses the list form.
         "JSONSchemaPropsOrArray" | "JSONSchemaPropsOrStringArray" => decode_value(SCHEMA, wire.field(1)?, depth)?,
 
         name => decode_message(Message::named(name)?, wire, depth + 1)?.into(),

@@ -18,10 +18,10 @@ const COMPRESSED_HEADER_BYTES: usize = 5;
 /// The tag "self-described CBOR".
 const CBOR: &[u8] = b"\xd9\xd9\xf7";
 
-/// The tag of bytes that JSON has in base64. Other byte strings are text.
+/// The CBOR tag for a byte string that becomes base64 in JSON. Untagged byte strings contain text.
 const BASE64_TAG: u64 = 22;
 
-/// Whether a value begins as one of Kubernetes' encodings other than JSON.
+/// Whether a value starts with the prefix of one of Kubernetes' non-JSON encodings.
 pub fn is_encoded(value: &[u8]) -> bool {
     [crate::MAGIC, ENCRYPTED, COMPRESSED, CBOR].iter().any(|prefix| value.starts_with(prefix))
 }
@@ -48,7 +48,7 @@ pub fn unwrap(value: &[u8]) -> Result<Cow<'_, [u8]>, String> {
 }
 
 fn inflate(stream: &[u8]) -> Result<Vec<u8>, String> {
-    // One byte beyond the bound shows that the value is too large, without inflating all of it.
+    // Read at most one byte more than the limit. This detects an oversized value without inflating all of it.
     let mut decoder = flate2::read::DeflateDecoder::new(stream).take(STORED_BYTES_MAX as u64 + 1);
     let mut plain = Vec::new();
     match decoder.read_to_end(&mut plain) {
@@ -58,7 +58,7 @@ fn inflate(stream: &[u8]) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Converts a value; `None` if JSON has no form for it. The parser of CBOR has bounded the depth of this recursion.
+/// Converts a value; `None` if JSON cannot represent it. The CBOR parser limits nesting, which bounds this recursion.
 fn cbor_to_json(cbor: Cbor) -> Option<Value> {
     Some(match cbor {
         Cbor::Null => Value::Null,

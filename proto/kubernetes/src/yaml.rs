@@ -8,7 +8,7 @@ use mechi_text::number::{parse_int, parse_uint};
 use mechi_text::yaml::{self, Bounds, Entry, Node};
 use serde_json::Value;
 
-/// The size of the text and of the copies bounds the number of values.
+/// The number of values needs no limit of its own: the body size and `copied_bytes` already bound it.
 const BOUNDS: Bounds =
     Bounds { depth: JSON_DEPTH_MAX, values: usize::MAX, copied_bytes: BODY_BYTES_MAX, other_tags: true };
 
@@ -16,8 +16,8 @@ const BOUNDS: Bounds =
 ///
 /// # Errors
 ///
-/// Fails with the line if the syntax is wrong, if JSON has no form for a value, if the document is too deep, or if its
-/// aliases copy too much.
+/// Fails on a syntax error, a value that JSON cannot represent, excessive nesting, or excessive alias expansion. The
+/// error includes the line number.
 pub fn to_json(bytes: impl AsRef<[u8]>) -> Result<Value, String> {
     parse_json_or_yaml(bytes.as_ref()).map_err(|flaw| format!("line {}: {}", flaw.line, flaw.reason))
 }
@@ -44,8 +44,9 @@ fn refuse_control_characters(text: &str) -> Result<(), Flaw> {
 
 /// Parses YAML, and forgives missing indentation within brackets and quotes.
 ///
-/// The parser follows YAML 1.2, which demands that the further lines of such a value are indented. Kubernetes does not.
-/// The indentation has no meaning there, so this function indents each line that the parser refuses, and parses again.
+/// Our parser follows YAML 1.2, which requires the continuation lines of such a value to be indented. Kubernetes
+/// accepts them without indentation. Indenting them does not change the value, so we indent each line that the parser
+/// rejects, and parse again.
 fn parse_with_lenient_indentation(mut text: String) -> Result<Option<Node>, Flaw> {
     let mut reparsed_bytes = 0;
     let mut last_indented_line = 0;
@@ -57,7 +58,8 @@ fn parse_with_lenient_indentation(mut text: String) -> Result<Option<Node>, Flaw
 
         let line = match &*flaw.reason {
             "invalid indentation" | "invalid indentation in flow construct" => flaw.line,
-            // This error has the line on which the quotes open, so the lines after it are indented one by one.
+            // This error reports the line of the opening quote, not the bad line. Indent the following lines one at a
+            // time.
             "invalid indentation in quoted scalar" => flaw.line.max(last_indented_line) + 1,
             _ => return Err(flaw),
         };
@@ -87,7 +89,7 @@ fn indent_line(text: &mut String, line: usize) {
 fn from_node(node: Node) -> Result<Value, Flaw> {
     match node.value {
         yaml::Value::List(items) => items.into_iter().map(from_node).collect(),
-        // The last entry with a key wins, even if it is a merged one.
+        // If a key occurs more than once, the last entry wins, even if it came from a `<<` merge.
         yaml::Value::Mapping(entries) => entries.into_iter().map(from_entry).collect(),
         yaml::Value::Scalar { text, binary: true, .. } => {
             match BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")) {
@@ -143,7 +145,7 @@ fn parse_number(text: &str) -> Option<Value> {
         return Some(unsigned.into());
     }
 
-    // Go writes 1.0 as 1, so it fits an integer field.
+    // Go encodes 1.0 as 1 in JSON, so Kubernetes accepts it for an integer field. Convert whole numbers likewise.
     let number = digits.parse::<f64>().ok().filter(|number| number.is_finite())?;
     let is_whole = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
     Some(if is_whole { (number as i64).into() } else { number.into() })

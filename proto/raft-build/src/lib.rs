@@ -1,7 +1,7 @@
 //! Stands in for the crate `protobuf-build` in the build script of `raft-proto` 0.7.
 //!
-//! That crate runs `protoc` 3. It bundles none for Apple silicon and refuses newer versions, so Mechi would not build
-//! there. This one parses with `protox`, and has only the methods that the script calls.
+//! The original crate requires `protoc` 3. It bundles no binary for Apple silicon and rejects newer versions, so Mechi
+//! would not build there. This replacement parses with `protox`, and provides only the methods that the script calls.
 
 use protobuf::Message;
 use protobuf::descriptor::FileDescriptorSet;
@@ -27,12 +27,12 @@ impl Builder {
         Self { folder: folder.to_owned() }
     }
 
-    /// Does nothing: the only import is in this crate.
+    /// Does nothing: `eraftpb.proto` imports only `rustproto.proto`, which this crate provides.
     pub fn includes(self, _: &[String]) -> Self {
         self
     }
 
-    /// Does nothing: `protox` has Google's files.
+    /// Does nothing: `protox` includes Google's standard `.proto` files.
     pub fn include_google_protos(self) -> Self {
         self
     }
@@ -51,7 +51,8 @@ impl Builder {
         fs::create_dir_all(&out)?;
         protobuf_codegen::gen_and_write(files.get_file(), &[PROTO.to_owned()], &out, &Default::default())?;
 
-        // An unknown value of an enum must fail the parse: as the default it would be another kind of raft message.
+        // The generated code reads an unknown enum value as the default, which would silently change the type of a raft
+        // message. Patch it to return an error instead.
         let lenient = regex::Regex::new(r"::protobuf::rt::read_proto3_enum_\w+\(wire_type, is, &mut (self\.\w+).*\?")?;
         let strict = "match wire_type { ::protobuf::wire_format::WireTypeVarint => $1 = is.read_enum()?, \
                       other => return Err(::protobuf::rt::unexpected_wire_type(other)) }";

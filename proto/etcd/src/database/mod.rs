@@ -1,7 +1,8 @@
-//! A database: buckets of sorted keys and values, each bucket a B+ tree in pages of one file.
+//! etcd's bbolt database: a file of fixed-size pages, which stores each *bucket* of sorted keys as a B+ tree.
 //!
-//! Pages 0 and 1 are the *metas*. Of the intact ones, that of the later transaction is in force. It names the tree of
-//! the root bucket, whose values are the other buckets. A page whose contents do not fit continues in overflow pages.
+//! Pages 0 and 1 are the meta pages, or *metas*. The current meta is the intact one with the higher transaction id. It
+//! points to the root bucket, whose values describe all other buckets. If the content of a page does not fit, it
+//! continues in the following *overflow pages*.
 
 mod page;
 mod read;

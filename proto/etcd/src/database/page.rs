@@ -1,13 +1,14 @@
-//! The layout of pages. All numbers are little-endian.
+//! The layout of the pages in etcd's bbolt database. All numbers are little-endian.
 //!
-//! | bytes | of a page | bytes | of a leaf's element | bytes | of a branch's element |
+//! | bytes | page header | bytes | leaf element | bytes | branch element |
 //! | --- | --- | --- | --- | --- | --- |
-//! | 8 | id | 4 | 1 if the value is a bucket | 4 | place of the key |
-//! | 2 | kind | 4 | place of key and value | 4 | bytes of the key |
-//! | 2 | number of elements | 4 | bytes of the key | 8 | id of the child |
-//! | 4 | overflow pages | 4 | bytes of the value | | |
+//! | 8 | id | 4 | 1 if the value is a bucket | 4 | offset of the key |
+//! | 2 | kind | 4 | offset of key and value | 4 | length of the key |
+//! | 2 | number of elements | 4 | length of the key | 8 | id of the child |
+//! | 4 | overflow pages | 4 | length of the value | | |
 //!
-//! Elements follow the header, then come their keys and values. A place counts from the beginning of its element.
+//! A page of a B+ tree contains the header, then its elements, then their keys and values. An element's offset field is
+//! relative to the start of that element.
 
 /// Bytes of a page that this program writes; files from other machines may have another page size.
 pub const PAGE_BYTES: usize = 4_096;
@@ -18,13 +19,13 @@ pub(super) const ELEMENT_BYTES: usize = 16;
 /// The first field of a leaf's element if its value is a bucket.
 pub(super) const IS_BUCKET: u32 = 1;
 
-/// The number of metas, which are the first pages.
+/// The number of meta pages at the start of the file, see [`Meta`].
 pub(super) const METAS: u64 = 2;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-/// Stands in a meta instead of the page that lists the free pages. All pages that no tree reaches are then free.
+/// A meta's free list page id if no free list is stored. bbolt then treats all unreachable pages as free.
 const NO_FREELIST: u64 = u64::MAX;
 
 /// Bytes of a meta after the page's header.
@@ -45,7 +46,7 @@ pub(super) enum Kind {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Header {
     pub(super) id: u64,
-    /// A [`Kind`], unless the page is damaged or of no use here.
+    /// The raw value of a [`Kind`]. It may also be damaged, or a kind that we do not read, such as the free list.
     pub(super) kind: u16,
     pub(super) element_count: u16,
     /// The number of pages after this one that hold the rest of its contents.
@@ -92,11 +93,11 @@ impl Layout {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// Makes the first pages, which the trees follow.
+    /// Encodes the two meta pages with which the file starts.
     pub fn metas(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(METAS as usize * PAGE_BYTES);
         for id in 0..METAS {
-            // As after the first commit: the second transaction is the newer one, and its meta is page 0.
+            // Imitate a database after its first commit: page 0 holds transaction 2, and page 1 holds transaction 1.
             let meta = Meta { page_bytes: PAGE_BYTES as u64, layout: *self, transaction: METAS - id };
             out.extend_from_slice(&Header::new(id, Kind::Meta, 0, 0).encode());
             out.extend_from_slice(&meta.encode());
@@ -106,7 +107,7 @@ impl Layout {
     }
 }
 
-/// One of the first two pages.
+/// A meta page, which describes the whole database. The file starts with two of them.
 ///
 /// | offset | field | offset | field |
 /// | --- | --- | --- | --- |

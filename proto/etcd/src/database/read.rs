@@ -1,8 +1,8 @@
-//! Reads a database, and checks every page on the way: a database without a checksum is all that some backups have.
+//! Reads etcd's bbolt database. Some backups have no checksum, so we validate the structure of every page that we read.
 //!
 //! The file may be damaged in any way, so no number in it is used before it is checked. There are three levels:
 //!
-//! - [`Database::open`] finds an intact meta, and checks that the file holds all the pages that it names.
+//! - [`Database::open`] finds an intact meta page, and checks the file's length against the page count recorded there.
 //! - A page is checked when it is read. Its elements must lie within it and must not overlap, so that they can be
 //!   indexed without further checks.
 //! - [`Entries`] checks the tree: keys ascend across pages, and each page lies where its keys belong. [`Seen`] refuses
@@ -17,10 +17,11 @@ use std::io;
 use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt;
 
-/// Page sizes differ between machines. They are powers of two with these exponents.
+/// The possible page sizes, as exponents of two. The size depends on the machine that created the file.
 const PAGE_BITS: RangeInclusive<u32> = 10..=24;
 
-/// Bytes of a bucket's root and sequence number. The only page of a small bucket follows them.
+/// The size of a bucket header: the root page id and a sequence number. A small bucket has the root page id 0, and
+/// stores its only page inline after the header.
 const BUCKET_BYTES: usize = 16;
 
 /// An open database. The file must not be written meanwhile.
@@ -34,9 +35,9 @@ pub struct Database {
 /// Where a bucket's entries are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bucket {
-    /// In the tree below this page.
+    /// In a B+ tree with this root page.
     Tree(u64),
-    /// In this page, which is a value of the root bucket.
+    /// In this single page, which was stored inline in the root bucket.
     Inline(Vec<u8>),
 }
 
@@ -173,7 +174,7 @@ fn newest_meta(file: &File, length: u64) -> io::Result<Option<Meta>> {
     Ok(first.into_iter().chain(second).max_by_key(|meta| meta.transaction))
 }
 
-/// Looks for the second meta at every possible page size, since the damaged first one does not tell the size.
+/// Searches for the second meta page when the first is damaged. The page size is then unknown, so we try every size.
 fn search_second_meta(file: &File, length: u64) -> io::Result<Option<Meta>> {
     let mut found = None;
     for bits in PAGE_BITS {
@@ -399,9 +400,11 @@ impl Entries<'_> {
         let lower_bound = branch.key(index);
         let child = self.database.read_page(branch.child(index), seen)?;
 
-        // The child may begin after its bound: its first key may have been deleted since the parent was written.
+        // The child's first key must not be below the bound. It may be above it, if keys have been deleted from the
+        // child.
         let begins_early = child.element_count > 0 && child.key(0) < lower_bound;
-        // A search for an earlier page's key would end in this child, and miss the key.
+        // All earlier keys must be below the bound. Otherwise a lookup of such a key would descend into this child, and
+        // miss it.
         let hides_keys = self.last_key.as_deref().is_some_and(|last_key| last_key >= lower_bound);
         if begins_early || hides_keys || self.path.len() == LEVELS_MAX {
             return Err(damaged!("the keys of a page do not fit to its place in the tree"));
@@ -411,7 +414,7 @@ impl Entries<'_> {
         Ok(())
     }
 
-    /// Returns the current leaf's element `index`, whose key must follow the last one.
+    /// Returns the current leaf's element `index`, and checks that its key is greater than the previous key.
     fn leaf_entry(&mut self, index: usize) -> Result<Entry<'_>, Error> {
         let leaf = &self.path.last().expect("the caller has found a leaf").page;
         let key = leaf.key(index);

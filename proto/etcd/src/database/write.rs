@@ -1,23 +1,25 @@
-//! Writes a database from front to back, without seeking and without holding it in memory.
+//! Writes a bbolt database for etcd sequentially, without seeking and without holding it in memory.
 //!
 //! The keys of a bucket arrive in order, so its tree is built from the bottom up. Each level has one open page. When
 //! that page is full, it is written, and its first key becomes an element of the open page one level above. The last
 //! page of the highest level is the root.
 //!
-//! The metas come first in the file, but name the root and the number of pages, which are known only at the end. So the
-//! caller puts the same entries twice. Invariant: both passes break the pages at the same elements, since that depends
-//! only on the lengths of keys and values.
+//! The file starts with two meta pages, the *metas*. They contain the root page id and the page count, which are known
+//! only at the end. The caller therefore makes two passes over the entries: one to measure and one to write. Both
+//! passes produce the same layout, since it depends only on the lengths of keys and values.
 
 use super::page::{ELEMENT_BYTES, HEADER_BYTES, Header, IS_BUCKET, Kind, Layout, METAS, PAGE_BYTES};
 use crate::limits::{ELEMENTS_MAX, EMPTY_SHARE_MAX, SHARED_BYTES_MAX};
 
 /// The level of a tree's leaves.
 const LEAF_LEVEL: usize = 0;
+/// The flags of a leaf element that holds an ordinary value.
+const NO_FLAGS: u32 = 0;
 
-/// Makes the pages of a database that follow its metas.
+/// Produces all pages of a database except for the metas.
 ///
-/// Put the entries first into [`Writer::measuring`], whose [`Layout`] makes the metas. Then put the same entries into
-/// [`Writer::new`], and write its pages after the metas.
+/// First put all entries into a [`Writer::measuring`], and write the metas of the resulting [`Layout`]. Then put the
+/// same entries into a [`Writer::new`], and write its pages after the metas.
 #[derive(Debug)]
 pub struct Writer {
     next_page_id: u64,
@@ -54,14 +56,14 @@ impl Writer {
         }
     }
 
-    /// Begins to measure a database. This writer counts pages, and makes none.
+    /// Creates a writer that only counts pages, without encoding them.
     pub fn measuring() -> Self {
         Self { is_measuring: true, ..Self::new() }
     }
 
     /// Adds an entry to the current bucket. The keys of a bucket must ascend.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.add(LEAF_LEVEL, Element::leaf(0, key, value), key, value);
+        self.add(LEAF_LEVEL, Element::leaf(NO_FLAGS, key, value), key, value);
     }
 
     /// Ends the current bucket, which may be empty, and names it.
@@ -89,7 +91,7 @@ impl Writer {
         &self.completed
     }
 
-    /// Forgets the completed pages, and keeps their memory for the next ones.
+    /// Clears the completed pages once the caller has written them. The buffer is reused.
     pub fn forget(&mut self) {
         self.completed.clear();
     }
@@ -163,15 +165,15 @@ struct OpenPage {
     elements: Vec<Element>,
     /// The keys and values of the elements. It stays empty while measuring.
     data: Vec<u8>,
-    /// The length of `data`, also while measuring.
+    /// The total length of the keys and values. Unlike `data`, it is also maintained while measuring.
     data_bytes: usize,
 }
 
 impl OpenPage {
     /// Whether the `next` element must begin a new page.
     ///
-    /// An element that does not fit is still added while much of the page is empty, and the page then overflows. In
-    /// pages of their own, records of about a page's size would leave up to half of the room empty.
+    /// If much of the page is still empty, we add an element even though it does not fit, and extend the page with
+    /// overflow pages. Otherwise, records of about the page size could waste up to half of the file.
     fn is_full_for(&self, next: &Element) -> bool {
         if self.elements.is_empty() {
             return false;
@@ -192,8 +194,8 @@ impl OpenPage {
         let end = out.len() + self.page_count() * PAGE_BYTES;
         out.extend_from_slice(&Header::new(id, kind, self.elements.len(), self.page_count() - 1).encode());
 
-        // An element gives the place of its key relative to itself. The next element is `ELEMENT_BYTES` nearer to the
-        // data, and its key follows this one's value.
+        // Each key offset is relative to its own element. From one element to the next, it therefore shrinks by the
+        // size of an element, and grows by the length of the previous key and value.
         let mut key_offset = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
             out.extend_from_slice(&element.encode(key_offset));

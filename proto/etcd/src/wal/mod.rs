@@ -1,11 +1,11 @@
-//! etcd's WAL: requests that a killed etcd had acknowledged, and not yet written to its database.
+//! Reads etcd's WAL. If etcd was killed, the WAL may contain acknowledged requests that are not in its database yet.
 //!
-//! A segment is a sequence of records. Each follows 8 bytes (little-endian) that give its length, and its padding to a
-//! multiple of 8. Each record's CRC covers its data and that of all records before it, over all segments. The newest
-//! segment is allocated ahead, so zeros follow its last record; the others end with their last record.
+//! A segment file is a sequence of records. Each record has an 8-byte little-endian prefix that encodes its length and
+//! its padding to a multiple of 8. A record's CRC is cumulative: it covers the data of all records so far, across
+//! segments. The newest segment is preallocated, so zeros follow its last record. Older segments have no such tail.
 //!
-//! The files are only appended to, but raft's log is not: a later leader may replace its end, or all of it by a
-//! snapshot. So the reader replays the records in their order, and a [`Wal`] is the log that results.
+//! The files are append-only, but the raft log is not: a later leader may overwrite its last entries, or replace it
+//! with a snapshot. The reader therefore replays the records in order, and returns the resulting log as a [`Wal`].
 //!
 //! Invariant: that log has no gap from [`Wal::first`] to [`Wal::last`].
 
@@ -37,21 +37,21 @@ const SNAPSHOT: i64 = 5;
 /// The bytes that etcd allocates for each segment.
 pub const SEGMENT_BYTES: u64 = segment::FULL_BYTES as u64;
 
-/// The term of the entries and the snapshot with which a restore begins a WAL. No leader has it.
+/// When etcd restores a snapshot, it starts the new WAL at this term. Elected leaders always have a higher term.
 pub const RESTORE_TERM: u64 = 1;
 
-/// The raft log and the state that a WAL's records result in.
+/// The raft log and state that result from replaying a WAL.
 #[derive(Debug, Default, PartialEq)]
 pub struct Wal {
     /// The member that wrote it.
     pub owner: Owner,
     /// The entries after the requested index, without a gap.
     pub entries: Vec<Entry>,
-    /// Entries up to this index are known to be committed. Later ones may be, since etcd records this late.
+    /// The recorded commit index. Later entries may be committed too, since etcd records this index with a delay.
     pub commit: u64,
     /// The member's current term.
     pub term: u64,
-    /// The index from which it has every entry.
+    /// The first index of the log. The WAL contains every entry from here to `last`.
     pub first: u64,
     /// The index of the last entry, or of a snapshot that has replaced the entries.
     pub last: u64,
@@ -65,7 +65,7 @@ pub struct Wal {
     entries_bytes: u64,
 }
 
-/// The first index that is known to have a term.
+/// The first known log index of a term.
 #[derive(Debug, PartialEq)]
 struct TermStart {
     index: u64,
@@ -86,10 +86,10 @@ pub fn read(folder: &Path, after: u64, earlier: &mut dyn FnMut(&Entry)) -> Resul
 /// How the newest segment must end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// With the space that etcd allocates, which shows that a copy is complete.
+    /// With the unused space that etcd preallocates. Its presence shows that the file is not a truncated copy.
     Allocated,
-    /// With that space, or right after a record. etcd cuts the segment there at each start, and may be killed before it
-    /// extends it again.
+    /// With the preallocated space, or directly after a record. On each start, etcd truncates the segment after its
+    /// last record, and it may be killed before it extends the file again.
     AnyRecord,
 }
 
@@ -242,7 +242,8 @@ impl Wal {
             other => return Err(damaged!("its type {other} is not known")),
         }
 
-        // A crash may come between a snapshot's record and the hard state that commits it. The snapshot is then void.
+        // Keep the snapshot pending until a hard state commits it, because etcd may have crashed between the two
+        // records.
         if let Some(snapshot) = self.pending_snapshot.take_if(|snapshot| snapshot.index <= self.commit) {
             self.install(snapshot);
         }
@@ -281,8 +282,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Lets a snapshot take effect. One that matches the log is the member's own, and changes nothing. Any other came
-    /// from the leader, and replaces the log.
+    /// Applies a snapshot record. A snapshot that matches the log was taken by this member, and changes nothing.
+    /// Otherwise it was received from the leader, and replaces the log.
     fn install(&mut self, snapshot: Snapshot) {
         let Snapshot { index, term } = snapshot;
         let replaces_log = index > self.last || self.term_at(index).is_some_and(|own_term| own_term != term);

@@ -1,12 +1,12 @@
-//! Reads the records of one segment, and tells a torn write from damage.
+//! Reads the records of one segment of etcd's WAL, and distinguishes a torn write from corruption.
 //!
-//! A crash can interrupt only the last write, which is in the newest segment and was not acknowledged. Dropping that
-//! write loses nothing. But to drop anything else might lose an acknowledged request. So the reader accepts that the
-//! newest segment's records end at some byte only if all of this holds:
+//! A crash can interrupt only the last write, which is in the newest segment and was not acknowledged. It is safe to
+//! drop that write, but dropping anything else might lose an acknowledged request. The reader therefore accepts an
+//! offset as the end of the newest segment only if all of these conditions hold:
 //!
 //! - If a bad record begins there, it looks torn: a part of it is missing, or is a sector of zeros.
-//! - The file has the length that etcd leaves, so it is no truncated copy.
-//! - No later records show that an fsync has covered that byte.
+//! - The file still includes the space that etcd preallocates, so it is not a truncated copy.
+//! - No later records prove that the data at this offset was fsynced.
 
 use super::{CRC, ENTRY, Ending, HARD_STATE};
 use crate::limits::SEGMENT_BYTES_MAX;
@@ -16,7 +16,7 @@ use prost::Message;
 use std::fs;
 use std::path::Path;
 
-/// etcd allocates so many bytes for a segment, and begins the next one as soon as its records reach them.
+/// etcd preallocates this many bytes for a segment, and starts a new segment when they are used up.
 pub(super) const FULL_BYTES: usize = 64_000_000;
 
 /// Bytes of the length in front of a record, and the unit to which records are padded.
@@ -25,12 +25,13 @@ const LENGTH_BYTES: usize = 8;
 /// The unit in which disks write. A crash may lose whole sectors.
 const SECTOR_BYTES: usize = 512;
 
-/// The flag in a length's highest byte that says that this byte also holds the size of the padding.
+/// If this bit is set in the highest byte of a length prefix, the lowest three bits of that byte are the padding size.
 pub(super) const HAS_PADDING: u64 = 0x80;
 
 /// Passes the records of a segment to `on_record`. Only the newest segment has an `ending`.
 ///
-/// `crc` is the CRC over the segments before, or `None` for the first one that is read. It is advanced over this one.
+/// `crc` is the running CRC of all earlier segments, or `None` if this is the first segment read. It is updated to
+/// include this segment.
 pub(super) fn read(
     path: &Path,
     ending: Option<Ending>,
@@ -70,7 +71,8 @@ fn check_end(path: &Path, file: &[u8], offset: usize, ending: Ending) -> Result<
         return Ok(());
     }
 
-    // The allocated space must hold the torn record, or else the zero length that ends the records.
+    // A preallocated file is long enough to contain the whole torn record, or the zero length prefix that marks the
+    // end.
     let needed_bytes = match Frame::at(file, offset) {
         Some(torn) => torn.end,
         None => offset + LENGTH_BYTES,
@@ -87,8 +89,8 @@ fn check_end(path: &Path, file: &[u8], offset: usize, ending: Ending) -> Result<
     Ok(())
 }
 
-/// Whether the records after `offset` prove that it was fsynced. etcd writes entries, then its hard state, and fsyncs
-/// both before it writes the next entry.
+/// Whether later records prove that the data at `offset` was fsynced. etcd writes entries and then its hard state, and
+/// fsyncs both before it writes more. The sequence entry, hard state, entry is therefore proof of an fsync.
 fn has_later_fsync(file: &[u8], mut offset: usize) -> bool {
     let zero_sectors = file.rchunks_exact(SECTOR_BYTES).take_while(|sector| *sector == [0; SECTOR_BYTES]).count();
     let written = file.len() - zero_sectors * SECTOR_BYTES;
@@ -107,17 +109,17 @@ fn has_later_fsync(file: &[u8], mut offset: usize) -> bool {
             }
             offset = frame.next;
         } else {
-            // Records are aligned, so the search for the next one goes on in steps of that size.
+            // No valid record starts here. Records are aligned to 8 bytes, so try the next aligned offset.
             offset += LENGTH_BYTES;
         }
     }
     true
 }
 
-/// Advances the running `crc` over a record. Returns whether the record has the same CRC.
+/// Adds a record to the running `crc`. Returns whether the result matches the CRC stored in the record.
 fn advance_crc(crc: &mut Option<u32>, record: &Record) -> bool {
     let computed = match (record.r#type, *crc) {
-        // The segments before the first one are removed, so its CRC is taken as it is.
+        // We have not read any earlier segments, so we have to trust the initial CRC.
         (CRC, None) => record.crc,
         (CRC, Some(so_far)) => so_far,
         (_, so_far) => crc32c::crc32c_append(so_far.unwrap_or(0), &record.data),
@@ -127,7 +129,7 @@ fn advance_crc(crc: &mut Option<u32>, record: &Record) -> bool {
     computed == record.crc
 }
 
-/// Where a record is, according to the length in front of it. It may reach beyond the file.
+/// The position of a record in the file, according to its length prefix. It may extend past the end of the file.
 struct Frame {
     start: usize,
     end: usize,
@@ -157,7 +159,8 @@ impl Frame {
         Record::decode(file.get(self.start..self.end)?).ok()
     }
 
-    /// Whether a crash explains that the record is bad: the file ends within it, or its part of a sector is all zeros.
+    /// Whether a bad record looks like a torn write: the file ends inside it, or all of its bytes in some sector are
+    /// zero.
     fn is_torn(&self, file: &[u8]) -> bool {
         let mut part_start = self.start;
         while part_start < self.end {
