@@ -113,6 +113,7 @@ fn parse_unix(text: &str) -> Result<Address, Problem> {
 fn parse_tcp(text: &str, default_port: Option<u16>) -> Result<Address, Problem> {
     let authority = text.trim_end_matches('/');
     if authority.contains(['/', '?', '#', '@']) {
+        // The message mentions commas because `--endpoints` splits a socket's path at them, and the tail arrives here.
         return Err("only a host and a port, no path and no user; a socket needs unix:// and a path without a comma");
     }
 

@@ -155,7 +155,7 @@ pub enum Outcome {
 impl Error {
     /// The outcome of a write that failed with this error. Meaningless for reads.
     ///
-    /// For an exceeded quota the outcome is unknown: etcd may have applied the write that it refuses.
+    /// For [`Kind::NoSpace`] the outcome is unknown: etcd may have applied the write that it refuses.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Server(error) if error.kind == Kind::NoSpace => Outcome::Unknown,

@@ -34,7 +34,7 @@ pub enum Kind {
     Compacted,
     /// The requested revision does not exist yet.
     FutureRevision,
-    /// The quota is exceeded.
+    /// The whole store is out of space, as when it exceeds `--quota-backend-bytes`.
     NoSpace,
     /// The lease does not exist.
     LeaseNotFound,

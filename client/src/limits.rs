@@ -38,8 +38,8 @@ pub const RECEIVE_BYTES_MAX: usize = i32::MAX as usize;
 /// The maximum number of attempts for one call, including attempts that reach no server (clientv3: 100).
 pub const ATTEMPTS_MAX: u32 = 100;
 
-/// How often one call may fetch a new token: once because its token has expired, and once more because users or roles
-/// changed concurrently.
+/// How many times one call may fetch a new token: once because its token has expired, and once more because users or
+/// roles changed concurrently.
 pub const TOKEN_RENEWALS_MAX: u32 = 2;
 
 /// An endpoint's back-off after the first failure; doubled by each further one.

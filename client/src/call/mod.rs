@@ -109,7 +109,7 @@ impl Client {
                     retries.last_error = Some(Error::Unavailable { last });
                     continue;
                 }
-                None => return Err(retries.out_of_time()),
+                None => return Err(retries.into_timeout_error()),
             };
 
             // The call itself is not sent yet, so even a write may be retried after a failed login.
@@ -123,7 +123,7 @@ impl Client {
                         continue;
                     }
                 },
-                None => return Err(retries.out_of_time()),
+                None => return Err(retries.into_timeout_error()),
             };
 
             let token = link.token.clone();
@@ -154,7 +154,7 @@ impl Client {
             retries.last_error = Some(error);
         }
 
-        Err(retries.out_of_attempts())
+        Err(retries.into_last_error())
     }
 
     /// Returns whether another attempt may follow `failure`. Discards the attempt's `token` if the server refused it.
@@ -197,9 +197,9 @@ struct Retries {
 
 impl Retries {
     /// Returns the call's error when its deadline passes before the next attempt is sent.
-    fn out_of_time(self) -> Error {
+    fn into_timeout_error(self) -> Error {
         let is_read = self.safety == Safety::Read;
-        match self.out_of_attempts() {
+        match self.into_last_error() {
             error @ Error::Unavailable { .. } => error,
             error if is_read => Error::Deadline { last: Some(Box::new(error)) },
             error => error,
@@ -207,7 +207,7 @@ impl Retries {
     }
 
     /// Returns the call's error when no attempt is left.
-    fn out_of_attempts(self) -> Error {
+    fn into_last_error(self) -> Error {
         let Some(error) = self.last_error else {
             return Error::Unavailable { last: "no connection in time".to_owned() };
         };

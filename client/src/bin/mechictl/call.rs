@@ -108,9 +108,9 @@ impl Call {
 
     /// The printer that the flags choose.
     pub(crate) fn printer(&self) -> Result<Printer, Exit> {
-        let is_etcdctl = self.program.is_etcdctl();
-        let is_styled = !is_etcdctl && style::allowed(&std::io::stdout());
-        Printer::new(self.flags.text("write-out"), self.flags.on("hex"), is_styled, is_etcdctl)
+        let imitates_etcdctl = self.program.imitates_etcdctl();
+        let is_styled = !imitates_etcdctl && style::allowed(&std::io::stdout());
+        Printer::new(self.flags.text("write-out"), self.flags.on("hex"), is_styled, imitates_etcdctl)
     }
 }
 

@@ -73,14 +73,15 @@ pub(crate) const UNDO_SORT_BYTES_MAX: usize = 64 << 20;
 pub(crate) const UNDO_TXN_OPS_MAX: usize = 128;
 /// The maximum size of an undo's transaction. A larger change gets a transaction of its own.
 pub(crate) const UNDO_TXN_BYTES_MAX: usize = 1 << 20;
-/// How often an undo attempts a request while the cluster is unavailable. It then stops, and the user can run it again.
+/// How many times an undo attempts a request while the cluster is unavailable. It then stops, and the user can run it
+/// again.
 pub(crate) const UNDO_ATTEMPTS_MAX: usize = 6;
 /// Time between two attempts of an undo's request.
 pub(crate) const UNDO_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// For how many leases an undo caches whether they exist. A full cache is cleared.
 pub(crate) const UNDO_LEASES_MAX: usize = 100_000;
-/// The maximum number of Kubernetes objects that an undo brings back, and also of its owner references. A larger undo
-/// is refused.
+/// An undo is refused if it brings back more Kubernetes objects than this, or if its plan has more owner references
+/// than this.
 pub(crate) const UNDO_OWNERSHIPS_MAX: usize = 3_000_000;
 /// How many levels of Kubernetes owners an undo writes in separate steps. All higher levels share one step.
 pub(crate) const UNDO_OWNER_DEPTH_MAX: u8 = 8;
@@ -92,22 +93,22 @@ pub(crate) const UNDO_AGE_REPEAT_MAX: Duration = Duration::from_secs(3600);
 pub(crate) const UNDO_SEARCHED_CHANGES_MAX: usize = 3_000_000;
 /// The longest pause between the removals of two keys that an undo still treats as parts of one deletion.
 pub(crate) const UNDO_DELETION_GAP_MAX: Duration = Duration::from_secs(120);
-/// How often an undo moves to an earlier state because its key or namespace was already terminating. Each backup that
-/// the deletion spans takes one step. At the limit, the undo fails.
+/// How many times an undo moves to an earlier state because its key or namespace was already terminating. A deletion
+/// that spans several backups needs one move per backup. At the limit, the undo fails.
 pub(crate) const UNDO_STEPS_BACK_MAX: usize = 32;
 /// The size of the buffer for hashing a snapshot file.
 pub(crate) const HASH_PIECE_BYTES: usize = 1 << 20;
-/// By how much a change's timestamp may precede that of an earlier revision. Beyond that, a time near these changes is
-/// refused as ambiguous.
+/// By how much a change's timestamp may precede that of an earlier revision. Beyond that, `undo --to` refuses a time
+/// near these changes as ambiguous.
 pub(crate) const HISTORY_DISORDER_MAX: Duration = Duration::from_secs(1);
-/// By how much a change's timestamp may be ahead of mechictl's clock. Beyond that, a time near this change is refused
-/// as ambiguous.
+/// By how much a change's timestamp may be ahead of mechictl's clock. Beyond that, `undo --to` refuses a time near this
+/// change as ambiguous.
 pub(crate) const HISTORY_FUTURE_MAX: Duration = Duration::from_secs(120);
 /// How many neighbouring revisions, on each side, are used to check that a change's timestamp is plausible.
 pub(crate) const HISTORY_NEIGHBOURS_MAX: i64 = 64;
-/// How often the search for a time's revision is attempted if compactions interrupt it.
+/// How many times `undo --to` tries to convert a time into a revision if compactions interrupt the search.
 pub(crate) const HISTORY_SEARCHES_MAX: usize = 3;
-/// How often `migrate check` compares the members' data before it reports a difference.
+/// How many times `migrate check` compares the members' data before it reports a difference.
 pub(crate) const MIGRATE_HASH_ATTEMPTS_MAX: usize = 3;
 /// How many changes `undo` shows before it asks for confirmation.
 pub(crate) const UNDO_SHOWN_CHANGES_MAX: u64 = 50;
@@ -129,7 +130,7 @@ pub(crate) const QUOTA_DEPTH_MAX: u32 = 4;
 /// `--backup-interval`.
 pub(crate) const UNDO_BACKUP_LAG_PAUSE: Duration = Duration::from_secs(5);
 
-/// How often `undo` waits for lagging continuous backups before it gives up.
+/// How many times `undo` waits for lagging continuous backups before it gives up.
 pub(crate) const UNDO_BACKUP_LAG_PAUSES_MAX: u32 = 2;
 
 /// After this time, a call that still waits is diagnosed. It is above the default of `--command-timeout`.
@@ -142,5 +143,6 @@ pub(crate) const PASSWORD_TRIAL_MAX: Duration = Duration::from_secs(10);
 /// How far back the web page's charts reach. `ui` takes a sample every two seconds, and keeps it this long.
 pub(crate) const UI_CHART_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// How often `ui` reads the kernel's socket table to find the owner of a connection, before it refuses the connection.
+/// How many times `ui` reads the kernel's socket table to find the owner of a connection, before it refuses the
+/// connection.
 pub(crate) const UI_OWNER_LOOKUPS_MAX: usize = 3;

@@ -18,7 +18,7 @@ pub(crate) enum Level {
 /// Logs a message about an environment variable.
 pub(crate) fn about_environment(program: &Program, level: Level, message: &str, variable: &str) {
     let is_fatal = level == Level::Fatal;
-    if !program.is_etcdctl() {
+    if !program.imitates_etcdctl() {
         let label = if is_fatal { style::error_label() } else { style::warning_label() };
         complain(&format!("{label} {message}: {variable}"));
         return;
@@ -36,7 +36,7 @@ pub(crate) fn about_environment(program: &Program, level: Level, message: &str, 
 
 /// Logs a failed call when run as `etcdctl`, because etcdctl logs such a line in addition to its error message.
 pub(crate) fn about_call(program: &Program, endpoint: &str, error: &str) {
-    if !program.is_etcdctl() {
+    if !program.imitates_etcdctl() {
         return;
     }
 

@@ -58,7 +58,7 @@ fn print_error(program: &Program, exit: &Exit) {
 
     // The message may quote text from a server or a file. Escape it, so that it cannot send control sequences to the
     // terminal.
-    let message = if program.is_etcdctl() { message.clone() } else { quoting::escaped(message) };
+    let message = if program.imitates_etcdctl() { message.clone() } else { quoting::escaped(message) };
     complain(&format!("{} {message}", style::error_label()));
 }
 
@@ -68,7 +68,7 @@ fn run(program: &Arc<Program>, mut words: Vec<Vec<u8>>) -> Result<(), Exit> {
 
     if let Some(first_arg) = words.get_mut(1) {
         // Treat `--version` as the command `version`, except when run as `etcdctl`, which has no such flag.
-        if *first_arg == b"--version" && !program.is_etcdctl() {
+        if *first_arg == b"--version" && !program.imitates_etcdctl() {
             *first_arg = b"version".into();
         }
         if *first_arg == complete::COMMAND.as_bytes() {
@@ -111,7 +111,7 @@ fn run_in_runtime(action: Action, mut call: Call) -> Result<(), Exit> {
 
 /// Runs a command. When run as `mechictl`, also prints a diagnosis if a call fails or takes long.
 async fn run_and_diagnose(action: Action, call: &mut Call) -> Result<(), Exit> {
-    if call.program.is_etcdctl() || action == Action::Doctor {
+    if call.program.imitates_etcdctl() || action == Action::Doctor {
         return commands::run(action, call).await;
     }
 
@@ -127,7 +127,7 @@ async fn run_and_diagnose(action: Action, call: &mut Call) -> Result<(), Exit> {
 
 /// When run as `etcdctl`, fails if `ETCDCTL_API` is set to a version other than 3.
 fn refuse_other_apis(program: &Program) -> Result<(), Exit> {
-    if !program.is_etcdctl() {
+    if !program.imitates_etcdctl() {
         return Ok(());
     }
 
@@ -142,7 +142,7 @@ fn refuse_other_apis(program: &Program) -> Result<(), Exit> {
 
 /// The exit for an unknown command. etcdctl prints this error twice.
 fn unknown_command(program: &Program, why: String) -> Exit {
-    if program.is_etcdctl() {
+    if program.imitates_etcdctl() {
         complain(&format!("Error: {why}\nRun '{} --help' for usage.", program.name));
     }
     Exit::new(ERROR, why)
@@ -150,7 +150,7 @@ fn unknown_command(program: &Program, why: String) -> Exit {
 
 /// The exit for flags that cannot be parsed. etcdctl prints the whole help, and the error twice.
 fn malformed_flags(program: &Program, path: &find::Path, why: String) -> Exit {
-    if program.is_etcdctl() {
+    if program.imitates_etcdctl() {
         out(usage::usage(program, path));
         complain(&format!("Error: {why}\n"));
         return Exit::new(ERROR, why);

@@ -29,7 +29,7 @@ impl Program {
     }
 
     /// Whether it behaves exactly like etcdctl.
-    pub(crate) fn is_etcdctl(&self) -> bool {
+    pub(crate) fn imitates_etcdctl(&self) -> bool {
         self.name == "etcdctl"
     }
 }

@@ -5,7 +5,7 @@ use crate::decode;
 /// Words that mark a key as secret, in upper or lower case.
 const KEY_WORDS: [&str; 5] = ["secret", "passw", "token", "credential", "private"];
 /// Suffixes that mark a key as secret, as in `tls.key` and `api_key`.
-const KEY_ENDS: [&str; 4] = [".key", "-key", "_key", "apikey"];
+const KEY_SUFFIXES: [&str; 4] = [".key", "-key", "_key", "apikey"];
 /// Text that reveals a private key in a value. In order: PEM, OpenPGP's ASCII armor, the encryption tool `age`, and a
 /// kubeconfig.
 const VALUE_WORDS: [&str; 4] = ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----", "AGE-SECRET-KEY-", "client-key-data"];
@@ -16,7 +16,7 @@ pub(crate) fn is_secret(key: &[u8], value: &[u8]) -> bool {
 
 fn is_secret_key(key: &[u8]) -> bool {
     let key = String::from_utf8_lossy(key).to_ascii_lowercase();
-    KEY_WORDS.iter().any(|word| key.contains(word)) || KEY_ENDS.iter().any(|end| key.ends_with(end))
+    KEY_WORDS.iter().any(|word| key.contains(word)) || KEY_SUFFIXES.iter().any(|end| key.ends_with(end))
 }
 
 fn is_secret_value(value: &[u8]) -> bool {

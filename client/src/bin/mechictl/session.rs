@@ -100,7 +100,7 @@ impl Session {
     /// background check that warns once if no endpoint is reachable.
     pub(crate) fn client_without_timeout(&self) -> Client {
         static PROBE: Once = Once::new();
-        if !self.program.is_etcdctl() {
+        if !self.program.imitates_etcdctl() {
             PROBE.call_once(|| {
                 tokio::spawn(warn_if_unreachable(self.client.config().clone()));
             });
@@ -133,7 +133,7 @@ impl Session {
     /// whether a write may have been applied.
     pub(crate) fn error_message(&self, error: &Error) -> String {
         let text = etcdctl_message(error);
-        if self.program.is_etcdctl() {
+        if self.program.imitates_etcdctl() {
             return text;
         }
 

@@ -36,7 +36,8 @@ fn candidates(program: &Program, words: &[Vec<u8>]) -> Vec<Candidate> {
     let flags = find::flags(&path);
 
     // The value of a flag has no candidates.
-    let awaits_value = |flag: &Flag| !flag.is_bool() && before.last() == Some(&format!("--{}", flag.name).into_bytes());
+    let awaits_value =
+        |flag: &Flag| !flag.needs_no_value() && before.last() == Some(&format!("--{}", flag.name).into_bytes());
     if flags.iter().any(awaits_value) {
         return Vec::new();
     }

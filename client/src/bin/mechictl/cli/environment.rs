@@ -68,7 +68,7 @@ pub(crate) fn apply(
 /// Handles an unused variable: warns if it is unknown. When run as `etcdctl`, fails if a flag on the command line
 /// shadows it.
 fn report_unused(program: &Program, name: &str, is_shadowed: bool) -> Result<(), Exit> {
-    if is_shadowed && program.is_etcdctl() {
+    if is_shadowed && program.imitates_etcdctl() {
         let message = "conflicting environment variable is shadowed by corresponding command-line flag \
                        (either unset environment variable or disable flag))";
         log::about_environment(program, log::Level::Fatal, message, name);

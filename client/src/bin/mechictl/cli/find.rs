@@ -70,8 +70,9 @@ pub(crate) fn flags(path: &[&'static Command]) -> Vec<Flag> {
 /// The words that are neither flags nor values of flags that this command knows.
 pub(super) fn without_flags(words: &[Vec<u8>], path: &[&'static Command]) -> Vec<Vec<u8>> {
     let flags = flags(path);
-    let is_long_switch = |name: &[u8]| flags.iter().any(|flag| flag.is_bool() && flag.name.as_bytes() == name);
-    let is_short_switch = |letter: u8| flags.iter().any(|flag| flag.is_bool() && flag.short == Some(letter.into()));
+    let is_long_switch = |name: &[u8]| flags.iter().any(|flag| flag.needs_no_value() && flag.name.as_bytes() == name);
+    let is_short_switch =
+        |letter: u8| flags.iter().any(|flag| flag.needs_no_value() && flag.short == Some(letter.into()));
 
     let mut found = Vec::new();
     let mut words = words.iter();

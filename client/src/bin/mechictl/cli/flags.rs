@@ -51,7 +51,7 @@ impl Flag {
     }
 
     /// Whether the flag needs no value, and so never takes the next word.
-    pub(crate) fn is_bool(&self) -> bool {
+    pub(crate) fn needs_no_value(&self) -> bool {
         matches!(self.kind, Kind::Bool(_) | Kind::Attached)
     }
 }
@@ -218,7 +218,7 @@ impl Flags {
             match after {
                 // As in pflag, `=` is a separator only if a value follows it.
                 [b'=', value @ ..] if !value.is_empty() => return self.set(flag.name, value),
-                _ if flag.is_bool() => self.set(flag.name, b"true")?,
+                _ if flag.needs_no_value() => self.set(flag.name, b"true")?,
                 [] => {
                     let missing = || Malformed(format!("flag needs an argument: '{letter}' in -{letter}"));
                     let value = rest.next().ok_or_else(missing)?;

@@ -48,7 +48,7 @@ fn text(program: &Program, path: &Path, extra_flags: &[Flag]) -> String {
 
     if !command.children.is_empty() {
         text.push_str(&format!("\nAPI VERSION:\n\t{}\n\n\nCOMMANDS:\n", program.api_version));
-        if is_root && !program.is_etcdctl() {
+        if is_root && !program.imitates_etcdctl() {
             list_by_task(command, &mut text);
         } else {
             list_by_name(command, "", &mut text);

@@ -16,7 +16,7 @@ const SESSION_EXPIRED: &str = "elect: session expired";
 pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
     let args = call.args().to_vec();
     // Only mechictl takes a command after the proposal.
-    let has_too_many = args.len() > 2 && call.program.is_etcdctl();
+    let has_too_many = args.len() > 2 && call.program.imitates_etcdctl();
     if args.is_empty() || has_too_many {
         return Err(bad_args("elect takes one election name argument and an optional proposal argument"));
     }

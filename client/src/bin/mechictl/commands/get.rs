@@ -35,7 +35,7 @@ pub(super) async fn run(call: &mut Call) -> Result<(), Exit> {
         session.printer.value_only = true;
     }
 
-    if !call.program.is_etcdctl() && flags.on("decode") {
+    if !call.program.imitates_etcdctl() && flags.on("decode") {
         if format != Format::Simple || flags.on("keys-only") {
             return Err(bad_args("--decode prints values as YAML: it takes neither --write-out nor --keys-only"));
         }

@@ -59,7 +59,7 @@ pub(super) async fn keep_alive(call: &mut Call) -> Result<(), Exit> {
 
     // etcdctl prints "expired or revoked" even if the renewals merely failed. mechictl reports an error in that case,
     // since the lease may still exist.
-    if !matches!(end, LeaseEnd::Gone { .. }) && !session.program.is_etcdctl() {
+    if !matches!(end, LeaseEnd::Gone { .. }) && !session.program.imitates_etcdctl() {
         failures::note(Failure::Call(Error::LeaseLost(end)));
         return Err(Exit::new(BAD_CONNECTION, end));
     }

@@ -277,7 +277,7 @@ pub(super) async fn resolve_id(
     match number {
         // The server will say that this id is unknown.
         Ok(id) => Ok(id),
-        Err(bad_number) if session.program.is_etcdctl() => Err(bad_args(bad_id_message(bad_number))),
+        Err(bad_number) if session.program.imitates_etcdctl() => Err(bad_args(bad_id_message(bad_number))),
         Err(_) => Err(bad_args(why)),
     }
 }

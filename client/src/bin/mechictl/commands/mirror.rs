@@ -205,7 +205,7 @@ impl Mirror {
     /// not retry: a write whose outcome is unknown could take effect after a later one.
     async fn write(&self, mut events: &[Event]) -> Result<(), String> {
         while !events.is_empty() {
-            let written_count = self.write_first(events).await?;
+            let written_count = self.write_one_txn(events).await?;
             self.copied.fetch_add(written_count as u64, Relaxed);
             events = &events[written_count..];
         }
@@ -213,7 +213,7 @@ impl Mirror {
     }
 
     /// Applies as many events as fit into one transaction, but at least one. Returns their number.
-    async fn write_first(&self, events: &[Event]) -> Result<usize, String> {
+    async fn write_one_txn(&self, events: &[Event]) -> Result<usize, String> {
         let mut txn = Txn::new();
         let mut op_count = 0;
         let mut txn_bytes = 0;

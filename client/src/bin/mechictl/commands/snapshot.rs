@@ -58,7 +58,7 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
     };
 
     say!("Snapshot saved at {}", path.display());
-    if !session.program.is_etcdctl() {
+    if !session.program.imitates_etcdctl() {
         if !version.is_empty() {
             say!("Server version {version}");
         }
@@ -70,7 +70,7 @@ pub(super) async fn save(call: &mut Call) -> Result<(), Exit> {
 /// Chooses an endpoint that has applied all acknowledged writes. Returns `None` if there is no quorum, if the endpoints
 /// belong to different clusters, or when run as `etcdctl`. The user must then choose one endpoint.
 async fn up_to_date_member(session: &Session) -> Option<Session> {
-    if session.program.is_etcdctl() {
+    if session.program.imitates_etcdctl() {
         return None;
     }
 
@@ -107,9 +107,10 @@ async fn download(session: &Session, client: &Client, part: &Path, path: &Path) 
 
 /// Writes the stream to a file, and reads it back. Returns the server's version.
 async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, part: &Path) -> Result<String, String> {
-    let io = |why: std::io::Error| format!("could not write {}: {why}", part.display());
-    let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part).map_err(io)?;
-    let mut check = snapshot::Check::new(part).map_err(io)?;
+    let write_error = |why: std::io::Error| format!("could not write {}: {why}", part.display());
+    let file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(part).map_err(write_error)?;
+    let mut check = snapshot::Check::new(part).map_err(write_error)?;
 
     let first = next_chunk(&mut stream).await?.ok_or("the server sent an empty snapshot")?;
     let total_mib = (first.blob.len() as u64 + first.remaining_bytes) / MIB;
@@ -122,16 +123,16 @@ async fn receive(session: &Session, mut stream: Streaming<SnapshotResponse>, par
         let mut chunk = Some(first);
         while let Some(SnapshotResponse { blob, .. }) = chunk {
             let offset = written_bytes.fetch_add(blob.len() as u64, Relaxed);
-            steps.write(&file, &blob, offset, mechi_bulk::PIECE_BYTES, || file.sync_data()).map_err(io)?;
-            check.catch_up().map_err(io)?;
+            steps.write(&file, &blob, offset, mechi_bulk::PIECE_BYTES, || file.sync_data()).map_err(write_error)?;
+            check.catch_up().map_err(write_error)?;
 
             mechi_bulk::give_way();
             chunk = next_chunk(&mut stream).await?;
         }
-        file.sync_all().map_err(io)
+        file.sync_all().map_err(write_error)
     };
 
-    let shows_progress = !session.program.is_etcdctl() && total_mib > 0 && std::io::stdout().is_terminal();
+    let shows_progress = !session.program.imitates_etcdctl() && total_mib > 0 && std::io::stdout().is_terminal();
     if shows_progress {
         bar::until(total_mib, || written_bytes.load(Relaxed) / MIB, copy).await?;
     } else {
@@ -163,10 +164,10 @@ pub(super) fn status(call: &mut Call) -> Result<(), Exit> {
     let printer = call.printer()?;
 
     let status = snapshot::status(&path).map_err(|why| Exit::new(ERROR, format!("{}: {why}", path.display())))?;
-    if !status.has_sum && !call.program.is_etcdctl() {
+    if !status.has_sum && !call.program.imitates_etcdctl() {
         complain(&format!("warning: {} has no checksum, so its keys and values were not verified", path.display()));
     }
-    printer.print(&Reply::SnapshotStatus(status, call.program.is_etcdctl()))
+    printer.print(&Reply::SnapshotStatus(status, call.program.imitates_etcdctl()))
 }
 
 /// Creates a member's data directory from a snapshot, by replacing this process with `mechi import`.
@@ -185,7 +186,7 @@ pub(super) fn restore(call: &Call) -> Result<(), Exit> {
         command.arg("--skip-hash-check");
     }
 
-    if !call.program.is_etcdctl() {
+    if !call.program.imitates_etcdctl() {
         command.arg(format!("--bump-revision={}", revision_bump(call)?));
         for name in ["fewer-members", "without-log"] {
             if flags.on(name) {

@@ -26,7 +26,7 @@ fn fill(text: &[u8], found: &mut Comparison) -> Option<()> {
     found.key = key;
     found.parsed_parts = 1;
 
-    let rest = without_spaces(rest.strip_prefix(b")")?);
+    let rest = skip_spaces(rest.strip_prefix(b")")?);
     let end = rest.iter().position(|&byte| is_space(byte)).unwrap_or(rest.len());
     if end == 0 {
         return None;
@@ -44,22 +44,22 @@ fn fill(text: &[u8], found: &mut Comparison) -> Option<()> {
 /// Skips spaces and parses a quoted string. Returns the string and the text after it. There are no escapes within back
 /// quotes.
 fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
-    let text = without_spaces(text);
+    let text = skip_spaces(text);
     if let Some(raw) = text.strip_prefix(b"`") {
         let end = raw.iter().position(|&byte| byte == b'`')?;
         return Some((raw[..end].to_vec(), &raw[end + 1..]));
     }
-    let (word, rest) = text.split_at(closing_quote(text)?);
+    let (word, rest) = text.split_at(quoted_end(text)?);
     Some((unquote(word)?, rest))
 }
 
-fn without_spaces(text: &[u8]) -> &[u8] {
+fn skip_spaces(text: &[u8]) -> &[u8] {
     let start = text.iter().position(|&byte| !is_space(byte)).unwrap_or(text.len());
     &text[start..]
 }
 
 /// The end of the double-quoted string at the start of `text`.
-fn closing_quote(text: &[u8]) -> Option<usize> {
+fn quoted_end(text: &[u8]) -> Option<usize> {
     if text.first() != Some(&b'"') {
         return None;
     }
@@ -80,12 +80,12 @@ fn closing_quote(text: &[u8]) -> Option<usize> {
 /// A double-quoted word has an escape that Go does not know.
 pub(crate) fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     let mut words = Vec::new();
-    let mut rest = without_spaces(line);
+    let mut rest = skip_spaces(line);
 
     while !rest.is_empty() {
         let Some(end) = word_end(rest) else {
             // An unclosed quote is skipped.
-            rest = without_spaces(&rest[1..]);
+            rest = skip_spaces(&rest[1..]);
             continue;
         };
 
@@ -95,7 +95,7 @@ pub(crate) fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, String> {
             b'"' => unquote(word).ok_or("invalid syntax")?,
             _ => word.to_vec(),
         });
-        rest = without_spaces(tail);
+        rest = skip_spaces(tail);
     }
     Ok(words)
 }
@@ -105,7 +105,7 @@ pub(crate) fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, String> {
 /// etcdctl uses the pattern `"(?:[^"\\]|\\.)*"|'[^']*'|[^'"\s]\S*[^'"\s]?`.
 fn word_end(text: &[u8]) -> Option<usize> {
     match text[0] {
-        b'"' => closing_quote(text),
+        b'"' => quoted_end(text),
         b'\'' => text[1..].iter().position(|&byte| byte == b'\'').map(|end| end + 2),
         _ => Some(text.iter().position(|&byte| is_space(byte)).unwrap_or(text.len())),
     }

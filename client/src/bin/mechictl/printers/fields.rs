@@ -27,7 +27,7 @@ pub(super) fn print(reply: &Reply) -> Option<String> {
         Reply::EndpointHealth(healths) => out.healths(healths),
         Reply::EndpointStatus(statuses) => out.statuses(statuses),
         Reply::EndpointHashKv(hashes) => out.hashes(hashes),
-        Reply::SnapshotStatus(status, is_etcdctl) => out.snapshot(status, *is_etcdctl),
+        Reply::SnapshotStatus(status, imitates_etcdctl) => out.snapshot(status, *imitates_etcdctl),
         Reply::Alarm(response) => out.alarms(response),
         Reply::RoleGet(_, response) => out.role(response),
         Reply::RoleList(response) => out.roles(response),
@@ -212,11 +212,11 @@ impl Fields {
         }
     }
 
-    fn snapshot(&mut self, status: &Status, is_etcdctl: bool) {
+    fn snapshot(&mut self, status: &Status, imitates_etcdctl: bool) {
         self.field("Hash", status.hash);
         self.field("Revision", status.revision);
         // etcdctl 3.5 counts all entries of the database file, while mechictl counts only the keys.
-        self.field("Keys", if is_etcdctl { status.total_entries } else { status.total_keys });
+        self.field("Keys", if imitates_etcdctl { status.total_entries } else { status.total_keys });
         self.field("Size", status.total_bytes);
     }
 

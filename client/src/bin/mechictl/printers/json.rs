@@ -34,7 +34,7 @@ pub(super) fn print(reply: &Reply, hex: bool) -> String {
         Reply::EndpointHealth(healths) => list(healths, health),
         Reply::EndpointStatus(statuses) => by_endpoint(statuses, "Status", status),
         Reply::EndpointHashKv(hashes) => by_endpoint(hashes, "HashKV", hash),
-        Reply::SnapshotStatus(status, is_etcdctl) => snapshot(status, *is_etcdctl),
+        Reply::SnapshotStatus(status, imitates_etcdctl) => snapshot(status, *imitates_etcdctl),
         Reply::Alarm(response) => with_header(&response.header).list("alarms", &response.alarms, alarm).end(),
 
         Reply::AuthStatus(response) => with_header(&response.header)
@@ -241,14 +241,15 @@ fn hash(response: &pb::HashKvResponse) -> String {
         .end()
 }
 
-fn snapshot(status: &Status, is_etcdctl: bool) -> String {
+/// In `totalKey`, etcdctl 3.5 counts all entries of the database file, while mechictl counts only the keys.
+fn snapshot(status: &Status, imitates_etcdctl: bool) -> String {
     let object = Object::new()
         .raw("hash", status.hash)
         .raw("revision", status.revision)
-        .raw("totalKey", if is_etcdctl { status.total_entries } else { status.total_keys })
+        .raw("totalKey", if imitates_etcdctl { status.total_entries } else { status.total_keys })
         .raw("totalSize", status.total_bytes);
 
-    if is_etcdctl { object.end() } else { object.raw("version", string(&status.version)).end() }
+    if imitates_etcdctl { object.end() } else { object.raw("version", string(&status.version)).end() }
 }
 
 fn alarm(alarm: &pb::AlarmMember) -> String {

@@ -109,12 +109,12 @@ pub(crate) struct Printer {
     /// Whether to use the colours and layout for terminals.
     pub(crate) terminal: bool,
     /// Whether the output must equal etcdctl's byte for byte.
-    pub(crate) is_etcdctl: bool,
+    pub(crate) imitates_etcdctl: bool,
 }
 
 impl Printer {
     /// Creates a printer for the format with this name.
-    pub(crate) fn new(format: &str, hex: bool, terminal: bool, is_etcdctl: bool) -> Result<Self, Exit> {
+    pub(crate) fn new(format: &str, hex: bool, terminal: bool, imitates_etcdctl: bool) -> Result<Self, Exit> {
         let format = match format {
             "simple" => Format::Simple,
             "fields" => Format::Fields,
@@ -123,7 +123,7 @@ impl Printer {
             "table" => Format::Table,
             _ => return Err(Exit::new(BAD_FEATURE, "unsupported output format")),
         };
-        Ok(Self { format, hex, value_only: false, terminal, is_etcdctl })
+        Ok(Self { format, hex, value_only: false, terminal, imitates_etcdctl })
     }
 
     /// Formats a reply.
@@ -132,7 +132,7 @@ impl Printer {
             Format::Simple if self.terminal => ("simple", Some(terminal::print(reply, self))),
             Format::Simple => ("simple", Some(simple::print(reply, self))),
             Format::Fields => ("fields", fields::print(reply).map(Printed::from)),
-            Format::Json if self.is_etcdctl => ("json", Some(json::print(reply, self.hex).into())),
+            Format::Json if self.imitates_etcdctl => ("json", Some(json::print(reply, self.hex).into())),
             Format::Json => ("json", Some(quoting::json(&json::print(reply, self.hex)).into())),
             Format::Protobuf => ("protobuf", protobuf::print(reply).map(Printed::from)),
             Format::Table => ("table", table::print(reply, self.terminal).map(Printed::from)),

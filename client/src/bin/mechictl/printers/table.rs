@@ -62,7 +62,7 @@ impl Table {
             Reply::EndpointHealth(healths) => Some(Self::of_healths(healths)),
             Reply::EndpointStatus(statuses) => Some(Self::of_statuses(statuses)),
             Reply::EndpointHashKv(hashes) => Some(Self::of_hashes(hashes)),
-            Reply::SnapshotStatus(status, is_etcdctl) => Some(Self::of_snapshot(status, *is_etcdctl)),
+            Reply::SnapshotStatus(status, imitates_etcdctl) => Some(Self::of_snapshot(status, *imitates_etcdctl)),
             _ => None,
         }
     }
@@ -144,8 +144,9 @@ impl Table {
         Self { titles: vec!["endpoint", "hash"], rows: rows.collect() }
     }
 
-    fn of_snapshot(status: &Status, is_etcdctl: bool) -> Self {
-        let key_count = if is_etcdctl { status.total_entries } else { status.total_keys };
+    fn of_snapshot(status: &Status, imitates_etcdctl: bool) -> Self {
+        // etcdctl 3.5 counts all entries of the database file, while mechictl counts only the keys.
+        let key_count = if imitates_etcdctl { status.total_entries } else { status.total_keys };
         let mut titles = vec!["hash", "revision", "total keys", "total size"];
         let mut row = vec![
             format!("{:x}", status.hash),
@@ -154,7 +155,7 @@ impl Table {
             humanize::bytes(status.total_bytes),
         ];
 
-        if !is_etcdctl {
+        if !imitates_etcdctl {
             titles.push("version");
             row.push(status.version.clone());
         }

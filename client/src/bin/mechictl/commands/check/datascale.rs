@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const KEY_BYTES: usize = 512;
 const VALUE_BYTES: usize = 512;
 
+/// The workload that `--load` selects.
 struct Model {
     key_count: u64,
     client_count: usize,

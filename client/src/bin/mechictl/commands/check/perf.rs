@@ -80,10 +80,10 @@ pub(in crate::commands) async fn run(call: &mut Call) -> Result<(), Exit> {
 fn judge(stats: &Stats, puts_per_second: u32) -> Result<(), Exit> {
     let has_no_errors = say_errors(stats).is_ok();
 
-    let throughput = stats.per_second() as u64 + 1;
+    let rounded_up_rate = stats.per_second() as u64 + 1;
     let keeps_up = stats.per_second() / f64::from(puts_per_second) > RATE_MIN;
     let label = if keeps_up { "PASS: Throughput is" } else { "FAIL: Throughput too low:" };
-    say!("{label} {throughput} writes/s");
+    say!("{label} {rounded_up_rate} writes/s");
 
     let slowest = stats.slowest();
     let is_quick = slowest <= SLOWEST_SECONDS_MAX;

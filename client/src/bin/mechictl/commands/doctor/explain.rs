@@ -30,8 +30,10 @@ pub(crate) async fn last_failure(ctl: &str) {
             return;
         }
         Failure::Call(error) if is_unanswered(error) => diagnose(ctl, delays_calls).await,
-        Failure::Call(error) if matches!(error.kind(), Kind::NoSpace | Kind::Corrupt) => diagnose(ctl, is_alarm).await,
-        Failure::Alarm => diagnose(ctl, |finding| is_alarm(finding) || delays_calls(finding)).await,
+        Failure::Call(error) if matches!(error.kind(), Kind::NoSpace | Kind::Corrupt) => {
+            diagnose(ctl, explains_alarm).await
+        }
+        Failure::Alarm => diagnose(ctl, |finding| explains_alarm(finding) || delays_calls(finding)).await,
         Failure::Call(_) => return,
     };
 
@@ -74,7 +76,7 @@ fn is_unanswered(error: &Error) -> bool {
 
 /// Whether a finding helps to explain an alarm. A lost quorum is included, since no alarm can be disarmed without a
 /// quorum.
-fn is_alarm(finding: &Finding) -> bool {
+fn explains_alarm(finding: &Finding) -> bool {
     matches!(finding.cause, Cause::NoSpace | Cause::DiskFull | Cause::Corrupt | Cause::NoQuorum)
 }
 

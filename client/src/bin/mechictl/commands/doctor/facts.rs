@@ -136,8 +136,8 @@ fn disks(survey: &Survey) -> String {
     }
 
     let events = if clauses.is_empty() { "no fsync took over 128 ms".to_owned() } else { clauses.join("; ") };
-    let doubt = if is_present_speed_unknown { ". Without writes, the present speed is unknown" } else { "" };
-    format!("since the members' starts, {events}{doubt}")
+    let caveat = if is_present_speed_unknown { ". Without writes, the present speed is unknown" } else { "" };
+    format!("since the members' starts, {events}{caveat}")
 }
 
 fn clocks(survey: &Survey) -> String {

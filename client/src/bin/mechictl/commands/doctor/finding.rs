@@ -128,12 +128,17 @@ impl Finding {
     }
 
     /// Adds a step that tells the user to run `command` in their current shell.
-    pub(super) fn run(self, text: impl Into<String>, command: impl Into<String>) -> Self {
-        self.run_on(&[], text, command)
+    pub(super) fn suggest(self, text: impl Into<String>, command: impl Into<String>) -> Self {
+        self.suggest_on(&[], text, command)
     }
 
     /// Adds a step that tells the user to run `command` on the machines of these members.
-    pub(super) fn run_on(mut self, machines: &[String], text: impl Into<String>, command: impl Into<String>) -> Self {
+    pub(super) fn suggest_on(
+        mut self,
+        machines: &[String],
+        text: impl Into<String>,
+        command: impl Into<String>,
+    ) -> Self {
         self.steps.push(Step { text: text.into(), machines: machines.to_vec(), command: Some(command.into()) });
         self
     }

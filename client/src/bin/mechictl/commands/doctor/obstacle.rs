@@ -110,7 +110,7 @@ impl Obstacle {
 
         let (plain, secure) =
             tokio::join!(probe::plain(&address, time_limit), probe::secure(&address, &host, time_limit));
-        let is_plain = plain.is_ok_and(|(is_plain, _)| is_plain);
+        let is_plain = plain.is_ok_and(|plain| plain.speaks_http2);
         match (is_secure(endpoint), is_plain, secure.is_ok()) {
             (true, true, false) => Some(Self::HasNoTls),
             (false, false, true) => Some(Self::NeedsTls),

@@ -100,11 +100,11 @@ impl Survey {
     /// Makes the slower queries: for the largest prefixes, the last compaction, and the present speed of disks that
     /// have had slow fsyncs.
     pub(super) async fn add_details(&mut self) {
-        let left = self.deadline.saturating_duration_since(Instant::now());
+        let time_left = self.deadline.saturating_duration_since(Instant::now());
         let serving = self.visits.iter().find(|visit| matches!(visit.answers.read, Read::Confirmed));
-        let client = serving.map(|visit| visit.client.with_timeout(left));
+        let client = serving.map(|visit| visit.client.with_timeout(time_left));
 
-        let store = async {
+        let query_store = async {
             let Some(client) = &client else { return (None, None) };
             let request = SpaceRequest { prefix: Default::default(), depth: 2, limit: SPACE_ROWS_MAX };
             let (space, history) =
@@ -114,13 +114,13 @@ impl Survey {
 
         let suspects = self.visits.iter_mut().filter(|visit| visit.fsync_counts().is_some_and(|(slow, _)| slow > 0));
         let observe_fsyncs = async |visit: &mut Visit| {
-            let window = FSYNC_WINDOW.min(left / 2);
+            let window = FSYNC_WINDOW.min(time_left / 2);
             tokio::time::sleep(window).await;
-            let scrape = Scrape::take(&visit.client, left - window).await;
+            let scrape = Scrape::take(&visit.client, time_left - window).await;
             visit.later_metrics = scrape.ok().map(|scrape| scrape.metrics);
         };
 
-        let ((space, history), _) = tokio::join!(store, join_all(suspects.map(observe_fsyncs)));
+        let ((space, history), _) = tokio::join!(query_store, join_all(suspects.map(observe_fsyncs)));
         self.space = space;
         self.history = history;
     }
@@ -143,6 +143,10 @@ impl Survey {
         ids.sort_by_key(|id| (self.name(*id), *id));
         ids.dedup();
         ids.into_iter().filter_map(|id| self.visit_of(id)).collect()
+    }
+
+    pub(super) fn has_member_list(&self) -> bool {
+        !self.members.is_empty()
     }
 
     pub(super) fn leader(&self) -> Option<&Visit> {
@@ -185,7 +189,7 @@ impl Survey {
     }
 
     /// The name of the members' systemd unit, assuming that they were installed from Mechi's or etcd's packages.
-    pub(super) fn unit(&self) -> &'static str {
+    pub(super) fn systemd_unit(&self) -> &'static str {
         if self.visits.iter().any(Visit::is_etcd) { "etcd" } else { "mechi" }
     }
 }

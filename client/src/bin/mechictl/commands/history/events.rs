@@ -81,7 +81,9 @@ impl Past<'_> {
             Self::Backup { call, origin, cluster_id } if origin.is_continuous => {
                 let mut span = None;
                 let mut take_line = |line: &str| take_backup_line(line, until, &mut span, sink);
-                origin.run_backup_command(call, cluster_id, &backup_words(keys, until, values), &mut take_line).await?;
+                origin
+                    .run_backup_command(call, cluster_id, &backup_arguments(keys, until, values), &mut take_line)
+                    .await?;
                 span.ok_or_else(|| "mechi backup has printed nothing".to_owned())
             }
             Self::Backup { call, origin, .. } => {
@@ -181,9 +183,10 @@ pub(crate) fn snapshot_revisions(database: &Database) -> Result<RangeInclusive<i
         return Err("it is no snapshot of etcd".into());
     };
 
-    let main = |key: Option<Vec<u8>>| key.as_deref().and_then(Revision::decode).map_or(1, |found| found.main.max(1));
-    let oldest = main(database.get(&facts, meta::COMPACTION)?);
-    let newest = main(database.last_key(&changes)?).max(oldest);
+    let main_revision =
+        |key: Option<Vec<u8>>| key.as_deref().and_then(Revision::decode).map_or(1, |found| found.main.max(1));
+    let oldest = main_revision(database.get(&facts, meta::COMPACTION)?);
+    let newest = main_revision(database.last_key(&changes)?).max(oldest);
     Ok(oldest..=newest)
 }
 
@@ -219,7 +222,7 @@ async fn read_snapshot(
 }
 
 /// The arguments with which `mechi backup` prints the changes of `keys`.
-fn backup_words(keys: &Keys, until: Option<i64>, values: Values) -> Vec<OsString> {
+fn backup_arguments(keys: &Keys, until: Option<i64>, values: Values) -> Vec<OsString> {
     let mut words = vec!["changes".to_owned()];
     words.push(format!("--key={}", BASE64_STANDARD.encode(&keys.key)));
     words.push(format!("--range-end={}", BASE64_STANDARD.encode(&keys.end)));

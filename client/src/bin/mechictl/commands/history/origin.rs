@@ -77,12 +77,13 @@ impl Origin {
     /// content. Continuous backups keep growing, so for them it covers only the location.
     pub(crate) fn fingerprint(&self, call: &Call) -> Result<Vec<u8>, String> {
         let mut hash = Context::new(&SHA256);
-        let hashed = if self.is_continuous { self.hash_place(call, &mut hash) } else { self.hash_content(&mut hash) };
+        let hashed =
+            if self.is_continuous { self.hash_location(call, &mut hash) } else { self.hash_content(&mut hash) };
         hashed.map_err(|why| format!("{}: {why}", self.shown))?;
         Ok(hash.finish().as_ref().to_vec())
     }
 
-    fn hash_place(&self, call: &Call, hash: &mut Context) -> io::Result<()> {
+    fn hash_location(&self, call: &Call, hash: &mut Context) -> io::Result<()> {
         let given = self.path.as_os_str().as_bytes();
         let directory = Path::new(OsStr::from_bytes(given.strip_prefix(b"file://").unwrap_or(given)));
         let place = if directory.is_dir() {

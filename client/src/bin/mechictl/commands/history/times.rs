@@ -23,16 +23,16 @@ pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) ->
         None => contradiction_by_other_keys(session, &search, newest).await?,
     };
     if let Some(Contradiction { first, second, revisions }) = contradiction {
-        return Err(unclear(&disorder(first, second), revisions));
+        return Err(ambiguity_message(&disorder_message(first, second), revisions));
     }
-    if let Some(later) = search.first_later {
+    if let Some(later) = search.first_not_due {
         let now_ms = jiff::Timestamp::now().as_millisecond();
         if later.wall_ms - now_ms > HISTORY_FUTURE_MAX.as_millis() as i64 {
             let why = format!("revision {} is dated {}, which is in the future", later.revision, time(later.wall_ms));
-            return Err(unclear(&why, later.revision - 1..=newest));
+            return Err(ambiguity_message(&why, later.revision - 1..=newest));
         }
         if let Some(overtaken) = search.earliest_after.filter(|stamp| stamp.wall_ms <= wall_ms) {
-            complain(&format!("{}, and is undone too", disorder(later, overtaken)));
+            complain(&format!("{}, and is undone too", disorder_message(later, overtaken)));
         }
     }
 
@@ -55,14 +55,14 @@ pub(crate) async fn revision_at(session: &Session, keys: &Keys, wall_ms: i64) ->
 }
 
 /// Says that `second` is the later revision, but has the earlier date.
-fn disorder(first: Stamp, second: Stamp) -> String {
+fn disorder_message(first: Stamp, second: Stamp) -> String {
     let first_time = time(first.wall_ms);
     let second_time = time(second.wall_ms);
     format!("revision {} is dated {second_time}, but follows {} of {first_time}", second.revision, first.revision)
 }
 
 /// The error message for an ambiguous time, which may correspond to any of `revisions`.
-fn unclear(why: &str, revisions: RangeInclusive<i64>) -> String {
+fn ambiguity_message(why: &str, revisions: RangeInclusive<i64>) -> String {
     let (earliest, latest) = revisions.into_inner();
     format!(
         "{why}, as when a member's clock is wrong. The time could mean any revision from {earliest} to {latest}: give \
@@ -110,7 +110,7 @@ async fn contradiction_by_other_keys(
 ) -> Result<Option<Contradiction>, String> {
     let wanted_ms = search.wanted_ms;
 
-    if let Some(first) = search.first_later {
+    if let Some(first) = search.first_not_due {
         let following = stamps(session, first.revision..=newest.min(first.revision + HISTORY_NEIGHBOURS_MAX)).await?;
         if let Some(second) = following.into_iter().find(|next| next.wall_ms <= wanted_ms && next.predates(first)) {
             return Ok(Some(Contradiction { first, second, revisions: first.revision - 1..=second.revision }));
@@ -170,12 +170,12 @@ struct Search {
     /// The newest revision that is known to be due.
     last_due: Option<i64>,
     /// The oldest change that is not due.
-    first_later: Option<Stamp>,
-    /// Of the changes after `first_later`, the one with the earliest time.
+    first_not_due: Option<Stamp>,
+    /// Of the changes after `first_not_due`, the one with the earliest time.
     earliest_after: Option<Stamp>,
     /// A change that is not due, and a due change with a later revision but a clearly earlier time.
     crossing: Option<(Stamp, Stamp)>,
-    /// The change before `first_later`, or else the newest. It is the result of the search.
+    /// The change before `first_not_due`, or else the newest. It is the result of the search.
     before: Option<Stamp>,
     /// Of the changes up to `before`, the one with the latest time.
     latest_before: Option<Stamp>,
@@ -189,7 +189,7 @@ impl Search {
     /// Adds a change that has an older revision than all changes added so far.
     fn add_older(&mut self, stamp: Stamp) {
         if stamp.wall_ms > self.wanted_ms {
-            self.first_later = Some(stamp);
+            self.first_not_due = Some(stamp);
             self.earliest_after = self.earliest;
             self.before = None;
             self.latest_before = None;
@@ -213,11 +213,11 @@ impl Search {
 
     fn contradiction(&self) -> Option<Contradiction> {
         // In revision order, the timestamps pass the wanted time and then jump back before it.
-        if let (Some((first, second)), Some(later), Some(last)) = (self.crossing, self.first_later, self.last_due) {
+        if let (Some((first, second)), Some(later), Some(last)) = (self.crossing, self.first_not_due, self.last_due) {
             return Some(Contradiction { first, second, revisions: later.revision - 1..=last });
         }
-        // `first_later` may really be due, and only seem later because its member's clock was ahead.
-        if let Some((first, second)) = self.first_later.zip(self.earliest_after)
+        // `first_not_due` may really be due, and only seem later because its member's clock was ahead.
+        if let Some((first, second)) = self.first_not_due.zip(self.earliest_after)
             && second.predates(first)
         {
             return Some(Contradiction { first, second, revisions: first.revision - 1..=second.revision - 1 });

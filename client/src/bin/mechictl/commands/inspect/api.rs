@@ -3,7 +3,7 @@
 
 use super::cluster::{Cluster, Reader};
 use super::samples::Samples;
-use super::{du, hex, leases, load, quota, why_not};
+use super::{du, hex, leases, load, quota, why_unanswered};
 use crate::commands::ls::Level;
 use crate::decode;
 use crate::limits::{DU_DEPTH_MAX, DU_QUOTA_FOLDERS_MAX, DU_ROWS_MAX, LOAD_WINDOW_MAX};
@@ -73,7 +73,7 @@ async fn read(reader: &Reader, path: &str, query: Query<'_>) -> Result<Value, St
     let revision = query.number("revision")?;
     let prefix = query.bytes("prefix")?;
     let key = query.bytes("key")?;
-    let failed = |error: Error| why_not("this", &error);
+    let failed = |error: Error| why_unanswered("this", &error);
 
     match path {
         "keys" => {
@@ -96,7 +96,8 @@ async fn read(reader: &Reader, path: &str, query: Query<'_>) -> Result<Value, St
             Ok(json)
         }
         "quotas" => {
-            let list = client.quota_list(DU_QUOTA_FOLDERS_MAX).await.map_err(|error| why_not("quota rules", &error))?;
+            let list =
+                client.quota_list(DU_QUOTA_FOLDERS_MAX).await.map_err(|error| why_unanswered("quota rules", &error))?;
             Ok(json!({ "quotas": quota::json(&list.rules), "member": reader.name }))
         }
         "leases" => {
@@ -204,8 +205,8 @@ async fn keys(reader: &Reader, prefix: &Bytes, from: &Bytes, filter: &Filter) ->
         Err(error) => return Err(error),
     };
 
-    let folder_bytes = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-    let folder = &prefix[..folder_bytes];
+    let folder_length = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+    let folder = &prefix[..folder_length];
     let entry_json = |Entry { name, is_key }: &Entry| {
         let short_name = name.strip_prefix(folder).filter(|rest| !rest.is_empty()).unwrap_or(name);
         json!({ "name": shown(short_name), "hex": hex(name), "is_key": is_key })
@@ -298,7 +299,7 @@ async fn history(reader: &Reader, key: Bytes) -> Result<Value, Error> {
     let history = match reader.client.history(key.clone()).await {
         Ok(history) => history,
         Err(error) if error.kind() == Kind::Unimplemented => {
-            return history_by_reads(reader, key, &why_not("authors and times", &error)).await;
+            return history_by_reads(reader, key, &why_unanswered("authors and times", &error)).await;
         }
         Err(error) => return Err(error),
     };
@@ -384,6 +385,7 @@ async fn changes(client: &Client, prefix: Bytes, mut next: i64) -> Result<Value,
                     Some(change) if !batch.is_progress() => change.revision,
                     _ => batch.revision(),
                 };
+                // A page that has fallen far behind skips ahead.
                 let oldest_wanted = batch.revision() - UI_CHANGES_BEHIND_MAX as i64;
                 next = next.max(seen_until + 1).max(oldest_wanted);
             }

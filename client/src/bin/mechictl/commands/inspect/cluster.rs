@@ -6,7 +6,7 @@
 
 use super::load::{self, Reports};
 use super::versions::{self, Running};
-use super::why_not;
+use super::why_unanswered;
 use crate::call::Call;
 use crate::exit::Exit;
 use crate::limits::POLLED_ENDPOINTS_MAX;
@@ -27,10 +27,10 @@ const STRAGGLER_WAIT: Duration = Duration::from_millis(1_500);
 
 /// How long a member's version is cached. A new connection invalidates the cache, since the member may have restarted.
 /// The time limit covers restarts that a proxy hides from us.
-const VERSION_LIFE: Duration = Duration::from_secs(60);
+const VERSION_TTL: Duration = Duration::from_secs(60);
 
 /// How long a failure to read the version is cached.
-const VERSION_FAILURE_LIFE: Duration = Duration::from_secs(10);
+const VERSION_FAILURE_TTL: Duration = Duration::from_secs(10);
 
 pub(super) const NO_URL: &str = "it has no client URL that leads to it from here";
 
@@ -56,7 +56,7 @@ struct Known {
     /// A client for each endpoint of the last poll.
     clients: Vec<Client>,
     /// The cached version of each endpoint.
-    versions: BTreeMap<Vec<String>, Version>,
+    versions: BTreeMap<Vec<String>, CachedVersion>,
     /// The recent load reports of each member, by its id.
     reports: BTreeMap<u64, Reports>,
     /// The ids of the members that reported their load in the last poll.
@@ -67,16 +67,16 @@ struct Known {
 
 /// A cached result of reading an endpoint's version.
 #[derive(Clone)]
-struct Version {
+struct CachedVersion {
     running: Result<Running, String>,
     read_at: Instant,
     connections: Vec<SocketAddr>,
 }
 
-impl Version {
+impl CachedVersion {
     fn is_current(&self, connections: &[SocketAddr]) -> bool {
-        let life = if self.running.is_ok() { VERSION_LIFE } else { VERSION_FAILURE_LIFE };
-        self.connections == connections && self.read_at.elapsed() < life
+        let ttl = if self.running.is_ok() { VERSION_TTL } else { VERSION_FAILURE_TTL };
+        self.connections == connections && self.read_at.elapsed() < ttl
     }
 }
 
@@ -285,7 +285,8 @@ impl Cluster {
     async fn ask(&self, client: Client, answered: &watch::Sender<bool>) -> Answers {
         let began = Instant::now();
         let status = async {
-            let status = unless_late(client.status(), answered).await.map_err(|error| why_not("its status", &error));
+            let status =
+                unless_late(client.status(), answered).await.map_err(|error| why_unanswered("its status", &error));
             let took = began.elapsed();
             let running = match &status {
                 Ok(_) => self.version(&client, answered).await,
@@ -306,7 +307,7 @@ impl Cluster {
             Err(error) if error.kind() == Kind::PermissionDenied => {
                 Err("permission denied: the load of clients needs the role root".to_owned())
             }
-            Err(error) => Err(why_not("the load of its clients", &error)),
+            Err(error) => Err(why_unanswered("the load of its clients", &error)),
         };
         Answers { client, status, took, members, load, running }
     }
@@ -324,7 +325,7 @@ impl Cluster {
         let read = unless_late(async { Ok(versions::read(client).await) }, answered).await;
         let running = read.unwrap_or_else(|_| Err(versions::LATE.to_owned()));
 
-        let version = Version { running: running.clone(), read_at: Instant::now(), connections };
+        let version = CachedVersion { running: running.clone(), read_at: Instant::now(), connections };
         self.known.lock().versions.insert(endpoints, version);
         running
     }

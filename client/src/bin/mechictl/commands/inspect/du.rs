@@ -1,6 +1,6 @@
 //! `du`: keys and bytes of each folder below a prefix.
 
-use super::{hex, number, quota, wants_json, why_not};
+use super::{hex, number, quota, wants_json, why_unanswered};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::limits::{DU_DEPTH_MAX, DU_QUOTA_FOLDERS_MAX, DU_ROWS_MAX};
@@ -67,7 +67,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
 
 pub(super) async fn measure(client: &Client, request: SpaceRequest) -> Result<Measured, String> {
     let response = client.inspect(Topic::Space(request)).await;
-    let response = response.map_err(|error| why_not("the space of its keys", &error))?;
+    let response = response.map_err(|error| why_unanswered("the space of its keys", &error))?;
     let space = response.space.unwrap_or_default();
 
     let mut tree = Tree { space: space.total.unwrap_or_default(), children: Vec::new() };

@@ -49,7 +49,7 @@ impl Reports {
     /// Stores a report, after subtracting the requests from our `own` addresses. It replaces the previous report if
     /// both cover the same window.
     pub(super) fn add(&mut self, mut report: LoadResponse, own: &[SocketAddr], now: Instant) {
-        leave_out(&mut report, own);
+        subtract_own_load(&mut report, own);
 
         // Windows have no id. Identify them by their exact length and their totals, which are very unlikely to be equal
         // for two successive windows.
@@ -69,6 +69,7 @@ impl Reports {
 
         for (arrival, report) in newest_first {
             let is_too_old = newest_arrival.saturating_duration_since(*arrival) >= window;
+            // Round to the nearest whole number of reports.
             let is_full = Duration::from_micros(joined.window_micros) + WINDOW / 2 > window;
             if is_too_old || is_full {
                 break;
@@ -96,7 +97,7 @@ fn append(joined: &mut LoadResponse, report: &LoadResponse) {
 }
 
 /// Removes the connections from our `own` addresses, and subtracts their figures from the rest of the report.
-fn leave_out(report: &mut LoadResponse, own: &[SocketAddr]) {
+fn subtract_own_load(report: &mut LoadResponse, own: &[SocketAddr]) {
     // A connection's name is `user@host:port`, and its client's name lacks the port.
     let names = Vec::from_iter(own.iter().map(|own| SocketAddr::new(own.ip().to_canonical(), own.port()).to_string()));
     let is_own = |row: &mut Load| {
@@ -291,7 +292,7 @@ mod tests {
             connections: vec![row("root@[::1]:40", 3), row("root@[::1]:400", 2)],
             ..LoadResponse::default()
         };
-        leave_out(&mut report, &["[::1]:40".parse().unwrap()]);
+        subtract_own_load(&mut report, &["[::1]:40".parse().unwrap()]);
         assert_eq!((report.total, report.latencies), (Some(row("", 2)), vec![0, 0, 0, 0, 0, 2]));
         assert_eq!((report.clients, report.connections), (vec![row("root@[::1]", 2)], vec![row("root@[::1]:400", 2)]));
     }

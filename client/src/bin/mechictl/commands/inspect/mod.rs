@@ -28,7 +28,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// Explains why a server has not answered a question about `what`.
-fn why_not(what: &str, error: &Error) -> String {
+fn why_unanswered(what: &str, error: &Error) -> String {
     // Call this even if its message is not used: it also records the error for the diagnosis after a failed command.
     let default_message = etcdctl_message(error);
     if error.kind() == Kind::Unimplemented {

@@ -57,7 +57,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     let cluster = Cluster::open(call).await?;
     let is_json = wants_json(call)?;
     let mut view = cluster.poll(options.window).await;
-    expect_load(&view)?;
+    require_load(&view)?;
 
     let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + WINDOW, WINDOW);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -70,7 +70,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
             view = cluster.poll(options.window).await;
         }
 
-        expect_load(&view)?;
+        require_load(&view)?;
         show(view, &options, is_json);
         return Ok(());
     }
@@ -82,7 +82,7 @@ pub(crate) async fn run(call: &mut Call) -> Result<(), Exit> {
     }
 }
 
-fn expect_load(view: &Value) -> Result<(), Exit> {
+fn require_load(view: &Value) -> Result<(), Exit> {
     match view["error"].as_str() {
         Some(why) => Err(Exit::new(ERROR, why)),
         None => Ok(()),

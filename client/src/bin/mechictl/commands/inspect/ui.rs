@@ -155,7 +155,7 @@ impl Site {
         let (head, _) = request.into_parts();
         let path = head.uri.path().trim_start_matches('/');
         let (token, file) = path.split_once('/').map_or((path, None), |(token, file)| (token, Some(file)));
-        let is_allowed = refusal.is_none() && head.method == Method::GET && is_own(&head.headers);
+        let is_allowed = refusal.is_none() && head.method == Method::GET && is_from_page_or_user(&head.headers);
 
         let mut response = match file {
             Some(file) if is_allowed && equals(token, &self.page) => self.content(file, head.uri.query()).await,
@@ -203,7 +203,7 @@ impl Site {
 }
 
 /// Whether a request comes from the page or from the user, and not from another site.
-fn is_own(headers: &HeaderMap) -> bool {
+fn is_from_page_or_user(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
 
     // Require a loopback name, since a DNS rebinding attack would send the attacker's host name. Accept any port, since

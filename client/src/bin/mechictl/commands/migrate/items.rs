@@ -32,19 +32,19 @@ pub(super) async fn check(voters: &[Voter<'_>]) -> Finding {
 /// Describes one example of the items that differ in all attempts. The text gives the number of such items, and groups
 /// the voters by their value for the example.
 async fn difference(voters: &[Voter<'_>]) -> Result<Option<String>, String> {
-    let mut members = read_all(voters).await?;
-    let mut differing: BTreeSet<String> = members.iter().flat_map(BTreeMap::keys).cloned().collect();
+    let mut items_by_voter = read_all(voters).await?;
+    let mut differing: BTreeSet<String> = items_by_voter.iter().flat_map(BTreeMap::keys).cloned().collect();
     for attempt in 1..=MIGRATE_HASH_ATTEMPTS_MAX {
-        differing.retain(|item| members.iter().any(|items| items.get(item) != members[0].get(item)));
+        differing.retain(|item| items_by_voter.iter().any(|items| items.get(item) != items_by_voter[0].get(item)));
         if differing.is_empty() || attempt == MIGRATE_HASH_ATTEMPTS_MAX {
             break;
         }
-        members = read_all(voters).await?;
+        items_by_voter = read_all(voters).await?;
     }
 
     let Some(item) = differing.last() else { return Ok(None) };
     let mut groups = BTreeMap::<_, Vec<&str>>::new();
-    for (voter, items) in voters.iter().zip(&members) {
+    for (voter, items) in voters.iter().zip(&items_by_voter) {
         groups.entry(items.get(item)).or_default().push(&voter.name);
     }
     let groups: Vec<_> = groups.values().map(|names| names.join(", ")).collect();
@@ -52,12 +52,12 @@ async fn difference(voters: &[Voter<'_>]) -> Result<Option<String>, String> {
 }
 
 async fn read_all(voters: &[Voter<'_>]) -> Result<Vec<Items>, String> {
-    let mut members = Vec::new();
+    let mut items_by_voter = Vec::new();
     for voter in voters {
         voter.catch_up().await?;
-        members.push(read(voter).await.map_err(|error| voter.error_message(&error))?);
+        items_by_voter.push(read(voter).await.map_err(|error| voter.error_message(&error))?);
     }
-    Ok(members)
+    Ok(items_by_voter)
 }
 
 async fn read(voter: &Voter<'_>) -> Result<Items, Error> {

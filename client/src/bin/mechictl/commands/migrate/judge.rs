@@ -10,8 +10,8 @@ const MINORS: std::ops::RangeInclusive<u32> = 4..=7;
 /// How long a takeover pauses writes on a cluster with little data.
 const PAUSE_SECONDS: u64 = 2;
 
-/// Every this many bytes of data make the pause one second longer.
-const BYTES_PER_SECOND: u64 = 50_000_000;
+/// The amount of data that makes the pause one second longer.
+const BYTES_PER_PAUSE_SECOND: u64 = 50_000_000;
 
 /// The most members that a cluster of Mechi can have.
 const CLUSTER_MEMBERS_MAX: usize = 7;
@@ -106,7 +106,7 @@ fn alarms(answers: &[Answer]) -> Finding {
 /// Estimates the pause of writes from the size of the data.
 fn size(answers: &[Answer]) -> Finding {
     let used_bytes = answers.iter().map(|answer| answer.status.db_size_in_use).max().unwrap_or(0).unsigned_abs();
-    let pause_seconds = PAUSE_SECONDS + used_bytes / BYTES_PER_SECOND;
+    let pause_seconds = PAUSE_SECONDS + used_bytes / BYTES_PER_PAUSE_SECOND;
 
     let reason = format!(
         "{} in use: writes pause for about {pause_seconds} s, or less after `mechi prepare`, which also checks each \

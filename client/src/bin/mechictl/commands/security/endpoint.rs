@@ -26,11 +26,11 @@ const AUTHENTICATION: &str = "authentication";
 const URLS: &str = "advertised URLs";
 
 const USE_TLS: &str = "start the member with --cert-file, --key-file and https:// URLs; `mechi certs` makes the files";
-const ASK_CLIENTS: &str = "start the member with --client-cert-auth and --trusted-ca-file";
+const REQUIRE_CERTIFICATES: &str = "start the member with --client-cert-auth and --trusted-ca-file";
 const ENABLE_USERS: &str = "`mechictl user add root`, `mechictl user grant-role root root`, `mechictl auth enable`";
 
 /// What was found out about an endpoint.
-struct Seen {
+struct Observation {
     /// Whether it is on this machine's loopback or a unix socket.
     is_local: bool,
     /// Whether the port serves HTTP/2 without TLS.
@@ -70,11 +70,11 @@ pub(super) async fn check(config: &Config, endpoint: &str) -> Vec<Finding> {
 }
 
 /// Probes an endpoint's port, and asks its server. Fails with a finding about `target` if no server answers there.
-async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Seen, Finding> {
+async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Observation, Finding> {
     if endpoint.starts_with("unix") {
         let secure = Err("a unix socket".to_owned());
         let server = ask(config.clone(), endpoint.to_owned()).await;
-        return Ok(Seen { is_local: true, is_plain: true, secure, accepts_old_tls: false, server });
+        return Ok(Observation { is_local: true, is_plain: true, secure, accepts_old_tls: false, server });
     }
 
     let (address, host) = address_and_host(endpoint);
@@ -84,7 +84,7 @@ async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Seen, 
         probe::secure(&address, &host, dial_timeout),
         probe::accepts_old_tls(&address, dial_timeout),
     );
-    let (is_plain, is_local) = match plain {
+    let probe::Plain { speaks_http2: is_plain, is_loopback: is_local } = match plain {
         Ok(plain) => plain,
         Err(why) => {
             let reason = format!("the endpoint is not reached: {why}");
@@ -114,7 +114,7 @@ async fn observe(config: &Config, endpoint: &str, target: &str) -> Result<Seen, 
     };
 
     let secure = secure.map_err(|why| why.to_string());
-    Ok(Seen { is_local, is_plain, secure, accepts_old_tls: accepts_old_tls.unwrap_or(false), server })
+    Ok(Observation { is_local, is_plain, secure, accepts_old_tls: accepts_old_tls.unwrap_or(false), server })
 }
 
 fn remove_secrets(config: &mut Config) {
@@ -183,14 +183,14 @@ fn proves_authentication(error: &Error) -> bool {
     )
 }
 
-impl Seen {
+impl Observation {
     fn requires_client_certificate(&self) -> bool {
         self.secure.as_ref().is_ok_and(|secure| secure.asks_for_certificate && !secure.serves_anyone)
     }
 }
 
 /// All findings about one endpoint.
-fn judge(target: &str, seen: &Seen) -> Vec<Finding> {
+fn judge(target: &str, seen: &Observation) -> Vec<Finding> {
     let mut findings = vec![encryption(target, seen)];
     if let Ok(secure) = &seen.secure {
         findings.push(tls_versions(target, seen));
@@ -216,7 +216,7 @@ fn judge(target: &str, seen: &Seen) -> Vec<Finding> {
     findings
 }
 
-fn tls_versions(target: &str, seen: &Seen) -> Finding {
+fn tls_versions(target: &str, seen: &Observation) -> Finding {
     const CHECK: &str = "TLS versions";
     if seen.accepts_old_tls {
         Finding::fail(target, CHECK, "TLS 1.1 or older is accepted", "--tls-min-version=TLS1.2")
@@ -225,19 +225,19 @@ fn tls_versions(target: &str, seen: &Seen) -> Finding {
     }
 }
 
-fn client_certificates(target: &str, seen: &Seen) -> Finding {
+fn client_certificates(target: &str, seen: &Observation) -> Finding {
     if seen.requires_client_certificate() {
         Finding::pass(target, CLIENT_CERTIFICATES, "they are required")
     } else if seen.server.is_auth_enabled == Ok(true) {
-        Finding::warn(target, CLIENT_CERTIFICATES, "they are not required: a password is enough", ASK_CLIENTS)
+        Finding::warn(target, CLIENT_CERTIFICATES, "they are not required: a password is enough", REQUIRE_CERTIFICATES)
     } else {
-        Finding::fail(target, CLIENT_CERTIFICATES, "they are not required", ASK_CLIENTS)
+        Finding::fail(target, CLIENT_CERTIFICATES, "they are not required", REQUIRE_CERTIFICATES)
     }
 }
 
 /// Checks whether authentication is enabled. If it is off, this only warns as long as client certificates or a local
 /// address keep strangers out.
-fn authentication(target: &str, seen: &Seen) -> Finding {
+fn authentication(target: &str, seen: &Observation) -> Finding {
     let open_to = |clients: &str| format!("it is off: {clients} can read and change all keys");
 
     match &seen.server.is_auth_enabled {
@@ -258,7 +258,7 @@ fn authentication(target: &str, seen: &Seen) -> Finding {
     }
 }
 
-fn encryption(target: &str, seen: &Seen) -> Finding {
+fn encryption(target: &str, seen: &Observation) -> Finding {
     match &seen.secure {
         Ok(_) if seen.is_plain => {
             let fix = "remove the http:// URL of this port from --listen-client-urls";
@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     /// The verdict of each check.
-    fn verdicts(seen: &Seen) -> String {
+    fn verdicts(seen: &Observation) -> String {
         let findings = judge("e", seen);
         let verdicts: Vec<String> =
             findings.iter().map(|finding| format!("{} {:?}", finding.check, finding.verdict)).collect();
@@ -350,7 +350,7 @@ mod tests {
 
     #[test]
     fn a_port_that_gives_everyone_all_keys_fails() {
-        let plain = |is_local, is_auth_enabled| Seen {
+        let plain = |is_local, is_auth_enabled| Observation {
             is_local,
             is_plain: true,
             secure: Err(String::new()),
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn with_tls_either_certificates_or_users_are_needed() {
-        let tls = |serves_anyone, is_auth_enabled, accepts_old_tls| Seen {
+        let tls = |serves_anyone, is_auth_enabled, accepts_old_tls| Observation {
             is_local: true,
             is_plain: false,
             secure: secure(serves_anyone),
@@ -384,7 +384,7 @@ mod tests {
             );
             assert_eq!(verdicts(&seen), wanted);
         }
-        let both = Seen { is_plain: true, ..tls(false, true, false) };
+        let both = Observation { is_plain: true, ..tls(false, true, false) };
         assert!(verdicts(&both).starts_with("encryption Fail"));
     }
 

@@ -15,7 +15,7 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{ClientConfig, ProtocolVersion, SignatureScheme};
 
 /// HTTP/2's first bytes and an empty SETTINGS frame.
-const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// The length of a frame's header, whose fourth byte is the type.
 const FRAME_HEADER_BYTES: usize = 9;
@@ -43,15 +43,21 @@ pub(crate) struct Secure {
     pub(crate) serves_anyone: bool,
 }
 
-/// Whether the port at `address` speaks HTTP/2 without TLS, and whether it is at a loopback address.
+/// What a connection without TLS reveals about a port.
+pub(crate) struct Plain {
+    pub(crate) speaks_http2: bool,
+    pub(crate) is_loopback: bool,
+}
+
+/// Connects to `address` without TLS, and sends the HTTP/2 preface.
 ///
 /// # Errors
 ///
 /// The port takes no connection.
-pub(crate) async fn plain(address: &str, time_limit: Duration) -> io::Result<(bool, bool)> {
+pub(crate) async fn plain(address: &str, time_limit: Duration) -> io::Result<Plain> {
     let mut stream = connect(address, time_limit).await?;
     let is_loopback = stream.peer_addr().is_ok_and(|address| address.ip().is_loopback());
-    Ok((speaks_http2(&mut stream, time_limit).await, is_loopback))
+    Ok(Plain { speaks_http2: speaks_http2(&mut stream, time_limit).await, is_loopback })
 }
 
 /// Makes a TLS connection without checking the certificate, and without a client certificate.
@@ -153,7 +159,7 @@ async fn connect(address: &str, time_limit: Duration) -> io::Result<TcpStream> {
 /// too, but then sends GOAWAY.
 async fn speaks_http2(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), time_limit: Duration) -> bool {
     let exchange = async {
-        stream.write_all(HELLO).await?;
+        stream.write_all(HTTP2_PREFACE).await?;
         stream.flush().await?;
 
         let mut header = [0; FRAME_HEADER_BYTES];
@@ -232,7 +238,8 @@ mod tests {
             (b"HTTP/1.0 400 Bad Request\r\n\r\n", false),
             (b"", false),
         ] {
-            assert_eq!(plain(&server(answer).await, PATIENCE).await.expect("connects"), (is_plain, true), "{answer:?}");
+            let port = plain(&server(answer).await, PATIENCE).await.expect("connects");
+            assert_eq!((port.speaks_http2, port.is_loopback), (is_plain, true), "{answer:?}");
         }
     }
 }

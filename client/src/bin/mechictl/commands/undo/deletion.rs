@@ -102,7 +102,7 @@ pub(super) async fn since(session: &Session, scope: &Scope, revision: i64) -> Re
 
 /// What is known of a key.
 #[derive(Clone, Copy)]
-enum Life {
+enum KeyState {
     /// The key was last written at this revision.
     Written(i64),
     /// Its deletion has begun or is over.
@@ -137,13 +137,13 @@ struct Search<'a> {
     scope: &'a Scope,
     subject: Option<Bytes>,
     /// The state of each key seen so far, by the key's hash.
-    lives: HashMap<u64, Life>,
+    key_states: HashMap<u64, KeyState>,
     endings: Vec<Ending>,
 }
 
 impl<'a> Search<'a> {
     fn new(scope: &'a Scope) -> Self {
-        Self { scope, subject: scope.subject(), lives: HashMap::new(), endings: Vec::new() }
+        Self { scope, subject: scope.subject(), key_states: HashMap::new(), endings: Vec::new() }
     }
 
     /// Reads the newest span of the history up to `until`, and collects its endings.
@@ -161,11 +161,11 @@ impl<'a> Search<'a> {
         if !is_relevant {
             return Ok(());
         }
-        self.check_room()?;
+        self.check_limit()?;
 
         let key_hash = hash(&key);
         if value.as_ref().is_some_and(|value| !objects::is_terminating(value)) {
-            self.lives.insert(key_hash, Life::Written(revision));
+            self.key_states.insert(key_hash, KeyState::Written(revision));
         } else {
             self.end(Ending { revision, wall_ms, key_hash, written: 0, is_subject, is_mark: value.is_some() });
         }
@@ -174,9 +174,9 @@ impl<'a> Search<'a> {
 
     /// Records an ending with the last write of its key, unless the key's deletion has begun already.
     fn end(&mut self, ending: Ending) {
-        match self.lives.insert(ending.key_hash, Life::Ended) {
-            Some(Life::Ended) => {}
-            Some(Life::Written(written)) => self.endings.push(Ending { written, ..ending }),
+        match self.key_states.insert(ending.key_hash, KeyState::Ended) {
+            Some(KeyState::Ended) => {}
+            Some(KeyState::Written(written)) => self.endings.push(Ending { written, ..ending }),
             None => self.endings.push(ending),
         }
     }
@@ -184,17 +184,17 @@ impl<'a> Search<'a> {
     /// Appends the endings of the span that follows this one without a gap.
     fn followed_by(mut self, newer: Self) -> Result<Self, String> {
         for ending in newer.endings {
-            self.check_room()?;
+            self.check_limit()?;
             if ending.written > 0 {
-                self.lives.insert(ending.key_hash, Life::Written(ending.written));
+                self.key_states.insert(ending.key_hash, KeyState::Written(ending.written));
             }
             self.end(ending);
         }
         Ok(self)
     }
 
-    fn check_room(&self) -> Result<(), String> {
-        if self.lives.len().max(self.endings.len()) >= UNDO_SEARCHED_CHANGES_MAX {
+    fn check_limit(&self) -> Result<(), String> {
+        if self.key_states.len().max(self.endings.len()) >= UNDO_SEARCHED_CHANGES_MAX {
             return Err(format!("more than {UNDO_SEARCHED_CHANGES_MAX} keys have changed: name fewer, or give --to"));
         }
         Ok(())
@@ -219,7 +219,7 @@ impl<'a> Search<'a> {
         let steps = self.steps(last.revision);
         let mut first = steps.len() - 1;
         let mut written = steps[first].written;
-        while first > 0 && steps[first - 1].leads_to(&steps[first], written) {
+        while first > 0 && steps[first - 1].is_same_deletion_as(&steps[first], written) {
             first -= 1;
             written = written.max(steps[first].written);
         }
@@ -227,8 +227,8 @@ impl<'a> Search<'a> {
         let Step { revision, wall_ms, .. } = steps[first];
         let is_one_key = self.scope.keys.end.is_empty();
         let earlier = first.checked_sub(1).filter(|_| !is_one_key).map(|position| steps[position].revision);
-        let is_open_ended = !is_one_key && first == 0 && written == 0 && after > 1;
-        Some(Deletion { revision, wall_ms, earlier, unseen_until: is_open_ended.then_some(after), seen_until })
+        let may_have_begun_earlier = !is_one_key && first == 0 && written == 0 && after > 1;
+        Some(Deletion { revision, wall_ms, earlier, unseen_until: may_have_begun_earlier.then_some(after), seen_until })
     }
 
     /// The endings up to a revision, grouped by their revisions.
@@ -247,10 +247,10 @@ impl<'a> Search<'a> {
 impl Step {
     /// Whether this step belongs to the same deletion as the `next` step. `written` is the last revision that wrote any
     /// key that this deletion removes from `next` on.
-    fn leads_to(&self, next: &Self, written: i64) -> bool {
+    fn is_same_deletion_as(&self, next: &Self, written: i64) -> bool {
         let is_long_ago = self.wall_ms > 0 && next.wall_ms - self.wall_ms > UNDO_DELETION_GAP_MAX.as_millis() as i64;
-        let is_another_kind = self.keys == 1 && next.keys > 1;
-        self.revision > written && !is_long_ago && !is_another_kind
+        let is_separate_action = self.keys == 1 && next.keys > 1;
+        self.revision > written && !is_long_ago && !is_separate_action
     }
 }
 

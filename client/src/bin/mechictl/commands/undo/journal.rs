@@ -48,7 +48,7 @@ pub(super) struct Head {
     input: Vec<u8>,
     /// Whether the command chose the old state itself, by searching for the last deletion.
     #[prost(bool, tag = "8")]
-    pub(super) is_searched: bool,
+    pub(super) is_found_by_search: bool,
 }
 
 /// The progress of the writes.
@@ -123,7 +123,7 @@ fn folders() -> impl Iterator<Item = PathBuf> {
 }
 
 /// Whether only this user can have put a file into a folder.
-fn is_own(folder: &Path) -> bool {
+fn is_private(folder: &Path) -> bool {
     let Ok(metadata) = fs::symlink_metadata(folder) else { return false };
 
     let is_owner = metadata.uid() == rustix::process::geteuid().as_raw();
@@ -143,7 +143,7 @@ fn lock(file: File) -> io::Result<File> {
 /// Writes a new journal into `folder`, first as `part` and then renamed to `path`. Returns the file, locked.
 fn create(folder: &Path, part: &Path, path: &Path, head: &Head, plan: &mut Plan) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    if !is_own(folder) {
+    if !is_private(folder) {
         return Err(io::Error::other("another user can write there"));
     }
 
@@ -202,7 +202,7 @@ impl Journal {
             changes: plan.changes,
             left,
             input,
-            is_searched: plan.is_searched,
+            is_found_by_search: plan.is_found_by_search,
         };
 
         let mut failures = Vec::new();
@@ -228,7 +228,7 @@ impl Journal {
     ) -> Result<Option<(Self, Plan)>, String> {
         let name_prefix = format!("{}-", identity.name);
 
-        for folder in folders().filter(|folder| is_own(folder)) {
+        for folder in folders().filter(|folder| is_private(folder)) {
             let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
             for entry in entries.map_err(|error| format!("read {}: {error}", folder.display()))? {
                 if !entry.file_name().to_string_lossy().starts_with(&name_prefix) {

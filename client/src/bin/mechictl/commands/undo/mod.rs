@@ -196,7 +196,7 @@ async fn prepare(
     // Skip the checks for space and quotas when resuming: they would count the changes that are already written twice.
     if let Some((journal, plan)) = Journal::find(call, &identity, wanted, &header, report)? {
         check_still_last(session, wanted, &journal).await?;
-        announce_repetition(&journal);
+        announce_resumption(&journal);
         report.plan(journal.head.revision, header.revision);
 
         let is_approved = approve(call, session, &wanted.scope.keys, report).await?;
@@ -216,7 +216,7 @@ async fn prepare(
     Ok(Some((journal, plan)))
 }
 
-fn announce_repetition(journal: &Journal) {
+fn announce_resumption(journal: &Journal) {
     let began = moment::time(journal.head.began_ms);
     let settled = journal.earlier.as_ref().map_or(0, |earlier| earlier.changes);
     let path = journal.path.display();
@@ -250,7 +250,7 @@ async fn approve(call: &Call, session: &Session, keys: &Keys, report: &Report) -
 /// Checks that an unfinished plan to undo "the last deletion" still refers to the last one. Fails if keys may have been
 /// deleted since the plan was made.
 async fn check_still_last(session: &Session, wanted: &Wanted, journal: &Journal) -> Result<(), String> {
-    if !journal.head.is_searched || matches!(wanted.to, To::Moment(_)) {
+    if !journal.head.is_found_by_search || matches!(wanted.to, To::Moment(_)) {
         return Ok(());
     }
 

@@ -44,26 +44,29 @@ impl Chooser<'_> {
             }
             To::Newest => self.newest_with_the_keys().await?,
         };
-        let is_searched = deletion.is_some();
+        let is_found_by_search = deletion.is_some();
 
         let mut steps_back = 0;
         while !self.scope.terminating && self.subject_in(&mut old).await?.is_some_and(is_terminating) {
             let revision = old.revision();
-            complain(&format!("at revision {revision}, {} was already being deleted", self.what()));
+            complain(&format!("at revision {revision}, {} was already being deleted", self.describe_scope()));
             steps_back += 1;
 
             let earlier = if steps_back <= UNDO_STEPS_BACK_MAX { self.find(Some(revision)).await? } else { None };
             let Some(earlier) = earlier else {
-                if is_searched && self.subject_now().await?.is_some_and(|now| !is_terminating(now)) {
-                    return Err(format!("{} exists, and its last deletion began too long ago: give --to", self.what()));
+                if is_found_by_search && self.subject_now().await?.is_some_and(|now| !is_terminating(now)) {
+                    return Err(format!(
+                        "{} exists, and its last deletion began too long ago: give --to",
+                        self.describe_scope()
+                    ));
                 }
-                return Err(format!("its deletion began earlier than {}", self.reach()));
+                return Err(format!("its deletion began earlier than {}", self.searched_history()));
             };
             old = self.open_before(&earlier).await?;
             deletion = Some(earlier);
         }
 
-        if is_searched {
+        if is_found_by_search {
             self.check_namespace(&mut old).await?;
         }
         if let Some(deletion) = &deletion {
@@ -73,7 +76,7 @@ impl Chooser<'_> {
         old.select(&self.scope.keys);
         let goal = match deletion {
             Some(_) if self.names_namespace() => Goal::Namespace,
-            Some(_) if is_searched => Goal::LostKeys,
+            Some(_) if is_found_by_search => Goal::LostKeys,
             _ => Goal::State,
         };
         Ok((old, goal))
@@ -98,7 +101,7 @@ impl Chooser<'_> {
         }
 
         let revision = newest.revision();
-        let what = self.what();
+        let what = self.describe_scope();
         complain(&format!("Nothing to undo from revision {revision}: it lacks {what} too, so the search goes back"));
         match self.find_last().await? {
             Some(deletion) => Ok((self.open_before(&deletion).await?, Some(deletion))),
@@ -115,7 +118,7 @@ impl Chooser<'_> {
             return Ok(());
         }
 
-        let what = self.what();
+        let what = self.describe_scope();
         let revision = old.revision();
         let Some(then) = self.subject_in(old).await?.and_then(|then| Object::read(&then.value)) else {
             return Err(format!(
@@ -134,7 +137,7 @@ impl Chooser<'_> {
     fn show(&self, deletion: &Deletion) {
         let Deletion { revision, wall_ms, earlier, unseen_until, .. } = *deletion;
         let time = if wall_ms > 0 { format!(", at {}", moment::time(wall_ms)) } else { String::new() };
-        complain(&format!("the deletion of {} began with revision {revision}{time}", self.what()));
+        complain(&format!("the deletion of {} began with revision {revision}{time}", self.describe_scope()));
 
         if let Some(earlier) = earlier {
             complain(&format!("deletions up to revision {earlier} are not undone; --to goes further back"));
@@ -154,12 +157,12 @@ impl Chooser<'_> {
         } else {
             "To undo other changes, give --to"
         };
-        format!("no deletion of {} is in {}. {other_ways}", self.what(), self.reach())
+        format!("no deletion of {} is in {}. {other_ways}", self.describe_scope(), self.searched_history())
     }
 
     /// Describes the history that was searched, for error messages. For the cluster's history, adds how to search a
     /// backup.
-    fn reach(&self) -> String {
+    fn searched_history(&self) -> String {
         match self.origin {
             Some(origin) => format!("the history in {}", origin.shown),
             None => "the history since the last compaction; --from=BACKUP --to=deletion searches a backup".to_owned(),
@@ -167,7 +170,7 @@ impl Chooser<'_> {
     }
 
     /// What the undo is about, for messages.
-    fn what(&self) -> String {
+    fn describe_scope(&self) -> String {
         match &self.scope.namespace {
             Some(name) if self.names_namespace() => format!("the namespace {}", shown(name.as_bytes())),
             _ if self.scope.keys.end.is_empty() => shown(&self.scope.keys.key),

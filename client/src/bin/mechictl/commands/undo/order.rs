@@ -121,7 +121,7 @@ impl Run<'_> {
         }
         self.restore_owner_references().await?;
         sleep(self.pause).await;
-        self.check().await
+        self.report_deleted_again().await
     }
 
     /// Finds the returning namespaces that are missing or terminating, and removes the keys of the latter.
@@ -190,10 +190,10 @@ impl Run<'_> {
 
             let change = self.returning.orphaned(change);
             let now = present.find(&change.key).await?;
-            match place(&change, now.as_ref()) {
-                Place::Held => {}
-                Place::Taken => self.writer.take_back(&change, Left::Changed),
-                Place::Free => {
+            match occupancy(&change, now.as_ref()) {
+                Occupancy::AlreadyStored => {}
+                Occupancy::Taken => self.writer.uncount_and_leave(&change, Left::Changed),
+                Occupancy::Free => {
                     self.writer.push(Change { seen: now.map_or(0, |now| now.mod_revision), ..change }).await?;
                     has_written = true;
                 }
@@ -208,21 +208,21 @@ impl Run<'_> {
     /// deletions come from a pass of the namespace controller or the garbage collector that began before the undo.
     async fn rewrite_until_stable(&mut self, steps: &BTreeSet<Step>) -> Result<(), String> {
         for _ in 0..UNDO_ATTEMPTS_MAX {
-            let mut is_settled = true;
+            let mut is_stable = true;
             for &step in steps.iter().filter(|step| matches!(step, Step::Enclosed(_))) {
                 if self.write_missing(step).await? {
                     complain("controllers have deleted some objects again, so these are written once more");
-                    is_settled = false;
+                    is_stable = false;
                     sleep(self.pause).await;
                 }
             }
-            if is_settled {
+            if is_stable {
                 return Ok(());
             }
         }
 
-        // Give up without an error. `check` later reports the objects that keep being deleted, such as those whose
-        // owner is gone for good.
+        // Give up without an error. `report_deleted_again` later lists the objects that keep being deleted, such as
+        // those whose owner is gone for good.
         Ok(())
     }
 
@@ -247,7 +247,7 @@ impl Run<'_> {
                     continue;
                 }
 
-                let is_untouched = self.returning.orphaned(change.clone()).is_done(Some(&now));
+                let is_untouched = self.returning.orphaned(change.clone()).is_in_effect(Some(&now));
                 let amended = if is_untouched { None } else { with_owners(&now.value, change.value.as_deref()) };
                 self.writer.push(Change { seen: now.mod_revision, value: amended.or(change.value), ..change }).await?;
                 has_orphans = true;
@@ -263,7 +263,7 @@ impl Run<'_> {
 
     /// Reports the restored objects that controllers have deleted or replaced again, for example because their owner
     /// was not restored.
-    async fn check(&mut self) -> Result<(), String> {
+    async fn report_deleted_again(&mut self) -> Result<(), String> {
         let mut present = Pages::present(self.session, self.keys);
         for change in self.plan.read()? {
             let change = change?;
@@ -271,7 +271,7 @@ impl Run<'_> {
             let should_exist = change.lease == 0 && !self.writer.has_left(&change.key);
             let Some(old) = change.object().filter(|_| should_exist) else { continue };
             if !old.is_stored_in(present.find(&change.key).await?.as_ref()) {
-                self.writer.take_back(&change, Left::DeletedAgain);
+                self.writer.uncount_and_leave(&change, Left::DeletedAgain);
             }
         }
         Ok(())
@@ -279,26 +279,26 @@ impl Run<'_> {
 }
 
 /// What is currently stored at the key of a planned object in a closed namespace.
-enum Place {
+enum Occupancy {
     /// The planned object itself, so there is nothing to write.
-    Held,
+    AlreadyStored,
     /// Nothing, a terminating object, or the version that the plan expects to replace. We may write the key.
     Free,
     /// Something that another client has written since.
     Taken,
 }
 
-fn place(change: &Change, now: Option<&KeyValue>) -> Place {
-    if change.is_done(now) {
-        return Place::Held;
+fn occupancy(change: &Change, now: Option<&KeyValue>) -> Occupancy {
+    if change.is_in_effect(now) {
+        return Occupancy::AlreadyStored;
     }
 
     match now {
-        None => Place::Free,
-        Some(record) if record.mod_revision == change.seen => Place::Free,
-        Some(_) if change.object().is_some_and(|object| object.is_stored_in(now)) => Place::Held,
-        Some(record) if objects::is_terminating(&record.value) => Place::Free,
-        Some(_) => Place::Taken,
+        None => Occupancy::Free,
+        Some(record) if record.mod_revision == change.seen => Occupancy::Free,
+        Some(_) if change.object().is_some_and(|object| object.is_stored_in(now)) => Occupancy::AlreadyStored,
+        Some(record) if objects::is_terminating(&record.value) => Occupancy::Free,
+        Some(_) => Occupancy::Taken,
     }
 }
 

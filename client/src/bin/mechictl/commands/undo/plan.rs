@@ -75,7 +75,7 @@ pub(super) struct Plan {
     pub(super) changes: u64,
     file: File,
     /// Whether the command chose the old state itself, by searching for a deletion.
-    pub(super) is_searched: bool,
+    pub(super) is_found_by_search: bool,
     /// Whether any of the plan's values is a Kubernetes object.
     pub(super) has_objects: bool,
     /// The number of values that come from Kubernetes but cannot be decoded, such as encrypted ones.
@@ -101,7 +101,7 @@ impl Plan {
         let plan = Self {
             changes: 0,
             file,
-            is_searched: false,
+            is_found_by_search: false,
             has_objects: false,
             opaque: 0,
             has_namespace: false,
@@ -170,9 +170,9 @@ impl Plan {
 
     /// Reads all changes again.
     pub(super) fn read(&mut self) -> Result<impl Iterator<Item = Result<Change, String>>, String> {
-        self.file.rewind().map_err(unusable)?;
+        self.file.rewind().map_err(temporary_file_error)?;
         let mut reader = BufReader::new(&self.file);
-        Ok((0..self.changes).map(move |_| read_record(&mut reader).map_err(unusable)))
+        Ok((0..self.changes).map(move |_| read_record(&mut reader).map_err(temporary_file_error)))
     }
 
     /// Counts a change, and remembers what the order of the writes depends on.
@@ -224,8 +224,8 @@ impl<'a> Planner<'a> {
         old_revision: i64,
         report: &'a mut Report,
     ) -> Result<Self, String> {
-        let (mut plan, out) = Plan::new().map_err(unusable)?;
-        plan.is_searched = goal != Goal::State;
+        let (mut plan, out) = Plan::new().map_err(temporary_file_error)?;
+        plan.is_found_by_search = goal != Goal::State;
 
         let namespace = match scope.namespace_key() {
             Some(key) => Pages::present(session, &Keys::one(key)).next().await?,
@@ -259,9 +259,9 @@ impl<'a> Planner<'a> {
             is_kept: false,
         };
 
-        let is_done = change.is_done(now);
-        let is_safe = is_done && !self.is_being_emptied;
-        if is_safe || !self.scope.covers(&change, now) {
+        let is_done = change.is_in_effect(now);
+        let needs_no_write = is_done && !self.is_being_emptied;
+        if needs_no_write || !self.scope.covers(&change, now) {
             return Ok(());
         }
         if self.goal == Goal::LostKeys && !is_lost(&change, now, self.old_revision, self.report) {
@@ -324,16 +324,16 @@ impl<'a> Planner<'a> {
             return Ok(None);
         }
         change.lease = 0;
-        Ok(if change.is_done(now) { None } else { Some(change) })
+        Ok(if change.is_in_effect(now) { None } else { Some(change) })
     }
 
     fn add(&mut self, change: &Change) -> Result<(), String> {
         self.plan.note(change)?;
-        write_record(&mut self.out, change).map_err(unusable)
+        write_record(&mut self.out, change).map_err(temporary_file_error)
     }
 
     fn finish(mut self) -> Result<Plan, String> {
-        self.out.flush().map_err(unusable)?;
+        self.out.flush().map_err(temporary_file_error)?;
 
         if self.scope.namespace_key().is_none() && !self.scope.terminating {
             self.namespaces.check()?;
@@ -348,7 +348,7 @@ impl<'a> Planner<'a> {
 
 impl Change {
     /// Whether the key is as this change would leave it.
-    pub(super) fn is_done(&self, now: Option<&KeyValue>) -> bool {
+    pub(super) fn is_in_effect(&self, now: Option<&KeyValue>) -> bool {
         now.map(|now| (&now.value, now.lease)) == self.value.as_ref().map(|value| (value, self.lease))
     }
 
@@ -455,7 +455,7 @@ fn is_terminating(record: Option<&KeyValue>) -> bool {
 fn is_lost(change: &Change, now: Option<&KeyValue>, old_revision: i64, report: &mut Report) -> bool {
     let Some(present) = now.filter(|_| !is_terminating(now)) else { return change.value.is_some() };
 
-    let is_back = change.is_done(now) || change.is_same_object(now);
+    let is_back = change.is_in_effect(now) || change.is_same_object(now);
     if change.value.is_some() && present.create_revision > old_revision && !is_back {
         report.left(&change.key, Left::CreatedAgain);
     }
@@ -495,6 +495,6 @@ pub(super) fn read_record<T: Message + Default>(from: &mut impl Read) -> io::Res
     Ok(T::decode(Bytes::from(bytes))?)
 }
 
-fn unusable(error: io::Error) -> String {
+fn temporary_file_error(error: io::Error) -> String {
     format!("keep the plan in a temporary file (TMPDIR): {error}")
 }

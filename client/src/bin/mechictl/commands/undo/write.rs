@@ -96,7 +96,7 @@ impl<'a> Writer<'a> {
             if was_written {
                 let now = present.find(&change.key).await?;
                 // Controllers may have modified a restored object since, so accept any version with the same uid.
-                if change.is_done(now.as_ref()) || change.is_same_object(now.as_ref()) {
+                if change.is_in_effect(now.as_ref()) || change.is_same_object(now.as_ref()) {
                     self.report.written += 1;
                     continue;
                 }
@@ -162,7 +162,7 @@ impl<'a> Writer<'a> {
             // The caller has already counted the change as written, so correct that if it failed. A key that has merely
             // changed is not reported, since the caller reads it again.
             if let Some(why) = left.filter(|why| *why != Left::Changed) {
-                self.take_back(&changes[0], why);
+                self.uncount_and_leave(&changes[0], why);
             }
             return Ok(());
         }
@@ -185,7 +185,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Reports a key as left after it was already counted as written, and corrects the count.
-    pub(super) fn take_back(&mut self, change: &Change, why: Left) {
+    pub(super) fn uncount_and_leave(&mut self, change: &Change, why: Left) {
         // A kept key already had its old value when the plan was made, so it was never counted as written.
         if !change.is_kept {
             self.report.written = self.report.written.saturating_sub(1);
@@ -202,20 +202,20 @@ impl<'a> Writer<'a> {
     }
 
     async fn write_one(&mut self, change: &Change) -> Result<Outcome, Error> {
-        match self.guarded(std::slice::from_ref(change)).await {
+        match self.write_guarded(std::slice::from_ref(change)).await {
             Ok(true) => Ok(Outcome::Written),
             Ok(false) => {
                 let now = self.read(change, 0).await?;
                 Ok(after_failed_guard(change, now.as_ref()))
             }
             Err(error) if error.kind() == Kind::LeaseNotFound => Ok(Outcome::Left(Left::LeaseGone)),
-            Err(error) if is_too_large(&error) => self.unguarded(change).await,
+            Err(error) if is_too_large(&error) => self.write_oversized(change).await,
             Err(error) => Err(error),
         }
     }
 
     async fn write_several(&mut self, changes: &[Change]) -> Result<Outcome, Error> {
-        let error = match self.guarded(changes).await {
+        let error = match self.write_guarded(changes).await {
             Ok(true) => return Ok(Outcome::Written),
             Ok(false) => return Ok(Outcome::Split),
             Err(error) => error,
@@ -231,7 +231,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Writes changes in one transaction, if no key has changed. Returns whether the guards held.
-    async fn guarded(&mut self, changes: &[Change]) -> Result<bool, Error> {
+    async fn write_guarded(&mut self, changes: &[Change]) -> Result<bool, Error> {
         let mut txn = Txn::new();
         for Change { key, seen, value, lease, .. } in changes.iter().cloned() {
             txn = txn.when(Compare::mod_revision(key.clone()).equal(seen));
@@ -265,7 +265,7 @@ impl<'a> Writer<'a> {
 
     /// Writes a change that is too large for a guarded transaction, but may fit into a plain request. Afterwards it
     /// checks in the history whether this has overwritten another client's write, and if so restores that write.
-    async fn unguarded(&mut self, change: &Change) -> Result<Outcome, Error> {
+    async fn write_oversized(&mut self, change: &Change) -> Result<Outcome, Error> {
         let mod_revision = |record: &Option<KeyValue>| record.as_ref().map_or(0, |record| record.mod_revision);
 
         let now = self.read(change, 0).await?;
@@ -273,7 +273,7 @@ impl<'a> Writer<'a> {
             return Ok(after_failed_guard(change, now.as_ref()));
         }
 
-        let written_at = match self.plain(change).await {
+        let written_at = match self.write_unguarded(change).await {
             Ok(revision) => revision,
             Err(error) if is_too_large(&error) => return Ok(Outcome::Left(Left::TooLarge)),
             Err(error) if error.kind() == Kind::LeaseNotFound => return Ok(Outcome::Left(Left::LeaseGone)),
@@ -288,18 +288,18 @@ impl<'a> Writer<'a> {
         let lease = overwritten.as_ref().map_or(0, |record| record.lease);
         let value = overwritten.map(|record| record.value);
         let put_back = Change { key: change.key.clone(), seen: written_at, value, lease, ..Change::default() };
-        if let Err(error) = self.guarded(std::slice::from_ref(&put_back)).await {
+        if let Err(error) = self.write_guarded(std::slice::from_ref(&put_back)).await {
             if !is_too_large(&error) {
                 return Err(error);
             }
-            self.plain(&put_back).await?;
+            self.write_unguarded(&put_back).await?;
         }
         Ok(Outcome::Left(Left::Changed))
     }
 
     /// Writes a change without a guard. It does not retry, which would be unsafe without one. Returns the revision of
     /// the write.
-    async fn plain(&mut self, Change { key, value, lease, .. }: &Change) -> Result<i64, Error> {
+    async fn write_unguarded(&mut self, Change { key, value, lease, .. }: &Change) -> Result<i64, Error> {
         let client = &self.session.client;
         let header = match value {
             Some(value) => client.put_with(Put::new(key.clone(), value.clone()).lease(*lease)).await?.header,
@@ -324,7 +324,7 @@ fn after_failed_guard(change: &Change, now: Option<&KeyValue>) -> Outcome {
     // Kubernetes never reuses a uid, so if the object is back, an undo has written it. Controllers may have changed its
     // other fields since.
     let has_returned = change.is_returning && change.is_same_object(now);
-    if has_returned || change.is_done(now) { Outcome::Written } else { Outcome::Left(Left::Changed) }
+    if has_returned || change.is_in_effect(now) { Outcome::Written } else { Outcome::Left(Left::Changed) }
 }
 
 /// The approximate size of a change in a transaction. The key is counted twice, since the guard repeats it.

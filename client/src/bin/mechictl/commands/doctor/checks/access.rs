@@ -94,7 +94,7 @@ fn peer_urls(survey: &Survey, ctl: &str) -> Option<Finding> {
 
     let text = format!("--endpoints has {}, where members serve only each other", listed(&urls));
     let advice = "Use the members' client URLs, not their peer URLs";
-    Some(Finding::warning(Cause::Endpoint, text).run(advice, format!("{ctl} member list -w table")))
+    Some(Finding::warning(Cause::Endpoint, text).suggest(advice, format!("{ctl} member list -w table")))
 }
 
 /// The finding for a failed handshake. Returns `None` for an expired certificate, which the module `certificates`
@@ -170,7 +170,8 @@ fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
 
     // If no answering member has a leader, the finding about the lost quorum already names these endpoints.
     let answering = survey.answering();
-    if survey.members.is_empty() && !answering.is_empty() && answering.iter().all(|visit| !visit.has_leader()) {
+    let is_leaderless = !answering.is_empty() && answering.iter().all(|visit| !visit.has_leader());
+    if is_leaderless && !survey.has_member_list() {
         return None;
     }
 
@@ -181,11 +182,14 @@ fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
         let clause = |visit: &&Visit| Some(format!("{} {}", visit.url(), visit.obstacle()?));
         Vec::from_iter(absent.iter().filter_map(clause)).join("; ")
     };
-    let start = format!("sudo systemctl start {}", survey.unit());
+    let start = format!("sudo systemctl start {}", survey.systemd_unit());
 
-    if !survey.members.is_empty() {
+    // Every listed member has answered elsewhere, so these endpoints are wrong.
+    if survey.has_member_list() {
         let finding = Finding::warning(Cause::Endpoint, format!("an endpoint leads to no member: {clauses}"));
-        return Some(finding.run("Put only the members' client URLs into --endpoints", format!("{ctl} member list")));
+        return Some(
+            finding.suggest("Put only the members' client URLs into --endpoints", format!("{ctl} member list")),
+        );
     }
 
     let finding = if absent.len() == survey.visits.len() {
@@ -196,8 +200,8 @@ fn absent_endpoints(survey: &Survey, ctl: &str) -> Option<Finding> {
     } else {
         Finding::warning(Cause::MemberDown, format!("a member does not answer: {clauses}"))
     };
-    let finding = finding.run_on(&urls, "If the member is stopped, start it", start);
-    Some(finding.run_on(&urls, "If it does not start or does not answer, its log says why", show_log(survey)))
+    let finding = finding.suggest_on(&urls, "If the member is stopped, start it", start);
+    Some(finding.suggest_on(&urls, "If it does not start or does not answer, its log says why", show_log(survey)))
 }
 
 fn login(survey: &Survey) -> Option<Finding> {
@@ -244,5 +248,5 @@ fn missing_metrics(survey: &Survey, ctl: &str) -> Option<Finding> {
     let names = listed(&Vec::from_iter(unread.iter().map(|visit| survey.name_at(visit))));
     let text = format!("disks, certificates and backups of {names} are not checked: /metrics cannot be read ({why})");
     let advice = "If the members serve HTTP at other URLs than gRPC, name those";
-    Some(Finding::warning(Cause::Unchecked, text).run(advice, format!("{ctl} doctor --metrics-urls=URL,URL,URL")))
+    Some(Finding::warning(Cause::Unchecked, text).suggest(advice, format!("{ctl} doctor --metrics-urls=URL,URL,URL")))
 }

@@ -61,7 +61,7 @@ pub(super) fn check(survey: &Survey) -> Option<Finding> {
         return None;
     };
 
-    let finding = finding.run_on(&machine, "The leader's log has the reason", show_log(survey)).advise(
+    let finding = finding.suggest_on(&machine, "The leader's log has the reason", show_log(survey)).advise(
         "Repair the target of --backup-to. `mechictl backup check TARGET` tests it, and the leader keeps trying",
     );
     Some(finding)

@@ -9,7 +9,7 @@ use mechi_text::quote::shell_word;
 use std::collections::BTreeMap;
 
 /// A certificate that the survey has learnt of.
-pub(in super::super) struct Known {
+pub(in super::super) struct KnownCertificate {
     holder: Holder,
     /// The Unix time at which the certificate expires.
     pub(in super::super) end: i64,
@@ -26,7 +26,7 @@ enum Holder {
     Client(String),
 }
 
-impl Known {
+impl KnownCertificate {
     pub(in super::super) fn describe(&self) -> String {
         match &self.holder {
             Holder::Own(flag) => format!("this client's --{flag}"),
@@ -42,13 +42,13 @@ fn notice_seconds(lifetime_seconds: i64) -> i64 {
     CERTIFICATE_NOTICE_SECONDS.min(lifetime_seconds / 5)
 }
 
-pub(in super::super) fn known(survey: &Survey) -> Vec<Known> {
+pub(in super::super) fn known(survey: &Survey) -> Vec<KnownCertificate> {
     let mut all = Vec::new();
 
     for (flag, certificate) in [("cert", &survey.own_certificate), ("cacert", &survey.trusted_ca)] {
         if let Some(certificate) = certificate {
             let notice_seconds = notice_seconds(certificate.not_after.saturating_sub(certificate.not_before));
-            all.push(Known { holder: Holder::Own(flag), end: certificate.not_after, notice_seconds });
+            all.push(KnownCertificate { holder: Holder::Own(flag), end: certificate.not_after, notice_seconds });
         }
     }
 
@@ -56,7 +56,7 @@ pub(in super::super) fn known(survey: &Survey) -> Vec<Known> {
     for visit in survey.answering().into_iter().chain(refused) {
         for (flag, end) in files_of(visit) {
             let holder = Holder::Member(survey.name_at(visit), flag.to_owned());
-            all.push(Known { holder, end, notice_seconds: CERTIFICATE_NOTICE_SECONDS });
+            all.push(KnownCertificate { holder, end, notice_seconds: CERTIFICATE_NOTICE_SECONDS });
         }
     }
 
@@ -66,11 +66,11 @@ pub(in super::super) fn known(survey: &Survey) -> Vec<Known> {
 
 /// For each of a member's certificate files, returns the flag that names the file and the earliest expiry in it.
 fn files_of(visit: &Visit) -> Vec<(&str, i64)> {
-    let port_end = match visit.obstacle() {
+    let end_from_handshake = match visit.obstacle() {
         Some(Obstacle::ServerExpired(end)) => Some(*end),
         _ => visit.certificate_end,
     };
-    if let Some(end) = port_end {
+    if let Some(end) = end_from_handshake {
         return vec![("cert-file", end)];
     }
 
@@ -78,7 +78,7 @@ fn files_of(visit: &Visit) -> Vec<(&str, i64)> {
     samples.map(|sample| (sample.label("flag"), sample.value as i64)).collect()
 }
 
-fn other_clients(survey: &Survey) -> Vec<Known> {
+fn other_clients(survey: &Survey) -> Vec<KnownCertificate> {
     let mut end_and_lifetime_by_name = BTreeMap::<&str, (i64, i64)>::new();
 
     for visit in &survey.visits {
@@ -88,14 +88,14 @@ fn other_clients(survey: &Survey) -> Vec<Known> {
             let Some(lifetime) = lifetimes.find(|lifetime| lifetime.label("name") == name) else { continue };
 
             let found = (end.value as i64, lifetime.value as i64);
-            let first = end_and_lifetime_by_name.entry(name).or_insert(found);
-            *first = found.min(*first);
+            let earliest = end_and_lifetime_by_name.entry(name).or_insert(found);
+            *earliest = found.min(*earliest);
         }
     }
 
     let own = survey.own_certificate.as_ref().map(|own| (own.common_name.as_str(), own.not_after));
     let others = end_and_lifetime_by_name.into_iter().filter(|(name, (end, _))| own != Some((*name, *end)));
-    let known = |(name, (end, lifetime)): (&str, (i64, i64))| Known {
+    let known = |(name, (end, lifetime)): (&str, (i64, i64))| KnownCertificate {
         holder: Holder::Client(name.to_owned()),
         end,
         notice_seconds: notice_seconds(lifetime),
@@ -156,13 +156,15 @@ fn urgency(end: i64, now: i64) -> (Severity, String) {
 }
 
 fn with_renewal(survey: &Survey, finding: Finding) -> Finding {
-    if survey.unit() == "etcd" {
+    if survey.systemd_unit() == "etcd" {
         return finding.advise("Renew it with the tool that made it, such as `kubeadm certs renew`");
     }
 
     match certs_dir(survey) {
-        Some(dir) => finding.run("Renew all that are due", format!("mechi certs renew --dir={}", shell_word(&dir))),
-        None => finding.run("Renew it with your own CA, or where `mechi certs` has its folder", "mechi certs renew"),
+        Some(dir) => finding.suggest("Renew all that are due", format!("mechi certs renew --dir={}", shell_word(&dir))),
+        None => {
+            finding.suggest("Renew it with your own CA, or where `mechi certs` has its folder", "mechi certs renew")
+        }
     }
 }
 

@@ -44,7 +44,7 @@ pub(super) fn slow_disk(survey: &Survey, visit: &Visit) -> Option<Finding> {
             finding.advise(format!("Take {} out of your clients' endpoints, since its clients wait", visit.url()));
     }
     let finding = finding
-        .run_on(&machine, "See what else loads the disk, and stop that", "sudo iotop -obn 3")
+        .suggest_on(&machine, "See what else loads the disk, and stop that", "sudo iotop -obn 3")
         .advise("If nothing does, move the WAL to a faster disk, or replace the member");
     Some(finding)
 }
@@ -62,7 +62,7 @@ fn damage(survey: &Survey, visit: &Visit) -> Option<Finding> {
 
     if visit.metric("mechi_unrepaired_files") > Some(0.0) {
         let text = format!("{name} has a damaged file that it has not repaired yet, and may not start again");
-        let finding = Finding::critical(Cause::UnrepairedFile, text).advise("Do not restart it").run_on(
+        let finding = Finding::critical(Cause::UnrepairedFile, text).advise("Do not restart it").suggest_on(
             &machine,
             "Its log says what the repair needs, such as disk space",
             show_log(survey),
@@ -74,7 +74,7 @@ fn damage(survey: &Survey, visit: &Visit) -> Option<Finding> {
     let text =
         format!("{name} was damaged, and repaired itself from its peers {} ago", age(visit.clock_seconds() - repaired));
     let finding = Finding::warning(Cause::DamagedFile, text)
-        .run_on(&machine, "Check the disk, and what else writes to the data directory", "sudo dmesg --level=err")
+        .suggest_on(&machine, "Check the disk, and what else writes to the data directory", "sudo dmesg --level=err")
         .advise("Then delete member/damaged in the data directory");
     Some(finding)
 }
@@ -95,11 +95,11 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
             offsets.push((survey.name_at(visit), offset));
         }
     }
-    let usual = median_offset(offsets.iter().map(|(_, offset)| *offset));
+    let median = median_offset(offsets.iter().map(|(_, offset)| *offset));
     let difference = |offset: f64| {
-        let direction = if offset > usual { "ahead of" } else { "behind" };
-        ((offset - usual).abs() > CLOCK_OFFSET_SECONDS_MAX)
-            .then(|| format!("{} {direction}", age((offset - usual).abs())))
+        let direction = if offset > median { "ahead of" } else { "behind" };
+        ((offset - median).abs() > CLOCK_OFFSET_SECONDS_MAX)
+            .then(|| format!("{} {direction}", age((offset - median).abs())))
     };
 
     let mut findings = Vec::new();
@@ -107,7 +107,7 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
         let Some(difference) = difference(*offset) else { continue };
         let others = if offsets.len() == 1 { "this machine's" } else { "the others" };
         let text = format!("the clock of {name} is {difference} {others}, so it dates changes wrongly");
-        findings.push(Finding::warning(Cause::Clock, text).run_on(
+        findings.push(Finding::warning(Cause::Clock, text).suggest_on(
             std::slice::from_ref(name),
             "Synchronize it",
             SET_CLOCK,
@@ -115,7 +115,7 @@ fn clocks(survey: &Survey) -> Vec<Finding> {
     }
     if let Some(difference) = difference(0.0) {
         let text = format!("this machine's clock is {difference} the members' clocks, so `undo --to 10m` would miss");
-        findings.push(Finding::warning(Cause::Clock, text).run("Synchronize it, or else the members'", SET_CLOCK));
+        findings.push(Finding::warning(Cause::Clock, text).suggest("Synchronize it, or else the members'", SET_CLOCK));
     }
     findings
 }
@@ -137,10 +137,10 @@ mod tests {
 
     #[test]
     fn the_majority_of_the_clocks_is_taken_for_right() {
-        let usual = |offsets: &[f64]| median_offset(offsets.iter().copied());
-        assert_eq!(usual(&[0.0, -90.0, 0.0]), 0.0);
-        assert_eq!(usual(&[60.0, 60.0, 60.0]), 60.0);
-        assert_eq!(usual(&[60.0]), 0.0);
-        assert_eq!(usual(&[]), 0.0);
+        let median = |offsets: &[f64]| median_offset(offsets.iter().copied());
+        assert_eq!(median(&[0.0, -90.0, 0.0]), 0.0);
+        assert_eq!(median(&[60.0, 60.0, 60.0]), 60.0);
+        assert_eq!(median(&[60.0]), 0.0);
+        assert_eq!(median(&[]), 0.0);
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn check(survey: &Survey, ctl: &str) -> Vec<Finding> {
 /// The finding for a cluster in which no read succeeded. Returns `None` if a majority is running and has a leader,
 /// since the reads were then only slow.
 fn no_quorum(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
-    if survey.members.is_empty() {
+    if !survey.has_member_list() {
         return no_quorum_without_member_list(survey, answering);
     }
 
@@ -75,7 +75,7 @@ fn no_election(survey: &Survey, answering: &[&Visit], running: usize, voters: us
 
     Finding::critical(Cause::NoQuorum, text)
         .advise("Run the doctor again in a few seconds. Nothing is lost, so do not recover or restore")
-        .run_on(&names, "Look for `cannot talk to another member`, which has the reason", show_log(survey))
+        .suggest_on(&names, "Look for `cannot talk to another member`, which has the reason", show_log(survey))
         .advise(format!("Repair the network, the firewall or the peer certificates for {peer_urls}"))
 }
 
@@ -121,20 +121,20 @@ fn with_steps_for_quorum(survey: &Survey, finding: Finding, machines: &[String],
         ("Start what is stopped", "start")
     };
     let advice = format!("{advice}. The cluster then goes on by itself, and nothing is lost");
-    let start = format!("sudo systemctl {verb} {}", survey.unit());
+    let start = format!("sudo systemctl {verb} {}", survey.systemd_unit());
 
-    let finding = finding.run_on(machines, advice, start).run_on(
+    let finding = finding.suggest_on(machines, advice, start).suggest_on(
         machines,
         "If a member does not start, or runs already, its log says why",
         show_log(survey),
     );
 
-    if survey.unit() == "etcd" {
+    if survey.systemd_unit() == "etcd" {
         return finding.advise("Only if a majority is gone for good, restore a snapshot. That loses all later writes");
     }
     let last_resort = "Only if a majority is gone for good, begin a new cluster from a remaining member. That loses \
                        the writes that only the others had. This shows the steps";
-    finding.run(last_resort, "mechi recover --help")
+    finding.suggest(last_resort, "mechi recover --help")
 }
 
 fn obstacle_of<'a>(survey: &'a Survey, member: &Member) -> Option<&'a Obstacle> {
@@ -182,7 +182,7 @@ fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
                 "Start it with an empty data directory. Unless it is one of the cluster's first members, give it the \
                  variables that `member add` or `member replace` has printed",
             )
-            .run("If it is not wanted, remove it", format!("{ctl} member remove {id:016x}"));
+            .suggest("If it is not wanted, remove it", format!("{ctl} member remove {id:016x}"));
         return Some(finding);
     }
     if obstacle.is_some_and(|obstacle| !obstacle.is_absence()) {
@@ -201,13 +201,17 @@ fn missing(survey: &Survey, member: &Member, ctl: &str) -> Option<Finding> {
 
     let finding = Finding::warning(Cause::MemberDown, absence(survey, member));
     let finding = if obstacle == Some(&Obstacle::Silent) {
-        finding.run_on(&machine, "If it stays so, restart it", format!("sudo systemctl restart {}", survey.unit()))
+        finding.suggest_on(
+            &machine,
+            "If it stays so, restart it",
+            format!("sudo systemctl restart {}", survey.systemd_unit()),
+        )
     } else {
-        finding.run_on(&machine, "Start it", format!("sudo systemctl start {}", survey.unit()))
+        finding.suggest_on(&machine, "Start it", format!("sudo systemctl start {}", survey.systemd_unit()))
     };
     let finding = finding
-        .run_on(&machine, "If it does not start, its log says why", show_log(survey))
-        .run("Only if its data is lost for good, replace it", format!("{ctl} member replace {id:016x}"));
+        .suggest_on(&machine, "If it does not start, its log says why", show_log(survey))
+        .suggest("Only if its data is lost for good, replace it", format!("{ctl} member replace {id:016x}"));
     Some(finding)
 }
 
@@ -221,7 +225,7 @@ fn not_serving(survey: &Survey, visit: &Visit, ctl: &str) -> Option<Finding> {
             "{name} runs, but knows no leader, while other members have one: it is cut off from them, or is starting"
         );
         let finding = Finding::warning(Cause::MemberCutOff, text)
-            .run_on(&machine, "Its log says what it waits for, or why it cannot talk to a member", show_log(survey))
+            .suggest_on(&machine, "Its log says what it waits for, or why it cannot talk to a member", show_log(survey))
             .advise("Repair the network, the firewall or the certificates between the peer URLs. It then catches up");
         return Some(finding);
     }
@@ -238,8 +242,8 @@ fn not_serving(survey: &Survey, visit: &Visit, ctl: &str) -> Option<Finding> {
     }
     let finding = Finding::critical(Cause::Stalled, text)
         .advise("Run the doctor again in a few seconds: a member may just have failed, or this one may be catching up")
-        .run("See whether a client overloads the cluster", format!("{ctl} top --once"))
-        .run_on(&machine, "Check its free disk space, CPU, memory and network, and read its log", show_log(survey));
+        .suggest("See whether a client overloads the cluster", format!("{ctl} top --once"))
+        .suggest_on(&machine, "Check its free disk space, CPU, memory and network, and read its log", show_log(survey));
     Some(finding)
 }
 
@@ -264,7 +268,7 @@ fn broken_links(survey: &Survey, answering: &[&Visit]) -> Option<Finding> {
     }
 
     let finding = Finding::warning(Cause::MemberCutOff, clauses.join("; "))
-        .run_on(&machines, "Look for `cannot talk to another member`, which has the reason", show_log(survey))
+        .suggest_on(&machines, "Look for `cannot talk to another member`, which has the reason", show_log(survey))
         .advise("Repair the network, the firewall or the certificates between the peer URLs");
     Some(finding)
 }

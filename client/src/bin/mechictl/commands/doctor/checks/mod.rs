@@ -32,5 +32,5 @@ pub(super) fn all(survey: &Survey, ctl: &str) -> Vec<Finding> {
 
 /// The command that shows the end of a member's log.
 fn show_log(survey: &Survey) -> String {
-    format!("journalctl -u {} -n 20", survey.unit())
+    format!("journalctl -u {} -n 20", survey.systemd_unit())
 }

@@ -57,14 +57,15 @@ fn full_disk(survey: &Survey, visit: &Visit, ctl: &str) -> Finding {
     );
 
     Finding::critical(Cause::DiskFull, text)
-        .run_on(&machine, "Remove other programs' files, or enlarge the disk. Keep the data directory", "df -h")
-        .run("If the store itself fills the disk, see what can be deleted and compacted", format!("{ctl} du"))
+        .suggest_on(&machine, "Remove other programs' files, or enlarge the disk. Keep the data directory", "df -h")
+        .suggest("If the store itself fills the disk, see what can be deleted and compacted", format!("{ctl} du"))
         .advise("The member accepts puts again as soon as there is room. There is no alarm to disarm")
 }
 
 /// Checks the member that is closest to its quota, since the whole cluster refuses puts once any member reaches its
 /// quota.
 fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
+    // A member with a full disk lists NOSPACE for itself too, but that is not the quota's replicated alarm.
     let is_replicated = |seen_by: &Visit, id: u64| seen_by.id() != Some(id) || !is_disk_full(survey, seen_by);
     let has_alarm =
         answering.iter().any(|visit| visit.alarmed("NOSPACE").into_iter().any(|id| is_replicated(visit, id)));
@@ -131,7 +132,7 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     }
     if is_nearly_full && fullest.is_etcd() {
         let advice = "Return the free pages. Each member pauses meanwhile";
-        finding = finding.run(advice, format!("{ctl} defrag --cluster --command-timeout=10m"));
+        finding = finding.suggest(advice, format!("{ctl} defrag --cluster --command-timeout=10m"));
     }
     if is_nearly_full && history_ratio.is_none() {
         finding = finding.advise(
@@ -141,14 +142,14 @@ fn quota(survey: &Survey, answering: &[&Visit], ctl: &str) -> Option<Finding> {
     }
     if has_alarm {
         let advice = if is_nearly_full { "End the alarm" } else { "There is room again, so end the alarm" };
-        finding = finding.run(advice, format!("{ctl} alarm disarm"));
+        finding = finding.suggest(advice, format!("{ctl} alarm disarm"));
     }
     Some(if is_nearly_full && does_compaction_help { with_auto_compaction(finding) } else { finding })
 }
 
 fn with_compaction(finding: Finding, visit: &Visit, ctl: &str) -> Finding {
     let advice = "Discard the history. All keys keep their values, but `undo` then needs a backup for earlier changes";
-    finding.run(advice, format!("{ctl} compaction --physical {}", visit.revision()))
+    finding.suggest(advice, format!("{ctl} compaction --physical {}", visit.revision()))
 }
 
 fn with_auto_compaction(finding: Finding) -> Finding {
@@ -159,7 +160,7 @@ fn with_auto_compaction(finding: Finding) -> Finding {
 /// go.
 fn with_deletion(mut finding: Finding, visit: &Visit, ctl: &str) -> Finding {
     if !visit.is_etcd() {
-        finding = finding.run("A compaction would not free enough. See what takes the space", format!("{ctl} du"));
+        finding = finding.suggest("A compaction would not free enough. See what takes the space", format!("{ctl} du"));
     }
     finding
         .advise(format!(
@@ -167,7 +168,7 @@ fn with_deletion(mut finding: Finding, visit: &Visit, ctl: &str) -> Finding {
              --quota-backend-bytes={}, if their disks have three times as much",
             visit.used_bytes().saturating_mul(2)
         ))
-        .run("Deleting alone frees nothing, so ask for the remaining steps", format!("{ctl} doctor"))
+        .suggest("Deleting alone frees nothing, so ask for the remaining steps", format!("{ctl} doctor"))
 }
 
 /// Whether the sizes count only the keys that this user may read.
@@ -211,8 +212,8 @@ fn prefix_quotas(answering: &[&Visit], ctl: &str) -> Vec<Finding> {
         let text =
             format!("a prefix is at {:.0} % of the quota rule {rule}, which refuses writes at 100 %", ratio * 100.0);
         Finding::warning(Cause::PrefixQuota, text)
-            .run("See which folder it is, and which limit", format!("{ctl} quota list"))
-            .run("See which client writes there", format!("{ctl} top --once"))
+            .suggest("See which folder it is, and which limit", format!("{ctl} quota list"))
+            .suggest("See which client writes there", format!("{ctl} top --once"))
             .advise("Stop that client, delete keys there, or raise the rule with `quota set`")
     };
     ratio_by_rule.into_iter().map(finding).collect()

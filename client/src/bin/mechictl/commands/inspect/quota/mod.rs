@@ -2,7 +2,7 @@
 
 pub(crate) mod propose;
 
-use super::{hex, number, wants_json, why_not};
+use super::{hex, number, wants_json, why_unanswered};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
 use crate::limits::{DU_ROWS_MAX, QUOTA_DEPTH_MAX, QUOTA_PREFIX_BYTES_MAX};
@@ -98,7 +98,7 @@ pub(crate) async fn below(client: &Client, prefix: &[u8], limit: u32) -> Result<
     let overlaps = |other: &[u8]| other.starts_with(prefix) || prefix.starts_with(other);
     let mut statuses = match client.quota_list(DU_ROWS_MAX).await {
         Err(error) if error.kind() == Kind::Unimplemented => Vec::new(),
-        list => list.map_err(|error| why_not("quota rules", &error))?.rules,
+        list => list.map_err(|error| why_unanswered("quota rules", &error))?.rules,
     };
 
     statuses.retain(|status| status.rule.as_ref().is_some_and(|rule| overlaps(&rule.prefix)));
@@ -116,7 +116,7 @@ fn failed(error: Error) -> Exit {
             "quota rules need feature level 7: upgrade all members; after a downgrade, also run \
              `mechictl downgrade cancel`",
         ),
-        _ => Exit::new(ERROR, why_not("quota rules", &error)),
+        _ => Exit::new(ERROR, why_unanswered("quota rules", &error)),
     }
 }
 

@@ -8,7 +8,7 @@
 //! as such writes can add one more share of live data, plus the write rate's reserve for them. With the default
 //! compaction interval this adds less than three shares, so one such flood also leaves a third of the free space.
 
-use super::super::{du, wants_json, why_not};
+use super::super::{du, wants_json, why_unanswered};
 use super::{command, existing, pattern, replace};
 use crate::call::Call;
 use crate::exit::{ERROR, Exit, bad_args};
@@ -113,7 +113,7 @@ fn normalize_prefix(given: &[u8]) -> Bytes {
 
 /// Measures the store, or explains why its state allows no proposal.
 async fn measure(client: &Client, prefix: &Bytes) -> Result<Usage, String> {
-    let status = client.status().await.map_err(|error| why_not("its status", &error))?;
+    let status = client.status().await.map_err(|error| why_unanswered("its status", &error))?;
     let measured = du::measure(client, SpaceRequest { prefix: prefix.clone(), depth: 1, limit: DU_ROWS_MAX }).await?;
     if measured.is_partial {
         return Err("this user may not read all keys of Kubernetes, so their use is not known".to_owned());
