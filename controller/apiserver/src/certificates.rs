@@ -234,11 +234,11 @@ pub(super) fn issue(keys: &SharedKeys, object: &Value, now: Time) -> Result<Stri
         request.key,
         der(EXTENSIONS, &[der(SEQUENCE, &extensions)]),
     ];
-    let signed = der(SEQUENCE, &fields);
+    let to_be_signed = der(SEQUENCE, &fields);
 
     // A bit string starts with its count of unused bits, which is 0 here.
-    let signature = der(BITS, &[vec![0], keys.ca_key()?.sign(&signed)?]);
-    Ok(certificate_pem(&der(SEQUENCE, &[&signed[..], ALGORITHM, &signature])))
+    let signature = der(BITS, &[vec![0], keys.ca_key()?.sign(&to_be_signed)?]);
+    Ok(certificate_pem(&der(SEQUENCE, &[&to_be_signed[..], ALGORITHM, &signature])))
 }
 
 /// Generates a random serial number. DER integers are signed, so a leading byte of 1 keeps it positive.

@@ -57,7 +57,8 @@ impl ApiServer {
             if let Some(servers) = live_servers
                 && (is_announcement_due || published_servers.as_ref() != Some(&servers))
             {
-                published_servers = attempt(self.publish_endpoints(&servers)).await.map(|()| servers);
+                let is_published = attempt(self.publish_endpoints(&servers)).await.is_some();
+                published_servers = is_published.then_some(servers);
             }
 
             attempt(self.update_api_services()).await;

@@ -145,12 +145,12 @@ impl Target<'_> {
             return connect((url_host, url_port), url_host, tls, self.timeout).await;
         };
 
-        let share = self.timeout / addresses.len() as u32;
+        let timeout_per_address = self.timeout / addresses.len() as u32;
         for (host, port) in earlier {
-            if let Ok(stream) = connect((host, *port), url_host, tls.clone(), share).await {
+            if let Ok(stream) = connect((host, *port), url_host, tls.clone(), timeout_per_address).await {
                 return Ok(stream);
             }
         }
-        connect((last_host, *last_port), url_host, tls, share).await
+        connect((last_host, *last_port), url_host, tls, timeout_per_address).await
     }
 }

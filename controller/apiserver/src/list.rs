@@ -97,8 +97,10 @@ impl ApiServer {
         let mut bytes = 0;
         while let Some(from) = list.next.take() {
             let mut batch = match selector.required("metadata.name") {
-                Some(name) if is_across_namespaces => self.next_named(&prefix, from, name, list.revision).await?,
-                Some(name) => self.only_named(&prefix, name, list.revision).await?,
+                Some(name) if is_across_namespaces => {
+                    self.named_in_next_namespace(&prefix, from, name, list.revision).await?
+                }
+                Some(name) => self.named_in_prefix(&prefix, name, list.revision).await?,
                 None => self.next_batch(&prefix, from, list.revision).await?,
             };
             list.revision = batch.revision;
@@ -136,14 +138,20 @@ impl ApiServer {
     }
 
     /// Reads the one key of a prefix that can hold an object of this name.
-    async fn only_named(&self, prefix: &str, name: &str, revision: Revision) -> Result<Batch> {
+    async fn named_in_prefix(&self, prefix: &str, name: &str, revision: Revision) -> Result<Batch> {
         let page = self.read_one(format!("{prefix}{name}").as_bytes(), revision).await?;
         Ok(Batch::new(page, None))
     }
 
     /// Finds the first namespace with a key at or after `from`, and reads the object called `name` in it. The next
     /// batch starts after that namespace.
-    async fn next_named(&self, prefix: &str, from: Vec<u8>, name: &str, revision: Revision) -> Result<Batch> {
+    async fn named_in_next_namespace(
+        &self,
+        prefix: &str,
+        from: Vec<u8>,
+        name: &str,
+        revision: Revision,
+    ) -> Result<Batch> {
         let range = Range { key: from.into(), end: prefix_end(prefix).into(), limit: 1, revision };
         let first = self.read_range(range).await?;
         let Some(item) = first.items.first() else { return Ok(Batch::new(first, None)) };

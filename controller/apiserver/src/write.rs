@@ -198,7 +198,7 @@ pub(crate) fn accept(call: &Call, object: &mut Value) -> Result<()> {
     growth::check(resource.schema(), object).map_err(Status::too_large)?;
     report_ignored_fields(call, &unknown_paths)?;
 
-    match_url(call, object)
+    complete_from_url(call, object)
 }
 
 fn undecodable(resource: &Resource, why: &str) -> Status {
@@ -226,7 +226,7 @@ fn report_ignored_fields(call: &Call, unknown_paths: &[String]) -> Result<()> {
 }
 
 /// Fills in an object's version, kind, namespace and name from the call's URL. Fails if the object contradicts the URL.
-fn match_url(call: &Call, object: &mut Value) -> Result<()> {
+fn complete_from_url(call: &Call, object: &mut Value) -> Result<()> {
     if !call.resource.is_namespaced {
         object.set("metadata.namespace", Value::Null);
     }
@@ -353,7 +353,7 @@ fn check_preconditions(call: &Call, patch: &Patch, old: &Value, new: &Value) -> 
 
     let version = new.text("metadata.resourceVersion");
     let replaces_object = matches!(patch, Patch::Replace(_)) && call.subresource != "scale";
-    if version.is_empty() && replaces_object && needs_version(&call.resource) {
+    if version.is_empty() && replaces_object && needs_resource_version(&call.resource) {
         let error = FieldError::invalid("metadata.resourceVersion", 0, "must be specified for an update");
         return Err(Status::invalid(&call.resource, &call.name, &[error]));
     }
@@ -365,7 +365,7 @@ fn check_preconditions(call: &Call, patch: &Patch, old: &Value, new: &Value) -> 
 }
 
 /// Whether a PUT must name the resource version that it replaces. The empty kind stands for custom resources.
-fn needs_version(resource: &Resource) -> bool {
+fn needs_resource_version(resource: &Resource) -> bool {
     let kind = resource.builtin_kind();
     matches!(kind, "" | "Lease" | "PodDisruptionBudget" | "RuntimeClass" | "ClusterTrustBundle" | "VolumeAttachment")
         || kind.starts_with("CSI")

@@ -142,7 +142,8 @@ impl ClusterRoles {
         Ok(rules)
     }
 
-    /// Returns the indexes of the roles whose stored JSON contains all the given strings.
+    /// Returns the indexes of the roles whose stored JSON contains all the given strings. Fails once the aggregation
+    /// has searched too many roles.
     fn mentioning(&self, mentions: &Mentions) -> Result<Vec<usize>> {
         self.steps.set(self.steps.get() + self.items.len());
         if self.steps.get() > AGGREGATION_STEPS_MAX {

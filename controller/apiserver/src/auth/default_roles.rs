@@ -59,7 +59,7 @@ impl ApiServer {
             let stored: HashMap<&Bytes, &KeyValue> = stored.iter().map(|item| (&item.key, item)).collect();
 
             for default in defaults {
-                let Some(write) = write_of(default, stored.get(&default.key).copied()) else { continue };
+                let Some(write) = restoring_write(default, stored.get(&default.key).copied()) else { continue };
                 if !open_txn.fits_with(&write) {
                     txns.push(std::mem::take(&mut open_txn));
                 }
@@ -73,7 +73,7 @@ impl ApiServer {
 }
 
 /// Returns the write that creates or restores one object, or `None` if the stored one is to stay as it is.
-fn write_of(default: &DefaultObject, stored: Option<&KeyValue>) -> Option<Txn> {
+fn restoring_write(default: &DefaultObject, stored: Option<&KeyValue>) -> Option<Txn> {
     let value = match stored {
         Some(stored) => restored(stored, &default.value)?,
         None => default.value.clone(),
@@ -90,9 +90,10 @@ fn restored(item: &KeyValue, default: &[u8]) -> Option<Bytes> {
         return None;
     }
 
+    let default: Value = serde_json::from_slice(default).expect("the table's words need no escapes");
+
     // If the stored binding refers to a different role, replace it entirely. Correcting only its `roleRef` would grant
     // the default role to subjects that were never meant to have it.
-    let default: Value = serde_json::from_slice(default).expect("the table's words need no escapes");
     let mut new = if old["roleRef"] == default["roleRef"] { old.clone() } else { default.clone() };
 
     // If both objects define the same label or annotation, the stored value wins.

@@ -174,23 +174,23 @@ fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 
 /// Returns the permissions that an impersonation needs: one for the name, and one for each other attribute.
 fn needed_to_impersonate(wanted: &User) -> Vec<Access<'_>> {
-    let in_core = Access { verb: "impersonate", ..Default::default() };
-    let in_authentication = Access { group: "authentication.k8s.io", ..in_core };
+    let in_core_group = Access { verb: "impersonate", ..Default::default() };
+    let in_authentication_group = Access { group: "authentication.k8s.io", ..in_core_group };
 
     let mut needed = vec![match service_account(&wanted.name) {
-        Some((namespace, name)) => Access { resource: "serviceaccounts", namespace, name, ..in_core },
-        None => Access { resource: "users", name: &wanted.name, ..in_core },
+        Some((namespace, name)) => Access { resource: "serviceaccounts", namespace, name, ..in_core_group },
+        None => Access { resource: "users", name: &wanted.name, ..in_core_group },
     }];
     for group in &wanted.groups {
-        needed.push(Access { resource: "groups", name: group, ..in_core });
+        needed.push(Access { resource: "groups", name: group, ..in_core_group });
     }
     for (key, values) in &wanted.extra {
         for value in values {
-            needed.push(Access { resource: "userextras", subresource: key, name: value, ..in_authentication });
+            needed.push(Access { resource: "userextras", subresource: key, name: value, ..in_authentication_group });
         }
     }
     if !wanted.uid.is_empty() {
-        needed.push(Access { resource: "uids", name: &wanted.uid, ..in_authentication });
+        needed.push(Access { resource: "uids", name: &wanted.uid, ..in_authentication_group });
     }
     needed
 }

@@ -109,7 +109,7 @@ impl ApiServer {
         }
 
         if resource == "secrets" {
-            for volume in self.mentioning(&volumes.prefix(""), name).await? {
+            for volume in self.objects_mentioning(&volumes.prefix(""), name).await? {
                 if references::volume_needs(&volume, namespace, name) && self.is_mounted(node, &volume).await? {
                     return Ok(true);
                 }
@@ -129,13 +129,13 @@ impl ApiServer {
             return Ok(false);
         }
 
-        let pods = self.mentioning(&resources::named("pods").prefix(namespace), node).await?;
+        let pods = self.objects_mentioning(&resources::named("pods").prefix(namespace), node).await?;
         let mut on_node = pods.iter().filter(|pod| pod.text("spec.nodeName") == node);
         Ok(on_node.any(|pod| references::of_pod(pod, resource).iter().any(|used| used == name)))
     }
 
     /// Returns the objects under a key prefix whose JSON contains the string `text`.
-    async fn mentioning(&self, prefix: &str, text: &str) -> Result<Vec<Value>> {
+    async fn objects_mentioning(&self, prefix: &str, text: &str) -> Result<Vec<Value>> {
         let items = self.read_prefix(prefix).await.map_err(undecided)?;
         let mentions = Mentions::of([text]);
         items.iter().filter(|item| mentions.are_in(item)).map(parse_object).collect()

@@ -128,9 +128,9 @@ impl ApiServer {
     async fn hinted_binding(&self, user: &User, access: &Access<'_>) -> Result<Option<Value>> {
         for scope in scopes(access.namespace) {
             let Some(name) = self.binding_hints.get(self.binding_hints.key(user, access, scope)) else { continue };
-            let key = bindings(scope).key(scope, &name);
+            let key = binding_resource(scope).key(scope, &name);
             let Some(binding) = self.read_for_decision(&key).await? else { continue };
-            if subject(user, &binding).is_none() {
+            if matching_subject(user, &binding).is_none() {
                 continue;
             }
 
@@ -160,7 +160,7 @@ impl ApiServer {
     /// bindings refer to the same role, only the first is returned.
     async fn bindings_of(&self, user: &User, scope: &str) -> Result<Vec<Value>> {
         let spellings = spellings_as_subject(user);
-        let items = self.read_prefix(&bindings(scope).prefix(scope)).await.map_err(undecided)?;
+        let items = self.read_prefix(&binding_resource(scope).prefix(scope)).await.map_err(undecided)?;
 
         let mut found = Vec::new();
         let mut seen_roles = HashSet::new();
@@ -170,7 +170,7 @@ impl ApiServer {
             }
 
             let binding = parse_object(&item)?;
-            if subject(user, &binding).is_some() && seen_roles.insert(binding["roleRef"].to_string()) {
+            if matching_subject(user, &binding).is_some() && seen_roles.insert(binding["roleRef"].to_string()) {
                 found.push(binding);
             }
         }
@@ -229,17 +229,17 @@ pub(crate) fn access_of<'a>(call: &'a Call, verb: &'a str) -> Access<'a> {
 /// Returns the scopes whose bindings apply to a namespace: the cluster scope, written as `""`, and the namespace
 /// itself.
 fn scopes(namespace: &str) -> impl Iterator<Item = &str> {
-    let count = if namespace.is_empty() { 1 } else { 2 };
-    ["", namespace].into_iter().take(count)
+    let namespace_scope = (!namespace.is_empty()).then_some(namespace);
+    std::iter::once("").chain(namespace_scope)
 }
 
 /// Returns the resource of the bindings in a scope.
-fn bindings(scope: &str) -> Arc<Resource> {
+fn binding_resource(scope: &str) -> Arc<Resource> {
     resource(if scope.is_empty() { "clusterrolebindings" } else { "rolebindings" })
 }
 
 /// Returns the first subject of a binding that matches the user.
-fn subject<'a>(user: &User, binding: &'a Value) -> Option<&'a Value> {
+fn matching_subject<'a>(user: &User, binding: &'a Value) -> Option<&'a Value> {
     binding.items("subjects").iter().find(|subject| match (subject.text("kind"), subject.text("name")) {
         ("User", name) => user.name == name,
         ("Group", name) => user.is_in(name),
@@ -260,7 +260,7 @@ fn account_namespace<'a>(subject: &'a Value, binding: &'a Value) -> &'a str {
 }
 
 fn allowed_by(user: &User, binding: &Value) -> Decision {
-    let subject = subject(user, binding).unwrap_or(&Value::Null);
+    let subject = matching_subject(user, binding).unwrap_or(&Value::Null);
     let subject_namespace = if subject["kind"] == "ServiceAccount" { account_namespace(subject, binding) } else { "" };
 
     Decision::allowed(format!(

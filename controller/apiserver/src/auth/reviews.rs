@@ -90,8 +90,8 @@ fn reviewed_access(spec: &Value) -> Access<'_> {
 /// Validates a review of access, and returns its first error.
 fn first_error(call: &Call, user: &User, review: &Value) -> Option<FieldError> {
     let metadata = &review["metadata"];
-    let is_set = |field: &&str| !metadata.text(field).is_empty() || metadata.entries(field).next().is_some();
-    if ["name", "generateName", "labels", "annotations"].iter().any(is_set) {
+    let is_nonempty = |field: &&str| !metadata.text(field).is_empty() || metadata.entries(field).next().is_some();
+    if ["name", "generateName", "labels", "annotations"].iter().any(is_nonempty) {
         return Some(FieldError::invalid("metadata", metadata, "must be empty"));
     }
 

@@ -29,10 +29,12 @@ impl<'a> Access<'a> {
     pub(crate) fn needed(self, path: &'a str, query: &'a Query) -> Self {
         match self {
             Self { resource: "", .. } => Self { path: Some(path), ..self },
-            Self { verb: "list" | "watch", name: "", .. } => {
-                Self { name: selected(query, "metadata.name"), node: selected(query, "spec.nodeName"), ..self }
-            }
-            Self { verb: "deletecollection", .. } => Self { node: selected(query, "spec.nodeName"), ..self },
+            Self { verb: "list" | "watch", name: "", .. } => Self {
+                name: selected_value(query, "metadata.name"),
+                node: selected_value(query, "spec.nodeName"),
+                ..self
+            },
+            Self { verb: "deletecollection", .. } => Self { node: selected_value(query, "spec.nodeName"), ..self },
             // A namespace counts as being in itself, so its own bindings apply to it.
             Self { group: "", resource: "namespaces", namespace: "", name, .. } => Self { namespace: name, ..self },
             _ => self,
@@ -60,7 +62,7 @@ impl<'a> Access<'a> {
 }
 
 /// Returns the value that the field selector requires `field` to equal, or an empty string if it requires none.
-fn selected<'a>(query: &'a Query, field: &str) -> &'a str {
+fn selected_value<'a>(query: &'a Query, field: &str) -> &'a str {
     let selector = query.get("fieldSelector");
 
     // The split below does not understand escapes, and could mistake the text after an escaped comma for a term.
@@ -68,7 +70,8 @@ fn selected<'a>(query: &'a Query, field: &str) -> &'a str {
         return "";
     }
 
-    // If several terms name the field, any of their values will do, because an object has to match all terms.
+    // If several terms name the field, any of their values will do, because an object has to match all terms; `min`
+    // just picks one. No object's name contains `/` or `%`, so such a value counts as no restriction.
     selector
         .split(',')
         .filter_map(|term| term.strip_prefix(field)?.strip_prefix('='))

@@ -109,14 +109,14 @@ impl ApiServer {
             return Ok(Verdict::invalid_because("service account token is not valid yet"));
         }
 
-        if let Some(why) = self.revocation(&claims[PRIVATE], now).await? {
+        if let Some(why) = self.why_revoked(&claims[PRIVATE], now).await? {
             return Ok(Verdict::invalid_because(&why));
         }
         Ok(Verdict::Valid { user: user_of(claims), audiences })
     }
 
     /// Returns the reason if a token is revoked, because its account or its bound object was deleted or replaced.
-    async fn revocation(&self, private: &Value, now: i64) -> Result<Option<String>> {
+    async fn why_revoked(&self, private: &Value, now: i64) -> Result<Option<String>> {
         // The token is bound only to the first of these claims that is present. A pod's token also names the pod's
         // node, but is not bound to the node.
         let bound = ["pod", "secret", "node"].into_iter().find(|claim| private.has(claim));
@@ -182,14 +182,14 @@ impl ApiServer {
         Ok(request)
     }
 
-    /// Adds the claims for the object to which a token is to be bound. `wanted` is the request's `boundObjectRef`.
-    async fn bind_token(&self, call: &Call, wanted: &Value, private: &mut Value) -> Result<()> {
-        check_bound_reference(wanted)?;
+    /// Adds the claims for the object to which a token is to be bound. `bound_ref` is the request's `boundObjectRef`.
+    async fn bind_token(&self, call: &Call, bound_ref: &Value, private: &mut Value) -> Result<()> {
+        check_bound_reference(bound_ref)?;
 
-        let claim = wanted.text("kind").to_lowercase();
-        let lookup = Call::own(resources::named(&format!("{claim}s")), &call.namespace, wanted.text("name"));
+        let claim = bound_ref.text("kind").to_lowercase();
+        let lookup = Call::own(resources::named(&format!("{claim}s")), &call.namespace, bound_ref.text("name"));
         let object = self.get(&lookup).await?.object;
-        check_bound_object(wanted, &object, &call.name)?;
+        check_bound_object(bound_ref, &object, &call.name)?;
         private.set(&claim, reference(&object));
 
         if let Some(node) = object.at("spec.nodeName").as_str() {
@@ -245,15 +245,15 @@ fn check_request(resource: &Resource, request: &Value, account: &Value) -> Resul
 }
 
 /// Checks that a `boundObjectRef` has a kind to which a token can be bound, and a valid name.
-fn check_bound_reference(wanted: &Value) -> Result<()> {
-    let api_version = wanted.text("apiVersion");
+fn check_bound_reference(bound_ref: &Value) -> Result<()> {
+    let api_version = bound_ref.text("apiVersion");
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let kind = wanted.text("kind");
+    let kind = bound_ref.text("kind");
     if !group.is_empty() || !matches!(kind, "Pod" | "Secret" | "Node") {
         return Err(Status::bad_request(format!("cannot bind token to object of type {group}/{version}, Kind={kind}")));
     }
 
-    let name = wanted.text("name");
+    let name = bound_ref.text("name");
     if name.is_empty() || name.contains(['/', '%', '\0']) {
         return Err(Status::bad_request(format!("spec.boundObjectRef.name is {name:?}, which is no valid name")));
     }
@@ -261,16 +261,16 @@ fn check_bound_reference(wanted: &Value) -> Result<()> {
 }
 
 /// Checks that `object` has the uid given in the `boundObjectRef`, if any. A pod must also run as `account`.
-fn check_bound_object(wanted: &Value, object: &Value, account: &str) -> Result<()> {
-    let kind = wanted.text("kind");
+fn check_bound_object(bound_ref: &Value, object: &Value, account: &str) -> Result<()> {
+    let kind = bound_ref.text("kind");
     if kind == "Pod" && object.at("spec.serviceAccountName").as_str().unwrap_or("default") != account {
         return Err(Status::bad_request(format!(
             "cannot bind token for serviceaccount {account:?} to pod running with different serviceaccount name."
         )));
     }
 
-    let name = wanted.text("name");
-    let uid = wanted.text("uid");
+    let name = bound_ref.text("name");
+    let uid = bound_ref.text("uid");
     if !uid.is_empty() && uid != object.text("metadata.uid") {
         let message = format!(
             "Operation cannot be fulfilled on {kind} {name:?}: the UID in the bound object reference ({uid}) does \

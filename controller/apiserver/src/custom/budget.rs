@@ -86,7 +86,7 @@ fn blocking<T>(work: impl FnOnce() -> T) -> T {
 /// The result of compiling a text, and its cost.
 pub(super) type Compiled<T> = (Result<Arc<T>, String>, u64);
 
-/// Compiled texts, and the sum of their costs.
+/// The compiled form of each text, and the sum of their costs, which bounds the cache's size.
 pub(super) type Cache<T> = LazyLock<Mutex<(HashMap<String, Compiled<T>>, u64)>>;
 
 /// Compiles a text, unless it is in the cache. Compilers recurse as deeply as the text nests, and the stack of the

@@ -113,10 +113,10 @@ fn validate_names(definition: &Value, errors: &mut Vec<FieldError>) {
         }
     }
 
-    one_of("spec.scope", definition.text("spec.scope"), &["Cluster", "Namespaced"], errors);
+    validate_one_of("spec.scope", definition.text("spec.scope"), &["Cluster", "Namespaced"], errors);
 }
 
-fn one_of(path: &str, text: &str, known: &[&str], errors: &mut Vec<FieldError>) {
+fn validate_one_of(path: &str, text: &str, known: &[&str], errors: &mut Vec<FieldError>) {
     match text {
         "" => errors.push(FieldError::required(path, "")),
         _ if known.contains(&text) => {}
@@ -142,7 +142,7 @@ fn validate_approval(definition: &Value, errors: &mut Vec<FieldError>) {
 
 fn validate_conversion(definition: &Value, errors: &mut Vec<FieldError>) {
     let strategy = definition.text("spec.conversion.strategy");
-    one_of("spec.conversion.strategy", strategy, &["None", "Webhook"], errors);
+    validate_one_of("spec.conversion.strategy", strategy, &["None", "Webhook"], errors);
 
     let webhook = definition.at("spec.conversion.webhook");
     let client = &webhook["clientConfig"];
@@ -301,9 +301,9 @@ fn validate_column(column: &Value, path: &str, errors: &mut Vec<FieldError>) {
     if column.text("name").is_empty() {
         errors.push(FieldError::required(format!("{path}.name"), ""));
     }
-    one_of(&format!("{path}.type"), column.text("type"), &COLUMN_TYPES, errors);
+    validate_one_of(&format!("{path}.type"), column.text("type"), &COLUMN_TYPES, errors);
     if column.has("format") {
-        one_of(&format!("{path}.format"), column.text("format"), &COLUMN_FORMATS, errors);
+        validate_one_of(&format!("{path}.format"), column.text("format"), &COLUMN_FORMATS, errors);
     }
 
     let path = format!("{path}.JSONPath");

@@ -79,7 +79,7 @@ fn accept_names(definition: &mut Value, served: &[Arc<Resource>]) -> Option<Conf
 
     let mut conflict = None;
     for (field, reason, name_of) in NAMES {
-        // A field has either one name, or a list of them.
+        // A field has either one name, which `as_str` yields, or a list of them, which `texts` yields.
         let wanted = definition.at("spec.names")[field].clone();
         // With an empty path, `texts` reads the value itself instead of one of its fields.
         let mut names = wanted.as_str().into_iter().chain(wanted.texts(""));

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::LazyLock;
 
 /// Whether the whole text matches a regular expression, which is compiled on first use.
-macro_rules! is_like {
+macro_rules! matches_whole {
     ($text:expr, $($pattern:tt)+) => {{
         static PATTERN: LazyLock<Regex> =
             LazyLock::new(|| Regex::new(&format!("^(?:{})$", concat!($($pattern)+))).expect("the pattern is valid"));
@@ -33,22 +33,22 @@ const SECOND: i64 = 1_000_000_000;
 /// Whether a text is valid in a format. Every text is valid in an unknown format.
 pub(super) fn fits(format: &str, text: &str) -> bool {
     // Ignoring dashes, a UUID has its version at index 12 and its variant at index 16.
-    let is_uuid = || is_like!(text, "(?i-u)[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}");
+    let is_uuid = || matches_whole!(text, "(?i-u)[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}");
     let uuid_has = |position: usize, allowed: &str| {
         let mut digits = text.chars().filter(|character| *character != '-');
         digits.nth(position).is_some_and(|digit| allowed.contains(digit))
     };
 
     match &*format.replace('-', "") {
-        "bsonobjectid" => is_like!(text, "[0-9a-fA-F]{24}"),
-        "byte" => !text.is_empty() && text.len().is_multiple_of(4) && is_like!(text, "[A-Za-z0-9+/]*={0,2}"),
+        "bsonobjectid" => matches_whole!(text, "[0-9a-fA-F]{24}"),
+        "byte" => !text.is_empty() && text.len().is_multiple_of(4) && matches_whole!(text, "[A-Za-z0-9+/]*={0,2}"),
         "cidr" => is_cidr(text),
         "creditcard" => is_credit_card(text),
         "date" => date(text).is_some(),
         "datetime" => is_date_time(text),
         "duration" => duration(text).is_some(),
         "email" => is_email(text),
-        "hexcolor" => is_like!(text, "#?([0-9a-fA-F]{3}){1,2}"),
+        "hexcolor" => matches_whole!(text, "#?([0-9a-fA-F]{3}){1,2}"),
         "hostname" => is_hostname(text),
         "ipv4" => text.contains('.') && parse_padded_ip(text).is_some(),
         "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
@@ -59,7 +59,7 @@ pub(super) fn fits(format: &str, text: &str) -> bool {
         "k8sshortname" => passes(names::label, text),
         "mac" => is_mac(text),
         "rgbcolor" => is_rgb_color(text),
-        "ssn" => is_like!(text, "[0-9]{3}[- ][0-9]{2}[- ][0-9]{4}"),
+        "ssn" => matches_whole!(text, "[0-9]{3}[- ][0-9]{2}[- ][0-9]{4}"),
         "uri" => Url::of_request(text).is_some(),
         "uuid" => is_uuid(),
         "uuid3" => is_uuid() && uuid_has(12, "3"),
@@ -86,7 +86,7 @@ pub(super) fn dns1035_label(path: &str, text: &str, errors: &mut Vec<FieldError>
 }
 
 pub(super) fn date(text: &str) -> Option<NaiveDate> {
-    if !is_like!(text, "[0-9]{4}-[0-9]{2}-[0-9]{2}") {
+    if !matches_whole!(text, "[0-9]{4}-[0-9]{2}-[0-9]{2}") {
         return None;
     }
     text.parse().ok()
@@ -94,7 +94,8 @@ pub(super) fn date(text: &str) -> Option<NaiveDate> {
 
 fn is_date_time(text: &str) -> bool {
     let mut parts = text.split(['t', 'T']);
-    let is_time = |time| is_like!(time, r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(.[0-9]+)?([zZ]|[+-][0-9]{2}:[0-9]{2})");
+    let is_time =
+        |time| matches_whole!(time, r"([01][0-9]|2[0-3])(:[0-5][0-9]){2}(.[0-9]+)?([zZ]|[+-][0-9]{2}:[0-9]{2})");
     parts.next().and_then(date).is_some() && parts.next().is_some_and(is_time)
 }
 
@@ -171,14 +172,16 @@ fn is_mac(text: &str) -> bool {
 fn is_hostname(text: &str) -> bool {
     let is_label = |label: &str| {
         let has_valid_ends = !label.starts_with('-') && !label.ends_with('-');
-        label.len() <= 63 && has_valid_ends && is_like!(label, r"[-0-9\pL\pS]+")
+        label.len() <= 63 && has_valid_ends && matches_whole!(label, r"[-0-9\pL\pS]+")
     };
     if text.len() > 255 {
         return false;
     }
     match text.rsplit_once('.') {
-        Some((subdomains, top)) => subdomains.split('.').all(is_label) && top.len() <= 63 && is_like!(top, r"\pL\pL+"),
-        None => text.len() <= 63 && is_like!(text, r"[0-9\pL\pS]-?[0-9\pL\pS]*"),
+        Some((subdomains, top)) => {
+            subdomains.split('.').all(is_label) && top.len() <= 63 && matches_whole!(top, r"\pL\pL+")
+        }
+        None => text.len() <= 63 && matches_whole!(text, r"[0-9\pL\pS]-?[0-9\pL\pS]*"),
     }
 }
 
@@ -214,13 +217,13 @@ fn without_separators(text: &str) -> String {
 
 fn is_isbn10(text: &str) -> bool {
     let digits = without_separators(text);
-    is_like!(&digits, "[0-9]{9}[0-9X]")
+    matches_whole!(&digits, "[0-9]{9}[0-9X]")
         && checksum(digits.chars(), |position, digit| (position + 1) * digit).is_multiple_of(11)
 }
 
 fn is_isbn13(text: &str) -> bool {
     let digits = without_separators(text);
-    is_like!(&digits, "[0-9]{13}")
+    matches_whole!(&digits, "[0-9]{13}")
         && checksum(digits.chars(), |position, digit| if position % 2 == 1 { 3 * digit } else { digit })
             .is_multiple_of(10)
 }
@@ -230,9 +233,9 @@ fn is_credit_card(text: &str) -> bool {
     let digits = text.replace(|character: char| !character.is_ascii_digit(), "");
     let has_issuer = match digits.len() {
         13 => digits.starts_with('4'),
-        14 => is_like!(&digits, "3(0[0-5]|[68]).*"),
-        15 => is_like!(&digits, "(3[47]|2131|1800).*"),
-        16 => is_like!(&digits, "(4|5[1-5]|6011|65|35).*"),
+        14 => matches_whole!(&digits, "3(0[0-5]|[68]).*"),
+        15 => matches_whole!(&digits, "(3[47]|2131|1800).*"),
+        16 => matches_whole!(&digits, "(4|5[1-5]|6011|65|35).*"),
         _ => false,
     };
 

@@ -292,7 +292,7 @@ pub(super) fn validate(place: &Place<'_>, errors: &mut Vec<FieldError>, budget: 
 
         let rule = RuleInCrd { rule, path: &Path::Item(&rules_path, index), is_correlated: place.is_correlated };
         let is_optional = rule.rule.is("optionalOldSelf");
-        let old_type = if is_optional { Type::around("optional", self_type.clone()) } else { self_type.clone() };
+        let old_type = if is_optional { Type::container("optional", self_type.clone()) } else { self_type.clone() };
         let variables = [("self", self_type.clone()), ("oldSelf", old_type)];
 
         // The rule is charged once per value, and the message expression only once.

@@ -148,26 +148,27 @@ impl Check<'_> {
         }
 
         let &Place { schema, path, .. } = place;
-        let earlier_errors = self.errors.len();
+        let earlier_error_count = self.errors.len();
         self.keywords(schema, path);
         self.type_keywords(schema, path, level);
-        self.merge_keywords(schema, path);
+        self.merge_strategy(schema, path);
         self.alternatives(schema, schema, path, level);
         self.nested_schemas(place);
 
         // Rules and defaults can be checked only if the schema itself is valid.
-        if self.errors.len() == earlier_errors {
+        if self.errors.len() == earlier_error_count {
             self.estimate = self.estimate.saturating_add(rules::validate(place, self.errors, self.budget));
         }
-        if self.errors.len() == earlier_errors && schema.has("default") && !self.is_in_map {
-            self.default(schema, &Path::Field(path, "default"));
+        if self.errors.len() == earlier_error_count && schema.has("default") && !self.is_in_map {
+            self.default_value(schema, &Path::Field(path, "default"));
         }
     }
 
     /// Checks the schemas of an object's fields, of a list's items, and of a map's values.
     fn nested_schemas(&mut self, place: &Place<'_>) {
         let &Place { schema, path, count, is_correlated } = place;
-        let count_times = |bound: &str| Some(count?.saturating_mul(schema[bound].as_u64()?));
+        // Each value here holds up to `bound` nested values. `None` means that their number is unbounded.
+        let nested_count = |bound: &str| Some(count?.saturating_mul(schema[bound].as_u64()?));
 
         let properties = Path::Field(path, "properties");
         for (name, field) in schema.entries("properties") {
@@ -179,7 +180,7 @@ impl Check<'_> {
             let items = Place {
                 schema: &schema["items"],
                 path: &Path::Field(path, "items"),
-                count: count_times("maxItems"),
+                count: nested_count("maxItems"),
                 is_correlated: is_correlated && schema[LIST_TYPE] == "map",
             };
             self.declared(&items, Level::Item);
@@ -189,7 +190,7 @@ impl Check<'_> {
             let values = Place {
                 schema: &schema["additionalProperties"],
                 path: &Path::Field(path, "additionalProperties"),
-                count: count_times("maxProperties"),
+                count: nested_count("maxProperties"),
                 is_correlated,
             };
             let was_in_map = std::mem::replace(&mut self.is_in_map, true);
@@ -269,7 +270,7 @@ impl Check<'_> {
     }
 
     /// Checks how a list or a map is merged.
-    fn merge_keywords(&mut self, schema: &Value, path: &Path<'_>) {
+    fn merge_strategy(&mut self, schema: &Value, path: &Path<'_>) {
         self.one_of(schema, path, LIST_TYPE, &["atomic", "set", "map"]);
         self.one_of(schema, path, MAP_TYPE, &["atomic", "granular"]);
         for (keyword, wanted) in [(LIST_TYPE, "array"), (MAP_TYPE, "object")] {
@@ -387,7 +388,7 @@ impl Check<'_> {
     }
 
     /// Checks that a default is a value that its schema accepts, and would not prune.
-    fn default(&mut self, keywords: &Value, path: &Path<'_>) {
+    fn default_value(&mut self, keywords: &Value, path: &Path<'_>) {
         let schema = Schema::new(keywords);
         let value = &keywords["default"];
         if self.budget.spend_bytes(size(value)).is_err() {

@@ -64,9 +64,10 @@ impl<'a> Url<'a> {
     /// Returns the path as written if it is validly encoded, and re-encodes it otherwise.
     pub(super) fn escaped_path(&self) -> String {
         // An `AsciiSet` lists the characters to escape, so each `remove` exempts one character.
-        const UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-        const DELIMITERS: &AsciiSet = &UNRESERVED.remove(b'$').remove(b'&').remove(b'+').remove(b',').remove(b'/');
-        const ESCAPED: &AsciiSet = &DELIMITERS.remove(b':').remove(b';').remove(b'=').remove(b'@');
+        const ALL_BUT_UNRESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+        const ALL_BUT_DELIMITERS: &AsciiSet =
+            &ALL_BUT_UNRESERVED.remove(b'$').remove(b'&').remove(b'+').remove(b',').remove(b'/');
+        const ESCAPED: &AsciiSet = &ALL_BUT_DELIMITERS.remove(b':').remove(b';').remove(b'=').remove(b'@');
 
         if has_only(self.path, "-_.~$&+,/:;=@!'()*[]%") {
             return self.path.to_owned();

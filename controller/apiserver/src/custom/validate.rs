@@ -163,7 +163,7 @@ fn check(node: &Node<'_>, errors: &mut Vec<FieldError>, budget: &mut Budget) -> 
         return Ok(());
     }
 
-    let earlier_errors = errors.len();
+    let earlier_error_count = errors.len();
     check_enum(node, errors, budget)?;
 
     let mut violations = alternatives(node, budget)?;
@@ -174,13 +174,13 @@ fn check(node: &Node<'_>, errors: &mut Vec<FieldError>, budget: &mut Budget) -> 
         Value::Object(_) => violations.extend(check_object(node, errors, budget)?),
         Value::Null | Value::Bool(_) => {}
     }
-    for rule in violations {
+    for violation in violations {
         budget.spend_bytes(size(node.value))?;
-        let detail = format!("{} in body {rule}", node.path);
+        let detail = format!("{} in body {violation}", node.path);
         errors.push(FieldError::invalid(node.shown_path(), quoted(node.value), &detail));
     }
 
-    let errors_cost = errors[earlier_errors..].iter().map(|error| VALUE_COST + error.path.len() as u64 / 4).sum();
+    let errors_cost = errors[earlier_error_count..].iter().map(|error| VALUE_COST + error.path.len() as u64 / 4).sum();
     budget.spend(errors_cost)
 }
 

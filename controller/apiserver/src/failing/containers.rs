@@ -119,15 +119,17 @@ impl Container<'_> {
     }
 
     fn has_crashed(&self) -> bool {
-        let end = self.last_termination();
+        let termination = self.last_termination();
         if !self.status.has("state.running") {
-            return !end.is_null() && (end.int("exitCode") != 0 || self.waiting_reason() == "CrashLoopBackOff");
+            return !termination.is_null()
+                && (termination.int("exitCode") != 0 || self.waiting_reason() == "CrashLoopBackOff");
         }
 
         // A container in a crash loop is running between its crashes, and may even be ready, so look at its history.
-        let has_ended_recently = seconds_since(&end["finishedAt"]).is_some_and(|seconds| seconds <= LOOP_SECONDS_MAX);
+        let has_ended_recently =
+            seconds_since(&termination["finishedAt"]).is_some_and(|seconds| seconds <= LOOP_SECONDS_MAX);
         let is_looping = self.status.int("restartCount") >= LOOP_RESTARTS_MIN;
-        let is_recovering_from_oom = end["reason"] == "OOMKilled" && !self.status.is("ready");
+        let is_recovering_from_oom = termination["reason"] == "OOMKilled" && !self.status.is("ready");
         has_ended_recently && (is_looping || is_recovering_from_oom)
     }
 
@@ -144,15 +146,15 @@ impl Container<'_> {
 
     fn crash_problem(&self) -> Problem {
         let name = self.name();
-        let end = self.last_termination();
-        let states = [self.waiting_reason(), end.text("reason")];
+        let termination = self.last_termination();
+        let states = [self.waiting_reason(), termination.text("reason")];
         let state = states.into_iter().find(|state| !state.is_empty()).unwrap_or("Error");
         let restarts = self.status.int("restartCount");
         let reason = format!("{}, {restarts} restarts: container {name} {}", shown(state), self.describe_termination());
 
         // A waiting container counts as previous too: the kubelet returns its last log with or without that flag.
         let is_previous = !self.status.has("state.terminated");
-        let next = if end["reason"] == "OOMKilled" {
+        let next = if termination["reason"] == "OOMKilled" {
             format!("give container {name} more memory (resources.limits.memory), or make it use less")
         } else {
             format!("kubectl logs OBJECT -c {name}{}", if is_previous { " --previous" } else { "" })
@@ -163,16 +165,16 @@ impl Container<'_> {
     }
 
     fn describe_termination(&self) -> String {
-        let end = self.last_termination();
-        if end["reason"] == "OOMKilled" {
+        let termination = self.last_termination();
+        if termination["reason"] == "OOMKilled" {
             return match self.spec.at("resources.limits.memory").as_str() {
                 Some(limit) => format!("was killed for memory (OOMKilled) at its limit of {limit}"),
                 None => "was killed for memory (OOMKilled), and has no limit".to_owned(),
             };
         }
 
-        let exit = format!("exited with code {}", end.int("exitCode"));
-        match (self.failed_probe(&["Liveness", "Startup"]), end.text("message")) {
+        let exit = format!("exited with code {}", termination.int("exitCode"));
+        match (self.failed_probe(&["Liveness", "Startup"]), termination.text("message")) {
             (Some(probe), _) => format!("{exit}; {}", shown(probe)),
             (None, "") => exit,
             (None, message) => format!("{exit}: {}", shown(message)),

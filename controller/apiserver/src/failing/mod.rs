@@ -162,10 +162,12 @@ impl Evidence<'_> {
         let warnings = self.warnings.get(object.text("metadata.uid")).map_or(&[][..], Vec::as_slice);
         match kind {
             "Pod" => self.pod(object, warnings),
-            "Deployment" => workloads::replicas(object),
-            "ReplicaSet" if object.items("metadata.ownerReferences").is_empty() => workloads::replicas(object),
+            "Deployment" => workloads::deployment_or_replica_set(object),
+            "ReplicaSet" if object.items("metadata.ownerReferences").is_empty() => {
+                workloads::deployment_or_replica_set(object)
+            }
             "Node" if !holds(object, "Ready") => Some(of_condition("NotReady", object.condition("Ready"), DESCRIBE)),
-            "DaemonSet" | "StatefulSet" => workloads::set(object, warnings),
+            "DaemonSet" | "StatefulSet" => workloads::stateful_or_daemon_set(object, warnings),
             "Job" => workloads::job(object, warnings),
             "CronJob" => workloads::cron_job(object),
             "PersistentVolumeClaim" if self.has_controllers => workloads::claim(object, self.classes, warnings),

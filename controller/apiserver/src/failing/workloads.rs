@@ -9,8 +9,7 @@ use serde_json::Value;
 
 const SEE_PODS: &str = "see its pods in this list";
 
-/// Judges a Deployment or a ReplicaSet.
-pub(super) fn replicas(object: &Value) -> Option<Problem> {
+pub(super) fn deployment_or_replica_set(object: &Value) -> Option<Problem> {
     let desired = object.int("spec.replicas");
     let is_deployment = object["kind"] == "Deployment";
     let outdated = if is_deployment { object.int("status.replicas") - object.int("status.updatedReplicas") } else { 0 };
@@ -75,8 +74,7 @@ impl PodCounts {
     }
 }
 
-/// Judges a StatefulSet or a DaemonSet.
-pub(super) fn set(set: &Value, warnings: &[&Value]) -> Option<Problem> {
+pub(super) fn stateful_or_daemon_set(set: &Value, warnings: &[&Value]) -> Option<Problem> {
     let generation = set.int("metadata.generation");
     if set.int("status.observedGeneration") < generation {
         return Some(Problem::new(format!("no controller has observed generation {generation}"), DESCRIBE));

@@ -110,6 +110,7 @@ fn to_v1(object: &mut Value) {
             _ => {}
         }
 
+        // Drop a stale annotation, even if no new one replaces it.
         take_annotation(object, field.name);
         let is_empty = value.is_null() || value == json!([]);
         if !is_empty {

@@ -16,15 +16,15 @@ impl ApiServer {
     pub(crate) async fn event_lease(&self) -> Result<LeaseId> {
         let shared_for = Duration::from_millis(EVENT_LEASE_MS);
         let mut current = self.event_lease.lock().await;
-        if let Some((lease, requested)) = *current
-            && requested.elapsed() < shared_for
+        if let Some((lease, requested_at)) = *current
+            && requested_at.elapsed() < shared_for
         {
             return Ok(lease);
         }
 
-        let requested = Instant::now();
+        let requested_at = Instant::now();
         let lease = self.kv.lease(Duration::from_millis(EVENT_TTL_MS) + shared_for).await?;
-        *current = Some((lease, requested));
+        *current = Some((lease, requested_at));
         Ok(lease)
     }
 

@@ -85,7 +85,7 @@ impl ApiServer {
     /// Runs the validation that `mechi_model::rules` does not cover, such as that of custom resources and CRDs. Also
     /// refuses settings that our controllers do not support.
     pub(crate) fn more_rules(&self, resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
-        const NODE: &str = "spec.template.spec.nodeName";
+        const TEMPLATE_NODE_NAME: &str = "spec.template.spec.nodeName";
 
         let mut errors = Vec::new();
         match resource.builtin_kind() {
@@ -100,8 +100,8 @@ impl ApiServer {
             }
             "HorizontalPodAutoscaler" if resource.version == "v1" => return autoscalers::validate_v1(new, old),
             "APIService" => api_services::validate(new, &mut errors),
-            "Deployment" | "ReplicaSet" if self.has_controllers && new.has(NODE) => {
-                errors.push(FieldError::forbidden(NODE, "only a bind sets it"));
+            "Deployment" | "ReplicaSet" if self.has_controllers && new.has(TEMPLATE_NODE_NAME) => {
+                errors.push(FieldError::forbidden(TEMPLATE_NODE_NAME, "only a bind sets it"));
             }
             _ => {}
         }

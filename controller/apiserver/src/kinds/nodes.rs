@@ -21,10 +21,10 @@ pub(crate) const LEASES: &str = "kube-node-lease";
 const ALLOCATION: &str = "/mechi-control/_coord/pod-networks";
 
 /// The prefix length of a node's network.
-const NODE_BITS: u32 = 24;
+const NODE_PREFIX_BITS: u32 = 24;
 
 /// The number of addresses in a node's network.
-const NODE_ADDRESSES: u32 = 1 << (32 - NODE_BITS);
+const NODE_ADDRESSES: u32 = 1 << (32 - NODE_PREFIX_BITS);
 
 /// Whether a node is simulated. Such a node runs no containers, and nothing listens at its or its pods' addresses.
 pub(crate) fn is_simulated(node: &Value) -> bool {
@@ -76,18 +76,19 @@ impl ApiServer {
     /// If another client sets a network, it is accepted unchecked. That write still rewrites [`ALLOCATION`], so that a
     /// concurrent allocation retries and sees the network.
     async fn allocate_network(&self, call: &Call, node: &mut Value, old: &Value) -> Result<Txn> {
-        let allocates = self.has_controllers && call.user.node().is_some();
-        let gets_network = !old.has("spec.podCIDR") && (allocates || node.has("spec.podCIDR"));
+        let is_allocated_here = self.has_controllers && call.user.node().is_some();
+        let gets_network = !old.has("spec.podCIDR") && (is_allocated_here || node.has("spec.podCIDR"));
         if !gets_network {
             return Ok(Txn::new());
         }
 
         // Read the key before the nodes. Any allocation that our list of nodes misses then fails our guard on the key.
         let last_allocation = self.read_key(ALLOCATION, LATEST).await?.map_or(0, |item| item.modified);
-        if allocates {
+        if is_allocated_here {
             let nodes = self.read_all(&call.resource, "").await?;
             let Some(network) = lowest_free_network(&nodes) else {
-                let why = format!("every /{NODE_BITS} of {POD_NETWORK} belongs to a node; delete one that is gone");
+                let why =
+                    format!("every /{NODE_PREFIX_BITS} of {POD_NETWORK} belongs to a node; delete one that is gone");
                 return Err(Status::forbidden(&call.resource, node.name(), &why));
             };
             node.set("spec.podCIDRs", [&*network]);
@@ -104,7 +105,7 @@ fn lowest_free_network(nodes: &[Value]) -> Option<String> {
 
     let (first, last) = span(POD_NETWORK).expect("the constant is a network");
     let start = (first..=last).step_by(NODE_ADDRESSES as usize).skip(1).find(is_free)?;
-    Some(format!("{}/{NODE_BITS}", Ipv4Addr::from_bits(start)))
+    Some(format!("{}/{NODE_PREFIX_BITS}", Ipv4Addr::from_bits(start)))
 }
 
 /// Returns the first and the last address of an IPv4 network.

@@ -218,8 +218,8 @@ impl PortAllocator {
         const FIELD: &str = "healthCheckNodePort";
         let chosen = spec[FIELD].as_i64().or(old[FIELD].as_i64()).or_else(|| self.next_free());
 
-        let is_of_own_port = spec.items("ports").iter().any(|port| port["nodePort"].as_i64() == chosen);
-        let Some(number) = chosen.filter(|number| self.is_available(*number) && !is_of_own_port) else {
+        let collides_with_own_port = spec.items("ports").iter().any(|port| port["nodePort"].as_i64() == chosen);
+        let Some(number) = chosen.filter(|number| self.is_available(*number) && !collides_with_own_port) else {
             return Err(unavailable(format!("spec.{FIELD}"), chosen));
         };
         spec.set(FIELD, number);

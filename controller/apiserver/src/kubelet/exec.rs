@@ -130,8 +130,8 @@ fn answer_over_spdy(
     permit: OwnedSemaphorePermit,
 ) -> Result<Response> {
     // The client opens its requested streams in this order. Nothing is sent on its input streams, stdin and tty resize.
-    let empty_if = |option: &str| if options.is(option) { Some(Vec::new()) } else { None };
-    let streams = [Some(output.exit_status), empty_if("stdin"), output.stdout, output.stderr, empty_if("tty")];
+    let input_stream = |option: &str| if options.is(option) { Some(Vec::new()) } else { None };
+    let streams = [Some(output.exit_status), input_stream("stdin"), output.stdout, output.stderr, input_stream("tty")];
     let streams: Vec<Vec<u8>> = streams.into_iter().flatten().collect();
 
     let headers = [("connection", "Upgrade"), ("upgrade", "SPDY/3.1"), ("x-stream-protocol-version", V4)];

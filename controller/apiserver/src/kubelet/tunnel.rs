@@ -44,7 +44,7 @@ impl Client {
 
         let headers = handshake(response.headers());
         let kubelet = hyper::upgrade::on(response).await.map_err(Status::internal)?;
-        self.switch(headers, permit, |client| join(client, kubelet))
+        self.switch(headers, permit, |client| copy_both_ways(client, kubelet))
     }
 
     /// Returns the upgrade response for the client, and arranges for `serve` to run on the upgraded connection.
@@ -89,18 +89,18 @@ fn without_token(value: &HeaderValue) -> Option<HeaderValue> {
 }
 
 /// Copies in both directions until one direction ends. The other direction then gets `CLOSE_MAX` to finish.
-async fn join(client: Upgraded, kubelet: Upgraded) {
+async fn copy_both_ways(client: Upgraded, kubelet: Upgraded) {
     let (from_client, to_client) = tokio::io::split(TokioIo::new(client));
     let (from_kubelet, to_kubelet) = tokio::io::split(TokioIo::new(kubelet));
     let upstream = pin!(copy(from_client, to_kubelet));
     let downstream = pin!(copy(from_kubelet, to_client));
 
-    let rest = match select(upstream, downstream).await {
+    let other_direction = match select(upstream, downstream).await {
         Either::Left(((), downstream)) => downstream,
         Either::Right(((), upstream)) => upstream,
     };
     // Both connections are dropped whether or not the other direction ends in time.
-    let _ = tokio::time::timeout(CLOSE_MAX, rest).await;
+    let _ = tokio::time::timeout(CLOSE_MAX, other_direction).await;
 }
 
 async fn copy(mut from: ReadHalf<TokioIo<Upgraded>>, mut to: WriteHalf<TokioIo<Upgraded>>) {

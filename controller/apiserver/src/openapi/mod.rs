@@ -134,7 +134,7 @@ fn publish(schema: &mut Value, schemas: &mut Map<String, Value>) {
         add_common_fields(schema);
     }
     publish_reference(schema, schemas);
-    for_each_part(schema, |part| publish(part, schemas));
+    for_each_subschema(schema, |part| publish(part, schemas));
 }
 
 /// Adds the fields that every object has to its schema.
@@ -166,7 +166,7 @@ fn publish_reference(schema: &mut Value, schemas: &mut Map<String, Value>) {
 }
 
 /// Visits the schemas of a schema's fields and items.
-fn for_each_part(schema: &mut Value, mut visit: impl FnMut(&mut Value)) {
+fn for_each_subschema(schema: &mut Value, mut visit: impl FnMut(&mut Value)) {
     let Some(keywords) = schema.as_object_mut() else { return };
     for (keyword, value) in keywords {
         match (keyword.as_str(), value) {

@@ -1,6 +1,6 @@
 //! OpenAPI v2: one document for all resources.
 
-use super::{KIND, PARAMETERS, add_schemas, collection, for_each_part, info, kind_of, protobuf};
+use super::{KIND, PARAMETERS, add_schemas, collection, for_each_subschema, info, kind_of, protobuf};
 use crate::patch;
 use crate::route::{header, respond};
 use axum::http::{HeaderMap, StatusCode};
@@ -104,7 +104,7 @@ fn downgrade(schema: &mut Value) {
         schema.set(keyword, Value::Null);
     }
 
-    for_each_part(schema, downgrade);
+    for_each_subschema(schema, downgrade);
 }
 
 /// Returns a schema's `required` list without the nullable fields, or JSON null if no field remains.

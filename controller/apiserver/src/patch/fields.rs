@@ -83,7 +83,7 @@ pub(super) fn is_keyed_item(path: &[String]) -> bool {
 }
 
 /// Whether the set contains the field at `path`, or any field nested in it.
-pub(super) fn reaches(fields: &Fields, path: &[String]) -> bool {
+pub(super) fn has_any_within(fields: &Fields, path: &[String]) -> bool {
     fields.range(path.to_vec()..).next().is_some_and(|found| found.starts_with(path))
 }
 
@@ -155,7 +155,7 @@ fn remove_within(schema: Schema<'_>, value: &mut Value, removed: &Fields, path: 
     let mut prune = |step: String, part_schema: Schema<'_>, part: &mut Value, part_keys: &[&str]| {
         path.push(step);
         let stays = !removed.contains(path);
-        if stays && reaches(removed, path) {
+        if stays && has_any_within(removed, path) {
             remove_within(part_schema, part, removed, path, part_keys);
         }
         path.pop();

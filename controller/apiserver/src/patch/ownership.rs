@@ -4,7 +4,7 @@
 //! that apply the same value to a field share its ownership. An apply fails if it would change another manager's field.
 //! If a manager omits a field that it applied before, and no other manager owns it, the field is removed.
 
-use super::fields::{self, Fields, Path, Values, is_keyed_item, reaches};
+use super::fields::{self, Fields, Path, Values, has_any_within, is_keyed_item};
 use crate::call::Call;
 use crate::clock;
 use mechi_model::json::Json;
@@ -212,7 +212,7 @@ fn path_to_remove(path: &Path, owned: &Fields) -> Option<Path> {
     // Never widen the removal to a whole top-level field such as `status`, or to a whole map such as
     // `metadata.annotations`. Our built-in controllers write there without recording ownership.
     let length_min = if path[0] == "f:metadata" { 3 } else { path.len().min(2) };
-    (length_min..=path.len()).map(|length| &path[..length]).find(|part| !reaches(owned, part)).map(Vec::from)
+    (length_min..=path.len()).map(|length| &path[..length]).find(|part| !has_any_within(owned, part)).map(Vec::from)
 }
 
 /// Returns the fields that kubectl may take over without a conflict when it moves from client-side to server-side

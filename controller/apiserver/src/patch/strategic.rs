@@ -96,14 +96,14 @@ fn merge_items(list: Schema<'_>, old: &[Value], patch: &[Value]) -> Result<Vec<V
     let old = if patch.iter().any(replaces_list) { &[] } else { old };
 
     let mut items = old.to_vec();
-    let mut known = positions(list, old);
+    let mut position_by_key = positions(list, old);
     for item_patch in patch.iter().filter(|item| !replaces_list(item)) {
         let item_key = key(list, item_patch);
         if item_key.is_null() {
             return Err(format!("an item does not contain declared merge key: {}", list.text(MERGE_KEY)));
         }
 
-        let position = *known.entry(item_key).or_insert(items.len());
+        let position = *position_by_key.entry(item_key).or_insert(items.len());
         if position == items.len() {
             items.push(Value::Null);
         }
@@ -146,5 +146,6 @@ fn key<'a>(list: Schema<'_>, item: &'a Value) -> &'a Value {
 
 /// Returns the position of each key's first occurrence.
 fn positions<'a>(list: Schema<'_>, items: &'a [Value]) -> HashMap<&'a Value, usize> {
+    // Collect in reverse, so that the first occurrence overwrites the later ones.
     items.iter().enumerate().rev().map(|(position, item)| (key(list, item), position)).collect()
 }

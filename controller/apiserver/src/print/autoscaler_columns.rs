@@ -1,6 +1,6 @@
 //! The columns of HorizontalPodAutoscalers.
 
-use super::cells::{AroundAge, cells, or};
+use super::cells::{AroundAge, cells, nonempty_or};
 use crate::kinds::autoscalers;
 use mechi_model::json::{Json, shown};
 use serde_json::Value;
@@ -14,7 +14,7 @@ pub(super) fn autoscaler(autoscaler: &Value) -> AroundAge {
     AroundAge::before(cells![
         ("Reference", format!("{}/{}", target.text("kind"), target.text("name"))),
         ("Targets", targets_of_any_version(autoscaler)),
-        ("MinPods", or(&shown(autoscaler.at("spec.minReplicas")), "<unset>")),
+        ("MinPods", nonempty_or(&shown(autoscaler.at("spec.minReplicas")), "<unset>")),
         ("MaxPods", autoscaler.int("spec.maxReplicas")),
         ("Replicas", autoscaler.int("status.currentReplicas")),
     ])
@@ -43,7 +43,7 @@ fn targets(autoscaler: &Value) -> String {
 
     let text = texts.join(", ");
     match metrics.len().saturating_sub(SHOWN_METRICS) {
-        0 => or(&text, "<none>").to_owned(),
+        0 => nonempty_or(&text, "<none>").to_owned(),
         more => format!("{text} + {more} more..."),
     }
 }

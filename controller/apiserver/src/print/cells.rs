@@ -37,28 +37,28 @@ impl AroundAge {
 }
 
 /// Returns a text, or the fallback if it is empty.
-pub(super) fn or<'a>(text: &'a str, fallback: &'a str) -> &'a str {
+pub(super) fn nonempty_or<'a>(text: &'a str, fallback: &'a str) -> &'a str {
     if text.is_empty() { fallback } else { text }
 }
 
 /// Joins texts with commas. Without any text, it returns `<none>`.
 pub(super) fn joined(parts: impl IntoIterator<Item = impl Into<String>>) -> String {
     let parts: Vec<String> = parts.into_iter().map(Into::into).collect();
-    or(&parts.join(","), "<none>").to_owned()
+    nonempty_or(&parts.join(","), "<none>").to_owned()
 }
 
 /// Joins the first [`SHOWN_ITEMS`] of `count` items, and summarizes the rest as `+ N more...`.
 pub(super) fn abridged(items: impl Iterator<Item = String>, count: usize, if_none: &str) -> String {
     let text = items.take(SHOWN_ITEMS).collect::<Vec<_>>().join(",");
     match count.saturating_sub(SHOWN_ITEMS) {
-        0 => or(&text, if_none).to_owned(),
+        0 => nonempty_or(&text, if_none).to_owned(),
         more => format!("{text} + {more} more..."),
     }
 }
 
 /// Formats a selector, or a map of labels.
 pub(super) fn selector_or_none(labels: &Value) -> String {
-    or(&selector::shown(labels), "<none>").to_owned()
+    nonempty_or(&selector::shown(labels), "<none>").to_owned()
 }
 
 /// Returns the wide cells of a workload, which describe its pods.

@@ -1,6 +1,6 @@
 //! The columns that `kubectl get` shows for built-in kinds.
 
-use super::cells::{AroundAge, Cells, cells, joined, or, selector_or_none, template};
+use super::cells::{AroundAge, Cells, cells, joined, nonempty_or, selector_or_none, template};
 use super::{age, autoscaler_columns, more_columns, network_columns, pod_columns, rare_columns};
 use mechi_model::json::{Json, shown};
 use mechi_model::rules::resources::Resource;
@@ -85,7 +85,7 @@ fn api_service(api_service: &Value) -> AroundAge {
     let condition = api_service.condition("Available");
     let available = match condition.text("status") {
         "False" => format!("False ({})", condition.text("reason")),
-        status => or(status, "Unknown").to_owned(),
+        status => nonempty_or(status, "Unknown").to_owned(),
     };
     AroundAge::before(cells![("Service", service), ("Available", available)])
 }
@@ -134,9 +134,9 @@ fn node(node: &Value) -> AroundAge {
             ("Version", info.text("kubeletVersion")),
             wide("Internal-IP", node_addresses(node, "InternalIP")),
             wide("External-IP", node_addresses(node, "ExternalIP")),
-            wide("OS-Image", or(info.text("osImage"), "<unknown>")),
-            wide("Kernel-Version", or(info.text("kernelVersion"), "<unknown>")),
-            wide("Container-Runtime", or(info.text("containerRuntimeVersion"), "<unknown>")),
+            wide("OS-Image", nonempty_or(info.text("osImage"), "<unknown>")),
+            wide("Kernel-Version", nonempty_or(info.text("kernelVersion"), "<unknown>")),
+            wide("Container-Runtime", nonempty_or(info.text("containerRuntimeVersion"), "<unknown>")),
         ],
     }
 }
@@ -155,7 +155,7 @@ fn service(service: &Value) -> AroundAge {
     AroundAge {
         before: cells![
             ("Type", service.text("spec.type")),
-            ("Cluster-IP", or(service.text("spec.clusterIP"), "<none>")),
+            ("Cluster-IP", nonempty_or(service.text("spec.clusterIP"), "<none>")),
             ("External-IP", external_addresses(service)),
             ("Port(s)", joined(ports)),
         ],
@@ -166,7 +166,7 @@ fn service(service: &Value) -> AroundAge {
 fn external_addresses(service: &Value) -> String {
     let ingresses = service.items("status.loadBalancer.ingress").iter();
     let addresses = ingresses
-        .map(|ingress| or(ingress.text("ip"), ingress.text("hostname")))
+        .map(|ingress| nonempty_or(ingress.text("ip"), ingress.text("hostname")))
         .chain(service.texts("spec.externalIPs"))
         .chain(service.at("spec.externalName").as_str());
 

@@ -46,7 +46,7 @@ impl Form {
     /// become a table.
     pub(crate) fn object(self, call: &Call, object: Value) -> Value {
         match self {
-            Self::Metadata if object["kind"] != "Status" => partial(&object),
+            Self::Metadata if object["kind"] != "Status" => metadata_only(&object),
             Self::Table if object["kind"] == *call.resource.kind => {
                 let metadata = json!({"resourceVersion": object.at("metadata.resourceVersion")});
                 table(call, &[object], &metadata)
@@ -66,7 +66,7 @@ impl Form {
 
         for item in &mut items {
             if self == Self::Metadata {
-                *item = partial(item);
+                *item = metadata_only(item);
             } else if call.resource.custom.is_none() {
                 // As in Kubernetes, the items of a built-in kind's list omit `apiVersion` and `kind`.
                 item.set("apiVersion", Value::Null);
@@ -80,7 +80,7 @@ impl Form {
     }
 }
 
-fn partial(object: &Value) -> Value {
+fn metadata_only(object: &Value) -> Value {
     json!({"apiVersion": META, "kind": "PartialObjectMetadata", "metadata": object["metadata"]})
 }
 
@@ -102,7 +102,7 @@ fn column_definition(title: &str) -> Value {
 
 fn row(call: &Call, object: &Value) -> Value {
     let cells: Value = cells(&call.resource, object).into_iter().map(|(_, cell)| cell).collect();
-    let included = if call.query.get("includeObject") == "Object" { object.clone() } else { partial(object) };
+    let included = if call.query.get("includeObject") == "Object" { object.clone() } else { metadata_only(object) };
     json!({"cells": cells, "object": included})
 }
 

@@ -1,6 +1,6 @@
 //! The columns of Jobs, CronJobs, DaemonSets, budgets, endpoints, storage and certificate requests.
 
-use super::cells::{AroundAge, abridged, cells, joined, or, selector_or_none, template};
+use super::cells::{AroundAge, abridged, cells, joined, nonempty_or, selector_or_none, template};
 use super::{age, duration, seconds_since};
 use mechi_model::json::{Json, shown};
 use serde_json::Value;
@@ -58,7 +58,7 @@ fn cron_job(cron_job: &Value) -> AroundAge {
     let last = cron_job.at("status.lastScheduleTime");
     let before = cells![
         ("Schedule", cron_job.text("spec.schedule")),
-        ("Timezone", or(cron_job.text("spec.timeZone"), "<none>")),
+        ("Timezone", nonempty_or(cron_job.text("spec.timeZone"), "<none>")),
         ("Suspend", if cron_job.is("spec.suspend") { "True" } else { "False" }),
         ("Active", cron_job.items("status.active").len()),
         ("Last Schedule", if last.is_null() { "<none>".to_owned() } else { age(last) }),
@@ -80,8 +80,8 @@ fn daemon_set(set: &Value) -> AroundAge {
 
 fn budget(budget: &Value) -> AroundAge {
     AroundAge::before(cells![
-        ("Min Available", or(&shown(budget.at("spec.minAvailable")), "N/A")),
-        ("Max Unavailable", or(&shown(budget.at("spec.maxUnavailable")), "N/A")),
+        ("Min Available", nonempty_or(&shown(budget.at("spec.minAvailable")), "N/A")),
+        ("Max Unavailable", nonempty_or(&shown(budget.at("spec.maxUnavailable")), "N/A")),
         ("Allowed Disruptions", budget.int("status.disruptionsAllowed")),
     ])
 }
@@ -124,7 +124,7 @@ fn claim(claim: &Value) -> AroundAge {
         ("Capacity", claim.text("status.capacity.storage")),
         ("Access Modes", access_modes(&claim["status"])),
         ("StorageClass", claim.text("spec.storageClassName")),
-        ("VolumeAttributesClass", or(claim.text("spec.volumeAttributesClassName"), "<unset>")),
+        ("VolumeAttributesClass", nonempty_or(claim.text("spec.volumeAttributesClassName"), "<unset>")),
     ];
     AroundAge { before, after: cells![wide("VolumeMode", claim.text("spec.volumeMode"))] }
 }
@@ -142,7 +142,7 @@ fn volume(volume: &Value) -> AroundAge {
         ("Status", phase(volume)),
         ("Claim", claim),
         ("StorageClass", volume.text("spec.storageClassName")),
-        ("VolumeAttributesClass", or(volume.text("spec.volumeAttributesClassName"), "<unset>")),
+        ("VolumeAttributesClass", nonempty_or(volume.text("spec.volumeAttributesClassName"), "<unset>")),
         ("Reason", volume.text("status.reason")),
     ];
     AroundAge { before, after: cells![wide("VolumeMode", volume.text("spec.volumeMode"))] }

@@ -1,7 +1,7 @@
 //! The columns of the group `networking.k8s.io`.
 
 use super::age;
-use super::cells::{AroundAge, Cells, abridged, cells, or, selector_or_none, with_group};
+use super::cells::{AroundAge, Cells, abridged, cells, nonempty_or, selector_or_none, with_group};
 use mechi_model::json::Json;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -11,11 +11,12 @@ pub(super) fn ingress(ingress: &Value) -> AroundAge {
     let host_count = hosts.clone().count();
 
     let balancers = ingress.items("status.loadBalancer.ingress").iter();
-    let mut addresses: BTreeSet<&str> = balancers.map(|entry| or(entry.text("ip"), entry.text("hostname"))).collect();
+    let mut addresses: BTreeSet<&str> =
+        balancers.map(|entry| nonempty_or(entry.text("ip"), entry.text("hostname"))).collect();
     addresses.remove("");
 
     AroundAge::before(cells![
-        ("Class", or(ingress.text("spec.ingressClassName"), "<none>")),
+        ("Class", nonempty_or(ingress.text("spec.ingressClassName"), "<none>")),
         ("Hosts", abridged(hosts.map(str::to_owned), host_count, "*")),
         ("Address", Vec::from_iter(addresses).join(",")),
         ("Ports", if ingress.items("spec.tls").is_empty() { "80" } else { "80, 443" }),
@@ -53,5 +54,5 @@ pub(super) fn ip_address(address: &Value) -> Cells {
 
     let mut path = vec![resource.as_str(), parent.text("namespace"), parent.text("name")];
     path.retain(|part| !part.is_empty());
-    cells![("Name", address.name()), ("ParentRef", or(&path.join("/"), "<none>"))]
+    cells![("Name", address.name()), ("ParentRef", nonempty_or(&path.join("/"), "<none>"))]
 }

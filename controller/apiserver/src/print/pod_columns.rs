@@ -4,7 +4,7 @@
 //! Restarts treat it as a regular container. Restarts of other init containers are shown only until the pod is
 //! initialized.
 
-use super::cells::{AroundAge, cells, or};
+use super::cells::{AroundAge, cells, nonempty_or};
 use super::{duration, seconds_since};
 use mechi_model::json::Json;
 use serde_json::Value;
@@ -15,9 +15,9 @@ pub(super) fn pod(pod: &Value) -> AroundAge {
     AroundAge {
         before: cells![("Ready", ready(pod, &init)), ("Status", pod_status(pod)), ("Restarts", restarts(pod, &init))],
         after: cells![
-            wide("IP", or(pod.text("status.podIP"), "<none>")),
-            wide("Node", or(pod.text("spec.nodeName"), "<none>")),
-            wide("Nominated Node", or(pod.text("status.nominatedNodeName"), "<none>")),
+            wide("IP", nonempty_or(pod.text("status.podIP"), "<none>")),
+            wide("Node", nonempty_or(pod.text("spec.nodeName"), "<none>")),
+            wide("Nominated Node", nonempty_or(pod.text("status.nominatedNodeName"), "<none>")),
             wide("Readiness Gates", readiness_gates(pod)),
         ],
     }
@@ -109,7 +109,7 @@ pub(crate) fn pod_status(pod: &Value) -> String {
     {
         return reason.to_owned();
     }
-    init.status(pod).unwrap_or_else(|| or(pod.text("status.reason"), phase).to_owned())
+    init.status(pod).unwrap_or_else(|| nonempty_or(pod.text("status.reason"), phase).to_owned())
 }
 
 /// Returns the reason of the first waiting or terminated container. The reason `Completed` is overridden if another
@@ -128,7 +128,7 @@ fn containers_reason(pod: &Value) -> Option<&str> {
 
     let failed = statuses.iter().find(|status| status.int("state.terminated.exitCode") != 0);
     match failed {
-        Some(failed) => Some(or(state_reason(failed), "Error")),
+        Some(failed) => Some(nonempty_or(state_reason(failed), "Error")),
         None if has_running => Some("NotReady"),
         None => Some(reason),
     }
@@ -136,7 +136,7 @@ fn containers_reason(pod: &Value) -> Option<&str> {
 
 /// Returns the reason why a container is waiting or terminated, or an empty string if it is running.
 fn state_reason(status: &Value) -> &str {
-    or(status.text("state.waiting.reason"), status.text("state.terminated.reason"))
+    nonempty_or(status.text("state.waiting.reason"), status.text("state.terminated.reason"))
 }
 
 fn readiness_gates(pod: &Value) -> String {

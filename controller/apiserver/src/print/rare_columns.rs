@@ -1,7 +1,7 @@
 //! The columns of the less common kinds: classes, quotas, admission, flow control, CSI drivers and devices.
 
 use super::age;
-use super::cells::{AroundAge, Cells, cells, joined, or, selector_or_none, with_group};
+use super::cells::{AroundAge, Cells, cells, joined, nonempty_or, selector_or_none, with_group};
 use mechi_model::json::{Json, shown};
 use serde_json::Value;
 
@@ -54,9 +54,9 @@ fn flow_schema(schema: &Value) -> AroundAge {
     let before = cells![
         ("PriorityLevel", schema.text("spec.priorityLevelConfiguration.name")),
         ("MatchingPrecedence", schema.int("spec.matchingPrecedence")),
-        ("DistinguisherMethod", or(schema.text("spec.distinguisherMethod.type"), "<none>")),
+        ("DistinguisherMethod", nonempty_or(schema.text("spec.distinguisherMethod.type"), "<none>")),
     ];
-    AroundAge { before, after: cells![("MissingPL", or(schema.condition("Dangling").text("status"), "?"))] }
+    AroundAge { before, after: cells![("MissingPL", nonempty_or(schema.condition("Dangling").text("status"), "?"))] }
 }
 
 /// Names the owner that controls an object, for example as `daemonset.apps/web`.
@@ -77,7 +77,7 @@ fn quota(quota: &Value) -> Cells {
     for (resource, hard) in hard_limits {
         let used = shown(&quota.at("status.used")[resource]);
         let column = if resource.starts_with("limits.") { &mut limits } else { &mut requests };
-        column.push(format!("{resource}: {}/{}", or(&used, "0"), shown(hard)));
+        column.push(format!("{resource}: {}/{}", nonempty_or(&used, "0"), shown(hard)));
     }
     cells![("Request", requests.join(", ")), ("Limit", limits.join(", "))]
 }
@@ -109,7 +109,7 @@ fn parameter_reference(binding: &Value) -> String {
     match reference.text("name") {
         "" if reference.has("selector") => selector_or_none(reference.at("selector")),
         "" => "<unset>".to_owned(),
-        name => format!("{}/{name}", or(reference.text("namespace"), "*")),
+        name => format!("{}/{name}", nonempty_or(reference.text("namespace"), "*")),
     }
 }
 
@@ -156,7 +156,7 @@ fn claim_state(claim: &Value) -> String {
             states.push("reserved");
         }
     }
-    or(&states.join(","), "pending").to_owned()
+    nonempty_or(&states.join(","), "pending").to_owned()
 }
 
 fn resource_slice(slice: &Value) -> Cells {
@@ -180,7 +180,7 @@ pub(super) fn pod_template(template: &Value) -> Cells {
 }
 
 pub(super) fn trust_bundle(bundle: &Value) -> Cells {
-    cells![("Name", bundle.name()), ("SignerName", or(bundle.text("spec.signerName"), "<none>"))]
+    cells![("Name", bundle.name()), ("SignerName", nonempty_or(bundle.text("spec.signerName"), "<none>"))]
 }
 
 pub(super) fn pod_certificate_request(request: &Value) -> Cells {
@@ -199,7 +199,7 @@ pub(super) fn storage_capacity(capacity: &Value) -> Cells {
     cells![
         ("Name", capacity.name()),
         ("StorageClassName", capacity.text("storageClassName")),
-        ("Capacity", or(capacity.text("capacity"), "<unset>")),
+        ("Capacity", nonempty_or(capacity.text("capacity"), "<unset>")),
     ]
 }
 

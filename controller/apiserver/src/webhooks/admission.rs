@@ -127,7 +127,7 @@ impl ApiServer {
     async fn request_for(&self, call: &Call, hook: &Value, new: &Value, old: &Value) -> Result<Option<Value>> {
         let resource = &call.resource;
         let operation = operation(call, new, old);
-        let Some(asked) = self.asked_version(call, hook, operation).await? else { return Ok(None) };
+        let Some(covered) = self.covered_version(call, hook, operation).await? else { return Ok(None) };
         if !self.selectors_match(call, hook, new, old).await? {
             return Ok(None);
         }
@@ -137,7 +137,7 @@ impl ApiServer {
             let group = new.text("apiVersion").split_once('/').map_or("", |(group, _)| group);
             (group, new.text("kind"), &*call.name)
         } else {
-            self.convert(resource, &mut objects, &asked.api_version()).await?;
+            self.convert(resource, &mut objects, &covered.api_version()).await?;
             (&*resource.group, &*resource.kind, new_or_else_old(new, old).name())
         };
 
@@ -145,8 +145,8 @@ impl ApiServer {
         let resource_in =
             |version: &str| json!({"group": resource.group, "version": version, "resource": resource.plural});
         Ok(Some(json!({
-            "kind": kind_in(&asked.version),
-            "resource": resource_in(&asked.version),
+            "kind": kind_in(&covered.version),
+            "resource": resource_in(&covered.version),
             "subResource": call.subresource,
             "requestKind": kind_in(&resource.version),
             "requestResource": resource_in(&resource.version),
@@ -161,7 +161,7 @@ impl ApiServer {
     }
 
     /// Returns a version of the call's resource that the webhook's rules cover, preferring the call's own version.
-    async fn asked_version(&self, call: &Call, hook: &Value, operation: &str) -> Result<Option<Arc<Resource>>> {
+    async fn covered_version(&self, call: &Call, hook: &Value, operation: &str) -> Result<Option<Arc<Resource>>> {
         let mut candidates = vec![call.resource.clone()];
         if hook["matchPolicy"] == "Equivalent" {
             candidates.extend(self.versions(&call.resource.qualified()).await?);

@@ -85,13 +85,13 @@ impl<'a> Checker<'a> {
     fn list(&mut self, items: &'a [Element]) -> Result<Type<'a>> {
         self.add_estimate(LIST_COST);
 
-        let mut item_names = Vec::new();
+        let mut item_type_names = Vec::new();
         for item in items {
             let item_type = self.type_of(&item.expression)?;
-            item_names.push(if item.is_optional { "dyn" } else { item_type.name });
+            item_type_names.push(if item.is_optional { "dyn" } else { item_type.name });
         }
 
-        let mut list = Type::around("list", common_type(&item_names));
+        let mut list = Type::container("list", common_type(&item_type_names));
         list.size = items.len() as u64;
         Ok(list)
     }
@@ -137,11 +137,11 @@ impl<'a> Checker<'a> {
 
         // Estimate one iteration on its own, then multiply by the maximum number of items in the range.
         let outer_estimate = std::mem::take(&mut self.estimate);
-        let outer_count = self.variables.len();
+        let outer_variable_count = self.variables.len();
         self.bind_variables(comprehension, &range)?;
         let filter = comprehension.filter.as_ref().map(|filter| self.type_of(filter)).transpose()?;
         let body = self.type_of(&comprehension.body)?;
-        self.variables.truncate(outer_count);
+        self.variables.truncate(outer_variable_count);
 
         self.add_estimate(step_overhead(comprehension.kind));
         self.estimate = self.estimate.saturating_mul(range.size).saturating_add(outer_estimate);
@@ -189,7 +189,7 @@ fn literal_type<'a>(value: &Value) -> Type<'a> {
 fn field_type<'a>(operand: &Type<'a>, name: &str) -> Result<Type<'a>> {
     match operand.name {
         "dyn" => Ok(Type::named("dyn")),
-        "optional" => Ok(Type::around("optional", field_type(&operand.inner(), name)?)),
+        "optional" => Ok(Type::container("optional", field_type(&operand.inner(), name)?)),
         "map" => Ok(operand.inner()),
         "object" => operand.field(name).ok_or_else(|| format!("undefined field '{name}'")),
         other => Err(format!("type '{other}' does not support field selection")),
@@ -218,7 +218,7 @@ fn loop_type<'a>(kind: LoopKind, range: Type<'a>, body: Type<'a>) -> Result<Type
             require_bool(&body)?;
             Ok(Type::named("bool"))
         }
-        LoopKind::List => Ok(Type::around("list", body).computed()),
+        LoopKind::List => Ok(Type::container("list", body).computed()),
         LoopKind::Map | LoopKind::MapEntries => Ok(Type::named("map")),
         LoopKind::SortBy => Ok(range.computed()),
         LoopKind::OptionalMap | LoopKind::OptionalFlatMap => Ok(Type::named("optional")),
@@ -236,7 +236,7 @@ fn call_type<'a>(name: &str, arguments: &[Type<'a>], literal: Option<&str>) -> R
         }
         ("_?._", [operand, _]) => {
             let object = if operand.name == "optional" { operand.inner() } else { operand.clone() };
-            Some(Type::around("optional", field_type(&object, literal.unwrap_or_default())?))
+            Some(Type::container("optional", field_type(&object, literal.unwrap_or_default())?))
         }
         ("_[_]" | "_[?_]", [container, key]) => match container.name {
             "list" | "map" if !key.may_be(&container.key()) => None,
@@ -269,7 +269,7 @@ fn type_by_signature<'a>(name: &str, arguments: &[Type<'a>]) -> Option<Type<'a>>
     match result {
         "first" => Some(arguments[0].clone()),
         "item" => Some(arguments[0].inner()),
-        "strings" => Some(Type::around("list", Type::named("string"))),
+        "strings" => Some(Type::container("list", Type::named("string"))),
         plain => Some(Type::named(plain)),
     }
 }

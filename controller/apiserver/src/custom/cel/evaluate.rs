@@ -208,7 +208,7 @@ impl<'a> Evaluation<'a> {
 
     /// Evaluates a loop's body with its variables bound to one item; `None` if the filter skips the item.
     fn step(&mut self, comprehension: &'a Loop, range: &Value, item: Keyed) -> Result<Option<Value>> {
-        let outer_count = self.variables.len();
+        let outer_variable_count = self.variables.len();
         match comprehension.variables.as_slice() {
             [key, value] => self.variables.extend([(key.as_str(), item.key), (value.as_str(), item.value)]),
             [key] if matches!(range, Value::Map(_)) => self.variables.push((key.as_str(), item.key)),
@@ -217,7 +217,7 @@ impl<'a> Evaluation<'a> {
         }
 
         let result = self.filtered_body(comprehension);
-        self.variables.truncate(outer_count);
+        self.variables.truncate(outer_variable_count);
         result
     }
 
@@ -228,7 +228,7 @@ impl<'a> Evaluation<'a> {
             return Ok(None);
         }
 
-        let value = if comprehension.kind.is_test() {
+        let value = if comprehension.kind.has_boolean_body() {
             Value::Bool(self.condition(&comprehension.body)?)
         } else {
             self.value(&comprehension.body)?

@@ -355,6 +355,6 @@ fn format_problems(format: &str, text: &str) -> Vec<Value> {
     }
 
     // A `FieldError` prints the value before the explanation. Return only the explanation.
-    let beginning = format!(": Invalid value: {text:?}: ");
-    errors.iter().map(|error| error.to_string().trim_start_matches(&beginning).into()).collect()
+    let value_prefix = format!(": Invalid value: {text:?}: ");
+    errors.iter().map(|error| error.to_string().trim_start_matches(&value_prefix).into()).collect()
 }

@@ -89,7 +89,7 @@ pub(super) enum LoopKind {
 
 impl LoopKind {
     /// Whether the body is a condition.
-    pub(super) fn is_test(self) -> bool {
+    pub(super) fn has_boolean_body(self) -> bool {
         matches!(self, Self::All | Self::Exists | Self::ExistsOne)
     }
 

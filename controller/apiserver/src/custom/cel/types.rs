@@ -68,7 +68,7 @@ impl<'a> Type<'a> {
     /// Returns the type of the container `name` whose elements have the type `inner`.
     ///
     /// Only two levels of element types are kept, so that an expression cannot build an arbitrarily deep type.
-    pub(crate) fn around(name: &'static str, mut inner: Self) -> Self {
+    pub(crate) fn container(name: &'static str, mut inner: Self) -> Self {
         inner.inner = inner.inner.filter(|content| content.inner.is_none());
         Self { inner: Some(Rc::new(inner)), ..Self::named(name) }
     }
@@ -100,7 +100,7 @@ impl<'a> Type<'a> {
     }
 
     /// Marks the type of a field or an item as computed if its container, `self`, is computed.
-    fn mark_part(&self, part: Self) -> Self {
+    fn inherit_computed(&self, part: Self) -> Self {
         if self.is_computed { part.computed() } else { part }
     }
 
@@ -112,7 +112,7 @@ impl<'a> Type<'a> {
             (None, Some(schema), "map") => Self::of(Schema::new(schema.get("additionalProperties"))),
             _ => Self::named("dyn"),
         };
-        self.mark_part(inner)
+        self.inherit_computed(inner)
     }
 
     /// Returns the type of a map's keys or a list's indexes.
@@ -140,7 +140,7 @@ impl<'a> Type<'a> {
                 let declares_more = declared.is_some_and(|metadata| metadata.entries("properties").count() > 2);
                 Some(Self::named(if declares_more { "dyn" } else { "object" }))
             }
-            _ => declared.map(|field| self.mark_part(Self::of(Schema::new(field)))),
+            _ => declared.map(|field| self.inherit_computed(Self::of(Schema::new(field)))),
         }
     }
 

@@ -334,11 +334,11 @@ impl Value {
     /// Whether two values are equal. In a list of the type `set` or `map`, order does not matter.
     pub(super) fn equals(&self, other: &Self, budget: &mut Budget) -> Result<bool> {
         budget.spend_bytes(self.weight().min(other.weight()))?;
-        self.equals_paid(other, budget)
+        self.equals_prepaid(other, budget)
     }
 
     /// Compares two values, after the caller has paid for reading the smaller one.
-    fn equals_paid(&self, other: &Self, budget: &mut Budget) -> Result<bool> {
+    fn equals_prepaid(&self, other: &Self, budget: &mut Budget) -> Result<bool> {
         match (self, other) {
             (Self::List(left, _), Self::List(right, _)) if left.len() != right.len() => Ok(false),
             (Self::List(left, Identity::Position), Self::List(right, _)) => {
@@ -383,7 +383,7 @@ impl Value {
 
 fn are_all_equal<'a>(pairs: impl Iterator<Item = (&'a Value, &'a Value)>, budget: &mut Budget) -> Result<bool> {
     for (left, right) in pairs {
-        if !left.equals_paid(right, budget)? {
+        if !left.equals_prepaid(right, budget)? {
             return Ok(false);
         }
     }

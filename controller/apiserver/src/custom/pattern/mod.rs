@@ -25,7 +25,7 @@ const COMPILE_COST: u64 = 200;
 struct Pattern {
     dfa: DFA,
     /// The cost of a new transition.
-    step_cost: u64,
+    transition_cost: u64,
 }
 
 /// A pattern, with the transitions that one check has paid for.
@@ -88,7 +88,7 @@ fn compile(text: &str, budget: &mut Budget) -> Result<Pattern, String> {
     let nfa = nfa.ok_or_else(|| format!("the compiled pattern has more than {PATTERN_COMPILED_BYTES_MAX} bytes"))?;
 
     let dfa = DFA::builder().configure(DFA::config().skip_cache_capacity_check(true)).build_from_nfa(nfa);
-    Ok(Pattern { dfa: dfa.map_err(|error| error.to_string())?, step_cost: 8 + parsed.size / 2 })
+    Ok(Pattern { dfa: dfa.map_err(|error| error.to_string())?, transition_cost: 8 + parsed.size / 2 })
 }
 
 impl Matcher {
@@ -122,7 +122,7 @@ impl Matcher {
         let mut previous_end = None;
         while matches.len() < limit && from <= text.len() {
             let Some(end) = self.match_end(&Input::new(text).range(from..), budget)? else { break };
-            budget.spend((end - from + 1) as u64 * self.pattern.step_cost / 8)?;
+            budget.spend((end - from + 1) as u64 * self.pattern.transition_cost / 8)?;
 
             // Go ignores an empty match right after another match.
             let is_ignored = previous_end == Some(end);
@@ -166,9 +166,10 @@ impl Matcher {
         Ok(if last.is_match() { Some(input.end()) } else { end })
     }
 
-    /// Follows the transition for a byte. This is free if the quick look-up finds it, and costs `step_cost` otherwise.
+    /// Follows the transition for a byte. This is free if the quick look-up finds it, and costs `transition_cost`
+    /// otherwise.
     fn next_state(&mut self, state: LazyStateID, byte: u8, budget: &mut Budget) -> Result<LazyStateID, String> {
-        let Pattern { dfa, step_cost } = &*self.pattern;
+        let Pattern { dfa, transition_cost } = &*self.pattern;
 
         // A tagged state, such as a matching one, does not allow the quick look-up.
         if !state.is_tagged() {
@@ -178,7 +179,7 @@ impl Matcher {
             }
         }
 
-        budget.spend(*step_cost)?;
+        budget.spend(*transition_cost)?;
         dfa.next_state(&mut self.transitions, state, byte).map_err(|error| error.to_string())
     }
 }

@@ -72,7 +72,7 @@ impl Part {
     }
 }
 
-/// How often a repetition repeats.
+/// The minimum and maximum count of a repetition.
 #[derive(Clone, Copy)]
 struct Counts {
     min: u32,
