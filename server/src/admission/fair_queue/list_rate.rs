@@ -9,10 +9,10 @@ use crate::limits::{LIST_BURST, LIST_BYTES_PER_SECOND};
 use std::time::{Duration, Instant};
 
 /// For this long after a request of another identity, lists count towards the rate.
-const CONTENDED: Duration = Duration::from_secs(1);
+const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
 
 /// The debt of one identity's lists.
-pub(super) struct Pace {
+pub(super) struct ListDebt {
     /// The number of requests of other identities, as of the last slice.
     other_requests: Option<u64>,
     /// Slices add to the debt until this time.
@@ -21,7 +21,7 @@ pub(super) struct Pace {
     paid_at: Instant,
 }
 
-impl Pace {
+impl ListDebt {
     pub(super) fn new(now: Instant) -> Self {
         Self { other_requests: None, contended_until: now, paid_at: now }
     }
@@ -29,7 +29,7 @@ impl Pace {
     /// Counts a slice. `other_requests` is the number of requests of other identities so far.
     pub(super) fn charge(&mut self, bytes: u64, other_requests: u64, now: Instant) {
         if self.other_requests.is_some_and(|before| before < other_requests) {
-            self.contended_until = now + CONTENDED;
+            self.contended_until = now + CONTENTION_WINDOW;
         }
         self.other_requests = self.other_requests.max(Some(other_requests));
 
@@ -52,13 +52,13 @@ mod tests {
     #[test]
     fn lists_wait_only_beyond_the_burst_and_beside_other_identities() {
         let now = Instant::now();
-        let mut pace = Pace::new(now);
-        pace.charge(100 * LIST_BYTES_PER_SECOND, 7, now);
-        pace.charge(LIST_BYTES_PER_SECOND / 8, 8, now);
-        assert_eq!(pace.delay(now), None);
-        pace.charge(LIST_BYTES_PER_SECOND / 2, 8, now);
-        assert_eq!(pace.delay(now), Some(Duration::from_millis(625) - LIST_BURST));
-        pace.charge(100 * LIST_BYTES_PER_SECOND, 8, now + CONTENDED);
-        assert_eq!(pace.delay(now + CONTENDED), None);
+        let mut list_debt = ListDebt::new(now);
+        list_debt.charge(100 * LIST_BYTES_PER_SECOND, 7, now);
+        list_debt.charge(LIST_BYTES_PER_SECOND / 8, 8, now);
+        assert_eq!(list_debt.delay(now), None);
+        list_debt.charge(LIST_BYTES_PER_SECOND / 2, 8, now);
+        assert_eq!(list_debt.delay(now), Some(Duration::from_millis(625) - LIST_BURST));
+        list_debt.charge(100 * LIST_BYTES_PER_SECOND, 8, now + CONTENTION_WINDOW);
+        assert_eq!(list_debt.delay(now + CONTENTION_WINDOW), None);
     }
 }

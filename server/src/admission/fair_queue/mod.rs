@@ -13,7 +13,7 @@ use crate::limits::{
     CLASS_SEATS_MAX, CLASS_WAITING_SEATS_MAX, IDENTITY_SEATS_MAX, SEAT_WAIT_MAX, STORE_READS_MAX, WAITING_SEATS_MAX,
 };
 use crate::telemetry::metrics::names::Mechi;
-use list_rate::Pace;
+use list_rate::ListDebt;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge};
 use std::collections::HashMap;
@@ -150,7 +150,7 @@ impl Scheduler {
             shares: self.pools.each_ref().map(|pool| Semaphore::new(pool.share as usize)),
             waiting: Default::default(),
             requests: 0.into(),
-            pace: Mutex::new(Pace::new(Instant::now())),
+            list_debt: Mutex::new(ListDebt::new(Instant::now())),
         });
         *known = Arc::downgrade(&queues);
         queues
@@ -168,7 +168,7 @@ pub struct Queues {
     waiting: [AtomicU32; 4],
     /// The number of requests that this identity has sent, not counting lists.
     requests: AtomicU64,
-    pace: Mutex<Pace>,
+    list_debt: Mutex<ListDebt>,
 }
 
 /// Taken seats; they are free again when this is dropped.
@@ -228,12 +228,12 @@ impl Queues {
     /// Counts the bytes of a slice towards the rate of this identity's lists.
     pub fn charge_list(&self, bytes: u64) {
         let others = self.scheduler.requests.load(Relaxed).saturating_sub(self.requests.load(Relaxed));
-        self.pace.lock().charge(bytes, others, Instant::now());
+        self.list_debt.lock().charge(bytes, others, Instant::now());
     }
 
     /// How long the next request must wait for the rate of this identity's lists, if at all.
     fn delay(&self, class: Class) -> Option<Duration> {
-        if class == Class::List { self.pace.lock().delay(Instant::now()) } else { None }
+        if class == Class::List { self.list_debt.lock().delay(Instant::now()) } else { None }
     }
 
     /// Counts a request, and takes its seats if it need not wait for them.
@@ -246,7 +246,7 @@ impl Queues {
             return None;
         }
 
-        let count = self.within_share(class, count);
+        let count = self.capped_at_share(class, count);
         let of_share = self.shares[class as usize].try_acquire_many(count).ok()?;
         let of_class = self.pool(class).seats.try_acquire_many(count).ok()?;
         Some(Seats { _of_share: of_share, _of_class: of_class })
@@ -255,7 +255,7 @@ impl Queues {
     /// Waits for the identity's share, then for the rate of its lists, and then for the seats of the class.
     async fn wait(&self, class: Class, count: usize) -> Seats<'_> {
         let pool = self.pool(class);
-        let count = self.within_share(class, count);
+        let count = self.capped_at_share(class, count);
         let _waiting = Waiting::begin(&self.waiting[class as usize], &pool.waiting, count);
 
         let of_share = self.shares[class as usize].acquire_many(count).await.expect("the semaphore is never closed");
@@ -281,7 +281,7 @@ impl Queues {
         Overload { identity, limit }
     }
 
-    fn within_share(&self, class: Class, count: usize) -> u32 {
+    fn capped_at_share(&self, class: Class, count: usize) -> u32 {
         count.min(self.pool(class).share as usize) as u32
     }
 

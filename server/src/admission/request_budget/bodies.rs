@@ -14,11 +14,11 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// The end of the path of the gRPC method that carries raft messages.
-pub const STREAM: &str = "/Messages";
+pub const MESSAGES_PATH_SUFFIX: &str = "/Messages";
 
 /// Wraps the body of a request. It is meant for `axum::middleware::map_request`.
 pub async fn bound(request: Request) -> Request {
-    let (framing, budget) = if request.uri().path().ends_with(STREAM) {
+    let (framing, budget) = if request.uri().path().ends_with(MESSAGES_PATH_SUFFIX) {
         (Framing::Messages { prefix: [0; PREFIX_BYTES] }, &REPLICATION)
     } else {
         (Framing::WholeBody, &PEERS)

@@ -64,7 +64,7 @@ struct Wait {
     id: u64,
     deadline: Pin<Box<Sleep>>,
     /// The input's size when the deadline was set.
-    bytes_at_deadline_start: usize,
+    bytes_at_last_progress: usize,
 }
 
 impl Unfinished {
@@ -80,7 +80,7 @@ impl Unfinished {
         let wait = self.wait.get_or_insert_with(|| Wait {
             id: inputs.lock().begin(now, cx.waker()),
             deadline: Box::pin(tokio::time::sleep_until(now + UNFINISHED_TIMEOUT)),
-            bytes_at_deadline_start: bytes,
+            bytes_at_last_progress: bytes,
         });
 
         let has_room = inputs.lock().resize(wait.id, bytes, now, cx.waker());
@@ -89,8 +89,8 @@ impl Unfinished {
         }
 
         // Only a whole step of progress extends the deadline, so a trickle of bytes cannot keep an input alive.
-        if bytes >= wait.bytes_at_deadline_start + UNFINISHED_STEP_BYTES {
-            wait.bytes_at_deadline_start = bytes;
+        if bytes >= wait.bytes_at_last_progress + UNFINISHED_STEP_BYTES {
+            wait.bytes_at_last_progress = bytes;
             wait.deadline.as_mut().reset(now + UNFINISHED_TIMEOUT);
         }
         wait.deadline.as_mut().poll(cx).map(|()| Abandoned::Stalled)

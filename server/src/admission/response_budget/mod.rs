@@ -22,7 +22,7 @@ pub use socket::Socket;
 
 use crate::limits::{
     MEMORY_CHECK_GROWTH, SOCKET_UNSENT_BYTES_MAX, SOCKET_UNSENT_SHARE, UNSENT_BYTES_MAX, UNSENT_CONNECTION_BYTES_MIN,
-    UNSENT_FREE_BYTES, UNSENT_MEMORY_SHARE, UNSENT_PIECE_BYTES, UNSENT_SMALL_BYTES, WINDOWED_PIECES_MAX,
+    UNSENT_MEMORY_SHARE, UNSENT_PIECE_BYTES, UNSENT_SMALL_BYTES, UNSENT_TINY_BYTES, WINDOWED_PIECES_MAX,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -48,8 +48,8 @@ pub struct Budget {
     /// The part of `used` in the lanes of large responses.
     large: AtomicUsize,
     /// Set while memory is critical. Even the smallest responses are then charged to the budget.
-    counts_all: AtomicBool,
-    /// Notified when the number of connections or open calls has grown by a step.
+    charges_tiny_responses: AtomicBool,
+    /// Notified when the number of connections or open calls has grown by `MEMORY_CHECK_GROWTH`.
     crowding: Notify,
     /// The number of responses that wait for `released`. At most one response per lane waits there; the others wait for
     /// the lane's `turn`.
@@ -65,7 +65,7 @@ impl Budget {
             bytes_max: AtomicUsize::new(bytes_max),
             used: AtomicUsize::new(0),
             large: AtomicUsize::new(0),
-            counts_all: AtomicBool::new(false),
+            charges_tiny_responses: AtomicBool::new(false),
             crowding: Notify::const_new(),
             waiting: AtomicUsize::new(0),
             released: Notify::const_new(),
@@ -214,9 +214,9 @@ struct Lane {
 impl Outbox {
     /// Counts a response of `bytes` if there is room now. A very small one needs no room.
     pub fn try_charge(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        if bytes <= UNSENT_FREE_BYTES {
-            let counts = self.budget.counts_all.load(Relaxed);
-            return Some(if counts { self.charge_admitted(bytes, 0) } else { Charge::default() });
+        if bytes <= UNSENT_TINY_BYTES {
+            let is_charged = self.budget.charges_tiny_responses.load(Relaxed);
+            return Some(if is_charged { self.charge_admitted(bytes, 0) } else { Charge::default() });
         }
 
         // The response must not overtake one that waits in its lane.
@@ -345,7 +345,8 @@ impl Outbox {
         // still accepts one response. A large response is accepted only while all large responses together hold less
         // than a quarter of the budget.
         if room == 0 {
-            return held == 0 && (bytes <= UNSENT_SMALL_BYTES || self.budget.large.load(SeqCst) < bytes_max / 4);
+            let is_small = bytes <= UNSENT_SMALL_BYTES;
+            return held == 0 && (is_small || self.budget.large.load(SeqCst) < bytes_max / 4);
         }
 
         let leaves_half_free = room >= bytes_max / 2 + bytes;

@@ -28,11 +28,11 @@ impl Budget {
     ///   until a quarter of the budget would be free.
     /// - While memory is short, it closes all stalled ones, since their open calls take memory outside the budget.
     /// - While memory is critical, a shorter stall is enough, and it also closes the connections with the most open
-    ///   calls.
+    ///   calls. Even tiny responses are then charged, so that a client that leaves them unread counts as stalled.
     pub fn shed(&self, memory: Usage, elapsed: Duration) -> bool {
         let is_short = memory.exceeds(MEMORY_SHORT_PERCENT);
         let is_critical = memory.exceeds(MEMORY_CRITICAL_PERCENT);
-        self.counts_all.store(is_critical, Relaxed);
+        self.charges_tiny_responses.store(is_critical, Relaxed);
 
         let outboxes: Vec<_> = self.outboxes.lock().iter().filter_map(Weak::upgrade).collect();
         let mut holders: Vec<_> = outboxes.into_iter().map(|outbox| outbox.measure(elapsed)).collect();
@@ -97,12 +97,21 @@ impl Outbox {
         let has_progressed = self.has_progressed.swap(false, Relaxed);
         let is_stalled = (!has_progressed && held > 0) || queued.is_stuck;
 
-        let stalled_for = {
-            let mut stalled_for = self.stalled_for.lock();
-            // A stall begins at zero, since the bytes may have come just before this check.
-            *stalled_for = is_stalled.then(|| stalled_for.map_or(Duration::ZERO, |before| before + elapsed));
-            stalled_for.unwrap_or_default()
-        };
+        let stalled_for = self.update_stall(is_stalled, elapsed);
         Holder { outbox: self, bytes: held + queued.bytes, socket_bytes: queued.bytes, stalled_for }
+    }
+
+    /// Begins, extends or ends the connection's stall, and returns its length.
+    fn update_stall(&self, is_stalled: bool, elapsed: Duration) -> Duration {
+        let mut stall = self.stalled_for.lock();
+        if !is_stalled {
+            *stall = None;
+            return Duration::ZERO;
+        }
+
+        // A new stall begins at zero, since the bytes may have come just before this check.
+        let length = stall.map_or(Duration::ZERO, |so_far| so_far + elapsed);
+        *stall = Some(length);
+        length
     }
 }

@@ -1,7 +1,7 @@
 //! Measures the bytes that wait in the kernel's send queue of a client's socket. They count towards the memory of a
 //! version 2 cgroup, although they are not part of the process's own memory.
 
-use crate::limits::UNSENT_FREE_BYTES;
+use crate::limits::UNSENT_TINY_BYTES;
 use crate::platform::{self, SendQueue};
 use parking_lot::Mutex;
 use std::os::fd::RawFd;
@@ -72,5 +72,5 @@ impl Socket {
 
 /// Whether the queue holds more than the few bytes that the budget ignores.
 fn has_backlog(queue: SendQueue) -> bool {
-    queue.bytes > UNSENT_FREE_BYTES
+    queue.bytes > UNSENT_TINY_BYTES
 }
