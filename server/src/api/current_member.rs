@@ -18,7 +18,7 @@ use crate::api::grpc::status::Status;
 use crate::api::http;
 use crate::member::handle::MemberHandle;
 use crate::member::peer_info::{ClusterInfo, Progress};
-use crate::peer::hello::{self, Expecting};
+use crate::peer::hello::{self, CallingPeer};
 use axum::Router;
 use axum::extract::Request;
 use axum::response::IntoResponse;
@@ -45,9 +45,9 @@ struct State {
     /// Whether the data directory is empty.
     is_blank: bool,
     /// Whether the cluster is known to have data. An empty list of members is then not served.
-    is_not_new: bool,
+    cluster_has_data: bool,
     /// The last peer that has called while no member was open.
-    caller: Option<Expecting>,
+    caller: Option<CallingPeer>,
     /// What the data directory says about the cluster.
     loaded: Option<ClusterInfo>,
     /// Whether a member has been stopped, and no new one is starting yet.
@@ -80,8 +80,8 @@ impl CurrentMember {
     ///
     /// This member must then not look like a member of a new cluster. Otherwise a peer that has lost its directory
     /// would found an empty cluster together with it.
-    pub fn set_not_new(&self) {
-        self.state.write().is_not_new = true;
+    pub fn set_cluster_has_data(&self) {
+        self.state.write().cluster_has_data = true;
     }
 
     /// Records what the member has read from its data directory, for other members that start at the same time.
@@ -132,7 +132,7 @@ impl CurrentMember {
 
     /// The last peer that has called while no member was open. That peer expects a member of its cluster at this
     /// address.
-    pub fn caller(&self) -> Option<Expecting> {
+    pub fn caller(&self) -> Option<CallingPeer> {
         self.state.read().caller.clone()
     }
 
@@ -150,7 +150,7 @@ impl CurrentMember {
         Router::new().fallback(move |request: Request| {
             let peers = current.state.read().peers.clone();
             if peers.is_none()
-                && let Some(caller) = hello::expecting_caller(request.headers())
+                && let Some(caller) = hello::calling_peer(request.headers())
             {
                 current.state.write().caller = Some(caller);
             }
@@ -206,7 +206,7 @@ impl CurrentMember {
         };
 
         let members = handle.members();
-        if state.is_not_new && members.is_empty() {
+        if state.cluster_has_data && members.is_empty() {
             return Err(Error::Stopped);
         }
         Ok(members)
@@ -218,7 +218,7 @@ impl CurrentMember {
         let state = self.state.read();
         let info = of_open_member.or_else(|| state.loaded.clone()).ok_or(Error::Stopped)?;
 
-        if state.is_not_new && info.members.is_empty() {
+        if state.cluster_has_data && info.members.is_empty() {
             return Err(Error::Stopped);
         }
         Ok(info)

@@ -65,17 +65,20 @@ impl<I: AsyncWrite + Unpin> IoControl<I> {
     /// Writes the buffered bytes to the socket, and lets reading resume if the translator has paused it.
     pub(super) fn flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut shared = self.shared.lock();
-        let mut drained = shared.drain(cx)?;
+        let mut is_drained = shared.drain(cx)?.is_ready();
         if shared.buffer_translator_frames() {
-            drained = shared.drain(cx)?;
+            is_drained = shared.drain(cx)?.is_ready();
         }
 
+        // Reading resumes even while the socket is full.
         let has_resumed = shared.translator.resume();
         if has_resumed {
             cx.waker().wake_by_ref();
         }
 
-        ready!(drained);
+        if !is_drained {
+            return Poll::Pending;
+        }
         Pin::new(&mut shared.io).poll_flush(cx)
     }
 }

@@ -139,7 +139,7 @@ impl<S: Http2> Dispatcher<S> {
                 // In plain text, all HTTP/2 is gRPC.
                 let router = if remote.is_secure { http } else { None };
                 let service = match (http2, router) {
-                    (Some(grpc), Some(router)) => grpc.beside(router),
+                    (Some(grpc), Some(router)) => grpc.with_http_routes(router),
                     (Some(grpc), None) => grpc,
                     (None, Some(router)) => {
                         return Box::pin(routes::serve(io, remote, router, self.limits, shutdown)).await;

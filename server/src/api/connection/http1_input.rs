@@ -84,7 +84,7 @@ impl Gauge for Backlog {
         }
     }
 
-    fn take_finished(&mut self) -> bool {
+    fn take_needs_new_deadline(&mut self) -> bool {
         std::mem::take(&mut self.count.lock().needs_new_deadline)
     }
 

@@ -15,33 +15,33 @@ pub(super) struct HeaderBlocks {
     frames: Frames,
     /// Received bytes of the unfinished header block; 0 if there is none.
     block_bytes: usize,
-    has_finished: bool,
+    needs_new_deadline: bool,
 }
 
 impl HeaderBlocks {
     pub(super) fn new() -> Self {
-        Self { frames: Frames::of_client(), block_bytes: 0, has_finished: false }
+        Self { frames: Frames::of_client(), block_bytes: 0, needs_new_deadline: false }
     }
 }
 
 impl Gauge for HeaderBlocks {
     fn record(&mut self, mut bytes: &[u8]) {
         while let Some(piece) = self.frames.next(&mut bytes) {
-            if self.frames.is_at_boundary() {
+            if self.frames.is_outside_frame_and_block() {
                 self.block_bytes = 0;
-                self.has_finished = true;
+                self.needs_new_deadline = true;
             } else if matches!(piece.frame.kind, HEADERS | PUSH_PROMISE | CONTINUATION) {
                 self.block_bytes += piece.payload.len();
             }
         }
     }
 
-    fn take_finished(&mut self) -> bool {
-        std::mem::take(&mut self.has_finished)
+    fn take_needs_new_deadline(&mut self) -> bool {
+        std::mem::take(&mut self.needs_new_deadline)
     }
 
     fn unfinished_bytes(&self) -> Option<usize> {
-        if self.frames.is_at_boundary() { None } else { Some(self.block_bytes * MEMORY_PER_BYTE) }
+        if self.frames.is_outside_frame_and_block() { None } else { Some(self.block_bytes * MEMORY_PER_BYTE) }
     }
 }
 
@@ -65,9 +65,9 @@ mod tests {
         ] {
             let (last, others) = sent.split_last().unwrap();
             others.chunks(4).for_each(|piece| gauge.record(piece));
-            assert!(gauge.unfinished_bytes().is_some() && !gauge.take_finished());
+            assert!(gauge.unfinished_bytes().is_some() && !gauge.take_needs_new_deadline());
             gauge.record(&[*last]);
-            assert_eq!((gauge.unfinished_bytes(), gauge.take_finished()), (left, left.is_none()));
+            assert_eq!((gauge.unfinished_bytes(), gauge.take_needs_new_deadline()), (left, left.is_none()));
         }
     }
 }

@@ -108,7 +108,7 @@ fn http1_builder() -> http1::Builder {
 
 /// A router serves the HTTP/2 connections of other members.
 impl Http2 for Router {
-    fn beside(self, routes: Router) -> Self {
+    fn with_http_routes(self, routes: Router) -> Self {
         Self::new().fallback_service(tower::service_fn(move |request: Request<Body>| {
             let router = if is_grpc(request.headers()) { &self } else { &routes };
             router.clone().oneshot(request)

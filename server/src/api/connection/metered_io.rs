@@ -19,8 +19,8 @@ pub(super) trait Gauge: Unpin {
     /// Accounts for the next bytes that the library reads.
     fn record(&mut self, bytes: &[u8]);
 
-    /// Whether an input was completed since the last call. The next input then gets a new deadline.
-    fn take_finished(&mut self) -> bool;
+    /// Whether the deadline must start over, because an input has ended or begun since the last call.
+    fn take_needs_new_deadline(&mut self) -> bool;
 
     /// The memory of the unfinished input, if there is one.
     fn unfinished_bytes(&self) -> Option<usize>;
@@ -68,7 +68,7 @@ impl<I: AsyncRead + Unpin, G: Gauge> AsyncRead for Metered<I, G> {
         }
 
         gauge.record(received);
-        if gauge.take_finished() {
+        if gauge.take_needs_new_deadline() {
             unfinished.finish();
         }
         if read.is_ready() {

@@ -30,7 +30,7 @@ pub trait Http2: Clone + Send + Sync + 'static {
 
     /// Returns the same service, except that `routes` answers the requests that are not gRPC.
     #[must_use]
-    fn beside(self, routes: Router) -> Self;
+    fn with_http_routes(self, routes: Router) -> Self;
 }
 
 /// The error that ended a connection.

@@ -35,8 +35,9 @@ pub async fn member_add(session: Session, request: pb::MemberAddRequest) -> Resu
 
     // Another client may remove the new member at once, which must also end the wait.
     let added_id = added.as_ref().map_or(0, |added| added.id);
-    let is_added = |state: &State, id| state.conf.members().any(|configured| configured == id) || state.left(id);
-    member.in_effect(added_id, is_added).await?;
+    let is_added_or_gone =
+        |state: &State, id| state.conf.members().any(|configured| configured == id) || state.has_left(id);
+    member.wait_until_in_effect(added_id, is_added_or_gone).await?;
 
     let header = response_header::without_revision(member);
     Ok(pb::MemberAddResponse { header, member: added, members: member.members() })
@@ -91,7 +92,7 @@ async fn promote(session: &Session, request: pb::MemberPromoteRequest) -> Result
     let member = &session.server.member;
     member.check_promotion(request.id).await?;
     session.propose(Request::MemberPromote(request)).await?;
-    member.in_effect(request.id, |state, id| state.conf.is_voter(id) || state.left(id)).await?;
+    member.wait_until_in_effect(request.id, |state, id| state.conf.is_voter(id) || state.has_left(id)).await?;
     Ok(())
 }
 

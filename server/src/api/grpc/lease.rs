@@ -111,13 +111,14 @@ impl KeepAlives {
 
         // Wait for one request, and then add any further requests that have already arrived.
         let first: Received = self.messages.decode().await.transpose()?;
-        let mut batch = Vec::new();
+        let mut further = Vec::new();
         if first.is_ok() {
-            batch = poll_fn(|cx| Poll::Ready(take_arrived(&mut self.messages, KEEP_ALIVES_IN_FLIGHT - 1, cx))).await;
+            further = poll_fn(|cx| Poll::Ready(take_arrived(&mut self.messages, KEEP_ALIVES_IN_FLIGHT - 1, cx))).await;
         }
-        if batch.is_empty() {
+        if further.is_empty() {
             return Some(respond(&self.session, first).await);
         }
+        let mut batch = further;
         batch.insert(0, first);
 
         let renewals = batch.into_iter().map(|request| respond(&self.session, request));

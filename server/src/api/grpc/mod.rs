@@ -126,7 +126,7 @@ impl Service {
 }
 
 impl Http2 for Service {
-    fn beside(self, routes: Router) -> Self {
+    fn with_http_routes(self, routes: Router) -> Self {
         Self { http_routes: Some(routes), ..self }
     }
 

@@ -1,4 +1,4 @@
-//! The state that all calls of one connection share: who the client is, and what it holds of the member's resources.
+//! The state that all calls of one connection share: who the client is, and which resources it holds.
 
 use crate::admission::fair_queue::{Identity, Queues, Scheduler};
 use crate::admission::response_budget::{self, Outbox};

@@ -219,7 +219,7 @@ impl TextWriter {
         self.text
     }
 
-    /// Writes a field, whatever its value. `bytes`, `number` and `flag` omit a field that has its default value.
+    /// Writes a field even if it has its default value, unlike the methods `bytes`, `number` and `flag`.
     fn field(&mut self, name: &str, value: impl std::fmt::Display) {
         if !self.is_full() {
             write!(self.text, "{name}:{value} ").expect("a string takes all writes");

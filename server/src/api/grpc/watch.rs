@@ -14,7 +14,7 @@ use crate::api::grpc::session::Session;
 use crate::api::grpc::status::{Code, Status};
 use crate::limits::COPY_BYTES_MAX;
 use crate::traffic::{Cost, Folders};
-use crate::watch::{Queued, Requests, Taken, WatchMessage};
+use crate::watch::{CreditGuard, Queued, Requests, WatchMessage};
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt, TryStreamExt, stream};
@@ -92,7 +92,7 @@ async fn forward_requests(
     // The user for whom the hub creates this stream's watches.
     let mut hub_caller = Caller::Anonymous;
 
-    while let Some(request) = messages.decode::<WatchRequest>().await.map_err(name_cancellation)? {
+    while let Some(request) = messages.decode::<WatchRequest>().await.map_err(reword_cancellation)? {
         let forward = async {
             if matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
                 let caller = match identify().await {
@@ -120,7 +120,7 @@ async fn forward_requests(
 }
 
 /// Gives the cancellation of a watch stream the special text that it has in etcd.
-fn name_cancellation(status: Status) -> Status {
+fn reword_cancellation(status: Status) -> Status {
     if status.code() == Code::Cancelled { Error::WatchCanceled.into() } else { status }
 }
 
@@ -198,7 +198,7 @@ struct Batch {
     buffer: BytesMut,
     bytes: usize,
     /// Guards that keep the responses counted against their stream's limit until the guards are dropped.
-    taken: Vec<Taken>,
+    credit_guards: Vec<CreditGuard>,
 }
 
 impl Batch {
@@ -206,8 +206,8 @@ impl Batch {
         let bytes = message.pieces.iter().map(Bytes::len).sum::<usize>();
         frame::put_prefix(&mut self.buffer, bytes as u64)?;
         self.bytes += mechi_proto::PREFIX_BYTES + bytes;
-        if let Some(taken) = message.taken {
-            self.taken.push(taken);
+        if let Some(guard) = message.credit_guard {
+            self.credit_guards.push(guard);
         }
 
         for piece in message.pieces {
@@ -226,13 +226,13 @@ impl Batch {
         Ok(())
     }
 
-    /// Ends the batch. The guards in `taken` are attached to the last piece, and are dropped once that piece is sent.
+    /// Ends the batch. The credit guards are attached to the last piece, and are dropped once that piece is sent.
     fn into_pieces(mut self) -> VecDeque<Bytes> {
         if !self.buffer.is_empty() {
             self.pieces.push_back(self.buffer.freeze());
         }
         if let Some(last) = self.pieces.pop_back() {
-            self.pieces.push_back(response_budget::guarded(last, self.taken));
+            self.pieces.push_back(response_budget::guarded(last, self.credit_guards));
         }
         self.pieces
     }

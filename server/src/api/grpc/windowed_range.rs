@@ -23,14 +23,18 @@ use std::sync::Arc;
 /// The maximum size of what precedes the key-values in a `RangeStreamResponse`: gRPC's prefix, a tag and a length.
 const STREAM_HEAD_BYTES_MAX: usize = 16;
 
-/// Sends the key-values of `reader` as one `RangeResponse`; `rest` contains its other fields.
+/// Sends the key-values of `reader` as one `RangeResponse`; `other_fields` has everything else.
 ///
 /// # Errors
 ///
 /// The response is longer than gRPC allows.
-pub(super) fn range(reader: Reader, mut rest: pb::RangeResponse, outbox: Arc<Outbox>) -> Result<Outflow, Status> {
-    let header = pb::RangeResponse { header: rest.header.take(), ..Default::default() }.encode_to_vec();
-    let tail = rest.encode_to_vec();
+pub(super) fn range(
+    reader: Reader,
+    mut other_fields: pb::RangeResponse,
+    outbox: Arc<Outbox>,
+) -> Result<Outflow, Status> {
+    let header = pb::RangeResponse { header: other_fields.header.take(), ..Default::default() }.encode_to_vec();
+    let tail = other_fields.encode_to_vec();
 
     let mut head = BytesMut::new();
     frame::put_prefix(&mut head, (header.len() + tail.len()) as u64 + reader.framed_bytes())?;
@@ -38,9 +42,9 @@ pub(super) fn range(reader: Reader, mut rest: pb::RangeResponse, outbox: Arc<Out
     Ok(outflow(reader, Framing::OneMessage { head: head.freeze() }, tail.into(), outbox))
 }
 
-/// Sends the key-values of `reader` as `RangeStreamResponse`s. The last message also contains the fields of `rest`.
-pub(super) fn range_stream(reader: Reader, rest: &pb::RangeResponse, outbox: Arc<Outbox>) -> Outflow {
-    outflow(reader, Framing::MessagePerChunk, rest.encode_to_vec().into(), outbox)
+/// Sends the key-values of `reader` as `RangeStreamResponse`s. The last message also contains `other_fields`.
+pub(super) fn range_stream(reader: Reader, other_fields: &pb::RangeResponse, outbox: Arc<Outbox>) -> Outflow {
+    outflow(reader, Framing::MessagePerChunk, other_fields.encode_to_vec().into(), outbox)
 }
 
 fn outflow(reader: Reader, framing: Framing, tail: Bytes, outbox: Arc<Outbox>) -> Outflow {
@@ -141,8 +145,9 @@ impl Sender {
 
     /// Ends the call with `status`. Within a message, only a reset tells the client that the rest will not come.
     fn end(&self, status: Status) -> End {
-        let has_begun = matches!(&self.framing, Framing::OneMessage { head } if head.is_empty());
-        if has_begun || self.chunk_offset > 0 { End::Reset(status.to_string()) } else { End::Status(status) }
+        let is_head_sent = matches!(&self.framing, Framing::OneMessage { head } if head.is_empty());
+        let is_within_message = is_head_sent || self.chunk_offset > 0;
+        if is_within_message { End::Reset(status.to_string()) } else { End::Status(status) }
     }
 }
 

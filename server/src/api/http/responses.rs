@@ -1,4 +1,4 @@
-//! The responses that several routes share, in the form that Go's HTTP library gives them in etcd.
+//! The responses that several routes share, formatted as by Go's HTTP library, which etcd uses.
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};

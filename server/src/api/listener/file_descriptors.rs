@@ -5,7 +5,7 @@
 
 use crate::api::connection::Slots;
 use crate::config::limits::CONNECTIONS_MAX;
-use crate::limits::{FDS_LEAST, RESERVED_FDS};
+use crate::limits::{RECOMMENDED_FDS_MIN, RESERVED_FDS};
 use crate::platform;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -30,10 +30,10 @@ impl Shares {
         let Counts { clients, peers, metrics } = Counts::of(open_files);
 
         tracing::info!(open_files, clients, peers, metrics, "connections that are served at once");
-        if open_files < FDS_LEAST {
+        if open_files < RECOMMENDED_FDS_MIN {
             tracing::warn!(
                 open_files,
-                least = FDS_LEAST,
+                least = RECOMMENDED_FDS_MIN,
                 "the limit of open files (ulimit -Hn) is too low for this server"
             );
         }

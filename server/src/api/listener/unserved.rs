@@ -44,7 +44,8 @@ impl Http2 for Unserved {
         Ok(())
     }
 
-    fn beside(self, _: Router) -> Self {
+    /// Ignores the routes, since no HTTP/2 request is served.
+    fn with_http_routes(self, _: Router) -> Self {
         self
     }
 }

@@ -131,7 +131,7 @@ impl Frames {
     }
 
     /// Whether neither a frame nor a header block is unfinished.
-    pub fn is_at_boundary(&self) -> bool {
+    pub fn is_outside_frame_and_block(&self) -> bool {
         let is_between_frames = self.payload_left == 0 && self.header_filled == 0;
         is_between_frames && !self.frame.continues()
     }

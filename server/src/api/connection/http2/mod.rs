@@ -160,7 +160,7 @@ impl Translator {
     /// a frame or header block.
     pub(super) fn take_frames(&mut self) -> Option<Vec<u8>> {
         let is_due = !self.resets.is_empty() || self.dropped_data_bytes >= PAYLOAD_BYTES_MAX;
-        if !is_due || !self.sent.is_at_boundary() {
+        if !is_due || !self.sent.is_outside_frame_and_block() {
             return None;
         }
 

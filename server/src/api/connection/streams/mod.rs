@@ -110,8 +110,9 @@ where
     ) -> Self {
         let pings = connection.ping_pong().expect("only this function takes the handle for pings");
 
-        // Keeping the two monitors in the same set as the calls saves wake-ups. `FuturesUnordered` reschedules its task
-        // whenever one poll has visited all of its futures, and the normally idle monitors keep that from happening.
+        // The monitors of shutdown and of pings are in the same set as the calls, which saves wake-ups.
+        // `FuturesUnordered` reschedules its task whenever one poll has visited all of its futures, and the normally
+        // idle monitors keep that from happening.
         let jobs = FuturesUnordered::new();
         jobs.push(Job::Monitor(wait_for_shutdown(shutdown).boxed()));
         jobs.push(Job::Monitor(wait_for_ping_timeout(pings, control.clone(), keepalive).boxed()));

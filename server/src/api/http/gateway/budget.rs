@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tonic::Status;
 
 /// The methods that write, and whose response can be large.
-const WRITES: [&str; 3] = ["Put", "DeleteRange", "Txn"];
+const WRITE_METHODS: [&str; 3] = ["Put", "DeleteRange", "Txn"];
 
 /// Checks the size of a unary call's response, as announced by the gRPC prefix in `first_frame`. For a large response,
 /// waits until the budget has room, and returns the charge.
@@ -40,7 +40,7 @@ pub(super) async fn admit(
 /// it has been executed, and would be executed again.
 fn too_large(rpc: &Rpc, bytes: usize, bytes_max: usize) -> Status {
     let excess = format!("response of {bytes} bytes exceeds a WebSocket's limit of {bytes_max} (see --memory-limit)");
-    if WRITES.contains(&rpc.method.name()) {
+    if WRITE_METHODS.contains(&rpc.method.name()) {
         Status::unknown(format!("the request was executed, but its {excess}"))
     } else {
         Status::resource_exhausted(format!("the {excess}: use POST, or read in pages"))

@@ -30,8 +30,8 @@ pub(super) struct Transcoder {
 /// A message whose JSON object has been opened, and not closed yet.
 struct Object {
     kind: MessageDescriptor,
-    /// The size of the fields whose translation has not begun.
-    left: usize,
+    /// The encoded size of the fields whose translation has not begun.
+    bytes_left: usize,
     /// The field that was written most recently.
     last: Option<FieldDescriptor>,
 }
@@ -47,7 +47,7 @@ struct Field {
 impl Transcoder {
     /// Starts to translate a message of type `kind` whose encoded size is `bytes`.
     pub(super) fn new(kind: MessageDescriptor, bytes: usize) -> Self {
-        let open = vec![Object { kind, left: bytes, last: None }];
+        let open = vec![Object { kind, bytes_left: bytes, last: None }];
         Self { input: BytesMut::new(), open, blob_bytes: 0, text: "{".to_owned() }
     }
 
@@ -78,20 +78,21 @@ impl Transcoder {
             return Ok(self.step_blob());
         }
         let Some(object) = self.open.last_mut() else { return Ok(false) };
-        if object.left == 0 {
+        if object.bytes_left == 0 {
             object.end_field(&mut self.text);
             self.text.push('}');
             self.open.pop();
             return Ok(true);
         }
 
-        let arrived = &self.input[..self.input.len().min(object.left)];
+        let arrived = &self.input[..self.input.len().min(object.bytes_left)];
         let Some(field) = Field::read(arrived) else { return Ok(false) };
-        let descriptor = object.kind.get_field(field.number).filter(|_| field.bytes <= object.left);
-        let descriptor =
-            descriptor.ok_or_else(|| Status::internal("encode the response as JSON: a malformed field"))?;
+        let descriptor = match object.kind.get_field(field.number) {
+            Some(descriptor) if field.bytes <= object.bytes_left => descriptor,
+            _ => return Err(Status::internal("encode the response as JSON: a malformed field")),
+        };
         if field.bytes > WHOLE_BYTES_MAX && matches!(descriptor.kind(), Kind::Message(_) | Kind::Bytes) {
-            object.left -= field.bytes;
+            object.bytes_left -= field.bytes;
             object.begin_value(&descriptor, &mut self.text);
             self.input.advance(field.head_bytes);
             self.open_value(descriptor.kind(), field.bytes - field.head_bytes);
@@ -101,15 +102,16 @@ impl Transcoder {
             return Ok(false);
         }
 
+        // The elements of a list that have arrived are translated together.
         let run_bytes = field.run_bytes(arrived);
-        object.left -= run_bytes;
+        object.bytes_left -= run_bytes;
         let whole = json::from_protobuf(object.kind.clone(), self.input.split_to(run_bytes).freeze())?;
         // Extract the value from the JSON, which has the form `{"name":value}` or `{"name":[values]}`. A field with its
         // default value gives `{}`, and is skipped.
         if let Some((_, value)) = whole.split_once(':') {
-            let brackets = usize::from(descriptor.is_list());
+            let (opening, closing) = if descriptor.is_list() { ("[", "]}") } else { ("", "}") };
             object.begin_value(&descriptor, &mut self.text);
-            self.text.push_str(&value[brackets..value.len() - brackets - 1]);
+            self.text.push_str(&value[opening.len()..value.len() - closing.len()]);
         }
         Ok(true)
     }
@@ -117,7 +119,7 @@ impl Transcoder {
     fn open_value(&mut self, kind: Kind, bytes: usize) {
         if let Kind::Message(kind) = kind {
             self.text.push('{');
-            self.open.push(Object { kind, left: bytes, last: None });
+            self.open.push(Object { kind, bytes_left: bytes, last: None });
         } else {
             self.text.push('"');
             self.blob_bytes = bytes;
