@@ -203,8 +203,7 @@ impl Authenticator {
     }
 
     /// Makes a token that only permits backups. It has the form of a simple token, with an index that is never applied.
-    /// Any other call that uses it fails: for lack of a quorum while there is none, and otherwise because the token is
-    /// invalid.
+    /// Any other call with this token therefore fails: it waits for a quorum, and then finds the token invalid.
     pub fn grant_for_backups(&self, random: &str, user: &str, revision: u64) -> String {
         let token = format!("{random}.{}", u64::MAX);
         self.backup_tokens.remember(hash(token.as_bytes()), user.into(), revision, BACKUP_TOKEN_TTL);

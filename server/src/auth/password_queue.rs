@@ -60,7 +60,7 @@ enum Key {
 
 struct Gate {
     seats: Arc<Semaphore>,
-    /// The places of all clients that have passed this gate or will.
+    /// The places of all clients that use this gate, whether or not they have passed it yet.
     places: usize,
 }
 
@@ -110,8 +110,8 @@ impl Turns {
         let connection_places = places_at(Key::Connection(address));
         let is_connection_full = connection_places >= PASSWORDS_CONNECTION_WAITING_MAX;
         let is_member_full = places_at(Key::All) >= PASSWORDS_WAITING_MAX;
-        let is_only_small_request = connection_places == 0 && places == 1;
-        if is_connection_full || (is_member_full && !is_only_small_request) {
+        let is_small_and_alone = connection_places == 0 && places == 1;
+        if is_connection_full || (is_member_full && !is_small_and_alone) {
             return Err(Error::TooManyRequests);
         }
 

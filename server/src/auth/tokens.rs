@@ -58,7 +58,8 @@ impl Tokens {
             return None;
         }
 
-        if token.revision.is_none() {
+        let is_simple = token.revision.is_none();
+        if is_simple {
             token.expires_ms.store(now_ms + millis(self.ttl), Relaxed);
         }
         Some(Caller::User { name: token.user.clone(), revision: token.revision.unwrap_or(revision) })

@@ -27,7 +27,7 @@ pub struct Proof {
     pub rest: Option<Duration>,
 }
 
-/// The claims that etcd writes and reads. Its numbers are floating-point ones.
+/// The claims that etcd writes and reads. etcd reads their numbers as floats.
 #[derive(Deserialize)]
 struct Claims {
     username: String,
