@@ -14,7 +14,7 @@ use tokio::time::Instant;
 /// The longest time between two compactions of the periodic mode.
 const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// How often the periodic mode samples the revision between two compactions.
+/// How many times the periodic mode samples the revision between two compactions.
 const SAMPLES_PER_INTERVAL: u32 = 10;
 
 /// The shortest time between two samples, however short the period is.

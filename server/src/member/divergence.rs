@@ -25,9 +25,9 @@ impl Divergences {
     ///
     /// The member has diverged before, in this process or within [`DIVERGED_AGAIN_TIME`]. The message says what to do.
     pub fn set_aside(&mut self, data_dir: &Path, index: Index) -> Result<()> {
-        let member = data_dir.join("member");
-
-        let has_diverged_recently = folder::diverged(&member)?.into_iter().any(|(_, age)| age < DIVERGED_AGAIN_TIME);
+        let member_dir = data_dir.join("member");
+        let has_diverged_recently =
+            folder::diverged(&member_dir)?.into_iter().any(|(_, age)| age < DIVERGED_AGAIN_TIME);
         if self.diverged_at.is_some() || has_diverged_recently {
             bail!(
                 "this member's state differs from the majority's again, at index {index}, after it was rebuilt from \
@@ -38,7 +38,7 @@ impl Divergences {
         }
 
         self.diverged_at = Some(index);
-        let kept = folder::keep_diverged(&member, index)?;
+        let kept = folder::keep_diverged(&member_dir, index)?;
         tracing::error!(
             index,
             kept = kept.map(|path| path.display().to_string()),

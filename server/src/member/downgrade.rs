@@ -9,7 +9,7 @@ use mechi_core::types::MemberId;
 use std::time::Duration;
 
 /// The time between two checks for members that have never started, and so keep the feature level from rising.
-const UNSTARTED_INTERVAL: Duration = Duration::from_secs(5);
+const UNSTARTED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The cluster's feature level.
 #[derive(Clone, Copy, Debug)]
@@ -26,6 +26,7 @@ impl MemberHandle {
     /// The cluster's feature level, as of the applied entries.
     pub fn level(&self) -> Level {
         let leads = self.driver().role().kind == RoleKind::Leader;
+        // Only the leader makes the backup.
         let backup_tap = if leads { self.0.tap.as_ref() } else { None };
 
         let state = self.0.reads.state.read();
@@ -44,7 +45,7 @@ impl MemberHandle {
     /// no data that an older version must read.
     pub async fn vouch_for_unstarted(self) {
         loop {
-            tokio::time::sleep(UNSTARTED_INTERVAL).await;
+            tokio::time::sleep(UNSTARTED_CHECK_INTERVAL).await;
             if self.level().number == feature_level::LEVEL || self.driver().read().await.is_err() {
                 continue;
             }

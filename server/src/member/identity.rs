@@ -22,7 +22,7 @@ pub fn member_id<S: AsRef<str>>(peer_urls: &[S], token: &str, added_at: Option<u
     if let Some(time) = added_at {
         hash.update(time.to_string());
     }
-    MemberId(first_eight(hash))
+    MemberId(id_from_digest(hash))
 }
 
 /// The id of the cluster with these founders; their order does not matter.
@@ -45,11 +45,11 @@ fn hash_numbers(numbers: &[u64]) -> u64 {
     for number in numbers {
         hash.update(number.to_be_bytes());
     }
-    first_eight(hash)
+    id_from_digest(hash)
 }
 
 /// The first eight bytes of the digest, as a big-endian number.
-fn first_eight(hash: Sha1) -> u64 {
+fn id_from_digest(hash: Sha1) -> u64 {
     let digest = hash.finalize();
     u64::from_be_bytes(digest[..8].try_into().expect("a sha1 digest has 20 bytes"))
 }

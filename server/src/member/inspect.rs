@@ -118,6 +118,7 @@ impl MemberHandle {
             }
             warned_at = Some(Instant::now());
 
+            // Ask for more rows than are logged, since `describe_largest` leaves out nested ones.
             let request = SpaceRequest { prefix: Bytes::new(), depth: 2, limit: 20 * LOGGED_PREFIXES_MAX as u32 };
             let largest = match self.space(&Caller::Member, &request, None).await {
                 Ok((_, space)) => describe_largest(&space.rows),
@@ -153,7 +154,8 @@ fn describe_largest(rows: &[Space]) -> String {
         let inner_folders = rows.iter().filter(|inner| !inner.is_key && contains(row, inner));
         let inner_bytes: u64 = inner_folders.map(total_bytes).sum();
         let is_within_named = named.iter().any(|folder| contains(folder, row));
-        if inner_bytes <= total_bytes(row) / 2 && !is_within_named {
+        let is_mostly_subfolders = inner_bytes > total_bytes(row) / 2;
+        if !is_mostly_subfolders && !is_within_named {
             named.push(row);
         }
     }

@@ -57,7 +57,8 @@ impl Loaded {
 
         let Opened { boot, tail, .. } = &opened;
         let last = tail.entries.last().map_or(tail.before.0, |entry| entry.index);
-        let position = outdated::as_first_refused(config, Position { boot: *boot, last, term: tail.hard_state.term })?;
+        let position =
+            outdated::with_boot_of_first_refusal(config, Position { boot: *boot, last, term: tail.hard_state.term })?;
         Ok(Self { settings, opened, position })
     }
 

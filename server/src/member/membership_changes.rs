@@ -62,8 +62,8 @@ impl MemberHandle {
     /// # Errors
     ///
     /// `Timeout`. The change stays in the list, and takes effect once the cluster has a leader.
-    pub async fn in_effect(&self, id: u64, is_done: impl Fn(&State, MemberId) -> bool) -> Result<(), Error> {
-        let has_left = || self.0.reads.state.read().left(MemberId(self.0.member_id));
+    pub async fn wait_until_in_effect(&self, id: u64, is_done: impl Fn(&State, MemberId) -> bool) -> Result<(), Error> {
+        let has_left = || self.0.reads.state.read().has_left(MemberId(self.0.member_id));
         let effect = async {
             self.wait_until(|state| is_done(state, MemberId(id))).await;
 
@@ -95,12 +95,12 @@ impl MemberHandle {
     /// # Errors
     ///
     /// `UnhealthyCluster` if the members that respond would be no quorum without it, unless `--strict-reconfig-check`
-    /// is off. Also the errors of a proposal and of [`MemberHandle::in_effect`].
+    /// is off. Also the errors of a proposal and of [`MemberHandle::wait_until_in_effect`].
     pub async fn remove_member(&self, caller: &Caller, id: u64) -> Result<(), Error> {
         let removal = async {
             let request = self.removal_request(id).await?;
             self.propose(caller, request).await?;
-            self.in_effect(id, State::left).await
+            self.wait_until_in_effect(id, State::has_left).await
         };
 
         tokio::select! {
@@ -177,8 +177,8 @@ impl MemberHandle {
             return Ok(());
         }
 
-        let Progress { member, leader, .. } = self.ask_leader_for_progress(id).await?;
-        let is_ready = member.is_some_and(|member| member * 100 >= leader * READY_PERCENT);
+        let Progress { member: matched_index, leader: leader_index, .. } = self.ask_leader_for_progress(id).await?;
+        let is_ready = matched_index.is_some_and(|index| index * 100 >= leader_index * READY_PERCENT);
         if is_ready { Ok(()) } else { Err(Error::LearnerNotReady) }
     }
 

@@ -70,7 +70,7 @@ const CACHE_SHARE: u64 = 8;
 const WATCH_UNSENT_SHARE: usize = 4;
 
 /// The context of the error if a thread cannot be started.
-const SPAWN: &str = "start a thread";
+const SPAWN_CONTEXT: &str = "start a thread";
 
 /// The handler of errors after which a thread cannot go on.
 type OnFatal = Arc<dyn Fn(&Fatal) + Send + Sync>;
@@ -102,7 +102,7 @@ impl Member {
         let fatal = on_fatal(database.clone(), space.clone(), pending.clone(), surroundings.reopen.clone());
         let progress = Arc::new(Progress::at(&state));
         let health = Arc::new(DiskHealth::new(&disk.resolve(recovery::WAL_DIR), metrics));
-        metrics.mechi.repaired_from_peers_timestamp_seconds.set(recovery::replace::done_at(&disk));
+        metrics.mechi.repaired_from_peers_timestamp_seconds.set(recovery::replace::last_repair_time(&disk));
         let parts = Parts {
             config,
             bootstrap,
@@ -130,14 +130,15 @@ impl Member {
         let core = parts.core(tail, applied_index, snapshots.last())?;
 
         // The threads and tasks that the write path calls.
-        let (watches, watch_thread) = parts.start_watches(term).context(SPAWN)?;
-        let keeper = Arc::new(parts.start_keeper(snapshots, watches.clone()).context(SPAWN)?);
+        let (watches, watch_thread) = parts.start_watches(term).context(SPAWN_CONTEXT)?;
+        let keeper = Arc::new(parts.start_keeper(snapshots, watches.clone()).context(SPAWN_CONTEXT)?);
         keeper.scrub(audit);
         let peers = Arc::new(parts.start_peers(keeper.clone(), position));
         let handle = parts.handle(&watches, &keeper, &peers, tap.clone(), stopping_rx);
 
         // The write path, from its last stage to its first.
-        let apply_thread = apply_stage.spawn(parts.applier(&handle, &keeper, &peers, tap.clone())).context(SPAWN)?;
+        let apply_thread =
+            apply_stage.spawn(parts.applier(&handle, &keeper, &peers, tap.clone())).context(SPAWN_CONTEXT)?;
         let wal_stage = WalThread {
             wal,
             snapshot: snapshot_index,
@@ -147,11 +148,11 @@ impl Member {
             health: parts.health.clone(),
             metrics: metrics.clone(),
         };
-        let wal_thread = wal_stage.spawn().context(SPAWN)?;
+        let wal_thread = wal_stage.spawn().context(SPAWN_CONTEXT)?;
         let driver = parts.driver(core, driver_queue, apply_stage, keeper.clone(), peers.clone());
-        let driver_thread = driver.spawn().context(SPAWN)?;
+        let driver_thread = driver.spawn().context(SPAWN_CONTEXT)?;
 
-        let archive = parts.start_backups(tap, &keeper).context(SPAWN)?;
+        let archive = parts.start_backups(tap, &keeper).context(SPAWN_CONTEXT)?;
         Ok(Self {
             handle,
             space: parts.space,
@@ -270,7 +271,7 @@ impl Parts<'_> {
             database: self.database.clone(),
             started: Instant::now(),
             floor: Box::new(move || views.floor()),
-            dispatched: Box::new(move || watches.catch_up()),
+            dispatched: Box::new(move || watches.dispatched_and_wake()),
             free_space: Box::new(move || space.measure()),
             fatal: self.fatal.clone(),
             space: self.space.clone(),
@@ -462,7 +463,7 @@ impl Parts<'_> {
             peers.set_members(others, removed_members(state));
             driver.feed(Input::Members(state.roster()));
 
-            if state.left(MemberId(id)) {
+            if state.has_left(MemberId(id)) {
                 let _ = reopen.try_send(Reopen::Removed(Removal::Removed));
             }
         }
@@ -492,7 +493,7 @@ impl Parts<'_> {
             send: Box::new(move |to, outgoing| peers.send(to, outgoing)),
             build_snapshot: Box::new(move || keeper.want_snapshot()),
             slow_disk: Box::new(move |to, own_ms, others_ms| health.handed_over(&to.to_string(), own_ms, others_ms)),
-            leader_ticked: Box::new(move |delay| late_heartbeats.inc_by((delay > interval).into())),
+            leader_ticked: Box::new(move |delay| late_heartbeats.inc_by(u64::from(delay > interval))),
             // If the channel is full, the member is about to be reopened anyway.
             diverged: Box::new(move |index| drop(reopen.try_send(Reopen::Diverged { index }))),
         }

@@ -3,7 +3,7 @@
 //! Unlike the connections that carry raft, these requests work before this member has an identity.
 
 use crate::config::urls::Url;
-use crate::limits::{KNOWN_ANSWER_BYTES_MAX, QUOTED_BODY_BYTES_MAX};
+use crate::limits::{PEER_HTTP_BODY_BYTES_MAX, QUOTED_BODY_BYTES_MAX};
 use crate::peer::Transport;
 use anyhow::{Error, Result};
 use mechi_net::http;
@@ -65,6 +65,6 @@ pub(crate) async fn exchange(
     path: &str,
     body: &str,
 ) -> Result<(u16, Vec<u8>)> {
-    let response = http::send(stream, http::request("peer", path), body.to_owned(), KNOWN_ANSWER_BYTES_MAX).await;
+    let response = http::send(stream, http::request("peer", path), body.to_owned(), PEER_HTTP_BODY_BYTES_MAX).await;
     response.map(|(status, body)| (status, body.into())).map_err(Error::from_boxed)
 }

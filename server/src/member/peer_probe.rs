@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep_until};
 const ETCD_PATH: &str = "/raft/probing";
 
 /// The HTTP status for [`PATH`] while the responding process still waits to take over from etcd.
-pub const IS_ETCDS: u16 = 409;
+pub const STILL_ETCD_STATUS: u16 = 409;
 
 /// What runs at a peer URL.
 #[derive(Clone, Debug)]
@@ -75,7 +75,9 @@ pub async fn survey(
         };
         if found.is_ok() {
             let deadline = Instant::now() + began.elapsed() + transport.timeouts.connect;
-            lookup_deadline.send_modify(|first| *first = first.or(Some(deadline)));
+            lookup_deadline.send_modify(|stored: &mut Option<Instant>| {
+                stored.get_or_insert(deadline);
+            });
         }
         Reply { id, name, url, found: found.unwrap_or_else(Found::Failed) }
     };
@@ -117,14 +119,14 @@ async fn late_lookup(url: &Url, mut deadline: watch::Receiver<Option<Instant>>) 
 async fn probe(url: &Url, transport: Transport<'_>) -> Result<Found, Failure> {
     let unreadable = |error| Failure::Silent(format!("its response cannot be read: {error}"));
 
-    let lacks_path = match peer_client::get(url, transport, PATH).await? {
+    let lacks_info_route = match peer_client::get(url, transport, PATH).await? {
         (200, body) => return serde_json::from_slice(&body).map(Found::Member).map_err(unreadable),
-        (IS_ETCDS, _) => return Ok(Found::Etcd),
+        (STILL_ETCD_STATUS, _) => return Ok(Found::Etcd),
         (status, _) => status == 404,
     };
 
     // Neither etcd nor Mechi's first release serves `PATH`, so a second request has to distinguish them.
-    if lacks_path {
+    if lacks_info_route {
         let (status, _) = peer_client::get(url, transport, ETCD_PATH).await?;
         if status == 200 {
             return Ok(Found::Etcd);
@@ -140,7 +142,7 @@ async fn probe(url: &Url, transport: Transport<'_>) -> Result<Found, Failure> {
 
     if listed.is_empty() {
         Ok(Found::Blank)
-    } else if lacks_path {
+    } else if lacks_info_route {
         let members = listed.into_iter().map(Known::from).collect();
         Ok(Found::Member(Box::new(ClusterInfo { members, ..ClusterInfo::default() })))
     } else {

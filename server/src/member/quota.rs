@@ -30,10 +30,10 @@ use tokio::sync::Notify;
 const RAISE_RETRY: Duration = Duration::from_secs(1);
 
 /// The smallest default quota.
-const FROM_DISK_MIN: u64 = 64 << 20;
+const DEFAULT_QUOTA_BYTES_MIN: u64 = 64 << 20;
 
 /// The default quota on a file system that reports no size. It equals etcd's default.
-const WITHOUT_DISK_SIZE: u64 = 2 << 30;
+const FALLBACK_QUOTA_BYTES: u64 = 2 << 30;
 
 /// Checks requests that need more space; cheap to clone.
 #[derive(Clone)]
@@ -94,9 +94,11 @@ impl QuotaGuard {
         match self.0.quota {
             Quota::Unlimited => 0,
             Quota::Bytes(bytes) => u64::try_from(bytes).unwrap_or(0),
-            Quota::FromDisk => {
-                self.0.space.total_bytes().map_or(WITHOUT_DISK_SIZE, |total| capacity(total).max(FROM_DISK_MIN))
-            }
+            Quota::FromDisk => self
+                .0
+                .space
+                .total_bytes()
+                .map_or(FALLBACK_QUOTA_BYTES, |total| capacity(total).max(DEFAULT_QUOTA_BYTES_MIN)),
         }
     }
 
@@ -163,7 +165,7 @@ impl QuotaGuard {
     /// [`QuotaGuard::admit`] is not enough, since other members admit requests by their own quota, which may be larger.
     pub async fn guard_applied(self, driver: DriverHandle, progress: Arc<Progress>) {
         loop {
-            progress.outgrown.notified().await;
+            progress.quota_exceeded.notified().await;
             progress.quota.store(self.bytes(), Relaxed);
 
             let extra_bytes = 0;
@@ -178,7 +180,7 @@ impl QuotaGuard {
     /// Reads the usage under the state's lock.
     fn usage(&self) -> Usage {
         let state = self.0.reads.state.read();
-        Usage { live_bytes: state.mvcc.live_bytes(), is_alarmed: state.alarms.raised(pb::AlarmType::Nospace) }
+        Usage { live_bytes: state.mvcc.live_bytes(), is_alarmed: state.alarms.is_raised(pb::AlarmType::Nospace) }
     }
 
     /// Whether `cost` more bytes exceed the quota, and no NOSPACE is raised.

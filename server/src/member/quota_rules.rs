@@ -116,7 +116,7 @@ impl MemberHandle {
 
     /// Periodically updates the rules' metrics, and lifts the byte ceilings of scopes that have shrunk again. Runs
     /// until it is dropped.
-    pub async fn gauge_quota_rules(self) {
+    pub async fn monitor_quota_rules(self) {
         loop {
             self.review_ceilings();
             let current_labels = self.publish_used_ratios().await;
@@ -129,7 +129,8 @@ impl MemberHandle {
     /// Sets the gauge of each rule to the use of its fullest scope. Returns the labels of all rules.
     async fn publish_used_ratios(&self) -> BTreeSet<[String; 2]> {
         let mut all_labels = BTreeSet::new();
-        for status in self.quota_rules(&Caller::Member, 1, None).await {
+        let scopes_max = 1;
+        for status in self.quota_rules(&Caller::Member, scopes_max, None).await {
             let labels = labels(&status.rule.unwrap_or_default());
             let used_ratio = status.uses.first().map_or(0.0, |fullest| fullest.used_ratio);
             self.0.metrics.mechi.prefix_quota_used_ratio.with_label_values(&labels).set(used_ratio);

@@ -25,7 +25,8 @@ impl MemberHandle {
         // more.
         for _ in 0..2 {
             let revision = self.0.progress.auth_revision.load(Relaxed);
-            if revision == 0 {
+            let is_auth_disabled = revision == 0;
+            if is_auth_disabled {
                 return Ok(Caller::Anonymous);
             }
 
@@ -61,7 +62,8 @@ impl MemberHandle {
             state.permit(&caller, &pb::SnapshotRequest {}).is_ok()
         };
 
-        if self.has_leader_for_streams() || !may_save_snapshot() {
+        let had_leader_recently = self.has_leader_for_streams();
+        if had_leader_recently || !may_save_snapshot() {
             match self.log_in_to_cluster(applicant, &password).await {
                 // The grant could not be committed, for example because the disk is full. Fall back to the local check.
                 Err(Error::Timeout | Error::NoLeader) if may_save_snapshot() => {}
@@ -86,7 +88,7 @@ impl MemberHandle {
             (state.auth.revision(), state.auth.users().get(applicant.user).map(|user| user.record.clone()))
         };
 
-        // The check runs even if there is no hash to compare with.
+        // The check runs even if there is no hash to compare with, so that timing does not reveal which users exist.
         let no_password = record.as_ref().is_some_and(|record| record.options.unwrap_or_default().no_password);
         let stored_hash = if no_password { None } else { record.map(|record| record.password) };
         let is_right = self.0.authenticator.passwords.check(applicant, password.clone(), stored_hash).await?;

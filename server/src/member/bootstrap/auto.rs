@@ -125,8 +125,8 @@ impl<'a> Newcomer<'a> {
                 }
             }
 
-            // Without obstacles so far, no member knows a leader. The cluster may then be founded, if all members
-            // agree.
+            // No obstacle so far means that no member was asked, because none knows a leader. The cluster may then be
+            // founded, if all members agree.
             if obstacles.is_empty() {
                 obstacles = self.obstacles_to_founding(&replies, transport).await;
                 if obstacles.is_empty() && self.cluster_to_found().is_some() {
@@ -149,7 +149,7 @@ impl<'a> Newcomer<'a> {
     async fn obstacles_to_founding(&self, replies: &[Reply], transport: Transport<'_>) -> Vec<String> {
         let mut obstacles = Vec::new();
         for reply in replies {
-            if !self.founds_with(reply, transport).await {
+            if !self.is_cofounder(reply, transport).await {
                 obstacles.push(reply.to_string());
             }
         }
@@ -157,7 +157,7 @@ impl<'a> Newcomer<'a> {
     }
 
     /// Whether the member that has replied is about to found the same cluster as this one, or has begun to.
-    async fn founds_with(&self, reply: &Reply, transport: Transport<'_>) -> bool {
+    async fn is_cofounder(&self, reply: &Reply, transport: Transport<'_>) -> bool {
         let its_cluster_id = match &reply.found {
             Found::Blank => peer_client::json(&reply.url, transport, FOUNDING_PATH).await,
             Found::Member(info) if info.members.is_empty() => Some(info.cluster_id),

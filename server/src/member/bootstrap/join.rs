@@ -2,7 +2,7 @@
 
 use super::{Bootstrap, RETRY_INTERVAL, WARNING_INTERVAL, advice, url_texts};
 use crate::config::Config;
-use crate::limits::KNOWN_ANSWER_TIMEOUT;
+use crate::limits::SLOW_PEER_WAIT_MAX;
 use crate::member::peer_info::ClusterInfo;
 use crate::member::peer_probe::{self, Found, Reply};
 use crate::storage::recovery::identity::Identity;
@@ -59,7 +59,7 @@ impl Bootstrap {
                     // addition yet.
                     let mut patience = config.election_timeout * 2;
                     if replies.iter().any(Reply::may_respond_soon) {
-                        patience = patience.max(KNOWN_ANSWER_TIMEOUT);
+                        patience = patience.max(SLOW_PEER_WAIT_MAX);
                     }
                     if began.elapsed() >= patience {
                         return Err(refusal);
@@ -99,14 +99,14 @@ impl Bootstrap {
             return Attempt::NoLeader;
         }
 
-        match Self::listed(config, info.clone()).await {
+        match Self::from_member_list(config, info.clone()).await {
             Ok(bootstrap) => Attempt::Joined(bootstrap),
             Err(refusal) => Attempt::Refused(refusal),
         }
     }
 
     /// Finds this member in the cluster's list, by its peer URLs.
-    async fn listed(config: &Config, info: ClusterInfo) -> Result<Self> {
+    async fn from_member_list(config: &Config, info: ClusterInfo) -> Result<Self> {
         let Some(own) = info.member_at(&config.advertise_peer_urls).await else {
             let urls = url_texts(&config.advertise_peer_urls).join(",");
             bail!("cluster {:x} expects no member at {urls}: {}", info.cluster_id, advice::add(config));
@@ -201,7 +201,9 @@ mod tests {
             format!("--initial-cluster=a=http://127.0.0.1:1,b={own}"),
         ];
         let config = crate::config::testing::of_flags(&flags);
-        tokio::runtime::Builder::new_current_thread().build()?.block_on(Bootstrap::listed(&config, info(client_urls)))
+        tokio::runtime::Builder::new_current_thread()
+            .build()?
+            .block_on(Bootstrap::from_member_list(&config, info(client_urls)))
     }
 
     #[test]

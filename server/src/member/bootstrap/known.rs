@@ -10,11 +10,11 @@
 use super::notes::Note;
 use super::{Bootstrap, RETRY_INTERVAL, WARNING_INTERVAL, advice, moved};
 use crate::config::Config;
-use crate::limits::{CALLERS_WAIT, KNOWN_ANSWER_TIMEOUT};
+use crate::limits::{CALLERS_WAIT, SLOW_PEER_WAIT_MAX};
 use crate::member::peer_info::{ClusterInfo, Known};
 use crate::member::peer_probe::{self, Found, Reply};
 use crate::member::settings;
-use crate::peer::hello::Expecting;
+use crate::peer::hello::CallingPeer;
 use crate::storage::recovery;
 use crate::tls::Tls;
 use anyhow::{Result, bail};
@@ -35,7 +35,7 @@ impl Bootstrap {
         &self,
         config: &Config,
         tls: Option<&Tls>,
-        caller: impl Fn() -> Option<Expecting>,
+        caller: impl Fn() -> Option<CallingPeer>,
     ) -> Result<()> {
         match self.confirm_new(config, tls, caller).await {
             Ok(()) => Note::Unconfirmed.remove(&config.data_dir),
@@ -63,7 +63,7 @@ impl Bootstrap {
         &self,
         config: &Config,
         tls: Option<&Tls>,
-        caller: impl Fn() -> Option<Expecting>,
+        caller: impl Fn() -> Option<CallingPeer>,
     ) -> Result<()> {
         if self.members.len() == 1 {
             // The flags name no peer to ask, but the cluster may have gained members since it was founded. Such members
@@ -72,7 +72,7 @@ impl Bootstrap {
             if moved::advertised(config).is_some() && !config.unsafe_no_fsync {
                 sleep(CALLERS_WAIT).await;
             }
-            return refuse_expected(config, caller());
+            return refuse_if_called(config, caller());
         }
 
         let began = Instant::now();
@@ -82,13 +82,13 @@ impl Bootstrap {
             let confirmations = self.count_confirmations(config, &replies).await?;
 
             // The founders may all be gone, while their cluster lives on in members that were added later.
-            let added_member = caller().filter(|caller| {
+            let later_member = caller().filter(|caller| {
                 caller.cluster == self.identity.cluster_id && !self.identity.voters.contains(&caller.member.0)
             });
-            refuse_expected(config, added_member)?;
+            refuse_if_called(config, later_member)?;
 
             let has_majority = 2 * confirmations > self.members.len();
-            let expects_more = began.elapsed() < KNOWN_ANSWER_TIMEOUT && replies.iter().any(Reply::may_respond_soon);
+            let expects_more = began.elapsed() < SLOW_PEER_WAIT_MAX && replies.iter().any(Reply::may_respond_soon);
             if has_majority && !expects_more {
                 return Ok(());
             }
@@ -181,9 +181,9 @@ fn is_given_up(config: &Config, info: &ClusterInfo, own: u64) -> bool {
 
 /// Refuses to found a cluster if a member of an existing cluster, the `caller`, expects one of its peers at this
 /// address.
-fn refuse_expected(config: &Config, caller: Option<Expecting>) -> Result<()> {
+fn refuse_if_called(config: &Config, caller: Option<CallingPeer>) -> Result<()> {
     match caller {
-        Some(Expecting { cluster, member, .. }) if !peer_probe::is_assumed_lost(config, member.0) => bail!(
+        Some(CallingPeer { cluster, member, .. }) if !peer_probe::is_assumed_lost(config, member.0) => bail!(
             "member {member} of cluster {cluster:x} expects a member at this address, but data directory {} is empty, \
              and these flags would found another cluster. If --data-dir is wrong or its volume is not mounted, correct \
              that. Otherwise run `mechictl member replace {}` against that cluster, and start this member with the \

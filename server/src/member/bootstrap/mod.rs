@@ -26,7 +26,7 @@ use crate::config::Config;
 use crate::config::urls::Url;
 use crate::member::{identity, peer_probe};
 use crate::peer::Removal;
-use crate::peer::hello::Expecting;
+use crate::peer::hello::CallingPeer;
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::identity::Identity;
 use crate::storage::recovery::{self, founders};
@@ -171,7 +171,7 @@ impl Bootstrap {
             );
         }
 
-        if state.left(MemberId(own_id)) || Note::Removed.is_in(&config.data_dir)? {
+        if state.has_left(MemberId(own_id)) || Note::Removed.is_in(&config.data_dir)? {
             log_removal();
             bail!(
                 "member {own_id:x} was removed from its cluster, and cannot take part again. To add this machine \
@@ -206,7 +206,7 @@ impl Bootstrap {
         tls: Option<&Tls>,
         state: &State,
         own: Position,
-        caller: impl Fn() -> Option<Expecting>,
+        caller: impl Fn() -> Option<CallingPeer>,
     ) -> Result<Option<Removal>> {
         let addresses = Addresses::new(config);
         let mut targets: Vec<_> = self.peers(state).map(|member| (member, addresses.of(member))).collect();

@@ -104,7 +104,8 @@ impl Bootstrap {
             }
             Err(error) => return Err(error).with_context(|| format!("read {PATH} in {}", config.data_dir.display())),
         };
-        Ok(if are_flags_unchanged && !listed.is_empty() { None } else { Some(urls) })
+        let keeps_listed_urls = are_flags_unchanged && !listed.is_empty();
+        Ok(if keeps_listed_urls { None } else { Some(urls) })
     }
 
     /// Returns the URLs at which the other members should try to reach this member.

@@ -1,5 +1,5 @@
-//! Refuses an outdated data directory, such as a restored backup or an old copy. The other members reveal it, because
-//! they know of later starts or entries of this member.
+//! Refuses an outdated data directory, such as a restored backup or an old copy. It is detected because the other
+//! members know of later starts or entries of this member.
 //!
 //! Such a member has forgotten votes and entries. It must not vote again in terms in which it has voted, nor help to
 //! elect a leader that lacks entries which it acknowledged. So it asks the other members before raft starts.
@@ -118,7 +118,7 @@ impl Bootstrap {
 
 /// If a start with this log was refused before, returns `own` with the boot counter of that start. Otherwise returns
 /// `own` unchanged.
-pub(crate) fn as_first_refused(config: &Config, own: Position) -> Result<Position> {
+pub(crate) fn with_boot_of_first_refusal(config: &Config, own: Position) -> Result<Position> {
     let bytes = match std::fs::read(config.data_dir.join(REFUSED_PATH)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(own),
         read => read.with_context(|| format!("read {REFUSED_PATH} in {}", config.data_dir.display()))?,

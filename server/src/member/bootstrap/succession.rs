@@ -17,7 +17,7 @@ use crate::config::urls::Url;
 use crate::limits::{CALLERS_WAIT, FENCE_CALLS_PERIOD};
 use crate::member::peer_probe::{self, Census, Found, Reply, listed_urls};
 use crate::peer::Fence;
-use crate::peer::hello::Expecting;
+use crate::peer::hello::CallingPeer;
 use crate::tls::Tls;
 use anyhow::{Result, bail, ensure};
 use mechi_core::apply::state::State;
@@ -40,7 +40,7 @@ pub(crate) fn fence(state: &State, founders: &[pb::Member]) -> Option<Fence> {
         // An import replaces its source only if it was founded at one of the source's addresses. Later members are
         // ignored: an independent copy may reuse an address that its source has given up, and must not stop the source
         // then.
-        let was_imported_in_place = old.is_imported && had_any_of(old, &founder_urls);
+        let was_imported_in_place = old.is_imported && had_any_url(old, &founder_urls);
         if !is_recent_recovery(old) && !was_imported_in_place {
             continue;
         }
@@ -59,7 +59,7 @@ fn is_recent_recovery(predecessor: &Predecessor) -> bool {
 }
 
 /// Whether a member of the predecessor had one of `urls`.
-fn had_any_of(predecessor: &Predecessor, urls: &[Url]) -> bool {
+fn had_any_url(predecessor: &Predecessor, urls: &[Url]) -> bool {
     predecessor.members.iter().flat_map(listed_urls).any(|url| urls.contains(&url))
 }
 
@@ -80,7 +80,7 @@ impl Bootstrap {
             let may_rival = if old.is_imported {
                 // A backup that is restored at new addresses is an independent cluster, which no client confuses with
                 // its source. So the source is a rival only if the two share an address.
-                had_any_of(old, &taken)
+                had_any_url(old, &taken)
             } else {
                 state.is_unproven() || is_recent_recovery(old)
             };
@@ -100,7 +100,7 @@ impl Bootstrap {
         config: &Config,
         tls: Option<&Tls>,
         state: &State,
-        caller: impl Fn() -> Option<Expecting>,
+        caller: impl Fn() -> Option<CallingPeer>,
     ) -> Vec<Reply> {
         let Some(old) = state.predecessors.last() else { return Vec::new() };
         let is_lone_and_unproven = state.is_unproven() && state.members.len() == 1;
@@ -215,6 +215,7 @@ impl Bootstrap {
             census.unknown.clear();
 
             // Old members that have accepted no write since the recovery lose nothing when the fence stops them.
+            // An older version reports the revision 0, which proves nothing.
             let has_no_newer_write =
                 |reply: &&Reply| reply.info().is_none_or(|info| (1..=old.revision).contains(&info.revision));
             if census.running.values().all(has_no_newer_write) {
@@ -252,7 +253,7 @@ impl Bootstrap {
             // The predecessor's cluster id is unknown, so compare member ids instead. An older version reports 0 as its
             // member id, and is assumed to match.
             Found::Member(info) if old.cluster_id == 0 => {
-                info.cluster_id != self.identity.cluster_id && [0, reply.id].contains(&info.member_id)
+                info.cluster_id != self.identity.cluster_id && (info.member_id == reply.id || info.member_id == 0)
             }
             Found::Member(info) => info.may_be_of(old.cluster_id),
             // The process is an etcd, which can be the predecessor only if the data was imported.

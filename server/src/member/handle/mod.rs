@@ -118,7 +118,7 @@ const EMPTY_DB_BYTES: i64 = 20_480;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Calls that require a leader end after this many election timeouts without a leader (etcd: 3).
-const LEADER_PATIENCE: u32 = 3;
+const LEADERLESS_TIMEOUTS_MAX: u32 = 3;
 
 impl MemberHandle {
     /// Makes the handle, and starts to compare the applied data with the quota.
@@ -196,8 +196,7 @@ impl MemberHandle {
             (Err(Error::PermissionDenied), Caller::User { revision, .. })
                 if *revision >= self.0.progress.auth_revision.load(Relaxed) =>
             {
-                request
-                    .accesses(&mut |access| if access == Access::User { Ok(()) } else { Err(Error::PermissionDenied) })
+                permit_any_user(request)
             }
             (Err(Error::UserNotFound), Caller::User { name, .. }) if name.is_empty() => Err(Error::UserEmpty),
             (verdict, _) => verdict,
@@ -276,16 +275,16 @@ impl MemberHandle {
             metrics.mvcc.range_total.inc();
             let reply = self.0.reads.range(caller, request, queues).await?;
             if !request.serializable && request.range_end.is_empty() {
-                self.0.watches.read(&request.key, reply.revision);
+                self.0.watches.note_read(&request.key, reply.revision);
             }
             self.unless_store_lost(reply)
         };
         let reply = read.await;
 
-        let times = |success| metrics.server.range_duration_seconds.with_label_values(&[success]);
+        let histogram = |success| metrics.server.range_duration_seconds.with_label_values(&[success]);
         match reply {
-            Ok(_) => self.0.range_times.get_or_init(|| times("true")).observe(began.elapsed().as_secs_f64()),
-            Err(_) => times("false").observe(began.elapsed().as_secs_f64()),
+            Ok(_) => self.0.range_times.get_or_init(|| histogram("true")).observe(began.elapsed().as_secs_f64()),
+            Err(_) => histogram("false").observe(began.elapsed().as_secs_f64()),
         }
         reply
     }
@@ -422,6 +421,7 @@ impl MemberHandle {
                     return Ok(Err(Error::Compacted));
                 }
                 match job.step(&reads.state.read().mvcc) {
+                    // The job has more steps.
                     Ok(true) => {}
                     Ok(false) => break,
                     Err(error) => return Ok(Err(error)),
@@ -488,7 +488,7 @@ impl MemberHandle {
     }
 
     fn leader_patience(&self) -> Duration {
-        self.0.election_timeout * LEADER_PATIENCE
+        self.0.election_timeout * LEADERLESS_TIMEOUTS_MAX
     }
 
     /// Returns the status; works without a leader.
@@ -608,6 +608,11 @@ impl MemberHandle {
         self.0.reads.fail(Fatal::Bug(text));
         Error::Stopped
     }
+}
+
+/// Permits a request that needs only an authenticated caller, and denies any other.
+fn permit_any_user(request: &impl Accesses) -> Result<(), Error> {
+    request.accesses(&mut |access| if access == Access::User { Ok(()) } else { Err(Error::PermissionDenied) })
 }
 
 /// The bytes of all keys and values in the ranges of both branches of `txn`.

@@ -146,7 +146,8 @@ fn sign(tls: &Sides, request: &Request, keys: &ByRole) -> Result<Certificates> {
     let mut rules = vec![("peer-cert-allowed-cn", common_names), ("peer-cert-allowed-hostname", host_names)];
     if let Some(clients) = &tls.clients {
         rules.push(("client-cert-auth", clients.names_users().to_string()));
-        rules.push(("client-cert-allowed-hostname", clients.allowed_names().1));
+        let (_, client_host_names) = clients.allowed_names();
+        rules.push(("client-cert-allowed-hostname", client_host_names));
     }
 
     Ok(Certificates {

@@ -36,7 +36,7 @@ impl Stopped {
         });
         census.unknown.retain(|_, reply| !reply.is_assumed_lost(config));
 
-        let is_removed = state.left(MemberId(self.identity.member_id)) || Note::Removed.is_in(&config.data_dir)?;
+        let is_removed = state.has_left(MemberId(self.identity.member_id)) || Note::Removed.is_in(&config.data_dir)?;
         self.refuse_quorum(config, &census, is_removed)?;
         if is_removed {
             refuse_removed(config, &replies)?;
@@ -58,12 +58,15 @@ impl Stopped {
         }
         let mut replies = peer_probe::survey(targets, config, tls).await;
 
-        // With `--force-new-cluster`, this process already listens, so it may answer its own probe with "loading". So
-        // keep a reply from this member's own URLs in only two cases: it is a full response, which must come from
-        // another process; or this member has moved, and the reply is neither "loading" nor silence.
+        // With `--force-new-cluster`, this process already listens, so it may answer its own probe with "loading". Such
+        // a reply must not count. A full response always comes from another process, since the survey leaves out our
+        // own.
         let has_moved = listed.is_some_and(|listed| !moved::former_urls(config, listed).is_empty());
-        replies
-            .retain(|reply| reply.id != own_id || reply.info().is_some() || (has_moved && !reply.may_respond_soon()));
+        replies.retain(|reply| {
+            let is_full_response = reply.info().is_some();
+            let is_from_former_address = has_moved && !reply.may_respond_soon();
+            reply.id != own_id || is_full_response || is_from_former_address
+        });
         replies
     }
 

@@ -122,11 +122,14 @@ impl Stopped {
         Identity { cluster_id, voters: vec![member], ..old }.store(&disk)?;
 
         // Make the entry that resets the cluster, in a term of its own.
-        let raise = Request::FeatureLevel(FeatureLevel { level: feature_level::LEVEL });
+        let raise_level = Request::FeatureLevel(FeatureLevel { level: feature_level::LEVEL });
         let wall_ms = jiff::Timestamp::now().as_millisecond();
         let reset = Request::ClusterReset(ClusterReset { cluster_id, member_id: member, bump_revision, wall_ms });
-        let commands =
-            [raise, reset].map(|request| Command { internal: true, request: Some(request), ..Command::default() });
+        let commands = [raise_level, reset].map(|request| Command {
+            internal: true,
+            request: Some(request),
+            ..Command::default()
+        });
         let batch = Batch { member, boot, number: 1, commands: commands.into(), ..Batch::default() };
         let term = tail.hard_state.term.max(reach.term) + 1;
         let entry = Entry { index: reach.last + 1, term, kind: EntryKind::Normal, data: command::encode(&batch) };
@@ -148,8 +151,9 @@ pub fn check_flags(config: &Config) -> Result<()> {
     let lists_others = config.initial_cluster.as_ref().is_ok_and(|members| members.len() > 1);
     let is_lone_founder = !config.joins && config.discovery.is_none() && !lists_others;
 
+    let needs_data = config.forces_new_cluster && !is_lone_founder;
     ensure!(
-        !config.forces_new_cluster || is_lone_founder || !recovery::is_blank(&config.data_dir)?,
+        !needs_data || !recovery::is_blank(&config.data_dir)?,
         "--force-new-cluster begins a cluster of one member with that member's data, but data directory {} holds none. \
          To recover a cluster, name the directory with its data. To start a new member, remove the flag",
         config.data_dir.display()
@@ -192,7 +196,7 @@ pub async fn forced(config: &Config, bootstrap: Bootstrap, tls: Option<&Tls>) ->
 
 /// Records whether this start has `--force-new-cluster`. Call it before other members can be added, so that a restart
 /// with the flag still set does not remove them again.
-pub fn note_flag(config: &Config) -> Result<()> {
+pub fn record_force_flag(config: &Config) -> Result<()> {
     let data_dir = &config.data_dir;
     if !config.forces_new_cluster {
         return Note::Forced.remove(data_dir);

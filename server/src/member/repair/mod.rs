@@ -18,7 +18,7 @@ use super::{peer_client, settings};
 use crate::config::Config;
 use crate::config::urls::Url;
 use crate::limits::{CALLERS_WAIT, REPAIR_ATTEMPTS_MAX, REPAIR_MAJORITY_WAIT_MAX, REPAIR_SNAPSHOT_WAIT_MAX};
-use crate::peer::hello::Expecting;
+use crate::peer::hello::CallingPeer;
 use crate::peer::{Peers, PeersConfig, Timeouts, Transport, peers};
 use crate::storage::disk::RealDisk;
 use crate::storage::recovery::free_space::{Freed, free_ballast, free_evidence};
@@ -65,7 +65,7 @@ struct Donor {
     request: Request,
 }
 
-impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
+impl<F: Fn() -> Option<CallingPeer>> Repair<'_, F> {
     /// Replaces the damaged files, and opens the directory once to check the result.
     ///
     /// # Errors
@@ -74,9 +74,10 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
     pub async fn run(&self) -> Result<()> {
         let Config { data_dir, wal_dir, .. } = self.config;
         ensure!(!Note::Removed.is_in(data_dir)?, "it was removed from its cluster");
-        ensure!(!self.config.forces_new_cluster || Note::Forced.is_in(data_dir)?, "--force-new-cluster is given");
+        let is_recovery_pending = self.config.forces_new_cluster && !Note::Forced.is_in(data_dir)?;
+        ensure!(!is_recovery_pending, "--force-new-cluster is given");
 
-        let disk = RealDisk::new(data_dir).with_log_in(wal_dir.clone());
+        let disk = RealDisk::new(data_dir).with_wal_dir(wal_dir.clone());
         let (remains, locks) = replace::examine(&disk)?;
         let (donor, snapshot) = self.fetch_from_any_donor(&disk, &remains).await?;
 
@@ -283,7 +284,7 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
             election_timeout,
             message_bytes_max: peers::message_bytes_max(),
             snapshot_silence: Timeouts::snapshot_silence(election_timeout),
-            reserve_bytes: space::part_bytes(total),
+            reserve_bytes: space::two_segments_bytes(total),
             free_spare: {
                 let disk = disk.clone();
                 Arc::new(move |_| free_spare_files(&disk))
@@ -297,7 +298,7 @@ impl<F: Fn() -> Option<Expecting>> Repair<'_, F> {
 /// is known only from the manifest.
 fn make_room_for_manifest(disk: &RealDisk) -> Result<()> {
     let (total, free) = space::disk_bytes(disk.root()).context("query the disk's free space")?;
-    if free >= space::part_bytes(total) {
+    if free >= space::two_segments_bytes(total) {
         return Ok(());
     }
 
