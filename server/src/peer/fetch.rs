@@ -213,7 +213,7 @@ impl SnapshotFetch {
     }
 
     /// Runs disk accesses on a blocking thread.
-    async fn on_disk<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Shared) -> Result<T, FetchError> + Send + 'static,
     ) -> Result<T, FetchError> {
@@ -225,7 +225,7 @@ impl SnapshotFetch {
     /// it.
     async fn is_on_disk(&self, name: &str) -> Result<bool, FetchError> {
         let name = name.to_owned();
-        self.on_disk(move |shared| {
+        self.run_blocking(move |shared| {
             let disk = &shared.config.disk;
             let dir = &shared.config.snapshots;
             let path = join(dir, &name);
@@ -249,7 +249,7 @@ impl SnapshotFetch {
     /// Pulls the manifest to its temporary name, and checks that it is the offered one.
     async fn fetch_manifest(&mut self, puller: &mut Puller, name: &str) -> Result<Manifest, FetchError> {
         // Make room for the manifest now. The room that the chunks need is known only once the manifest has arrived.
-        self.on_disk(|shared| ensure_free(shared, STORE_SPARE_BYTES)).await?;
+        self.run_blocking(|shared| ensure_free(shared, STORE_SPARE_BYTES)).await?;
 
         // Do not resume a partial manifest. It may have come from another member, whose manifest has the same name but
         // different content.
@@ -258,7 +258,7 @@ impl SnapshotFetch {
         puller.pull(name, None, PEER_MANIFEST_BYTES_MAX, Start::Anew).await?;
 
         let offer = self.offer.clone();
-        self.on_disk(move |shared| {
+        self.run_blocking(move |shared| {
             let path = join(&shared.config.snapshots, &temporary);
             let bytes = disk::read(&shared.config.disk, &path)?;
             let manifest = Manifest::decode(&bytes, &path).map_err(|error| FetchError::Failed(error.to_string()))?;
@@ -275,7 +275,7 @@ impl SnapshotFetch {
     /// Returns the missing chunks. Removes the temporary files of earlier attempts that this one cannot resume.
     async fn missing_chunks(&self, manifest: &Manifest) -> Result<Vec<Chunk>, FetchError> {
         let manifest = manifest.clone();
-        self.on_disk(move |shared| {
+        self.run_blocking(move |shared| {
             let disk = &shared.config.disk;
             let dir = &shared.config.snapshots;
 
@@ -310,7 +310,7 @@ impl SnapshotFetch {
         let snapshot_bytes = manifest.bytes();
         let missing_bytes = missing.iter().map(|chunk| u64::from(chunk.file_bytes)).sum();
 
-        self.on_disk(move |shared| {
+        self.run_blocking(move |shared| {
             let database_bytes = folder::bytes(&shared.config.disk.resolve(STORE_DIR));
             let install_bytes = bytes_to_install(snapshot_bytes, missing_bytes, database_bytes);
             ensure_free(shared, install_bytes.saturating_add(shared.config.reserve_bytes))
@@ -335,7 +335,7 @@ impl SnapshotFetch {
 
     /// Checks a chunk against the manifest, makes it durable, and gives it its final name.
     async fn commit_chunk(&self, chunk: Chunk) -> Result<(), FetchError> {
-        self.on_disk(move |shared| {
+        self.run_blocking(move |shared| {
             let disk = &shared.config.disk;
             let dir = &shared.config.snapshots;
             let path = join(dir, &chunk.name());
@@ -355,7 +355,7 @@ impl SnapshotFetch {
 
     /// Makes the names of the chunks durable, then gives the manifest its final name, then reads all chunks back.
     async fn commit_manifest(&self, manifest: Manifest) -> Result<(), FetchError> {
-        self.on_disk(move |shared| {
+        self.run_blocking(move |shared| {
             let disk = &shared.config.disk;
             let dir = &shared.config.snapshots;
             let path = join(dir, &manifest.name());
@@ -381,7 +381,7 @@ impl SnapshotFetch {
     /// Removes the files of this attempt from a full disk.
     async fn remove_files(&mut self) {
         let names = std::mem::take(&mut self.file_names);
-        let removed = self.on_disk(move |shared| {
+        let removed = self.run_blocking(move |shared| {
             for name in names {
                 // Most of these names do not exist: the file was renamed, or never created.
                 own_files::remove(&shared.config.disk, Folder::Snapshots, &shared.config.snapshots, &name);

@@ -1,7 +1,7 @@
 //! The handshake between members.
 //!
 //! An address proves nothing: another member, or a member of another cluster, may have taken it over. So the metadata
-//! of every call name the protocol, the cluster, the caller and the intended receiver, and the receiver refuses any
+//! of every call names the protocol, the cluster, the caller and the intended receiver, and the receiver refuses any
 //! call that is not meant for it ([`Hello::check`]).
 //!
 //! The metadata also carries what a member must know before it accepts raft messages from the caller: the caller's
@@ -149,7 +149,7 @@ pub(super) fn sender(metadata: &MetadataMap) -> Option<(u64, MemberId)> {
 
 /// A member that has called this process, and so expects a member of its own cluster at this address.
 #[derive(Clone, Debug)]
-pub struct Expecting {
+pub struct CallingPeer {
     /// Its cluster.
     pub cluster: u64,
     /// Its id.
@@ -160,14 +160,14 @@ pub struct Expecting {
 
 /// Returns the sender of a call. Returns `None` for a fence call, whose sender is only trying to stop a replaced
 /// cluster, and expects none of its own peers here.
-pub fn expecting_caller(headers: &http::HeaderMap) -> Option<Expecting> {
+pub fn calling_peer(headers: &http::HeaderMap) -> Option<CallingPeer> {
     if headers.contains_key(REPLACES_KEY) {
         return None;
     }
 
     let metadata = MetadataMap::from_headers(headers.clone());
     let (cluster, member) = sender(&metadata)?;
-    Some(Expecting { cluster, member, urls: peer_urls(&metadata) })
+    Some(CallingPeer { cluster, member, urls: peer_urls(&metadata) })
 }
 
 /// The caller's peer URLs, without those that cannot be parsed.

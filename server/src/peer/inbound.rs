@@ -128,7 +128,7 @@ impl Receiving {
     ) {
         let member = &*self.member;
         let received = self.shared.config.metrics.peer_received_bytes_total.with_label_values(&[&member.label]);
-        let mut stopped = std::pin::pin!(self.shared.parted_from(member));
+        let mut stopped = std::pin::pin!(self.shared.stopped_or_gone(member));
 
         loop {
             let message = tokio::select! {

@@ -40,7 +40,8 @@ pub(super) struct Queues {
 /// Offers the requested snapshots until this member stops, or the other one has left the cluster.
 pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Queues) {
     let member = &*member;
-    let inflights = || shared.config.metrics.snapshot_send_inflights_total.with_label_values(&[member.label.as_str()]);
+    let in_flight_gauge =
+        || shared.config.metrics.snapshot_send_inflights_total.with_label_values(&[member.label.as_str()]);
 
     // Holds a request that has interrupted the previous offer, and must be served next.
     let mut next = None;
@@ -49,7 +50,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Qu
             Some(request) => Some(request),
             None => tokio::select! {
                 biased;
-                () = shared.parted_from(member) => None,
+                () = shared.stopped_or_gone(member) => None,
                 request = queues.offers.recv() => request,
             },
         };
@@ -57,9 +58,9 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, mut queues: Qu
         let offer = SnapshotOffer { index, term };
 
         let began = Instant::now();
-        inflights().inc();
+        in_flight_gauge().inc();
         let result = attempt(&shared, member, offer, &mut queues, &mut next).await;
-        inflights().dec();
+        in_flight_gauge().dec();
 
         report(&shared, member, offer, began, &result);
     }
@@ -115,6 +116,7 @@ async fn attempt(
     *member.fetched_at.lock() = offered_at;
     let fetched_at = || *member.fetched_at.lock();
 
+    // Returns the generation of the connection that carries the offer.
     let send_offer = || member.bulk.push(Message::Offer(offer)).taken;
     let mut generation = send_offer().ok_or("there is no connection with it")?;
     // The time at which the connection that carried the offer broke; `None` while it is up.
@@ -124,7 +126,7 @@ async fn attempt(
         let silence_deadline = fetched_at() + shared.config.snapshot_silence;
         tokio::select! {
             biased;
-            () = shared.parted_from(member) => return Err("one of the two members stops".into()),
+            () = shared.stopped_or_gone(member) => return Err("one of the two members stops".into()),
 
             Some(answer) = queues.answers.recv() => {
                 if answer.index == offer.index {

@@ -10,7 +10,7 @@ use super::dial::explain;
 use super::hello::{self, Lane, Removal};
 use super::shared::{Member, Shared};
 use crate::config::urls::Url;
-use crate::limits::{PEER_DIAL_PAUSE_MAX, PEER_DIAL_PAUSE_MIN, PEER_PROBE_INTERVAL, PEER_STEADY, PEER_STOP_GRACE};
+use crate::limits::{PEER_DIAL_PAUSE_MAX, PEER_DIAL_PAUSE_MIN, PEER_PROBE_INTERVAL, PEER_STABLE_TIME, PEER_STOP_GRACE};
 use futures_util::StreamExt;
 use mechi_core::input::Input;
 use mechi_proto::mechipeerpb::peer_client::PeerClient;
@@ -28,7 +28,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
     loop {
         let opened = tokio::select! {
             biased;
-            () = shared.parted_from(member) => return,
+            () = shared.stopped_or_gone(member) => return,
             opened = open(&shared, member, lane) => opened,
         };
 
@@ -36,7 +36,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
             Ok(connection) => {
                 let began = Instant::now();
                 keep_open(&shared, member, lane, connection).await;
-                if began.elapsed() >= PEER_STEADY {
+                if began.elapsed() >= PEER_STABLE_TIME {
                     pause = PEER_DIAL_PAUSE_MIN;
                     continue;
                 }
@@ -46,7 +46,7 @@ pub(super) async fn run(shared: Arc<Shared>, member: Arc<Member>, lane: Lane) {
 
         tokio::select! {
             biased;
-            () = shared.parted_from(member) => return,
+            () = shared.stopped_or_gone(member) => return,
             () = sleep(pause) => {}
         }
         pause = (pause * 2).min(PEER_DIAL_PAUSE_MAX);
@@ -125,22 +125,22 @@ async fn keep_open(shared: &Shared, member: &Member, lane: Lane, connection: Con
     mark_up(shared, member, lane, &channel);
 
     // `None` if this member has ended the connection.
-    let remote_end = tokio::select! {
+    let end_by_peer = tokio::select! {
         biased;
-        () = shared.parted_from(member) => {
+        () = shared.stopped_or_gone(member) => {
             // Waiting messages still leave, and the other member sees an orderly end.
             member.queue(lane).close();
             let _ = timeout(PEER_STOP_GRACE, end.message()).await;
             None
         }
         ended = end.message() => Some(ended),
-        () = probe(shared, member, lane, channel.clone()) => None,
+        () = measure_round_trips(shared, member, lane, channel.clone()) => None,
     };
     mark_down(shared, member, lane);
 
-    let Some(remote_end) = remote_end else { return };
+    let Some(end_by_peer) = end_by_peer else { return };
     (shared.local.input)(Input::Unreachable(member.id));
-    match remote_end {
+    match end_by_peer {
         Ok(_) => tracing::info!(member = member.label, lane = lane.name(), "the other member ended the connection"),
         Err(status) => {
             let why = status.message();
@@ -153,7 +153,7 @@ async fn keep_open(shared: &Shared, member: &Member, lane: Lane, connection: Con
 /// Opens the lane's queue. The member counts as active while its urgent lane is up.
 fn mark_up(shared: &Shared, member: &Member, lane: Lane, channel: &Channel) {
     member.note_alive();
-    member.queue(lane).set_up();
+    member.queue(lane).mark_connected();
 
     if lane == Lane::Urgent {
         *member.channel.lock() = Some((channel.clone(), Instant::now()));
@@ -167,7 +167,7 @@ fn mark_up(shared: &Shared, member: &Member, lane: Lane, channel: &Channel) {
 
 /// Undoes [`mark_up`], and drops the messages that still wait.
 fn mark_down(shared: &Shared, member: &Member, lane: Lane) {
-    member.queue(lane).set_down();
+    member.queue(lane).mark_disconnected();
 
     match lane {
         Lane::Urgent => {
@@ -182,7 +182,7 @@ fn mark_down(shared: &Shared, member: &Member, lane: Lane) {
 }
 
 /// Measures the round-trip time of the urgent lane periodically; never ends.
-async fn probe(shared: &Shared, member: &Member, lane: Lane, channel: Channel) {
+async fn measure_round_trips(shared: &Shared, member: &Member, lane: Lane, channel: Channel) {
     if lane != Lane::Urgent {
         return std::future::pending().await;
     }

@@ -145,7 +145,7 @@ impl Peers {
         // Only the message stream needs a large size limit, because it carries entries, and it is read only after its
         // handshake was checked. All other calls keep tonic's small default.
         let streams = server().max_decoding_message_size(self.shared.config.message_bytes_max);
-        let path = format!("/{}{}", <PeerServer<Inbound> as NamedService>::NAME, bodies::STREAM);
+        let path = format!("/{}{}", <PeerServer<Inbound> as NamedService>::NAME, bodies::MESSAGES_PATH_SUFFIX);
         Routes::new(server()).into_axum_router().route_service(&path, streams).layer(map_request(bodies::bound))
     }
 
@@ -197,7 +197,8 @@ impl Peers {
         if pushed.taken.is_some() {
             metrics.peer_sent_bytes_total.with_label_values(&[&member.label]).inc_by(bytes as u64);
         }
-        let failures = pushed.dropped_raft.max(usize::from(pushed.taken.is_none()));
+        // `dropped_raft` includes a refused raft message, but no other kind.
+        let failures = if pushed.taken.is_some() { pushed.dropped_raft } else { pushed.dropped_raft.max(1) };
         if failures > 0 {
             metrics.peer_sent_failures_total.with_label_values(&[&member.label]).inc_by(failures as u64);
         }

@@ -170,7 +170,7 @@ impl Puller {
         let mut parts = answer.map_err(|status| fetch_error(&status))?.into_inner();
 
         loop {
-            let next = self.within(self.silence(), parts.message()).await?;
+            let next = self.within(self.part_timeout(), parts.message()).await?;
             let Some(next) = next.map_err(|status| fetch_error(&status))? else {
                 return Err(FetchError::Cut(format!("{name} ended at byte {}", download.offset)));
             };
@@ -208,7 +208,7 @@ impl Puller {
     /// Connects if necessary. Returns the client, and the timeout for its next response.
     async fn connected(&mut self) -> Result<(PeerClient<Channel>, Duration), FetchError> {
         if let Some(client) = &self.client {
-            return Ok((client.clone(), self.silence()));
+            return Ok((client.clone(), self.part_timeout()));
         }
 
         let mut last_failure = String::from("the member has left the cluster since its offer");
@@ -220,7 +220,7 @@ impl Puller {
                 Ok(channel) => {
                     let client =
                         PeerClient::new(channel).max_decoding_message_size(PEER_PART_BYTES + PEER_OVERHEAD_BYTES);
-                    let patience = self.shared.dialer.timeouts.first_response(&url).max(self.silence());
+                    let patience = self.shared.dialer.timeouts.first_response(&url).max(self.part_timeout());
                     return Ok((self.client.insert(client).clone(), patience));
                 }
                 Err(why) => last_failure = why,
@@ -230,7 +230,7 @@ impl Puller {
     }
 
     /// How long the next part may take.
-    fn silence(&self) -> Duration {
+    fn part_timeout(&self) -> Duration {
         self.shared.dialer.timeouts.silence.max(PEER_PART_TIMEOUT)
     }
 

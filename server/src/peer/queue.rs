@@ -95,7 +95,7 @@ impl Queue {
     }
 
     /// Starts a new connection, and returns the feed from which it reads. The queue accepts no messages until
-    /// [`Queue::set_up`] is called.
+    /// [`Queue::mark_connected`] is called.
     pub(super) fn begin(self: &Arc<Self>) -> Feed {
         let mut state = self.state.lock();
         state.generation += 1;
@@ -103,12 +103,12 @@ impl Queue {
     }
 
     /// Marks the connection as up, so that the queue accepts messages.
-    pub(super) fn set_up(&self) {
+    pub(super) fn mark_connected(&self) {
         self.state.lock().is_up = true;
     }
 
     /// Marks the connection as down, and drops the waiting messages. Returns whether any of them was a raft message.
-    pub(super) fn set_down(&self) -> bool {
+    pub(super) fn mark_disconnected(&self) -> bool {
         let mut state = self.state.lock();
         state.is_up = false;
         state.generation += 1;
@@ -216,7 +216,7 @@ mod tests {
     fn a_full_queue_drops_the_oldest_raft_message_and_refuses_batches() {
         let queue = Queue::new(350);
         let mut feed = queue.begin();
-        queue.set_up();
+        queue.mark_connected();
         assert!(queue.push(batch(1)).taken.is_some());
         assert!(queue.push(raft(2)).taken.is_some());
         assert!(queue.push(raft(3)).taken.is_some());
@@ -231,7 +231,7 @@ mod tests {
         let queue = Queue::new(10);
         assert_eq!(queue.push(raft(1)), Pushed { taken: None, dropped_raft: 1 });
         let mut feed = queue.begin();
-        queue.set_up();
+        queue.mark_connected();
         assert!(queue.push(raft(2)).taken.is_some());
         assert_eq!(waiting(&mut feed), [raft(2)]);
     }
@@ -240,13 +240,13 @@ mod tests {
     fn messages_of_a_broken_connection_are_not_sent_over_the_next() {
         let queue = Queue::new(1000);
         let mut old = queue.begin();
-        queue.set_up();
+        queue.mark_connected();
         let generation = queue.push(raft(1)).taken.unwrap();
         assert!(queue.is_up(generation));
-        assert!(queue.set_down());
+        assert!(queue.mark_disconnected());
         assert!(!queue.is_up(generation));
         let mut new = queue.begin();
-        queue.set_up();
+        queue.mark_connected();
         queue.push(raft(2));
         assert_eq!(old.next().now_or_never(), Some(None));
         assert_eq!(waiting(&mut new), [raft(2)]);
@@ -256,7 +256,7 @@ mod tests {
     fn a_closed_queue_ends_after_its_last_message() {
         let queue = Queue::new(1000);
         let mut feed = queue.begin();
-        queue.set_up();
+        queue.mark_connected();
         queue.push(raft(1));
         queue.close();
         assert_eq!(queue.push(raft(2)).dropped_raft, 1);

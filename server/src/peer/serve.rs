@@ -30,7 +30,7 @@ pub(super) async fn parts(
         return Err(Status::failed_precondition("the request and its handshake name two callers"));
     }
     // Only the exact names of offered files are accepted, so a request cannot reach other files through a path.
-    if !shared.config.pins.serves(&name) {
+    if !shared.config.pins.renew_if_offered(&name) {
         return Err(Status::not_found(format!("{name} belongs to no snapshot on offer")));
     }
     let Ok(permit) = shared.fetches.clone().try_acquire_owned() else {
@@ -88,10 +88,10 @@ struct Sending {
 impl Sending {
     /// Returns the next part; an empty one if the other member has the whole file.
     async fn next(&mut self) -> Result<FetchPart, Status> {
-        // The receiver is still fetching, so extend the offer's deadline. `serves` is called only to renew the pin.
+        // The receiver is still fetching, so extend the offer's deadline and its pin.
         let member = &*self.to;
         *member.fetched_at.lock() = Instant::now();
-        self.shared.config.pins.serves(&self.name);
+        self.shared.config.pins.renew_if_offered(&self.name);
 
         let offset = self.offset;
         let wanted = usize::try_from(self.file_bytes.saturating_sub(offset)).unwrap_or(usize::MAX).min(PEER_PART_BYTES);

@@ -84,7 +84,7 @@ pub(super) struct Member {
     pub(super) offer_errors: LogLimit,
     /// The urgent connection and the time at which it was established; `None` while it is down.
     pub(super) channel: Mutex<Option<(Channel, Instant)>>,
-    /// Counts how often the bulk connection broke.
+    /// Counts how many times the bulk connection broke.
     pub(super) bulk_breaks: watch::Sender<u64>,
 
     /// The snapshots to offer to it.
@@ -192,7 +192,7 @@ impl Shared {
     }
 
     /// Resolves when the local member stops, or `member` leaves the cluster.
-    pub(super) async fn parted_from(&self, member: &Member) {
+    pub(super) async fn stopped_or_gone(&self, member: &Member) {
         let mut gone = member.gone.subscribe();
         tokio::select! {
             () = self.stopped() => {}
