@@ -40,8 +40,8 @@ use tokio::sync::Notify;
 /// must not make clients time out or leases expire.
 const MEMORY_WAIT: Duration = Duration::from_millis(500);
 
-/// Consecutive batches share one [`MEMORY_WAIT`] until they add up to this many bytes, so a full backlog waits about
-/// eight times. If every batch could use the full wait, the writes of many clients would time out.
+/// Consecutive batches share one [`MEMORY_WAIT`] until they add up to this many bytes, so the waits for a full backlog
+/// add up to about eight times that. If every batch could use the full wait, the writes of many clients would time out.
 const MEMORY_WAIT_BYTES: usize = APPLY_BACKLOG_BYTES_MAX / 8;
 
 /// The progress of this member, readable without a lock.
@@ -64,7 +64,7 @@ pub struct Progress {
     /// The member's quota in live bytes; 0 if it has none.
     pub quota: AtomicU64,
     /// Notified when puts or new leases were applied, and the live bytes are above the quota.
-    pub outgrown: Notify,
+    pub quota_exceeded: Notify,
     /// The write rates of quota rules.
     pub rates: Rates,
 }
@@ -77,9 +77,9 @@ impl Progress {
             committed_term: state.applied_term.into(),
             applied_index: state.applied_index.into(),
             revision: state.mvcc.revision().into(),
-            auth_revision: state.auth.enforced().into(),
+            auth_revision: state.auth.enforced_revision().into(),
             live_bytes: state.mvcc.live_bytes().into(),
-            is_out_of_space: state.alarms.raised(AlarmType::Nospace).into(),
+            is_out_of_space: state.alarms.is_raised(AlarmType::Nospace).into(),
             ..Self::default()
         }
     }
@@ -92,8 +92,8 @@ impl Progress {
         driver.role().term.max(self.committed_term.load(Ordering::Relaxed))
     }
 
-    /// Notifies `outgrown` if puts or new leases have left the live bytes above the quota. Deletes and compactions
-    /// write a little too, but must raise no alarm.
+    /// Notifies `quota_exceeded` if puts or new leases have left the live bytes above the quota. Deletes and
+    /// compactions write a little too, but must raise no alarm.
     fn check_quota(&self, outcomes: &Outcomes, live_bytes: u64) {
         let quota = self.quota.load(Ordering::Relaxed);
         if quota == 0 || live_bytes <= quota {
@@ -102,7 +102,7 @@ impl Progress {
 
         let has_new_lease = outcomes.lease_events.iter().any(|event| matches!(event, LeaseEvent::Granted { .. }));
         if outcomes.counts.puts > 0 || has_new_lease {
-            self.outgrown.notify_one();
+            self.quota_exceeded.notify_one();
         }
     }
 }
@@ -254,11 +254,11 @@ impl Applier {
 
             summary = StateSummary {
                 revision: state.mvcc.revision(),
-                auth_revision: state.auth.enforced(),
+                auth_revision: state.auth.enforced_revision(),
                 live_bytes: state.mvcc.live_bytes(),
             };
             self.progress.live_bytes.store(summary.live_bytes, Ordering::Relaxed);
-            self.progress.is_out_of_space.store(state.alarms.raised(AlarmType::Nospace), Ordering::Relaxed);
+            self.progress.is_out_of_space.store(state.alarms.is_raised(AlarmType::Nospace), Ordering::Relaxed);
             gauges::entry(&self.metrics, &state.mvcc, first_new_revision, began.elapsed().as_secs_f64());
         }
         Ok(summary)
@@ -342,7 +342,7 @@ mod tests {
         let progress = Progress::default();
         let told = |out: &Outcomes, live| {
             progress.check_quota(out, live);
-            progress.outgrown.notified().now_or_never().is_some()
+            progress.quota_exceeded.notified().now_or_never().is_some()
         };
         assert!(!told(&puts(1), u64::MAX), "there is no quota");
         progress.quota.store(100, Ordering::Relaxed);

@@ -100,7 +100,7 @@ struct State<T> {
     /// Whether the stage's own thread was asked to run the next turn.
     is_woken: bool,
     /// The deadline with which the stage's thread last went to sleep.
-    alarm: Option<Instant>,
+    sleeps_until: Option<Instant>,
 }
 
 impl<T> State<T> {
@@ -114,9 +114,9 @@ impl<T> State<T> {
     }
 
     /// Whether the stage's thread would sleep past the worker's deadline.
-    fn is_alarm_late(&self) -> bool {
+    fn would_oversleep(&self) -> bool {
         let Next::Until { deadline, .. } = self.next else { return false };
-        self.alarm.is_none_or(|alarm| deadline < alarm)
+        self.sleeps_until.is_none_or(|wake_at| deadline < wake_at)
     }
 }
 
@@ -135,7 +135,7 @@ impl<T: Send + 'static> Stage<T> {
             worker: None,
             next: Next::Now,
             is_woken: true,
-            alarm: None,
+            sleeps_until: None,
         };
         Self { shared: Arc::new(Shared { name, state: Mutex::new(state), wake: Condvar::new() }) }
     }
@@ -203,7 +203,7 @@ impl<T: Send + 'static> Stage<T> {
             state.is_woken = true;
         }
 
-        if state.is_woken || state.is_alarm_late() {
+        if state.is_woken || state.would_oversleep() {
             drop(state);
             self.shared.wake.notify_one();
         }
@@ -248,14 +248,14 @@ impl<T: Send + 'static> Stage<T> {
             return;
         }
 
-        state.alarm = Some(deadline);
+        state.sleeps_until = Some(deadline);
         self.shared.wake.wait_until(state, deadline);
     }
 
     /// Sleeps until the thread is notified. After [`TIDY_INTERVAL`] without work, the thread returns its freed memory
     /// to the system.
     fn sleep(&self, state: &mut MutexGuard<'_, State<T>>, needs_tidy: &mut bool) {
-        state.alarm = None;
+        state.sleeps_until = None;
         if !*needs_tidy {
             self.shared.wake.wait(state);
             return;
@@ -355,7 +355,7 @@ mod tests {
         let (stage, (turned, turns)) = (Stage::new("stage"), std::sync::mpsc::channel());
         stage.spawn(Timer(turned)).unwrap();
         turns.recv().unwrap();
-        while stage.shared.state.lock().alarm.is_none() {
+        while stage.shared.state.lock().sleeps_until.is_none() {
             std::thread::yield_now();
         }
         assert!(stage.offer((), Kinds::NONE, 1).unwrap());

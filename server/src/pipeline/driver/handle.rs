@@ -10,7 +10,7 @@ use crate::pipeline::pending::Pending;
 use crate::pipeline::replies::AnswerSender;
 use crate::pipeline::stage::{Kinds, Refused, Stage};
 use mechi_core::auth::Caller;
-use mechi_core::effect::{Answer, Reached, Role};
+use mechi_core::effect::{Answer, Progress, Role};
 use mechi_core::input::{Input, Token};
 use mechi_core::lease::Remaining;
 use mechi_core::limits::DRIVER_EVENTS_MAX;
@@ -23,8 +23,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tokio::sync::{oneshot, watch};
 
-/// How much longer a client waits than the core does. The core's timeout should come first, because the core knows more
-/// about the outcome.
+/// How much longer a client waits than the core does. The core's timeout should expire first, because the core knows
+/// more about the outcome.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(200);
 
 /// Small commands. They do not wake the driver while a leader is gathering commands for its next entry.
@@ -189,9 +189,9 @@ impl DriverHandle {
     /// # Errors
     ///
     /// `NotLeader` if this member does not lead.
-    pub async fn reached(&self, member: MemberId) -> Result<Reached, Error> {
-        match self.ask(|token| Input::Reached { token, member }, Kinds::NONE).await? {
-            Answer::Reached(reached) => Ok(reached),
+    pub async fn reached(&self, member: MemberId) -> Result<Progress, Error> {
+        match self.ask(|token| Input::Progress { token, member }, Kinds::NONE).await? {
+            Answer::Progress(reached) => Ok(reached),
             other => unreachable!("the question how far a member is was answered with {other:?}"),
         }
     }

@@ -164,7 +164,7 @@ impl DriverWorker {
         let wall_ms = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
         self.driver.member.set_wall_clock(wall_ms);
 
-        let is_tick_due = self.driver.member.takes_tick(self.now());
+        let is_tick_due = self.driver.member.should_tick_at(self.now());
         if is_tick_due {
             self.tick(wall_ms);
         }
@@ -312,7 +312,7 @@ impl DriverWorker {
         if self.driver.member.gathers() {
             deferred.insert(COMMANDS);
         }
-        if self.driver.member.reads_wait() {
+        if self.driver.member.has_read_round() {
             deferred.insert(READS);
         }
         Next::Until { deadline, deferred }
