@@ -24,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The prefix of the name under which NFS keeps a removed file until it is closed.
-const REMOVED_ON_NFS: &str = ".nfs";
+const NFS_REMOVED_PREFIX: &str = ".nfs";
 
 /// The files below one real directory, and those of its WAL. Several threads may use clones of it.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ impl RealDisk {
     }
 
     /// Puts [`WAL_DIR`] into `folder`; `None` leaves it below the root.
-    pub fn with_log_in(mut self, folder: Option<PathBuf>) -> Self {
+    pub fn with_wal_dir(mut self, folder: Option<PathBuf>) -> Self {
         Arc::make_mut(&mut self.tree).wal_folder = folder;
         self
     }
@@ -80,7 +80,7 @@ impl RealDisk {
     }
 
     /// Whether the WAL has a folder of its own outside the root.
-    pub fn has_log_elsewhere(&self) -> bool {
+    pub fn has_separate_wal_dir(&self) -> bool {
         self.tree.wal_folder.is_some()
     }
 
@@ -193,7 +193,7 @@ impl Disk for RealDisk {
             let name = entry.map_err(|error| disk::context(error, "list", path))?.file_name();
             // Mechi's own names are all UTF-8, so any other name belongs to another program.
             let Ok(name) = name.into_string() else { continue };
-            if !name.starts_with(REMOVED_ON_NFS) {
+            if !name.starts_with(NFS_REMOVED_PREFIX) {
                 names.push(name);
             }
         }
@@ -330,7 +330,7 @@ mod tests {
     fn a_log_with_a_folder_of_its_own_is_found_there_and_nothing_else_is() {
         let (dir, _) = disk();
         let log = dir.path().join("log");
-        let disk = RealDisk::new(dir.path().join("data")).with_log_in(Some(log.clone()));
+        let disk = RealDisk::new(dir.path().join("data")).with_wal_dir(Some(log.clone()));
         let below = |path: &str| dir.path().join("data").join(path);
         for (path, wanted) in [
             (WAL_DIR, log.clone()),

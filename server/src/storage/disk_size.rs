@@ -11,7 +11,7 @@ use std::path::Path;
 const MIB: u64 = 1 << 20;
 
 /// On a small disk, two WAL segments together take the disk's size divided by this number.
-const DISK_PART: u64 = 64;
+const TWO_SEGMENTS_SHARE: u64 = 64;
 
 /// The size of a file system, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,15 +85,15 @@ pub fn capacity(total: u64) -> u64 {
 
 /// Returns the size of two WAL segments on a disk of `total` bytes. This much space is also kept free while a data
 /// directory is built from other files, as in a repair.
-pub fn part_bytes(total: u64) -> u64 {
-    let whole_mib = total / DISK_PART / MIB;
+pub fn two_segments_bytes(total: u64) -> u64 {
+    let whole_mib = total / TWO_SEGMENTS_SHARE / MIB;
     (whole_mib * MIB).clamp(DISK_PART_BYTES_MIN, DISK_PART_BYTES_MAX)
 }
 
 /// Returns the maximum size of a WAL segment on a disk of `total` bytes. A small disk needs small segments, because the
 /// WAL frees only whole segments, and also keeps spare ones.
 pub fn segment_bytes(total: Option<u64>) -> u64 {
-    total.map_or(DISK_PART_BYTES_MAX, part_bytes) / 2
+    total.map_or(DISK_PART_BYTES_MAX, two_segments_bytes) / 2
 }
 
 #[cfg(test)]

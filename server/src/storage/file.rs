@@ -2,10 +2,10 @@
 //!
 //! Two things can slow down an fsync of the WAL. First, it may have to wait for the dirty pages of large files, so
 //! snapshots are written and synced in small steps. Second, the first fsync of a preallocated page also writes the file
-//! system's metadata. So the WAL fills many pages after its end with zeros at once (it *writes ahead*), and pays that
+//! system's metadata. So the WAL fills many pages after its end with zeros at once (it *zeroes ahead*), and pays that
 //! cost once for many small writes.
 //!
-//! Writing ahead touches only pages that the file system reports as holes, so it changes no byte of the file.
+//! Zeroing ahead touches only pages that the file system reports as holes, so it changes no byte of the file.
 
 use super::layout::{SNAP_DIR, WAL_DIR};
 use mechi_bulk::{PIECE_BYTES, Steps, give_way};
@@ -31,8 +31,8 @@ pub struct RealFile {
     path: String,
     syncs: bool,
     steps: Arc<Steps>,
-    /// The offset up to which zeros were written ahead; `None` for a file that does not write ahead.
-    prepared_until: Option<AtomicU64>,
+    /// The offset up to which pages were zeroed; `None` for a file that does not zero ahead.
+    zeroed_until: Option<AtomicU64>,
 }
 
 impl disk::File for RealFile {
@@ -57,7 +57,7 @@ impl disk::File for RealFile {
         } else {
             if bytes.len() <= PAGE_BYTES {
                 // A failure is harmless: it only makes the next fsyncs slower.
-                let _ = self.write_ahead(offset + bytes.len() as u64);
+                let _ = self.zero_ahead(offset + bytes.len() as u64);
             }
             self.file.write_all_at(bytes, offset)
         };
@@ -97,10 +97,10 @@ impl disk::File for RealFile {
 impl RealFile {
     /// Wraps the `file` that was opened at `path`. `steps` paces large writes, and is shared by all files of a disk.
     pub(super) fn new(file: File, path: &str, syncs: bool, steps: Arc<Steps>) -> Self {
-        // APFS copies on write, so writing ahead would save it nothing.
-        let writes_ahead = cfg!(target_os = "linux") && path.starts_with(WAL_DIR) && syncs;
-        let prepared_until = writes_ahead.then(AtomicU64::default);
-        Self { file, path: path.to_owned(), syncs, steps, prepared_until }
+        // APFS copies on write, so zeroing ahead would save it nothing.
+        let zeroes_ahead = cfg!(target_os = "linux") && path.starts_with(WAL_DIR) && syncs;
+        let zeroed_until = zeroes_ahead.then(AtomicU64::default);
+        Self { file, path: path.to_owned(), syncs, steps, zeroed_until }
     }
 
     pub(super) fn disable_readahead(&self) {
@@ -123,13 +123,13 @@ impl RealFile {
     }
 
     /// Writes zeros into the allocated, unwritten pages that follow `offset`.
-    fn write_ahead(&self, offset: u64) -> io::Result<()> {
-        let Some(prepared_until) = &self.prepared_until else { return Ok(()) };
-        if offset <= prepared_until.load(Relaxed) {
+    fn zero_ahead(&self, offset: u64) -> io::Result<()> {
+        let Some(zeroed_until) = &self.zeroed_until else { return Ok(()) };
+        if offset <= zeroed_until.load(Relaxed) {
             return Ok(());
         }
         let end = offset + AHEAD_PAGES * PAGE_BYTES as u64;
-        prepared_until.store(end, Relaxed);
+        zeroed_until.store(end, Relaxed);
 
         let hole_start = seek(&self.file, SeekFrom::Hole(offset))?;
         let hole_end = match seek(&self.file, SeekFrom::Data(hole_start)) {

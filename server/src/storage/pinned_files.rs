@@ -73,7 +73,7 @@ impl Pins {
     }
 
     /// Returns whether a file belongs to an offered snapshot, and if so renews the pin of that snapshot.
-    pub(crate) fn serves(&self, name: &str) -> bool {
+    pub(crate) fn renew_if_offered(&self, name: &str) -> bool {
         let now = Instant::now();
         let mut state = self.state.lock();
         let has_file = |offered: &Offered| offered.expires_at > now && offered.names.contains(name);

@@ -1,4 +1,4 @@
-//! The free space of a running member, and the files that it gives up on a full disk.
+//! The free space of a running member, and the files that it deletes when the disk is full.
 //!
 //! Three parties compete for the last free bytes: the keeper, the WAL, and the fetch of a peer's snapshot. They all go
 //! through [`Space`], whose lock lets only one of them delete files or resize the ballast at a time. This module only
@@ -6,7 +6,7 @@
 //!
 //! A failure to measure or free space is logged, and never counts as a full disk.
 
-pub use super::disk_size::{DiskSize, capacity, disk_bytes, part_bytes, segment_bytes, size_of};
+pub use super::disk_size::{DiskSize, capacity, disk_bytes, segment_bytes, size_of, two_segments_bytes};
 
 use super::disk::RealDisk;
 use super::layout::{MEMBER_DIR, SNAP_DIR, WAL_DIR};
@@ -25,7 +25,7 @@ const FAILURE_LOG_PAUSE: Duration = Duration::from_secs(60);
 
 /// How long the ballast must not grow after it was shrunk for a peer's snapshot. Otherwise it would take the space back
 /// before the snapshot has arrived.
-const FETCH_TIME: Duration = Duration::from_secs(30);
+const BALLAST_REGROWTH_PAUSE: Duration = Duration::from_secs(30);
 
 /// The disks of an open member.
 pub struct Space {
@@ -68,7 +68,7 @@ impl Space {
 
     /// Reads the file system's size again, since it may have been resized. Warns once if it is too small for `live`
     /// bytes of data.
-    pub fn look(&self, live: u64) {
+    pub fn refresh_size(&self, live: u64) {
         let Some(DiskSize { total, .. }) = size_of(self.disk.root()) else { return };
         self.total.store(total, Relaxed);
 
@@ -87,7 +87,7 @@ impl Space {
         let is_wal_waiting = self.is_wal_waiting.load(Relaxed);
         let free_bytes_for_wal = |path: &Path| if is_wal_waiting { Some(0) } else { free_bytes(path) };
 
-        let (data, wal) = if self.disk.has_log_elsewhere() {
+        let (data, wal) = if self.disk.has_separate_wal_dir() {
             (free_bytes(self.disk.root()), free_bytes_for_wal(&self.disk.resolve(WAL_DIR)))
         } else {
             (free_bytes_for_wal(self.disk.root()), None)
@@ -171,7 +171,7 @@ impl Space {
 
         let has_shrunk = self.shrink_ballast(missing_bytes);
         if has_shrunk {
-            *grows_from = Instant::now() + FETCH_TIME;
+            *grows_from = Instant::now() + BALLAST_REGROWTH_PAUSE;
         }
         has_shrunk
     }

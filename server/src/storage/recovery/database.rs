@@ -116,7 +116,7 @@ fn restore_without_checkpoint(
     store: &SledStore,
     base: &Base<RealDisk>,
 ) -> Result<(State, Catalog), Unusable> {
-    if !is_young(base.snapshot.as_ref(), &base.recovered) {
+    if !predates_first_checkpoint(base.snapshot.as_ref(), &base.recovered) {
         return Err(if disk.resolve(STORE_DIR).exists() { Unusable::Empty } else { Unusable::Absent });
     }
 
@@ -130,7 +130,7 @@ fn damaged(error: Fatal) -> Unusable {
 
 /// Makes a new database from the verified snapshot of `base`.
 fn rebuild(disk: &RealDisk, base: &Base<RealDisk>, why: Unusable) -> Result<Restored> {
-    base.check_meets()?;
+    base.check_no_gap()?;
     make_room(disk, base.snapshot.as_ref().map_or(0, |manifest| manifest.tally.bytes))?;
 
     let store = SledStore::new(disk.clone(), STORE_DIR, SNAP_DIR);
@@ -152,7 +152,7 @@ pub(super) fn fill(
 
 /// Whether the member is so new that a missing checkpoint is normal: it has no snapshot, was not stopped cleanly, and
 /// its WAL still contains every entry.
-pub(super) fn is_young(snapshot: Option<&Manifest>, wal: &Recovered) -> bool {
+pub(super) fn predates_first_checkpoint(snapshot: Option<&Manifest>, wal: &Recovered) -> bool {
     snapshot.is_none() && wal.clean.is_none() && wal.first_index <= 1
 }
 

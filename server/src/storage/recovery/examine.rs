@@ -122,20 +122,20 @@ struct Rehearsal {
 
 impl Examination<'_> {
     fn run(&self) -> Result<Examined, Refused> {
-        match self.with_database()? {
+        match self.rehearse_from_checkpoint()? {
             Some(examined) => Ok(examined),
-            None => self.without_database(),
+            None => self.rehearse_from_snapshot(),
         }
     }
 
     /// Rehearses from the newest snapshot. The rehearsal is skipped if no other file contains a newer revision than the
     /// snapshot.
-    fn without_database(&self) -> Result<Examined, Refused> {
+    fn rehearse_from_snapshot(&self) -> Result<Examined, Refused> {
         // The database may have to be rebuilt from a snapshot, so the snapshot's chunks must be verified.
         let mut base = self.find_base(NO_CHECKPOINT)?;
-        let demanded_revision = self.evidence.check_wal(self.disk, &base.recovered)?;
+        let evidenced_revision = self.evidence.check_wal(self.disk, &base.recovered)?;
         let snapshot_revision = base.snapshot.as_ref().map_or(1, |manifest| manifest.meta.revision);
-        if demanded_revision <= snapshot_revision {
+        if evidenced_revision <= snapshot_revision {
             return Ok(Examined { base, replayed: None });
         }
 
@@ -148,7 +148,7 @@ impl Examination<'_> {
 
     /// Rehearses from the checkpoint, or from the empty state if the member has not written a checkpoint yet. Returns
     /// `None` if the database cannot be used.
-    fn with_database(&self) -> Result<Option<Examined>, Refused> {
+    fn rehearse_from_checkpoint(&self) -> Result<Option<Examined>, Refused> {
         let store = SledStore::new(self.disk.clone(), STORE_DIR, SNAP_DIR);
         store.set_may_write(false);
         let has_one_database = self.has_no_other_database();
@@ -193,7 +193,7 @@ impl Examination<'_> {
     /// Whether the WAL continues the `checkpoint`, or the empty state if there is none.
     fn can_start_from(&self, checkpoint: Option<&Checkpoint>, base: &FoundBase) -> Result<bool, Fatal> {
         let Some(Checkpoint { meta, .. }) = checkpoint else {
-            return Ok(database::is_young(base.snapshot.as_ref(), &base.recovered));
+            return Ok(database::predates_first_checkpoint(base.snapshot.as_ref(), &base.recovered));
         };
 
         let snapshot_index = base.snapshot.as_ref().map_or(0, Manifest::index);
@@ -223,7 +223,7 @@ impl Examination<'_> {
         wal: Recovered,
     ) -> Result<Rehearsed, Refused> {
         let replayed = restored.and_then(|(mut state, mut catalog)| {
-            state.found(self.identity.voters.iter().copied().map(MemberId));
+            state.init_voters(self.identity.voters.iter().copied().map(MemberId));
             let resident_bytes = self.settings.resident_bytes;
             let tail = self.evidence.replay((&mut state, &mut catalog), overlay, self.disk, wal, resident_bytes)?;
             Ok(Rehearsal { state, catalog, tail })

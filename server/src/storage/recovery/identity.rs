@@ -136,8 +136,8 @@ impl Identity {
         disk::write_atomic(disk, PATH, &bytes).context("write the identity")
     }
 
-    /// Checks that the stored identity, `found` after the directory was locked, has the same ids as `self`, which was
-    /// determined before the lock was taken.
+    /// Checks that `found` has the same ids as `self`. The start determines `self` before it locks the directory, and
+    /// reads `found` afterwards.
     ///
     /// # Errors
     ///

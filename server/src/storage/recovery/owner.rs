@@ -55,7 +55,7 @@ pub(super) fn read(disk: &RealDisk) -> Result<Option<Identity>> {
 ///
 /// This check comes before the WAL is opened, because opening writes to it.
 pub(super) fn refuse_used(disk: &RealDisk) -> Result<()> {
-    if disk.has_log_elsewhere() && holds_log(disk)? {
+    if disk.has_separate_wal_dir() && holds_used_wal(disk)? {
         bail!(
             "data directory {} holds no data, but {} holds the WAL of a member{}: give that member's --data-dir, or an \
              empty --wal-dir",
@@ -77,16 +77,16 @@ fn missing_identity(disk: &RealDisk) -> anyhow::Error {
 /// Whether there is a file that a member writes only after its identity. etcd's files do not count.
 fn holds_data(disk: &RealDisk) -> Result<bool> {
     let exists = |path: &str| disk.resolve(path).try_exists().with_context(|| format!("stat {path}"));
-    if exists(ADVERTISED)? || exists(replace::UNDER_WAY)? {
+    if exists(ADVERTISED)? || exists(replace::REPAIR_MARKER)? {
         return Ok(true);
     }
-    if holds_snapshot(disk)? || holds_log(disk)? {
+    if holds_snapshot(disk)? || holds_used_wal(disk)? {
         return Ok(true);
     }
 
     // The last start may have had its WAL in another folder.
     let Some(tie) = Tie::read(disk, MEMBER_DIR)? else { return Ok(false) };
-    holds_log(&disk.clone().with_log_in(Some(tie.other.into())))
+    holds_used_wal(&disk.clone().with_wal_dir(Some(tie.other.into())))
 }
 
 /// Whether the directory contains a snapshot file of Mechi. etcd's snapshots are named like manifests, so a file with
@@ -98,7 +98,7 @@ fn holds_snapshot(disk: &RealDisk) -> Result<bool> {
 }
 
 /// Whether the WAL has content. An interrupted first start leaves an empty WAL, which may be used.
-fn holds_log(disk: &RealDisk) -> Result<bool> {
+fn holds_used_wal(disk: &RealDisk) -> Result<bool> {
     if !wal_pair::has_log(disk, WAL_DIR)? {
         return Ok(false);
     }

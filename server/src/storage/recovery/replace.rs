@@ -32,7 +32,7 @@ pub const DAMAGED_DIR: &str = "member/damaged";
 const DAMAGED: &str = "damaged";
 
 /// This file exists while files are replaced.
-pub(super) const UNDER_WAY: &str = "member/repairing";
+pub(super) const REPAIR_MARKER: &str = "member/repairing";
 
 /// The facts that the intact files of a damaged directory still hold.
 #[derive(Debug, Default)]
@@ -51,10 +51,10 @@ pub struct Remains {
 ///
 /// # Errors
 ///
-/// Another process uses the directory, or the checkpoint or the snapshots' folder is out of reach.
+/// Another process uses the directory, or the checkpoint or the snapshots' folder is inaccessible.
 pub fn examine(disk: &RealDisk) -> Result<(Remains, Locks)> {
     let mut locks = vec![lock_data_dir(disk)?];
-    if disk.has_log_elsewhere() {
+    if disk.has_separate_wal_dir() {
         locks.push(lock_wal_dir(disk)?);
     }
 
@@ -74,6 +74,7 @@ fn newest_meta(disk: &RealDisk) -> Result<StateMeta> {
     let checkpoint = read_checkpoint(&disk.resolve(STORE_DIR))?.and_then(Checkpoint::from_bytes);
     let (manifests, _) = match snapshot::list(disk, SNAP_DIR) {
         Ok(listed) => listed,
+        // A lost folder counts as empty.
         Err(Fatal::Io { context, source }) => unless_lost(Err(source)).context(context)?.unwrap_or_default(),
         Err(error) => return Err(error.into()),
     };
@@ -98,7 +99,7 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
     wal_pair::tie(disk, is_new_wal)?;
     settings.identity.store(disk)?;
 
-    disk::remove(disk, UNDER_WAY)?;
+    disk::remove(disk, REPAIR_MARKER)?;
     own_files::remove(disk, Folder::Member, MEMBER_DIR, "fetched");
     Ok(disk.sync_dir(MEMBER_DIR)?)
 }
@@ -106,7 +107,7 @@ pub fn install(disk: &RealDisk, settings: &Settings, snapshot: &Manifest) -> Res
 /// Removes the files that the last finished repair has kept, and records durably that a new one has begun.
 fn mark_under_way(disk: &RealDisk, settings: &Settings) -> Result<()> {
     // Skip this if the previous repair was interrupted: the folders then hold the member's original files.
-    if !disk.resolve(UNDER_WAY).try_exists()? {
+    if !disk.resolve(REPAIR_MARKER).try_exists()? {
         own_files::remove(disk, Folder::Member, MEMBER_DIR, DAMAGED);
         own_files::remove(disk, Folder::Wal, WAL_DIR, DAMAGED);
     }
@@ -114,7 +115,7 @@ fn mark_under_way(disk: &RealDisk, settings: &Settings) -> Result<()> {
     // The identity is about to be moved aside. After a crash, the next start finds the cluster through the founders'
     // file instead.
     founders::store(disk, settings.identity.cluster_id, &settings.founders)?;
-    disk::write_atomic(disk, UNDER_WAY, b"damaged files are being replaced\n")?;
+    disk::write_atomic(disk, REPAIR_MARKER, b"damaged files are being replaced\n")?;
     Ok(())
 }
 
@@ -129,13 +130,13 @@ fn move_damaged_aside(disk: &RealDisk) -> Result<()> {
     move_files(disk, MEMBER_DIR, DAMAGED_DIR, identifies_member)?;
 
     folder::set_stores_aside(disk.root())?;
-    move_files(disk, WAL_DIR, &wal_aside, is_of_wal)?;
+    move_files(disk, WAL_DIR, &wal_aside, is_wal_file)?;
     move_files(disk, SNAP_DIR, &snap_aside, |name| own_files::is_chunk(name) || own_files::is_manifest(name))
 }
 
 /// The folder to which a repair moves the WAL. A rename cannot leave the WAL's file system.
 fn damaged_wal_dir(disk: &RealDisk) -> String {
-    if disk.has_log_elsewhere() { join(WAL_DIR, DAMAGED) } else { join(DAMAGED_DIR, "wal") }
+    if disk.has_separate_wal_dir() { join(WAL_DIR, DAMAGED) } else { join(DAMAGED_DIR, "wal") }
 }
 
 fn damaged_snap_dir() -> String {
@@ -143,9 +144,9 @@ fn damaged_snap_dir() -> String {
 }
 
 /// Deletes the WAL and the snapshots that a finished repair has replaced, and returns their bytes. Their folder stays,
-/// since [`done_at`] reads its time.
+/// since [`last_repair_time`] reads its time.
 pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
-    if folder::is_there(&disk.resolve(UNDER_WAY))? {
+    if folder::is_there(&disk.resolve(REPAIR_MARKER))? {
         return Ok(0);
     }
 
@@ -155,12 +156,12 @@ pub(super) fn remove_replaced(disk: &RealDisk) -> Result<u64> {
 }
 
 /// Returns the Unix time of the last repair, or 0 if [`DAMAGED_DIR`] does not exist.
-pub fn done_at(disk: &RealDisk) -> i64 {
+pub fn last_repair_time(disk: &RealDisk) -> i64 {
     fs::metadata(disk.resolve(DAMAGED_DIR)).map_or(0, |folder| folder.mtime())
 }
 
 /// Whether the file with this name is part of the WAL. The WAL's folder may contain other files too.
-fn is_of_wal(name: &str) -> bool {
+fn is_wal_file(name: &str) -> bool {
     Folder::Wal.owns(name) && name != DAMAGED
 }
 

@@ -45,7 +45,7 @@ impl DatabaseFiles {
     ///
     /// # Errors
     ///
-    /// [`Fatal::Io`] if a folder or a checkpoint cannot be read for another reason than damage. It may hold the only
+    /// [`Fatal::Io`] if a folder or a checkpoint cannot be read for a reason other than damage. It may hold the only
     /// evidence that the WAL lacks writes.
     pub fn all(data_dir: &Path, scratch: &Path) -> Result<Vec<Self>, Fatal> {
         let member = data_dir.join(MEMBER_DIR);

@@ -88,7 +88,7 @@ pub(super) fn files(disk: &RealDisk, settings: &Settings, identity: &Identity, s
 
 /// The founders' file as it is stored, or a replacement if it is missing or damaged.
 fn founders_file(disk: &RealDisk, settings: &Settings, cluster_id: u64, state: &State) -> Option<SmallFile> {
-    let predates_file = match founders::load(disk, cluster_id) {
+    let is_from_older_version = match founders::load(disk, cluster_id) {
         Ok(Some(_)) => return SmallFile::remember(disk, founders::PATH),
         Ok(None) => disk.open(ADVERTISED).is_err_and(|error| error.kind() == ErrorKind::NotFound),
         Err(_) => false,
@@ -106,7 +106,7 @@ fn founders_file(disk: &RealDisk, settings: &Settings, cluster_id: u64, state: &
 
     // An older version created this directory, and did not write the file. Write it now, or the scrubber would report
     // it as missing.
-    if predates_file && file.rewrite(disk).is_err() {
+    if is_from_older_version && file.rewrite(disk).is_err() {
         return None;
     }
     Some(file)

@@ -38,7 +38,7 @@ use std::sync::Arc;
 /// A sentence for the operator, with the directory and the cause. Damage is found before any file is changed.
 pub fn open(settings: &Settings) -> Result<Opened> {
     let dir = &settings.data_dir;
-    let disk = RealDisk::new(dir).with_log_in(settings.wal_dir.clone()).with_syncs(settings.syncs);
+    let disk = RealDisk::new(dir).with_wal_dir(settings.wal_dir.clone()).with_syncs(settings.syncs);
     folder::ensure(&disk, dir, "data directory")?;
     folder::refuse_foreign(&disk)?;
 
@@ -212,7 +212,7 @@ impl Attempt<'_> {
     fn replay(&self, base: &mut Base<RealDisk>) -> Result<Replayed> {
         let mut restored = database::restore(self.disk, base, self.identity.cluster_id)?;
         let Restored { state, store, catalog, .. } = &mut restored;
-        state.found(self.settings.identity.voters.iter().copied().map(MemberId));
+        state.init_voters(self.settings.identity.voters.iter().copied().map(MemberId));
 
         let wal = base.recovered.take_entries();
         let tail = catch_up(state, &*store, catalog, self.disk, wal, self.settings.resident_bytes)?;

@@ -51,7 +51,7 @@ impl Tie {
 
     /// Whether the names differ in more than one character. One damaged byte cannot explain that, so the ties probably
     /// belong to different members.
-    fn is_unlike(&self, other: &Self) -> bool {
+    fn differs_beyond_damage(&self, other: &Self) -> bool {
         let pairs = self.name.chars().zip(other.name.chars());
         pairs.filter(|(one, other)| one != other).count() > 1
     }
@@ -89,7 +89,7 @@ pub fn has_log<D: Disk>(disk: &D, dir: &str) -> Result<bool> {
 ///
 /// A sentence that says where the WAL is, if that is known, and what to do.
 pub fn check(disk: &RealDisk, member: u64) -> Result<()> {
-    let folders = Folders { disk, member, data: place(disk.root()), wal: place(&disk.resolve(WAL_DIR)) };
+    let folders = Folders { disk, member, data: real_path(disk.root()), wal: real_path(&disk.resolve(WAL_DIR)) };
     let data_tie = folders.read_tie(MEMBER_DIR)?;
     let has_wal = has_log(disk, WAL_DIR)?;
 
@@ -131,7 +131,7 @@ impl Folders<'_> {
     /// Fails if the data directory holds a WAL, and `--wal-dir` names another folder.
     fn refuse_bypassed_wal(&self) -> Result<()> {
         let Self { disk, data, wal, .. } = self;
-        let usual = place(&disk.root().join(WAL_DIR));
+        let usual = real_path(&disk.root().join(WAL_DIR));
         if usual != *wal && has_log(&RealDisk::new(disk.root()), WAL_DIR)? {
             bail!(
                 "the WAL of data directory {data} is in {usual}, and not in {wal}: start without --wal-dir, or move \
@@ -159,7 +159,7 @@ impl Folders<'_> {
              the WAL is lost"
         );
         // If the WAL's folder still contains its file `pair`, its disk is mounted, and the WAL is really lost.
-        let is_mounted = !disk.has_log_elsewhere() || self.read_tie(WAL_DIR)?.is_some();
+        let is_mounted = !disk.has_separate_wal_dir() || self.read_tie(WAL_DIR)?.is_some();
         let refuse = if is_mounted { refusal::damaged } else { refusal::doubtful };
         Err(refuse(what, Some(self.member)))
     }
@@ -173,7 +173,8 @@ impl Folders<'_> {
                  {wal}/{FILE} is damaged or missing. If the disk of another member is mounted, mount this member's and \
                  start again"
             );
-            let is_foreign = data_tie.zip(wal_tie).is_some_and(|(data_tie, wal_tie)| data_tie.is_unlike(&wal_tie));
+            let is_foreign =
+                data_tie.zip(wal_tie).is_some_and(|(data_tie, wal_tie)| data_tie.differs_beyond_damage(&wal_tie));
             let refuse = if is_foreign { refusal::doubtful } else { refusal::damaged };
             return Err(refuse(what, Some(self.member)));
         }
@@ -215,7 +216,7 @@ pub fn tie(disk: &RealDisk, is_first_start: bool) -> Result<()> {
 /// Writes both files: with a new random name at the first start, later with the same name and the present paths.
 fn write_pair(disk: &RealDisk, is_first_start: bool) -> Result<()> {
     let data_tie = Tie::read(disk, MEMBER_DIR)?;
-    if data_tie.is_none() && !disk.has_log_elsewhere() {
+    if data_tie.is_none() && !disk.has_separate_wal_dir() {
         return Ok(());
     }
 
@@ -227,7 +228,7 @@ fn write_pair(disk: &RealDisk, is_first_start: bool) -> Result<()> {
     // Write the WAL's file first. After a crash between the two writes, `Tie::fits` accepts a tie that exists only in
     // the WAL's folder, but not one that exists only in the data directory.
     for (dir, other) in [(WAL_DIR, disk.root().to_owned()), (MEMBER_DIR, disk.resolve(WAL_DIR))] {
-        let tie = Tie { name: name.clone(), other: place(&other) };
+        let tie = Tie { name: name.clone(), other: real_path(&other) };
         if Tie::read(disk, dir)?.as_ref() != Some(&tie) {
             tie.write(disk, dir)?;
         }
@@ -236,7 +237,7 @@ fn write_pair(disk: &RealDisk, is_first_start: bool) -> Result<()> {
 }
 
 /// The absolute path of a folder, without symbolic links.
-pub fn place(folder: &Path) -> String {
+pub fn real_path(folder: &Path) -> String {
     let absolute = folder.canonicalize().or_else(|_| std::path::absolute(folder));
     absolute.unwrap_or_else(|_| folder.to_owned()).display().to_string()
 }

@@ -17,7 +17,7 @@ use std::io;
 /// The file's name in both folders: the tag, then the CRC-32C over it.
 pub const FILE: &str = "member-tag";
 
-/// Whether the folders `member` and `wal` belong to different members. Fails if a tag is out of reach.
+/// Whether the folders `member` and `wal` belong to different members. Fails if a tag is inaccessible.
 pub fn differ(disk: &impl Disk, member: &str, wal: &str) -> io::Result<bool> {
     match (read(disk, member)?, read(disk, wal)?) {
         (Some(member_tag), Some(wal_tag)) => Ok(member_tag != wal_tag),
@@ -25,7 +25,7 @@ pub fn differ(disk: &impl Disk, member: &str, wal: &str) -> io::Result<bool> {
     }
 }
 
-/// Whether `dir` contains an intact tag. Fails if the tag is out of reach.
+/// Whether `dir` contains an intact tag. Fails if the tag is inaccessible.
 ///
 /// A tag is written only after the WAL's file `vouched` is durable, so it proves that `vouched` has existed.
 pub fn is_in(disk: &impl Disk, dir: &str) -> io::Result<bool> {

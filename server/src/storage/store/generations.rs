@@ -208,7 +208,8 @@ impl SledStore {
         }
 
         // Either this call hangs, or it was refused because all workers hang.
-        self.has_hung.fetch_or(self.lost.get().is_none(), Relaxed);
+        let is_first_failure = self.lost.get().is_none();
+        self.has_hung.fetch_or(is_first_failure, Relaxed);
         Err(CallError::Lost(self.lose(format!("sled took over {} s", timeout.as_secs()))))
     }
 
@@ -261,7 +262,7 @@ impl SledStore {
         };
 
         match self.run(STORE_OPEN_TIMEOUT, close) {
-            // Missing files are no error here. If another program deletes them, a merge replaces the generation and
+            // Missing files are not an error here. If another program deletes them, a merge replaces the generation and
             // then closes it.
             Err(CallError::Failed(error)) if error.kind() == ErrorKind::NotFound => Ok(()),
             closed => closed.map_err(|error| self.fail("close", id, error)),
@@ -395,7 +396,8 @@ fn sync_generation(disk: &RealDisk, folder: &Path) -> io::Result<()> {
         disk.sync_path(&folder.join(name))?;
     }
 
-    for path in folder.ancestors().take(2) {
+    let folder_and_parent = folder.ancestors().take(2);
+    for path in folder_and_parent {
         disk.sync_path(path)?;
     }
     Ok(())

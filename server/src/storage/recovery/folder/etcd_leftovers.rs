@@ -22,21 +22,21 @@ pub const UNFINISHED: &str = "unfinished-import";
 pub fn refuse_foreign(disk: &RealDisk) -> Result<()> {
     let data_dir = disk.root().display();
     let default_wal = disk.root().join(directory::WAL);
-    let flag_wal = disk.resolve(WAL_DIR);
+    let configured_wal = disk.resolve(WAL_DIR);
 
     let context = || format!("look for etcd's files in data directory {data_dir}");
     let has_database = is_there(&disk.resolve(directory::DATABASE)).with_context(context)?;
     let has_default_wal = has_etcd_wal(&default_wal).with_context(context)?;
-    let has_flag_wal = flag_wal != default_wal && has_etcd_wal(&flag_wal).with_context(context)?;
-    let has_etcd_files = has_database || has_default_wal || has_flag_wal;
+    let has_separate_wal = configured_wal != default_wal && has_etcd_wal(&configured_wal).with_context(context)?;
+    let has_etcd_files = has_database || has_default_wal || has_separate_wal;
     if !has_etcd_files {
         return refuse_interrupted_import(disk);
     }
 
-    let folder = if has_flag_wal { flag_wal.display() } else { default_wal.display() };
+    let folder = if has_separate_wal { configured_wal.display() } else { default_wal.display() };
     if is_own(disk).with_context(context)? {
         ensure!(
-            !has_flag_wal,
+            !has_separate_wal,
             "{folder} holds etcd's own WAL, which is never touched: start without --wal-dir, or with the one that data \
              directory {data_dir} was made with"
         );

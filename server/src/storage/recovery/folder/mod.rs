@@ -18,7 +18,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// The permission bits for the group and for other users.
-const OTHERS: u32 = 0o077;
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
 
 /// Creates a folder and its parents, unless it exists. `what` names it in errors, such as `data directory`.
 pub fn ensure(disk: &RealDisk, folder: &Path, what: &str) -> Result<()> {
@@ -85,12 +85,12 @@ pub fn protect(member: &Path) {
 /// Removes the permissions of group and others. Returns whether the file system has kept the change.
 fn make_private(folder: &Path) -> io::Result<bool> {
     let mode = fs::metadata(folder)?.mode();
-    if mode & OTHERS == 0 {
+    if mode & GROUP_AND_OTHER_BITS == 0 {
         return Ok(true);
     }
 
-    fs::set_permissions(folder, fs::Permissions::from_mode(mode & !OTHERS & 0o7777))?;
-    Ok(fs::metadata(folder)?.mode() & OTHERS == 0)
+    fs::set_permissions(folder, fs::Permissions::from_mode(mode & !GROUP_AND_OTHER_BITS & 0o7777))?;
+    Ok(fs::metadata(folder)?.mode() & GROUP_AND_OTHER_BITS == 0)
 }
 
 /// Returns the total size of all files under a folder, skipping those that cannot be read.

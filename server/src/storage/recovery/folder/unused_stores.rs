@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 /// The name prefix of a database folder that is no longer in use.
-const ASIDE: &str = "aside-";
+const ASIDE_PREFIX: &str = "aside-";
 
 /// The name prefix of a database folder that is kept for inspection, because its content differed from that of the
 /// majority. The rest of the name is the log index at which it differed.
-const DIVERGED: &str = "evidence-";
+const DIVERGED_PREFIX: &str = "evidence-";
 
 /// Lists the folders of databases, of any release.
 pub fn stores(member: &Path) -> Result<Vec<PathBuf>> {
@@ -48,7 +48,7 @@ pub fn set_aside(disk: &RealDisk, folder: &Path) -> Result<()> {
 
     let member = disk.resolve(MEMBER_DIR);
     let taken = aside(&member)?;
-    let mut candidates = (0..).map(|number| member.join(format!("{ASIDE}{number}")));
+    let mut candidates = (0..).map(|number| member.join(format!("{ASIDE_PREFIX}{number}")));
     let to = candidates.find(|path| !taken.contains(path)).expect("some number is free");
 
     failpoint!("rebuild_before_swap");
@@ -111,7 +111,7 @@ pub fn keep_diverged(member: &Path, index: u64) -> Result<Option<PathBuf>> {
     remove_diverged(member);
     let Some(store) = stores(member)?.pop() else { return Ok(None) };
 
-    let to = member.join(format!("{DIVERGED}{index}"));
+    let to = member.join(format!("{DIVERGED_PREFIX}{index}"));
     fs::rename(&store, &to).with_context(|| format!("set {} aside", store.display()))?;
     return_foreign(Folder::Database, &to, &store);
 

@@ -38,7 +38,7 @@ const EMPTY_LEAVES: u32 = 264;
 /// After this many accesses to a shard of its cache, sled evicts all pages of the shard except the last one used.
 const SHARD_ACCESSES: usize = 65;
 
-/// The number of flushes of sled's epoch-based garbage collector that frees all garbage of a thread. Garbage can be
+/// How many times a thread must flush sled's epoch-based garbage collector to free all its garbage. Garbage can be
 /// freed only after two epochs, and each flush frees only a part of it.
 const EPOCH_FLUSHES: usize = 8;
 
@@ -135,7 +135,8 @@ impl Sled {
 
         let db = self.db()?;
         for (leaf, block) in (EMPTY_LEAVES + first..).zip(blocks) {
-            add_leaves(&db, leaf + LEAVES_AHEAD..leaf + LEAVES_AHEAD + 1)?;
+            let new_leaf = leaf + LEAVES_AHEAD;
+            add_leaves(&db, new_leaf..new_leaf + 1)?;
             db.insert(key(leaf), block)?;
             give_way();
         }
