@@ -18,7 +18,7 @@ pub(super) struct Backpressure {
     /// Notified after each step of the keeper.
     pub(super) changed: Condvar,
     /// Whether apply has already woken the keeper for a flush, and that flush has not ended yet.
-    pub(super) is_woken: AtomicBool,
+    pub(super) is_flush_requested: AtomicBool,
     /// Whether the keeper has no work, and must be woken when entries are applied.
     pub(super) is_resting: AtomicBool,
     /// Whether a peer needs a snapshot. This is a flag rather than a request, because a full queue would drop the

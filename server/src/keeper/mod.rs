@@ -98,7 +98,7 @@ impl Keeper {
     pub fn wait_for_room(&self, timeout: Duration) {
         let deadline = Instant::now() + timeout;
         let is_flush_due = self.state.read().mvcc.unflushed_bytes() >= FLUSH_BYTES;
-        if is_flush_due && !self.backpressure.is_woken.swap(true, Relaxed) {
+        if is_flush_due && !self.backpressure.is_flush_requested.swap(true, Relaxed) {
             self.wake();
         }
 

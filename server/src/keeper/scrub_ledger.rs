@@ -100,7 +100,8 @@ impl Ledger {
     /// How long a check of this file stays valid: between 50% and 90% of the period, depending on the path's hash. So
     /// files that were checked together become due at different times, and 10% of the period remains to read them.
     fn validity(&self, path: &Path) -> Duration {
-        let share = 0.5 + (self.files.hasher().hash_one(path) % 400) as f64 / 1_000.0;
+        let jitter_permille = self.files.hasher().hash_one(path) % 400;
+        let share = 0.5 + jitter_permille as f64 / 1_000.0;
         self.period.mul_f64(share)
     }
 

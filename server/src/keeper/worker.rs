@@ -65,7 +65,7 @@ impl Goal {
     }
 
     /// Whether the goal is reached after this `step`, or the keeper cannot reach it now.
-    fn is_settled(self, step: &Step, newest_snapshot: Index) -> bool {
+    fn is_reached_or_stuck(self, step: &Step, newest_snapshot: Index) -> bool {
         match self {
             Self::Snapshot(index) => {
                 let is_reached = newest_snapshot >= index && !step.is_repairing;
@@ -163,7 +163,7 @@ impl Worker {
             return Duration::ZERO;
         }
 
-        [step.pause, scrub_pause].into_iter().flatten().fold(longest, Duration::min)
+        longest.min(step.pause.unwrap_or(longest)).min(scrub_pause.unwrap_or(longest))
     }
 
     /// Whether the last step has found nothing left to do.
@@ -206,14 +206,14 @@ impl Worker {
         }
         for id in self.hooks.database.store.take_damaged() {
             let error = Fatal::EngineLost(format!("a block of generation {id} is damaged"));
-            self.keeper.merge_damaged(&self.hooks, id, error);
+            self.keeper.plan_merge_repair(&self.hooks, id, error);
         }
 
         self.step_scrub()?;
         self.sync_vouched();
 
         let snapshot = self.waiters.iter().map(|waiter| waiter.goal.snapshot_index()).max().unwrap_or(0);
-        let awaited = Awaited { is_any: !self.waiters.is_empty(), snapshot };
+        let awaited = Awaited { has_waiters: !self.waiters.is_empty(), snapshot };
         let step = self.keeper.step(&self.hooks, awaited)?;
         mechi_bulk::set_giving_way(step.yields);
 
@@ -226,7 +226,7 @@ impl Worker {
 
     fn release_waiters(&mut self, step: &Step) {
         let newest_snapshot = self.keeper.snapshot_index();
-        for waiter in self.waiters.extract_if(.., |waiter| waiter.goal.is_settled(step, newest_snapshot)) {
+        for waiter in self.waiters.extract_if(.., |waiter| waiter.goal.is_reached_or_stuck(step, newest_snapshot)) {
             // Sending fails only if the caller no longer waits.
             let _ = waiter.done.send(());
         }
@@ -268,7 +268,7 @@ impl Worker {
     fn update_backpressure(&self, step: &Step) {
         let shared = &self.backpressure;
         if !self.keeper.is_flushing() && !step.is_stuck {
-            shared.is_woken.store(false, Relaxed);
+            shared.is_flush_requested.store(false, Relaxed);
         }
 
         shared.snapshot_index.store(self.keeper.snapshot_index(), Relaxed);
