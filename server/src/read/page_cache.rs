@@ -24,8 +24,8 @@ struct Page {
 
 #[derive(Default)]
 struct Inner {
-    left: BTreeMap<Page, Totals>,
-    /// The keys of `left`, oldest first.
+    remaining: BTreeMap<Page, Totals>,
+    /// The keys of `remaining`, oldest first.
     order: VecDeque<Page>,
 }
 
@@ -33,29 +33,29 @@ impl PageCounts {
     /// Returns the totals of the range that starts at `key`, if this member has recently served the previous page.
     pub(super) fn get(&self, revision: i64, key: &Bytes, range_end: &Bytes) -> Option<Totals> {
         let inner = self.inner.lock();
-        if inner.left.is_empty() {
+        if inner.remaining.is_empty() {
             return None;
         }
 
-        inner.left.get(&Page { revision, key: key.clone(), range_end: range_end.clone() }).copied()
+        inner.remaining.get(&Page { revision, key: key.clone(), range_end: range_end.clone() }).copied()
     }
 
     /// Caches the totals of the range that starts at `key`. If the cache is full, its oldest entry is dropped.
-    pub(super) fn put(&self, revision: i64, key: Bytes, range_end: Bytes, left: Totals) {
+    pub(super) fn put(&self, revision: i64, key: Bytes, range_end: Bytes, remaining: Totals) {
         // The copy keeps the cache from holding on to the request's buffer.
         let page = Page { revision, key, range_end: Bytes::copy_from_slice(&range_end) };
 
         let mut inner = self.inner.lock();
-        if inner.left.insert(page.clone(), left).is_none() {
+        if inner.remaining.insert(page.clone(), remaining).is_none() {
             inner.order.push_back(page);
         }
 
         if inner.order.len() > PAGES_MAX
             && let Some(oldest) = inner.order.pop_front()
         {
-            inner.left.remove(&oldest);
+            inner.remaining.remove(&oldest);
         }
-        debug_assert_eq!(inner.order.len(), inner.left.len());
+        debug_assert_eq!(inner.order.len(), inner.remaining.len());
     }
 }
 

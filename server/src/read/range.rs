@@ -91,7 +91,7 @@ impl Reads {
     /// Reads one key with one lookup; `None` if the request asks for more than that, or the value is not in memory.
     fn get_resident(&self, caller: &Caller, request: &RangeRequest) -> Result<Option<RangeReply>, Error> {
         let wants_one_value = request.range_end.is_empty() && !request.count_only && !request.keys_only;
-        if !wants_one_value || !is_plain(request) {
+        if !wants_one_value || !is_unfiltered_key_order(request) {
             return Ok(None);
         }
 
@@ -122,7 +122,7 @@ impl Reads {
 
         if request.count_only || count == 0 {
             Ok(RangeReply { revision: list.revision, count, more: false, kvs: Kvs::Ready(Vec::new()) })
-        } else if is_plain(request) {
+        } else if is_unfiltered_key_order(request) {
             self.list_in_key_order(request, list).await
         } else {
             self.list_filtered_and_sorted(request, list).await
@@ -211,8 +211,8 @@ impl Reads {
         let budget = self.reserve(totals.keys * limits::ITEM_BYTES + value_bytes).await;
 
         // Without filters or an explicit order, etcd sorts only the first keys: one more than the limit.
-        let limits_first = request.sort_order() == SortOrder::None && !has_filters(request);
-        let fetch_limit = if limits_first { limit.saturating_add(1) } else { u64::MAX };
+        let is_limited_before_sort = request.sort_order() == SortOrder::None && !has_filters(request);
+        let fetch_limit = if is_limited_before_sort { limit.saturating_add(1) } else { u64::MAX };
         let mut items = self.fetch(&view, range, fetch_limit).await?;
 
         items.retain(|item| passes_filters(request, item));
@@ -287,6 +287,6 @@ fn limit(request: &RangeRequest) -> u64 {
 }
 
 /// Whether the request asks for ascending key order without filters, which is the order of the index.
-fn is_plain(request: &RangeRequest) -> bool {
+fn is_unfiltered_key_order(request: &RangeRequest) -> bool {
     !has_filters(request) && request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
 }

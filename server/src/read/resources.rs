@@ -52,7 +52,10 @@ impl Reads {
         budget_bytes: u64,
         fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
     ) -> Self {
-        let budget_kib = u32::try_from(budget_bytes / 1024).unwrap_or(u32::MAX / 2).clamp(1024, u32::MAX / 2);
+        const BUDGET_KIB_MIN: u32 = 1024;
+        const BUDGET_KIB_MAX: u32 = u32::MAX / 2;
+
+        let budget_kib = u32::try_from(budget_bytes / 1024).unwrap_or(u32::MAX).clamp(BUDGET_KIB_MIN, BUDGET_KIB_MAX);
         Self {
             state,
             values,
