@@ -19,7 +19,7 @@ mod tests;
 mod worker;
 
 pub use mechi_core::watch::{Config, Header};
-pub use stream::{Queued, Requests, Stopped, Taken, WatchMessage, WatchStream};
+pub use stream::{CreditGuard, Queued, Requests, Stopped, WatchMessage, WatchStream};
 
 use crate::admission::response_budget::Outbox;
 use crate::limits::{HUB_READS_MAX, IDLE_HUB_REVISIONS_MAX};
@@ -104,7 +104,7 @@ struct Inbox {
     requests: Vec<(StreamId, StreamInput)>,
     /// Streams that were full, and whose clients have since taken a message.
     credited: Vec<Arc<Link>>,
-    /// The keys of recent reads, each with the revision that was returned (see [`Watches::read`]).
+    /// The keys of recent reads, each with the revision that was returned (see [`Watches::note_read`]).
     reads: Vec<(Bytes, i64)>,
     closed: Vec<StreamId>,
     /// Calls of [`Watches::lagging`].
@@ -193,7 +193,7 @@ impl Watches {
     ///
     /// A client that watches a folder such as `/a/` may read `/a` or `/a/` to learn the current revision, and then wait
     /// for its watch to reach that revision. So the hub may respond to the read with a progress notification.
-    pub fn read(&self, key: &[u8], revision: i64) {
+    pub fn note_read(&self, key: &[u8], revision: i64) {
         let key = prompting_key(key).unwrap_or(key);
         if !self.0.folders.may_have(key) {
             return;
@@ -219,7 +219,7 @@ impl Watches {
 
     /// Like [`Watches::dispatched`], but also wakes the hub if it lags and has no streams. Such a hub might otherwise
     /// not be woken for a long time.
-    pub fn catch_up(&self) -> i64 {
+    pub fn dispatched_and_wake(&self) -> i64 {
         let dispatched = self.dispatched();
         if dispatched < self.0.advanced.load(SeqCst) && !self.0.has_streams.load(SeqCst) {
             self.wake();

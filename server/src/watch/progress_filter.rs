@@ -21,18 +21,18 @@ impl Default for FolderFilter {
 
 impl FolderFilter {
     /// The word that holds the bit of `key`, and the mask of that bit.
-    fn place(&self, key: &[u8]) -> (&AtomicU64, u64) {
+    fn word_and_mask(&self, key: &[u8]) -> (&AtomicU64, u64) {
         let hash = crc32c::crc32c(key) as usize;
         (&self.0[hash / 64 % WORDS], 1 << (hash % 64))
     }
 
     pub(super) fn insert(&self, key: &[u8]) {
-        let (word, bit) = self.place(key);
+        let (word, bit) = self.word_and_mask(key);
         word.fetch_or(bit, Relaxed);
     }
 
     pub(super) fn may_have(&self, key: &[u8]) -> bool {
-        let (word, bit) = self.place(key);
+        let (word, bit) = self.word_and_mask(key);
         word.load(Relaxed) & bit != 0
     }
 

@@ -35,19 +35,19 @@ pub struct WatchMessage {
     /// The pieces, in order, to be concatenated; events are shared between watchers.
     pub pieces: Vec<Bytes>,
     /// A guard that credits the message's cost to the stream when it is dropped.
-    pub taken: Option<Taken>,
+    pub credit_guard: Option<CreditGuard>,
 }
 
 impl From<Vec<Bytes>> for WatchMessage {
     /// Makes a message without cost.
     fn from(pieces: Vec<Bytes>) -> Self {
-        Self { pieces, taken: None }
+        Self { pieces, credit_guard: None }
     }
 }
 
 /// A guard for the cost of a message. Dropping it credits the cost to the stream and to its connection.
 #[derive(Debug)]
-pub struct Taken {
+pub struct CreditGuard {
     pub(super) link: Arc<Link>,
     pub(super) shared: Arc<Shared>,
     pub(super) cost: usize,
@@ -55,7 +55,7 @@ pub struct Taken {
     pub(super) _charge: Charge,
 }
 
-impl Drop for Taken {
+impl Drop for CreditGuard {
     fn drop(&mut self) {
         self.shared.metrics.pending_events.fetch_sub(self.events, Relaxed);
 

@@ -1,6 +1,6 @@
 //! The watch thread. Each round feeds the inbox to the hub, lets the hub read the state, and sends its responses.
 
-use super::stream::{Link, Queued, StreamInput, Taken, WatchMessage};
+use super::stream::{CreditGuard, Link, Queued, StreamInput, WatchMessage};
 use super::{Deliver, Inbox, Shared, SharedValues, Source};
 use crate::admission::response_budget::BUDGET;
 use crate::failpoint::failpoint;
@@ -276,6 +276,7 @@ impl Worker {
         cost: usize,
         shared_pieces: &mut BTreeMap<*const u8, Bytes>,
     ) -> Queued {
+        // One piece holds the response's other fields, and each further piece is an event.
         let events = pieces.len() - 1;
         self.shared.metrics.pending_events.fetch_add(events, Relaxed);
 
@@ -286,8 +287,9 @@ impl Worker {
         }
 
         let charge = link.outbox.charge_admitted(cost, shared_bytes);
-        let taken = Taken { link: Arc::clone(link), shared: Arc::clone(&self.shared), cost, events, _charge: charge };
-        Box::new(WatchMessage { pieces, taken: Some(taken) })
+        let guard =
+            CreditGuard { link: Arc::clone(link), shared: Arc::clone(&self.shared), cost, events, _charge: charge };
+        Box::new(WatchMessage { pieces, credit_guard: Some(guard) })
     }
 
     /// Reads values from the store for the hub.
