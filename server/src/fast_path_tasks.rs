@@ -8,7 +8,7 @@
 //! waker only adds the task to a list, and the fast path polls it afterwards. No wake-up is lost: each task on the list
 //! is either polled, or woken on the runtime.
 
-use crate::limits::EAGER_ROUNDS_MAX;
+use crate::limits::FAST_PATH_POLL_ROUNDS_MAX;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
@@ -125,8 +125,9 @@ impl Woken {
     /// left for the runtime to poll.
     pub(crate) fn run(mut self) -> bool {
         let mut has_woken_runtime = false;
-        for _ in 0..EAGER_ROUNDS_MAX {
+        for _ in 0..FAST_PATH_POLL_ROUNDS_MAX {
             let tasks = std::mem::take(&mut self.tasks);
+            // The tasks that this round wakes are polled in the next one.
             self = collect(|| {
                 for task in tasks {
                     let needs_runtime = task.poll_inline();
@@ -174,14 +175,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_short_chain_of_tasks_runs_without_the_runtime() {
-        let (first, mut last) = chain(EAGER_ROUNDS_MAX).await;
+        let (first, mut last) = chain(FAST_PATH_POLL_ROUNDS_MAX).await;
         assert!(collect(|| first.send(1).unwrap()).run());
         assert_eq!(last.try_recv(), Ok(1));
     }
 
     #[tokio::test]
     async fn the_runtime_finishes_a_longer_chain() {
-        let (first, mut last) = chain(EAGER_ROUNDS_MAX + 1).await;
+        let (first, mut last) = chain(FAST_PATH_POLL_ROUNDS_MAX + 1).await;
         assert!(!collect(|| first.send(1).unwrap()).run());
         assert_eq!(last.recv().await, Some(1));
         collect(|| drop(first)).run();

@@ -15,12 +15,12 @@ pub const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 /// How long the service manager may take to receive a message; then the member goes on without it.
 pub const NOTIFY_MAX: Duration = Duration::from_secs(1);
 
-/// File descriptors that clients cannot use, but at most half of the process's limit. They are reserved for connections
-/// between members, metrics, data files and log files.
+/// File descriptors that are reserved for connections between members, metrics, data files and log files. The reserve
+/// is at most half of the process's limit.
 pub const RESERVED_FDS: u64 = 1_024;
 
-/// The least limit of file descriptors with which a member is known to work well; below it there is a warning.
-pub const FDS_LEAST: u64 = 256;
+/// The lowest limit of file descriptors with which a member is known to work well; below it there is a warning.
+pub const RECOMMENDED_FDS_MIN: u64 = 256;
 
 // Memory.
 
@@ -133,9 +133,9 @@ pub const UNSENT_MEMORY_SHARE: u64 = 4;
 /// The largest size of the response budget.
 pub const UNSENT_BYTES_MAX: usize = 256 << 20;
 
-/// A response of up to this many bytes is normally free of charge in the budget, since the state of its call takes as
+/// A response of up to this many bytes is normally not charged to the budget, since the state of its call takes as
 /// much memory anyway.
-pub const UNSENT_FREE_BYTES: usize = 4 << 10;
+pub const UNSENT_TINY_BYTES: usize = 4 << 10;
 
 /// A response of up to this many bytes does not wait behind the larger ones of its connection.
 pub const UNSENT_SMALL_BYTES: usize = 64 << 10;
@@ -174,7 +174,7 @@ pub const MEMORY_CRITICAL_PERCENT: u64 = 85;
 pub const STALL_CRITICAL_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The part (1/n) of the cgroup's or machine's memory that connections and open calls may take while memory is
-/// critical; beyond, connections are closed.
+/// critical; above that, connections are closed.
 pub const CALLS_MEMORY_SHARE: u64 = 8;
 
 /// The estimated memory of an open call or a watch stream.
@@ -247,8 +247,8 @@ pub const FAST_PATH_BYTES_MAX: usize = 16 << 10;
 /// If a turn of the WAL stage takes longer than this, the next fsync runs on the WAL's thread instead of the fast path.
 pub const FAST_PATH_DISK_TIME: Duration = Duration::from_millis(2);
 
-/// How often in a row the fast path polls woken connections to other members; the runtime does the rest.
-pub const EAGER_ROUNDS_MAX: usize = 4;
+/// How many times in a row the fast path polls woken connections to other members; the runtime does the rest.
+pub const FAST_PATH_POLL_ROUNDS_MAX: usize = 4;
 
 // The WAL and its disk.
 
@@ -338,8 +338,8 @@ pub const STORE_CACHE_TRIM_BYTES_MIN: u64 = 4 << 20;
 /// When all caches together exceed this size, the fullest cache is emptied at once, however small it is.
 pub const STORE_CACHE_BYTES_MAX: u64 = 64 << 20;
 
-/// This part (1/n) of the database replaces [`STORE_CACHE_BYTES_MAX`] if it is larger. The bound is at most an eighth
-/// of `--memory-limit`.
+/// For a large database, the caches may exceed [`STORE_CACHE_BYTES_MAX`], up to this part (1/n) of its size. Their
+/// bound is at most an eighth of `--memory-limit`.
 pub const STORE_CACHE_FRACTION: u64 = 64;
 
 // The keeper and its scrubber.
@@ -391,7 +391,7 @@ pub const REPAIR_ATTEMPTS_MAX: usize = 5;
 
 /// How long a member without data keeps querying a peer that accepts connections, but is still loading its data or does
 /// not respond. After that, the member relies on the responses of the other peers.
-pub const KNOWN_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub const SLOW_PEER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// How long the only member of a new cluster waits for incoming peer connections, which would show that a running
 /// cluster expects a member at this address. It is longer than [`PEER_DIAL_PAUSE_MAX`], so that each peer dials at
@@ -406,7 +406,7 @@ pub const FENCE_CALLS_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
 pub const FENCE_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Bytes of a peer's response to an HTTP request; a longer one is an error.
-pub const KNOWN_ANSWER_BYTES_MAX: usize = 1 << 20;
+pub const PEER_HTTP_BODY_BYTES_MAX: usize = 1 << 20;
 
 /// Bytes of an unexpected response that a message quotes; the rest is dropped.
 pub const QUOTED_BODY_BYTES_MAX: usize = 256;
@@ -422,19 +422,19 @@ pub const JOIN_TOKEN_SECONDS_MAX: i64 = 24 * 60 * 60;
 
 // Connections between members.
 
-/// Other members that one member knows, including those whose removal it has not learned of. Beyond, callers that are
-/// not on its list of members are refused.
+/// Other members that one member knows, including those whose removal it has not learned of. Above that, callers that
+/// are not on its list of members are refused.
 pub const PEERS_KNOWN_MAX: usize = 2 * mechi_core::limits::MEMBERS_MAX;
 
-/// Messages that wait on one connection to another member; beyond, the oldest append is dropped, since raft sends it
-/// again.
+/// Messages that wait on one connection to another member; above that, the oldest append is dropped, since raft sends
+/// it again.
 pub const PEER_QUEUE_MESSAGES_MAX: usize = 4_096;
 
-/// Bytes that wait on the connection for heartbeats, votes and reads to one member; beyond, the oldest is dropped.
+/// Bytes that wait on the connection for heartbeats, votes and reads to one member; above that, the oldest is dropped.
 pub const PEER_URGENT_BYTES_MAX: usize = 4 << 20;
 
-/// Bytes that wait on the connection for entries and batches to one member; beyond, the oldest append is dropped, and a
-/// batch is refused, since its author sends it again. One message always fits.
+/// Bytes that wait on the connection for entries and batches to one member; above that, the oldest append is dropped,
+/// and a batch is refused, since its author sends it again. One message always fits.
 pub const PEER_BULK_BYTES_MAX: usize = 64 << 20;
 
 /// Bytes that a message between members may have beyond its entries; a larger one is refused before it is decoded.
@@ -461,7 +461,7 @@ pub const PEER_DIAL_PAUSE_MAX: Duration = Duration::from_millis(320);
 
 /// A connection that was up for this long is dialled again at once when it breaks. A connection that breaks sooner is
 /// dialled after a pause, to avoid a busy loop against a member that breaks every connection.
-pub const PEER_STEADY: Duration = Duration::from_secs(1);
+pub const PEER_STABLE_TIME: Duration = Duration::from_secs(1);
 
 /// The shortest time between two pings of a connection, however short the election timeout is.
 pub const PEER_PING_MIN: Duration = Duration::from_millis(25);
@@ -475,8 +475,8 @@ pub const PEER_STOP_GRACE: Duration = Duration::from_millis(200);
 /// The minimum time between two log lines about the same peer error.
 pub const PEER_LOG_PAUSE: Duration = Duration::from_secs(60);
 
-/// Recently logged error texts that are remembered, since one fault can alternate between several texts; beyond, the
-/// oldest is forgotten and may be logged again.
+/// Recently logged error texts that are remembered, since one fault can alternate between several texts; above that,
+/// the oldest is forgotten and may be logged again.
 pub const PEER_LOG_TEXTS_MAX: usize = 4;
 
 /// Calls that one connection of another member may have open; more wait. `--max-concurrent-streams` applies only to
@@ -495,7 +495,7 @@ pub const PEER_OFFERS_MAX: usize = 4;
 /// removed.
 pub const PEER_SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
-/// This many election timeouts replace [`PEER_SNAPSHOT_SILENCE`] if they are longer.
+/// [`PEER_SNAPSHOT_SILENCE`] is extended to at least this many election timeouts.
 pub const PEER_SNAPSHOT_SILENCE_ELECTIONS: u32 = 30;
 
 /// Files of snapshots that this member sends at once; more wait at the members that fetch them.
@@ -507,7 +507,7 @@ pub const PEER_PART_BYTES: usize = 256 << 10;
 /// Bytes of one HTTP/2 frame from a dialled member: a whole part fits into it.
 pub const PEER_FRAME_BYTES: u32 = 2 * PEER_PART_BYTES as u32;
 
-/// Snapshots whose files are kept for other members at once; beyond, the least recently requested one is unpinned.
+/// Snapshots whose files are kept for other members at once; above that, the least recently requested one is unpinned.
 pub const PEER_PINS_MAX: usize = 4;
 
 /// Bytes of a snapshot's manifest; a larger one is not fetched.
@@ -560,7 +560,7 @@ pub const QUOTA_METRICS_PAUSE: Duration = Duration::from_secs(5);
 /// Bytes of a local cluster's plan; a longer file is truncated and fails to parse.
 pub const LOCAL_PLAN_BYTES_MAX: u64 = 64 << 10;
 
-/// Bytes of a local member's answer over HTTP that are read; the needed part is within them.
+/// Only this many bytes of a local member's HTTP response are read. They include the part that is needed.
 pub const LOCAL_ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// The delay before an exited member of a local cluster is restarted; it doubles with each exit before serving.

@@ -85,7 +85,7 @@ mod system {
         let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
     }
 
-    /// The send queue of a TCP socket. Before Linux 4.19, it lacks the bytes in flight.
+    /// The send queue of a TCP socket. Before Linux 4.19, the result does not include the bytes in flight.
     #[allow(unsafe_code)]
     pub fn send_queue(socket: RawFd) -> Option<SendQueue> {
         unsafe extern "C" {

@@ -44,7 +44,7 @@ fn recover(args: &[String], env: &[(String, String)]) -> Result<String> {
     let wants_new_cluster = args.iter().any(|arg| arg == NEW_CLUSTER);
     let member_flags: Vec<String> = args.iter().filter(|arg| *arg != NEW_CLUSTER).cloned().collect();
     let (config, _notices) = join::member_action(&member_flags, env)?.into_config()?;
-    refuse_foreign(&RealDisk::new(&config.data_dir).with_log_in(config.wal_dir.clone()))?;
+    refuse_foreign(&RealDisk::new(&config.data_dir).with_wal_dir(config.wal_dir.clone()))?;
 
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(recover_member(&config, wants_new_cluster))

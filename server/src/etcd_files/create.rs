@@ -42,8 +42,8 @@ impl Place {
     ///
     /// A folder holds files. The message names its flag.
     pub fn check(&self) -> Result<()> {
-        let leftover_wal = self.leftover_wal()?.map(|wal| wal_pair::place(wal.root()));
-        let is_leftover_wal = |path: &Path| leftover_wal.as_ref() == Some(&wal_pair::place(path));
+        let leftover_wal = self.leftover_wal()?.map(|wal| wal_pair::real_path(wal.root()));
+        let is_leftover_wal = |path: &Path| leftover_wal.as_ref() == Some(&wal_pair::real_path(path));
 
         check_empty(&self.data_dir, "data-dir", is_leftover_wal)?;
         if let Some(wal_dir) = &self.wal_dir {
@@ -60,7 +60,7 @@ impl Place {
 
         // The WAL's file `pair` names its data directory. An import writes the path of the temporary folder there, and
         // the member's first start replaces it with the real path.
-        let unfinished = Path::new(&wal_pair::place(&self.data_dir)).join(folder::UNFINISHED);
+        let unfinished = Path::new(&wal_pair::real_path(&self.data_dir)).join(folder::UNFINISHED);
         let is_of_unfinished = match wal_pair::Tie::read(&wal, "") {
             Ok(Some(tie)) => Path::new(&tie.other) == unfinished,
             Ok(None) => folder::is_there(&unfinished)? && !wal_tag::is_in(&wal, "")?,
@@ -126,7 +126,7 @@ impl Place {
 
     /// Writes a whole member into the temporary `folder`.
     fn write(&self, folder: &Path, identity: &Identity, content: &Content, state: &StateMeta) -> Result<()> {
-        let disk = RealDisk::new(folder).with_log_in(self.wal_dir.clone());
+        let disk = RealDisk::new(folder).with_wal_dir(self.wal_dir.clone());
         folder::ensure(&disk, folder, "the folder")?;
         if let Some(log) = &self.wal_dir {
             folder::ensure(&disk, log, "the WAL's directory")?;

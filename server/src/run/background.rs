@@ -32,7 +32,7 @@ pub(super) fn spawn_for_member(member: &Member, config: &Config, refresh_gauges:
     let handle = &member.handle;
     vec![
         tokio::spawn(handle.clone().expire_join_tokens()).abort_handle(),
-        tokio::spawn(handle.clone().gauge_quota_rules()).abort_handle(),
+        tokio::spawn(handle.clone().monitor_quota_rules()).abort_handle(),
         tokio::spawn(handle.clone().vouch_for_unstarted()).abort_handle(),
         tokio::spawn(compactor::run(handle.clone(), retention(config))).abort_handle(),
         tokio::spawn(report_slow_disk(handle.clone())).abort_handle(),
@@ -71,7 +71,7 @@ async fn check_resources(space: Arc<Space>, handle: MemberHandle, refresh_gauges
         let blocking_checks = tokio::task::spawn_blocking(move || {
             governor.lock().step(revision);
             allocator::tidy_if_asked();
-            space.look(live_bytes);
+            space.refresh_size(live_bytes);
         });
         let _ = blocking_checks.await;
 

@@ -203,7 +203,7 @@ impl<'a> Supervisor<'a> {
 
     /// Asks the peers whether this member may take part with the data that it has. Returns `None` if it may.
     async fn consult_peers(&mut self, loaded: &Loaded) -> Result<Option<End>> {
-        recover::note_flag(self.config)?;
+        recover::record_force_flag(self.config)?;
 
         let current = &self.frontend.current;
         let identity = &self.bootstrap.identity;

@@ -77,15 +77,15 @@ impl Budget {
         let growth = file_bytes(lacking);
         // During the switch, ignore the budget and check only the free space: starting over would pause writes for
         // longer.
-        let is_within = !self.is_beside_etcd || self.used() + growth <= self.bytes();
-        Ok(is_within && self.free()? >= growth + self.reserve)
+        let is_within_budget = !self.is_beside_etcd || self.used_bytes() + growth <= self.bytes_max();
+        Ok(is_within_budget && self.free_bytes()? >= growth + self.reserve)
     }
 
     /// Checks that writing these records leaves etcd's reserve free. Other programs may have used space since the last
     /// check.
     pub(super) fn check_write(&self, records: Tally) -> Result<()> {
         ensure!(
-            !self.is_beside_etcd || self.free()? >= file_bytes(records) + self.reserve,
+            !self.is_beside_etcd || self.free_bytes()? >= file_bytes(records) + self.reserve,
             "it would leave less than {} MiB of free disk space for etcd: make room",
             self.reserve >> 20
         );
@@ -94,8 +94,8 @@ impl Budget {
 
     /// Checks that the disk has the budget and the reserve. The takeover's own files count as available.
     fn check(&self, what: &str, advice: &str) -> Result<()> {
-        let needed = self.bytes().saturating_add(self.reserve);
-        let available = self.free()?.saturating_add(self.used());
+        let needed = self.bytes_max().saturating_add(self.reserve);
+        let available = self.free_bytes()?.saturating_add(self.used_bytes());
         ensure!(
             available >= needed,
             "{what} of {} MiB needs {} MiB of free disk space beside etcd's files, of which {} MiB stay free for {}, \
@@ -111,15 +111,15 @@ impl Budget {
     }
 
     /// The most that the takeover's files may take.
-    fn bytes(&self) -> u64 {
+    fn bytes_max(&self) -> u64 {
         file_bytes(self.data).saturating_add(FIXED_OVERHEAD_BYTES)
     }
 
-    fn used(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         folder::bytes(&self.directory.path(STATES))
     }
 
-    fn free(&self) -> Result<u64> {
+    fn free_bytes(&self) -> Result<u64> {
         let (_total, free) = disk_bytes(self.directory.disk.root())?;
         Ok(free)
     }
@@ -146,7 +146,7 @@ fn disk_bytes(path: &Path) -> Result<(u64, u64)> {
 fn has_own_wal_disk(directory: &Directory) -> Result<bool> {
     let device = |path: &Path| path.metadata().map(|found| found.dev()).context("look for the disk of the WAL");
     let disk = &directory.disk;
-    Ok(disk.has_log_elsewhere() && device(&disk.resolve(WAL_DIR))? != device(disk.root())?)
+    Ok(disk.has_separate_wal_dir() && device(&disk.resolve(WAL_DIR))? != device(disk.root())?)
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ pub(super) struct Directory {
 
 impl Directory {
     pub(super) fn new(config: &Config) -> Self {
-        Self { disk: RealDisk::new(&config.data_dir).with_log_in(config.wal_dir.clone()) }
+        Self { disk: RealDisk::new(&config.data_dir).with_wal_dir(config.wal_dir.clone()) }
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -131,7 +131,7 @@ impl Directory {
     /// The folder of `--wal-dir`; `None` if the WAL is in its default place, where it moves together with `member/`.
     fn separate_wal(&self) -> Option<PathBuf> {
         let folder = self.disk.resolve(WAL_DIR);
-        if wal_pair::place(&folder) == wal_pair::place(&self.path(WAL)) { None } else { Some(folder) }
+        if wal_pair::real_path(&folder) == wal_pair::real_path(&self.path(WAL)) { None } else { Some(folder) }
     }
 
     /// The folder of etcd's WAL, before or after the fence.
@@ -186,7 +186,7 @@ impl Directory {
     fn check_movable(&self) -> Result<()> {
         let member = self.path(MEMBER);
         ensure!(
-            !is_elsewhere(&member)?,
+            !is_link_or_mount(&member)?,
             "{} is a link or a mount point, and cannot be moved aside: make it a folder of the data directory",
             member.display()
         );
@@ -195,7 +195,7 @@ impl Directory {
         let inside = fs::read_dir(&member)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
         for path in inside.into_iter().chain([self.path(DATABASE)]) {
             ensure!(
-                !is_elsewhere(&path)?,
+                !is_link_or_mount(&path)?,
                 "{} is a link or a mount point, and cannot be moved aside with etcd's files. For a WAL on a disk of \
                  its own, stop etcd, mount that disk outside of {}, remove the link or the empty folder, and name the \
                  new place with --wal-dir, which etcd takes too",
@@ -236,8 +236,8 @@ impl Directory {
         let has_run = found.term > wal::RESTORE_TERM;
         let end = (found.term_at(found.last).unwrap_or(0), found.last);
         let has_same_end = record.standing.as_ref().is_some_and(|standing| standing.log.last == end);
-        let is_taken_over = has_run && has_same_end;
-        found.is_restored && !is_taken_over
+        let is_recorded_wal = has_run && has_same_end;
+        found.is_restored && !is_recorded_wal
     }
 
     /// Renames a file or folder to `NAME.1`, `NAME.2` or the next unused number, and returns the new path.
@@ -415,7 +415,7 @@ impl Directory {
     fn make_member_folders(&self) -> Result<()> {
         let wal = self.disk.resolve(WAL_DIR);
         let tie = wal_pair::Tie::read(&self.disk, WAL_DIR)?;
-        let is_own = tie.is_none_or(|tie| tie.other == wal_pair::place(self.disk.root()));
+        let is_own = tie.is_none_or(|tie| tie.other == wal_pair::real_path(self.disk.root()));
         ensure!(
             is_own && !folder::has_etcd_wal(&wal)?,
             "{} holds another member's WAL: correct --wal-dir",
@@ -445,7 +445,7 @@ impl Directory {
         if self.has(&old)? {
             fs::rename(self.path(&old), self.path(&new))?;
         }
-        ensure!(self.has(&new)?, "{}", self.lost());
+        ensure!(self.has(&new)?, "{}", self.lost_files_message());
 
         for folder in [SNAP_DIR, MEMBER, ""] {
             self.disk.sync_dir(folder)?;
@@ -454,7 +454,7 @@ impl Directory {
     }
 
     /// The refusal of a directory that has lost files in the middle of a takeover.
-    pub(super) fn lost(&self) -> String {
+    pub(super) fn lost_files_message(&self) -> String {
         format!(
             "data directory {} has lost {} or files in {STATES} during its takeover from etcd: put them back. \
              {REPLACE}. If no cluster serves, stop all members, and follow `mechi import --help` with the folders \
@@ -474,7 +474,7 @@ fn remove_empty_folder(folder: &Path) -> Result<()> {
 }
 
 /// Whether a path is a symbolic link or a mount point, including a bind mount within one file system.
-fn is_elsewhere(path: &Path) -> Result<bool> {
+fn is_link_or_mount(path: &Path) -> Result<bool> {
     let metadata = fs::symlink_metadata(path)?;
     let parent = fs::metadata(path.parent().unwrap_or(path))?;
 
@@ -514,7 +514,7 @@ mod tests {
         for moved in 0..=files.len() {
             let home = tempfile::tempdir().unwrap();
             let at = |name: &str| home.path().join(name);
-            let disk = RealDisk::new(at("data")).with_log_in(Some(at("wal")));
+            let disk = RealDisk::new(at("data")).with_wal_dir(Some(at("wal")));
             let directory = Directory { disk };
             ["wal", "data/member/snap"].iter().for_each(|folder| fs::create_dir_all(at(folder)).unwrap());
             [files[0], files[1], "data/member/snap/db"].iter().for_each(|file| fs::write(at(file), "").unwrap());

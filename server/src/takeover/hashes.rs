@@ -7,7 +7,7 @@ use super::decide::Log;
 use super::limits::{ASK_INTERVAL, HASH_ATTEMPTS_MAX, HASH_PAUSE, HASH_TIME_MAX};
 use super::peers::{Asker, Heard, NoAnswer};
 use crate::config::urls::Url;
-use crate::limits::KNOWN_ANSWER_BYTES_MAX;
+use crate::limits::PEER_HTTP_BODY_BYTES_MAX;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -110,6 +110,6 @@ async fn request_hash(asker: &Asker, cluster: u64, url: &Url, revision: i64) -> 
     let response = sender.send_request(request).await?;
     ensure!(response.status().is_success(), "status {}", response.status());
 
-    let body = Limited::new(response.into_body(), KNOWN_ANSWER_BYTES_MAX).collect().await;
+    let body = Limited::new(response.into_body(), PEER_HTTP_BODY_BYTES_MAX).collect().await;
     Ok(serde_json::from_slice(&body.map_err(anyhow::Error::from_boxed)?.to_bytes())?)
 }

@@ -9,7 +9,7 @@ use super::directory::state_file;
 use super::limits::{ASK_INTERVAL, FILE_BYTES_MAX, FILE_TIME_MAX, HURRY_TIME, OWN_URL_TIME_MAX, STEP_INTERVAL};
 use crate::config::Config;
 use crate::config::urls::Url;
-use crate::limits::KNOWN_ANSWER_BYTES_MAX;
+use crate::limits::PEER_HTTP_BODY_BYTES_MAX;
 use crate::member::peer_probe::{self, Found};
 use crate::member::{peer_client, peer_info};
 use crate::peer::Transport;
@@ -114,7 +114,7 @@ impl Asker {
     /// Asks one peer again and again, and puts each answer into `heard`.
     async fn poll(&self, peer: Peer, published: &Published, heard: &Mutex<Heard>) {
         let mut known_program = None;
-        let mut hurries_until = Instant::now();
+        let mut polls_fast_until = Instant::now();
         loop {
             let answer = self.ask(&peer.url, &mut known_program).await;
 
@@ -124,11 +124,11 @@ impl Asker {
                 Err(why) => *why == NoAnswer::StillReading,
             };
             if is_urgent {
-                hurries_until = Instant::now() + HURRY_TIME;
+                polls_fast_until = Instant::now() + HURRY_TIME;
             }
             heard.lock().insert(peer.clone(), answer);
 
-            let interval = if Instant::now() < hurries_until { STEP_INTERVAL } else { ASK_INTERVAL };
+            let interval = if Instant::now() < polls_fast_until { STEP_INTERVAL } else { ASK_INTERVAL };
             sleep(interval).await;
         }
     }
@@ -147,8 +147,9 @@ impl Asker {
         let urls: Vec<_> = own_seats.flat_map(|seat| &seat.peer_urls).filter_map(|url| Url::parse(url).ok()).collect();
         let is_advertised = urls.iter().any(|url| self.config.advertise_peer_urls.contains(url));
         let ask = async |url| {
-            let patience = if is_advertised { OWN_URL_TIME_MAX } else { self.transport().timeouts.first_response(url) };
-            timeout(patience, self.get(url, PROCESS_PATH, KNOWN_ANSWER_BYTES_MAX, patience)).await.ok()?.ok()
+            let time_limit =
+                if is_advertised { OWN_URL_TIME_MAX } else { self.transport().timeouts.first_response(url) };
+            timeout(time_limit, self.get(url, PROCESS_PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit)).await.ok()?.ok()
         };
 
         // A machine may be unable to reach its own public address, so an advertised URL need not respond.
@@ -170,8 +171,8 @@ impl Asker {
     /// Asks for a standing once. `known_program` remembers what runs at a URL that keeps responding with 404.
     async fn ask(&self, url: &Url, known_program: &mut Option<NoAnswer>) -> Result<Answer, NoAnswer> {
         let earlier_program = known_program.take();
-        let patience = self.transport().timeouts.first_response(url);
-        let response = self.get(url, PATH, KNOWN_ANSWER_BYTES_MAX, patience).await;
+        let time_limit = self.transport().timeouts.first_response(url);
+        let response = self.get(url, PATH, PEER_HTTP_BODY_BYTES_MAX, time_limit).await;
         let (status, body) = response.map_err(|why| NoAnswer::Failed(format!("{why:#}")))?;
 
         match status {
@@ -211,15 +212,15 @@ impl Asker {
     }
 
     /// Sends a GET on a new connection, and returns the status and the body of the response.
-    async fn get(&self, url: &Url, path: &str, bytes_max: usize, patience: Duration) -> Result<(u16, Bytes)> {
+    async fn get(&self, url: &Url, path: &str, bytes_max: usize, time_limit: Duration) -> Result<(u16, Bytes)> {
         let stream = self.transport().dial(url, b"http/1.1").await.map_err(|error| match error.kind() {
             ErrorKind::ConnectionRefused => anyhow!("connection refused"),
             _ => error.into(),
         })?;
 
         let response = mechi_net::http::send(stream, mechi_net::http::request(HOST, path), String::new(), bytes_max);
-        let response = timeout(patience, response).await.ok();
-        response.with_context(|| format!("no response within {patience:?}"))?.map_err(anyhow::Error::from_boxed)
+        let response = timeout(time_limit, response).await.ok();
+        response.with_context(|| format!("no response within {time_limit:?}"))?.map_err(anyhow::Error::from_boxed)
     }
 
     pub(super) fn transport(&self) -> Transport<'_> {

@@ -5,7 +5,7 @@ use super::peers::{Answer, HOST, PATH, PROCESS_PATH, Published};
 use crate::api::current_member::CurrentMember;
 use crate::config::Config;
 use crate::member::peer_info;
-use crate::member::peer_probe::IS_ETCDS;
+use crate::member::peer_probe::STILL_ETCD_STATUS;
 use crate::storage::recovery::identity::Identity;
 use axum::Router;
 use axum::extract::Path;
@@ -34,7 +34,7 @@ pub(super) fn router(directory: &Directory, published: Published) -> Router {
         .route(PROCESS_PATH, get(|| async { peer_info::PROCESS.to_string() }))
         .route(&format!("{PATH}/{{name}}"), get(file))
         // This status tells a probing member that the data directory here is still etcd's.
-        .route(peer_info::PATH, get(|| async { StatusCode::from_u16(IS_ETCDS).expect("it has three digits") }))
+        .route(peer_info::PATH, get(|| async { StatusCode::from_u16(STILL_ETCD_STATUS).expect("it has three digits") }))
 }
 
 /// Reads one file of a converted snapshot for a peer.
@@ -63,7 +63,7 @@ pub fn announce(config: &Config, current: &CurrentMember) -> Router {
     }
 
     let cluster_info = current.for_http().cluster;
-    current.set_not_new();
+    current.set_cluster_has_data();
 
     let decision = move || async move {
         let info = cluster_info().ok();

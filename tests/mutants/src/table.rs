@@ -72,7 +72,7 @@ pub const TABLE: &[Mutant] = &[
         "trim_before_snapshot_durable",
         "the log is trimmed before its snapshot is noted durably",
         &[Images("wanted a file with batches up to")],
-        &[instead("wal/writer.rs", "below.min(self.verified + 1)", "below")],
+        &[instead("wal/writer.rs", "below.min(self.durable_snapshot_index + 1)", "below")],
     ),
     mutant(
         "unsynced_tail_taken_for_durable",
@@ -243,8 +243,12 @@ pub const TABLE: &[Mutant] = &[
         "leases end by the wall clock",
         &[Simulator(8, "L1")],
         &[
-            always("member/mod.rs", "    settled: Vec<Effect>,", "    settled: Vec<Effect>, wall_began: Option<u64>,"),
-            always("member/mod.rs", "settled: Vec::new(),", "settled: Vec::new(), wall_began: None,"),
+            always(
+                "member/mod.rs",
+                "    replica_effects: Vec<Effect>,",
+                "    replica_effects: Vec<Effect>, wall_began: Option<u64>,",
+            ),
+            always("member/mod.rs", "replica_effects: Vec::new(),", "replica_effects: Vec::new(), wall_began: None,"),
             always(
                 "member/mod.rs",
                 "if let Some(command) = self.lessor.checkpoints(now) {",
@@ -289,7 +293,7 @@ pub const TABLE: &[Mutant] = &[
             "member/mod.rs",
             "self.read(Reader::KeepAlive { id, token })",
             "if let Some(command) = self.lessor.keep_alive(id, self.now, token) { self.propose(command); }
-            self.answer_renewed();",
+            self.answer_keep_alives();",
         )],
     ),
     // History.
@@ -298,7 +302,7 @@ pub const TABLE: &[Mutant] = &[
         "a deletion at the compact revision is forgotten",
         &[Simulator(14, "W5")],
         &[
-            instead("mvcc/key_index.rs", "self.main < compact", "self.main <= compact"),
+            instead("mvcc/key_index.rs", "self.main < compact_revision", "self.main <= compact_revision"),
             always(
                 "mvcc/revision_log.rs",
                 "filter(|change| change.tombstone)",
@@ -328,7 +332,7 @@ pub const TABLE: &[Mutant] = &[
         &[Simulator(4, "W7")],
         &[instead(
             "watch/progress.rs",
-            "asked && state.has_room() && state.lagging.is_empty() && state.gates.is_empty()",
+            "asked && stream.has_room() && stream.lagging.is_empty() && stream.gates.is_empty()",
             "asked",
         )],
     ),
@@ -348,7 +352,11 @@ pub const TABLE: &[Mutant] = &[
         "quota_counts_one_put_of_a_txn",
         "a txn exceeds a limit on keys",
         &[Simulator(22, "K1")],
-        &[instead("quota/growth.rs", "used.keys + added_keys > rule.keys", "used.keys >= rule.keys")],
+        &[instead(
+            "quota/growth.rs",
+            "!fits(used.keys, added_keys, rule.keys)",
+            "!fits(used.keys, added_keys.min(1), rule.keys)",
+        )],
     ),
     mutant(
         "revision_split",
@@ -360,7 +368,7 @@ pub const TABLE: &[Mutant] = &[
         "slow_watcher_skips",
         "a slow watcher goes on behind what it had no room for",
         &[Simulator(2, "W5")],
-        &[instead("watch/deliver.rs", "self.lag(slot, missed);", "self.lag(slot, slice.end + 1);")],
+        &[instead("watch/deliver.rs", "self.mark_lagging(slot, missed);", "self.mark_lagging(slot, slice.end + 1);")],
     ),
     mutant(
         "future_watch_from_now",
@@ -483,7 +491,11 @@ pub const TABLE: &[Mutant] = &[
         "removal_acknowledged_before_its_effect",
         "a removal is acknowledged while the quorum still needs the member",
         &[Operator(&["members: 2", "steps: [(Remove"], &["O4"])],
-        &[instead("server/src/member/membership_changes.rs", "self.in_effect(id, State::left).await", "Ok(())")],
+        &[instead(
+            "server/src/member/membership_changes.rs",
+            "self.wait_until_in_effect(id, State::has_left).await",
+            "Ok(())",
+        )],
     ),
     mutant(
         "removal_under_way_not_counted",
@@ -504,8 +516,9 @@ pub const TABLE: &[Mutant] = &[
             "            Quota::FromDisk =>",
             "Quota::FromDisk if ACTIVE && {
                 static WAS_FULL: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-                *WAS_FULL.get_or_init(|| self.0.space.measure().data.is_some_and(|free| free < 3 * FROM_DISK_MIN))
-            } => FROM_DISK_MIN,
+                let is_low = |free: u64| free < 3 * DEFAULT_QUOTA_BYTES_MIN;
+                *WAS_FULL.get_or_init(|| self.0.space.measure().data.is_some_and(is_low))
+            } => DEFAULT_QUOTA_BYTES_MIN,
             Quota::FromDisk =>",
         )],
     ),

@@ -94,7 +94,7 @@ fn dump(arguments: &Arguments, out: &mut Out) -> Result<()> {
 fn check_wal_belongs(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> Result<()> {
     let data = arguments.data_dir.display();
     let wal_folder = disk.resolve(WAL_FOLDER);
-    let wal_place = wal_pair::place(&wal_folder);
+    let wal_place = wal_pair::real_path(&wal_folder);
 
     let damages_before = out.damages();
     let data_tie = read_tie(disk, "", out)?;
@@ -116,7 +116,7 @@ fn check_wal_belongs(disk: &ReadOnly, arguments: &Arguments, out: &mut Out) -> R
         return Ok(());
     }
 
-    let data_place = wal_pair::place(&arguments.data_dir);
+    let data_place = wal_pair::real_path(&arguments.data_dir);
     if is_tie_damaged || Tie::fits(data_tie.as_ref(), wal_tie.as_ref(), &data_place) {
         return Ok(());
     }

@@ -177,7 +177,7 @@ impl Reader<'_> {
 
     /// Applies the WAL to a whole state.
     fn replay(&self, mut state: State, mut catalog: Catalog, mut wal: Recovered) -> Result<Replayed, Fatal> {
-        state.found(self.voters.iter().copied().map(MemberId));
+        state.init_voters(self.voters.iter().copied().map(MemberId));
 
         // The WAL's commit index lags, so after a kill there may be acknowledged writes above it. By default, apply all
         // entries.
@@ -241,11 +241,11 @@ fn check_pair(disk: &ReadOnly, arguments: &Arguments) -> Result<()> {
     if arguments.wal_dir.is_some() {
         let data_tie = Tie::read(disk, "")?;
         let wal_tie = Tie::read(disk, WAL)?;
-        let ties_fit = Tie::fits(data_tie.as_ref(), wal_tie.as_ref(), &wal_pair::place(&arguments.data_dir));
+        let ties_fit = Tie::fits(data_tie.as_ref(), wal_tie.as_ref(), &wal_pair::real_path(&arguments.data_dir));
 
         // A separate WAL directory always has a file `pair`. Without one, accept only the WAL in the default place.
         let usual_path = arguments.data_dir.join("member").join(WAL);
-        let is_in_place = wal_tie.is_some() || wal_pair::place(&wal_path) == wal_pair::place(&usual_path);
+        let is_in_place = wal_tie.is_some() || wal_pair::real_path(&wal_path) == wal_pair::real_path(&usual_path);
         ensure!(ties_fit && is_in_place, "the WAL in {wal_dir} is not that of data directory {data_dir}");
     }
     Ok(())
