@@ -18,7 +18,7 @@ pub struct Alarms {
 
 impl Alarms {
     /// Whether any member has raised `kind`.
-    pub fn raised(&self, kind: AlarmType) -> bool {
+    pub fn is_raised(&self, kind: AlarmType) -> bool {
         self.raised.range((kind, 0)..=(kind, u64::MAX)).next().is_some()
     }
 
@@ -114,11 +114,11 @@ mod tests {
         assert_eq!(ask(&mut alarms, Activate, 3, Kind::None), (vec![], false));
         assert_eq!(ask(&mut alarms, Get, 0, Kind::None), (vec![1, 2], false));
         assert_eq!(ask(&mut alarms, Get, 0, Kind::Corrupt), (vec![2], false));
-        assert!(alarms.raised(Kind::Corrupt));
+        assert!(alarms.is_raised(Kind::Corrupt));
         assert_eq!(ask(&mut alarms, Deactivate, 2, Kind::None), (vec![], false), "NONE lowers nothing");
         assert_eq!(ask(&mut alarms, Deactivate, 1, Kind::Corrupt), (vec![], false), "not this member's");
         assert_eq!(ask(&mut alarms, Deactivate, 2, Kind::Corrupt), (vec![2], true));
-        assert!(!alarms.raised(Kind::Corrupt));
+        assert!(!alarms.is_raised(Kind::Corrupt));
         assert_eq!(Alarms::from_meta(alarms.list(Kind::None)).unwrap(), alarms);
     }
 }

@@ -1,6 +1,6 @@
 //! Hands each kind of request to the module that applies it.
 
-use super::evaluate::Before;
+use super::evaluate::PriorState;
 use super::state::State;
 use super::{Answered, Outcomes, auth, compact, join_tokens, kv, lease, levels, members, quota, txn};
 use crate::feature_level::{auth_request, cluster_request};
@@ -16,7 +16,7 @@ use mechi_proto::mechipb::command::Request;
 pub(super) struct Dispatcher<'a> {
     pub(super) entry: &'a Entry,
     /// Whether this process has proposed the batch, and so responds to its clients.
-    pub(super) is_awaited: bool,
+    pub(super) responds_to_client: bool,
     pub(super) values: &'a dyn Values,
     /// The events that the quota checks have emitted for this batch so far.
     pub(super) quota_events: Vec<Event>,
@@ -25,7 +25,7 @@ pub(super) struct Dispatcher<'a> {
 impl Dispatcher<'_> {
     /// Applies a request whose author is permitted to make it.
     pub(super) fn apply(&mut self, state: &mut State, request: &Request, out: &mut Outcomes) -> Answered<Response> {
-        if is_refused_while_corrupt(request) && state.alarms.raised(pb::AlarmType::Corrupt) {
+        if is_refused_while_corrupt(request) && state.alarms.is_raised(pb::AlarmType::Corrupt) {
             return Ok(Err(Error::Corrupt));
         }
 
@@ -91,13 +91,13 @@ impl Dispatcher<'_> {
     }
 
     fn put(&mut self, state: &mut State, put: &pb::PutRequest, out: &mut Outcomes) -> Answered<Response> {
-        let before = Before { mvcc: &state.mvcc, leases: &state.leases, values: self.values };
+        let before = PriorState { mvcc: &state.mvcc, leases: &state.leases, values: self.values };
         if let Err(error) = before.check_put(put).and_then(|()| quota::check_put(state, put, &mut self.quota_events)) {
             return Ok(Err(error));
         }
 
         let mut write = state.mvcc.write();
-        let response = kv::put(&mut write, &mut state.leases, put, self.is_awaited, self.values)?;
+        let response = kv::put(&mut write, &mut state.leases, put, self.responds_to_client, self.values)?;
         out.counts.puts += 1;
         Ok(Ok(Response::Put(response)))
     }
@@ -111,12 +111,12 @@ impl Dispatcher<'_> {
         out.counts.deletes += 1;
 
         let mut write = state.mvcc.write();
-        let response = kv::delete_range(&mut write, &mut state.leases, delete, self.is_awaited, self.values)?;
+        let response = kv::delete_range(&mut write, &mut state.leases, delete, self.responds_to_client, self.values)?;
         Ok(Ok(Response::DeleteRange(response)))
     }
 
     fn txn(&mut self, state: &mut State, request: &pb::TxnRequest, out: &mut Outcomes) -> Answered<Response> {
-        let outcome = txn::txn(state, request, self.is_awaited, self.values, &mut self.quota_events)?;
+        let outcome = txn::txn(state, request, self.responds_to_client, self.values, &mut self.quota_events)?;
         if let Ok(response) = &outcome {
             out.counts.txn(response);
         }

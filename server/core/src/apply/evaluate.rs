@@ -17,7 +17,7 @@ use std::cmp::Ordering;
 
 /// The state before a request.
 #[derive(Clone, Copy)]
-pub(super) struct Before<'a> {
+pub(super) struct PriorState<'a> {
     pub(super) mvcc: &'a Mvcc,
     pub(super) leases: &'a Leases,
     pub(super) values: &'a dyn Values,
@@ -29,7 +29,7 @@ enum EarlierWrite<'a> {
     Delete(KeyRange),
 }
 
-impl Before<'_> {
+impl PriorState<'_> {
     /// Checks that a put can run.
     ///
     /// # Errors
@@ -50,7 +50,7 @@ impl Before<'_> {
     ///
     /// # Errors
     ///
-    /// The first error of a step: those of [`Before::check_put`], or [`Error::FutureRevision`] and
+    /// The first error of a step: those of [`PriorState::check_put`], or [`Error::FutureRevision`] and
     /// [`Error::Compacted`] for a range.
     pub(super) fn check_plan(&self, plan: &Plan<'_>) -> Result<(), Error> {
         self.check_steps(plan, &mut Vec::new())

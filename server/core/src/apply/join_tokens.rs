@@ -73,7 +73,7 @@ mod tests {
     fn cluster() -> State {
         let mut state = State::empty();
         state.members.insert(1, Member { id: 1, ..Member::default() });
-        state.found([MemberId(1)]);
+        state.init_voters([MemberId(1)]);
         create(&mut state, &JoinToken { hash: "hash".into(), ttl_ms: 100, expires_ms: 100, member_id: 0 }).unwrap();
         state
     }

@@ -1,8 +1,8 @@
 //! Range, put and delete. Single requests, txns and the read path all use these functions.
 //!
 //! Every member applies a write, but only one responds to the client. The others skip what only the response needs,
-//! such as `prev_kv`, since reading it may cost a load from the database. The parameter `awaited` says whether this
-//! member responds. It never affects what is written.
+//! such as `prev_kv`, since reading it may cost a load from the database. The parameter `responds_to_client` never
+//! affects what is written.
 
 use super::Answered;
 use crate::lease::Leases;
@@ -27,34 +27,40 @@ pub struct Selection {
     pub more: bool,
 }
 
-/// Resolves the `requested` revision of a read. A value of 0 or less means `now`, the newest revision that the reader
-/// can see.
+/// Resolves the `requested` revision of a read. A value of 0 or less means `current_revision`, the newest revision that
+/// the reader can see.
 ///
 /// # Errors
 ///
-/// [`Error::FutureRevision`] above `now`, and [`Error::Compacted`] below the compact revision.
-pub fn read_revision(mvcc: &Mvcc, requested: i64, now: i64) -> Result<i64, Error> {
+/// [`Error::FutureRevision`] above `current_revision`, and [`Error::Compacted`] below the compact revision.
+pub fn read_revision(mvcc: &Mvcc, requested: i64, current_revision: i64) -> Result<i64, Error> {
     match requested {
-        _ if requested > now => Err(Error::FutureRevision),
-        ..=0 => Ok(now),
+        _ if requested > current_revision => Err(Error::FutureRevision),
+        ..=0 => Ok(current_revision),
         _ if requested < mvcc.compact_revision() => Err(Error::Compacted),
         _ => Ok(requested),
     }
 }
 
-/// Reads a range that has passed `command::check_range`. `now` is the revision of `mvcc`, and goes into the header.
+/// Reads a range that has passed `command::check_range`. `current_revision` is the revision of `mvcc`, and goes into
+/// the header.
 ///
 /// # Errors
 ///
 /// The client gets the errors of [`read_revision`]. A value that cannot be loaded is [`Fatal`].
-pub fn range(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Values) -> Answered<pb::RangeResponse> {
-    let Selection { records, count, more } = match select(mvcc, request, now, values)? {
+pub fn range(
+    mvcc: &Mvcc,
+    request: &pb::RangeRequest,
+    current_revision: i64,
+    values: &dyn Values,
+) -> Answered<pb::RangeResponse> {
+    let Selection { records, count, more } = match select(mvcc, request, current_revision, values)? {
         Ok(selection) => selection,
         Err(error) => return Ok(Err(error)),
     };
 
     let kvs = records.iter().map(key_value).collect::<Result<_, _>>()?;
-    Ok(Ok(pb::RangeResponse { header: super::header(now), kvs, more, count }))
+    Ok(Ok(pb::RangeResponse { header: super::header(current_revision), kvs, more, count }))
 }
 
 /// Like [`range`], but returns the records in wire form.
@@ -62,14 +68,19 @@ pub fn range(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Val
 /// The steps and their order are those of `executeRange` in etcd's `txn/range.go`, since clients can see them. Filters
 /// and sorts usually apply to all keys of the range, and the limit comes last. But with the order `NONE`, the limit is
 /// applied first, in key order, and only the fetched keys are then sorted by the sort target.
-pub fn select(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Values) -> Answered<Selection> {
-    let at = match read_revision(mvcc, request.revision, now) {
+pub fn select(
+    mvcc: &Mvcc,
+    request: &pb::RangeRequest,
+    current_revision: i64,
+    values: &dyn Values,
+) -> Answered<Selection> {
+    let at = match read_revision(mvcc, request.revision, current_revision) {
         Ok(at) => at,
         Err(error) => return Ok(Err(error)),
     };
     let keys = KeyRange::new(&request.key, &request.range_end);
     if request.count_only {
-        return Ok(Ok(Selection { count: count_keys(mvcc, &keys, at, now), ..Selection::default() }));
+        return Ok(Ok(Selection { count: count_keys(mvcc, &keys, at, current_revision), ..Selection::default() }));
     }
 
     // A scan that may stop at the limit fetches one key more, which shows whether the limit cuts anything off.
@@ -87,7 +98,7 @@ pub fn select(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Va
         items.len() < fetch_max
     });
     let has_all_keys = items.len() < fetch_max;
-    let count = if has_all_keys { items.len() as i64 } else { count_keys(mvcc, &keys, at, now) };
+    let count = if has_all_keys { items.len() as i64 } else { count_keys(mvcc, &keys, at, current_revision) };
 
     items.retain(|item| passes_filters(request, item));
     order.sort(&mut items, values)?;
@@ -99,8 +110,8 @@ pub fn select(mvcc: &Mvcc, request: &pb::RangeRequest, now: i64, values: &dyn Va
 }
 
 /// Counts the keys of a range at revision `at`.
-fn count_keys(mvcc: &Mvcc, keys: &KeyRange, at: i64, now: i64) -> i64 {
-    let totals = if at == now { Some(mvcc.totals(keys)) } else { mvcc.totals_at(keys, at) };
+fn count_keys(mvcc: &Mvcc, keys: &KeyRange, at: i64, current_revision: i64) -> i64 {
+    let totals = if at == current_revision { Some(mvcc.totals(keys)) } else { mvcc.totals_at(keys, at) };
     if let Some(totals) = totals {
         return totals.keys as i64;
     }
@@ -234,15 +245,15 @@ pub fn key_value(record: &Record) -> Result<KeyValue, Fatal> {
     })
 }
 
-/// Puts a key. The request has passed `Before::check_put`.
+/// Puts a key. The request has passed `PriorState::check_put`.
 pub(super) fn put(
     write: &mut Write<'_>,
     leases: &mut Leases,
     request: &pb::PutRequest,
-    awaited: bool,
+    responds_to_client: bool,
     values: &dyn Values,
 ) -> Result<pb::PutResponse, Fatal> {
-    let returns_previous = request.prev_kv && awaited;
+    let returns_previous = request.prev_kv && responds_to_client;
     let mut previous = None;
     if (request.ignore_value || returns_previous)
         && let Some(item) = write.mvcc().get(&request.key, write.revision())
@@ -274,7 +285,7 @@ pub(super) fn delete_range(
     write: &mut Write<'_>,
     leases: &mut Leases,
     request: &pb::DeleteRangeRequest,
-    awaited: bool,
+    responds_to_client: bool,
     values: &dyn Values,
 ) -> Result<pb::DeleteRangeResponse, Fatal> {
     let keys = KeyRange::new(&request.key, &request.range_end);
@@ -285,7 +296,7 @@ pub(super) fn delete_range(
     });
 
     let mut prev_kvs = Vec::new();
-    if request.prev_kv && awaited {
+    if request.prev_kv && responds_to_client {
         prev_kvs.reserve_exact(items.len());
         for item in &items {
             prev_kvs.push(key_value(&item.record(values)?)?);

@@ -125,7 +125,7 @@ pub(super) fn init(state: &mut State, init: &mechipb::ClusterInit, out: &mut Out
 
     // On a running member this changes nothing, since raft needed the first voters to commit this entry.
     let voters = init.members.iter().filter(|member| !member.is_learner);
-    state.found(voters.map(|member| MemberId(member.id)));
+    state.init_voters(voters.map(|member| MemberId(member.id)));
 
     out.members_changed = true;
     Ok(Response::Internal)
@@ -289,7 +289,7 @@ pub(super) fn configure(
     state: &mut State,
     entry: &Entry,
     change: ConfChange,
-    answer: AnswerTo,
+    answer_to: AnswerTo,
     out: &mut Outcomes,
 ) -> Link {
     let ConfChange { author, steps } = change;
@@ -298,7 +298,7 @@ pub(super) fn configure(
     let conf_crc = crc32c::crc32c(&state.conf.to_meta().encode_to_vec());
     let link = link(state, conf_crc, status_code(&outcome));
 
-    let is_own_proposal = answer == AnswerTo { member: author.member, boot: author.boot };
+    let is_own_proposal = answer_to == AnswerTo { member: author.member, boot: author.boot };
     if is_own_proposal {
         out.answers.push((author.id, outcome));
     }

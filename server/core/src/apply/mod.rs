@@ -61,8 +61,8 @@ pub struct AnswerTo {
 
 /// Applies the next committed entry, and adds its outcomes to `out`.
 ///
-/// Neither `answer` nor `values` affects the state or the chain digest. `answer` only decides which responses are made,
-/// and `values` loads the values that are not in memory.
+/// Neither `answer_to` nor `values` affects the state or the chain digest. `answer_to` only decides which responses are
+/// made, and `values` loads the values that are not in memory.
 ///
 /// # Errors
 ///
@@ -71,7 +71,7 @@ pub struct AnswerTo {
 pub fn apply(
     state: &mut State,
     entry: &Entry,
-    answer: AnswerTo,
+    answer_to: AnswerTo,
     values: &dyn Values,
     out: &mut Outcomes,
 ) -> Result<(), Fatal> {
@@ -89,13 +89,13 @@ pub fn apply(
 
         let is_new = state.windows.admit(batch.member, batch.boot, batch.number);
         if is_new {
-            let is_awaited = answer == AnswerTo { member: batch.member, boot: batch.boot };
-            let dispatcher = Dispatcher { entry, is_awaited, values, quota_events: Vec::new() };
+            let responds_to_client = answer_to == AnswerTo { member: batch.member, boot: batch.boot };
+            let dispatcher = Dispatcher { entry, responds_to_client, values, quota_events: Vec::new() };
             digest = apply_batch(state, &batch, dispatcher, entry_crc, digest, out)?;
         }
     }
     if let Some(change) = decode_change(entry)? {
-        let change_link = members::configure(state, entry, change, answer, out);
+        let change_link = members::configure(state, entry, change, answer_to, out);
         digest = chain(digest, &change_link);
     }
 
@@ -148,13 +148,13 @@ fn apply_batch(
 
         digest = chain(digest, &link(state, entry_crc, status_code(&outcome)));
         out.note_revisions(revision_before, state.mvcc.revision());
-        if dispatcher.is_awaited {
+        if dispatcher.responds_to_client {
             out.note_answer(command.id, request, outcome);
         }
     }
 
     for event in dispatcher.quota_events {
-        out.quota_events.push(QuotaEvent { event, wall_ms: batch.wall_ms, is_awaited: dispatcher.is_awaited });
+        out.quota_events.push(QuotaEvent { event, wall_ms: batch.wall_ms, is_awaited: dispatcher.responds_to_client });
     }
     Ok(digest)
 }

@@ -111,7 +111,7 @@ impl State {
     }
 
     /// Sets the cluster's first voters, unless the state has a configuration already.
-    pub fn found(&mut self, voters: impl IntoIterator<Item = MemberId>) {
+    pub fn init_voters(&mut self, voters: impl IntoIterator<Item = MemberId>) {
         if self.conf.is_empty() {
             self.conf = Configuration::founding(voters);
         }
@@ -123,7 +123,7 @@ impl State {
     }
 
     /// Whether `member` was removed and has also left the configuration, so that the cluster no longer needs it.
-    pub fn left(&self, member: MemberId) -> bool {
+    pub fn has_left(&self, member: MemberId) -> bool {
         self.members_removed.contains(&member.0) && !self.conf.contains(member)
     }
 

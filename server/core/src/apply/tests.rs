@@ -450,7 +450,7 @@ fn configured(script: &mut Script, steps: &[Step], author: AnswerTo, id: u64) ->
 fn reg_member_single_source() {
     let member = |id| pb::Member { id, ..Default::default() };
     let mut script = Script::default();
-    script.state.found([1, 2, 3].map(MemberId));
+    script.state.init_voters([1, 2, 3].map(MemberId));
     let init = ClusterInit { cluster_id: 7, members: vec![member(1), member(2), member(3)] };
     applied(&mut script, &batch(1, 1, Request::ClusterInit(init)), ME);
     let learners = |state: &State| -> Vec<u64> { state.conf.learners.iter().map(|member| member.0).collect() };
@@ -477,7 +477,7 @@ fn reg_member_single_source() {
     // It is restored, and the first members of a later start have no effect.
     let meta = script.state.to_meta();
     let mut restored = State::from_meta(meta.clone(), std::mem::take(&mut script.state.mvcc)).unwrap();
-    restored.found([MemberId(1)]);
+    restored.init_voters([MemberId(1)]);
     assert_eq!((restored.to_meta(), &restored.conf), (meta, &script.state.conf));
 
     script.state = restored;
@@ -522,7 +522,7 @@ fn reg_18667_txn_compacted_range() {
 fn different_configurations_have_different_digests() {
     let after = |voters: &[u64]| {
         let mut script = Script::default();
-        script.state.found(voters.iter().copied().map(MemberId));
+        script.state.init_voters(voters.iter().copied().map(MemberId));
         configured(&mut script, &[Step::Learn(MemberId(2))], ME, 1);
         script.state.chain_digest
     };
@@ -537,7 +537,7 @@ fn an_unknown_kind_of_membership_change_stops_the_member() {
     let kinds = [(EntryKind::ConfChangeV2, implicit), (EntryKind::ConfChange, bytes::Bytes::new())];
     for (kind, data) in kinds {
         let mut script = Script::default();
-        script.state.found([1, 2, 3].map(MemberId));
+        script.state.init_voters([1, 2, 3].map(MemberId));
         let entry = Entry { kind, ..script.entry(data) };
         let fatal = apply(&mut script.state, &entry, ME, &AllInMemory, &mut Outcomes::default()).unwrap_err();
         assert!(fatal.to_string().contains("unknown to this version"), "{fatal}");

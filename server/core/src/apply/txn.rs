@@ -7,7 +7,7 @@
 //! 2. The steps of the plan are checked: their leases, keys and revisions, and then the quota rules.
 //! 3. The steps run. None of them can be refused any more.
 
-use super::evaluate::Before;
+use super::evaluate::PriorState;
 use super::state::State;
 use super::{Answered, header, kv, quota};
 use crate::lease::Leases;
@@ -39,7 +39,7 @@ pub(super) enum Step<'a> {
 impl<'a> Plan<'a> {
     /// Chooses the branches. Every compare, even in a nested txn, sees the state before the whole txn, as in
     /// `compareToPath` of etcd's `txn/txn.go`.
-    pub(super) fn new(txn: &'a pb::TxnRequest, before: Before<'_>) -> Result<Self, Fatal> {
+    pub(super) fn new(txn: &'a pb::TxnRequest, before: PriorState<'_>) -> Result<Self, Fatal> {
         let succeeded = before.holds(&txn.compare)?;
         let branch = if succeeded { &txn.success } else { &txn.failure };
 
@@ -64,22 +64,22 @@ impl<'a> Plan<'a> {
 ///
 /// # Errors
 ///
-/// Those of `Before::check_plan` and of the quota rules. Nothing is written then.
+/// Those of `PriorState::check_plan` and of the quota rules. Nothing is written then.
 pub(super) fn txn(
     state: &mut State,
     request: &pb::TxnRequest,
-    awaited: bool,
+    responds_to_client: bool,
     values: &dyn Values,
     events: &mut Vec<Event>,
 ) -> Answered<pb::TxnResponse> {
-    let before = Before { mvcc: &state.mvcc, leases: &state.leases, values };
+    let before = PriorState { mvcc: &state.mvcc, leases: &state.leases, values };
     let plan = Plan::new(request, before)?;
 
     if let Err(error) = before.check_plan(&plan).and_then(|()| quota::check_plan(state, &plan, events)) {
         return Ok(Err(error));
     }
 
-    let mut executor = Executor { write: state.mvcc.write(), leases: &mut state.leases, awaited, values };
+    let mut executor = Executor { write: state.mvcc.write(), leases: &mut state.leases, responds_to_client, values };
     let mut response = executor.run_plan(&plan)?;
     response.header = header(executor.write.revision());
     Ok(Ok(response))
@@ -95,7 +95,7 @@ pub(super) fn txn(
 /// [`Compacted`]: crate::outcome::Error::Compacted
 /// [`FutureRevision`]: crate::outcome::Error::FutureRevision
 pub fn read(state: &State, request: &pb::TxnRequest, values: &dyn Values) -> Answered<pb::TxnResponse> {
-    let before = Before { mvcc: &state.mvcc, leases: &state.leases, values };
+    let before = PriorState { mvcc: &state.mvcc, leases: &state.leases, values };
     let plan = Plan::new(request, before)?;
 
     if let Err(error) = before.check_plan(&plan) {
@@ -117,7 +117,7 @@ struct Executor<'a> {
     write: Write<'a>,
     leases: &'a mut Leases,
     /// Whether this member responds to the client.
-    awaited: bool,
+    responds_to_client: bool,
     values: &'a dyn Values,
 }
 
@@ -134,10 +134,12 @@ impl Executor<'_> {
         let response = match step {
             Step::Range(range) => OpResponse::ResponseRange(self.run_range(range)?),
             Step::Put(put) => {
-                OpResponse::ResponsePut(kv::put(&mut self.write, self.leases, put, self.awaited, self.values)?)
+                let written = kv::put(&mut self.write, self.leases, put, self.responds_to_client, self.values)?;
+                OpResponse::ResponsePut(written)
             }
             Step::Delete(delete) => {
-                let deleted = kv::delete_range(&mut self.write, self.leases, delete, self.awaited, self.values)?;
+                let deleted =
+                    kv::delete_range(&mut self.write, self.leases, delete, self.responds_to_client, self.values)?;
                 OpResponse::ResponseDeleteRange(deleted)
             }
             Step::Txn(nested) => OpResponse::ResponseTxn(self.run_plan(nested)?),
@@ -149,20 +151,20 @@ impl Executor<'_> {
     /// Reads a range, which sees the txn's earlier writes. A member that does not respond to the client reads nothing.
     fn run_range(&self, range: &pb::RangeRequest) -> Result<pb::RangeResponse, Fatal> {
         let revision = self.write.revision();
-        if !self.awaited {
+        if !self.responds_to_client {
             return Ok(pb::RangeResponse { header: header(revision), ..Default::default() });
         }
         read_checked_range(self.write.mvcc(), range, revision, self.values)
     }
 }
 
-/// Reads a range whose revision `Before::check_plan` has checked, so that a refusal is a bug.
+/// Reads a range whose revision `PriorState::check_plan` has checked, so that a refusal is a bug.
 fn read_checked_range(
     mvcc: &Mvcc,
     range: &pb::RangeRequest,
-    now: i64,
+    current_revision: i64,
     values: &dyn Values,
 ) -> Result<pb::RangeResponse, Fatal> {
-    let outcome = kv::range(mvcc, range, now, values)?;
+    let outcome = kv::range(mvcc, range, current_revision, values)?;
     outcome.map_err(|error| Fatal::Bug(format!("a range of a checked txn cannot be read: {error}")))
 }

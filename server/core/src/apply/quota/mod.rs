@@ -8,7 +8,7 @@
 //! would see a quota error instead of the conflict. Such a branch is emptied instead, and the client gets the refusal
 //! only if the txn chooses it after all.
 
-use super::evaluate::Before;
+use super::evaluate::PriorState;
 use super::state::State;
 use super::txn::{Plan, Step};
 use crate::outcome::{Error, Response};
@@ -58,21 +58,21 @@ fn flatten<'a>(plan: &Plan<'a>, changes: &mut Vec<Change<'a>>) {
 /// Predicts the quota events of a request, for the meter. The result contains the events that applying the request now
 /// would emit, and the events of every put in any of its branches.
 pub fn predict(state: &State, request: &Request) -> Vec<Event> {
-    let before = Before { mvcc: &state.mvcc, leases: &state.leases, values: &AllInMemory };
+    let before = PriorState { mvcc: &state.mvcc, leases: &state.leases, values: &AllInMemory };
     let mut events = Vec::new();
     // The results of the checks can be ignored: a quota refusal is also recorded in `events`, and apply deals with all
     // other errors, such as a value that is not in memory.
     match request {
         Request::Put(put) => {
             let _ = before.check_put(put).and_then(|()| check_put(state, put, &mut events));
-            state.quotas.foresee((&state.mvcc, &state.leases), put, &mut events);
+            state.quotas.predict_put((&state.mvcc, &state.leases), put, &mut events);
         }
         Request::Txn(txn) => {
             if let Ok(plan) = Plan::new(txn, before) {
                 let _ = before.check_plan(&plan).and_then(|()| check_plan(state, &plan, &mut events));
             }
-            foresee(state, &txn.success, &mut events);
-            foresee(state, &txn.failure, &mut events);
+            predict_branch(state, &txn.success, &mut events);
+            predict_branch(state, &txn.failure, &mut events);
         }
         _ => {}
     }
@@ -80,13 +80,13 @@ pub fn predict(state: &State, request: &Request) -> Vec<Event> {
 }
 
 /// Appends the events of every put in `branch`, including both branches of its nested txns.
-fn foresee(state: &State, branch: &[pb::RequestOp], events: &mut Vec<Event>) {
+fn predict_branch(state: &State, branch: &[pb::RequestOp], events: &mut Vec<Event>) {
     for op in branch {
         match &op.request {
-            Some(Op::RequestPut(put)) => state.quotas.foresee((&state.mvcc, &state.leases), put, events),
+            Some(Op::RequestPut(put)) => state.quotas.predict_put((&state.mvcc, &state.leases), put, events),
             Some(Op::RequestTxn(nested)) => {
-                foresee(state, &nested.success, events);
-                foresee(state, &nested.failure, events);
+                predict_branch(state, &nested.success, events);
+                predict_branch(state, &nested.failure, events);
             }
             _ => {}
         }
@@ -108,25 +108,27 @@ impl RemovedBranch {
     }
 }
 
-/// Empties the branch of a txn that is not expected to run, if the callback `refusal` refuses the events of its puts.
+/// Empties the branch of a txn that is not expected to run, if the callback `find_refusal` refuses the events of its
+/// puts.
 ///
 /// The branch that is expected to run is covered by [`predict`]: if it breaks a rule, the whole request is refused.
 pub fn remove_refused_branch(
     state: &State,
     request: &mut Request,
-    mut refusal: impl FnMut(Vec<Event>) -> Option<Refusal>,
+    mut find_refusal: impl FnMut(Vec<Event>) -> Option<Refusal>,
 ) -> Option<RemovedBranch> {
     let Request::Txn(txn) = request else { return None };
     // Whether the compares hold now. This is `None` if a compared value is not in memory.
-    let expected = Before { mvcc: &state.mvcc, leases: &state.leases, values: &AllInMemory }.holds(&txn.compare).ok();
+    let expects_success =
+        PriorState { mvcc: &state.mvcc, leases: &state.leases, values: &AllInMemory }.holds(&txn.compare).ok();
 
     for (is_success, branch) in [(true, &mut txn.success), (false, &mut txn.failure)] {
-        if expected == Some(is_success) {
+        if expects_success == Some(is_success) {
             continue;
         }
         let mut events = Vec::new();
-        foresee(state, branch, &mut events);
-        if let Some(refusal) = refusal(events) {
+        predict_branch(state, branch, &mut events);
+        if let Some(refusal) = find_refusal(events) {
             branch.clear();
             return Some(RemovedBranch { is_success, refusal });
         }
