@@ -73,7 +73,7 @@ impl Rights {
         }
     }
 
-    fn cover(&self, mode: Mode, keys: &KeyRange) -> bool {
+    fn permit_keys(&self, mode: Mode, keys: &KeyRange) -> bool {
         self.is_root || self.keys(mode).covers(keys)
     }
 }
@@ -96,8 +96,8 @@ impl Auth {
         };
 
         match access {
-            Access::Read(keys) => require(self.current_rights(proof)?.cover(Mode::Read, &keys)),
-            Access::Write(keys) => require(self.current_rights(proof)?.cover(Mode::Write, &keys)),
+            Access::Read(keys) => require(self.current_rights(proof)?.permit_keys(Mode::Read, &keys)),
+            Access::Write(keys) => require(self.current_rights(proof)?.permit_keys(Mode::Write, &keys)),
             Access::ReadLease(id) => self.check_lease(proof, Mode::Read, leases, id),
             Access::WriteLease(id) => self.check_lease(proof, Mode::Write, leases, id),
             Access::ReadLeases => self.check_attached_keys(proof, Mode::Read, |from| leases.key_from(from)),
@@ -135,7 +135,7 @@ impl Auth {
             Caller::Anonymous => Err(Error::UserEmpty),
             Caller::User { name, revision } | Caller::Remote { name, revision } => {
                 let user = self.proven_user(Proof { name, revision })?;
-                require(user.rights.cover(Mode::Read, keys))
+                require(user.rights.permit_keys(Mode::Read, keys))
             }
         }
     }

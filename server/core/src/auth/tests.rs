@@ -217,7 +217,7 @@ fn users_and_roles_change_by_etcds_rules() {
 #[test]
 fn a_state_without_users_stores_no_auth_data_and_has_sum_0() {
     let auth = Auth::default();
-    assert_eq!((auth.to_meta(), auth.sum(), auth.enforced()), (None, 0, 0));
+    assert_eq!((auth.to_meta(), auth.sum(), auth.enforced_revision()), (None, 0, 0));
 }
 
 #[test]

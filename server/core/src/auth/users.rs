@@ -122,7 +122,7 @@ impl Auth {
     /// The auth revision if permissions are enforced, and otherwise 0. Permissions cannot change without this value
     /// changing.
     #[inline]
-    pub fn enforced(&self) -> u64 {
+    pub fn enforced_revision(&self) -> u64 {
         if self.enabled { self.revision } else { 0 }
     }
 
