@@ -1,4 +1,4 @@
-//! The checks of a leader before it appends another member's batch.
+//! The checks that a leader makes before it appends another member's batch.
 //!
 //! An entry that cannot be applied stops every member, and stops it again after each restart. So every request must
 //! pass [`super::check`] before it reaches the log. A forwarded batch was checked by another process, perhaps of
@@ -47,7 +47,7 @@ pub enum Unfit {
 /// # Errors
 ///
 /// The first reason found why the batch must not be appended.
-pub fn check_foreign(data: &Bytes, from: MemberId) -> Result<usize, Unfit> {
+pub fn check_forwarded(data: &Bytes, from: MemberId) -> Result<usize, Unfit> {
     let id = peek(data).ok_or(Unfit::NoId)?;
     check_id(id, from)?;
 
@@ -110,7 +110,7 @@ mod tests {
     }
 
     fn why(data: Vec<u8>) -> String {
-        check_foreign(&data.into(), AUTHOR).map_or_else(|unfit| unfit.to_string(), |_| "fit".to_owned())
+        check_forwarded(&data.into(), AUTHOR).map_or_else(|unfit| unfit.to_string(), |_| "fit".to_owned())
     }
 
     #[test]

@@ -5,7 +5,7 @@
 mod forwarded_batch;
 mod duplicate_keys;
 
-pub use forwarded_batch::{Unfit, check_foreign};
+pub use forwarded_batch::{Unfit, check_forwarded};
 
 use crate::feature_level;
 use crate::feature_level::{auth_request, cluster_request};
