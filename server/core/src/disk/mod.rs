@@ -139,7 +139,8 @@ pub fn read<D: Disk>(disk: &D, path: &str) -> io::Result<Vec<u8>> {
 /// Reads all bytes of an open file; an unreadable sector is an error.
 pub fn read_open(file: &impl File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    sectors::read_into(file, &mut bytes)?.refuse()?;
+    let holes = sectors::read_into(file, &mut bytes)?;
+    holes.check_empty()?;
     Ok(bytes)
 }
 

@@ -32,7 +32,7 @@ impl Holes {
     }
 
     /// Returns the drive's error, if there is any hole.
-    pub fn refuse(self) -> io::Result<()> {
+    pub fn check_empty(self) -> io::Result<()> {
         self.first_error.map_or(Ok(()), Err)
     }
 

@@ -79,7 +79,7 @@ impl SimDisk {
     }
 
     /// Counts the planned faults that have happened.
-    pub fn struck(&self) -> u64 {
+    pub fn fault_count(&self) -> u64 {
         self.state.borrow().fault_count
     }
 
