@@ -22,7 +22,7 @@ const PROBE_FRACTION: u64 = 16;
 #[derive(Default)]
 pub(super) struct Ballast {
     /// The time since which every measurement has found at least half a probe's size free.
-    untouched_since: Option<Duration>,
+    free_since: Option<Duration>,
     /// Set if work in the last step needed space from the ballast, and had to wait for a probe first.
     needs_probe: Cell<bool>,
     /// The last probe. It is cleared once the released space has stayed free for long enough.
@@ -105,14 +105,14 @@ impl<D: Disk> Keeper<D> {
         let now = host.now();
 
         if free_bytes < self.probe_bytes() / 2 {
-            self.ballast.untouched_since = None;
+            self.ballast.free_since = None;
             if needs_probe {
                 self.release_probe(host, usage, now);
             }
             return;
         }
 
-        self.ballast.untouched_since.get_or_insert(now);
+        self.ballast.free_since.get_or_insert(now);
         if self.is_space_uncontested(host) {
             self.ballast.probe = None;
         }
@@ -139,7 +139,7 @@ impl<D: Disk> Keeper<D> {
 
     fn may_grow_ballast(&self, host: &impl Host, usage: &Usage, is_reclaiming: bool) -> bool {
         match self.ballast.denied_at {
-            Some(denied_at) => !is_reclaiming && host.now() >= denied_at + self.policy.settle_time(),
+            Some(denied_at) => !is_reclaiming && host.now() >= denied_at + self.policy.observation_time(),
             None => !is_reclaiming || usage.pressure < Pressure::Pressed,
         }
     }
@@ -173,7 +173,7 @@ impl<D: Disk> Keeper<D> {
 
     /// Whether free space has stayed free for so long that no other program seems to wait for it.
     fn is_space_uncontested(&self, host: &impl Host) -> bool {
-        self.ballast.untouched_since.is_some_and(|since| host.now() >= since + self.policy.settle_time())
+        self.ballast.free_since.is_some_and(|since| host.now() >= since + self.policy.observation_time())
     }
 
     /// How many more bytes must be free to hold `bytes` plus the database's spare space.

@@ -25,11 +25,11 @@ const PAUSE_MULTIPLE: u32 = 2;
 /// The state of eviction between two steps. Its arrays are indexed by [`Queue`].
 pub(super) struct Caching {
     /// The memory that the last eviction has left in use, not counting unflushed changes.
-    floor_bytes: u64,
+    unevictable_bytes: u64,
     /// Memory has exceeded its limit, and is not down at the target yet.
     is_evicting: bool,
     /// The revision up to which history is evicted.
-    history_evicted: i64,
+    history_evicted_through: i64,
     rounds: [Round; 2],
     /// For each queue, how many keys the current eviction has yet to visit; `None` until it reaches the queues. We
     /// cannot simply run until the queues are empty, because unflushed keys are queued again.
@@ -56,7 +56,7 @@ impl<D: Disk> Keeper<D> {
     /// The memory budget in force. It is raised if the index, which cannot be evicted, nearly fills the configured
     /// budget.
     pub fn budget(&self) -> MemoryBudget {
-        self.policy.budget.above(self.caching.floor_bytes)
+        self.policy.budget.above(self.caching.unevictable_bytes)
     }
 
     pub(super) fn exceeds_budget(&self, usage: &Usage) -> bool {
@@ -65,11 +65,11 @@ impl<D: Disk> Keeper<D> {
 
     /// Evicts one slice. Returns whether there may be more to do at once.
     pub(super) fn step_cache(&mut self, host: &impl Host, usage: &Usage) -> Result<bool, Fatal> {
-        self.caching.floor_bytes = self.caching.floor_bytes.min(usage.resident_bytes);
+        self.caching.unevictable_bytes = self.caching.unevictable_bytes.min(usage.resident_bytes);
         self.caching.is_evicting |= self.exceeds_budget(usage);
 
         let caching = &mut self.caching;
-        if caching.pause.is_on(host.now()) && !caching.is_evicting {
+        if caching.pause.is_active(host.now()) && !caching.is_evicting {
             return Ok(false);
         }
         caching.pause.end();
@@ -92,9 +92,9 @@ impl<D: Disk> Keeper<D> {
 impl Caching {
     pub(super) fn new(policy: &Policy) -> Self {
         Self {
-            floor_bytes: 0,
+            unevictable_bytes: 0,
             is_evicting: false,
-            history_evicted: 0,
+            history_evicted_through: 0,
             rounds: [Round::default(); 2],
             keys_to_drain: None,
             slice_size: SliceSize::new(policy.slice_keys),
@@ -105,21 +105,21 @@ impl Caching {
     /// Whether no value will leave memory soon.
     pub(super) fn is_at_rest(&self, host: &impl Host) -> bool {
         let mvcc = &host.state().mvcc;
-        self.history_evicted >= mvcc.flushed() && mvcc.queued(Queue::Unread) == 0
+        self.history_evicted_through >= mvcc.flushed() && mvcc.queued(Queue::Unread) == 0
     }
 
     /// Evicts one slice of history. Returns false if there was none to evict.
     fn evict_history(&mut self, host: &impl Host) -> bool {
         // Synced watchers may still need the previous values of the changes that they have not received.
         let through = host.dispatched().min(host.state().mvcc.flushed());
-        if self.history_evicted >= through {
+        if self.history_evicted_through >= through {
             return false;
         }
 
         let key_count = self.slice_size.keys();
         let is_done = self.run_slice(host, |mvcc| mvcc.evict_history(through, key_count));
         if is_done {
-            self.history_evicted = through;
+            self.history_evicted_through = through;
         }
         true
     }
@@ -133,7 +133,7 @@ impl Caching {
         self.is_evicting = false;
         self.keys_to_drain = None;
         let mvcc = &host.state().mvcc;
-        self.floor_bytes = mvcc.resident_bytes().saturating_sub(mvcc.unflushed_bytes());
+        self.unevictable_bytes = mvcc.resident_bytes().saturating_sub(mvcc.unflushed_bytes());
         Ok(false)
     }
 
@@ -159,8 +159,8 @@ impl Caching {
         }
 
         let key_count = keys_left[queue as usize].min(self.slice_size.keys());
-        let spares_read_values = false;
-        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, i64::MAX, spares_read_values));
+        let keeps_read_values = false;
+        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, i64::MAX, keeps_read_values));
         keys_left[queue as usize] -= key_count;
         self.keys_to_drain = Some(keys_left);
 
@@ -185,8 +185,8 @@ impl Caching {
         }
 
         let key_count = round.keys_left.min(self.slice_size.keys());
-        let spares_read_values = true;
-        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, round.revision, spares_read_values));
+        let keeps_read_values = true;
+        self.run_slice(host, |mvcc| mvcc.age(queue, key_count, round.revision, keeps_read_values));
         self.rounds[queue as usize].keys_left -= key_count;
         true
     }

@@ -48,7 +48,7 @@ impl<D: Disk> Keeper<D> {
 
     /// Begins a flush if one is due, and writes one slice. Returns whether it has written one.
     pub(super) fn step_flush(&mut self, host: &impl Host, usage: &Usage) -> Result<bool, Fatal> {
-        if usage.sweeps_first {
+        if usage.flush_awaits_sweep {
             return Ok(false);
         }
 
@@ -72,7 +72,7 @@ impl<D: Disk> Keeper<D> {
     ///
     /// A replay does not sweep, so it may leave far more compacted revisions than live ones. If they were flushed, they
     /// would fill the database and the next snapshot, and throttle writes.
-    pub(super) fn sweeps_first(&self, host: &impl Host, usage: &Usage) -> bool {
+    pub(super) fn flush_awaits_sweep(&self, host: &impl Host, usage: &Usage) -> bool {
         let avoidable_bytes = usage.unflushed_bytes.min(usage.unreclaimed_bytes);
         if self.flushing.has_flushed_or_swept || avoidable_bytes < self.policy.flush_bytes {
             return false;
@@ -83,7 +83,7 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Makes a checkpoint of all applied changes, as [`Keeper::close`] describes.
-    pub(super) fn last_checkpoint(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
+    pub(super) fn write_final_checkpoint(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
         let has_backlog = host.state().mvcc.unflushed_bytes() > self.policy.backlog_bytes;
         let deadline = if has_backlog { host.now() + self.policy.close_time } else { Duration::MAX };
 

@@ -5,7 +5,7 @@
 //! free: for the next flush, for the next snapshot, for the [ballast](super::ballast), and the *upkeep*, which is room
 //! in the WAL for deletes.
 //!
-//! A compaction can touch every chunk, so the snapshot's reserve is usually a whole snapshot. While the WAL is short, a
+//! A compaction can touch every chunk, so the snapshot's reserve is usually a whole snapshot. While the WAL is small, a
 //! snapshot would free little, and a smaller reserve suffices: the larger of half a snapshot and the chunks that are
 //! already known to need rewriting.
 //!
@@ -16,7 +16,7 @@ use super::usage::Usage;
 use super::{Event, Host, Keeper, Policy};
 use crate::disk::Disk;
 use crate::input::Room;
-use crate::limits::{DISK_COPIES, WAL_STANDING_SEGMENTS};
+use crate::limits::{DISK_COPIES, DISK_OVERHEAD_SEGMENTS};
 use crate::store::generation::Generation;
 use crate::types::Revision;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub fn bytes_to_install(snapshot: u64, missing: u64, database: u64) -> u64 {
 
 /// The free space that a member needs to accept growth, if it has `live` bytes of data and no ballast or WAL yet.
 pub fn bytes_to_grow(policy: &Policy, live: u64) -> u64 {
-    let wal = policy.segment_bytes * WAL_STANDING_SEGMENTS;
+    let wal = policy.segment_bytes * DISK_OVERHEAD_SEGMENTS;
     policy.ballast_for(live) + wal + policy.upkeep_bytes + 2 * policy.margin_bytes() + live
 }
 
@@ -85,7 +85,7 @@ impl Shortage {
 
         // Wait briefly even if the keeper has nothing left to free, since the host trims the WAL a moment after a
         // snapshot.
-        let patience = if is_reclaiming { policy.patience } else { policy.settle_time() };
+        let patience = if is_reclaiming { policy.patience } else { policy.observation_time() };
         let since = *self.exhausted_since.get_or_insert(now);
         if now >= since + patience || !self.has_had_room {
             self.is_short = true;
@@ -163,13 +163,13 @@ impl<D: Disk> Keeper<D> {
         let snapshot_bytes = whole_snapshot_bytes(host, usage);
         let room_beside_snapshot = room_beside(snapshot_bytes);
 
-        // While the WAL is short, a smaller snapshot reserve suffices. Allow additional growth on that basis, but only
-        // up to the amount at which the WAL stops being short.
+        // While the WAL is small, a smaller snapshot reserve suffices. Allow additional growth on that basis, but only
+        // up to the amount at which the WAL stops being small.
         let mut growth_bytes = room_beside_snapshot;
-        let short_log_growth = (2 * self.tight_log_bytes(usage)).saturating_sub(usage.new_log_bytes) * DISK_COPIES;
-        if growth_bytes < short_log_growth {
+        let small_log_growth = (2 * self.tight_log_bytes(usage)).saturating_sub(usage.new_log_bytes) * DISK_COPIES;
+        if growth_bytes < small_log_growth {
             let small_reserve = self.unshared_bytes(host, usage).max(snapshot_bytes / 2);
-            growth_bytes = growth_bytes.max(room_beside(small_reserve).min(short_log_growth));
+            growth_bytes = growth_bytes.max(room_beside(small_reserve).min(small_log_growth));
         }
 
         let wal_disk_growth = self.wal_disk_growth_bytes(space);

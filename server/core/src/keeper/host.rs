@@ -62,7 +62,7 @@ pub trait Host {
     fn is_pinned(&self, name: &str) -> bool;
 
     /// Whether the `error` of a check proves damage. A lack of memory or of file descriptors does not.
-    fn is_evidence(&self, error: &Fatal) -> bool;
+    fn proves_damage(&self, error: &Fatal) -> bool;
 
     /// Handles an event. The keeper waits meanwhile.
     fn report(&self, event: Event<'_>);

@@ -22,7 +22,7 @@ impl<D: Disk> Keeper<D> {
     /// Begins a merge if one is due, and copies one slice. Returns whether it has copied one.
     pub(super) fn step_merge(&mut self, host: &impl Host, usage: &Usage, is_swept: bool) -> Result<bool, Fatal> {
         let may_pause = usage.pressure == Pressure::None && !usage.is_overdue;
-        if self.merging.pause.is_on(host.now()) && may_pause {
+        if self.merging.pause.is_active(host.now()) && may_pause {
             return Ok(false);
         }
         self.merging.pause.end();

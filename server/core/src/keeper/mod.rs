@@ -72,7 +72,7 @@ pub struct Files<D> {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Awaited {
     /// Whether any caller waits.
-    pub is_any: bool,
+    pub has_waiters: bool,
     /// The callers wait for a snapshot that covers this index.
     pub snapshot: Index,
 }
@@ -92,7 +92,8 @@ pub struct Step {
     pub is_repairing: bool,
     /// A flush or a snapshot is due, and has failed or lacks disk space.
     pub is_stuck: bool,
-    /// The applied index, if the keeper is at rest. The host may then sleep for seconds, or until the next entry.
+    /// The applied index, if the keeper has no work now or soon. The host may then sleep for seconds, or until the next
+    /// entry.
     pub rests_at: Option<Index>,
 }
 
@@ -162,7 +163,7 @@ impl<D: Disk> Keeper<D> {
         let sweep = self.step_sweep(host, &usage)?;
         let is_swept = sweep == SweepStatus::Complete;
         self.flushing.has_flushed_or_swept |= is_swept;
-        has_more |= sweep == SweepStatus::Running || usage.sweeps_first;
+        has_more |= sweep == SweepStatus::Running || usage.flush_awaits_sweep;
         has_more |= self.step_merge(host, &usage, is_swept)?;
 
         // The jobs above all help to free disk space. Eviction frees only memory, so it does not count as reclaiming.
@@ -190,7 +191,7 @@ impl<D: Disk> Keeper<D> {
     /// [`Policy::close_time`]. The next start then replays the changes from the WAL.
     pub fn close(&mut self, host: &impl Host) -> Result<Option<Index>, Fatal> {
         self.snapshotting.abandon();
-        self.last_checkpoint(host)
+        self.write_final_checkpoint(host)
     }
 
     /// The snapshots that are kept, oldest first.

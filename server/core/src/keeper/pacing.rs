@@ -21,7 +21,7 @@ impl Pause {
     }
 
     /// Whether the job is still paused at `now`.
-    pub fn is_on(&self, now: Duration) -> bool {
+    pub fn is_active(&self, now: Duration) -> bool {
         self.until.is_some_and(|until| now < until)
     }
 

@@ -21,7 +21,7 @@ pub struct Policy {
     pub close_time: Duration,
     /// The minimum time that a value stays in each [queue](crate::mvcc::Queue) of the cache.
     pub value_ages: [Duration; 2],
-    /// The fewest and the most keys of a slice under the state's write lock.
+    /// The minimum and maximum number of keys that a sweep or an eviction handles each time it locks the state.
     pub slice_keys: (usize, usize),
     /// How many removals a sweep may fall behind the writes before it speeds up.
     pub sweep_lag_max: u64,
@@ -37,14 +37,15 @@ pub struct Policy {
     pub segment_bytes: u64,
     /// The fixed part of the bound on the member's files.
     pub disk_fixed_bytes: u64,
-    /// The allowance in the bound on the member's files for unmeasured files: the usual ballast, small files, and the
+    /// The bytes assumed for the files that the keeper does not measure: the usual ballast, small files, and the
     /// WAL's next segment.
     pub disk_spare_bytes: u64,
     /// Bytes of a full generation while the database is small; the host passes it to its catalog.
     pub generation_bytes: u64,
     /// Free bytes that a write to the database needs in addition to its records.
     pub store_spare_bytes: u64,
-    /// Free bytes that growth leaves for the WAL's next segments, for entries under way, and for deletes.
+    /// Free bytes that are off limits for new data. They are kept for the WAL's next segments, for entries under
+    /// way, and for deletes.
     pub upkeep_bytes: u64,
     /// The smallest and the largest size of the ballast.
     pub ballast_bytes: (u64, u64),
@@ -136,7 +137,7 @@ impl Policy {
     }
 
     /// How long the keeper waits to see whether another thread or program changes the disk's free space.
-    pub(super) fn settle_time(&self) -> Duration {
+    pub(super) fn observation_time(&self) -> Duration {
         self.patience / 8
     }
 
@@ -153,11 +154,14 @@ impl Policy {
     /// Whether the older snapshot and its WAL may stay beside the newest.
     ///
     /// `used` counts the bytes of the snapshots, of the WAL, and of a snapshot that is about to be written. `coming`
-    /// counts the bytes by which the WAL grows until the older snapshot is removed anyway.
+    /// counts the bytes by which the WAL grows until the older snapshot is removed anyway. With the overhead of spare
+    /// segments and ballast, they must stay below a multiple of the `live` bytes. That bound does not apply while
+    /// `used` is small.
     pub(super) fn keeps_older(&self, used: u64, coming: u64, live: u64) -> bool {
-        let standing = self.segment_bytes * limits::WAL_STANDING_SEGMENTS;
-        let bound = live.saturating_mul(limits::SNAPSHOT_DISK_HALVES) / 2;
-        used < self.snapshot_older_bytes || used.saturating_add(coming).saturating_add(standing) < bound
+        let overhead = self.segment_bytes * limits::DISK_OVERHEAD_SEGMENTS;
+        let (numerator, denominator) = limits::SNAPSHOT_DISK_LIVE_RATIO;
+        let bound = live.saturating_mul(numerator) / denominator;
+        used < self.snapshot_older_bytes || used.saturating_add(coming).saturating_add(overhead) < bound
     }
 }
 
@@ -203,7 +207,7 @@ mod tests {
         // Before the next snapshot the older one may be removed, with its log.
         let stays = older && Policy::default().keeps_older(3 * live + 2 * log, 0, live);
         let while_building = if stays { 3 * live + 2 * log } else { 2 * live + log };
-        (before_next.max(while_building) + limits::WAL_STANDING_SEGMENTS * limits::WAL_SEGMENT_BYTES) * 2 / live
+        (before_next.max(while_building) + limits::DISK_OVERHEAD_SEGMENTS * limits::WAL_SEGMENT_BYTES) * 2 / live
     }
 
     #[test]

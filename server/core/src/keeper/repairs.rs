@@ -16,7 +16,7 @@ use crate::types::Index;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 
-/// The index to pass to [`Keeper::replace_by_snapshot`] if any new snapshot repairs the damage.
+/// The index to pass to [`Keeper::plan_snapshot_repair`] if any new snapshot repairs the damage.
 pub(super) const ANY_INDEX: Index = 0;
 
 /// The files that were reported and are not repaired yet.
@@ -69,12 +69,12 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Reports a damaged file, and plans its repair by a snapshot that reaches `index`.
-    pub fn replace_by_snapshot(&mut self, host: &impl Host, damage: Damage, index: Index) {
+    pub fn plan_snapshot_repair(&mut self, host: &impl Host, damage: Damage, index: Index) {
         if self.awaits_snapshot(&damage.path) {
             return;
         }
 
-        self.begin_repair(host, &damage);
+        self.report_damage_once(host, &damage);
         self.repairs.by_snapshot.insert(damage.path);
         self.repairs.index = self.repairs.index.max(index);
         // A snapshot in progress may already share the damaged file.
@@ -82,15 +82,15 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Reports a damaged chunk that the snapshot in progress tried to reuse, and has rewritten instead.
-    pub(super) fn replaced_by_builder(&mut self, host: &impl Host, damage: Damage) {
+    pub(super) fn note_chunk_rewritten(&mut self, host: &impl Host, damage: Damage) {
         // The snapshot counts as a repair, unless other files already wait for a later snapshot.
         let repairs_all = self.repairs.is_building || !self.repairs.needs_snapshot();
-        self.replace_by_snapshot(host, damage, ANY_INDEX);
+        self.plan_snapshot_repair(host, damage, ANY_INDEX);
         self.repairs.is_building = repairs_all;
     }
 
     /// Ends the repair, once the damaged files are replaced or removed.
-    pub(super) fn snapshot_has_repaired(&mut self, host: &impl Host) {
+    pub(super) fn finish_snapshot_repair(&mut self, host: &impl Host) {
         self.repairs.is_building = false;
         self.repairs.index = 0;
         for path in std::mem::take(&mut self.repairs.by_snapshot) {
@@ -104,7 +104,7 @@ impl<D: Disk> Keeper<D> {
             return self.not_repaired(host, damage, &error);
         }
 
-        self.begin_repair(host, damage);
+        self.report_damage_once(host, damage);
         host.report(Event::Repaired(&damage.path));
     }
 
@@ -117,20 +117,20 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Reports a damaged generation and plans its merge, unless a merge has replaced it already.
-    pub fn merge_damaged(&mut self, host: &impl Host, id: u64, error: Fatal) {
+    pub fn plan_merge_repair(&mut self, host: &impl Host, id: u64, error: Fatal) {
         let is_present = host.catalog().generations().any(|generation| generation.id() == id);
         if is_present && self.repairs.generations.insert(id) {
             host.report(Event::Damaged(&Damage { path: self.files.store.clone(), error }));
         }
     }
 
-    /// Forgets the failed repairs of the paths for which `is_over` is true.
-    pub fn forget_damage(&mut self, is_over: impl Fn(&str) -> bool) {
-        self.repairs.failed.retain(|path| !is_over(path));
+    /// Forgets the failed repairs of the paths for which `should_forget` is true.
+    pub fn forget_damage(&mut self, should_forget: impl Fn(&str) -> bool) {
+        self.repairs.failed.retain(|path| !should_forget(path));
     }
 
     /// Creates a folder of the member again if it was deleted.
-    pub fn restore_folder(&self, path: &str) {
+    pub fn ensure_folder(&self, path: &str) {
         if self.files.disk.list(path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             // If this fails, the next write into the folder fails too, and reports the error.
             let _ = disk::ensure_dir(&self.files.disk, path);
@@ -144,10 +144,11 @@ impl<D: Disk> Keeper<D> {
         // A member that has applied no entry has no state to save, so it only removes the damaged files.
         let has_no_state = usage.applied == 0 && !self.snapshotting.is_building();
         if has_no_state && self.repairs.is_due(usage.applied) {
-            self.restore_folder(&self.files.snapshots);
+            self.ensure_folder(&self.files.snapshots);
             self.collect_garbage(host)?;
-            host.report(Event::Trim(1));
-            self.snapshot_has_repaired(host);
+            let first_entry = 1;
+            host.report(Event::Trim(first_entry));
+            self.finish_snapshot_repair(host);
         }
         Ok(())
     }
@@ -166,7 +167,7 @@ impl<D: Disk> Keeper<D> {
     }
 
     /// Reports the damage, unless it was already reported when an earlier repair of the file failed.
-    fn begin_repair(&mut self, host: &impl Host, damage: &Damage) {
+    fn report_damage_once(&mut self, host: &impl Host, damage: &Damage) {
         let was_reported = self.repairs.failed.remove(&damage.path);
         if !was_reported {
             host.report(Event::Damaged(damage));

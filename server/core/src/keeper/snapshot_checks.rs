@@ -35,7 +35,7 @@ impl<D: Disk> Keeper<D> {
         self.files.disk.uncache(&path);
         let Err(error) = snapshot::read_manifest(&self.files.disk, &path) else { return true };
 
-        self.check_failed(host, Damage { path, error }, |manifest| manifest.name() == name);
+        self.handle_failed_check(host, Damage { path, error }, |manifest| manifest.name() == name);
         false
     }
 
@@ -44,7 +44,7 @@ impl<D: Disk> Keeper<D> {
         let Err(error) = snapshot::scrub_chunk(&self.files.disk, &self.files.snapshots, chunk) else { return true };
 
         let path = join(&self.files.snapshots, &chunk.name());
-        self.check_failed(host, Damage { path, error }, |manifest| manifest.chunks.contains(chunk));
+        self.handle_failed_check(host, Damage { path, error }, |manifest| manifest.chunks.contains(chunk));
         false
     }
 
@@ -56,12 +56,12 @@ impl<D: Disk> Keeper<D> {
 
     /// Handles a failed check. Plans a repair if the error proves damage and the file belongs to a kept snapshot, as
     /// determined by `has_file`.
-    fn check_failed(&mut self, host: &impl Host, damage: Damage, has_file: impl Fn(&Manifest) -> bool) {
+    fn handle_failed_check(&mut self, host: &impl Host, damage: Damage, has_file: impl Fn(&Manifest) -> bool) {
         if host.may_have_deleted_snapshots() {
             self.forget_deleted_snapshots();
         }
-        if host.is_evidence(&damage.error) && self.snapshots.iter().any(has_file) {
-            self.replace_by_snapshot(host, damage, ANY_INDEX);
+        if host.proves_damage(&damage.error) && self.snapshots.iter().any(has_file) {
+            self.plan_snapshot_repair(host, damage, ANY_INDEX);
         }
     }
 

@@ -43,12 +43,13 @@ impl<D: Disk> Keeper<D> {
         self.keep_newest(host, kept_count)?;
 
         // A repair trims the snapshot's last entry too, since a damaged segment may end with it.
-        let trim = self.snapshots[0].index() + Index::from(is_repair);
+        let oldest_index = self.snapshots[0].index();
+        let trim = if is_repair { oldest_index + 1 } else { oldest_index };
         let manifest = self.snapshots.last().expect("the new snapshot is kept");
         host.report(Event::SnapshotMade { manifest, trim });
 
         if is_repair {
-            self.snapshot_has_repaired(host);
+            self.finish_snapshot_repair(host);
         }
         Ok(())
     }
@@ -106,7 +107,8 @@ impl<D: Disk> Keeper<D> {
         assert!(!self.snapshotting.is_building(), "the chunks of a snapshot in progress would count as garbage");
 
         let kept: Vec<&Manifest> = self.snapshots.iter().collect();
-        snapshot::collect_garbage_but(&self.files.disk, &self.files.snapshots, &kept, &|name| host.is_pinned(name))?;
+        let is_pinned = |name: &str| host.is_pinned(name);
+        snapshot::collect_unpinned_garbage(&self.files.disk, &self.files.snapshots, &kept, &is_pinned)?;
         Ok(())
     }
 

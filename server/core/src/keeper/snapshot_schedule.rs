@@ -98,9 +98,9 @@ impl<D: Disk> Keeper<D> {
             return false;
         }
 
-        let merges_first_below =
+        let log_bytes_to_overtake_merges =
             if usage.is_near_bound { dead_bytes(&catalog) } else { trigger.saturating_mul(MERGE_DELAY_MULTIPLE) };
-        usage.new_log_bytes >= merges_first_below || !self.is_merge_pending(&catalog)
+        usage.new_log_bytes >= log_bytes_to_overtake_merges || !self.is_merge_pending(&catalog)
     }
 
     /// Whether a snapshot would bring the WAL of an idle member back to its usual size.

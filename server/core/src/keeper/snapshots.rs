@@ -21,8 +21,8 @@ use std::time::Duration;
 /// The pause after a slice, as a multiple of the slice's time. It leaves CPU time for requests on a small machine.
 const PAUSE_MULTIPLE: u32 = 1;
 
-/// Replaces `PAUSE_MULTIPLE` on a member without writes. Its WAL does not grow, so the snapshot can wait, and leave the
-/// disk and the database's cache to reads.
+/// Used instead of `PAUSE_MULTIPLE` on a member without writes. Its WAL does not grow, so the snapshot can wait, and
+/// leave the disk and the database's cache to reads.
 const IDLE_PAUSE_MULTIPLE: u32 = 9;
 
 /// The state of snapshots between two steps.
@@ -100,7 +100,7 @@ impl<D: Disk> Keeper<D> {
         self.snapshotting.wanted_at = None;
         self.snapshotting.failure = None;
 
-        self.restore_folder(&self.files.snapshots);
+        self.ensure_folder(&self.files.snapshots);
         self.make_room_for_snapshot(host, usage)?;
         // The flush has changed the sizes since the beginning of the step.
         self.snapshotting.expected_bytes = self.unshared_bytes(host, &self.measure_sizes(host));
@@ -118,7 +118,7 @@ impl<D: Disk> Keeper<D> {
     pub(super) fn step_snapshot(&mut self, host: &impl Host, usage: &Usage) -> Result<bool, Fatal> {
         let began = host.now();
         let may_pause = !usage.is_urgent && !usage.is_overdue;
-        if self.snapshotting.pause.is_on(began) && may_pause {
+        if self.snapshotting.pause.is_active(began) && may_pause {
             return Ok(false);
         }
         let Some(mut attempt) = self.snapshotting.attempt.take() else { return Ok(false) };
@@ -126,7 +126,7 @@ impl<D: Disk> Keeper<D> {
 
         let has_more = self.snapshot_slice(host, usage, &mut attempt.builder);
         for damage in attempt.builder.take_damaged() {
-            self.replaced_by_builder(host, damage);
+            self.note_chunk_rewritten(host, damage);
         }
 
         let now = host.now();
@@ -166,7 +166,7 @@ impl<D: Disk> Keeper<D> {
         host: &impl Host,
         usage: &Usage,
         attempt: Attempt<D>,
-        now: Duration,
+        commit_began: Duration,
     ) -> Result<(), Fatal> {
         let manifest = match attempt.builder.finish() {
             Ok(manifest) => manifest,
@@ -174,7 +174,8 @@ impl<D: Disk> Keeper<D> {
         };
 
         let ended = host.now();
-        host.report(Event::SnapshotDurable { manifest: &manifest, took: ended - attempt.began, commit: ended - now });
+        let took = ended - attempt.began;
+        host.report(Event::SnapshotDurable { manifest: &manifest, took, commit: ended - commit_began });
         self.snapshot_made(host, manifest, usage.pressure)
     }
 
@@ -208,10 +209,10 @@ impl<D: Disk> Keeper<D> {
         let folder = self.files.snapshots.clone();
         match &error {
             Fatal::Corrupt { file, .. } if file.starts_with(&folder) => {
-                self.replace_by_snapshot(host, Damage { path: file.clone(), error }, ANY_INDEX);
+                self.plan_snapshot_repair(host, Damage { path: file.clone(), error }, ANY_INDEX);
             }
             Fatal::Io { source, .. } if source.kind() == ErrorKind::NotFound => {
-                self.replace_by_snapshot(host, Damage { path: folder, error }, ANY_INDEX);
+                self.plan_snapshot_repair(host, Damage { path: folder, error }, ANY_INDEX);
             }
             Fatal::Io { .. } if self.repairs.is_building() => host.report(Event::RepairFailed(&error)),
             _ => return Err(error),

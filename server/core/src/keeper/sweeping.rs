@@ -76,7 +76,7 @@ struct Slice {
 impl<D: Disk> Keeper<D> {
     /// Does one slice, or several if the sweep lags behind the writes.
     pub(super) fn step_sweep(&mut self, host: &impl Host, usage: &Usage) -> Result<SweepStatus, Fatal> {
-        if self.sweeping.pause.is_on(host.now()) && self.may_sweep_pause(host, usage) {
+        if self.sweeping.pause.is_active(host.now()) && self.may_sweep_pause(host, usage) {
             return Ok(SweepStatus::Waiting);
         }
 
@@ -109,6 +109,7 @@ impl<D: Disk> Keeper<D> {
 
     fn sweep_lags(&self, host: &impl Host) -> bool {
         let Some(pace) = &self.sweeping.pace else { return false };
+        // The revisions written since the sweep began: the index's growth, plus those that the sweep has removed.
         let written = (host.state().mvcc.tally().records + pace.removed).saturating_sub(pace.records);
         written * REMOVALS_PER_WRITE > pace.removed + self.policy.sweep_lag_max
     }

@@ -139,7 +139,7 @@ impl Host for Member {
         false
     }
 
-    fn is_evidence(&self, _: &Fatal) -> bool {
+    fn proves_damage(&self, _: &Fatal) -> bool {
         true
     }
 

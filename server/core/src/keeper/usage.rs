@@ -32,7 +32,7 @@ pub(super) struct Usage {
     /// The files are near their [bound](super::disk_bound).
     pub(super) is_near_bound: bool,
     /// The first flush after the start waits for the sweep.
-    pub(super) sweeps_first: bool,
+    pub(super) flush_awaits_sweep: bool,
     /// Sweeps and snapshots must not pause: either a caller, a peer or the flush is waiting for them, or memory or disk
     /// space is scarce.
     pub(super) is_urgent: bool,
@@ -76,8 +76,8 @@ impl<D: Disk> Keeper<D> {
         usage.pressure = self.headroom(host, &usage, usage.space).pressure;
 
         usage.is_overdue = self.is_snapshot_overdue(&usage);
-        usage.sweeps_first = self.sweeps_first(host, &usage);
-        let is_awaited = awaited.is_any || usage.sweeps_first || self.is_peer_waiting();
+        usage.flush_awaits_sweep = self.flush_awaits_sweep(host, &usage);
+        let is_awaited = awaited.has_waiters || usage.flush_awaits_sweep || self.is_peer_waiting();
         usage.is_urgent = is_awaited || usage.is_space_scarce() || self.exceeds_budget(&usage);
         usage
     }
