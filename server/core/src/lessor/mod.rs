@@ -21,12 +21,12 @@
 
 pub mod deadlines;
 
-use crate::effect::{Role, RoleKind};
+use crate::effect::Role;
 use crate::input::Token;
 use crate::lease::{LeaseEvent, Leases, Remaining};
 use crate::limits::{LEASE_EXPIRE_BATCH_MAX, LEASE_EXPIRE_RETRY_MS, LEASE_PAUSE_GRACE_MS, PENDING_REQUESTS_MAX};
 use crate::outcome::{Error, Fatal};
-use crate::propose::OWN_COMMANDS;
+use crate::propose::OWN_COMMAND_ID_BASE;
 use crate::types::{Index, LeaseId, MonoMillis, Term};
 use deadlines::{Deadlines, Renewal};
 use mechi_proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
@@ -181,7 +181,7 @@ impl Lessor {
     /// Gives an id to a command that this member proposes itself.
     pub(crate) fn own_command(&mut self, request: Request) -> OwnCommand {
         self.command_count += 1;
-        OwnCommand { id: OWN_COMMANDS + self.command_count, request }
+        OwnCommand { id: OWN_COMMAND_ID_BASE + self.command_count, request }
     }
 
     /// Notes that one of the member's own commands was refused or lost.
@@ -204,8 +204,7 @@ impl Lessor {
     /// Handles a change of this member's role. Returns whether the caller must request a read point for
     /// [`Lessor::promote`].
     pub(crate) fn role_changed(&mut self, role: Role) -> bool {
-        let leads = role.kind == RoleKind::Leader && role.settled;
-        if !leads {
+        if !role.is_established_leader() {
             self.demote();
             return false;
         }
@@ -355,15 +354,15 @@ impl Lessor {
         Some(term)
     }
 
-    /// Ends a check at its read point, which was requested at the time `asked`. Returns the commands that end the
-    /// leases which were overdue by then.
-    pub(crate) fn expire(&mut self, asked: MonoMillis, term: Term) -> Vec<OwnCommand> {
+    /// Ends a check at its read point. Returns the commands that end the leases which were already overdue when that
+    /// read point was requested.
+    pub(crate) fn expire(&mut self, requested_at: MonoMillis, term: Term) -> Vec<OwnCommand> {
         if self.deadlines.term() != Some(term) {
             return Vec::new();
         }
         self.is_checking_expiry = false;
 
-        let expiries = self.deadlines.expired(asked, LEASE_EXPIRE_BATCH_MAX);
+        let expiries = self.deadlines.expired(requested_at, LEASE_EXPIRE_BATCH_MAX);
         let mut commands = Vec::with_capacity(expiries.len());
         for expiry in expiries {
             let command = self.own_command(Request::LeaseExpire(expiry));
@@ -374,7 +373,7 @@ impl Lessor {
     }
 
     /// Ends a check whose read point was refused. The next tick begins another one.
-    pub(crate) fn check_refused(&mut self) {
+    pub(crate) fn expiry_check_refused(&mut self) {
         self.is_checking_expiry = false;
     }
 
