@@ -9,13 +9,13 @@ use std::collections::VecDeque;
 #[derive(Default)]
 pub(super) struct Backlog {
     /// Oldest first.
-    handovers: VecDeque<Handover>,
-    /// The bytes of all handovers.
+    deliveries: VecDeque<Delivery>,
+    /// The bytes of all deliveries.
     bytes: usize,
 }
 
 /// Entries that went to the apply thread together. They stay in the backlog until the last of them is applied.
-struct Handover {
+struct Delivery {
     last_index: Index,
     bytes: usize,
 }
@@ -27,16 +27,16 @@ impl Backlog {
 
         let bytes = entries.iter().map(|entry| entry.data.len()).sum();
         self.bytes += bytes;
-        self.handovers.push_back(Handover { last_index: last.index, bytes });
+        self.deliveries.push_back(Delivery { last_index: last.index, bytes });
     }
 
     /// Removes the entries up to `index`, which are applied.
     pub(super) fn applied(&mut self, index: Index) {
-        while let Some(oldest) = self.handovers.front()
+        while let Some(oldest) = self.deliveries.front()
             && oldest.last_index <= index
         {
             self.bytes -= oldest.bytes;
-            self.handovers.pop_front();
+            self.deliveries.pop_front();
         }
     }
 

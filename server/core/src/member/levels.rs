@@ -3,7 +3,7 @@
 //! Each member announces the level that its version supports. The leader proposes the lowest announced level. Until
 //! that proposal is applied, every member refuses the commands that need the new level. See [`crate::feature_level`].
 
-use crate::effect::{Role, RoleKind};
+use crate::effect::Role;
 use crate::feature_level;
 use crate::membership::Configuration;
 use crate::types::MemberId;
@@ -12,20 +12,20 @@ use std::collections::BTreeMap;
 
 /// The cluster's feature level, and the levels that its members support.
 pub(super) struct Levels {
-    own: MemberId,
+    own_id: MemberId,
     /// The cluster's level as of the applied index.
     cluster_level: u32,
     /// The levels that other members have announced since this process began.
     supported: BTreeMap<MemberId, u32>,
     /// The id of this leader's command to raise the level, while its outcome is pending.
-    open_raise: Option<u64>,
+    pending_raise_id: Option<u64>,
     /// Whether an operator has lowered the level. If so, the leader does not raise it automatically.
     is_downgraded: bool,
 }
 
 impl Levels {
-    pub(super) fn new(own: MemberId, cluster_level: u32) -> Self {
-        Self { own, cluster_level, supported: BTreeMap::new(), open_raise: None, is_downgraded: false }
+    pub(super) fn new(own_id: MemberId, cluster_level: u32) -> Self {
+        Self { own_id, cluster_level, supported: BTreeMap::new(), pending_raise_id: None, is_downgraded: false }
     }
 
     /// Notes the level that another member supports. After a downgrade, it may be lower than before.
@@ -36,14 +36,14 @@ impl Levels {
     /// Notes that an applied entry has raised the cluster's level.
     pub(super) fn raised(&mut self, level: u32) {
         self.cluster_level = self.cluster_level.max(level);
-        self.open_raise = None;
+        self.pending_raise_id = None;
         self.is_downgraded = false;
     }
 
     /// Notes that an applied entry has lowered the cluster's level.
     pub(super) fn lowered(&mut self, level: u32) {
         self.cluster_level = level;
-        self.open_raise = None;
+        self.pending_raise_id = None;
         self.is_downgraded = true;
     }
 
@@ -63,8 +63,7 @@ impl Levels {
             return None;
         }
 
-        let leads = role.kind == RoleKind::Leader && role.settled;
-        if !leads || self.open_raise.is_some() {
+        if !role.is_established_leader() || self.pending_raise_id.is_some() {
             return None;
         }
 
@@ -73,13 +72,13 @@ impl Levels {
 
     /// Notes the id of the proposed command that raises the level.
     pub(super) fn proposed(&mut self, id: u64) {
-        self.open_raise = Some(id);
+        self.pending_raise_id = Some(id);
     }
 
     /// Notes that one of the member's own commands was refused or lost. If it was the raise, a tick proposes it again.
     pub(super) fn command_failed(&mut self, id: u64) {
-        if self.open_raise == Some(id) {
-            self.open_raise = None;
+        if self.pending_raise_id == Some(id) {
+            self.pending_raise_id = None;
         }
     }
 
@@ -89,7 +88,7 @@ impl Levels {
     }
 
     fn supported_by(&self, member: MemberId) -> u32 {
-        if member == self.own {
+        if member == self.own_id {
             return feature_level::LEVEL;
         }
 
@@ -102,6 +101,7 @@ impl Levels {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::effect::RoleKind;
     use mechi_proto::mechipb;
 
     const LEADER: Role = Role { kind: RoleKind::Leader, term: 2, leader: Some(MemberId(1)), settled: true };

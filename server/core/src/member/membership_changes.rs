@@ -19,7 +19,7 @@ pub(super) enum Move {
 
 /// The desired members, and the catch-up progress of the learners.
 pub(super) struct Changes {
-    own: MemberId,
+    own_id: MemberId,
     election_timeout_ms: u64,
     roster: Roster,
     /// The current round of each learner that is to become a voter.
@@ -37,8 +37,8 @@ struct Round {
 }
 
 impl Changes {
-    pub(super) fn new(own: MemberId, election_timeout_ms: u64, roster: Roster) -> Self {
-        Self { own, election_timeout_ms, roster, rounds: BTreeMap::new(), last_handover: None }
+    pub(super) fn new(own_id: MemberId, election_timeout_ms: u64, roster: Roster) -> Self {
+        Self { own_id, election_timeout_ms, roster, rounds: BTreeMap::new(), last_handover: None }
     }
 
     /// Takes a new list of members.
@@ -62,10 +62,10 @@ impl Changes {
         }
 
         // Other members are removed first, since the leader must hand over before its own removal.
-        if let Some(unlisted) = conf.members().find(|&member| member != self.own && !self.is_listed(member)) {
+        if let Some(unlisted) = conf.members().find(|&member| member != self.own_id && !self.is_listed(member)) {
             return Some(Move::Change(Step::Remove(unlisted)));
         }
-        if conf.contains(self.own) && !self.is_listed(self.own) {
+        if conf.contains(self.own_id) && !self.is_listed(self.own_id) {
             return self.hand_over(now);
         }
 

@@ -25,10 +25,10 @@ use crate::effect::{Answer, Effect, Role, RoleKind};
 use crate::input::{Input, Token};
 use crate::lease::LeaseEvent;
 use crate::lessor::{Lessor, OwnCommand, Renewed};
-use crate::limits::{ALERT_MS, DRIVER_TICK_MS, DRIVER_TICK_MS_MAX, LEASE_PAUSE_MS};
+use crate::limits::{DRIVER_TICK_MS, DRIVER_TICK_MS_MAX, FAST_TICKS_MS, LEASE_PAUSE_MS};
 use crate::membership::{AppliedChange, Configuration, Roster};
 use crate::outcome::{Error, Fatal};
-use crate::propose::OWN_COMMANDS;
+use crate::propose::OWN_COMMAND_ID_BASE;
 use crate::raft::{BEST_SUCCESSOR, ReplicaConfig};
 use crate::types::entry::LogTail;
 use crate::types::{Index, LeaseId, MonoMillis, Term};
@@ -41,8 +41,8 @@ use membership_changes::{Changes, Move};
 use readers::{ConfirmedRead, Reader, Readers};
 use replica::Replica;
 
-/// The id of the configuration changes that this member proposes by itself; its own commands have higher ids.
-const OWN_CHANGE: u64 = OWN_COMMANDS;
+/// The id of the configuration changes that this member proposes by itself. No command gets this id.
+const OWN_CHANGE: u64 = OWN_COMMAND_ID_BASE;
 
 /// What a [`Member`] starts with.
 #[derive(Clone, Debug)]
@@ -104,7 +104,7 @@ pub struct Member {
     /// The effects for the server since the last settle.
     out: Vec<Effect>,
     /// The buffer for the replica's effects. It is empty between two settles, and only saves an allocation.
-    settled: Vec<Effect>,
+    replica_effects: Vec<Effect>,
 }
 
 impl Member {
@@ -138,7 +138,7 @@ impl Member {
             fast_ticks_until: MonoMillis::default(),
             needs_settle: false,
             out: Vec::new(),
-            settled: Vec::new(),
+            replica_effects: Vec::new(),
         })
     }
 
@@ -177,9 +177,9 @@ impl Member {
             Input::TimeToLive { token, id } if self.leads() => self.read(Reader::TimeToLive { id, token }),
             Input::TimeToLive { token, id } => self.answer_remaining(token, id),
             Input::Leases(token) => self.answer(token, Ok(Answer::Leases(self.lessor.list()))),
-            Input::Reached { token, member } => {
-                let reached = self.replica.reached(member).ok_or(Error::NotLeader);
-                self.answer(token, reached.map(Answer::Reached));
+            Input::Progress { token, member } => {
+                let progress = self.replica.progress(member).ok_or(Error::NotLeader);
+                self.answer(token, progress.map(Answer::Progress));
             }
 
             // The results of apply.
@@ -225,12 +225,12 @@ impl Member {
     pub fn settle(&mut self, effects: &mut Vec<Effect>) -> bool {
         self.needs_settle = false;
 
-        let mut settled = std::mem::take(&mut self.settled);
-        let is_replica_unsettled = self.replica.settle(&mut settled);
-        for effect in settled.drain(..) {
+        let mut replica_effects = std::mem::take(&mut self.replica_effects);
+        let is_replica_unsettled = self.replica.settle(&mut replica_effects);
+        for effect in replica_effects.drain(..) {
             self.handle_effect(effect);
         }
-        self.settled = settled;
+        self.replica_effects = replica_effects;
 
         // Handling an effect may have given the replica a new command or read.
         effects.append(&mut self.out);
@@ -249,7 +249,7 @@ impl Member {
 
     /// Whether a caller that is awake anyway should feed a tick at `now`. That may save the wake-up for
     /// [`Member::next_tick`].
-    pub fn takes_tick(&self, now: MonoMillis) -> bool {
+    pub fn should_tick_at(&self, now: MonoMillis) -> bool {
         self.last_tick.is_none_or(|last_tick| now.0 >= last_tick.0 + DRIVER_TICK_MS)
     }
 
@@ -271,14 +271,15 @@ impl Member {
         self.replica.log_bytes()
     }
 
-    /// When the member wants [`Input::Deadline`], to end a delay before the next tick.
+    /// When the member needs [`Input::Deadline`] to send an entry or a commit notice that it has delayed. These delays
+    /// are too short for ticks to time them.
     pub fn deadline(&self) -> Option<MonoMillis> {
         self.replica.deadline()
     }
 
     /// Whether a read index round is in progress, so that a new read would have to wait for it to end.
-    pub fn reads_wait(&self) -> bool {
-        self.replica.reads_wait()
+    pub fn has_read_round(&self) -> bool {
+        self.replica.has_read_round()
     }
 
     /// The configuration as of the applied index.
@@ -295,7 +296,7 @@ impl Member {
 /// Ticks, and the duties that they drive.
 impl Member {
     fn begin_fast_ticks(&mut self) {
-        self.fast_ticks_until = MonoMillis(self.now.0 + ALERT_MS);
+        self.fast_ticks_until = MonoMillis(self.now.0 + FAST_TICKS_MS);
     }
 
     fn tick(&mut self, wall_ms: i64) {
@@ -314,7 +315,7 @@ impl Member {
         self.raise_feature_level();
         self.change_configuration();
         if let Some(term) = self.lessor.begin_expiry_check(now) {
-            self.read(Reader::Expiry { asked: now, term });
+            self.read(Reader::Expiry { requested_at: now, term });
         }
     }
 
@@ -324,7 +325,7 @@ impl Member {
             return;
         };
 
-        let command = self.lessor.own_command(Request::FeatureLevel(mechipb::FeatureLevel { level }));
+        let command = self.own_command(Request::FeatureLevel(mechipb::FeatureLevel { level }));
         self.levels.proposed(command.id);
         self.propose(command);
     }
@@ -336,7 +337,7 @@ impl Member {
         }
 
         let replica = &self.replica;
-        let matched = |member| replica.reached(member).and_then(|reached| reached.member);
+        let matched = |member| replica.progress(member).and_then(|progress| progress.matched);
         let next_move = self.changes.next(replica.configuration(), self.now, replica.last_index(), matched);
         let Some(next_move) = next_move else { return };
 
@@ -360,6 +361,11 @@ impl Member {
         }
     }
 
+    /// Gives an id to a command of this member itself. The lessor makes most of these commands, so it owns the counter.
+    fn own_command(&mut self, request: Request) -> OwnCommand {
+        self.lessor.own_command(request)
+    }
+
     /// Proposes a command of this member itself.
     fn propose(&mut self, OwnCommand { id, request }: OwnCommand) {
         self.needs_settle = true;
@@ -373,10 +379,10 @@ impl Member {
     /// Handles an effect of the replica, and passes it on to the server unless it concerns only this member.
     fn handle_effect(&mut self, effect: Effect) {
         match effect {
-            Effect::Refuse { id, .. } | Effect::Unknown { id, .. } if id >= OWN_COMMANDS => {
+            Effect::Refuse { id, .. } | Effect::Unknown { id, .. } if id >= OWN_COMMAND_ID_BASE => {
                 self.lessor.command_failed(id, self.now);
                 self.levels.command_failed(id);
-                self.answer_renewed();
+                self.answer_keep_alives();
             }
 
             // The read is answered only once this member has applied its read point.
@@ -405,7 +411,7 @@ impl Member {
         if needs_promotion {
             self.read(Reader::Promotion { term: role.term });
         }
-        self.answer_renewed();
+        self.answer_keep_alives();
     }
 
     /// Tells the parts of this member that all entries up to `index` are applied.
@@ -419,7 +425,7 @@ impl Member {
         self.replica.applied(index, conf_changes);
 
         self.lessor.applied(lease_events, self.now);
-        self.answer_renewed();
+        self.answer_keep_alives();
     }
 }
 
@@ -438,7 +444,7 @@ impl Member {
             Reader::Client(token) | Reader::KeepAlive { token, .. } | Reader::TimeToLive { token, .. } => {
                 self.answer(token, Err(why));
             }
-            Reader::Expiry { .. } => self.lessor.check_refused(),
+            Reader::Expiry { .. } => self.lessor.expiry_check_refused(),
             // The lessor cannot become active without this read point, so it is requested again.
             Reader::Promotion { term } if self.lessor.is_promoting(term) => self.read(reader),
             Reader::Promotion { .. } => {}
@@ -466,7 +472,7 @@ impl Member {
                 if let Some(command) = self.lessor.keep_alive(id, self.now, token) {
                     self.propose(command);
                 }
-                self.answer_renewed();
+                self.answer_keep_alives();
             }
 
             Reader::Promotion { term } => {
@@ -474,8 +480,8 @@ impl Member {
                     self.out.push(Effect::LessorActive(term));
                 }
             }
-            Reader::Expiry { asked, term } => {
-                for command in self.lessor.expire(asked, term) {
+            Reader::Expiry { requested_at, term } => {
+                for command in self.lessor.expire(requested_at, term) {
                     self.propose(command);
                 }
             }
@@ -493,7 +499,7 @@ impl Member {
     }
 
     /// Answers the keep-alives for which the lessor has an outcome.
-    fn answer_renewed(&mut self) {
+    fn answer_keep_alives(&mut self) {
         for Renewed { token, outcome } in self.lessor.take_renewed() {
             self.answer(token, outcome.map(Answer::Renewed));
         }
@@ -522,10 +528,9 @@ impl Member {
     fn act_on_verdict(&mut self, verdict: Verdict) {
         match verdict {
             Verdict::Diverged { index } => self.out.push(Effect::Diverged { index }),
-            // Only a leader that has committed an entry in its term is `settled`.
             // It is unknown which member is wrong. So the leader raises the alarm that makes all members refuse writes,
             // as in etcd.
-            Verdict::Split { .. } if self.replica.role().settled => self.raise_corrupt_alarm(),
+            Verdict::Split { .. } if self.replica.role().is_established_leader() => self.raise_corrupt_alarm(),
             Verdict::Split { .. } => {}
         }
     }
@@ -536,7 +541,7 @@ impl Member {
             member_id: 0,
             alarm: pb::AlarmType::Corrupt.into(),
         };
-        let command = self.lessor.own_command(Request::Alarm(alarm));
+        let command = self.own_command(Request::Alarm(alarm));
         self.propose(command);
     }
 }

@@ -104,7 +104,7 @@ impl Pace {
     }
 
     /// Whether the notice of a commit should be left to the next entry.
-    pub(crate) fn carries_commit(&self, waiting: usize) -> bool {
+    pub(crate) fn should_defer_notice(&self, waiting: usize) -> bool {
         waiting > 0 || self.is_streaming
     }
 
@@ -150,7 +150,7 @@ mod tests {
         pace.set_time(MonoMillis(100));
         pace.committed(8, true);
         pace.appended(commands, empty(), 9);
-        let is_told = !pace.carries_commit(0);
+        let is_told = !pace.should_defer_notice(0);
         pace.committed(9, is_told);
         pace
     }
@@ -202,7 +202,7 @@ mod tests {
         let mut pace = after_entry(1);
         pace.set_time(MonoMillis(102));
         pace.appended(1, empty(), 10);
-        assert!(!pace.carries_commit(0));
+        assert!(!pace.should_defer_notice(0));
     }
 
     #[test]

@@ -7,8 +7,8 @@ use crate::input::Token;
 use crate::types::{Index, LeaseId, MonoMillis, Term};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The first token for the member's own reads. Clients' tokens are smaller.
-const OWN_READS: u64 = 1 << 63;
+/// The tokens of the member's own reads lie above this number, and those of clients below it.
+const OWN_TOKEN_BASE: u64 = 1 << 63;
 
 /// The purpose of a read point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,8 +21,8 @@ pub(super) enum Reader {
     TimeToLive { id: LeaseId, token: Token },
     /// The lessor becomes active in this term once all entries of earlier terms are applied.
     Promotion { term: Term },
-    /// Leases whose deadline had passed at `asked` may be ended.
-    Expiry { asked: MonoMillis, term: Term },
+    /// Leases whose deadline had passed at `requested_at` may be ended.
+    Expiry { requested_at: MonoMillis, term: Term },
 }
 
 /// The waiting readers. The replica bounds their number.
@@ -51,12 +51,12 @@ impl Readers {
     /// If a client's token is not below 2^63, which would be a bug in the server.
     pub(super) fn register(&mut self, reader: Reader) -> Token {
         if let Reader::Client(token) = reader {
-            assert!(token.0 < OWN_READS, "tokens count up from 1");
+            assert!(token.0 < OWN_TOKEN_BASE, "tokens count up from 1");
             return token;
         }
 
         self.own_count += 1;
-        let token = Token(OWN_READS + self.own_count);
+        let token = Token(OWN_TOKEN_BASE + self.own_count);
         self.unconfirmed.insert(token, reader);
         token
     }
@@ -70,7 +70,7 @@ impl Readers {
 
     /// Takes out the unconfirmed reader of `token`.
     pub(super) fn take(&mut self, token: Token) -> Option<Reader> {
-        if token.0 < OWN_READS { Some(Reader::Client(token)) } else { self.unconfirmed.remove(&token) }
+        if token.0 < OWN_TOKEN_BASE { Some(Reader::Client(token)) } else { self.unconfirmed.remove(&token) }
     }
 
     /// Takes out the oldest confirmed reader, if its read point is applied.

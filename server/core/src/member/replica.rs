@@ -9,7 +9,7 @@
 //! active clients (`pace.rs`). It also holds commands back while the disks have no room for them.
 
 use super::pace::Pace;
-use crate::effect::{Effect, Reached, Role, RoleKind};
+use crate::effect::{Effect, Progress, Role, RoleKind};
 use crate::input::{Room, Ticket, Token};
 use crate::limits::{BUSY_ENTRY_COMMANDS, GATHER_BYTES_MAX};
 use crate::membership::{AppliedChange, Configuration, Step};
@@ -61,7 +61,8 @@ impl Replica {
     /// When the next tick is needed; it may lie in the past. A busy leader needs a tick as soon as possible, because
     /// the tick limits how long it gathers commands.
     pub fn next_tick(&self) -> MonoMillis {
-        if self.is_busy { MonoMillis::default() } else { self.node.next_tick() }
+        let immediately = MonoMillis::default();
+        if self.is_busy { immediately } else { self.node.next_tick() }
     }
 
     /// The bytes of the log's entries in memory.
@@ -110,9 +111,9 @@ impl Replica {
         self.node.may_configure()
     }
 
-    /// How far the logs of this leader and of `member` reach; `None` unless this member leads.
-    pub fn reached(&self, member: MemberId) -> Option<Reached> {
-        self.node.reached(member)
+    /// The replication progress of `member`; `None` unless this member leads.
+    pub fn progress(&self, member: MemberId) -> Option<Progress> {
+        self.node.progress(member)
     }
 
     /// The last entry of this member's log.
@@ -219,7 +220,7 @@ impl Replica {
     }
 
     /// Whether a round of reads is under way.
-    pub fn reads_wait(&self) -> bool {
+    pub fn has_read_round(&self) -> bool {
         self.node.has_read_round()
     }
 
@@ -312,7 +313,7 @@ impl Replica {
     fn with_paced_commit_notices(&mut self, step: impl FnOnce(&mut Node)) {
         let waiting = self.proposals.waiting_commands();
         self.pace.observe(waiting, self.node.has_uncommitted());
-        let is_deferred = self.leads_others() && self.pace.carries_commit(waiting);
+        let is_deferred = self.leads_others() && self.pace.should_defer_notice(waiting);
         self.node.defer_commit_notices(is_deferred);
 
         let commit_before = self.node.commit_index();
