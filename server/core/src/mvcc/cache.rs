@@ -145,10 +145,10 @@ impl Mvcc {
 
     /// Takes `count` keys from a queue, and evicts their values.
     ///
-    /// There are two exceptions. If `spares_read` is set, a value that a client has read since it was queued moves to
-    /// [`Queue::Read`]. Otherwise, a value that is not flushed or is above revision `through` goes to
+    /// There are two exceptions. If `keeps_read_values` is set, a value that a client has read since it was queued
+    /// moves to [`Queue::Read`]. Otherwise, a value that is not flushed or is above revision `through` goes to
     /// [`Queue::Unread`].
-    pub fn age(&mut self, queue: Queue, count: usize, through: i64, spares_read: bool) {
+    pub fn age(&mut self, queue: Queue, count: usize, through: i64, keeps_read_values: bool) {
         let through = through.min(self.flushed);
         for _ in 0..count {
             let Some(key) = self.cache.dequeue(queue) else { return };
@@ -163,7 +163,7 @@ impl Mvcc {
                 }
 
                 let was_read = latest.head.take_touched();
-                if was_read && spares_read {
+                if was_read && keeps_read_values {
                     next_queue = Some(Queue::Read);
                 } else if latest.main > through {
                     next_queue = Some(Queue::Unread);

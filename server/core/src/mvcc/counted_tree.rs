@@ -215,7 +215,7 @@ impl<E: Entry> Tree<E> {
     }
 
     /// The weight of all entries with a key below `key`.
-    pub(super) fn below(&self, key: &[u8]) -> Totals {
+    pub(super) fn weight_below(&self, key: &[u8]) -> Totals {
         let mut weight = Totals::default();
         let mut node = &self.root;
         loop {
@@ -559,7 +559,7 @@ mod tests {
         assert_eq!(tree.total(), sum(&mut model.iter()));
         for probe in probes {
             assert_eq!(tree.get(probe).map(|pair| pair.1), model.get(probe).copied());
-            assert_eq!(tree.below(probe), sum(&mut model.range(..probe.clone())));
+            assert_eq!(tree.weight_below(probe), sum(&mut model.range(..probe.clone())));
             let found: Vec<_> = tree.iter_from(probe).map(|pair| (&pair.0, &pair.1)).collect();
             assert_eq!(found, model.range(probe.clone()..).collect::<Vec<_>>());
         }

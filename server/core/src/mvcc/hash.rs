@@ -33,7 +33,7 @@ pub struct HashKv {
     pub compact_revision: i64,
     /// The newest revision that the hash covers.
     pub hash_revision: i64,
-    /// Taken over from the job, so that the sweep still waits until [`Mvcc::remember_hash`] has this result.
+    /// The sweep waits while this guard exists. It moves here from the job, and [`Mvcc::remember_hash`] drops it.
     sweep_guard: Option<Arc<()>>,
 }
 

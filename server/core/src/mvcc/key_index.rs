@@ -134,9 +134,13 @@ impl Version {
         allocated_bytes(&self.head)
     }
 
-    /// Whether a compaction to revision `compact` makes it garbage. `next` is the key's next version.
-    pub(super) fn is_garbage(&self, next: Option<&Version>, compact: i64) -> bool {
-        if self.tombstone { self.main < compact } else { next.is_some_and(|next| next.main <= compact) }
+    /// Whether a compaction to `compact_revision` makes it garbage. `next` is the key's next version.
+    pub(super) fn is_garbage(&self, next: Option<&Version>, compact_revision: i64) -> bool {
+        if self.tombstone {
+            self.main < compact_revision
+        } else {
+            next.is_some_and(|next| next.main <= compact_revision)
+        }
     }
 }
 
@@ -224,13 +228,13 @@ impl KeyEntry {
         self.older.get_or_insert_default().push_back(previous);
     }
 
-    /// Moves up to `versions_max` versions that are garbage at revision `compact` to `removed`. The newest version
-    /// always stays; see [`KeyEntry::is_dead`].
-    pub(super) fn prune(&mut self, compact: i64, versions_max: usize, removed: &mut Vec<Version>) {
+    /// Moves up to `versions_max` versions that are garbage at `compact_revision` to `removed`. The newest
+    /// version always stays; see [`KeyEntry::is_dead`].
+    pub(super) fn prune(&mut self, compact_revision: i64, versions_max: usize, removed: &mut Vec<Version>) {
         let Some(older) = &mut self.older else { return };
         let is_garbage = |older: &VecDeque<Version>, position: usize| {
             let next = older.get(position + 1).unwrap_or(&self.latest);
-            older[position].is_garbage(Some(next), compact)
+            older[position].is_garbage(Some(next), compact_revision)
         };
 
         // Usually all garbage is at the front.
@@ -240,7 +244,7 @@ impl KeyEntry {
         // Garbage can also come after a retained version, but only if one transaction has changed the key twice.
         let mut budget = versions_max - leading;
         let mut position = 0;
-        while budget > 0 && older.get(position).is_some_and(|version| version.main <= compact) {
+        while budget > 0 && older.get(position).is_some_and(|version| version.main <= compact_revision) {
             if is_garbage(older, position) {
                 removed.push(older.remove(position).expect("the position is within the list"));
                 budget -= 1;
@@ -256,9 +260,9 @@ impl KeyEntry {
         }
     }
 
-    /// Whether the whole key is garbage: it has only a tombstone below `compact`.
-    pub(super) fn is_dead(&self, compact: i64) -> bool {
-        self.older.is_none() && self.latest.is_garbage(None, compact)
+    /// Whether the whole key is garbage: it has only a tombstone below `compact_revision`.
+    pub(super) fn is_dead(&self, compact_revision: i64) -> bool {
+        self.older.is_none() && self.latest.is_garbage(None, compact_revision)
     }
 }
 

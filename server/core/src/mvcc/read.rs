@@ -68,7 +68,7 @@ impl Mvcc {
         None
     }
 
-    /// Measures one slice of `range` as it was at revision `at`, with the compact revision `compact`.
+    /// Measures one slice of `range` as it was at revision `at`, and with this `compact_revision`.
     ///
     /// `visit` gets each key, the bytes of its live version, and the bytes of its other retained versions. Returns the
     /// first key of the next slice.
@@ -76,7 +76,7 @@ impl Mvcc {
         &self,
         range: &KeyRange,
         at: i64,
-        compact: i64,
+        compact_revision: i64,
         mut visit: impl FnMut(&[u8], u64, u64),
     ) -> Option<Bytes> {
         let mut versions_visited = 0;
@@ -88,7 +88,7 @@ impl Mvcc {
             let mut retained_bytes = 0;
             let mut successor = None;
             for version in entry.versions().rev() {
-                if version.main <= at && !version.is_garbage(successor, compact) {
+                if version.main <= at && !version.is_garbage(successor, compact_revision) {
                     retained_bytes += version.size();
                 }
                 successor = Some(version);
@@ -110,8 +110,8 @@ impl Mvcc {
         }
         match &range.to {
             Bound::Single => self.keys.get(&range.from).map(KeyEntry::weight).unwrap_or_default(),
-            Bound::Before(to) => self.keys.below(to) - self.keys.below(&range.from),
-            Bound::Open => self.keys.total() - self.keys.below(&range.from),
+            Bound::Before(to) => self.keys.weight_below(to) - self.keys.weight_below(&range.from),
+            Bound::Open => self.keys.total() - self.keys.weight_below(&range.from),
         }
     }
 

@@ -207,7 +207,9 @@ impl IndexBuilder<'_> {
         mvcc.live_bytes += version.size();
         mvcc.tally.add(version.summary());
         mvcc.record_bytes += version.record_bytes();
-        mvcc.older_versions += u64::from(previous.is_some());
+        if previous.is_some() {
+            mvcc.older_versions += 1;
+        }
 
         if version.main >= mvcc.compact_revision {
             let replaced_bytes = previous.filter(|previous| !previous.tombstone).map_or(0, Version::size);
@@ -221,7 +223,9 @@ impl IndexBuilder<'_> {
     fn count_live_key(&mut self, latest: &Version, lease: i64) {
         let mvcc = &mut self.restored.mvcc;
         mvcc.content_sum = mvcc.content_sum.wrapping_add(latest.content());
-        mvcc.cache.cold_keys += u64::from(!latest.resident);
+        if !latest.resident {
+            mvcc.cache.cold_keys += 1;
+        }
 
         if lease != 0 {
             self.restored.attachments.push((Bytes::copy_from_slice(latest.head.key()), LeaseId(lease)));

@@ -123,7 +123,9 @@ impl Mvcc {
                     self.content_sum = self.content_sum.wrapping_sub(replaced.content());
                     garbage += replaced.size();
                 }
-                self.cache.cold_keys -= u64::from(!replaced.resident);
+                if !replaced.resident {
+                    self.cache.cold_keys -= 1;
+                }
                 joins_queue &= !replaced.is_queued;
                 entry.push(version);
             });
