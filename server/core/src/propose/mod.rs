@@ -27,11 +27,12 @@ use mechi_proto::mechipb::{Batch, Command};
 use open_batches::{OpenBatches, OwnBatch};
 use waiting::Queue;
 
-/// The first id of the commands that a leader proposes by itself. The ids of clients' commands count up from 1.
+/// The ids from this one on are for the commands that a leader proposes by itself. The ids of clients' commands count
+/// up from 1.
 ///
 /// Such commands, like the expiry or the checkpoint of a lease, are valid only in their leader's term. A checkpoint
 /// that reached the log through the next leader could end a lease that was renewed meanwhile.
-pub(crate) const OWN_COMMANDS: u64 = 1 << 63;
+pub(crate) const OWN_COMMAND_ID_BASE: u64 = 1 << 63;
 
 /// The member that appends to the log now, as this member sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +71,7 @@ pub(crate) struct Proposals {
 
 /// The batches that this leader appends in one settle.
 #[derive(Default)]
-pub(crate) struct ForLog {
+pub(crate) struct BatchesToAppend {
     /// The encoded batches, one for each entry.
     pub(crate) data: Vec<Bytes>,
     /// The numbers of this member's batches: first those that were open before, then the new ones.
@@ -81,7 +82,7 @@ pub(crate) struct ForLog {
     forwarded: Vec<BatchId>,
 }
 
-impl ForLog {
+impl BatchesToAppend {
     /// The other members that have forwarded some of the batches.
     pub(crate) fn forwarders(&self) -> impl Iterator<Item = MemberId> {
         self.forwarded.iter().map(|id| MemberId(id.member))
@@ -147,7 +148,7 @@ impl Proposals {
     /// Queues a command, or refuses it if too many commands or bytes are pending.
     pub(crate) fn offer(&mut self, command: Command) {
         let id = command.id;
-        let queue = if id >= OWN_COMMANDS { &mut self.own_commands } else { &mut self.client_commands };
+        let queue = if id >= OWN_COMMAND_ID_BASE { &mut self.own_commands } else { &mut self.client_commands };
 
         let has_room = queue.len() + self.open.command_count() < PENDING_REQUESTS_MAX;
         let is_queued = has_room && queue.try_push(command, self.now);
@@ -166,7 +167,7 @@ impl Proposals {
 
         // Decode the batch now, only to validate it. Apply decodes it again after the commit, but then it is too late
         // to refuse it.
-        match command::check_foreign(&batch, from) {
+        match command::check_forwarded(&batch, from) {
             Ok(command_count) => self.forwarded.offer(id, batch, command_count),
             Err(reason) => {
                 let BatchId { boot, number, .. } = id;
@@ -241,8 +242,8 @@ impl Proposals {
     /// [`Proposals::not_appended`].
     ///
     /// `bytes_max` is a soft limit on forwarded and new batches: the first command of a new batch is always taken.
-    pub(crate) fn take_for_log(&mut self, term: Term, bytes_max: u64) -> ForLog {
-        let mut taken = ForLog::default();
+    pub(crate) fn take_for_log(&mut self, term: Term, bytes_max: u64) -> BatchesToAppend {
+        let mut taken = BatchesToAppend::default();
 
         // This member's open batches that the log of this term lacks.
         for batch in self.open.due_to_append(term, self.member, self.now) {
@@ -268,14 +269,14 @@ impl Proposals {
     }
 
     /// Notes that the batches of `taken` are in this leader's log.
-    pub(crate) fn appended(&mut self, taken: &ForLog, term: Term) {
+    pub(crate) fn appended(&mut self, taken: &BatchesToAppend, term: Term) {
         for &number in &taken.own_numbers {
             self.open.mark_appended(number, term, self.member);
         }
     }
 
     /// Notes that raft took none of the batches of `taken`, because too many bytes are uncommitted.
-    pub(crate) fn not_appended(&mut self, taken: &ForLog, term: Term) {
+    pub(crate) fn not_appended(&mut self, taken: &BatchesToAppend, term: Term) {
         // The authors of forwarded batches will send them again.
         for id in &taken.forwarded {
             self.forwarded.forget(id);
@@ -395,12 +396,12 @@ mod tests {
     fn own_commands_end_with_their_term_and_clients_commands_go_to_the_next_leader() {
         let mut proposals = proposals();
         proposals.set_leader(Leader::Own(4));
-        proposals.offer(command(OWN_COMMANDS + 1));
+        proposals.offer(command(OWN_COMMAND_ID_BASE + 1));
         proposals.offer(command(1));
         let taken = proposals.take_for_log(4, u64::MAX);
         assert_eq!(taken.data.len(), 2, "own commands have a batch of their own");
         proposals.appended(&taken, 4);
-        proposals.offer(command(OWN_COMMANDS + 2));
+        proposals.offer(command(OWN_COMMAND_ID_BASE + 2));
         assert_eq!(forward(&mut proposals, 5), 1);
         let settled = settled(&mut proposals);
         assert!(settled[0].starts_with("Refuse { id: 9223372036854775810"), "{settled:?}");
