@@ -160,7 +160,7 @@ impl Rules {
     ///
     /// The put is considered on its own. Deletes and shrinking puts of the same txn are ignored, since they may free
     /// nothing by the time that the txn is applied.
-    pub fn foresee(&self, (mvcc, leases): (&Mvcc, &Leases), request: &pb::PutRequest, events: &mut Vec<Event>) {
+    pub fn predict_put(&self, (mvcc, leases): (&Mvcc, &Leases), request: &pb::PutRequest, events: &mut Vec<Event>) {
         let mut enforced = self.matching(&request.key).filter(|matched| !matched.rule.only_reports).peekable();
         if enforced.peek().is_none() {
             return;
@@ -335,8 +335,7 @@ fn check_scope(mvcc: &Mvcc, puts: &[ScopedPut<'_>], changes: &[Change<'_>]) -> V
     let freed = freed_by_deletes(mvcc, &scope, changes);
 
     let added_keys = new_keys.saturating_sub(freed.keys);
-    let adds_limited_keys = rule.keys > 0 && added_keys > 0;
-    if adds_limited_keys && used.keys + added_keys > rule.keys {
+    if !fits(used.keys, added_keys, rule.keys) {
         return Verdict::Exceeds(Excess::new(&scope.from, Limit::Keys, rule.keys, (used.keys, added_keys)));
     }
 

@@ -28,7 +28,7 @@ pub(super) struct Overdrafts {
     /// The ceilings, keyed by (length of the rule's prefix, scope). The length distinguishes rules with equal scopes.
     ceilings: BTreeMap<(usize, Bytes), Ceiling>,
     /// How many bytes of a reserve each key has used, keyed by (id of the ceiling, checksum of the key).
-    taken: BTreeMap<(u64, u32), u64>,
+    reserve_use: BTreeMap<(u64, u32), u64>,
     last_id: u64,
     /// Some scope has grown into its reserve, so writes must be checked before they are proposed.
     is_any_reserve_used: bool,
@@ -71,19 +71,20 @@ impl Overdrafts {
         self.is_any_reserve_used = true;
         // Bound the map's size. Clearing it gives every key a fresh share, but the ceilings still bound the total
         // growth.
-        if self.taken.len() >= QUOTA_TERMINATING_KEYS_MAX {
-            self.taken.clear();
+        if self.reserve_use.len() >= QUOTA_TERMINATING_KEYS_MAX {
+            self.reserve_use.clear();
         }
         for (key_crc, bytes) in &write.rewrites {
-            *self.taken.entry((ceiling.id, *key_crc)).or_default() += bytes;
+            *self.reserve_use.entry((ceiling.id, *key_crc)).or_default() += bytes;
         }
     }
 
     /// Whether `write` has no room below the ceiling of its scope.
     pub(super) fn refuses(&self, write: &Overdrawn) -> bool {
+        // If no further ceiling can be stored, nothing would bound the growth of this scope.
         let Some(ceiling) = self.ceiling(write) else { return self.is_full() };
         let exceeds_share = |(key_crc, bytes): &(u32, u64)| {
-            self.taken.get(&(ceiling.id, *key_crc)).unwrap_or(&0) + bytes > QUOTA_REWRITE_BYTES_MAX
+            self.reserve_use.get(&(ceiling.id, *key_crc)).unwrap_or(&0) + bytes > QUOTA_REWRITE_BYTES_MAX
         };
         write.used.framed_bytes >= ceiling.bytes
             || (ceiling.is_reserve_used_by(write) && write.rewrites.iter().any(exceeds_share))
@@ -99,7 +100,7 @@ impl Overdrafts {
             is_needed
         });
         if self.ceilings.is_empty() {
-            self.taken.clear();
+            self.reserve_use.clear();
         }
     }
 

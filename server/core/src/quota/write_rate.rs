@@ -100,7 +100,7 @@ impl Bucket {
         self.bytes() >= self.rate.saturating_mul(QUOTA_BURST_SECONDS)
     }
 
-    fn empty_in_ms(&self) -> u128 {
+    fn ms_until_empty(&self) -> u128 {
         self.level / u128::from(self.rate)
     }
 }
@@ -137,7 +137,7 @@ impl Written {
 impl Meter {
     /// Whether a rule may refuse writes now, so that they must be checked before they are proposed.
     pub fn needs_precheck(&self, now: i64) -> bool {
-        self.precheck_until >= Some(now) || self.overdrafts.may_refuse()
+        self.precheck_until.is_some_and(|until| now <= until) || self.overdrafts.may_refuse()
     }
 
     /// The used bytes of a scope's burst.
@@ -206,7 +206,7 @@ impl Meter {
         bucket.level += amount;
         debug_assert!(bucket.borrowed <= bucket.level, "borrowed bytes are a part of the level");
 
-        if let Some(full_for_ms) = bucket.empty_in_ms().checked_sub(u128::from(QUOTA_BURST_SECONDS) * 1_000) {
+        if let Some(full_for_ms) = bucket.ms_until_empty().checked_sub(u128::from(QUOTA_BURST_SECONDS) * 1_000) {
             let full_until = bucket.at.saturating_add(i64::try_from(full_for_ms).unwrap_or(i64::MAX));
             self.expect_refusals(&written.rule, full_until);
         }
@@ -276,7 +276,7 @@ impl Meter {
             return;
         }
 
-        let left_ms = |bucket: &Bucket| bucket.leaked(now, bucket.rate).empty_in_ms();
+        let left_ms = |bucket: &Bucket| bucket.leaked(now, bucket.rate).ms_until_empty();
         let mut times: Vec<u128> = self.buckets.values().flat_map(BTreeMap::values).map(left_ms).collect();
         let (_, &mut median, _) = times.select_nth_unstable(QUOTA_BUCKETS_MAX / 2);
 
