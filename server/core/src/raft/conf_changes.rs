@@ -4,7 +4,7 @@
 //! change before the applied index passes the change's entry. In the other order, the cluster may stay joint for ever.
 
 use super::{BEST_SUCCESSOR, Node, convert};
-use crate::effect::{Effect, Reached};
+use crate::effect::{Effect, Progress};
 use crate::membership::{AppliedChange, Author, ConfChange, Configuration, Step};
 use crate::outcome::Error;
 use crate::types::entry::{Entry, EntryKind};
@@ -53,7 +53,7 @@ impl Node {
     pub(crate) fn configure(&mut self, id: u64, steps: &[Step], wall_ms: i64) {
         match self.propose_change(id, steps, wall_ms) {
             Ok(proposed) => self.members.proposed = Some(proposed),
-            Err(why) => self.due.push(Effect::Refuse { id, why }),
+            Err(why) => self.queued_effects.push(Effect::Refuse { id, why }),
         }
     }
 
@@ -92,15 +92,16 @@ impl Node {
         !is_change_open && raft.commit_to_current_term()
     }
 
-    /// How far the logs of this leader and of `member` reach; `None` unless this member leads.
-    pub(crate) fn reached(&self, member: MemberId) -> Option<Reached> {
+    /// The replication progress of `member`; `None` unless this member leads.
+    pub(crate) fn progress(&self, member: MemberId) -> Option<Progress> {
         if !self.is_raft_leader() {
             return None;
         }
 
         let progress = self.raw.raft.prs().get(member.0);
         let recent_progress = progress.filter(|progress| progress.recent_active && progress.matched > 0);
-        Some(Reached { member: recent_progress.map(|progress| progress.matched), leader: self.last_index() })
+        let matched = recent_progress.map(|progress| progress.matched);
+        Some(Progress { matched, leader_last_index: self.last_index() })
     }
 
     /// Stops tracking the proposed change if it is among the `committed` entries. Apply will answer it.

@@ -30,13 +30,13 @@ use std::collections::BTreeMap;
 const GRACE_FRACTION: u64 = 16;
 
 /// Election timeouts between two attempts of a short leader to hand over.
-const HAND_OVER_ELECTIONS: u64 = 3;
+const HAND_OVER_ELECTION_TIMEOUTS: u64 = 3;
 
 /// Election timeouts for which a short follower must have stood still before it is offered a snapshot.
-const STALLED_ELECTIONS: u64 = 3;
+const STALLED_ELECTION_TIMEOUTS: u64 = 3;
 
 /// Election timeouts between two snapshot offers to the same short follower.
-const RESCUE_ELECTIONS: u64 = 10;
+const RESCUE_ELECTION_TIMEOUTS: u64 = 10;
 
 /// The `reject_hint` of a follower whose disk sets no limit.
 const UNLIMITED: u64 = 0;
@@ -52,7 +52,7 @@ const GROWTH_BASE: u64 = 2;
 pub(super) struct Rooms {
     own: Room,
     /// Bytes of growth that this member still takes from its leader although it is short.
-    grace: u64,
+    grace_bytes: u64,
     /// Since when this short follower has been declining entries that the leader cannot commit without it.
     needed_since: Option<MonoMillis>,
     /// The leader's term, if its last heartbeat said that it refuses growth.
@@ -76,7 +76,7 @@ struct Leading {
 
 /// A follower's last report, and the state of its rescue.
 struct Follower {
-    heard: MonoMillis,
+    reported_at: MonoMillis,
     /// The value of [`Leading::appended`] up to which it has room; `None` if it is short.
     limit: Option<u64>,
     /// See [`Room::usable`].
@@ -115,7 +115,7 @@ impl Node {
     /// Takes the keeper's report.
     pub(crate) fn set_room(&mut self, room: Room) {
         if room.is_short && !self.rooms.own.is_short {
-            self.rooms.grace = room.usable / GRACE_FRACTION;
+            self.rooms.grace_bytes = room.usable / GRACE_FRACTION;
             self.rooms.needed_since = None;
         }
         self.rooms.own = room;
@@ -175,13 +175,13 @@ impl Node {
 
         let is_awaited = self.has_leader_waited(append);
         let rooms = &mut self.rooms;
-        let may_use_reserves = rooms.grace > 0 || is_awaited;
+        let may_use_reserves = rooms.grace_bytes > 0 || is_awaited;
         let disk_bytes = growth * DISK_COPIES;
         if !may_use_reserves || disk_bytes > rooms.own.usable {
             return false;
         }
 
-        rooms.grace = rooms.grace.saturating_sub(growth);
+        rooms.grace_bytes = rooms.grace_bytes.saturating_sub(growth);
         rooms.own.usable -= disk_bytes;
         true
     }
@@ -200,7 +200,7 @@ impl Node {
     }
 
     /// Adds what this member knows about room to raft's outgoing heartbeats and their responses.
-    pub(super) fn write_room(&mut self) {
+    pub(super) fn attach_room_reports(&mut self) {
         let is_quorum_short = self.leading().is_some_and(|leading| leading.is_quorum_short);
         let own = self.rooms.own;
 
@@ -229,22 +229,22 @@ impl Node {
     }
 
     fn read_report(&mut self, response: &Message) {
-        self.follow_term();
+        self.reset_rooms_on_new_term();
         let raft = &self.raw.raft;
         let now = self.now;
         let Some(leading) = &mut self.rooms.leading else { return };
         let Some(progress) = raft.prs().get(response.from) else { return };
 
         // The report may not account for the uncommitted entries yet, so count its room from before them.
-        let seen = leading.appended.saturating_sub(raft.uncommitted_size() as u64);
+        let committed_bytes = leading.appended.saturating_sub(raft.uncommitted_size() as u64);
         let limit = match response.reject_hint {
             UNLIMITED => Some(u64::MAX),
             SHORT => None,
-            hint => Some(seen.saturating_add(hint - GROWTH_BASE)),
+            hint => Some(committed_bytes.saturating_add(hint - GROWTH_BASE)),
         };
 
         let follower = leading.followers.entry(MemberId(response.from)).or_insert(Follower {
-            heard: now,
+            reported_at: now,
             limit,
             usable: response.index,
             matched: progress.matched,
@@ -252,7 +252,7 @@ impl Node {
             rescue: Rescue::None,
             next_rescue: now,
         });
-        follower.heard = now;
+        follower.reported_at = now;
         follower.limit = limit;
         follower.usable = response.index;
 
@@ -277,7 +277,7 @@ impl Node {
 
     /// Lets a leader notice silent followers, hand over if it alone is short, and rescue short followers.
     pub(super) fn tick_room(&mut self) {
-        self.follow_term();
+        self.reset_rooms_on_new_term();
         self.judge_quorum();
         self.hand_over_for_room();
         self.rescue_followers();
@@ -289,7 +289,7 @@ impl Node {
     }
 
     /// Forgets the reports of an earlier term.
-    fn follow_term(&mut self) {
+    fn reset_rooms_on_new_term(&mut self) {
         if self.leading().is_none() {
             self.rooms.leading = self.is_raft_leader().then(|| Leading {
                 term: self.raw.raft.term,
@@ -315,8 +315,8 @@ impl Node {
 
         // A follower that has had no time to report counts as having room.
         let responds = |member: MemberId| {
-            let heard = leading.followers.get(&member).map_or(leading.since, |follower| follower.heard);
-            member == own || self.is_recent(heard)
+            let reported_at = leading.followers.get(&member).map_or(leading.since, |follower| follower.reported_at);
+            member == own || self.is_recent(reported_at)
         };
         let limit_of = |member: MemberId| match leading.followers.get(&member) {
             Some(follower) => follower.limit,
@@ -344,7 +344,8 @@ impl Node {
 
         let conf = &self.members.conf;
         let with_room = |member: MemberId| {
-            leading.followers.get(&member).filter(|follower| follower.limit.is_some() && self.is_recent(follower.heard))
+            let follower = leading.followers.get(&member);
+            follower.filter(|follower| follower.limit.is_some() && self.is_recent(follower.reported_at))
         };
         if !conf.has_quorum(|member| with_room(member).is_some()) {
             return;
@@ -354,7 +355,7 @@ impl Node {
         let merit = |voter: &MemberId| Some((!self.avoids_leadership(*voter), with_room(*voter)?.limit, *voter));
         let Some((_, _, roomiest)) = conf.voters.iter().filter_map(merit).max() else { return };
 
-        let next = MonoMillis(self.now.0 + HAND_OVER_ELECTIONS * self.config.election_timeout_ms());
+        let next = MonoMillis(self.now.0 + HAND_OVER_ELECTION_TIMEOUTS * self.config.election_timeout_ms());
         if let Some(leading) = &mut self.rooms.leading {
             leading.next_hand_over = next;
         }
@@ -370,17 +371,17 @@ impl Node {
         let (index, term) = self.raw.store().newest_snapshot();
 
         for (member, follower) in &mut leading.followers {
-            let stalled_ms = follower.heard.0.saturating_sub(follower.stalled_since.0);
-            let is_stalled = follower.matched < applied && stalled_ms >= STALLED_ELECTIONS * election_ms;
+            let stalled_ms = follower.reported_at.0.saturating_sub(follower.stalled_since.0);
+            let is_stalled = follower.matched < applied && stalled_ms >= STALLED_ELECTION_TIMEOUTS * election_ms;
 
             match follower.rescue {
                 Rescue::None | Rescue::Declined => {
-                    let responds = now.0 <= follower.heard.0 + election_ms;
+                    let responds = now.0 <= follower.reported_at.0 + election_ms;
                     let is_due = is_stalled && responds && now >= follower.next_rescue;
                     if is_due && follower.would_gain_from(self.rooms.own.snapshot) {
                         follower.rescue = Rescue::Building(applied);
-                        follower.next_rescue = MonoMillis(now.0 + RESCUE_ELECTIONS * election_ms);
-                        self.due.push(Effect::BuildSnapshot);
+                        follower.next_rescue = MonoMillis(now.0 + RESCUE_ELECTION_TIMEOUTS * election_ms);
+                        self.queued_effects.push(Effect::BuildSnapshot);
                     }
                 }
                 Rescue::Building(wanted) if index >= wanted => {
@@ -390,7 +391,7 @@ impl Node {
                     if is_stalled && progress.is_some_and(|progress| progress.state != ProgressState::Snapshot) {
                         follower.rescue = Rescue::Offered;
                         self.pins.pin(*member, index, now);
-                        self.due.push(Effect::SendSnapshot { to: *member, index, term });
+                        self.queued_effects.push(Effect::SendSnapshot { to: *member, index, term });
                     } else {
                         follower.rescue = Rescue::None;
                     }

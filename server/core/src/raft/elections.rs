@@ -16,7 +16,8 @@ impl Node {
     /// When the next tick is due. During a failover or while appends are throttled, that is immediately, since both
     /// need finer timing than raft's ticks.
     pub(crate) fn next_tick(&self) -> MonoMillis {
-        if self.failover.is_active() || self.is_throttled() { MonoMillis::default() } else { self.clock.next() }
+        let immediately = MonoMillis::default();
+        if self.failover.is_active() || self.is_throttled() { immediately } else { self.clock.next() }
     }
 
     /// Advances the time, and runs the raft ticks that are due.

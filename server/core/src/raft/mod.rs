@@ -80,10 +80,10 @@ pub(crate) struct Node {
     writes: Writes,
     reads: Reads,
     /// Effects that arose between two settles, such as refusals. [`Node::settle_reads`] passes them on.
-    due: Vec<Effect>,
+    queued_effects: Vec<Effect>,
 
     /// The highest batch number that this process has appended or sent to a leader.
-    last_number_sent: u64,
+    last_batch_number_sent: u64,
     /// Whether this member has stopped taking part, because it or its leader has lost acknowledged entries.
     is_outdated: bool,
 
@@ -128,8 +128,8 @@ impl Node {
             campaigns: 0,
             writes: Writes::new(hard_state),
             reads: Reads::new(config.member, config.boot, read_timeout_ms),
-            due: Vec::new(),
-            last_number_sent: 0,
+            queued_effects: Vec::new(),
+            last_batch_number_sent: 0,
             is_outdated: false,
             members: Members::new(config.conf.clone()),
             pins: Pins::default(),
@@ -309,7 +309,7 @@ impl Node {
 
         // Add this member's own information to the outgoing messages, before they are encoded.
         self.mark_avoidance();
-        self.write_room();
+        self.attach_room_reports();
 
         let first_new = effects.len();
         let outcome = self.writes.handle(&mut self.raw, effects);
@@ -327,7 +327,7 @@ impl Node {
 
     /// Whether another settle would do something.
     pub(crate) fn is_unsettled(&self) -> bool {
-        if !self.due.is_empty() {
+        if !self.queued_effects.is_empty() {
             return true;
         }
         if self.is_outdated {

@@ -18,7 +18,7 @@ impl Node {
     pub(crate) fn note_sent(&mut self, batch: &[u8]) {
         let Some(id) = command::peek(batch) else { return };
         if id.member == self.config.member.0 && id.boot == self.config.boot {
-            self.last_number_sent = self.last_number_sent.max(id.number);
+            self.last_batch_number_sent = self.last_batch_number_sent.max(id.number);
         }
     }
 
@@ -32,11 +32,11 @@ impl Node {
         if let Some(lost) = self.own_lost_entry(message) {
             self.is_outdated = true;
             let last_write = self.writes.mark_outdated(lost);
-            self.due.push(last_write);
+            self.queued_effects.push(last_write);
         } else if self.leader_lost_entries(message) {
             self.is_outdated = true;
             let committed = self.commit_index();
-            self.due.push(Effect::LeaderLacks { committed });
+            self.queued_effects.push(Effect::LeaderLacks { committed });
         }
     }
 
@@ -65,7 +65,7 @@ impl Node {
             return false;
         }
 
-        let is_unsent = id.boot == self.config.boot && id.number > self.last_number_sent;
+        let is_unsent = id.boot == self.config.boot && id.number > self.last_batch_number_sent;
         id.boot > self.config.boot || is_unsent
     }
 

@@ -8,7 +8,8 @@
 use super::{Node, ready};
 use crate::effect::Effect;
 use crate::limits::{
-    LOG_MEMORY_BYTES_MAX, LOG_MEMORY_PINNED_BYTES_MAX, LOG_REPLICATED_FRACTION, SNAPSHOT_ASK_MS, SNAPSHOT_PIN_MS,
+    LOG_MEMORY_BYTES_MAX, LOG_MEMORY_PINNED_BYTES_MAX, LOG_REPLICATED_FRACTION, SNAPSHOT_PIN_MS,
+    SNAPSHOT_REQUEST_RETRY_MS,
 };
 use crate::types::{Index, MemberId, MonoMillis};
 use std::collections::BTreeMap;
@@ -89,7 +90,7 @@ impl Pins {
 
     /// Notes a request for a snapshot and returns true, unless a recent request is still open.
     pub(super) fn try_request_snapshot(&mut self, now: MonoMillis) -> bool {
-        if self.requested_at.is_some_and(|requested_at| now.0 < requested_at.0 + SNAPSHOT_ASK_MS) {
+        if self.requested_at.is_some_and(|requested_at| now.0 < requested_at.0 + SNAPSHOT_REQUEST_RETRY_MS) {
             return false;
         }
 
@@ -133,7 +134,7 @@ mod tests {
     fn snapshot_requests_are_rate_limited() {
         let mut pins = Pins::default();
         assert!(pins.try_request_snapshot(MonoMillis(0)));
-        assert!(!pins.try_request_snapshot(MonoMillis(SNAPSHOT_ASK_MS - 1)));
-        assert!(pins.try_request_snapshot(MonoMillis(SNAPSHOT_ASK_MS)));
+        assert!(!pins.try_request_snapshot(MonoMillis(SNAPSHOT_REQUEST_RETRY_MS - 1)));
+        assert!(pins.try_request_snapshot(MonoMillis(SNAPSHOT_REQUEST_RETRY_MS)));
     }
 }

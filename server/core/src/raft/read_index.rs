@@ -23,7 +23,7 @@ impl Node {
     /// Queues a read for the next round, or refuses it if too many wait.
     pub(crate) fn read(&mut self, token: Token) {
         if let Err(why) = self.reads.offer(token, self.now) {
-            self.due.push(Effect::Answered { token, answer: Err(why) });
+            self.queued_effects.push(Effect::Answered { token, answer: Err(why) });
         }
     }
 
@@ -34,7 +34,7 @@ impl Node {
 
     /// Passes the queued effects on, refuses overdue reads, and begins a round if one can begin.
     pub(crate) fn settle_reads(&mut self, effects: &mut Vec<Effect>) {
-        effects.append(&mut self.due);
+        effects.append(&mut self.queued_effects);
         if self.is_outdated {
             return;
         }

@@ -22,6 +22,7 @@ impl Node {
         if self.ignores_message(&message) {
             return;
         }
+        // A leader that hands over sends this message, and raft campaigns at once.
         if kind == MessageType::MsgTimeoutNow {
             self.campaigns += 1;
         }

@@ -7,7 +7,7 @@
 
 use super::Node;
 use crate::effect::Effect;
-use crate::limits::{SLOW_WRITE_MS, SLOW_WRITE_RATIO, SLOW_WRITES_MAX, SLOW_WRITES_MS};
+use crate::limits::{SLOW_WRITE_MS, SLOW_WRITE_RATIO, SLOW_WRITES_MAX, SLOW_WRITES_TOTAL_MS};
 use crate::types::{Index, MemberId, MonoMillis};
 
 /// A leader's measurements of its writes.
@@ -26,12 +26,12 @@ struct Probe {
     index: Index,
     began_at: MonoMillis,
     /// `None` until a quorum of the other members has the entry.
-    others: Option<Others>,
+    others: Option<QuorumTiming>,
 }
 
 /// How long a quorum of the other members took to acknowledge the probed entry.
 #[derive(Clone, Copy)]
-struct Others {
+struct QuorumTiming {
     took_ms: u64,
     /// The voter among them that would take over.
     successor: MemberId,
@@ -78,7 +78,7 @@ impl Node {
     }
 
     /// Returns the result of the other members, if a quorum of them has the entry of `probe` by now.
-    fn time_other_members(&self, probe: Probe) -> Option<Others> {
+    fn time_other_members(&self, probe: Probe) -> Option<QuorumTiming> {
         let is_other_with_entry = |member: MemberId| {
             let progress = self.raw.raft.prs().get(member.0);
             member != self.config.member && progress.is_some_and(|progress| progress.matched >= probe.index)
@@ -90,7 +90,7 @@ impl Node {
         // Prefer a voter that does not avoid leadership.
         let faster_voters = self.members.conf.voters.iter().copied().filter(|&voter| is_other_with_entry(voter));
         let successor = faster_voters.min_by_key(|&voter| self.avoids_leadership(voter))?;
-        Some(Others { took_ms: probe.elapsed_ms(self.now), successor })
+        Some(QuorumTiming { took_ms: probe.elapsed_ms(self.now), successor })
     }
 
     /// Ends the probe if its entry has become durable, and hands over after several slow writes in a row.
@@ -109,7 +109,7 @@ impl Node {
         self.slow_disk.slow_count += 1;
         self.slow_disk.slow_total_ms += probe.elapsed_ms(self.now);
         let has_reached_count_limit = self.slow_disk.slow_count >= SLOW_WRITES_MAX;
-        let has_reached_total_time_limit = self.slow_disk.slow_total_ms >= SLOW_WRITES_MS;
+        let has_reached_total_time_limit = self.slow_disk.slow_total_ms >= SLOW_WRITES_TOTAL_MS;
         if has_reached_count_limit && has_reached_total_time_limit {
             self.hand_over_to_faster(probe);
         }
@@ -124,6 +124,6 @@ impl Node {
 
         self.transfer(others.successor);
         let own_ms = probe.elapsed_ms(self.now);
-        self.due.push(Effect::SlowDisk { to: others.successor, own_ms, others_ms: others.took_ms });
+        self.queued_effects.push(Effect::SlowDisk { to: others.successor, own_ms, others_ms: others.took_ms });
     }
 }

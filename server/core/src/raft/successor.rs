@@ -12,7 +12,7 @@
 //! Nothing here affects safety: raft's own rules decide every election and every transfer.
 
 use super::Node;
-use crate::limits::HANDOVER_PAUSE_ELECTIONS_MAX;
+use crate::limits::HANDOVER_PAUSE_TIMEOUTS_MAX;
 use crate::types::{Index, MemberId};
 use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, StateRole};
@@ -155,8 +155,8 @@ impl Node {
 
         // raft takes no proposals during an attempt, and gives it up after an election timeout. The pause doubles, so
         // that attempts which keep failing leave most of the time to the clients.
-        let pause_elections = 2u64.saturating_pow(attempts).min(HANDOVER_PAUSE_ELECTIONS_MAX);
-        self.successors.next_attempt_tick = self.ticks + (1 + pause_elections) * self.config.election_ticks as u64;
+        let pause_timeouts = 2u64.saturating_pow(attempts).min(HANDOVER_PAUSE_TIMEOUTS_MAX);
+        self.successors.next_attempt_tick = self.ticks + (1 + pause_timeouts) * self.config.election_ticks as u64;
         self.successors.attempts = attempts.saturating_add(1);
     }
 
