@@ -31,7 +31,7 @@ pub fn begin_wal<D: Disk>(disk: &D, dir: &str, options: WalOptions, snapshot: &M
     // Batches from this member's earlier processes may still be in flight, so the new boot number must exceed theirs.
     // The old numbers are lost, so assume that the member started at most `BOOTS_PER_ENTRY_MAX` times per log entry.
     let earlier_boots_max = index.saturating_mul(BOOTS_PER_ENTRY_MAX);
-    let (mut wal, _) = Wal::open_after(disk.clone(), dir, options, None, earlier_boots_max)?;
+    let (mut wal, _) = Wal::open_with_boot_above(disk.clone(), dir, options, None, earlier_boots_max)?;
 
     let hard_state = HardState { term, vote: 0, commit: index };
     wal.append(&[Record::Snapshot { index, term }, Record::HardState(hard_state)]).map_err(into_fatal)?;

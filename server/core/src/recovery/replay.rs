@@ -16,7 +16,7 @@ use crate::apply::state::State;
 use crate::apply::{AnswerTo, Outcomes, apply};
 use crate::disk::Disk;
 use crate::flush::{evict_all, flush_all};
-use crate::limits::{LOG_MEMORY_BYTES_MAX, REPLAY_ENTRIES_PER_LOOK, REPLAY_LOOKS_PER_BUDGET};
+use crate::limits::{LOG_MEMORY_BYTES_MAX, REPLAY_CHECKS_PER_BUDGET, REPLAY_ENTRIES_PER_CHECK};
 use crate::outcome::Fatal;
 use crate::snapshot;
 use crate::snapshot::manifest::Manifest;
@@ -110,7 +110,7 @@ impl<D: Disk> Base<D> {
     ///
     /// [`Fatal::Corrupt`] if there is a gap. The error also names the damaged snapshots, since one of them may have
     /// covered the missing entries.
-    pub fn check_meets(&self) -> Result<(), Fatal> {
+    pub fn check_no_gap(&self) -> Result<(), Fatal> {
         let snapshot_index = self.snapshot_index();
         let first_index = self.recovered.first_index;
         if first_index <= snapshot_index + 1 {
@@ -159,14 +159,14 @@ pub fn catch_up<D: Disk>(
     catalog: &mut Catalog,
     disk: &D,
     mut recovered: Recovered,
-    resident_bytes: u64,
+    resident_bytes_max: u64,
 ) -> Result<Tail, Fatal> {
     // The older entries of a long WAL are not in memory. They are read and applied one segment at a time.
     recovered.unread.skip(state.applied_index);
     let mut uncommitted = Vec::new();
     while !recovered.unread.is_empty() {
-        let mut entries = recovered.unread.read_some(disk)?;
-        replay(state, store, catalog, &entries, recovered.hard_state.commit, resident_bytes)?;
+        let mut entries = recovered.unread.read_next_segment(disk)?;
+        replay(state, store, catalog, &entries, recovered.hard_state.commit, resident_bytes_max)?;
 
         entries.retain(|entry| entry.index > state.applied_index);
         uncommitted.append(&mut entries);
@@ -175,7 +175,7 @@ pub fn catch_up<D: Disk>(
     // Put the uncommitted entries that were just read in front of the newer entries, which were in memory already.
     recovered.entries.splice(..0, uncommitted);
     let mut tail = tail(recovered, state.applied_index, state.applied_term)?;
-    replay(state, store, catalog, &tail.entries, tail.hard_state.commit, resident_bytes)?;
+    replay(state, store, catalog, &tail.entries, tail.hard_state.commit, resident_bytes_max)?;
 
     debug_assert!(state.applied_index <= tail.hard_state.commit, "raft starts with only committed entries applied");
     tail.drop_predecessor_entries(state.begins_at);
@@ -249,7 +249,7 @@ fn count_newest_within(entries: &[Entry], bytes_max: usize) -> usize {
 /// Applies those of `entries` that are committed, and not applied yet.
 ///
 /// The keeper does not run yet, and a long WAL must not exhaust the memory. So this flushes and evicts values itself
-/// when more than `resident_bytes` are in memory.
+/// when more than `resident_bytes_max` are in memory.
 ///
 /// # Errors
 ///
@@ -260,7 +260,7 @@ pub fn replay(
     catalog: &mut Catalog,
     entries: &[Entry],
     commit: Index,
-    resident_bytes: u64,
+    resident_bytes_max: u64,
 ) -> Result<Outcomes, Fatal> {
     // No client waits for the responses, so address them to member 0, which does not exist.
     const NO_MEMBER: AnswerTo = AnswerTo { member: 0, boot: 0 };
@@ -269,7 +269,7 @@ pub fn replay(
     let committed = entries.iter().filter(|entry| base < entry.index && entry.index <= commit);
 
     let mut out = Outcomes::default();
-    let mut evict_above_bytes = resident_bytes;
+    let mut evict_above_bytes = resident_bytes_max;
     let mut bytes_since_check = 0;
     for (number, entry) in committed.enumerate() {
         apply(state, entry, NO_MEMBER, &Stored(catalog, store), &mut out)?;
@@ -277,7 +277,7 @@ pub fn replay(
         // The memory is checked by bytes as well as by count, since a few large entries can exceed a small budget.
         bytes_since_check += entry.data.len() as u64;
         let is_check_due =
-            number % REPLAY_ENTRIES_PER_LOOK == 0 || bytes_since_check > resident_bytes / REPLAY_LOOKS_PER_BUDGET;
+            number % REPLAY_ENTRIES_PER_CHECK == 0 || bytes_since_check > resident_bytes_max / REPLAY_CHECKS_PER_BUDGET;
         if !is_check_due {
             continue;
         }
@@ -285,12 +285,12 @@ pub fn replay(
 
         if state.mvcc.resident_bytes() > evict_above_bytes {
             flush_all(&mut state.mvcc, None, catalog, store)?;
-            evict_all(&mut state.mvcc, resident_bytes / 2, catalog, store)?;
+            evict_all(&mut state.mvcc, resident_bytes_max / 2, catalog, store)?;
 
             // The key index cannot be evicted, and may itself exceed the budget. Keep the threshold well above the
             // remaining bytes, or every check would cause another flush.
             let remaining_bytes = state.mvcc.resident_bytes();
-            evict_above_bytes = resident_bytes.max(remaining_bytes.saturating_add(resident_bytes / 4));
+            evict_above_bytes = resident_bytes_max.max(remaining_bytes.saturating_add(resident_bytes_max / 4));
         }
     }
     Ok(out)

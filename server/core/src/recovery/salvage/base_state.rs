@@ -147,9 +147,9 @@ impl Guess {
         self.fallback.revisions.push(revision);
     }
 
-    /// Adds the records for `slots` without a revision, which lie between the known revisions `after` and `before`.
-    fn add_unknown(&mut self, slots: &[Slot], after: Revision, before: Revision, copies: &Copies) {
-        let candidates = copies.revisions_between(after, before);
+    /// Adds the records for `slots` without a revision, which lie between the known revisions `lower` and `upper`.
+    fn add_unknown(&mut self, slots: &[Slot], lower: Revision, upper: Revision, copies: &Copies) {
+        let candidates = copies.revisions_between(lower, upper);
 
         // If there are exactly as many candidates as slots, they pair up in order, and we can skip the dead ones.
         let matches_slots = candidates.len() == slots.len();
@@ -160,10 +160,10 @@ impl Guess {
         }
 
         // The slots may begin and end within a transaction, so the main revisions of the neighbours are in doubt, too.
-        let first_doubtful = after.main;
-        let last_doubtful = if before.sub == 0 { before.main - 1 } else { before.main };
+        let first_doubtful = lower.main;
+        let last_doubtful = if upper.sub == 0 { upper.main - 1 } else { upper.main };
         self.fallback.doubts.push(first_doubtful..=last_doubtful.max(first_doubtful));
-        self.fallback.gaps.extend(find_gaps(after, &candidates, before));
+        self.fallback.gaps.extend(find_gaps(lower, &candidates, upper));
         self.fallback.revisions.extend(candidates);
     }
 }
@@ -189,11 +189,11 @@ pub(super) fn build_index(meta: &StateMeta, mut revisions: Vec<Revision>, copies
     Ok(Indexed { restored, retained: revisions })
 }
 
-/// The main revisions between `after` and `before` that lack records in `found`, which ascends.
-pub(super) fn find_gaps(after: Revision, found: &[Revision], before: Revision) -> Vec<RangeInclusive<i64>> {
+/// The main revisions between `lower` and `upper` whose records are missing from the sorted list `found`.
+pub(super) fn find_gaps(lower: Revision, found: &[Revision], upper: Revision) -> Vec<RangeInclusive<i64>> {
     let mut gaps = Vec::new();
-    let mut previous = after;
-    for next in found.iter().copied().chain([before]) {
+    let mut previous = lower;
+    for next in found.iter().copied().chain([upper]) {
         if let Some(gap) = gap_between(previous, next) {
             gaps.push(gap);
         }
@@ -205,7 +205,8 @@ pub(super) fn find_gaps(after: Revision, found: &[Revision], before: Revision) -
 /// The main revisions that lack records if `next` is the first record after `previous`.
 fn gap_between(previous: Revision, next: Revision) -> Option<RangeInclusive<i64>> {
     let next_main = next.main;
-    let first = next_main.min(previous.main + 1);
+    let is_same_transaction = next_main <= previous.main;
+    let first = if is_same_transaction { next_main } else { previous.main + 1 };
 
     // Include the transaction of `next` in the gap if the change just before `next` in that transaction is missing.
     let lacks_earlier_change = next.sub > 0 && next != Revision::new(previous.main, previous.sub + 1);

@@ -137,8 +137,8 @@ impl Copies {
         let mut unconfirmed = Vec::new();
         for name in damaged_names {
             let file = read_chunk(disk, dir, &name);
-            let beginning = carve::beginning(&name, &file);
-            let Some(entries) = carve::corrected(&name, file) else {
+            let beginning = carve::records_before_damage(&name, &file);
+            let Some(entries) = carve::correct_bit_flip(&name, file) else {
                 unconfirmed.extend(beginning);
                 continue;
             };
@@ -245,9 +245,9 @@ impl Copies {
     }
 
     /// The revisions of the known records strictly between two revisions, ascending.
-    pub(super) fn revisions_between(&self, after: Revision, before: Revision) -> Vec<Revision> {
-        let later = self.revisions_from(after).filter(|revision| *revision != after);
-        later.take_while(|revision| *revision < before).collect()
+    pub(super) fn revisions_between(&self, lower: Revision, upper: Revision) -> Vec<Revision> {
+        let later = self.revisions_from(lower).filter(|revision| *revision != lower);
+        later.take_while(|revision| *revision < upper).collect()
     }
 
     fn revisions_from(&self, first: Revision) -> impl Iterator<Item = Revision> {
@@ -326,7 +326,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Loads the source with this `number`. It replaces the previously loaded generation or chunk, respectively.
+    /// Loads the source with this `number`. It replaces the loaded source of the same kind.
     fn loaded(&mut self, number: usize, load: impl FnOnce(&Source) -> Vec<Entry>) -> &mut LoadedSource {
         let source = &self.copies.sources[number];
         let loaded = match source {
@@ -370,7 +370,7 @@ pub(super) fn carve_generation(database: &impl Remains, id: u64) -> Carved {
 
 /// Decodes as much as possible of a chunk.
 pub(super) fn carve_chunk(disk: &impl Disk, dir: &str, name: &str) -> CarvedChunk {
-    carve::all(name, &read_chunk(disk, dir, name))
+    carve::decode_all(name, &read_chunk(disk, dir, name))
 }
 
 /// The readable bytes of a generation's file; none if the file is lost.

@@ -229,7 +229,7 @@ impl Tail {
     /// Whether the WAL may have contained more batches after `self.end`.
     fn may_continue(&self, disk: &impl Disk, dir: &str) -> bool {
         let Some(end) = self.end else { return true };
-        let Ok(vouched) = inspect::said(disk, dir) else { return true };
+        let Ok(vouched) = inspect::vouched_position(disk, dir) else { return true };
         if vouched > end {
             return true;
         }

@@ -3,7 +3,8 @@
 use crate::types::Index;
 use std::ops::RangeInclusive;
 
-/// Something that a partial state lacks, or may have wrong. All revisions here are main revisions.
+/// Something that a partial state lacks, or may have wrong. Most variants are named after the thing that is lost. All
+/// revisions here are main revisions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// The value that this revision wrote to this key is lost.

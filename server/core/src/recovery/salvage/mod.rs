@@ -157,7 +157,7 @@ impl<'a, D: Disk, R: Remains, O: Disk, S: Store> Salvage<'a, D, R, O, S> {
             Some(manifest) => restore::rebuild(store, disk, dir, manifest, Sizes::default())?,
             None => (State::empty(), Catalog::new(Sizes::default())),
         };
-        state.found(self.member.voters.iter().copied().map(MemberId));
+        state.init_voters(self.member.voters.iter().copied().map(MemberId));
         Ok((state, catalog))
     }
 

@@ -91,8 +91,8 @@ impl Evidence {
             evidence.databases.push(Database::read(database, member.cluster_id, reading)?);
         }
         if member.has_had_vouched {
-            let understates = inspect::may_understate(member.disk, member.wal);
-            evidence.lacks_vouched = understates.map_err(disk::fatal("read the WAL's file `vouched`"))?;
+            let may_understate = inspect::may_understate(member.disk, member.wal);
+            evidence.lacks_vouched = may_understate.map_err(disk::fatal("read the WAL's file `vouched`"))?;
         }
         Ok(evidence)
     }
@@ -124,7 +124,7 @@ impl Evidence {
         if let Some(name) = names.iter().rfind(|name| own_files::is_chunk(name) && !listed_chunks.contains(*name)) {
             let file = join(dir, name);
             let (bytes, _) = unless_lost(disk::read_around_holes(disk, &file), &file)?.unwrap_or_default();
-            let carved = carve::all(name, &bytes);
+            let carved = carve::decode_all(name, &bytes);
             if carved.is_intact {
                 self.stray_revision = carved.entries.last().map_or(0, |entry| entry.revision.main);
             }
