@@ -31,7 +31,7 @@ use std::collections::VecDeque;
 use std::io::ErrorKind;
 
 /// When the builder reaches the start of an old chunk, it ends its current chunk only if at least this many bytes are
-/// pending. Otherwise it does without sharing the old chunk, to avoid writing a tiny file.
+/// pending. Otherwise it does not share the old chunk, which avoids writing a tiny file.
 const OWN_CHUNK_BYTES_MIN: usize = SNAPSHOT_CHUNK_BYTES / 4;
 
 /// A snapshot in the making. It takes records in the order of their revisions.
@@ -216,14 +216,14 @@ impl<D: Disk> Builder<D> {
 
         // If the pending records may still turn out to match an old chunk, do not write them yet. They cannot grow
         // beyond the size of that chunk.
-        if self.pending_bytes >= SNAPSHOT_CHUNK_BYTES && self.old_chunk_at_pending().is_none() {
+        if self.pending_bytes >= SNAPSHOT_CHUNK_BYTES && self.sharing_candidate().is_none() {
             self.write_pending()?;
         }
         Ok(())
     }
 
     /// The next old chunk, if it begins with the first pending record.
-    fn old_chunk_at_pending(&self) -> Option<Chunk> {
+    fn sharing_candidate(&self) -> Option<Chunk> {
         let first_pending = self.pending.first()?;
         self.old_chunks.front().copied().filter(|old| old.first == first_pending.revision)
     }
@@ -254,7 +254,7 @@ impl<D: Disk> Builder<D> {
     /// Records never change, so the chunk is unchanged if compaction has removed none of its records.
     /// [`Builder::finish`] still checks the total tally.
     fn skip_unchanged(&mut self) {
-        let Some(old) = self.old_chunk_at_pending() else { return };
+        let Some(old) = self.sharing_candidate() else { return };
         let end = Revision::new(old.last.main, old.last.sub + 1);
         let live_count: u64 = self.generations.iter().map(|generation| generation.count_live(old.first..end)).sum();
 

@@ -39,7 +39,7 @@ impl Name {
 }
 
 /// Decodes as much as possible of the chunk with this file `name`.
-pub(crate) fn all(name: &str, file: &[u8]) -> CarvedChunk {
+pub(crate) fn decode_all(name: &str, file: &[u8]) -> CarvedChunk {
     let Some(name) = Name::parse(name) else { return CarvedChunk::default() };
     let Some((header, payload)) = file.split_at_checked(HEADER_BYTES) else { return CarvedChunk::default() };
 
@@ -55,7 +55,7 @@ pub(crate) fn all(name: &str, file: &[u8]) -> CarvedChunk {
 }
 
 /// Corrects one flipped bit in a chunk, and returns its records if they match the checksum in the file's name.
-pub(crate) fn corrected(name: &str, mut file: Vec<u8>) -> Option<Vec<Entry>> {
+pub(crate) fn correct_bit_flip(name: &str, mut file: Vec<u8>) -> Option<Vec<Entry>> {
     let Name { sum, crc, .. } = Name::parse(name)?;
     if file.len() < HEADER_BYTES {
         return None;
@@ -67,7 +67,7 @@ pub(crate) fn corrected(name: &str, mut file: Vec<u8>) -> Option<Vec<Entry>> {
         return None;
     }
 
-    let entries = all(name, &file).entries;
+    let entries = decode_all(name, &file).entries;
     let mut tally = Tally::default();
     for entry in &entries {
         tally.add(entry.summary());
@@ -76,9 +76,9 @@ pub(crate) fn corrected(name: &str, mut file: Vec<u8>) -> Option<Vec<Entry>> {
 }
 
 /// Returns the records that precede the damage in a chunk, if the damage can be located. No checksum confirms them.
-pub(crate) fn beginning(name: &str, file: &[u8]) -> Vec<Entry> {
-    let Some(end) = evident_damage(file) else { return Vec::new() };
-    let mut entries = all(name, &file[..end]).entries;
+pub(crate) fn records_before_damage(name: &str, file: &[u8]) -> Vec<Entry> {
+    let Some(end) = damage_offset(file) else { return Vec::new() };
+    let mut entries = decode_all(name, &file[..end]).entries;
 
     // The last record may extend into the damage, in which case decompression has padded it with zeros.
     entries.pop();
@@ -86,7 +86,7 @@ pub(crate) fn beginning(name: &str, file: &[u8]) -> Vec<Entry> {
 }
 
 /// The offset of the first sector of zeros, or else the length of a file that was truncated.
-fn evident_damage(file: &[u8]) -> Option<usize> {
+fn damage_offset(file: &[u8]) -> Option<usize> {
     let is_zeros = |sector: &[u8]| sector.iter().all(|byte| *byte == 0);
     if let Some(sector) = file.chunks_exact(SECTOR_BYTES).position(is_zeros) {
         return Some(sector * SECTOR_BYTES);

@@ -283,13 +283,13 @@ fn read_range<D: Disk>(
 ///
 /// A failed sync. It is no error if a file cannot be removed.
 pub fn collect_garbage<D: Disk>(disk: &D, dir: &str, keep: &[&Manifest]) -> Result<u64, Fatal> {
-    collect_garbage_but(disk, dir, keep, &|_| false)
+    collect_unpinned_garbage(disk, dir, keep, &|_| false)
 }
 
 /// Like [`collect_garbage`], but keeps the `pinned` files, which are being transferred to or from another member.
 ///
 /// `pinned` is called right before each removal, since a file may be pinned at any time.
-pub fn collect_garbage_but<D: Disk>(
+pub fn collect_unpinned_garbage<D: Disk>(
     disk: &D,
     dir: &str,
     keep: &[&Manifest],
