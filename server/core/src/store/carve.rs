@@ -195,8 +195,8 @@ impl LastFrames {
     /// If `bytes` begin with an intact frame of one block, notes that frame and returns its length.
     fn take_frame(&mut self, bytes: &[u8]) -> Option<usize> {
         let (kind, length) = frame::sniff(bytes)?;
-        let is_whole_block = length <= BLOCK_BYTES_MAX && length <= bytes.len();
-        let block = if is_whole_block { find_block(kind, self.id, &bytes[..length], self.next_block) } else { None };
+        let fits_one_block = length <= BLOCK_BYTES_MAX && length <= bytes.len();
+        let block = if fits_one_block { find_block(kind, self.id, &bytes[..length], self.next_block) } else { None };
         let Some(block) = block else {
             self.has_searched_values = true;
             return None;

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// small flushes write few bytes, but each of their blocks takes an entry in sled's page table.
 const BLOCK_FRACTION: u64 = 8;
 
-/// Dead records justify sealing the open generation for a merge only above `generation_bytes` divided by this number.
+/// The open generation is sealed early for a merge only if its dead bytes exceed 1/n of `generation_bytes`.
 const DEAD_FRACTION: u64 = 32;
 
 /// The sizes of the layout; tests make them small.

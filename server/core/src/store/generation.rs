@@ -127,7 +127,7 @@ impl Generation {
         }
 
         self.records += 1;
-        self.bytes += weight(wire_len);
+        self.bytes += accounted_bytes(wire_len);
         if self.is_dead(number) {
             self.count_dead(wire_len);
         }
@@ -144,7 +144,7 @@ impl Generation {
 
     fn count_dead(&mut self, wire_len: u32) {
         self.dead_records += 1;
-        self.dead_bytes += weight(wire_len);
+        self.dead_bytes += accounted_bytes(wire_len);
         debug_assert!(self.dead_records <= self.records, "a record dies only once");
     }
 
@@ -332,7 +332,7 @@ fn has_revisions(entries: &[Entry], revisions: &[Revision]) -> bool {
 }
 
 /// The size of a record for the accounting of live and dead bytes.
-fn weight(wire_len: u32) -> u64 {
+fn accounted_bytes(wire_len: u32) -> u64 {
     u64::from(wire_len) + RECORD_OVERHEAD_BYTES
 }
 
