@@ -60,7 +60,8 @@ impl Revision {
 
 impl fmt::Display for Revision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", { self.main }, self.sub)
+        let Self { main, sub } = *self;
+        write!(f, "{main}.{sub}")
     }
 }
 
