@@ -49,7 +49,7 @@ impl CarryOver {
         for candidate in log.segments.iter().rev() {
             let scanned = segments.iter().find(|scanned| scanned.id == candidate.id).expect("the segment was read");
             let is_newest = plan.first_replaced.is_none();
-            let is_worth_copying = is_newest || !scanned.is_well_used();
+            let is_worth_copying = is_newest || !scanned.is_half_full();
             if !is_worth_copying || candidate.id <= log.newest_uncopyable {
                 break;
             }

@@ -134,11 +134,11 @@ impl Recovered {
     ///
     /// # Errors
     ///
-    /// Fails if [`Unread::read_some`] fails.
+    /// Fails if [`Unread::read_next_segment`] fails.
     pub fn has_entry(&self, disk: &impl Disk, is_wanted: impl Fn(&Entry) -> bool) -> Result<bool, Fatal> {
         let mut unread = self.unread.clone();
         while !unread.is_empty() {
-            if unread.read_some(disk)?.iter().any(&is_wanted) {
+            if unread.read_next_segment(disk)?.iter().any(&is_wanted) {
                 return Ok(true);
             }
         }

@@ -30,7 +30,7 @@ pub struct SeenSegment {
     /// The position in an older segment from which this one continues; `None` if the first batch is damaged.
     pub base: Option<Position>,
     /// The length that the file was made with; 0 if that is not known.
-    pub made_bytes: u64,
+    pub allocated_bytes: u64,
     /// Every batch with an intact header, in order, including the batches after any damage.
     pub batches: Vec<SeenBatch>,
     /// The parts of the file that could not be read.
@@ -103,7 +103,7 @@ fn describe_segment(id: u64, bytes: &[u8], holes: Holes) -> SeenSegment {
         file: name(id),
         bytes: bytes.len() as u64,
         base: start.map(|start| start.base),
-        made_bytes: start.map_or(0, |start| start.length),
+        allocated_bytes: start.map_or(0, |start| start.length),
         batches: batches.into_iter().map(describe_batch).collect(),
         holes,
     }
@@ -130,7 +130,7 @@ fn without_start(logged: Vec<Logged>) -> Vec<Record> {
 }
 
 /// Reads the position in the file `vouched`. Everything before it is durable.
-pub fn said<D: Disk>(disk: &D, dir: &str) -> io::Result<Position> {
+pub fn vouched_position<D: Disk>(disk: &D, dir: &str) -> io::Result<Position> {
     vouched_file::read(disk, dir)
 }
 

@@ -1,9 +1,9 @@
 //! Tells how many bytes the WAL has written since an entry, so that the keeper knows when a snapshot is due.
 //!
 //! A byte count for every entry would need memory in proportion to the log. So the total is sampled only once per
-//! [`WAL_NOTE_BYTES`], and a result may be off by about that amount.
+//! [`WAL_SAMPLE_BYTES`], and a result may be off by about that amount.
 
-use crate::limits::WAL_NOTE_BYTES;
+use crate::limits::WAL_SAMPLE_BYTES;
 use crate::types::Index;
 use std::collections::VecDeque;
 
@@ -37,7 +37,7 @@ impl LoggedBytes {
         while self.samples.back().is_some_and(|sample| sample.index > last_index) {
             self.samples.pop_back();
         }
-        if self.samples.back().is_none_or(|sample| self.total - sample.total >= WAL_NOTE_BYTES) {
+        if self.samples.back().is_none_or(|sample| self.total - sample.total >= WAL_SAMPLE_BYTES) {
             self.samples.push_back(Sample { index: last_index, total: self.total });
         }
     }

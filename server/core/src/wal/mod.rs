@@ -134,7 +134,7 @@ pub struct Wal<D: Disk> {
 
     log: LogState,
     /// The index of the newest snapshot whose record is durable. The WAL may be trimmed up to it.
-    verified: Index,
+    durable_snapshot_index: Index,
     /// The entries that are not committed yet. Snapshots contain only committed entries, so if a segment is damaged,
     /// its uncommitted entries are rewritten from this copy. Raft limits their size, and their data buffers are shared
     /// with raft's log.

@@ -55,19 +55,19 @@ impl<D: Disk> Wal<D> {
         options: WalOptions,
         snapshot: Option<(Index, Term)>,
     ) -> Result<(Self, Recovered), Fatal> {
-        Self::open_after(disk, dir, options, snapshot, 0)
+        Self::open_with_boot_above(disk, dir, options, snapshot, 0)
     }
 
-    /// Like [`Wal::open`], with a boot counter above `boots`.
-    pub(crate) fn open_after(
+    /// Like [`Wal::open`], with a boot counter above `earlier_boot`.
+    pub(crate) fn open_with_boot_above(
         disk: D,
         dir: &str,
         options: WalOptions,
         snapshot: Option<(Index, Term)>,
-        boots: u64,
+        earlier_boot: u64,
     ) -> Result<(Self, Recovered), Fatal> {
         let (mut found, mut recovered) = Self::find(&disk, dir, options, snapshot)?;
-        found.log.boot = found.log.boot.max(boots);
+        found.log.boot = found.log.boot.max(earlier_boot);
 
         let wal = Self::open_found(disk, found)?;
         recovered.boot = wal.boot;
@@ -153,7 +153,7 @@ impl<D: Disk> Wal<D> {
             vouched_file,
             is_dirty: false,
             log: LogState { last: log.last, terms, hard_state: log.hard_state, snapshot },
-            verified: snapshot_index,
+            durable_snapshot_index: snapshot_index,
             uncommitted: VecDeque::new(),
             logged_bytes: LoggedBytes::default(),
             failure: None,

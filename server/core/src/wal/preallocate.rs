@@ -86,7 +86,7 @@ impl Reserve {
     }
 
     /// Whether the reserve needs to be filled.
-    pub(super) fn is_short(&self) -> bool {
+    pub(super) fn needs_fill(&self) -> bool {
         self.has_fill_failed || self.spares.len() < self.options.reserve_segments
     }
 

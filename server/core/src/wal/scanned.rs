@@ -52,7 +52,7 @@ impl Scanned {
     }
 
     /// Whether the batches take at least half of the file.
-    pub(super) fn is_well_used(&self) -> bool {
+    pub(super) fn is_half_full(&self) -> bool {
         let used_bytes = self.batches.last().map_or(0, |last| last.header.end().offset);
         used_bytes >= self.length / 2
     }

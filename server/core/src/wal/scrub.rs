@@ -112,7 +112,7 @@ impl SegmentCheck {
     fn begin_batch(&self, sector: &[u8]) -> Result<PartialBatch, Fatal> {
         match Header::decode(sector, self.at) {
             Some(header) if self.chain.is_none_or(|chain| chain == header.previous) => {
-                Ok(PartialBatch { header, hasher: segment::chain_after(header.previous) })
+                Ok(PartialBatch { header, hasher: segment::chain_hasher(header.previous) })
             }
             _ => Err(corrupt(self.at, "wanted a batch header, found none that is intact".into())),
         }

@@ -258,13 +258,13 @@ pub(super) fn parse_name(name: &str) -> Option<u64> {
 }
 
 fn chain(previous: u32, payload: &[u8]) -> u32 {
-    let mut hasher = chain_after(previous);
+    let mut hasher = chain_hasher(previous);
     hasher.update(payload);
     hasher.finalize()
 }
 
 /// Begins the chain sum of a batch. The caller adds the payload.
-pub(super) fn chain_after(previous: u32) -> crc32fast::Hasher {
+pub(super) fn chain_hasher(previous: u32) -> crc32fast::Hasher {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&previous.to_le_bytes());
     hasher

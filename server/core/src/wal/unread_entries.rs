@@ -100,7 +100,7 @@ impl Unread {
     /// # Errors
     ///
     /// [`Fatal::Io`], or [`Fatal::Corrupt`] if the segment has changed since the WAL was opened.
-    pub fn read_some<D: Disk>(&mut self, disk: &D) -> Result<Vec<Entry>, Fatal> {
+    pub fn read_next_segment<D: Disk>(&mut self, disk: &D) -> Result<Vec<Entry>, Fatal> {
         let Some(first) = self.places.front() else { return Ok(Vec::new()) };
         let id = first.at.segment;
         let path = disk::join(&self.dir, &segment::name(id));
@@ -166,7 +166,7 @@ mod tests {
             while !recovered.unread.is_empty() {
                 let next = entries.len() as Index + 1;
                 assert_eq!(recovered.unread.term_at(next), Some(if next < 15 { 1 } else { 2 }));
-                entries.extend(recovered.unread.read_some(&disk).unwrap());
+                entries.extend(recovered.unread.read_next_segment(&disk).unwrap());
                 parts += 1;
             }
             assert!(parts != 1, "a segment at a time");
@@ -186,6 +186,6 @@ mod tests {
         drop(wal);
         let (_, mut recovered) = Wal::open(disk.clone(), "wal", options(0), None).unwrap();
         recovered.unread.skip(7);
-        assert_eq!(recovered.unread.read_some(&disk).unwrap()[0], entry(8, 1));
+        assert_eq!(recovered.unread.read_next_segment(&disk).unwrap()[0], entry(8, 1));
     }
 }

@@ -99,8 +99,8 @@ pub(super) fn check<D: Disk>(disk: &D, dir: &str, wanted: Position) -> Result<()
     let corrupt = |offset, detail| Fatal::Corrupt { what: "WAL", file: NAME.into(), offset, detail };
 
     let mut bytes = [0; (SLOTS * SLOT_BYTES) as usize];
-    let read = disk.open(&disk::join(dir, NAME)).and_then(|file| file.read_at(&mut bytes, 0));
-    let length = read.map_err(disk::fatal("read the WAL's file `vouched`"))?;
+    let read_result = disk.open(&disk::join(dir, NAME)).and_then(|file| file.read_at(&mut bytes, 0));
+    let length = read_result.map_err(disk::fatal("read the WAL's file `vouched`"))?;
     if length < bytes.len() {
         return Err(corrupt(
             length as u64,

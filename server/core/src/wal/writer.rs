@@ -57,7 +57,7 @@ impl<D: Disk> Wal<D> {
         }
         self.is_dirty = false;
         self.durable = self.end;
-        self.verified = self.log.snapshot_index();
+        self.durable_snapshot_index = self.log.snapshot_index();
 
         // The next header will vouch for these batches too, but one lost page could destroy it together with them.
         self.write_vouched()
@@ -76,7 +76,7 @@ impl<D: Disk> Wal<D> {
     /// The owner calls this when it has nothing else to write. The mark is not synced.
     pub fn mark(&mut self) -> Result<(), Error> {
         self.check_usable()?;
-        if self.reserve.is_short() {
+        if self.reserve.needs_fill() {
             self.fill_reserve()?;
         }
         self.vouch()
@@ -140,7 +140,7 @@ impl<D: Disk> Wal<D> {
 
     /// Lowers `below` to the first entry that no durably recorded snapshot covers.
     fn trim_bound(&self, below: Index) -> Index {
-        below.min(self.verified + 1)
+        below.min(self.durable_snapshot_index + 1)
     }
 
     /// The oldest segments, as long as all their entries are below `bound`.
