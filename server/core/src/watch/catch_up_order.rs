@@ -15,7 +15,7 @@ use super::watcher::Slot;
 
 impl WatchHub {
     /// Marks a watcher as lagging from `next_revision` on, and puts it at the back of its stream's queue.
-    pub(super) fn lag(&mut self, slot: Slot, next_revision: i64) {
+    pub(super) fn mark_lagging(&mut self, slot: Slot, next_revision: i64) {
         self.stop_lagging(slot);
         self.last_turn += 1;
         let turn = self.last_turn;
@@ -35,16 +35,16 @@ impl WatchHub {
 
     /// Marks every synced watcher as lagging. Each resumes after the cursor, the last revision that was sent to synced
     /// watchers.
-    pub(super) fn lag_all(&mut self) {
+    pub(super) fn mark_all_lagging(&mut self) {
         let synced: Vec<Slot> = self.watchers.slots().filter(|&slot| !self.watchers.get(slot).is_lagging()).collect();
         for slot in synced {
             let next_revision = self.watchers.get(slot).next_revision.max(self.cursor + 1);
-            self.lag(slot, next_revision);
+            self.mark_lagging(slot, next_revision);
         }
     }
 
     /// Marks a watcher that has caught up as synced. The caller updates the ring.
-    pub(super) fn sync(&mut self, slot: Slot, next_revision: i64) {
+    pub(super) fn mark_synced(&mut self, slot: Slot, next_revision: i64) {
         assert!(next_revision > self.cursor, "a synced watcher has all events up to the cursor");
         self.stop_lagging(slot);
 

@@ -44,7 +44,7 @@ impl WatchHub {
         // installed snapshot must have removed them. Mark all watchers as lagging: `catch_up` then cancels those that
         // need the removed changes.
         if self.cursor + 1 < mvcc.history_from() {
-            self.lag_all();
+            self.mark_all_lagging();
             self.cursor = through;
             return Ok(());
         }
@@ -72,7 +72,7 @@ impl WatchHub {
         for matches in slice.matches.chunk_by(|a, b| a.slot == b.slot) {
             let slot = matches[0].slot;
             if let Some(missed) = self.deliver(slot, matches, &slice, None, out) {
-                self.lag(slot, missed);
+                self.mark_lagging(slot, missed);
             }
         }
         Ok(())
@@ -194,9 +194,9 @@ impl WatchHub {
             let missed = self.deliver(slot, slice.matches_of(slot), slice, Some(self.cursor), out);
             let next_revision = missed.unwrap_or(slice.end + 1).max(next_revision);
             if next_revision > self.cursor {
-                self.sync(slot, next_revision);
+                self.mark_synced(slot, next_revision);
             } else {
-                self.lag(slot, next_revision);
+                self.mark_lagging(slot, next_revision);
             }
             served_streams.push(stream_id);
         }
@@ -260,7 +260,8 @@ impl WatchHub {
             }
 
             // An event is not encoded if the stream had no room when the slice was read.
-            if !self.has_room(stream_id) || encoded.clone().count() < transaction.len() {
+            let is_encoded = encoded.clone().count() == transaction.len();
+            if !self.has_room(stream_id) || !is_encoded {
                 missed = Some(revision);
                 break;
             }
@@ -275,7 +276,7 @@ impl WatchHub {
         }
 
         let watcher = self.watchers.get_mut(slot);
-        watcher.heard_revision = watcher.heard_revision.max(batch_revision);
+        watcher.last_sent_revision = watcher.last_sent_revision.max(batch_revision);
         missed
     }
 

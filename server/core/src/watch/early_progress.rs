@@ -21,7 +21,9 @@ use super::hub::{Out, WatchHub};
 use super::progress::ProgressRequests;
 use super::stream::StreamId;
 use super::watcher::{Slot, Watcher};
-use crate::limits::{WATCH_EAGER_GAP_MS_MIN, WATCH_EAGER_MS_MAX, WATCH_EAGER_MS_MIN, WATCH_PROMPTED_WATCHERS_MAX};
+use crate::limits::{
+    WATCH_EAGER_GAP_MS_MIN, WATCH_EAGER_MS_MAX, WATCH_EAGER_MS_MIN, WATCH_EAGER_REPEAT_MS, WATCH_PROMPTED_WATCHERS_MAX,
+};
 use crate::types::MonoMillis;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,9 +60,14 @@ impl EagerPeriod {
         let length_ms = match last {
             // The stream is still eager: the client sent this request before an early notification reached it.
             Some(last) if now < last.end() => return last,
-            Some(last) if now.0 < last.end().0 + WATCH_EAGER_MS_MIN => {
-                (2 * last.length_ms).clamp(WATCH_EAGER_MS_MIN, WATCH_EAGER_MS_MAX)
+            Some(last) if now.0 < last.end().0 + WATCH_EAGER_REPEAT_MS => {
+                if last.length_ms == 0 {
+                    WATCH_EAGER_MS_MIN
+                } else {
+                    (2 * last.length_ms).min(WATCH_EAGER_MS_MAX)
+                }
             }
+            // A single request does not make the stream eager. The empty period only records its time.
             _ => 0,
         };
         Self { begin: now, length_ms }
@@ -153,12 +160,12 @@ impl WatchHub {
 
         for slot in slots {
             let watcher = self.watchers.get(slot);
-            let &Watcher { stream_id, watch_id, heard_revision, .. } = watcher;
+            let &Watcher { stream_id, watch_id, last_sent_revision, .. } = watcher;
             let Some(stream) = self.streams.get(&stream_id) else { continue };
 
-            let is_news = cursor > heard_revision.max(stream.notified_revision);
+            let is_news = cursor > last_sent_revision.max(stream.notified_revision);
             if watcher.takes_progress(cursor) && is_news && stream.has_room() {
-                self.watchers.get_mut(slot).heard_revision = cursor;
+                self.watchers.get_mut(slot).last_sent_revision = cursor;
                 self.send_progress(stream_id, watch_id, out);
             }
         }

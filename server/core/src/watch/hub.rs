@@ -154,7 +154,7 @@ pub struct WatchHub {
     pub(super) events_sent: u64,
 
     // Permissions.
-    /// The auth revision ([`Auth::enforced`]) against which the watchers were checked, or are being checked.
+    /// The auth revision ([`Auth::enforced_revision`]) against which the watchers were checked, or are being checked.
     auth_revision: u64,
     /// The first watcher that is not checked against `auth_revision` yet; `None` if all are.
     first_unchecked: Option<Slot>,
@@ -300,8 +300,8 @@ impl WatchHub {
     /// After a change of permissions, checks the next slice of watchers, and cancels those whose user may no longer
     /// read their keys. Returns whether all watchers are checked.
     fn check_permissions(&mut self, auth: &Auth, mvcc: &Mvcc, out: &mut Out) -> bool {
-        if self.auth_revision != auth.enforced() {
-            self.auth_revision = auth.enforced();
+        if self.auth_revision != auth.enforced_revision() {
+            self.auth_revision = auth.enforced_revision();
             self.first_unchecked = Some(0);
         }
         let Some(first) = self.first_unchecked else { return true };
@@ -390,7 +390,7 @@ impl WatchHub {
             turn: None,
             awaited_round: None,
             is_quiet: true,
-            heard_revision: next_revision - 1,
+            last_sent_revision: next_revision - 1,
         });
         Ok(())
     }
@@ -458,7 +458,7 @@ impl WatchHub {
         if watcher.next_revision > self.cursor {
             self.index.insert(&watcher.filter, slot);
         } else {
-            self.lag(slot, watcher.next_revision);
+            self.mark_lagging(slot, watcher.next_revision);
         }
     }
 

@@ -57,7 +57,8 @@ impl ProgressTimers {
     /// Starts a stream's timer, and returns when it is due.
     pub(super) fn schedule(&mut self, stream_id: StreamId, interval_ms: u64) -> MonoMillis {
         // Streams are spread over a tenth of the interval, in 16 steps, so that they are not all notified at once.
-        let jitter_ms = interval_ms / 160 * (stream_id.0 % 16);
+        let step_ms = interval_ms / 10 / 16;
+        let jitter_ms = step_ms * (stream_id.0 % 16);
 
         let due = MonoMillis(self.now.0 + interval_ms + jitter_ms);
         self.queue.insert((due, stream_id));
@@ -139,7 +140,7 @@ impl WatchHub {
                 let was_quiet = std::mem::replace(&mut watcher.is_quiet, true);
                 let watch_id = watcher.watch_id;
                 if was_quiet && watcher.takes_progress(self.cursor) && self.has_room(stream_id) {
-                    self.watchers.get_mut(slot).heard_revision = self.cursor;
+                    self.watchers.get_mut(slot).last_sent_revision = self.cursor;
                     self.send_progress(stream_id, watch_id, out);
                 }
             }
@@ -163,7 +164,7 @@ impl Stream {
 }
 
 /// Whether a notification at `cursor` would serve a request of this stream, and would be true of all its watchers.
-fn can_answer_request(state: &Stream, cursor: i64) -> bool {
-    let asked = state.progress_requests.is_some_and(|requests| requests.is_due(cursor));
-    asked && state.has_room() && state.lagging.is_empty() && state.gates.is_empty()
+fn can_answer_request(stream: &Stream, cursor: i64) -> bool {
+    let asked = stream.progress_requests.is_some_and(|requests| requests.is_due(cursor));
+    asked && stream.has_room() && stream.lagging.is_empty() && stream.gates.is_empty()
 }

@@ -47,7 +47,7 @@ pub(super) struct Watcher {
     /// Whether it has got no event in the current progress interval.
     pub(super) is_quiet: bool,
     /// The revision of the last event or notification that it was sent. Initially, this is its start revision minus 1.
-    pub(super) heard_revision: i64,
+    pub(super) last_sent_revision: i64,
 }
 
 impl Watcher {
