@@ -130,17 +130,17 @@ pub enum Answer {
     /// To [`crate::input::Input::Leases`]. The leader lists the soonest to expire first; other members list them in the
     /// order of their grants.
     Leases(Vec<LeaseId>),
-    /// To [`crate::input::Input::Reached`]: the replication progress of the member that was asked about.
-    Reached(Reached),
+    /// To [`crate::input::Input::Progress`]: the replication progress of the member that was asked about.
+    Progress(Progress),
 }
 
 /// A member's replication progress: the end of its log, compared with the leader's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Reached {
+pub struct Progress {
     /// The last entry that the member is known to hold; `None` if the leader has not heard from it lately.
-    pub member: Option<Index>,
+    pub matched: Option<Index>,
     /// The leader's last entry.
-    pub leader: Index,
+    pub leader_last_index: Index,
 }
 
 /// A member's role in raft.
@@ -165,4 +165,11 @@ pub struct Role {
     pub leader: Option<MemberId>,
     /// Whether this member leads and has committed an entry of its own term.
     pub settled: bool,
+}
+
+impl Role {
+    /// Whether this member leads and has committed an entry of its own term.
+    pub(crate) fn is_established_leader(&self) -> bool {
+        self.kind == RoleKind::Leader && self.settled
+    }
 }

@@ -119,7 +119,7 @@ pub enum Input {
     Unreachable(MemberId),
     /// A connection from or to the named member broke, as when its process ends.
     Reset(MemberId),
-    /// No leader is to be expected, so the voters campaign without waiting for the election timeout.
+    /// The cluster is presumed to have no leader, so the voters campaign without waiting for the election timeout.
     Leaderless,
     /// An operator, or the stopping server, asks this leader to hand over to the named member; 0 lets it choose.
     Transfer(MemberId),
@@ -142,7 +142,7 @@ pub enum Input {
     /// The entries applied so far have changed the list of members.
     Members(Roster),
     /// A question: which index has the log of `member` reached? Only a leader can answer it.
-    Reached {
+    Progress {
         /// Identifies the question.
         token: Token,
         /// The member.

@@ -142,7 +142,7 @@ pub const DRIVER_TICK_MS: u64 = 10;
 pub const DRIVER_TICK_MS_MAX: u64 = 100;
 
 /// For this many milliseconds after a change of role, members or connections, a member ticks at its highest rate.
-pub const ALERT_MS: u64 = 1_000;
+pub const FAST_TICKS_MS: u64 = 1_000;
 
 /// Entries between two digests that members compare.
 pub const DIGEST_EVERY: u64 = 1_024;
@@ -159,7 +159,7 @@ pub const LOG_MEMORY_PINNED_BYTES_MAX: usize = 256 << 20;
 pub const SNAPSHOT_PIN_MS: u64 = 120_000;
 
 /// Milliseconds after which a leader repeats its request for a snapshot that a follower needs.
-pub const SNAPSHOT_ASK_MS: u64 = 30_000;
+pub const SNAPSHOT_REQUEST_RETRY_MS: u64 = 30_000;
 
 /// When the leader's connections break, the members campaign in order of rank, this many milliseconds apart.
 pub const FAILOVER_RANK_MS: u64 = 50;
@@ -168,7 +168,7 @@ pub const FAILOVER_RANK_MS: u64 = 50;
 pub const FAILOVER_ROUNDS_MAX: u32 = 8;
 
 /// The longest pause, in election timeouts, between two handover attempts of a leader that is set to avoid leadership.
-pub const HANDOVER_PAUSE_ELECTIONS_MAX: u64 = 16;
+pub const HANDOVER_PAUSE_TIMEOUTS_MAX: u64 = 16;
 
 /// The threshold for a single write: a leader's write to its WAL is slow if it takes this many milliseconds or more.
 pub const SLOW_WRITE_MS: u64 = 100;
@@ -177,11 +177,11 @@ pub const SLOW_WRITE_MS: u64 = 100;
 pub const SLOW_WRITE_RATIO: u64 = 4;
 
 /// The number of slow writes in a row at which a leader hands over, provided that their total time has reached
-/// [`SLOW_WRITES_MS`].
+/// [`SLOW_WRITES_TOTAL_MS`].
 pub const SLOW_WRITES_MAX: u32 = 3;
 
 /// The threshold for a series of writes: the total milliseconds of consecutive slow writes that a handover requires.
-pub const SLOW_WRITES_MS: u64 = 1_000;
+pub const SLOW_WRITES_TOTAL_MS: u64 = 1_000;
 
 /// The assumed bound on how often a member starts per log entry. A repaired member has lost its boot counter, and
 /// resumes above this number times its snapshot's index.
@@ -290,8 +290,11 @@ pub const WATCH_REQUESTS_PER_SLICE_MAX: usize = 1_024;
 /// *eager* stream. A stream becomes eager for a while when its client repeatedly requests progress.
 pub const WATCH_PROMPTED_WATCHERS_MAX: usize = 16;
 
-/// A stream becomes eager if a second progress request arrives within this many milliseconds, and initially stays eager
-/// for equally long. kube-apiserver repeats a request after 100 ms.
+/// A stream becomes eager if a second progress request arrives within this many milliseconds. kube-apiserver repeats a
+/// request after 100 ms.
+pub const WATCH_EAGER_REPEAT_MS: u64 = 250;
+
+/// Milliseconds for which a stream stays eager at first.
 pub const WATCH_EAGER_MS_MIN: u64 = 250;
 
 /// Milliseconds for which one progress request makes its stream eager at most.
@@ -369,10 +372,10 @@ pub const WAL_RECYCLED_SEGMENTS: usize = 1;
 
 /// The disk space used in addition to snapshots and log, in segments: the reserve, a recycled one, and the ballast,
 /// which is as large as two.
-pub const WAL_STANDING_SEGMENTS: u64 = (WAL_RESERVE_SEGMENTS + WAL_RECYCLED_SEGMENTS) as u64 + 2;
+pub const DISK_OVERHEAD_SEGMENTS: u64 = (WAL_RESERVE_SEGMENTS + WAL_RECYCLED_SEGMENTS) as u64 + 2;
 
 /// Bytes of log between two samples of the log's size. This is the accuracy of `Wal::bytes_since`.
-pub const WAL_NOTE_BYTES: u64 = 64 << 10;
+pub const WAL_SAMPLE_BYTES: u64 = 64 << 10;
 
 /// Trimmed segments that stay open for another thread to close. The log's thread frees any others itself.
 pub const WAL_TRIMMED_FILES_MAX: usize = 32;
@@ -423,9 +426,9 @@ pub const SNAPSHOT_LOG_BYTES_MIN: u64 = 64 << 20;
 /// The older of the two snapshots is always kept while snapshots and log together take at most this many bytes.
 pub const SNAPSHOT_OLDER_BYTES: u64 = SNAPSHOT_LOG_BYTES_MIN * 5 / 2;
 
-/// The disk space that snapshots and log may take, in halves of the live bytes (3.5 times). Beyond this, the older
+/// The disk space that snapshots and log may take, as a fraction of the live bytes (3.5 times). Beyond this, the older
 /// snapshot is removed. The margin up to four times the live bytes is for the log that grows while a snapshot is built.
-pub const SNAPSHOT_DISK_HALVES: u64 = 7;
+pub const SNAPSHOT_DISK_LIVE_RATIO: (u64, u64) = (7, 2);
 
 // Flushes, sweeps and eviction.
 
@@ -542,10 +545,10 @@ pub const SALVAGE_CORRECTED_BYTES_MAX: usize = 1 << 20;
 pub const SALVAGED_LEASE_TTL: i64 = 3_600;
 
 /// Entries that the replay at open applies between two checks of the memory that values take.
-pub const REPLAY_ENTRIES_PER_LOOK: usize = 256;
+pub const REPLAY_ENTRIES_PER_CHECK: usize = 256;
 
 /// The replay also checks memory whenever the bytes that it has applied exceed the budget divided by this number.
-pub const REPLAY_LOOKS_PER_BUDGET: u64 = 8;
+pub const REPLAY_CHECKS_PER_BUDGET: u64 = 8;
 
 // The simulated disk.
 
