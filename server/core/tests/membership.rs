@@ -43,7 +43,7 @@ impl Process {
     fn start(own: AnswerTo, durable: LogTail, seed: u64) -> Self {
         let mut state = State { feature_level: feature_level::LEVEL, ..State::empty() };
         state.members.insert(1, pb::Member { id: 1, ..Default::default() });
-        state.found([MemberId(1)]);
+        state.init_voters([MemberId(1)]);
         for entry in &durable.entries[..durable.hard_state.commit as usize] {
             apply(&mut state, entry, own, &AllInMemory, &mut Outcomes::default()).expect("applies");
         }
@@ -156,7 +156,7 @@ impl Cluster {
             let mut effects = Vec::new();
             while process.core.settle(&mut effects) {}
             effects.into_iter().for_each(|effect| self.perform(&mut process, effect));
-            if !process.state.left(MemberId(id)) {
+            if !process.state.has_left(MemberId(id)) {
                 self.processes.insert(id, process);
             }
         }
@@ -242,7 +242,7 @@ impl Cluster {
     }
 
     fn remove(&mut self, id: u64) {
-        self.change(&[Request::MemberRemove(pb::MemberRemoveRequest { id })], |state| state.left(MemberId(id)));
+        self.change(&[Request::MemberRemove(pb::MemberRemoveRequest { id })], |state| state.has_left(MemberId(id)));
         // If it has not noticed, the others tell it when it connects.
         self.processes.remove(&id);
     }
@@ -295,7 +295,7 @@ fn run_carelessly(seed: u64) -> usize {
     for _ in 0..300 {
         let before = cluster.processes.len();
         cluster.tick();
-        let has_left = |id: &u64| cluster.processes.values().any(|process| process.state.left(MemberId(*id)));
+        let has_left = |id: &u64| cluster.processes.values().any(|process| process.state.has_left(MemberId(*id)));
         let left: Vec<u64> = cluster.processes.keys().copied().filter(has_left).collect();
         // The others tell it at its next call.
         if cluster.below(2) == 0 {

@@ -143,10 +143,10 @@ fn an_injected_sync_fault_fires_once_on_a_file_or_directory() {
     let file = disk.open("f").unwrap();
     file.write_at(b"later", 0).unwrap();
     disk.fail_next_sync(Fault::SyncDropsPages);
-    assert_eq!(disk.struck(), 0);
+    assert_eq!(disk.fault_count(), 0);
     file.write_at(b"!", 5).unwrap();
     assert!(file.sync().unwrap_err().to_string().contains("injected"));
-    assert_eq!((disk.struck(), disk::read(&disk, "f").unwrap()), (1, b"first".to_vec()));
+    assert_eq!((disk.fault_count(), disk::read(&disk, "f").unwrap()), (1, b"first".to_vec()));
     file.sync().unwrap();
     disk.fail_next_sync(Fault::SyncKeepsPages);
     assert!(disk.sync_dir("").is_err());
@@ -154,7 +154,7 @@ fn an_injected_sync_fault_fires_once_on_a_file_or_directory() {
     disk.fail_next_sync(Fault::SyncKeepsPages);
     disk.heal();
     file.sync().unwrap();
-    assert_eq!(disk.struck(), 2);
+    assert_eq!(disk.fault_count(), 2);
 }
 
 #[test]

@@ -100,7 +100,7 @@ pub(super) fn replay(content: &mut Content, steps: Vec<LoggedStep>) -> Result<()
 ///
 /// A request that exceeds the quota runs, since etcd reports the error after it has applied it.
 fn verdict(state: &State, command: &Command, request: &Request) -> Verdict {
-    let is_full = state.alarms.raised(AlarmType::Nospace);
+    let is_full = state.alarms.is_raised(AlarmType::Nospace);
     let is_permitted = |request: &Request| permit(&state.auth, &state.leases, Caller::of(command), request).is_ok();
     let is_admin = is_admin(state, command);
 
@@ -124,7 +124,7 @@ fn verdict(state: &State, command: &Command, request: &Request) -> Verdict {
         Request::LeaseGrant(_) => Verdict::runs_if(!is_full),
         Request::LeaseRevoke(revoke) => {
             let has_keys = state.leases.get(LeaseId(revoke.id)).is_some_and(|lease| lease.keys().next().is_some());
-            let has_stale_token = command.auth_revision < state.auth.enforced();
+            let has_stale_token = command.auth_revision < state.auth.enforced_revision();
             if !has_keys {
                 Verdict::Runs
             } else if !is_admin {

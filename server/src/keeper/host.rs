@@ -134,7 +134,7 @@ impl Host for Hooks {
         self.pins.is_pinned(name)
     }
 
-    fn is_evidence(&self, error: &Fatal) -> bool {
+    fn proves_damage(&self, error: &Fatal) -> bool {
         damage::is_evidence(error)
     }
 

@@ -108,13 +108,13 @@ impl Worker {
         }
         for damage in audit.snapshots {
             let any_index = 0;
-            self.keeper.replace_by_snapshot(&self.hooks, damage, any_index);
+            self.keeper.plan_snapshot_repair(&self.hooks, damage, any_index);
         }
     }
 
     /// Does one step, unless it is too early. While apply waits for memory, the pauses are longer.
     pub(super) fn step_scrub(&mut self) -> Result<(), Fatal> {
-        if self.scrubber.folder.is_none() || self.scrubber.pause.is_on(self.hooks.now()) {
+        if self.scrubber.folder.is_none() || self.scrubber.pause.is_active(self.hooks.now()) {
             return Ok(());
         }
 
@@ -235,7 +235,7 @@ impl Worker {
             Err(_) => return,
         };
 
-        self.keeper.restore_folder(disk::parent(&file.path));
+        self.keeper.ensure_folder(disk::parent(&file.path));
         let written = file.rewrite(&self.hooks.disk);
         // A rewrite stores the identity with the oldest format number, so set the number for the current feature level
         // again.
@@ -275,7 +275,7 @@ impl Worker {
             match checked {
                 Ok(frame_bytes) => bytes += frame_bytes,
                 Err(error) => {
-                    self.keeper.merge_damaged(&self.hooks, id, error);
+                    self.keeper.plan_merge_repair(&self.hooks, id, error);
                     return Ok(bytes);
                 }
             }
@@ -293,7 +293,7 @@ impl Worker {
         disk.uncache(&path);
         let _ = disk.open(&path).and_then(|file| disk::File::read_at(&file, &mut vec![0; FILE_PIECE_BYTES], 0));
 
-        self.keeper.restore_folder(WAL_DIR);
+        self.keeper.ensure_folder(WAL_DIR);
         self.scrubber.continue_with(Step::AwaitSegments(self.hooks.wal.survey()));
     }
 
@@ -352,7 +352,7 @@ impl Worker {
             Err(error) => {
                 self.distrust(&path);
                 if is_evidence(&error) {
-                    self.keeper.restore_folder(WAL_DIR);
+                    self.keeper.ensure_folder(WAL_DIR);
                     let response = self.hooks.wal.retire(check.segment());
                     self.scrubber.continue_with(Step::AwaitRetired(Damage { path, error }, response));
                 }
@@ -363,7 +363,7 @@ impl Worker {
 
     fn poll_retirement(&mut self, damage: Damage, response: Receiver<Retired>) {
         match response.try_recv() {
-            Ok(Retired::NeedsSnapshot(index)) => self.keeper.replace_by_snapshot(&self.hooks, damage, index),
+            Ok(Retired::NeedsSnapshot(index)) => self.keeper.plan_snapshot_repair(&self.hooks, damage, index),
             Ok(Retired::Full(error)) => self.keeper.not_repaired(&self.hooks, &damage, &error),
             Ok(Retired::Trimmed) | Err(TryRecvError::Disconnected) => {}
             Err(TryRecvError::Empty) => self.scrubber.continue_with(Step::AwaitRetired(damage, response)),

@@ -160,6 +160,6 @@ impl MemberHandle {
     /// `NotLeader` if this member does not lead.
     pub async fn reached(&self, member: u64) -> Result<Progress, Error> {
         let reached = self.driver().reached(MemberId(member)).await?;
-        Ok(Progress { member: reached.member, leader: reached.leader, term: self.driver().role().term })
+        Ok(Progress { member: reached.matched, leader: reached.leader_last_index, term: self.driver().role().term })
     }
 }

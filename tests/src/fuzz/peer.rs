@@ -135,7 +135,7 @@ impl One {
         let config =
             MemberConfig { feature_level: 0, ..MemberConfig::empty(ReplicaConfig::new(MemberId(id), conf, TICK_MS)) };
         let mut state = State::empty();
-        state.found((1..=3).map(MemberId));
+        state.init_voters((1..=3).map(MemberId));
         let member = Member::new(config).expect("an empty log contradicts nothing");
         Self { member, state, now: 1_000, last: 0, commit: 0, leads: false, follows: false, sent: Vec::new() }
     }

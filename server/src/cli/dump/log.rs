@@ -42,7 +42,7 @@ pub(super) fn dump(
     if segments.is_empty() {
         out.head("log", &[("found", "none".into())])?;
         // The file `vouched` records the last durable position. If it names a segment, report that segment as missing.
-        let newest = inspect::said(disk, WAL_FOLDER).ok().filter(|said| said.segment > 0);
+        let newest = inspect::vouched_position(disk, WAL_FOLDER).ok().filter(|said| said.segment > 0);
         let file = newest.map_or(WAL_FOLDER.to_owned(), |said| path(said.segment));
         return Ok(out.damage(&file, None, "the log is missing")?);
     }
@@ -187,8 +187,8 @@ impl Walk<'_> {
     /// Reports damage if a segment is truncated, or if the position from which it continues its predecessor does not
     /// exist. `all` lists the existing segments.
     fn check_ends(&mut self, segment: &SeenSegment, all: &[u64]) -> Result<()> {
-        if segment.bytes < segment.made_bytes {
-            let what = format!("the file was made with {} bytes, and ends here", segment.made_bytes);
+        if segment.bytes < segment.allocated_bytes {
+            let what = format!("the file was made with {} bytes, and ends here", segment.allocated_bytes);
             self.out.damage(&path(segment.id), Some(segment.bytes), &what)?;
         }
         self.used_bytes.insert(segment.id, used_bytes(segment));

@@ -23,7 +23,7 @@ pub(super) fn accept(partial: Partial, allows_loss: bool, notes: &mut Vec<String
             "note: a key whose newest change is missing has its older state, so a deleted key can reappear".into(),
         );
     }
-    if state.auth.enforced() == 0 && losses.iter().any(may_hide_change_of_auth) {
+    if state.auth.enforced_revision() == 0 && losses.iter().any(may_hide_change_of_auth) {
         lines.push("note: authentication is disabled in this state; a missing entry may have enabled it".into());
     }
 

@@ -233,7 +233,7 @@ fn a_fetched_snapshot_is_kept_until_it_is_installed() {
     let disk = RealDisk::new(b.dir.path());
     let garbage = "snap/0000000000000009-00000000-0000000000000007-00000005.chunk";
     std::fs::write(b.dir.path().join(garbage), "garbage").unwrap();
-    let freed = snapshot::collect_garbage_but(&disk, "snap", &[], &|name| b.pins.is_pinned(name)).unwrap();
+    let freed = snapshot::collect_unpinned_garbage(&disk, "snap", &[], &|name| b.pins.is_pinned(name)).unwrap();
     assert_eq!(freed, 7);
     assert!(is_whole(b.dir.path(), &manifest));
 }

@@ -128,7 +128,7 @@ fn pick_wal_sector(disk: &SimDisk, rng: &mut Rng) -> Option<Sector> {
 
     // Ignore a header in the chosen sector itself, since the damage will destroy it.
     let durable_by_headers = batches.iter().filter(|other| other.at != start).map(|other| other.durable).max()?;
-    let durable_by_file = inspect::said(disk, WAL_DIR).ok()?;
+    let durable_by_file = inspect::vouched_position(disk, WAL_DIR).ok()?;
     if end > durable_by_headers.max(durable_by_file) {
         return None;
     }

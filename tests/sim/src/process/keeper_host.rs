@@ -108,7 +108,7 @@ impl Host for KeeperHost<'_> {
         self.is_fetching
     }
 
-    fn is_evidence(&self, _: &Fatal) -> bool {
+    fn proves_damage(&self, _: &Fatal) -> bool {
         true
     }
 

@@ -62,7 +62,7 @@ impl Process {
         now: u64,
     ) -> Checked<Opened> {
         let disk = machine.disk.clone();
-        let disk_errors_at_start = disk.struck();
+        let disk_errors_at_start = disk.fault_count();
         prepare_disk(machine, &options)?;
 
         let base = open_base(&disk, WAL_DIR, SNAP_DIR, options.wal_options(), 0).map_err(context("D1: open"))?;
@@ -72,7 +72,7 @@ impl Process {
 
         let mut database = open_database(machine, &base, &options)?;
         // Set the initial members. This has no effect unless the state is empty.
-        database.state.found((1..=options.members).map(MemberId));
+        database.state.init_voters((1..=options.members).map(MemberId));
         raft.check_applied(id, now, &database.state)?;
 
         let (mut snapshots, _) = snapshot::list(&disk, SNAP_DIR).map_err(context("list snapshots"))?;
@@ -181,7 +181,7 @@ fn reuse_database(store: Option<Rc<MemStore>>, base: &Base<SimDisk>, sizes: Size
 
 /// Builds a new database from the newest snapshot, or an empty one.
 fn rebuild_database(disk: &SimDisk, base: &Base<SimDisk>, sizes: Sizes, reason: Unusable) -> Result<Database, Fatal> {
-    base.check_meets()?;
+    base.check_no_gap()?;
 
     let store = Rc::new(MemStore::default());
     let (state, catalog) = match &base.snapshot {

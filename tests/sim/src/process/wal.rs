@@ -113,7 +113,7 @@ impl Process {
 
     /// Whether the disk has returned an injected error to this process.
     pub(crate) fn has_met_disk_error(&self) -> bool {
-        self.disk.struck() != self.disk_errors_at_start
+        self.disk.fault_count() != self.disk_errors_at_start
     }
 
     /// Whether there are requests to write, and no fsync is in progress.

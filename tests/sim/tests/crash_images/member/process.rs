@@ -65,7 +65,7 @@ impl Process {
         }
 
         let (mut state, mut catalog) = load_state(disk, store, checkpoint, &base)?;
-        state.found(FOUNDERS);
+        state.init_voters(FOUNDERS);
         let (mut snapshots, _) = snapshot::list(disk, "snap")?;
         snapshots.retain(|manifest| manifest.index() <= base.snapshot_index());
 
@@ -145,7 +145,7 @@ fn load_state(
         return restore::restore(store, checkpoint, SIZES);
     }
 
-    base.check_meets()?;
+    base.check_no_gap()?;
     *store = MemStore::default();
     match &base.snapshot {
         Some(manifest) => restore::rebuild(store, disk, "snap", manifest, SIZES),

@@ -50,7 +50,7 @@ impl View {
 pub(super) fn expected_views(entries: &[Entry]) -> Vec<View> {
     let read = |state: &State| View::read(state, &AllInMemory).expect("everything is in memory");
     let mut state = State::empty();
-    state.found(FOUNDERS);
+    state.init_voters(FOUNDERS);
 
     let mut views = vec![read(&state)];
     for entry in entries {

@@ -25,7 +25,7 @@ pub(super) fn open(disk: &SimDisk) -> Result<(Wal<SimDisk>, Recovered), Fatal> {
 
     let mut earlier_entries = Vec::new();
     while !recovered.unread.is_empty() {
-        earlier_entries.extend(recovered.unread.read_some(disk)?);
+        earlier_entries.extend(recovered.unread.read_next_segment(disk)?);
     }
     recovered.entries.splice(..0, earlier_entries);
     Ok((wal, recovered))
