@@ -6,9 +6,9 @@ pub const EDN_DEPTH_MAX: usize = 64;
 /// Bytes in one EDN form. A longer form is an error.
 pub const EDN_FORM_BYTES_MAX: usize = 64 << 20;
 
-/// How often the revision oracle may guess which operation wrote a revision, before it gives up with the verdict
-/// `unknown`. With large values, this many guesses take a few minutes.
-pub const ORACLE_CHOICES_MAX: usize = 30_000;
+/// How many times the revision oracle may guess which operation wrote a revision, before it gives up with the verdict
+/// `unknown`. If the stored values are large, this many guesses take a few minutes.
+pub const ORACLE_GUESSES_MAX: usize = 30_000;
 
 /// Findings that one checker lists.
 pub const FINDINGS_MAX: usize = 20;

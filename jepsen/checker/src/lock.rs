@@ -54,7 +54,7 @@ pub fn check(history: &History) -> Result<Verdict, Malformed> {
     Ok(Verdict::of(findings))
 }
 
-/// Counts how often two clients believed at the same time that they had the same lock.
+/// Counts how many times two clients believed at the same time that they had the same lock.
 pub fn overlaps(history: &History) -> Result<u64, Malformed> {
     let mut count = 0;
     for ownerships in ownerships_by_name(&history.pairs()?).values() {

@@ -23,8 +23,8 @@ pub fn check(history: &History, replay: &Replay) -> Result<Verdict, Malformed> {
     let pairs = history.pairs()?;
 
     let mut findings = Vec::new();
-    let mut beyond_replay = 0;
-    let mut against_guess = 0;
+    let mut reads_beyond_replay = 0;
+    let mut reads_against_guess = 0;
     for pair in &pairs {
         let (Some(request), Some(response)) = (pair.request(), pair.response()) else { continue };
         if !request.is_serializable() {
@@ -32,27 +32,27 @@ pub fn check(history: &History, replay: &Replay) -> Result<Verdict, Malformed> {
         }
 
         if response.revision() > replay.through {
-            beyond_replay += 1;
+            reads_beyond_replay += 1;
         } else if let Some(finding) = check_content(pair.id(), request, response, replay) {
-            if response.revision() <= replay.certain {
+            if response.revision() <= replay.certain_through {
                 findings.push(finding);
             } else {
-                against_guess += 1;
+                reads_against_guess += 1;
             }
         }
     }
     findings.extend(check_members_never_go_back(&pairs));
 
-    let Replay { through, certain, .. } = replay;
+    let Replay { through, certain_through, .. } = replay;
     let mut doubts = Vec::new();
-    if beyond_replay > 0 {
+    if reads_beyond_replay > 0 {
         doubts.push(format!(
-            "{beyond_replay} serializable reads of revisions past {through}, which the replay did not reach"
+            "{reads_beyond_replay} serializable reads of revisions past {through}, which the replay did not reach"
         ));
     }
-    if against_guess > 0 {
+    if reads_against_guess > 0 {
         doubts.push(format!(
-            "{against_guess} serializable reads contradict a guess at who wrote a revision past {certain}"
+            "{reads_against_guess} serializable reads contradict a guess at who wrote a revision past {certain_through}"
         ));
     }
 
@@ -134,7 +134,8 @@ mod tests {
     use crate::revision;
     use crate::testing::{get, key, put};
 
-    /// One of two puts of unknown outcome wrote revision 3. A serializable read counts its key, without showing a revision.
+    /// One of two puts of unknown outcome wrote revision 3. A serializable read counts its key, without showing a
+    /// revision.
     fn judged(happened: usize) -> Verdict {
         let (mut model, mut history) = (Model::default(), History::default());
         let unknown = [put(key(1), "a"), put(key(2), "b")];
@@ -160,7 +161,7 @@ mod tests {
             &mut line,
         );
         let replay = revision::check(&history, None).expect("is well formed");
-        assert!(replay.verdict.is_valid() && replay.certain == 2, "{replay:?}");
+        assert!(replay.verdict.is_valid() && replay.certain_through == 2, "{replay:?}");
         check(&history, &replay).expect("is well formed")
     }
 
@@ -171,8 +172,8 @@ mod tests {
         assert!(verdicts.iter().any(|verdict| matches!(verdict, Verdict::Unknown(_))), "{verdicts:?}");
     }
 
-    /// Twelve puts of unknown outcome whose order a serializable read shows, and a response that no order explains, so that the
-    /// search gives up.
+    /// Twelve puts of unknown outcome whose order a serializable read shows, and a response that no order explains, so
+    /// that the search gives up.
     fn given_up(first: usize) -> Verdict {
         let (mut model, mut history) = (Model::default(), History::default());
         let unknown: Vec<Request> = (1..=12).map(|n| put(key(n), "a")).collect();
@@ -202,7 +203,7 @@ mod tests {
         line(Kind::Invoke, 0, Value::Request(read));
         line(Kind::Ok, 0, Value::Response(wrong));
         let replay = revision::check(&history, None).expect("is well formed");
-        assert!(matches!(replay.verdict, Verdict::Unknown(_)) && replay.certain == 1, "{:?}", replay.verdict);
+        assert!(matches!(replay.verdict, Verdict::Unknown(_)) && replay.certain_through == 1, "{:?}", replay.verdict);
         check(&history, &replay).expect("is well formed")
     }
 

@@ -7,7 +7,7 @@
 use crate::history::{History, Kind, Malformed, Pair, SECOND_NS};
 use crate::verdict::{Finding, Verdict};
 
-/// What a run needs.
+/// The least activity that a run needs for a verdict.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted {
     /// The required rate of successful operations before the first fault. It applies to at most [`WARM_UP_SECONDS`].

@@ -123,7 +123,7 @@ impl<'a> Parser<'a> {
             '[' => Edn::Vector(self.items(depth, ']')?),
             '{' => self.map(depth)?,
             '"' => self.string()?,
-            '#' => return self.dispatch(depth),
+            '#' => return self.form_after_hash(depth),
             ')' | ']' | '}' => return self.error(format!("{letter} closes nothing")),
             _ => self.token()?,
         };
@@ -163,7 +163,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Reads what begins with `#`: a set, a discarded form or a tagged form.
-    fn dispatch(&mut self, depth: usize) -> Result<Option<Edn>, Error> {
+    fn form_after_hash(&mut self, depth: usize) -> Result<Option<Edn>, Error> {
         self.at += 1;
         match self.peek() {
             Some('{') => {

@@ -74,7 +74,7 @@ pub enum RegisterCall {
 pub struct RegisterState {
     /// Its value; `None` if it was never written.
     pub value: Option<i64>,
-    /// How often it was written, if known.
+    /// How many times it was written, if known.
     pub version: Option<i64>,
     /// The revision of its last write, if known.
     pub mod_revision: Option<i64>,

@@ -199,7 +199,7 @@ fn check_grants(lease: &Lease) -> Vec<Finding> {
     findings
 }
 
-/// L7: a grant gets the id that it requests. With the id 0, it lets the server choose.
+/// L7: a grant gets the id that it requests. If it requests the id 0, the server chooses one.
 fn check_granted_id(pair: &Pair<'_>) -> Option<Finding> {
     let (Request::LeaseGrant(request), Response::LeaseGrant(response)) = (pair.request()?, pair.response()?) else {
         return None;

@@ -257,9 +257,9 @@ impl Leases {
         let invoked_ns_by_op: BTreeMap<u64, u64> = pairs.iter().map(|pair| (pair.id(), pair.invoked_ns())).collect();
 
         let mut latest_writer_start_ns = 0;
-        // Stop at `replay.certain`. After it, the replay has guessed writers, so a revision that looks like an expiry
-        // may have had another cause.
-        for revision in 1..=replay.certain {
+        // Stop at `replay.certain_through`. After it, the replay has guessed writers, so a revision that looks like an
+        // expiry may have had another cause.
+        for revision in 1..=replay.certain_through {
             if let Some(writer) = replay.writers.get(&revision) {
                 latest_writer_start_ns = latest_writer_start_ns.max(invoked_ns_by_op[writer]);
                 continue;

@@ -68,7 +68,7 @@ impl Keys {
         self.attachments.keys_by_lease.get(&lease).into_iter().flatten().cloned().collect()
     }
 
-    /// What one revision changed, in the order in which it did.
+    /// The changes of one revision, in the order in which they were made.
     pub(super) fn changes(&self, revision: i64) -> impl Iterator<Item = Change> {
         self.writes.get(&revision).into_iter().flatten().map(move |KeyWrite { key, kv }| {
             // A transaction can delete a key and create it again. The old version then does not count as the new

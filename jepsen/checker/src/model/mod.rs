@@ -124,7 +124,7 @@ impl Model {
         &self.leases
     }
 
-    /// What one revision changed, in the order in which it did.
+    /// The changes of one revision, in the order in which they were made.
     pub fn changes(&self, revision: i64) -> impl Iterator<Item = Change> {
         self.keys.changes(revision)
     }
@@ -215,7 +215,7 @@ impl Model {
         let keys_before = self.live_keys();
         let outcome = self.apply_without_quotas(command)?;
 
-        if self.quotas.refuse(&keys_before, &self.live_keys()) {
+        if self.quotas.refuses_write(&keys_before, &self.live_keys()) {
             self.rollback(revision_before);
             return Err(Error::QuotaExceeded);
         }
@@ -316,7 +316,7 @@ impl Model {
         Ok(pb::LeaseRevokeResponse { header: header(self.revision) })
     }
 
-    /// Deletes the keys of a lease, as its end does. If it has none, there is no new revision.
+    /// Deletes the keys of a lease, as a revoke or an expiry does. If it has none, there is no new revision.
     pub(crate) fn delete_attached(&mut self, lease: i64) {
         let keys = self.attached(lease);
         let mut write = self.write();

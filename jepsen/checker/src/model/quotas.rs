@@ -38,7 +38,7 @@ impl Rules {
     }
 
     /// Whether a rule refuses the write that leads from `before` to `after`.
-    pub(super) fn refuse(&self, before: &LiveKeys, after: &LiveKeys) -> bool {
+    pub(super) fn refuses_write(&self, before: &LiveKeys, after: &LiveKeys) -> bool {
         for rule in self.enforced() {
             let scopes: BTreeSet<&[u8]> = after.keys().filter_map(|key| scope_of(key, rule)).collect();
             for scope in scopes {

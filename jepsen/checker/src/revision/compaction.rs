@@ -135,7 +135,7 @@ fn check_refused_as_future(access: &Access<'_>, newest: &NewestResponses<'_>) ->
 /// operation that started last is chosen.
 struct NewestResponses<'a> {
     /// Each response that was the newest when it arrived, in the order of time.
-    records: Vec<&'a Operation<'a>>,
+    rises: Vec<&'a Operation<'a>>,
 }
 
 impl<'a> NewestResponses<'a> {
@@ -143,17 +143,17 @@ impl<'a> NewestResponses<'a> {
         let mut responses: Vec<&Operation<'_>> = operations.iter().filter(|op| op.has_current_revision()).collect();
         responses.sort_by_key(|op| op.returned_ns);
 
-        let mut records: Vec<&Operation<'_>> = Vec::new();
+        let mut rises: Vec<&Operation<'_>> = Vec::new();
         for op in responses {
-            if records.last().is_none_or(|newest| (op.revision, op.id) > (newest.revision, newest.id)) {
-                records.push(op);
+            if rises.last().is_none_or(|newest| (op.revision, op.id) > (newest.revision, newest.id)) {
+                rises.push(op);
             }
         }
-        Self { records }
+        Self { rises }
     }
 
     fn before(&self, time_ns: u64) -> Option<&'a Operation<'a>> {
-        let count = self.records.partition_point(|op| op.returned_ns < time_ns);
-        self.records[..count].last().copied()
+        let count = self.rises.partition_point(|op| op.returned_ns < time_ns);
+        self.rises[..count].last().copied()
     }
 }

@@ -6,7 +6,7 @@ use mechi_proto::etcdserverpb as pb;
 use pb::response_op::Response as TxnOpResponse;
 use std::collections::BTreeSet;
 
-/// The text names so many mismatches, and counts the others.
+/// The number of mismatches that the text lists. It only counts the rest.
 const MISMATCHES_SHOWN: usize = 3;
 
 /// How a response differs from the model's.

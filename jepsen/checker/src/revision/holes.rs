@@ -119,7 +119,7 @@ impl<'a> Holes<'a> {
         if let Some((key, Some(kv))) = logged.changes.iter().find(|(_, kv)| kv.is_some()) {
             positions.extend(self.unknown.that_put(key, &kv.value));
         }
-        positions.extend(&self.unknown.without_own_value);
+        positions.extend(&self.unknown.not_identified_by_value);
 
         as_writers(positions).chain(self.expiries(model)).collect()
     }
@@ -149,14 +149,14 @@ impl<'a> Holes<'a> {
 
         if let Some(SeenVersion { kv, .. }) = self.evidence.versions_at(revision).first() {
             // A keys-only read returns empty values, so an empty value does not rule out any write.
-            let others = if kv.value.is_empty() { &unknown.all } else { &unknown.without_own_value };
+            let others = if kv.value.is_empty() { &unknown.all } else { &unknown.not_identified_by_value };
             let mut writes = [unknown.that_put(&kv.key, &kv.value), others].concat();
             writes.sort_unstable();
             writes.dedup();
             return writes;
         }
         if !self.evidence.deletions_at(revision).is_empty() {
-            return unknown.without_own_value.clone();
+            return unknown.not_identified_by_value.clone();
         }
         unknown.all.iter().copied().filter(|position| !self.pinned.contains(position)).collect()
     }
@@ -198,7 +198,7 @@ struct UnknownWrites<'a> {
     /// The writes that put a value, indexed by the key and then the value.
     by_put: BTreeMap<&'a [u8], BTreeMap<&'a [u8], Vec<usize>>>,
     /// The writes with a change that no value identifies: a delete, a revoke, or a put that keeps the old value.
-    without_own_value: Vec<usize>,
+    not_identified_by_value: Vec<usize>,
 }
 
 impl<'a> UnknownWrites<'a> {
@@ -225,7 +225,7 @@ impl<'a> UnknownWrites<'a> {
             }
         }
         if has_change_without_value {
-            self.without_own_value.push(position);
+            self.not_identified_by_value.push(position);
         }
     }
 

@@ -75,7 +75,7 @@ pub struct Replay {
     /// The last revision up to which the replay is certain. After it, the oracle guessed a hole's writer and left other
     /// candidates untried. Another replay may also explain all responses, so a contradiction after this revision proves
     /// nothing.
-    pub certain: i64,
+    pub certain_through: i64,
     /// The id of the operation that wrote each revision. The expiry of a lease has no entry.
     pub writers: BTreeMap<i64, u64>,
 }

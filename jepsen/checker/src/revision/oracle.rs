@@ -62,7 +62,7 @@ impl<'a> Oracle<'a> {
     /// Ends the replay. `first_open_guess` is the first hole for which another writer remains possible.
     pub(super) fn finish(self, verdict: Verdict, first_open_guess: Option<i64>) -> Replay {
         let through = self.model.revision();
-        let certain = first_open_guess.map_or(through, |revision| through.min(revision - 1));
+        let certain_through = first_open_guess.map_or(through, |revision| through.min(revision - 1));
 
         let mut writers = BTreeMap::new();
         for (revision, writer) in self.writers {
@@ -70,7 +70,7 @@ impl<'a> Oracle<'a> {
                 writers.insert(revision, self.operations[position].id);
             }
         }
-        Replay { verdict, model: self.model, through, certain, writers }
+        Replay { verdict, model: self.model, through, certain_through, writers }
     }
 
     /// K2: no two responses claim the same revision.

@@ -4,11 +4,11 @@
 //!
 //! At a hole, the search guesses the likeliest writer and continues. At a contradiction, it undoes the replay back to
 //! the last hole that has another candidate. The history is invalid only if every combination of guesses ends in a
-//! contradiction. After [`ORACLE_CHOICES_MAX`] guesses, the search gives up.
+//! contradiction. After [`ORACLE_GUESSES_MAX`] guesses, the search gives up.
 
 use super::holes::Writer;
 use super::oracle::Oracle;
-use crate::limits::ORACLE_CHOICES_MAX;
+use crate::limits::ORACLE_GUESSES_MAX;
 use crate::verdict::Finding;
 use std::collections::VecDeque;
 
@@ -27,7 +27,7 @@ pub(super) fn replay(oracle: &mut Oracle<'_>) -> Outcome {
     match search.run() {
         Ok(outcome) => outcome,
         Err(OutOfTries { revision }) => Outcome::GaveUp {
-            reason: format!("the writer of revision {revision} is unknown after {ORACLE_CHOICES_MAX} guesses"),
+            reason: format!("the writer of revision {revision} is unknown after {ORACLE_GUESSES_MAX} guesses"),
             first_open_guess: search.first_open_guess().unwrap_or(revision),
         },
     }
@@ -110,7 +110,7 @@ impl Search<'_, '_> {
 
         while let Some(writer) = guess.untried.pop_front() {
             self.tries += 1;
-            if self.tries > ORACLE_CHOICES_MAX {
+            if self.tries > ORACLE_GUESSES_MAX {
                 return Err(OutOfTries { revision });
             }
 

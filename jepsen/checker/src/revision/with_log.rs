@@ -52,7 +52,7 @@ fn check_claimant(oracle: &mut Oracle<'_>, position: usize, logged: &Logged) -> 
     if !has_made_changes(&oracle.model, logged) {
         let id = oracle.operations[position].id;
         let text = format!(
-            "operation {id} wrote revision {}, whose change in the members' logs is another: {:?}",
+            "operation {id} wrote revision {}, but the members' logs show different changes: {:?}",
             logged.revision, logged.changes
         );
         findings.push(Finding::new("A1", text, [id]));
@@ -108,11 +108,12 @@ impl Matching {
     fn augment(&self, oracle: &mut Oracle<'_>, revision: i64, visited: &mut BTreeSet<usize>) -> bool {
         let fitting = &self.fitting[&revision];
 
-        let is_unused = |writer: &Writer| match writer {
+        // Prefer an unused operation. Expiries and assigned operations are tried only if there is none.
+        let is_unused_operation = |writer: &Writer| match writer {
             Writer::Operation { position } => !oracle.used.contains(position),
             Writer::Expiry { .. } => false,
         };
-        if let Some(unused) = fitting.iter().copied().find(is_unused) {
+        if let Some(unused) = fitting.iter().copied().find(is_unused_operation) {
             oracle.assign(unused, revision);
             return true;
         }

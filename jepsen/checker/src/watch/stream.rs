@@ -267,9 +267,10 @@ impl<'a> StreamChecker<'a> {
         };
 
         if kv != expected {
-            // Clients tell a creation from an update by these two fields.
-            let has_right_lineage = kv.create_revision == expected.create_revision && kv.version == expected.version;
-            let rule = if has_right_lineage { "W1" } else { "W8" };
+            // Clients distinguish a creation from an update by these two fields.
+            let has_right_creation_and_version =
+                kv.create_revision == expected.create_revision && kv.version == expected.version;
+            let rule = if has_right_creation_and_version { "W1" } else { "W8" };
             self.report(rule, format!("{} shows {kv:?}, wanted {expected:?}", describe(event)));
         }
     }
